@@ -467,6 +467,11 @@ impl<R: Runtime> ClientCore<R> {
         granted
     }
 
+    /// Whether the budget has a retry left.
+    pub(super) fn has_retry_budget(&self) -> bool {
+        self.retry_budget().has_retry(self.uptime(R::Instant::now()))
+    }
+
     /// Returns the time from the client's creation to `now`, which is the time base of the retry
     /// budget and the circuit breakers.
     pub(super) fn uptime(&self, now: R::Instant) -> Duration {

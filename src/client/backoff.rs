@@ -83,10 +83,14 @@ impl RetryBudget {
         self.credit(now_ms / MILLIS_PER_SECOND, self.tokens_per_request);
     }
 
+    pub(super) fn has_retry(&mut self, now: Duration) -> bool {
+        self.refill(now);
+        self.tokens.iter().map(|(_, tokens)| tokens).sum::<u64>() >= RETRY_COST
+    }
+
     /// Takes one retry from the budget, oldest tokens first. Returns `false` if too few are left.
     pub(super) fn withdraw(&mut self, now: Duration) -> bool {
-        self.refill(now);
-        if self.tokens.iter().map(|(_, tokens)| tokens).sum::<u64>() < RETRY_COST {
+        if !self.has_retry(now) {
             return false;
         }
         let mut remaining_cost = RETRY_COST;

@@ -71,7 +71,8 @@ pub struct ClientConfig {
     /// Default: 0.2.
     ///
     /// All requests share the budget, and unused retries expire after 10 s. With the default,
-    /// retries add at most 20% to the load during an outage, plus `retries_per_second`.
+    /// retries add at most 20% to the load during an outage, plus `retries_per_second`. If the
+    /// budget runs out during an election, requests wait, and are retried once on the new leader.
     pub retry_ratio: f64,
 
     /// The number of retries added to the budget each second, so that a mostly idle client can

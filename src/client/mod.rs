@@ -33,6 +33,7 @@ mod causal;
 mod cluster_tracker;
 mod config;
 mod discovery;
+mod election;
 mod encoding;
 mod liveness;
 mod receipts;

@@ -16,7 +16,8 @@
 //! - Every attempt after the first is charged to the retry budget, unless it belongs to a long
 //!   poll, follows a leader redirect, or is the first failover to a healthy node after another node
 //!   did not respond. The selector may retry a suspected load balancer instead of making that
-//!   failover, and this retry is not charged either.
+//!   failover, and this retry is not charged either. Nor is the one retry of a request that has
+//!   waited out an [election](super::election).
 
 use std::time::Duration;
 
@@ -28,6 +29,7 @@ use futures_util::{
 use super::{
     backend::{ClientCore, STATUS_REQUEST},
     backoff::Backoff,
+    election::WithoutBudget,
     request::{AttemptFailure, ClientRequest, RouteTarget, TimeoutPolicy, any_node_at},
     selector::{RetryAction, RouteState},
 };
@@ -109,6 +111,8 @@ struct RetryState {
     backoff: Backoff,
     /// Whether retries bypass the budget. Long polls do, because they add almost no load.
     is_budget_exempt: bool,
+    /// Whether the request still has its uncharged retry after an election.
+    may_await_election: bool,
 }
 
 impl<R: Runtime> ClientCore<R> {
@@ -167,6 +171,10 @@ impl<R: Runtime> ClientCore<R> {
             errors,
             backoff,
             is_budget_exempt: request.timeout_policy == TimeoutPolicy::LongPoll,
+            may_await_election: matches!(
+                request.target,
+                RouteTarget::Leader | RouteTarget::LeaderOf(_)
+            ),
         }
     }
 
@@ -179,11 +187,19 @@ impl<R: Runtime> ClientCore<R> {
         failure: AttemptFailure,
         deadline: R::Instant,
     ) -> bool {
-        let RetryState { id, errors, backoff, is_budget_exempt } = retry_state;
+        let RetryState { id, errors, backoff, is_budget_exempt, may_await_election } = retry_state;
         let is_budget_exempt = *is_budget_exempt;
         tracing::debug!(request = format_args!("{id:032x}"), addr, ?failure, "attempt failed");
         let now = || self.uptime(R::Instant::now());
         let action = self.selector().on_failure(route, addr, &failure, now());
+        let is_leader_missing = matches!(
+            failure,
+            AttemptFailure::Transport(_)
+                | AttemptFailure::Response(
+                    Error::NotLeader { .. } | Error::Unknown(_) | Error::Stopped(_)
+                )
+        );
+
         let mut error = Error::from(failure);
         // Only eventual mode routes to `AnyNode`.
         let is_unknown_session =
@@ -198,6 +214,23 @@ impl<R: Runtime> ClientCore<R> {
                 Error::NotYet("the contacted node does not know this client's session yet".into());
         }
         errors.record(error);
+
+        let is_charged = !is_budget_exempt
+            && matches!(
+                action,
+                RetryAction::Failover | RetryAction::Backoff | RetryAction::ResolveLeader(..)
+            );
+        if is_charged
+            && is_leader_missing
+            && *may_await_election
+            && self.await_election(route, backoff, deadline).await
+        {
+            // The new leader may be a node that has already rejected this request.
+            *route = RouteState::new(route.target);
+            *may_await_election = false;
+            return true;
+        }
+
         match action {
             _ if give_up => false,
             RetryAction::Stop => false,
@@ -233,6 +266,29 @@ impl<R: Runtime> ClientCore<R> {
                 }
             },
         }
+    }
+
+    /// Waits while the retry budget is exhausted and an election may be in progress. Returns whether
+    /// another request has found a new leader.
+    async fn await_election(
+        &self,
+        route: &RouteState,
+        backoff: &mut Backoff,
+        deadline: R::Instant,
+    ) -> bool {
+        let failed_at = self.uptime(R::Instant::now());
+        while !self.has_retry_budget() {
+            let decision = self.selector().elections.decide(route.attempt_started, failed_at);
+            // The random delay keeps the waiting requests from reaching the new leader all at once.
+            let wake_at =
+                R::Instant::now() + backoff.next_delay(R::random_below) + TIMER_RESOLUTION;
+            match decision {
+                WithoutBudget::Retry => return true,
+                WithoutBudget::Wait if wake_at < deadline => R::sleep_until(wake_at).await,
+                WithoutBudget::Wait | WithoutBudget::Fail => break,
+            }
+        }
+        false
     }
 
     /// Makes a single attempt, and records a successful response in the selector. The request is
@@ -311,11 +367,20 @@ impl<R: Runtime> ClientCore<R> {
             }
             failure => failure,
         })?;
-        let response = (request.decode)(&reply).map_err(AttemptFailure::Response)?;
+
+        let response = (request.decode)(&reply).map_err(|error| {
+            if matches!(error, Error::NotLeader { .. }) {
+                self.selector().elections.on_not_leader();
+            }
+            AttemptFailure::Response(error)
+        })?;
         let now = self.uptime(R::Instant::now());
         let should_refresh = {
             let mut selector = self.selector();
             selector.on_response(&to.addr, now);
+            if request.kind == Kind::Read || request.kind.may_carry_command() {
+                selector.elections.on_success(now);
+            }
             // Only the leader accepts a proposal, and eventual mode stays with the last node that
             // responded, so prefer that node from now on. Any node can serve a read or a long poll,
             // so those responses do not replace an address that is already preferred.

@@ -34,6 +34,7 @@ use std::{
 use super::{
     breaker::CircuitBreakers,
     cluster_tracker::{ClusterTracker, ReportedCluster, contains_addr},
+    election::ElectionTracker,
     request::{AttemptFailure, RouteTarget},
 };
 use crate::{
@@ -79,6 +80,7 @@ pub(super) struct EndpointSelector {
     last_response_at: BTreeMap<String, Duration>,
     /// The cluster's ID and membership.
     tracker: ClusterTracker,
+    pub(super) elections: ElectionTracker,
     /// Until this time, nodes are asked to forward commands to the leader.
     forward_until: Duration,
     /// The length of the latest forwarding period.
@@ -94,7 +96,7 @@ pub(super) struct RouteState {
     /// The addresses that have failed in this round.
     tried: BTreeSet<String>,
     /// When the current attempt started.
-    attempt_started: Duration,
+    pub(super) attempt_started: Duration,
     /// In the first round, failover needs no backoff because the other nodes are still untried.
     is_first_round: bool,
     /// The number of redirects followed so far.
@@ -173,6 +175,7 @@ impl EndpointSelector {
             unresponsive,
             last_response_at: last_response,
             tracker,
+            elections: ElectionTracker::default(),
             forward_until: Duration::ZERO,
             forward_period: Duration::ZERO,
             forwarding_disabled_until: Duration::ZERO,
