@@ -1,0 +1,289 @@
+//! The cost of each operation in fsyncs and round trips, as published in `docs/performance.md`.
+//!
+//! A fast disk and loopback hide both costs. These tests run on the simulator's clock, so their
+//! results are the same on every machine. Add `--nocapture` to see them.
+
+#![cfg(test)]
+
+mod testbed;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join, join5};
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+use sixbells::{Config, runtime::AsyncRuntime};
+use sixbells_jepsen::sim::{SimRuntime, world};
+
+use self::testbed::{Hardware, Request, Testbed, run_on, simulate, time_until};
+
+const WRITE: Request = Request::Write { bytes: 16 };
+
+const SLOW_DISK: Hardware = Hardware { fsync: ms(50), round_trip: Duration::from_micros(20) };
+const LONG_LINKS: Hardware = Hardware { fsync: Duration::from_micros(10), round_trip: ms(200) };
+
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// The manual's settings for [`LONG_LINKS`].
+fn long_link_config() -> Config {
+    Config { election_timeout: ms(600)..ms(1_000), ..Config::default() }
+}
+
+/// Asserts that `time` is at most `limit` times `unit`, when rounded to one decimal.
+#[track_caller]
+fn assert_cost(what: &str, time: Duration, unit: Duration, limit: f64) {
+    let cost = time.div_duration_f64(unit);
+    println!("{what}: {cost:.1}");
+    assert!(cost < limit + 0.05, "{what}: {cost:.2}, but the limit is {limit}");
+}
+
+/// The intervals between requests that are alone, that just overlap, and that form a steady load.
+/// They are no multiples of the heartbeat interval, so that the requests meet it in every phase.
+fn loads(unit: Duration) -> [(&'static str, Duration, u32); 3] {
+    [("alone", unit * 37 / 10, 8), ("light", unit * 57 / 100, 16), ("steady", unit / 37, 200)]
+}
+
+#[test]
+fn write_waits_for_one_fsync_alone_and_at_most_two_under_load() {
+    simulate(1, SLOW_DISK, Config::default(), async |cluster| {
+        let [leader, follower, _] = cluster.roles();
+        for (role, node) in [("leader", leader), ("follower", follower)] {
+            for ((load, interval, count), limit) in
+                loads(SLOW_DISK.fsync).into_iter().zip([1.0, 2.0, 2.1])
+            {
+                let timings = cluster.at(node).load(WRITE, interval, count).await;
+                let what = format!("fsyncs per write, {role}, {load}");
+                assert_cost(&what, timings.percentile(99), SLOW_DISK.fsync, limit);
+            }
+        }
+    });
+}
+
+#[test]
+fn read_waits_for_no_fsync() {
+    simulate(1, SLOW_DISK, Config::default(), async |cluster| {
+        let [leader, follower, _] = cluster.roles();
+        for (role, node) in [("leader", leader), ("follower", follower)] {
+            let caller = cluster.at(node);
+            let alone = caller.load(Request::Read, ms(70), 8).await;
+            let (_, steady) =
+                join(caller.load(WRITE, ms(20), 15), caller.load(Request::Read, ms(7), 40)).await;
+            for (load, timings) in [("alone", alone), ("steady", steady)] {
+                let what = format!("fsyncs per read, {role}, {load}");
+                assert_cost(&what, timings.percentile(99), SLOW_DISK.fsync, 0.1);
+            }
+        }
+    });
+}
+
+fn assert_one_round_trip_at_leader_and_two_elsewhere(request: Request) {
+    simulate(1, LONG_LINKS, long_link_config(), async |cluster| {
+        let [leader, follower, _] = cluster.roles();
+        for (role, caller, limit) in [
+            ("leader", cluster.at(leader), 1.0),
+            ("follower", cluster.at(follower), 2.0),
+            ("client", cluster.client().await, 2.0),
+        ] {
+            for (load, interval, count) in loads(LONG_LINKS.round_trip) {
+                let timings = caller.load(request, interval, count).await;
+                let what = format!("round trips per {request:?}, {role}, {load}");
+                assert_cost(&what, timings.percentile(99), LONG_LINKS.round_trip, limit);
+            }
+        }
+    });
+}
+
+#[test]
+fn write_takes_one_round_trip_at_leader_and_two_elsewhere() {
+    assert_one_round_trip_at_leader_and_two_elsewhere(WRITE);
+}
+
+#[test]
+fn read_takes_one_round_trip_at_leader_and_two_elsewhere() {
+    assert_one_round_trip_at_leader_and_two_elsewhere(Request::Read);
+}
+
+/// A distant leader confirms reads with its own heartbeats, which must need a majority too.
+#[test]
+fn isolated_distant_leader_serves_no_read() {
+    simulate(1, LONG_LINKS, long_link_config(), async |cluster| {
+        let [leader, ..] = cluster.roles();
+        let caller = cluster.at(leader);
+
+        // The replies for the first read are under way when the second read starts.
+        let before = caller.send(Request::Read);
+        SimRuntime::sleep(LONG_LINKS.round_trip * 3 / 4).await;
+        for follower in &cluster.roles()[1..] {
+            cluster.network.cut(leader, *follower);
+        }
+        let after = caller.send(Request::Read);
+        before.await.unwrap();
+        SimRuntime::sleep(LONG_LINKS.round_trip).await;
+        cluster.isolate(leader);
+        after.await.unwrap_err();
+    });
+}
+
+/// A new leader answers openraft's bisection locally, which must not pass for a confirmation.
+#[test]
+fn new_leader_that_is_cut_off_serves_no_read() {
+    with_long_log(1, async |cluster| {
+        let [leader, target, _] = cluster.roles();
+        let node = cluster.node(leader);
+        drop(run_on(leader, async move { node.transfer_leadership(target).await }));
+        time_until(|| cluster.status(target).leader == Some(target)).await;
+
+        // The probes of the log's end have arrived, and their replies are under way.
+        SimRuntime::sleep(LONG_LINKS.round_trip * 3 / 4).await;
+        let cut_at = world::now();
+        for follower in &cluster.roles()[1..] {
+            cluster.network.cut(target, *follower);
+        }
+        let read = cluster.at(target).send(Request::Read);
+
+        SimRuntime::sleep(LONG_LINKS.round_trip).await;
+        let confirmed_ago = ms(cluster.status(target).quorum_ack_age_ms.unwrap());
+        assert!(world::now() - confirmed_ago < cut_at, "confirmed {confirmed_ago:?} ago");
+        read.await.unwrap_err();
+    });
+}
+
+#[test]
+fn write_many_grows_its_batches_on_long_links() {
+    let hardware = Hardware { round_trip: ms(300), ..LONG_LINKS };
+    let config = Config { election_timeout: ms(900)..ms(1_500), ..Config::default() };
+    simulate(1, hardware, config, async |cluster| {
+        let [_, follower, _] = cluster.roles();
+        let handle = cluster.at(follower).handle;
+        let started = world::now();
+        let write = async move { handle.write_many(vec![Bytes::new(); 500]).await };
+        assert!(run_on(follower, write).await.iter().all(Result::is_ok));
+        let elapsed = world::now() - started;
+        assert_cost("round trips for 500 commands", elapsed, hardware.round_trip, 12.2);
+    });
+}
+
+/// Runs `test` on long links, with a log of over 500 entries.
+fn with_long_log(seed: u64, test: impl AsyncFnOnce(&Testbed)) {
+    simulate(seed, LONG_LINKS, long_link_config(), async |cluster| {
+        let [leader, ..] = cluster.roles();
+        cluster.at(leader).load(WRITE, ms(5), 512).await;
+        test(cluster).await;
+    });
+}
+
+#[test]
+fn leadership_transfer_takes_at_most_four_round_trips() {
+    with_long_log(1, async |cluster| {
+        let [leader, target, follower] = cluster.roles();
+        let node = cluster.node(leader);
+        let transfer = run_on(leader, async move {
+            SimRuntime::sleep(ms(600)).await;
+            node.transfer_leadership(target).await.unwrap();
+        });
+        let (timings, ()) = join(cluster.at(follower).load(WRITE, ms(20), 200), transfer).await;
+        let pause = timings.longest_pause();
+        assert_cost("round trips per transfer", pause, LONG_LINKS.round_trip, 4.0);
+    });
+}
+
+fn assert_no_request_fails_during_failover(fail: impl Fn(&Testbed, u64)) {
+    let seeds = if std::env::var_os("SIXBELLS_LONG").is_some() { 1..11 } else { 1..2 };
+    for seed in seeds {
+        with_long_log(seed, async |cluster| {
+            let [leader, follower, _] = cluster.roles();
+            let client = cluster.client().await;
+            let reader = cluster.client().await;
+            let (at_follower, ..) = join5(
+                cluster.at(follower).load(WRITE, ms(50), 80),
+                client.load(WRITE, ms(10), 400),
+                client.load(Request::Read, ms(50), 80),
+                reader.load(Request::Read, ms(10), 400),
+                async {
+                    SimRuntime::sleep(ms(700)).await;
+                    fail(cluster, leader);
+                },
+            )
+            .await;
+
+            // Followers wait for the lease to expire, and then for an election timeout.
+            let detection = 2 * long_link_config().election_timeout.end;
+            let rest = at_follower.longest_pause().saturating_sub(detection);
+            assert_cost("round trips after the timeouts", rest, LONG_LINKS.round_trip, 7.0);
+        });
+    }
+}
+
+#[test]
+fn no_request_fails_when_leader_is_killed() {
+    assert_no_request_fails_during_failover(Testbed::kill);
+}
+
+#[test]
+fn no_request_fails_when_leader_hangs() {
+    assert_no_request_fails_during_failover(|_, leader| world::pause(leader));
+}
+
+/// Returns how long a follower takes to catch up after it has missed 16 MiB in 2 s, while the
+/// writes continue.
+fn catch_up_time(hardware: Hardware) -> Duration {
+    const LARGE_WRITE: Request = Request::Write { bytes: 64 << 10 };
+    simulate(1, hardware, Config::default(), async |cluster| {
+        let [leader, follower, other] = cluster.roles();
+        let caller = cluster.at(leader);
+        let missed_from = cluster.status(follower).last_log_index;
+        cluster.kill(follower);
+        caller.load(LARGE_WRITE, ms(8), 250).await;
+
+        // Leave out the leader's backoff, which does not depend on the hardware.
+        cluster.start(follower).await;
+        let last_index = |node| cluster.status(node).last_log_index;
+        time_until(|| last_index(follower) > missed_from).await;
+
+        let caught_up = time_until(|| last_index(follower) >= last_index(other));
+        let (timings, elapsed) = join(caller.load(LARGE_WRITE, ms(8), 100), caught_up).await;
+        let usual = 2 * hardware.fsync + hardware.round_trip;
+        assert_cost("p99 while catching up, relative to usual", timings.percentile(99), usual, 1.2);
+        elapsed
+    })
+}
+
+#[test]
+fn follower_catches_up_in_few_fsyncs() {
+    let hardware = Hardware { fsync: ms(20), ..SLOW_DISK };
+    assert_cost("fsyncs to catch up", catch_up_time(hardware), hardware.fsync, 6.0);
+}
+
+#[test]
+fn follower_catches_up_in_few_round_trips() {
+    let hardware = Hardware { round_trip: ms(80), ..LONG_LINKS };
+    assert_cost("round trips to catch up", catch_up_time(hardware), hardware.round_trip, 4.0);
+}
+
+#[test]
+fn snapshot_chunks_grow_on_long_links() {
+    const STATE_BYTES: usize = 15 << 20;
+    let config = Config { command_bytes_max: 16 << 20, log_keep_entries: 1, ..long_link_config() };
+    simulate(1, LONG_LINKS, config, async |cluster| {
+        let [leader, follower, _] = cluster.roles();
+        cluster.kill(follower);
+
+        // Random bytes, because snapshots are compressed.
+        let mut value = vec![0; STATE_BYTES];
+        SmallRng::seed_from_u64(1).fill_bytes(&mut value);
+        let node = cluster.node(leader);
+        run_on(leader, async move { node.handle().write(value.into()).await.unwrap() }).await;
+        let large_entry = cluster.status(leader).applied;
+        cluster.at(leader).load(WRITE, ms(1_000), 10).await;
+        let node = cluster.node(leader);
+        run_on(leader, async move { node.snapshot().await.unwrap() }).await;
+        time_until(|| cluster.status(leader).purged >= large_entry).await;
+
+        cluster.start(follower).await;
+        let goal = cluster.applied_index(leader);
+        let elapsed = time_until(|| cluster.applied_index(follower) >= goal).await;
+        assert_cost("round trips per snapshot", elapsed, LONG_LINKS.round_trip, 17.0);
+    });
+}

@@ -1,0 +1,253 @@
+//! Three simulated nodes whose fsyncs and round trips always take the same time.
+
+use std::{cell::RefCell, collections::BTreeMap, ops::Range, rc::Rc, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use sixbells::{
+    Client, ClientConfig, Config, Environment, Error, Handle, Node, Role, StateMachine, Status,
+    runtime::AsyncRuntime, storage::Identity,
+};
+use sixbells_jepsen::sim::{
+    Host, Links, SimNetwork, SimRuntime,
+    cluster::address,
+    world::{self, HARNESS, Settings, World, disk::SimDisk, log::SimLog},
+};
+use tokio::sync::oneshot;
+
+const NODES: [Host; 3] = [1, 2, 3];
+
+/// Counts its commands, and keeps the largest one.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Counter {
+    count: u64,
+    largest: Bytes,
+}
+
+impl StateMachine for Counter {
+    type Command = Bytes;
+    type Response = u64;
+    type Query = ();
+    type Answer = u64;
+
+    fn apply(&mut self, value: Bytes) -> u64 {
+        if value.len() > self.largest.len() {
+            self.largest = value;
+        }
+        self.count += 1;
+        self.count
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.count
+    }
+}
+
+/// The speed of every disk and link.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Hardware {
+    pub(crate) fsync: Duration,
+    pub(crate) round_trip: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Request {
+    Write { bytes: usize },
+    Read,
+}
+
+/// The origin of requests.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    host: Host,
+    pub(crate) handle: Handle<Counter>,
+}
+
+/// When each of a series of successful requests started and ended.
+pub(crate) struct Timings(Vec<Range<Duration>>);
+
+pub(crate) struct Testbed {
+    pub(crate) network: SimNetwork,
+    config: Config,
+    disks: BTreeMap<Host, SimDisk>,
+    nodes: RefCell<BTreeMap<Host, Rc<Node<Counter>>>>,
+}
+
+/// Runs `test` on a cluster that has a leader.
+pub(crate) fn simulate<T>(
+    seed: u64,
+    hardware: Hardware,
+    config: Config,
+    test: impl AsyncFnOnce(&Testbed) -> T,
+) -> T {
+    println!("seed {seed}, {hardware:?}");
+    let (result, stats) = World::run(Settings { seed, ..Settings::default() }, async {
+        let disks = NODES.map(|id| (id, SimDisk::new(id, hardware.fsync..hardware.fsync)));
+        let testbed = Testbed {
+            network: SimNetwork::new(Links::default()),
+            config,
+            disks: disks.into(),
+            nodes: RefCell::default(),
+        };
+        join_all(NODES.map(|id| testbed.start(id))).await;
+
+        // A node's first write also opens its session.
+        for id in NODES {
+            testbed.at(id).send(Request::Write { bytes: 0 }).await.unwrap();
+        }
+        testbed.set_round_trip(hardware.round_trip);
+        SimRuntime::sleep(Duration::from_secs(3)).await;
+
+        let result = test(&testbed).await;
+        NODES.into_iter().for_each(|id| testbed.kill(id));
+        result
+    });
+    assert_eq!(stats.panics, []);
+    result.unwrap()
+}
+
+/// Starts `work` on `host` immediately, and returns a future for its result.
+pub(crate) fn run_on<T: 'static>(
+    host: Host,
+    work: impl Future<Output = T> + 'static,
+) -> impl Future<Output = T> {
+    let (sender, receiver) = oneshot::channel();
+    world::spawn_on(host, async { drop(sender.send(work.await)) });
+    async { receiver.await.unwrap() }
+}
+
+/// Returns how long it takes for `condition` to hold.
+pub(crate) async fn time_until(condition: impl Fn() -> bool) -> Duration {
+    let started = world::now();
+    while !condition() {
+        assert!(world::now() - started < Duration::from_secs(60), "the condition never held");
+        SimRuntime::sleep(Duration::from_millis(5)).await;
+    }
+    world::now() - started
+}
+
+impl Testbed {
+    pub(crate) async fn start(&self, id: Host) {
+        let disk = self.disks[&id].clone();
+        let network = self.network.clone();
+        let builder = Node::<Counter>::builder(id)
+            .peers(NODES.map(|id| (id, address(id))))
+            .config(self.config.clone());
+
+        world::boot(id);
+        disk.boot();
+        let node = run_on(id, async move {
+            let environment = Environment {
+                log: Arc::new(SimLog::open(id, &disk, None).unwrap()),
+                disk: Arc::new(disk),
+                transport: Box::new(move |me: &Identity| network.node(id, address(id), me)),
+            };
+            builder.start_with::<SimRuntime>(environment).await.unwrap()
+        });
+        let node = Rc::new(node.await);
+        self.nodes.borrow_mut().insert(id, node);
+    }
+
+    pub(crate) fn kill(&self, id: Host) {
+        let node = self.nodes.borrow_mut().remove(&id);
+        world::kill(id);
+        self.network.unplug(id);
+        world::on(id, || drop(node));
+        self.disks[&id].exit();
+    }
+
+    /// Cuts the links between `id` and the other nodes.
+    pub(crate) fn isolate(&self, id: Host) {
+        for other in NODES.into_iter().filter(|other| *other != id) {
+            self.network.cut_both(id, other);
+        }
+    }
+
+    pub(crate) fn set_round_trip(&self, round_trip: Duration) {
+        let one_way = round_trip / 2;
+        self.network.set_links(Links { delay: one_way..one_way, ..Links::default() });
+    }
+
+    pub(crate) fn node(&self, id: Host) -> Rc<Node<Counter>> {
+        self.nodes.borrow()[&id].clone()
+    }
+
+    pub(crate) fn status(&self, id: Host) -> Status {
+        world::on(id, || self.node(id).status())
+    }
+
+    pub(crate) fn applied_index(&self, id: Host) -> u64 {
+        self.status(id).applied.map_or(0, |entry| entry.index)
+    }
+
+    /// Returns the leader, and then the two followers.
+    pub(crate) fn roles(&self) -> [Host; 3] {
+        let mut nodes = NODES;
+        nodes.sort_by_key(|id| self.status(*id).role != Role::Leader);
+        nodes
+    }
+
+    /// Returns a caller in the process of node `id`.
+    pub(crate) fn at(&self, id: Host) -> Caller {
+        Caller { host: id, handle: self.node(id).handle() }
+    }
+
+    /// Returns a caller that is one round trip away from every node, and has found the leader.
+    pub(crate) async fn client(&self) -> Caller {
+        let config = ClientConfig::default();
+        let transport = self.network.client(HARNESS, "client:1", &config.cluster);
+        let client =
+            Client::<Counter>::with_transport::<SimRuntime>(transport, NODES.map(address), config);
+        let caller = Caller { host: HARNESS, handle: client.unwrap().into() };
+        caller.send(Request::Write { bytes: 0 }).await.unwrap();
+        caller
+    }
+}
+
+impl Caller {
+    /// Starts a request immediately. The future gives its start and end.
+    pub(crate) fn send(
+        &self,
+        request: Request,
+    ) -> impl Future<Output = Result<Range<Duration>, Error>> + use<> {
+        let handle = self.handle.clone();
+        run_on(self.host, async move {
+            let started = world::now();
+            match request {
+                Request::Write { bytes } => handle.write(vec![0; bytes].into()).await?,
+                Request::Read => handle.read(()).await?,
+            };
+            Ok(started..world::now())
+        })
+    }
+
+    /// Starts one request per `interval`, regardless of how long they take. None may fail.
+    pub(crate) async fn load(&self, request: Request, interval: Duration, count: u32) -> Timings {
+        let mut pending = Vec::new();
+        for _ in 0..count {
+            pending.push(self.send(request));
+            SimRuntime::sleep(interval).await;
+        }
+
+        let results = join_all(pending).await;
+        let errors: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
+        assert!(errors.is_empty(), "{} of {count} requests failed: {}", errors.len(), errors[0]);
+        Timings(results.into_iter().flatten().collect())
+    }
+}
+
+impl Timings {
+    pub(crate) fn percentile(&self, percent: usize) -> Duration {
+        let mut latencies: Vec<_> = self.0.iter().map(|span| span.end - span.start).collect();
+        latencies.sort();
+        latencies[latencies.len() * percent / 100]
+    }
+
+    /// The longest time in which no request completed.
+    pub(crate) fn longest_pause(&self) -> Duration {
+        let mut ends: Vec<_> = self.0.iter().map(|span| span.end).collect();
+        ends.sort();
+        ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap()
+    }
+}
