@@ -65,6 +65,8 @@ pub(crate) struct RaftPeerClient<R: Runtime> {
     pub(super) append_lane: Lane,
     pub(super) window: Mutex<SendWindow>,
     group_commits: AtomicBool,
+    /// Whether the last replication request got no reply.
+    pub(super) is_failing: AtomicBool,
     pub(super) tail_probe: TailProbe,
     pub(super) shared: Arc<RaftNetworkContext<R>>,
 }
@@ -83,6 +85,7 @@ impl<R: Runtime> RaftPeerClient<R> {
             append_lane,
             window,
             group_commits: AtomicBool::new(false),
+            is_failing: AtomicBool::new(false),
             tail_probe: TailProbe::Untried,
             shared,
         }

@@ -28,6 +28,7 @@
 use std::{
     collections::VecDeque,
     pin::Pin,
+    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -134,6 +135,11 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
 
     /// Whether the limits on in-flight requests and bytes allow another request.
     fn has_capacity(&self) -> bool {
+        // Until it sees a success, openraft backs off before each request. A second request would
+        // start a delay that holds up the stream even after the first has succeeded.
+        if self.client.is_failing.load(Relaxed) {
+            return self.in_flight.is_empty();
+        }
         let requests_max =
             if self.client.group_commits() { IN_FLIGHT_MAX } else { SERIAL_IN_FLIGHT_MAX };
         self.in_flight.len() < requests_max && self.bytes_in_flight < self.bytes_max
@@ -251,6 +257,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
     /// Converts a reply to a result for openraft, or returns `None` to suppress it.
     fn on_reply(&mut self, completed: CompletedAppend<R>) -> Option<AppendOutcome<R>> {
         let CompletedAppend { prev_log_id, last_log_id: last, bytes, delivery, reply } = completed;
+        self.client.is_failing.store(reply.is_err(), Relaxed);
         self.bytes_in_flight -= bytes;
         if let Some(delivery) = delivery {
             self.bytes_max = in_flight_bytes_max(&self.client.shared.config, delivery);
