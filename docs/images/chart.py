@@ -1,7 +1,7 @@
 """Draws throughput.svg from the comparison in docs/performance.md.
 
 It reads the first table and the "Hardware:" line, as benches/peers prints them, from
-the section whose heading starts with "Comparison with". Run
+the first section whose heading starts with "Comparison with". Run
 `python3 docs/images/chart.py` after changing either.
 """
 
@@ -41,7 +41,7 @@ def draw(table: list[list[str]], notes: list[str]) -> str:
     shapes = []
     y = 32
     for name, *cells in table[1:]:
-        if "/s, " not in name:
+        if not name.endswith("/s, 256 clients"):
             continue
         rates = {
             system: float(cell.replace(",", ""))
