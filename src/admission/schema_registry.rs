@@ -40,6 +40,7 @@ use crate::{
         history::{Readability, SchemaHistory, StoredSchemaComparison},
     },
     storage::{Disk, markers},
+    telemetry::warn_once::warn_once,
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Caller, rpc::SchemaFingerprints},
 };
@@ -392,10 +393,20 @@ impl SchemaRegistry {
             })
         };
         let is_removed = |path: &str| self.history().retired.removed_fields.contains(path);
-        let mut ignored = schema.check_value(bytes).ignored_fields.into_iter();
-        let lost_field = ignored.find(|field| {
-            !field.is_empty && !is_removed(&field.path) && !is_serialize_only(&field.path)
-        });
+        let mut lost_field = None;
+        for field in schema.check_value(bytes).ignored_fields {
+            if field.is_empty || is_removed(&field.path) {
+                continue;
+            }
+            if !is_serialize_only(&field.path) {
+                lost_field = Some(field);
+                break;
+            }
+            if !field.is_zero {
+                warn_never_deserialized(payload_kind, &field.path);
+            }
+        }
+
         // An older build may send a field whose removal was never recorded. That looks like a new
         // field, so reject nothing while such a build is present.
         match lost_field {
@@ -439,4 +450,17 @@ impl SchemaRegistry {
     pub(crate) async fn close(&self) {
         self.disk.lock().await.take();
     }
+}
+
+/// Warns about a `skip_deserializing` field. Its sender may be a client, whose log the operator
+/// does not see.
+fn warn_never_deserialized(payload_kind: &str, path: &str) {
+    warn_once(
+        format!("{payload_kind} {path}"),
+        format_args!(
+            "a {payload_kind} sets the field `{path}`, which is never deserialized, so the state \
+             machine receives the field's default. If that is not intended, remove \
+             `skip_deserializing`; see docs/service.md#serde-attributes"
+        ),
+    );
 }

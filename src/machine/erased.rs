@@ -19,7 +19,7 @@ use std::{
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{At, StateMachine, shard::Shard, table};
+use super::{At, StateMachine, shard::Shard, table, value_check::write_result};
 use crate::{
     encoding::{
         codec::CodecError,
@@ -277,7 +277,7 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
     fn apply(&mut self, command: &[u8], context: &At) -> Result<Bytes, CodecError> {
         let response = self.0.apply_at(Self::decode_command(command)?, context);
         // The command is already applied, so an encoding error has to become its response.
-        let encoded = payload::write(&response, payload::encoding_of(command));
+        let encoded = write_result("response", &response, payload::encoding_of(command));
         Ok(encoded.unwrap_or_else(|error| payload::error_placeholder(&error)))
     }
 
@@ -287,7 +287,7 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
 
     fn query(&self, query: &[u8]) -> Result<Bytes, CodecError> {
         let query_result = self.0.query(Self::decode_query(query)?);
-        let encoded = payload::write(&query_result, payload::encoding_of(query));
+        let encoded = write_result("query result", &query_result, payload::encoding_of(query));
         encoded.map_err(|error| CodecError::Unencodable(error.to_string()))
     }
 
@@ -301,7 +301,8 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
         let unencodable =
             |unencodable: EncodeError| CodecError::Unencodable(unencodable.to_string());
         let hash = payload::hash_value(&query_result, encoding).map_err(unencodable)?;
-        let encoded = should_encode(hash).then(|| payload::write(&query_result, encoding));
+        let encoded =
+            should_encode(hash).then(|| write_result("query result", &query_result, encoding));
         Ok((hash, encoded.transpose().map_err(unencodable)?))
     }
 

@@ -13,6 +13,7 @@ pub(crate) mod content_hash;
 pub(crate) mod erased;
 pub(crate) mod shard;
 pub(crate) mod table;
+pub(crate) mod value_check;
 
 use std::{collections::BTreeSet, fmt};
 

@@ -33,10 +33,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::probe::TABLE_EXPECTING;
 pub use self::{
     compare::{Difference, Incompatibility},
     trace::samples,
+};
+pub(crate) use self::{
+    probe::{TABLE_EXPECTING, discriminant_of},
+    trace::Transparency,
 };
 
 /// The structure of a type, as far as it affects deserialization.
@@ -153,6 +156,11 @@ impl Schema {
             Type::Defaulted(inner) => self.resolve(inner, owner),
             other => (other, owner),
         }
+    }
+
+    /// Whether any part of the type is opaque to the tracer.
+    pub(crate) fn has_opaque_type(&self) -> bool {
+        !self.unseen().is_empty()
     }
 
     /// Returns the paths whose types are opaque to the tracer, so that changes to them go

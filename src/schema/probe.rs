@@ -48,6 +48,30 @@ const SAMPLE_STRINGS: [&str; 9] = [
     "a@a.example",
 ];
 
+/// The crates and modules whose hand-written `Deserialize` reads back whatever was serialized.
+const LOSSLESS_MODULES: [&str; 13] = [
+    "alloc::",
+    "core::",
+    "std::",
+    "bytes::",
+    "chrono::",
+    "hashbrown::",
+    "imbl::",
+    "indexmap::",
+    "jiff::",
+    "time::",
+    "uuid::",
+    "sixbells::machine::table::Table",
+    "sixbells::types::",
+];
+
+/// Whether the outermost part of a Rust type is built in, or comes from [`LOSSLESS_MODULES`].
+fn is_lossless(rust_type: &str) -> bool {
+    rust_type.starts_with(['(', '['])
+        || !rust_type.contains("::")
+        || LOSSLESS_MODULES.iter().any(|module| rust_type.starts_with(module))
+}
+
 /// The name of a type, field or variant.
 type Name = &'static str;
 
@@ -166,6 +190,8 @@ pub(super) struct TracerState {
     pub(super) sample_stack: Vec<FieldOrVariantId>,
     /// The current nesting depth, which bounds the recursion into a recursive type.
     pub(super) depth: usize,
+    /// Whether a probe has reached a conversion or a hand-written visitor.
+    pub(super) has_custom_code: bool,
     /// Fields and variants for which no sample can be built.
     excluded: BTreeSet<FieldOrVariantId>,
     /// The index into `SAMPLE_STRINGS` to use for each field and visitor.
@@ -227,10 +253,10 @@ impl TracerState {
             Ok(identifier) if is_target => {
                 // serde's derive parses names into an enum called `__Field`, whose discriminant is
                 // the declaration index.
-                let mut hasher = DiscriminantHasher(0);
-                mem::discriminant(&identifier).hash(&mut hasher);
                 let is_derived = type_name::<S::Value>().ends_with("__Field");
-                self.finish(TypeProbeResult::Index(is_derived.then_some(hasher.0)))
+                self.finish(TypeProbeResult::Index(
+                    is_derived.then(|| discriminant_of(&identifier)),
+                ))
             }
             Err(error) if is_target => self.finish(TypeProbeResult::Rejected(error)),
             result => result,
@@ -241,11 +267,19 @@ impl TracerState {
 /// Extracts a discriminant's numeric value, which is exposed only through `Hash`.
 struct DiscriminantHasher(u64);
 
+/// Returns the discriminant of an enum, or the same number for all values of any other type.
+pub(crate) fn discriminant_of<T>(value: &T) -> u64 {
+    let mut hasher = DiscriminantHasher(0);
+    mem::discriminant(value).hash(&mut hasher);
+    hasher.0
+}
+
 impl Hasher for DiscriminantHasher {
     fn finish(&self) -> u64 {
         self.0
     }
 
+    #[inline]
     fn write(&mut self, bytes: &[u8]) {
         let add = |number: u64, byte: &u8| number << 8 | u64::from(*byte);
         self.0 = match cfg!(target_endian = "big") {
@@ -260,7 +294,7 @@ pub(super) struct TracingDeserializer<'a> {
     state: &'a mut TracerState,
     /// The remaining path to the target. `None` builds a sample.
     path: Option<&'a [PathStep]>,
-    /// The name of the Rust type being deserialized, or empty inside an `Option` or a newtype.
+    /// The name of the Rust type being deserialized, or empty inside a newtype.
     rust_type: Name,
     /// The variant whose content is being deserialized, or empty if there is none.
     variant: Name,
@@ -293,6 +327,12 @@ impl<'a> TracingDeserializer<'a> {
         (visitor, output_type): (Name, Name),
     ) -> Result<(), TracerError> {
         if matches!(self.probe_at_target(), Some(TypeProbe::Kind)) {
+            // serde's derive calls its visitors `__Visitor`.
+            let is_hand_written = !is_lossless(output_type) && !visitor.contains("__Visitor");
+            let is_converted = !is_lossless(self.rust_type) && self.rust_type != output_type;
+            // Adapters such as `serde_bytes` are lossless, and are used for the largest values.
+            self.state.has_custom_code |=
+                (is_hand_written || is_converted) && kind != SerdeKind::Primitive("bytes");
             return self.state.finish(TypeProbeResult::Kind(kind, visitor, output_type));
         }
         // User code may see the sample if the visitor's output is converted to another type, or if
@@ -316,6 +356,11 @@ impl<'a> TracingDeserializer<'a> {
         };
         ElementSupplier { state: self.state, remaining: count, path }
     }
+}
+
+/// Returns the name of `T`, given the name of `Option<T>`.
+fn option_content(rust_type: Name) -> Option<Name> {
+    rust_type.strip_prefix("core::option::Option<")?.strip_suffix('>')
 }
 
 fn visitor_type_names<'de, V: Visitor<'de>>() -> (Name, Name) {
@@ -380,7 +425,8 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         self.on_kind(SerdeKind::Optional, visitor_type_names::<V>())?;
         match self.path {
             Some([_, rest @ ..]) => {
-                visitor.visit_some(TracingDeserializer::new(self.state, Some(rest), ""))
+                let inner = option_content(type_name::<V::Value>()).unwrap_or_default();
+                visitor.visit_some(TracingDeserializer::new(self.state, Some(rest), inner))
             }
             _ => visitor.visit_none(),
         }

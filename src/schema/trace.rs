@@ -60,10 +60,36 @@ impl Schema {
     }
 
     pub(super) fn trace<T: DeserializeOwned>(panic_aborts: bool) -> Self {
-        let deserialize_root =
-            |state: &mut TracerState, path: &[PathStep]| drop(deserialize_at::<T>(state, path));
-        SchemaTracer::new(&deserialize_root, panic_aborts).trace()
+        SchemaTracer::new(&probe_at::<T>, panic_aborts).trace()
     }
+}
+
+/// How much a type's schema reveals about what its `Deserialize` does to a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Transparency {
+    /// The tracer found only derived and well-known implementations.
+    Plain,
+    /// Part of the type runs application code, such as `try_from` or `deserialize_with`.
+    Custom,
+    /// Part of the type cannot be traced, as with `tag`, `untagged` or `flatten`.
+    Opaque,
+}
+
+impl Transparency {
+    pub(crate) fn of<T: DeserializeOwned>() -> Self {
+        let mut tracer = SchemaTracer::new(&probe_at::<T>, cfg!(not(panic = "unwind")));
+        if tracer.trace().has_opaque_type() {
+            Self::Opaque
+        } else if tracer.state.has_custom_code {
+            Self::Custom
+        } else {
+            Self::Plain
+        }
+    }
+}
+
+fn probe_at<T: DeserializeOwned>(state: &mut TracerState, path: &[PathStep]) {
+    deserialize_at::<T>(state, path);
 }
 
 /// Calls `T::deserialize` to run the current probe at `path`. Returns the value, if one was built.
@@ -103,9 +129,9 @@ impl<'a> SchemaTracer<'a> {
         Self { deserialize_root, state, path, visitors, schema_names, schema }
     }
 
-    fn trace(mut self) -> Schema {
+    fn trace(&mut self) -> Schema {
         let root = self.trace_current("");
-        Schema { root, ..self.schema }
+        Schema { root, ..std::mem::take(&mut self.schema) }
     }
 
     /// Runs a probe at the current path, retrying with different samples while the type rejects

@@ -5,3 +5,4 @@ pub(crate) mod metric;
 pub(crate) mod otel;
 pub(crate) mod process;
 pub(crate) mod trace_context;
+pub(crate) mod warn_once;

@@ -7,7 +7,7 @@
 //! A value *survives a round trip* if decoding its encoding yields an equal value. A value that is
 //! known not to, such as `Some(None)` in MessagePack, is rejected when it is encoded, because it
 //! would otherwise change silently. The error names the type, the field if it is known, and a
-//! remedy.
+//! remedy. `machine::value_check` covers the changes that depend on a type's `Deserialize`.
 
 pub(crate) mod downgrade;
 mod error_path;
@@ -78,13 +78,28 @@ const MSGPACK_PREFIX: [u8; 8] = *b"\xff6BMP\xff\xff\xff";
 const ERROR_MARKER: u8 = 0xc1;
 
 /// A value cannot be encoded, or does not survive a round trip.
+///
+/// The errors of [`write`] become [stored responses](error_placeholder), so their text affects the
+/// state hash and must not change.
 #[derive(Debug, thiserror::Error)]
-#[error("{} cannot be serialized as {encoding}: {reason}. {}", short_type_name(.name), remedy_message(*.encoding))]
+#[error("{} cannot be serialized as {encoding}: {reason}. {remedy}", short_type_name(.name))]
 pub(crate) struct EncodeError {
     /// The name of the value's Rust type.
     name: &'static str,
     encoding: Encoding,
     reason: String,
+    remedy: &'static str,
+}
+
+impl EncodeError {
+    /// Creates an error for the type called `name`. Its remedy lists the encoding's limitations.
+    pub(crate) fn new(name: &'static str, encoding: Encoding, reason: String) -> Self {
+        Self { name, encoding, reason, remedy: remedy_message(encoding) }
+    }
+
+    pub(crate) fn with_remedy(self, remedy: &'static str) -> Self {
+        Self { remedy, ..self }
+    }
 }
 
 impl From<EncodeError> for io::Error {
@@ -115,7 +130,8 @@ fn remedy_message(encoding: Encoding) -> &'static str {
     }
 }
 
-/// An application value that can be encoded once the cluster's encoding is known.
+/// A command or query that can be encoded once the cluster's encoding is known. Implemented in
+/// `machine::value_check`.
 pub(crate) trait Payload: Send + Sync {
     /// Encodes the value.
     fn encode(&self, encoding: Encoding) -> Result<Bytes, EncodeError>;
@@ -133,31 +149,10 @@ pub(crate) trait Payload: Send + Sync {
     }
 }
 
-impl<T: Serialize + DeserializeOwned + Send + Sync> Payload for T {
-    fn encode(&self, encoding: Encoding) -> Result<Bytes, EncodeError> {
-        write(self, encoding)
-    }
-}
-
 /// A command, with the application version that created it.
 pub(crate) struct VersionedCommand<'a, T> {
     pub(crate) command: &'a T,
     pub(crate) app_version: u32,
-}
-
-impl<T: Serialize + DeserializeOwned + Send + Sync> Payload for VersionedCommand<'_, T> {
-    fn encode(&self, encoding: Encoding) -> Result<Bytes, EncodeError> {
-        write(self.command, encoding)
-    }
-
-    fn app_version(&self) -> u32 {
-        self.app_version
-    }
-
-    fn matches_encoded(&self, bytes: &[u8]) -> bool {
-        let hash = |command: &T| digest(command, ListOrder::Ignored, usize::MAX).ok();
-        read(bytes).is_ok_and(|read| hash(&read) == hash(self.command))
-    }
 }
 
 /// Encodes a value for [`read`].
@@ -178,7 +173,7 @@ fn write_with_limit<T: Serialize + DeserializeOwned>(
     encoding: Encoding,
     nesting: NestingLimit,
 ) -> Result<Bytes, EncodeError> {
-    let to_error = |reason| EncodeError { name: std::any::type_name::<T>(), encoding, reason };
+    let to_error = |reason| EncodeError::new(std::any::type_name::<T>(), encoding, reason);
     // Scan first, to catch nesting that would overflow the encoder's stack.
     let risks =
         scan_risks(value, nesting.depth_max(encoding)).map_err(|e| to_error(e.to_string()))?;
@@ -223,7 +218,7 @@ pub(crate) fn check_row<T: Serialize + DeserializeOwned>(
 /// Hashes a value. Equal values have equal hashes, unless they contain a `HashSet`. `encoding` only
 /// selects the nesting limit, and does not affect the hash.
 pub(crate) fn hash_value<T: Serialize>(value: &T, encoding: Encoding) -> Result<u64, EncodeError> {
-    let to_error = |reason| EncodeError { name: std::any::type_name::<T>(), encoding, reason };
+    let to_error = |reason| EncodeError::new(std::any::type_name::<T>(), encoding, reason);
     digest(value, ListOrder::Significant, NestingLimit::Message.depth_max(encoding))
         .map_err(|e| to_error(e.to_string()))
 }
@@ -497,7 +492,7 @@ pub(crate) fn field_hashes_with_limit<T: Serialize>(
     encoding: Encoding,
     nesting: NestingLimit,
 ) -> Result<FieldHashes, EncodeError> {
-    let to_error = |reason| EncodeError { name: std::any::type_name::<T>(), encoding, reason };
+    let to_error = |reason| EncodeError::new(std::any::type_name::<T>(), encoding, reason);
     hasher::field_hashes(state, nesting.depth_max(encoding))
         .map_err(|error| to_error(error.to_string()))
 }
@@ -511,8 +506,7 @@ pub(crate) fn check_round_trip<T: Serialize>(
     match original_hashes.difference(&field_hashes(decoded, encoding)?) {
         None => Ok(()),
         Some(field) => {
-            let (name, reason) = (std::any::type_name::<T>(), mismatch_message(&field));
-            Err(EncodeError { name, encoding, reason })
+            Err(EncodeError::new(std::any::type_name::<T>(), encoding, mismatch_message(&field)))
         }
     }
 }

@@ -26,6 +26,7 @@ mod key_check;
 mod layers;
 mod memtable;
 mod merge;
+mod rejected_row;
 mod serde_impl;
 mod serde_mode;
 mod store;
@@ -55,6 +56,7 @@ use crate::{
         self, EncodeError, Encoding, NestingLimit,
         hasher::{self, ListOrder, MapDigest},
     },
+    machine::value_check,
     runtime::yield_thread,
 };
 
@@ -166,12 +168,11 @@ impl<V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> ErasedValu
         encoding: Encoding,
         nesting: NestingLimit,
     ) -> Result<Vec<u8>, EncodeError> {
-        with_plain_mode(|| payload::write_row(self, encoding, nesting))
+        with_plain_mode(|| value_check::write_row(self, encoding, nesting))
     }
 }
 
-/// Clones or decodes a row's value. Checkpoints verify that rows can be decoded, so this panics
-/// only if a later application version has changed the type.
+/// Clones or decodes a row's value. Panics if a stored row cannot be decoded.
 fn decode_value<V: Clone + DeserializeOwned + 'static>(row_value: &RowValue) -> V {
     match row_value {
         RowValue::InMemory(value) => {
@@ -181,7 +182,9 @@ fn decode_value<V: Clone + DeserializeOwned + 'static>(row_value: &RowValue) -> 
         RowValue::OnDisk(row) => {
             with_plain_mode(|| payload::read_row(row.value())).unwrap_or_else(|error| {
                 panic!(
-                    "failed to decode a table row; the row type has changed incompatibly: {error}"
+                    "a stored table row is intact, but its type's `Deserialize` rejects it: {error}. \
+                     Deploy a version whose row type accepts the row; see \
+                     docs/tables.md#rows-that-cannot-be-read-back"
                 )
             })
         }

@@ -19,8 +19,8 @@ use serde::{
 use super::{
     Table, hash_and_size, key,
     layers::TableLayers,
-    memtable::ErasedValue,
     read_lock,
+    rejected_row::{self, describe_key},
     serde_mode::{self, SerdeMode},
     store::{self, TableStore},
 };
@@ -29,6 +29,7 @@ use crate::{
         self, Encoding, NestingLimit,
         hasher::{ListOrder, MapDigest},
     },
+    machine::value_check,
     schema,
 };
 
@@ -67,7 +68,7 @@ where
                 // Key the table by the address of the live table that it was frozen from, or else
                 // by its own. All clones of one frozen table then get one ID, and are stored once.
                 let identity = layers.identity(Arc::as_ptr(&self.layers).addr());
-                TableRepr::Id(writer.register_table(identity, &layers, encoding))
+                TableRepr::Id(writer.register_table(identity, &layers, encoding, describe_key::<K>))
             }
             SerdeMode::Hashing(order, _) => TableRepr::Hash(*order),
             SerdeMode::Fingerprinting => {
@@ -89,8 +90,14 @@ where
             TableRepr::Fingerprint(digest) => digest.serialize(serializer),
             TableRepr::Map(rows_max) => self.write_map(serializer, rows_max, |_| Ok(())),
             TableRepr::CheckedMap => self.write_map(serializer, usize::MAX, |entry| {
-                serde_mode::with_plain_mode(|| payload::check_row(entry, encoding))
-                    .map_err(ser::Error::custom)
+                let checked = serde_mode::with_plain_mode(|| {
+                    payload::check_row(entry, encoding)?;
+                    value_check::check_exported_row(&entry.1, encoding)
+                });
+                checked.map_err(|cause| {
+                    let key = key::encode(&entry.0).unwrap_or_default();
+                    ser::Error::custom(rejected_row::report(&describe_key::<K>(&key), &cause))
+                })
             }),
         }
     }
@@ -260,8 +267,9 @@ where
         let imported = store.import_table(|insert| {
             deserializer.deserialize_map(RowVisitor(&mut |key: K, value: V| {
                 let bytes = key::encode(&key).map_err(|e| e.to_string())?;
-                let row =
-                    value.encode_value(encoding, NestingLimit::State).map_err(|e| e.to_string())?;
+                // Skip `value_check`, which must not keep a node from loading a snapshot.
+                let row = payload::write_row(&value, encoding, NestingLimit::State)
+                    .map_err(|e| e.to_string())?;
                 hash_sum = hash_sum.wrapping_add(Self::row_hash(&bytes, &value));
                 let row = store::encode_row(&bytes, &row);
                 insert(bytes, row).map_err(|e| e.to_string())

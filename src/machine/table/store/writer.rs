@@ -20,11 +20,12 @@ use super::{
     space::{Precision, SpaceEstimate},
 };
 use crate::{
-    encoding::payload::{EncodeError, Encoding, NestingLimit},
+    encoding::payload::{Encoding, NestingLimit},
     machine::table::{
         layers::{TableLayers, TableVersion},
         memtable::{ErasedValue, KeyRange},
         merge::RowValue,
+        rejected_row::{self, DescribeKey},
     },
     runtime::yield_thread,
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -53,6 +54,7 @@ struct TableWrite {
     layers: TableLayers,
     encoding: Encoding,
     nesting: NestingLimit,
+    describe_key: DescribeKey,
     table_id: u64,
     /// Whether the table must be written in full, because it builds on no table in the file.
     needs_full_rewrite: bool,
@@ -84,6 +86,7 @@ impl CheckpointWriter {
         identity: usize,
         layers: &TableLayers,
         encoding: Encoding,
+        describe_key: DescribeKey,
     ) -> u64 {
         // A placeholder comes from decoding the state to verify it. It has an ID but no rows.
         if let Some(table_id) = layers.placeholder_id.or(self.assigned_ids.get(&identity).copied())
@@ -107,6 +110,7 @@ impl CheckpointWriter {
             layers: layers.clone(),
             encoding,
             nesting: self.nesting,
+            describe_key,
             table_id,
             needs_full_rewrite,
         });
@@ -126,7 +130,7 @@ impl CheckpointWriter {
                 TableWriteError::ShuttingDown => {
                     CheckpointError::Recoverable(io::Error::other("the node was shut down"))
                 }
-                TableWriteError::Encode(cause) => CheckpointError::Recoverable(cause.into()),
+                TableWriteError::Encode(cause) => CheckpointError::Recoverable(cause),
                 TableWriteError::Disk(error) => CheckpointError::Fatal(store.mark_failed(error)),
             })?;
         store.free_pages().on_checkpoint(estimate);
@@ -177,7 +181,7 @@ impl CheckpointError {
 enum TableWriteError {
     /// The node is shutting down.
     ShuttingDown,
-    Encode(EncodeError),
+    Encode(io::Error),
     Disk(redb::Error),
 }
 
@@ -242,6 +246,7 @@ fn write_table(
         value
             .encode_value(encoding, pending.nesting)
             .map(|value| encode_row(key, &value))
+            .map_err(|cause| rejected_row::report(&(pending.describe_key)(key), &cause))
             .map_err(TableWriteError::Encode)
     };
     if pending.needs_full_rewrite {
