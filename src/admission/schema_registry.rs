@@ -29,7 +29,7 @@ use crate::{
     encoding::{codec::CodecError, payload},
     error::{Error, StartError},
     error_code::ErrorCode,
-    machine::erased::MachineVtable,
+    machine::erased::{MachineVtable, catch_panic},
     runtime::{
         Runtime,
         sync::{Mutex, MutexGuard},
@@ -38,6 +38,7 @@ use crate::{
         Schema,
         app_schema::{AppSchema, fingerprint, from_bytes, to_bytes},
         history::{Readability, SchemaHistory, StoredSchemaComparison},
+        stored_values::{self, StoredValueError},
     },
     storage::{Disk, markers},
     telemetry::warn_once::warn_once,
@@ -67,9 +68,10 @@ impl StartupSchemaCheck {
         Ok(Self { machine, history_changed: history != stored, history, comparison })
     }
 
-    /// Configures `applier` to ignore removed fields when it loads a state.
+    /// Configures the checks that `applier` runs when it loads a state.
     pub(crate) fn configure_applier(&self, applier: Applier) -> Applier {
-        applier.with_removed_fields(self.history.retired.removed_fields.clone())
+        let applier = applier.with_removed_fields(self.history.retired.removed_fields.clone());
+        if self.comparison.trusts_state_values { applier.trusting_stored_values() } else { applier }
     }
 
     /// Whether the logged commands must be passed to [`check`](Self::check).
@@ -89,7 +91,29 @@ impl StartupSchemaCheck {
         }
         self.comparison
             .rejection_reason((self.machine.app_schema)(), command)
+            .or_else(|| self.find_renamed_field(command?))
             .map_or(Ok(()), |reason| Err(markers::incompatible_schema_error(disk, reason)))
+    }
+
+    /// Describes a field of a logged command that was renamed where the schema cannot show it.
+    fn find_renamed_field(&self, command: &[u8]) -> Option<String> {
+        if !self.comparison.checks_command_values {
+            return None;
+        }
+
+        let reencode = |command: &[u8]| {
+            let command = payload::with_msgpack_prefix(command);
+            let bytes = catch_panic(|| (self.machine.reencode_command)(&command))?;
+            let bytes = bytes.map_err(|error| error.to_string())?;
+            Ok(payload::strip_msgpack_prefix(&bytes).unwrap_or_default().to_vec())
+        };
+        let command = payload::strip_msgpack_prefix(command)?;
+        let may_lose = &self.history.retired.removed_fields;
+        match stored_values::check("a logged command", command, &reencode, may_lose) {
+            Err(StoredValueError::Renamed(reason)) => Some(reason),
+            // Replay reports a command that cannot be decoded.
+            Ok(()) | Err(StoredValueError::Undecodable(_)) => None,
+        }
     }
 
     /// Fails if this application version is older than `agreed_version`, which the members have
@@ -125,6 +149,8 @@ impl StartupSchemaCheck {
                  state from those members"
             );
         }
+        log_opaque_parts(self.machine);
+
         let registry = SchemaRegistry {
             local: (self.machine.app_schema)(),
             machine: self.machine,
@@ -138,6 +164,18 @@ impl StartupSchemaCheck {
         };
         registry.update_schemas_differ(&registry.history());
         Ok(Arc::new(registry))
+    }
+}
+
+/// Names the types whose changes are checked only if the application version increases.
+fn log_opaque_parts(machine: MachineVtable) {
+    let parts = Vec::from_iter((machine.app_schema)().opaque_parts());
+    if !parts.is_empty() {
+        tracing::info!(
+            "the schema check cannot inspect {}. Increase `StateMachine::RELEASE` whenever you \
+             change anything inside, even to add a field; see docs/upgrades.md#opaque-types",
+            parts.join(", ")
+        );
     }
 }
 

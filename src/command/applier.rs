@@ -39,13 +39,16 @@ use super::{
     key_expiry::{ExpiryIndex, KeyRetention},
     proposal::{Proposal, ProposalKind},
     session::{DedupResult, KeyEviction, SessionTable},
+    stored_state,
     trailer::{IncompatibleState, StateTrailer},
     version::{ClusterVersion, too_old_reason},
 };
 use crate::{
     encoding::{
         codec::{self, CodecError},
-        payload::{Encoding, SKIPPED_RESPONSE, hasher, observed_schema::SchemaSummary},
+        payload::{
+            Encoding, SKIPPED_RESPONSE, hasher, observed_schema::SchemaSummary, sampler::Sampler,
+        },
     },
     error::{
         Error, overloaded,
@@ -262,6 +265,12 @@ impl Applier {
     /// Allows loaded states to contain these fields, which were deliberately removed.
     pub(crate) fn with_removed_fields(mut self, removed_fields: BTreeSet<String>) -> Self {
         self.trailer.removed_fields = Arc::new(removed_fields);
+        self
+    }
+
+    /// Loads states without checking their values for renamed fields.
+    pub(crate) fn trusting_stored_values(mut self) -> Self {
+        self.trailer.trusts_values = true;
         self
     }
 
@@ -637,14 +646,20 @@ impl Applier {
         self.version.or(has_applied.then_some(ClusterVersion::LEGACY))
     }
 
+    /// Returns the application version that the members had agreed on in `version`.
+    fn agreed_app_version(&self, version: ClusterVersion) -> u32 {
+        // Strong mode stores the application version as it is. Eventual mode stores it plus one,
+        // with 0 for "not agreed".
+        if self.is_eventual() {
+            version.agreed_app_version().unwrap_or(0)
+        } else {
+            version.app_version
+        }
+    }
+
     /// Fails if this binary's application version is older than the cluster's.
     fn check_app_version(&self, version: ClusterVersion) -> Result<(), CodecError> {
-        // `initial_app_version` is `None` in strong mode, which stores the application version as
-        // it is. Eventual mode stores it plus one, with 0 for "not agreed".
-        let agreed = match self.initial_app_version {
-            None => version.app_version,
-            Some(_) => version.agreed_app_version().unwrap_or(0),
-        };
+        let agreed = self.agreed_app_version(version);
         // This is not an encoding failure. Callers expect a `CodecError`, and `Unencodable` is the
         // only variant that displays `reason` verbatim.
         too_old_reason(agreed, self.machine.app_version())
@@ -858,10 +873,23 @@ impl Applier {
             (self.fencing_token, self.learner_ids) = (fencing_token, Arc::new(learners));
             return Ok(());
         }
-        let encoding = version.unwrap_or(ClusterVersion::LEGACY).encoding;
-        let machine = self.machine.read(encoding, input)?;
+
+        let saved_version = version.unwrap_or(ClusterVersion::LEGACY);
+        let encoding = saved_version.encoding;
+        let checks_values = !self.trailer.trusts_values
+            && encoding == Encoding::MessagePack
+            && self.agreed_app_version(saved_version) < self.machine.app_version();
+        let (machine, sample) = if checks_values {
+            let mut sampler = Sampler::new(input, stored_state::SAMPLE_BYTES);
+            (self.machine.read(encoding, &mut sampler)?, Some(sampler.into_sample()))
+        } else {
+            (self.machine.read(encoding, input)?, None)
+        };
+
         // `fingerprints` are the hashes of the commands that used each idempotency key.
-        let (trailer, fingerprints) = self.trailer.read(&*machine, encoding, input)?;
+        let (trailer, fingerprints) =
+            self.trailer.read(&*machine, sample.as_deref(), encoding, input)?;
+
         (self.machine, self.trailer) = (machine, trailer);
         self.clones = self.clones.successor();
         self.start_clone_check();

@@ -27,6 +27,7 @@ pub(crate) mod seq_map;
 pub(crate) mod session;
 pub(crate) mod state_hash;
 pub(crate) mod state_monitor;
+mod stored_state;
 #[cfg(test)]
 pub(crate) mod test_machine;
 pub(crate) mod trailer;

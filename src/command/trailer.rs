@@ -17,6 +17,7 @@ use std::{
     sync::Arc,
 };
 
+use super::stored_state;
 use crate::{
     encoding::{codec, payload::Encoding},
     machine::{erased::DynStateMachine, table},
@@ -36,6 +37,8 @@ const FINGERPRINTS_TAG: [u8; 8] = *b"keyed\xff\xff\xff";
 pub(super) struct StateTrailer {
     /// Fields that this node knows to have been removed deliberately.
     pub(super) removed_fields: Arc<BTreeSet<String>>,
+    /// Whether states are loaded without the check in [`stored_state`].
+    pub(super) trusts_values: bool,
     /// Earlier schemas in which table rows may still be stored.
     row_schemas: Arc<Vec<Schema>>,
 }
@@ -43,7 +46,7 @@ pub(super) struct StateTrailer {
 impl StateTrailer {
     /// Returns the trailer for a state that has no table rows yet.
     pub(super) fn without_row_schemas(&self) -> Self {
-        Self { removed_fields: self.removed_fields.clone(), row_schemas: Arc::default() }
+        Self { row_schemas: Arc::default(), ..self.clone() }
     }
 
     /// Writes the sections that follow the serialized `machine`.
@@ -66,12 +69,14 @@ impl StateTrailer {
     }
 
     /// Reads and checks the trailer after `machine`. Also returns the command fingerprints.
+    /// `sample` holds the state's saved values, if they are to be checked too.
     ///
     /// # Errors
     /// Fails if the state belongs to another state machine, or this version would lose data.
     pub(super) fn read(
         &self,
         machine: &dyn DynStateMachine,
+        sample: Option<&[u8]>,
         encoding: Encoding,
         input: &mut dyn Read,
     ) -> io::Result<(Self, Vec<u64>)> {
@@ -94,6 +99,8 @@ impl StateTrailer {
         else {
             return Ok((self.without_row_schemas(), fingerprints));
         };
+
+        let is_comparable = writer_schema.is_comparable_with(machine.app_schema());
         let StateCompatibility { row_schemas, row_error, ignored_fields } = writer_schema
             .check_reader(
                 machine.app_schema(),
@@ -116,13 +123,14 @@ impl StateTrailer {
             catch_unwind(AssertUnwindSafe(|| machine.digest()))
                 .map_err(|_panic| incompatible(row_error))??;
         }
-        Ok((
-            Self {
-                removed_fields: self.removed_fields.clone(),
-                row_schemas: Arc::new(row_schemas),
-            },
-            fingerprints,
-        ))
+
+        if !is_comparable && let Some(sample) = sample {
+            let may_lose = &*self.removed_fields | &machine.app_schema().may_lose;
+            if let Some(reason) = stored_state::rejection_reason(machine, sample, &may_lose) {
+                return Err(incompatible(reason));
+            }
+        }
+        Ok((Self { row_schemas: Arc::new(row_schemas), ..self.clone() }, fingerprints))
     }
 }
 

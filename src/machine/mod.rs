@@ -261,7 +261,8 @@ pub trait StateMachine:
     /// was created with.
     const ENCODING: Encoding = Encoding::MessagePack;
 
-    /// The application version. Increment it when the behaviour of `apply` changes. See
+    /// The application version. Increment it when the behaviour of `apply` changes, and when you
+    /// change anything inside a type that uses serde's `tag`, `untagged` or `flatten`. See
     /// [`docs/upgrades.md`] for rolling upgrades.
     ///
     /// [`docs/upgrades.md`]: https://docs.rs/crate/sixbells/latest/source/docs/upgrades.md

@@ -75,6 +75,20 @@ impl AppSchema {
         }
     }
 
+    /// Describes the parts of the command, query and state types that the tracer cannot inspect.
+    pub(crate) fn opaque_parts(&self) -> BTreeSet<String> {
+        let mut parts = BTreeSet::new();
+        for (role, schema) in
+            [("command", &self.command), ("query", &self.query), ("state", &self.state)]
+        {
+            parts.extend(schema.unseen().iter().map(|path| match path.as_str() {
+                "" => format!("the {role} type"),
+                path => format!("`{path}`"),
+            }));
+        }
+        parts
+    }
+
     /// Returns a hash of the command, query and state schemas. It excludes the version number.
     pub(super) fn id(&self) -> u64 {
         fingerprint(&(self.fingerprints, &self.query))
@@ -134,6 +148,11 @@ pub(crate) struct StateCompatibility {
 }
 
 impl WriterSchema {
+    /// Whether [`check_reader`](Self::check_reader) can see all of both state types.
+    pub(crate) fn is_comparable_with(&self, reader: &AppSchema) -> bool {
+        !self.state.has_opaque_type() && !reader.state.has_opaque_type()
+    }
+
     /// Checks that `reader` can open the saved state. Deliberately removed fields are exempt.
     /// `keeps_rows` means that table rows remain on disk without being decoded and rewritten.
     ///

@@ -68,12 +68,19 @@ pub(crate) struct StoredSchemaComparison {
     /// Command fields that only the previous version read. Replay would drop them, so no command in
     /// the log may set them.
     unsupported_fields: BTreeSet<String>,
+    /// Whether the version has increased, and the command schemas are too opaque to compare.
+    pub(crate) checks_command_values: bool,
+    /// Whether the saved state's values need no check, because the version has not increased or
+    /// the state schemas are comparable. An unchanged program must always reopen its data.
+    pub(crate) trusts_state_values: bool,
 }
 
 impl StoredSchemaComparison {
     /// Whether the caller has to scan the log.
     pub(crate) fn needs_log_scan(&self) -> bool {
-        self.rejection.is_some() || !self.unsupported_fields.is_empty()
+        self.rejection.is_some()
+            || !self.unsupported_fields.is_empty()
+            || self.checks_command_values
     }
 
     /// Returns why this version must not start on a directory with MessagePack commands: either its
@@ -104,6 +111,15 @@ impl SchemaHistory {
     /// Records the application version that is starting, and returns the checks it must pass. For
     /// an upgrade, it also retires the previous schemas and the fields that the upgrade removes.
     pub(crate) fn record_start(&mut self, current: &AppSchema) -> StoredSchemaComparison {
+        let mut comparison = StoredSchemaComparison::default();
+        if let Some(previous) = &self.last_started {
+            let is_newer = current.app_version > previous.app_version;
+            comparison.checks_command_values = is_newer
+                && (current.command.has_opaque_type() || previous.command.has_opaque_type());
+            comparison.trusts_state_values =
+                !is_newer || !(current.state.has_opaque_type() || previous.state.has_opaque_type());
+        }
+
         let previous =
             self.last_started.replace(current.clone()).filter(|previous| previous != current);
         self.record_app_version(
@@ -123,9 +139,9 @@ impl SchemaHistory {
         removed_fields.extend(current.may_lose.iter().cloned());
         let Some(previous) = previous else {
             // This is the first start, or the version and its schemas are unchanged.
-            return StoredSchemaComparison::default();
+            return comparison;
         };
-        let mut comparison = StoredSchemaComparison::default();
+
         // A schema can change without a new version number, so also recognize a superseded schema.
         let is_rollback = current.app_version < previous.app_version
             || current.app_version == previous.app_version

@@ -11,11 +11,12 @@
 //! | `trace`, `probe` | Derive a schema from a type's `Deserialize` implementation |
 //! | `compare` | Lists the differences between two schemas |
 //! | `rules` | Decides which differences make stored data unsafe to open |
+//! | `stored_values` | Applies those rules to the stored values of opaque types |
 //! | `value` | Finds the parts of one command or query that a schema would ignore |
 //! | `variant` | Names the enum variant of an encoded value |
 //! | `app_schema`, `history` | The schemas of one application version, and their history |
 //!
-//! A type that cannot be traced becomes [`Type::Any`] and never causes a rejection. The checks
+//! A type that cannot be traced is *opaque*, and becomes [`Type::Any`] in a schema. The checks
 //! apply only to MessagePack, because bincode has no field names. This module does no I/O.
 
 pub(crate) mod app_schema;
@@ -23,6 +24,7 @@ mod compare;
 pub(crate) mod history;
 mod probe;
 mod rules;
+pub(crate) mod stored_values;
 #[cfg(test)]
 mod tests;
 mod trace;

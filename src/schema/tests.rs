@@ -324,3 +324,16 @@ fn table_key_may_only_append_variants() {
     assert!(!is_same::<Table<String, u8>, Table<std::net::IpAddr, u8>>());
     assert!(is_same::<BTreeMap<u32, u8>, Table<u64, u8>>());
 }
+
+/// An unchanged program must reopen its data, even if an earlier upgrade has left old fields in it.
+#[test]
+fn stored_values_are_checked_only_when_the_version_increases() {
+    let mut history = SchemaHistory::default();
+    history.record_start(&app_schema::<serde_json::Value>(1, &[]));
+
+    for (release, is_checked) in [(1, false), (2, true), (2, false), (1, false)] {
+        let comparison = history.record_start(&app_schema::<serde_json::Value>(release, &[]));
+        assert_eq!(comparison.checks_command_values, is_checked, "release {release}");
+        assert_eq!(comparison.trusts_state_values, !is_checked, "release {release}");
+    }
+}

@@ -41,7 +41,7 @@ pub(crate) struct IgnoredField {
 }
 
 /// The byte with which `IgnoredField::mask_in` overwrites a field's name.
-const MASK_BYTE: u8 = b'?';
+pub(super) const MASK_BYTE: u8 = b'?';
 
 /// A value with more distinct unknown fields than this is reported as undecodable.
 const IGNORED_FIELDS_MAX: usize = 64;
@@ -92,7 +92,7 @@ struct ValueChecker<'a> {
 }
 
 /// Truncates and escapes an untrusted name for use in a message.
-fn sanitize_name(bytes: &[u8]) -> String {
+pub(super) fn sanitize_name(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes)
         .chars()
         .take(NAME_CHARS_MAX)

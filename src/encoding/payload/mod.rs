@@ -16,6 +16,7 @@ mod hash_sets;
 pub(crate) mod hasher;
 mod msgpack;
 pub(crate) mod observed_schema;
+pub(crate) mod sampler;
 
 use std::{cell::RefCell, fmt, io};
 
@@ -356,13 +357,23 @@ pub(crate) fn read_row<T: DeserializeOwned>(row: &[u8]) -> Result<T, CodecError>
     }
 }
 
+/// Returns the raw MessagePack of a row from [`write_row`], or `None` for bincode.
+pub(crate) fn strip_row_tag(row: &[u8]) -> Option<&[u8]> {
+    row.strip_prefix(&[ROW_TAG_MSGPACK])
+}
+
+/// Decodes the raw MessagePack of a row, and encodes the result again.
+pub(crate) fn reencode_row<T: Serialize + DeserializeOwned>(row: &[u8]) -> Result<Vec<u8>, String> {
+    let value: T = msgpack::read_with_limit(row, NestingLimit::State)?;
+    Ok(to_msgpack(&value)?[MSGPACK_PREFIX.len()..].to_vec())
+}
+
 /// The first byte of a table row that is encoded with bincode.
 const ROW_TAG_BINCODE: u8 = 1;
 /// The first byte of a table row that is encoded with MessagePack.
 const ROW_TAG_MSGPACK: u8 = 2;
 
 /// Adds the payload prefix to raw MessagePack.
-#[cfg(any(test, feature = "plant"))]
 pub(crate) fn with_msgpack_prefix(value: &[u8]) -> Vec<u8> {
     [&MSGPACK_PREFIX, value].concat()
 }

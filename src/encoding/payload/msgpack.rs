@@ -169,6 +169,17 @@ pub(crate) enum Token<'a> {
     Map(usize),
 }
 
+impl Token<'_> {
+    /// The number of values that belong to this header. A map's keys and values count separately.
+    pub(crate) fn item_count(self) -> usize {
+        match self {
+            Token::List(len) => len,
+            Token::Map(len) => len.saturating_mul(2),
+            _ => 0,
+        }
+    }
+}
+
 /// Parses the first token and returns the remaining input.
 pub(crate) fn next_token(bytes: &[u8]) -> Option<(Token<'_>, &[u8])> {
     let (&marker, rest) = bytes.split_first()?;

@@ -30,6 +30,7 @@ mod rejected_row;
 mod serde_impl;
 mod serde_mode;
 mod store;
+mod stored_rows;
 #[cfg(test)]
 mod tests;
 
@@ -65,11 +66,13 @@ pub(crate) use self::{
     export::WithTableRows,
     layers::take_dirty_bytes,
     serde_mode::{
-        FrozenTables, is_opening_checkpoint, nesting_limit, with_cached_hashes, with_cloned_tables,
-        with_empty_clones, with_fingerprints, with_sampled_rows, with_tables_as_maps,
-        with_tables_hashed, without_loading_rows,
+        FrozenTables, is_opening_checkpoint, listing_stored_rows, nesting_limit,
+        with_cached_hashes, with_cloned_tables, with_empty_clones, with_fingerprints,
+        with_reopened_tables, with_sampled_rows, with_tables_as_maps, with_tables_hashed,
+        without_loading_rows,
     },
     store::{CheckpointHeader, ScrubCursor, StoredCheckpoint, TableStore},
+    stored_rows::StoredRows,
 };
 pub use self::{
     entry::{Entry, ValueMut},

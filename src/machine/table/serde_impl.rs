@@ -23,6 +23,7 @@ use super::{
     rejected_row::{self, describe_key},
     serde_mode::{self, SerdeMode},
     store::{self, TableStore},
+    stored_rows::StoredRows,
 };
 use crate::{
     encoding::payload::{
@@ -79,6 +80,10 @@ where
             SerdeMode::Copying(tables) => {
                 tables.push(read_lock(&self.layers).clone());
                 TableRepr::Id(tables.len() as u64 - 1)
+            }
+            SerdeMode::Listing(tables) if read_lock(&self.layers).disk_rows.is_some() => {
+                tables.push(StoredRows::new::<V>(read_lock(&self.layers).clone()));
+                TableRepr::Id(0)
             }
             SerdeMode::Sampling(rows) => TableRepr::Map(*rows),
             SerdeMode::Exporting => TableRepr::CheckedMap,

@@ -17,6 +17,7 @@ use super::{
     checkpointer::TableImport,
     layers::TableLayers,
     store::{CheckpointWriter, TableStore},
+    stored_rows::StoredRows,
 };
 use crate::encoding::payload::{NestingLimit, hasher::ListOrder};
 
@@ -52,6 +53,8 @@ pub(super) enum SerdeMode {
     /// A table serializes as an index into this list, and deserializes as a clone of that entry. A
     /// state can then be deep-copied by a serde round trip without encoding any rows.
     Copying(Vec<TableLayers>),
+    /// A table with rows on disk is added to this list, and serializes as a dummy ID.
+    Listing(Vec<StoredRows>),
 }
 
 /// The tables found while cloning a state for a checkpoint.
@@ -153,6 +156,24 @@ pub(crate) fn with_empty_clones<T>(work: impl FnOnce() -> T) -> T {
 /// Runs a serialization round trip that clones tables instead of encoding their rows.
 pub(crate) fn with_cloned_tables<T>(work: impl FnOnce() -> T) -> T {
     with_mode(SerdeMode::Copying(Vec::new()), work).0
+}
+
+/// Runs `work`, which decodes the state that this thread is loading once more. It opens the same
+/// checkpoint, if any, and writes no rows to disk.
+pub(crate) fn with_reopened_tables<T>(work: impl FnOnce() -> T) -> T {
+    let mode = access_mode(|mode| match mode {
+        SerdeMode::Opening(store, _) => SerdeMode::Opening(store.clone(), BTreeSet::new()),
+        _ => SerdeMode::Plain,
+    });
+    with_mode(mode, work).0
+}
+
+/// Runs `work`, which serializes a state, and returns the on-disk tables instead of reading them.
+pub(crate) fn listing_stored_rows<T>(work: impl FnOnce() -> T) -> (T, Vec<StoredRows>) {
+    match with_mode(SerdeMode::Listing(Vec::new()), work) {
+        (result, SerdeMode::Listing(tables)) => (result, tables),
+        (result, _) => (result, Vec::new()),
+    }
 }
 
 /// Runs `work` with each table truncated to a sample of its rows.
