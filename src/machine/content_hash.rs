@@ -1,12 +1,12 @@
 //! Lets the test kit compare values by the rules that nodes use for their states.
 
-use std::io;
+use std::{fmt::Debug, io};
 
-use serde::Serialize;
+use serde::{Serialize, de::DeserializeOwned};
 
-use super::StateMachine;
+use super::{StateMachine, value_check};
 use crate::encoding::payload::{
-    self,
+    self, Encoding,
     field_hashes::{FieldHashes, in_field},
     hasher::{ListOrder, state_field_hashes},
 };
@@ -29,11 +29,33 @@ impl ContentHash {
     /// # Errors
     /// Fails if the state cannot be serialized or deserialized, or changes in the process.
     pub fn check_round_trip<S: StateMachine>(state: &S) -> io::Result<()> {
+        Self::decoded_copy(state).map(drop)
+    }
+
+    /// Returns the state that a node would load from a snapshot of `state`.
+    ///
+    /// # Errors
+    /// As [`check_round_trip`](Self::check_round_trip).
+    pub fn decoded_copy<S: StateMachine>(state: &S) -> io::Result<S> {
         let hashes = payload::field_hashes(state, S::ENCODING)?;
         let mut bytes = Vec::new();
         payload::write_state(state, S::ENCODING, &mut bytes)?;
         let decoded: S = payload::read_state(S::ENCODING, &mut &bytes[..])?;
-        Ok(payload::check_round_trip(&hashes, &decoded, S::ENCODING)?)
+        payload::check_round_trip(&hashes, &decoded, S::ENCODING)?;
+        Ok(decoded)
+    }
+
+    /// Checks that a request or its result can be sent. `role` names it in warnings.
+    ///
+    /// # Errors
+    /// Fails if the value cannot be read back, or would become another variant.
+    pub fn check_message<T: Debug + Serialize + DeserializeOwned + Send + Sync + 'static>(
+        role: &'static str,
+        message: &T,
+        encoding: Encoding,
+    ) -> io::Result<()> {
+        value_check::write_request(role, message, encoding)?;
+        Ok(())
     }
 
     /// Returns the hash of the whole value.

@@ -59,6 +59,8 @@
 //! - All replicas end in the same state. As in a real cluster, states are compared by their
 //!   serialized content, ignoring the order of maps and hash sets.
 //! - A clone of the state does not change when later commands are applied to the original.
+//! - Requests, results and the state can be serialized, and a node that loads a snapshot returns
+//!   the same results as one that does not.
 //! - Raft's safety properties hold.
 //! - The cluster becomes available again after all faults have healed.
 //!

@@ -305,18 +305,10 @@ fn check_state_type<S: StateMachine>(
     if !state_type::is_user_machine::<S>() {
         return None;
     }
-    let RunRecord { entries, order, traces, .. } = run_record;
-    // Other checks report an unknown operation or a panic.
-    let checked = catch_panic(|| {
-        state_type::check::<S>(|machine, after_step| {
-            let _ = replay(machine, entries, order, contexts, |state, describe_step| {
-                after_step(state, describe_step);
-                Ok(())
-            });
-        })
-    });
-    let (oracle, sentence) = checked.ok()??;
-    Some(Violation { oracle, at: traces.simulated, sentence })
+
+    // Other checks report a panic outside `apply`, `tick` and `query`.
+    let (oracle, sentence) = catch_panic(|| state_type::check(run_record, contexts)).ok()??;
+    Some(Violation { oracle, at: run_record.traces.simulated, sentence })
 }
 
 /// The former name of [`simulate`].
