@@ -117,8 +117,8 @@ use sixbells::StateMachine;
 use super::{
     campaign::seeds,
     cluster::upgrade::OldVersion,
-    nemesis::fault::Kind,
-    plan::{Plan, PlanConstraints, shrink::shrink},
+    nemesis::fault::{Fault, FaultTarget, Kind, PartitionShape},
+    plan::{Plan, PlanConstraints, Step, shrink::shrink},
     run::{RunResult, run_inspected},
     scenarios::rolling_upgrade::check_upgrade,
     summary::{Condition, Summary},
@@ -232,7 +232,8 @@ impl<S: StateMachine> Test<S> {
         self
     }
 
-    /// Selects the faults to inject. Default: a random subset for each seed.
+    /// Selects the faults to inject. Default: a random subset for each seed. The seeds also take
+    /// turns to add a power loss, a partition or clock skew.
     ///
     /// Every seed injects the selected faults frequently. The test fails if one of them does not
     /// fire in any seed.
@@ -285,7 +286,7 @@ impl<S: StateMachine> Test<S> {
                 Err(error) => panic!("SIXBELLS_PLAN: {error}"),
             }
         } else if let Some(seed) = env_u64("SIXBELLS_SEED") {
-            self.replay(&Plan::draw(seed, &self.constraints));
+            self.replay(&draw_plan(seed, &self.constraints));
         } else {
             let count = env_u64("SIXBELLS_SEEDS").unwrap_or(seeds.end.saturating_sub(seeds.start));
             self.sweep(seeds.start..seeds.start.saturating_add(count));
@@ -342,11 +343,11 @@ impl<S: StateMachine> Test<S> {
         let results = seeds::each(
             seeds,
             seeds::cores(),
-            |seed| failing_oracle(&Plan::draw(seed, &self.constraints)),
+            |seed| failing_oracle(&draw_plan(seed, &self.constraints)),
             |_, failure| failure.is_some(),
         );
         if let Some((seed, failure)) = results.iter().find(|(_, failure)| failure.is_some()) {
-            let first = Plan::draw(*seed, &self.constraints);
+            let first = draw_plan(*seed, &self.constraints);
             panic!(
                 "{}",
                 self.report(
@@ -416,6 +417,28 @@ impl<S: StateMachine> Test<S> {
             Err(error) => format!("{message}\nfailed to save the minimized plan: {error}"),
         }
     }
+}
+
+/// Generates the plan for `seed`. Unless the user has selected the faults, it also gets one of
+/// three basic faults, which a few random plans could all lack.
+fn draw_plan(seed: u64, constraints: &PlanConstraints) -> Plan {
+    let mut plan = Plan::draw(seed, constraints);
+    if constraints.insist {
+        return plan;
+    }
+
+    let (at, fault) = match seed % 3 {
+        0 => (plan.active / 2, Fault::Blackout),
+        1 => (plan.active / 2, Fault::Partition(PartitionShape::Halves(seed))),
+        // This fault needs a running node, so it precedes the random faults.
+        _ => (
+            Duration::from_millis(190).min(plan.active / 2),
+            Fault::WrongDate(FaultTarget::Follower(seed), Duration::from_secs(60)),
+        ),
+    };
+    plan.steps.push(Step { at, lasting: plan.active / 5, fault });
+    plan.steps.sort_by_key(|step| step.at);
+    plan
 }
 
 fn env_u64(variable: &str) -> Option<u64> {
