@@ -34,6 +34,7 @@ use crate::{
         payload::{Encoding, Payload, downgrade::DowngradedCommand},
     },
     error::Error,
+    error_code::ErrorCode,
     runtime::{BoxFuture, Instant, Runtime, sync::Mutex},
     transport::{
         Kind,
@@ -177,7 +178,9 @@ impl<R: Runtime> ClientCore<R> {
             if ends_at > self.uptime(deadline) {
                 return R::timeout_at(deadline, discovery).await.unwrap_or_else(|_elapsed| {
                     let reason = format!("cluster discovery {TIMEOUT_PREFIX}deadline");
-                    Err(last_error.unwrap_or(Error::Unavailable(reason)))
+                    Err(last_error
+                        .unwrap_or(Error::Unavailable(reason))
+                        .or_code(ErrorCode::Deadline))
                 });
             }
             match discovery.await {

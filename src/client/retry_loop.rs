@@ -36,7 +36,7 @@ use super::{
 use crate::{
     compat::protocol_version,
     config::mode::Mode,
-    error::{Error, overloaded},
+    error::{Error, expired},
     error_code::ErrorCode,
     runtime::{BoxFuture, Instant, Runtime},
     test_hooks::buggify::{self, BuggifyPoint},
@@ -97,9 +97,12 @@ impl AttemptErrors {
             // An operator skipped the command because it panics. All attempts are deduplicated to
             // that outcome, so none of them took effect.
             (Some(error), _) if error.code() == ErrorCode::Skipped => error,
+            (Some(Error::NotLeader { .. }), Some(reason)) => {
+                Error::Unknown(reason).or_code(ErrorCode::NoLeader)
+            }
             (_, Some(reason)) => Error::Unknown(reason),
             (Some(definite), None) => definite,
-            (None, None) => overloaded("expired", "the deadline passed before the first attempt"),
+            (None, None) => expired("the deadline passed before the first attempt"),
         }
     }
 }
@@ -161,7 +164,17 @@ impl<R: Runtime> ClientCore<R> {
                 break;
             }
         }
-        Err(retry_state.map(|retry_state| retry_state.errors).unwrap_or_default().into_error())
+
+        let error = retry_state.map(|state| state.errors).unwrap_or_default().into_error();
+        // The loop gives up as much as one backoff before the deadline.
+        let is_out_of_time =
+            R::Instant::now() + self.config.backoff_cap + TIMER_RESOLUTION >= deadline;
+        Err(match error {
+            Error::Unknown(_) | Error::Unavailable(_) if is_out_of_time => {
+                error.or_code(ErrorCode::Deadline)
+            }
+            error => error,
+        })
     }
 
     fn new_retry_state<T>(&self, request: &ClientRequest<'_, T>) -> RetryState {

@@ -29,6 +29,7 @@ use super::{
 };
 use crate::{
     error::Error,
+    error_code::ErrorCode,
     runtime::{
         BoxFuture, Runtime,
         sync::{Mutex, MutexGuard},
@@ -89,7 +90,8 @@ impl ClientSession {
                 Err(Error::Unavailable(format!("could not open a session: {reason}")))
             }
             Ok(guard) => guard,
-            Err(_elapsed) => Err(Error::Unavailable("timed out opening a session".into())),
+            Err(_elapsed) => Err(Error::Unavailable("timed out opening a session".into())
+                .or_code(ErrorCode::Deadline)),
         }
     }
 

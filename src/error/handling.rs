@@ -57,11 +57,14 @@ impl Error {
     /// | Status | Meaning |
     /// |---|---|
     /// | 400, 403, 409, 410, 413, 422 | The request was rejected, and must be changed. |
-    /// | 500 | The service is misconfigured, or cannot deliver the result. |
+    /// | 500 | The service is misconfigured, its query panicked, or it cannot deliver the result. |
     /// | 503 | The request was not executed. Retry it later. |
     /// | 504 | The outcome is unknown. Retry a write only with the same idempotency key. |
     pub fn http_status(&self) -> u16 {
         match self.refusal() {
+            Some(_) if matches!(self.code(), ErrorCode::Panicked | ErrorCode::Unserializable) => {
+                500
+            }
             Some(Refusal::Invalid) => 400,
             Some(Refusal::Forbidden) => 403,
             Some(Refusal::OtherMembers) => 409,
@@ -72,6 +75,7 @@ impl Error {
             None => match self {
                 Error::TooLarge(_) => 413,
                 Error::Unknown(_) if !self.is_retryable() => 500,
+                Error::Stopped(coded) if suffix::has_read_marker(coded) => 503,
                 _ if self.is_definite() => 503,
                 _ => 504,
             },

@@ -140,6 +140,15 @@ impl Error {
     /// Returns the machine-readable cause, or [`ErrorCode::Unknown`] if nothing more is known than
     /// the variant says.
     pub fn code(&self) -> ErrorCode {
+        match self {
+            Error::NotLeader { .. } => ErrorCode::NoLeader,
+            Error::TooLarge(_) => ErrorCode::TooLarge,
+            _ => self.message_code(),
+        }
+    }
+
+    /// Returns the code that the variant's string carries.
+    fn message_code(&self) -> ErrorCode {
         // An older build sends no code, so infer the code from its message.
         let coded = self.raw_message().and_then(|string| suffix::split(string).1);
         coded.unwrap_or_else(|| match self {
@@ -153,7 +162,7 @@ impl Error {
     /// Returns the code and the bare message, without the text that `Display` adds.
     pub(crate) fn to_coded(&self) -> CodedError {
         let text = self.raw_message().map_or_else(|| self.to_string(), suffix::text);
-        self.code().with_message(text)
+        self.message_code().with_message(text)
     }
 
     /// Describes this error for use in a log line or inside another message.
@@ -205,6 +214,33 @@ impl Error {
         }
     }
 
+    /// Adds `code` to an error that has none.
+    pub(crate) fn or_code(mut self, code: ErrorCode) -> Self {
+        if code != ErrorCode::Unknown
+            && self.code() == ErrorCode::Unknown
+            && let Error::Overloaded(string)
+            | Error::Unavailable(string)
+            | Error::Unknown(string)
+            | Error::Stopped(string) = &mut self
+        {
+            *string = suffix::join(suffix::split(string).0, code);
+        }
+        self
+    }
+
+    /// Records that the failed request was a read, so that a stopped node leaves no outcome in
+    /// doubt.
+    pub(crate) fn of_read(self) -> Self {
+        let Error::Stopped(string) = &self else { return self };
+        let text = suffix::join_read_marker(suffix::split(string).0);
+        Error::from_coded(Error::Stopped, self.code().with_message(text))
+    }
+
+    /// Creates the rejection of a read whose query or closure panicked.
+    pub(crate) fn query_panicked(message: String) -> Self {
+        Error::refused(ErrorCode::Panicked, message)
+    }
+
     /// Appends the request ID to errors that `sixbells trace` can help to diagnose.
     pub(crate) fn with_request_id(self, request_id: u128) -> Self {
         let variant = match &self {
@@ -238,7 +274,8 @@ impl Error {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// The request is invalid. For example, it adds a node with a previously used ID.
+    /// The request is invalid. For example, it adds a node with a previously used ID. This is also
+    /// the reason if a query panics, or if its result cannot be serialized.
     Invalid,
     /// The caller does not have the required [rights](crate::Rights), or is denied access
     /// altogether.
@@ -281,6 +318,10 @@ impl Refusal {
             | ErrorCode::NeverMember
             | ErrorCode::TooLate
             | ErrorCode::Skipped
+            | ErrorCode::TooLarge
+            | ErrorCode::Unserializable
+            | ErrorCode::NoLeader
+            | ErrorCode::ShutDown
             | ErrorCode::Unknown
             | ErrorCode::Deadline
             | ErrorCode::NotListening
@@ -418,6 +459,11 @@ pub(crate) fn overloaded(reason: &'static str, text: impl Into<String>) -> Error
     // The deprecated alias of the metric above.
     metric::SHED.add_labelled(&[("reason", reason)], 1);
     Error::Overloaded(text.into())
+}
+
+/// Creates the error for a request that was shed because its deadline had passed.
+pub(crate) fn expired(text: &str) -> Error {
+    overloaded("expired", text).or_code(ErrorCode::Deadline)
 }
 
 /// Whether the disk is full, which is the only disk error treated as recoverable.

@@ -16,6 +16,8 @@
 //!   it may come from a newer build.
 //! - An undetermined cause is [`ErrorCode::Unknown`]. A missing response alone does not imply a
 //!   cause.
+//! - An older client cannot find a request ID in front of a code that it does not know. `NoLeader`,
+//!   `ShutDown` and `TooLarge` are therefore added to an error only in the caller's process.
 
 pub(crate) mod suffix;
 
@@ -61,6 +63,12 @@ error_codes! {
     5 HungUp "hung-up";
     /// The process at the address is not a sixbells node.
     6 NotANode "not-a-node";
+    /// The request did not reach a leader, because the cluster has lost its quorum or is changing
+    /// leaders.
+    #[doc(alias = "quorum")]
+    7 NoLeader "no-leader";
+    /// The application has shut the node down, or dropped it.
+    8 ShutDown "shut-down";
 
     // Rejected connections.
     /// The node rejected the caller for an unspecified reason.
@@ -121,6 +129,10 @@ error_codes! {
     41 OtherMembers "other-members";
     /// The command panicked in `apply`, and an operator skipped it.
     42 Skipped "skipped";
+    /// A command, key, query or query result exceeds its size limit.
+    43 TooLarge "too-large";
+    /// The state machine returned a query result that cannot be serialized.
+    44 Unserializable "unserializable";
 
     // Fatal errors and warnings of a member.
     /// The member's state has diverged from its peers.
@@ -251,11 +263,11 @@ mod tests {
     fn numbers_and_names_are_stable() {
         let all: Vec<String> =
             NAMES.iter().map(|(code, name)| format!("{} {name}", code.number())).collect();
-        let released = "1 unknown, 2 deadline, 3 not-listening, 4 name-not-found, 5 hung-up, 6 not-a-node, 10 refused, 11 full, \
+        let released = "1 unknown, 2 deadline, 3 not-listening, 4 name-not-found, 5 hung-up, 6 not-a-node, 7 no-leader, 8 shut-down, 10 refused, 11 full, \
             12 other-cluster-name, 13 other-cluster, 14 other-node, 15 other-disk, 16 other-secret, 17 one-sided-tls, \
             18 certificate-name, 19 certificate-invalid, 20 shut-out, 21 removed, 22 replaced, 23 strangers, 30 invalid, \
             31 forbidden, 32 misconfigured, 33 older-build, 34 older-release, 35 not-now, 36 no-longer-kept, 37 never-member, \
-            38 carried-out, 39 too-late, 40 key-reused, 41 other-members, 42 skipped, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable, 56 repairing, 57 panicked";
+            38 carried-out, 39 too-late, 40 key-reused, 41 other-members, 42 skipped, 43 too-large, 44 unserializable, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable, 56 repairing, 57 panicked";
         assert_eq!(all.join(", "), released);
     }
 

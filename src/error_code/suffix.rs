@@ -4,8 +4,8 @@
 //! added. The code is appended in brackets instead: `this client may only read [forbidden]`. Older
 //! members forward it unchanged.
 //!
-//! Only this suffix and the request ID before it are parsed. Messages without a code are classified
-//! by [`legacy_messages`](crate::compat::legacy_messages).
+//! Only this suffix, and the request ID or read marker before it, are parsed. Messages without a
+//! code are classified by [`legacy_messages`](crate::compat::legacy_messages).
 
 use super::ErrorCode;
 use crate::types::text::printable;
@@ -33,6 +33,18 @@ pub(crate) fn join_request_id(text: &str, request_id: u128) -> String {
 pub(crate) fn request_id(coded: &str) -> Option<&str> {
     let (_, id) = split(coded).0.rsplit_once("; request ")?;
     (id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
+}
+
+/// Ends the message of a read that failed with a variant that could also come from a write.
+const READ_MARKER: &str = "; the read can be sent to another node";
+
+/// Marks a message that has no code yet as the error of a read.
+pub(crate) fn join_read_marker(text: &str) -> String {
+    format!("{text}{READ_MARKER}")
+}
+
+pub(crate) fn has_read_marker(coded: &str) -> bool {
+    split(coded).0.ends_with(READ_MARKER)
 }
 
 /// Returns the message without its code. It may come from a peer, so control characters are

@@ -105,8 +105,7 @@ impl<R: Runtime> EventualContext<R> {
 
     /// Stops the node permanently at the application's request.
     pub(super) fn close(&self) {
-        // A deliberate shutdown has no error code of its own.
-        let reason = ErrorCode::Unknown.with_message("it was shut down or dropped");
+        let reason = ErrorCode::ShutDown.with_message("it was shut down or dropped");
         if self.stop_reason.set(reason).is_ok() {
             tracing::info!(node = self.identity.node, "shut down");
         }

@@ -13,7 +13,10 @@ use serde::de::DeserializeOwned;
 
 use crate::{
     command::proposal::IdempotencyKey,
-    encoding::payload::{self, Encoding, Payload, VersionedCommand},
+    encoding::{
+        codec::CodecError,
+        payload::{self, Encoding, Payload, VersionedCommand},
+    },
     error::Error,
     error_code::ErrorCode,
     machine::StateMachine,
@@ -121,9 +124,15 @@ pub(crate) trait Backend: Send + Sync + fmt::Debug + 'static {
         0
     }
 
-    /// Adds the underlying cause to an error's message, if the backend knows it.
+    /// Adds the underlying cause to an error's message, if the backend knows it. Never send the
+    /// result over the network.
     fn annotate_error(&self, error: Error) -> Error {
         error
+    }
+
+    /// Like [`annotate_error`](Self::annotate_error), for a request that changes nothing.
+    fn annotate_read_error(&self, error: Error) -> Error {
+        self.annotate_error(error).of_read()
     }
 }
 
@@ -166,6 +175,17 @@ pub(crate) fn versioned_command<S: StateMachine>(
 /// Encodes a query for a node in this process.
 pub(crate) fn encode_query(query: &dyn Payload, encoding: Encoding) -> Result<Bytes, Error> {
     query.encode(encoding).map_err(Error::invalid)
+}
+
+/// Builds the error for a query that a node cannot decode, or whose result it cannot encode.
+pub(crate) fn query_error(error: CodecError) -> Error {
+    match error {
+        CodecError::Unencodable(reason) => Error::refused(
+            ErrorCode::Unserializable,
+            format!("the query result cannot be returned: {reason}"),
+        ),
+        error => Error::refused(ErrorCode::Unreadable, format!("not a query: {error}")),
+    }
 }
 
 /// Decodes a command's response. The error states that the command was applied regardless.

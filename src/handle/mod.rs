@@ -242,7 +242,9 @@ impl<S: StateMachine> Handle<S> {
     ) -> impl Future<Output = Result<S::Answer, Error>> + Send + use<S> {
         let backend = self.backend.clone();
         async move {
-            decode_query_result(&backend.read(&query).await.map_err(|e| backend.annotate_error(e))?)
+            decode_query_result(
+                &backend.read(&query).await.map_err(|e| backend.annotate_read_error(e))?,
+            )
         }
     }
 
@@ -268,7 +270,10 @@ impl<S: StateMachine> Handle<S> {
             // Local reads may complete without waiting, so a loop of them could starve other tasks.
             yield_now().await;
             decode_query_result(
-                &backend.read_within(age, &query).await.map_err(|e| backend.annotate_error(e))?,
+                &backend
+                    .read_within(age, &query)
+                    .await
+                    .map_err(|e| backend.annotate_read_error(e))?,
             )
         }
     }
@@ -288,7 +293,9 @@ impl<S: StateMachine> Handle<S> {
         let backend = self.backend.clone();
         async move {
             yield_now().await;
-            decode_query_result(&backend.read_local(&query).await?)
+            decode_query_result(
+                &backend.read_local(&query).await.map_err(|e| backend.annotate_read_error(e))?,
+            )
         }
     }
 
@@ -308,7 +315,8 @@ impl<S: StateMachine> Handle<S> {
         let backend = self.backend.clone();
         async move {
             yield_now().await;
-            let Aged { answer: bytes, age } = backend.read_with_age(&query).await?;
+            let Aged { answer: bytes, age } =
+                backend.read_with_age(&query).await.map_err(|e| backend.annotate_read_error(e))?;
             Ok(Aged { answer: decode_query_result(&bytes)?, age })
         }
     }

@@ -72,7 +72,7 @@ impl<S: StateMachine> Watch<S> {
                     self.cursor = None;
                     continue;
                 }
-                event => event.map_err(|error| self.backend.annotate_error(error))?,
+                event => event.map_err(|error| self.backend.annotate_read_error(error))?,
             };
             let next: S::Answer = decode_query_result(&event.query_result)?;
             (self.cursor, self.cluster_id) = (Some(event.cursor), self.backend.cluster_id());
@@ -175,7 +175,7 @@ impl<S: StateMachine> Changes<S> {
                 None => {
                     check_same_cluster(self.cluster_id, self.backend.cluster_id())?;
                     let more = self.backend.changes(self.after_position).await;
-                    let more = more.map_err(|error| self.backend.annotate_error(error))?;
+                    let more = more.map_err(|error| self.backend.annotate_read_error(error))?;
                     (self.buffered, self.cluster_id) =
                         (more.into_iter(), self.backend.cluster_id());
                 }

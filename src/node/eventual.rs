@@ -238,7 +238,10 @@ impl<S: StateMachine> EventualNode<S> {
     /// Returns [`Error::Unavailable`] on a new node, until it has heard from every member.
     /// Reads are always safe to retry.
     pub fn read_stable(&self, query: &S::Query) -> Result<S::Answer, Error> {
-        decode_query_result(&self.running.control.read_stable(query)?)
+        let control = &self.running.control;
+        decode_query_result(
+            &control.read_stable(query).map_err(|e| control.annotate_read_error(e))?,
+        )
     }
 
     /// Returns this process's sixbells metrics in the Prometheus text format. No metrics recorder

@@ -224,7 +224,7 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
                 *output.lock() = Some(read(state));
             }
         };
-        self.control.read_with(&erased).await.map_err(|e| self.control.annotate_error(e))?;
+        self.control.read_with(&erased).await.map_err(|e| self.control.annotate_read_error(e))?;
         output.lock().take().ok_or_else(|| Error::invalid("the node's state has a different type"))
     }
 

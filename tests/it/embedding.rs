@@ -118,12 +118,12 @@ async fn partitioned_node_fails_closure_reads_and_resumes_streams() {
 async fn panic_in_a_closure_fails_only_that_read() {
     let panics = |_: &Ledger| -> i64 { panic!("the closure panics as the test requested") };
     let node = Node::<Ledger>::in_memory().await.unwrap();
-    assert_eq!(node.read_with(panics).await.unwrap_err().code(), ErrorCode::Invalid);
+    assert_eq!(node.read_with(panics).await.unwrap_err().code(), ErrorCode::Panicked);
     node.handle().write(Command::Add(1, 5)).await.unwrap();
     assert_eq!(node.read_with(|ledger| ledger.query(1)).boxed().await, Ok(5));
 
     let node = EventualNode::<Ledger>::in_memory().await.unwrap();
-    assert_eq!(node.read_with(panics).await.unwrap_err().code(), ErrorCode::Invalid);
+    assert_eq!(node.read_with(panics).await.unwrap_err().code(), ErrorCode::Panicked);
     node.handle().write(Command::Add(1, 5)).await.unwrap();
     assert_eq!(node.read_with(|ledger| ledger.query(1)).boxed().await, Ok(5));
 }

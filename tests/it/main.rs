@@ -56,6 +56,7 @@ mod recording_transport;
 mod released;
 mod repair;
 mod schema_evolution;
+mod service_errors;
 mod sessions;
 mod sharding;
 mod skip;

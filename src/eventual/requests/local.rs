@@ -62,6 +62,13 @@ impl<R: Runtime> Backend for Eventual<R> {
     fn read_local<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
         Box::pin(self.reads.read_when_ready(query))
     }
+
+    fn annotate_error(&self, error: Error) -> Error {
+        match (&error, self.context.stop_reason()) {
+            (Error::Stopped(_), Some(reason)) => error.or_code(reason.fact),
+            _ => error,
+        }
+    }
 }
 
 impl<R: Runtime> CausalSessionBackend for Eventual<R> {

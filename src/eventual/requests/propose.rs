@@ -47,7 +47,7 @@ pub(super) enum AcceptResult {
 }
 
 pub(super) fn fsync_timeout_error() -> Error {
-    Error::Unknown("timed out waiting for fsync".into())
+    Error::Unknown("timed out waiting for fsync".into()).or_code(ErrorCode::Deadline)
 }
 
 /// Turns proposals into durable operations of this node.

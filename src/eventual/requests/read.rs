@@ -14,14 +14,13 @@ use crate::{
     admission::Admission,
     encoding::payload::{Encoding, Payload},
     error::Error,
-    error_code::ErrorCode,
     eventual::{
         context::EventualContext,
         replica::{Replica, tentative_log::ReplicaState},
         store::ReplicaStore,
     },
     executor::require_runtime,
-    handle::backend::encode_query,
+    handle::backend::{encode_query, query_error},
     machine::erased::{StateReader, catch_panic},
     runtime::{Instant, Runtime, yield_now},
 };
@@ -83,7 +82,7 @@ impl<R: Runtime> ReadService<R> {
         let read_replica = |replica: &Replica| match replica.read_blocker() {
             Some(reason) => Err(reason),
             None => catch_panic(|| read(replica.tentative().current().applier.state()))
-                .map_err(Error::invalid),
+                .map_err(Error::query_panicked),
         };
         // A read may complete without waiting, so a loop of reads would starve other tasks.
         yield_now().await;
@@ -207,6 +206,6 @@ impl<R: Runtime> ReadService<R> {
 
 fn run_query(state: &ReplicaState, query: &[u8]) -> Result<Bytes, Error> {
     // A query changes nothing, so its panic need not stop the node.
-    let result = catch_panic(|| state.applier.query(query)).map_err(Error::invalid)?;
-    result.map_err(|e| Error::refused(ErrorCode::Unreadable, format!("not a query: {e}")))
+    let result = catch_panic(|| state.applier.query(query)).map_err(Error::query_panicked)?;
+    result.map_err(query_error)
 }

@@ -98,7 +98,8 @@ impl<S: StateMachine> EventualSession<S> {
     /// Returns [`Error::NotYet`] if the node does not catch up, as for [`write`](Self::write), or
     /// does not fsync in time. Reads are always safe to retry.
     pub async fn read(&mut self, query: S::Query) -> Result<S::Answer, Error> {
-        let (result, token) = self.backend.read_after(self.token.clone(), &query).await?;
+        let (result, token) =
+            self.backend.read_after(self.token.clone(), &query).await.map_err(Error::of_read)?;
         self.token = token;
         backend::decode_query_result(&result)
     }

@@ -56,6 +56,7 @@ use crate::{
     },
     error_code::{CodedError, ErrorCode},
     executor::watchdog::{SlowQueryPermit, acquire_query_permit, recently_blocked, run_user_code},
+    handle::backend::query_error,
     machine::{
         erased::{StateReader, catch_panic},
         table::{CheckpointHeader, Checkpointer, FrozenTables, StoredCheckpoint, TableStore},
@@ -470,14 +471,14 @@ impl<R: Runtime> SharedState<R> {
                 applier.query(query)
             })
         });
-        let result = result.map_err(Error::invalid)??;
-        result.map_err(|e| Error::refused(ErrorCode::Unreadable, format!("not a query: {e}")))
+        let result = result.map_err(Error::query_panicked)??;
+        result.map_err(query_error)
     }
 
     /// Runs the application's closure on the local state, under the same rules as a query.
     pub(in crate::strong) fn read_with(&self, read: StateReader<'_>) -> Result<(), Error> {
         let result = catch_panic(|| self.try_with_applier(|_, applier| read(applier.state())));
-        result.map_err(Error::invalid)?
+        result.map_err(Error::query_panicked)?
     }
 
     /// Evaluates a watched query. Returns its cursor, which is the log position and the hash of the
@@ -495,8 +496,8 @@ impl<R: Runtime> SharedState<R> {
         };
         // A panicking query must not affect the watchers of other queries.
         let result = catch_panic(|| self.try_with_applier(evaluate));
-        let result = result.map_err(Error::invalid)??;
-        result.map_err(|e| Error::refused(ErrorCode::Unreadable, format!("not a query: {e}")))
+        let result = result.map_err(Error::query_panicked)??;
+        result.map_err(query_error)
     }
 
     /// Clones the state, and records how long that took.

@@ -15,6 +15,7 @@ use crate::{
     command::proposal::IdempotencyKey,
     encoding::payload::Payload,
     error::Error,
+    error_code::ErrorCode,
     handle::{
         backend::{Aged, Backend, TimedBatch, timed},
         leadership::{LeaderTaskRun, Leadership, LeadershipBackend, TermGuard},
@@ -162,8 +163,20 @@ impl<R: Runtime> Backend for Strong<R> {
 
     fn annotate_error(&self, error: Error) -> Error {
         match error {
-            Error::NotLeader { leader: None } => Error::Unavailable(self.ctx.no_leader_reason()),
-            error => self.ctx.state.panic.append_to_error(error),
+            Error::NotLeader { leader: None } => {
+                Error::Unavailable(self.ctx.no_leader_reason()).or_code(ErrorCode::NoLeader)
+            }
+            Error::Stopped(_) => {
+                let code = match self.lifecycle.fault_code() {
+                    ErrorCode::Unknown if self.ctx.is_closed() => ErrorCode::ShutDown,
+                    code => code,
+                };
+                self.ctx.state.panic.append_to_error(error.or_code(code))
+            }
+            Error::Unknown(_) | Error::Unavailable(_) if self.ctx.live_leader().is_none() => {
+                error.or_code(ErrorCode::NoLeader)
+            }
+            error => error,
         }
     }
 

@@ -60,7 +60,8 @@ use crate::{
         version::ClusterVersion,
     },
     config::Config,
-    error::{Error, overloaded},
+    error::{Error, expired, overloaded},
+    error_code::ErrorCode,
     handle::leadership::TermGuard,
     runtime::{Runtime, spawn},
     strong::{
@@ -500,11 +501,12 @@ impl<R: Runtime> Proposer<R> {
 /// The error for a caller whose deadline passed after its proposal was submitted.
 fn timeout_outcome_unknown() -> Error {
     Error::Unknown("timed out waiting for a majority to acknowledge the write".into())
+        .or_code(ErrorCode::Deadline)
 }
 
 /// The error for a caller whose deadline passed before its command was proposed.
 pub(in crate::strong) fn timeout_not_proposed() -> Error {
-    overloaded("expired", "the deadline passed before the command was proposed")
+    expired("the deadline passed before the command was proposed")
 }
 
 fn to_write_result<R: Runtime>(result: ClientWriteResult<TypeConfig<R>>) -> WriteResult {

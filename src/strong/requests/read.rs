@@ -35,7 +35,7 @@ use crate::{
         pending::{self, AdmittedRequest},
     },
     encoding::payload::Payload,
-    error::{Error, overloaded},
+    error::{Error, expired},
     executor::{
         require_runtime,
         watchdog::{SlowQueryPermit, recently_blocked},
@@ -430,5 +430,5 @@ impl<R: Runtime> ReadService<R> {
 
 /// The error for a caller whose deadline passed before its query could run.
 fn query_expired() -> Error {
-    overloaded("expired", "the deadline passed before the query could run")
+    expired("the deadline passed before the query could run")
 }

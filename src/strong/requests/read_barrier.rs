@@ -24,6 +24,7 @@ use super::{
 };
 use crate::{
     error::Error,
+    error_code::ErrorCode,
     runtime::Runtime,
     status::strong::Member,
     strong::{
@@ -92,7 +93,7 @@ impl<R: Runtime> ReadBarrier<R> {
                         "this node has not applied entry {read_index} yet, which the read \
                          must wait for"
                     );
-                    return Err(Error::Unavailable(reason));
+                    return Err(Error::Unavailable(reason).or_code(ErrorCode::Deadline));
                 }
             }
         }

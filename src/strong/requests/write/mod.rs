@@ -204,11 +204,13 @@ impl<R: Runtime> WriteService<R> {
             // `Skipped` means that the command panicked in `apply` and an operator had it skipped.
             // The session caches that error as the response to all attempts, so no earlier attempt
             // was applied either.
-            return Err(if error.is_definite() && error.code() != ErrorCode::Skipped {
+            let error = if error.is_definite() && error.code() != ErrorCode::Skipped {
                 first_indefinite.unwrap_or(error)
             } else {
                 error
-            });
+            };
+            // Only the deadline ends the retries of a retryable error.
+            return Err(if retryable { error.or_code(ErrorCode::Deadline) } else { error });
         }
     }
 
