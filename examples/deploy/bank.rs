@@ -15,6 +15,12 @@ pub(crate) struct Bank {
     payments: u64,
 }
 
+impl Bank {
+    pub(crate) fn balance(&self, account: &str) -> Option<u64> {
+        self.balances.get(account).copied()
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Receipt {
     /// The payment number, which the receiving system uses to discard duplicates.

@@ -3,6 +3,7 @@
 //! | Path | Response |
 //! |---|---|
 //! | `POST /pay/{account}/{amount}` | The new balance, or 409 if it would overflow |
+//! | `/balance/{account}` | The balance, or 404 if the account has had no payment |
 //! | `/` | A page that shows all balances |
 //! | `/changes` | Server-sent events: all balances, followed by each change |
 //! | `/metrics` | The metrics of the service and the node |
@@ -37,6 +38,7 @@ pub(crate) fn routes(bank: Handle<Bank>, metrics: PrometheusHandle) -> Router {
     Router::new()
         .route("/", get(async || Html(include_str!("page.html"))))
         .route("/pay/{account}/{amount}", post(pay))
+        .route("/balance/{account}", get(balance))
         .route("/changes", get(changes))
         .with_state(bank)
         .route("/metrics", get(async move || metrics.render()))
@@ -68,6 +70,18 @@ async fn pay(
     match paid {
         Ok(Some(balance)) => Ok(format!("{balance}\n")),
         Ok(None) => Err((StatusCode::CONFLICT, "payment rejected: balance overflow\n".into())),
+        Err(error) => Err((http_status(&error), format!("{error}\n"))),
+    }
+}
+
+/// Reads one balance. The read is linearizable, and needs no `Query` variant.
+async fn balance(
+    State(bank): State<Handle<Bank>>,
+    Path(account): Path<String>,
+) -> Result<String, (StatusCode, String)> {
+    match bank.read_with(|bank| bank.balance(&account)).await {
+        Ok(Some(balance)) => Ok(format!("{balance}\n")),
+        Ok(None) => Err((StatusCode::NOT_FOUND, "no such account\n".into())),
         Err(error) => Err((http_status(&error), format!("{error}\n"))),
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     },
     error::Error,
     error_code::ErrorCode,
-    machine::StateMachine,
+    machine::{StateMachine, erased::StateReader},
     runtime::{BoxFuture, Instant, Runtime},
     status::watch::{AppliedCommand, WatchCursor, WatchEvent},
 };
@@ -84,6 +84,17 @@ pub(crate) trait Backend: Send + Sync + fmt::Debug + 'static {
 
     /// Performs a linearizable read in strong mode, or a local read in eventual mode.
     fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>>;
+
+    /// Calls `read` once on the state, with the consistency of [`read`](Self::read).
+    fn read_with<'a>(&'a self, _read: StateReader<'a>) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async {
+            Err(Error::refused(
+                ErrorCode::Misconfigured,
+                "`read_with` needs the state in this process, but this handle belongs to a \
+                 `Client`; use `read` with a query instead",
+            ))
+        })
+    }
 
     /// Performs a read that reflects every write acknowledged more than `age` ago.
     fn read_within<'a>(

@@ -15,7 +15,7 @@ pub(crate) mod stream;
 pub(crate) mod watch;
 mod write_many;
 
-use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
+use std::{any::Any, fmt, marker::PhantomData, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
@@ -24,8 +24,13 @@ use self::{
     watch::{Changes, Watch},
 };
 use crate::{
-    admission::check_size, command::proposal::IdempotencyKey, config::Config,
-    encoding::payload::Payload, error::Error, machine::StateMachine, runtime::yield_now,
+    admission::check_size,
+    command::proposal::IdempotencyKey,
+    config::Config,
+    encoding::payload::Payload,
+    error::Error,
+    machine::StateMachine,
+    runtime::{sync::Mutex, yield_now},
 };
 
 /// A handle for reading and writing through a node in the same process.
@@ -245,6 +250,36 @@ impl<S: StateMachine> Handle<S> {
             decode_query_result(
                 &backend.read(&query).await.map_err(|e| backend.annotate_read_error(e))?,
             )
+        }
+    }
+
+    /// Performs a linearizable read with a closure, which needs no query type and no serialization.
+    ///
+    /// Like [`StateMachine::query`], `read` delays commands while it runs, so keep it short. It
+    /// must not call the node, because it runs under the state's lock.
+    ///
+    /// # Errors
+    /// Fails like [`read`](Self::read). Returns `Refused` if the closure panics, or if this handle
+    /// was made from a [`Client`](crate::Client), which has no copy of the state.
+    pub fn read_with<T: Send, F: FnOnce(&S) -> T + Send>(
+        &self,
+        read: F,
+    ) -> impl Future<Output = Result<T, Error>> + Send + use<S, T, F> {
+        let backend = self.backend.clone();
+        async move {
+            let read = Mutex::new(Some(read));
+            let output = Mutex::new(None);
+            let erased = |state: &dyn Any| {
+                if let Some((read, state)) = read.lock().take().zip(state.downcast_ref()) {
+                    *output.lock() = Some(read(state));
+                }
+            };
+
+            backend.read_with(&erased).await.map_err(|e| backend.annotate_read_error(e))?;
+            output
+                .lock()
+                .take()
+                .ok_or_else(|| Error::invalid("the node's state has a different type"))
         }
     }
 

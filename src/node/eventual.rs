@@ -30,7 +30,7 @@ use crate::{
         Handle,
         backend::{decode_query_result, encode_query},
     },
-    machine::{StateMachine, erased::StateReader},
+    machine::StateMachine,
     runtime::{BoxFuture, Runtime},
     status::{eventual::EventualStatus, health::Health},
     storage::Backup,
@@ -85,10 +85,6 @@ impl<R: Runtime> NodeControl for Eventual<R> {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Backup, Error>> {
         Box::pin(self.backups().backup(path, progress))
-    }
-
-    fn read_with<'a>(&'a self, read: StateReader<'a>) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(self.reads().read_with(read))
     }
 
     fn stopped(&self) -> BoxFuture<'_, String> {
@@ -225,7 +221,7 @@ impl<S: StateMachine> EventualNode<S> {
     /// # Errors
     /// Fails like [`Handle::read`], or with `Refused` if `read` panics.
     pub async fn read_with<T: Send>(&self, read: impl FnOnce(&S) -> T + Send) -> Result<T, Error> {
-        self.running.read_with(read).await
+        self.handle.read_with(read).await
     }
 
     /// Reads the *final* state, which includes only the operations that all members have stored

@@ -101,15 +101,12 @@ impl<S: StateMachine> Node<S> {
         self.handle.clone()
     }
 
-    /// Performs a linearizable read with a closure, which needs no query type and no serialization.
-    ///
-    /// Like [`StateMachine::query`], `read` delays commands while it runs, so keep it short. It
-    /// must not call the node, because it runs under the state's lock.
+    /// Performs a linearizable read with a closure. See [`Handle::read_with`].
     ///
     /// # Errors
     /// Fails like [`Handle::read`], or with `Refused` if `read` panics.
     pub async fn read_with<T: Send>(&self, read: impl FnOnce(&S) -> T + Send) -> Result<T, Error> {
-        self.running.read_with(read).await
+        self.handle.read_with(read).await
     }
 
     /// Returns this node's current status.

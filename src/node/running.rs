@@ -5,7 +5,6 @@
 //! The sibling modules `strong` and `eventual` implement [`NodeControl`].
 
 use std::{
-    any::Any,
     path::{Path, PathBuf},
     pin::pin,
     sync::{Arc, OnceLock, Weak},
@@ -21,7 +20,6 @@ use crate::{
     error_code::CodedError,
     executor::NodeRuntime,
     handle::backend::Backend,
-    machine::erased::StateReader,
     runtime::{BoxFuture, Instant, Runtime, Stopwatch, TokioRuntime, sync::Mutex},
     status::health::DISK_STALL_TIMEOUT,
     storage::{Backup, Disk, LogStore},
@@ -86,8 +84,6 @@ pub(crate) trait NodeControl: Backend + AdminSource {
         path: PathBuf,
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Backup, Error>>;
-    /// Calls `read` once on the state, with the consistency of [`Backend::read`].
-    fn read_with<'a>(&'a self, read: StateReader<'a>) -> BoxFuture<'a, Result<(), Error>>;
 
     /// Waits until the node has stopped, and returns the reason.
     fn stopped(&self) -> BoxFuture<'_, String>;
@@ -210,22 +206,6 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
             ),
             None => warn_shutdown_timed_out(),
         }
-    }
-
-    /// Runs `read` on the state, whose type must be `S`.
-    pub(super) async fn read_with<S: 'static, T: Send>(
-        &self,
-        read: impl FnOnce(&S) -> T + Send,
-    ) -> Result<T, Error> {
-        let read = Mutex::new(Some(read));
-        let output = Mutex::new(None);
-        let erased = |state: &dyn Any| {
-            if let Some((read, state)) = read.lock().take().zip(state.downcast_ref()) {
-                *output.lock() = Some(read(state));
-            }
-        };
-        self.control.read_with(&erased).await.map_err(|e| self.control.annotate_read_error(e))?;
-        output.lock().take().ok_or_else(|| Error::invalid("the node's state has a different type"))
     }
 
     /// Executes an admin operation for the local application, and records it in the audit log.

@@ -8,7 +8,6 @@ use crate::{
     error::Error,
     error_code::CodedError,
     handle::leadership::LeadershipBackend,
-    machine::erased::StateReader,
     runtime::{BoxFuture, Instant, Runtime},
     status::{health::Health, strong::Status, trace::Trace},
     storage::Backup,
@@ -65,10 +64,6 @@ impl<R: Runtime> NodeControl for Strong<R> {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<Backup, Error>> {
         Box::pin(self.snapshots.backup(path, progress))
-    }
-
-    fn read_with<'a>(&'a self, read: StateReader<'a>) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(self.read_state(read))
     }
 
     fn stopped(&self) -> BoxFuture<'_, String> {

@@ -129,6 +129,20 @@ async fn panic_in_a_closure_fails_only_that_read() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn handle_reads_with_a_closure_unless_it_belongs_to_a_client() {
+    let strong = Node::<Ledger>::in_memory().await.unwrap();
+    let eventual = EventualNode::<Ledger>::in_memory().await.unwrap();
+    for handle in [strong.handle(), eventual.handle()] {
+        handle.write(Command::Add(1, 5)).await.unwrap();
+        assert_eq!(handle.read_with(|ledger| ledger.query(1)).boxed().await, Ok(5));
+    }
+
+    let client = Client::<Ledger>::connect(free_ports(1), ClientConfig::default()).await.unwrap();
+    let error = Handle::from(client).read_with(|ledger| ledger.query(1)).await.unwrap_err();
+    assert_eq!(error.code(), ErrorCode::Misconfigured);
+}
+
+#[tokio::test(start_paused = true)]
 async fn write_that_times_out_has_a_request_id() {
     let cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;

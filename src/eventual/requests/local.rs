@@ -21,6 +21,7 @@ use crate::{
     eventual::{Eventual, log::revocation_feed::RevocationNotice},
     executor::require_runtime,
     handle::backend::{Backend, bounded_staleness_unsupported},
+    machine::erased::StateReader,
     runtime::{BoxFuture, Instant, Runtime},
     types::ids::random_request_id,
 };
@@ -49,6 +50,10 @@ impl<R: Runtime> Backend for Eventual<R> {
             crate::runtime::yield_now().await;
             self.reads.read_when_ready(query).await
         })
+    }
+
+    fn read_with<'a>(&'a self, read: StateReader<'a>) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(self.reads.read_with(read))
     }
 
     fn read_within<'a>(

@@ -30,12 +30,6 @@ use crate::{
 };
 
 impl<R: Runtime> Strong<R> {
-    /// Performs a linearizable read with the application's closure.
-    pub(crate) async fn read_state(&self, read: StateReader<'_>) -> Result<(), Error> {
-        let request = new_request_id::<R>();
-        self.reads.read_with(request, read).instrument(self.request_span("read", request)).await
-    }
-
     /// Whether any write or read is in flight.
     pub(crate) fn is_busy(&self) -> bool {
         self.writes.is_busy()
@@ -133,6 +127,11 @@ impl<R: Runtime> Backend for Strong<R> {
                 .linearizable_read(request, query)
                 .instrument(self.request_span("read", request)),
         )
+    }
+
+    fn read_with<'a>(&'a self, read: StateReader<'a>) -> BoxFuture<'a, Result<(), Error>> {
+        let request = new_request_id::<R>();
+        Box::pin(self.reads.read_with(request, read).instrument(self.request_span("read", request)))
     }
 
     fn read_within<'a>(
