@@ -44,6 +44,7 @@ mod leader_tasks;
 mod leadership;
 mod learners;
 mod load_balancer;
+mod log_volume;
 mod lost_disk;
 mod malformed_requests;
 mod membership;

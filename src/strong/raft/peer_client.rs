@@ -43,6 +43,15 @@ use crate::{
     types::ids::LogId,
 };
 
+/// openraft's backoff between attempts to replicate to an unreachable follower.
+const RESEND_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How often a replication request is resent. The log cannot be purged past it in the meantime.
+const REPLICATION_RESENDS: u32 = 4;
+
+/// How often a heartbeat is resent. openraft waits for at least three heartbeat intervals.
+const HEARTBEAT_RESENDS: u32 = 2;
+
 /// The state shared by the Raft clients of all peers.
 pub(super) struct RaftNetworkContext<R: Runtime> {
     pub(super) node_id: u64,
@@ -100,6 +109,17 @@ impl<R: Runtime> RaftPeerClient<R> {
     /// entries or snapshots until it has applied them.
     pub(super) fn is_paused(&self) -> bool {
         self.shared.compaction.backpressure.is_paused(self.target_id)
+    }
+
+    /// Returns how often to resend a request that cannot reach the follower, and at what interval.
+    ///
+    /// openraft logs warnings for every failure that it sees. Resending at its own pace hides most
+    /// failures from it, and still reaches a returning follower just as soon.
+    pub(super) fn resend_policy(&self) -> (u32, Duration) {
+        match self.append_lane {
+            Lane::Log => (REPLICATION_RESENDS, RESEND_INTERVAL),
+            _ => (HEARTBEAT_RESENDS, self.shared.config.heartbeat.min(RESEND_INTERVAL)),
+        }
     }
 
     /// Holds back a request while the follower is paused. openraft cannot purge the entries that it

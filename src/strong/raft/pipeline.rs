@@ -204,24 +204,40 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         let prev_log_id = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev_log_id);
         self.in_flight_meta.push_back((last, false));
+
+        // Only a request that is alone in flight can be resent without being overtaken.
+        let may_resend = client.is_failing.load(Relaxed);
         self.in_flight.push_back(Box::pin(async move {
-            let sent_at = is_large.then(R::Instant::now);
-            let reply = match window {
-                None => client.append(&request, client.shared.config.append_timeout).await,
-                // Boxed to keep the common case small.
-                Some(window) => {
-                    Box::pin(async {
-                        if wait_out_pause {
-                            client.wait_while_paused(&request).await?;
-                        }
-                        client.append_large(&request, window, queued_bytes).await
-                    })
-                    .await
+            let mut resends = 0;
+            loop {
+                let sent_at = is_large.then(R::Instant::now);
+                let reply = match window {
+                    None => client.append(&request, client.shared.config.append_timeout).await,
+                    // Boxed to keep the common case small.
+                    Some(window) => {
+                        Box::pin(async {
+                            if wait_out_pause {
+                                client.wait_while_paused(&request).await?;
+                            }
+                            client.append_large(&request, window, queued_bytes).await
+                        })
+                        .await
+                    }
+                };
+
+                if may_resend && matches!(reply, Err(RPCError::Unreachable(_))) {
+                    let (resends_max, interval) = client.resend_policy();
+                    if resends < resends_max {
+                        resends += 1;
+                        R::sleep(interval).await;
+                        continue;
+                    }
                 }
-            };
-            let delivery =
-                sent_at.map(|at| Delivery { bytes: queued_bytes, elapsed: at.elapsed() });
-            CompletedAppend { prev_log_id, last_log_id: last, bytes, delivery, reply }
+
+                let delivery =
+                    sent_at.map(|at| Delivery { bytes: queued_bytes, elapsed: at.elapsed() });
+                return CompletedAppend { prev_log_id, last_log_id: last, bytes, delivery, reply };
+            }
         }));
     }
 
