@@ -69,6 +69,7 @@ pub fn bands(events: &[Event], clock: Clock) -> Vec<FaultInterval> {
     let mut active: Vec<usize> = Vec::new();
     // Jepsen logs each step twice, so a repeat of the event that ended an interval extends it.
     let mut just_ended: Option<(&str, usize)> = None;
+
     for (event, time) in nemesis_events(events, clock).filter(|(event, _)| event.f != STATUS) {
         let f = event.f.as_str();
         // Only one repeat is the completion. A third occurrence is a new step.
@@ -78,6 +79,7 @@ pub fn bands(events: &[Event], clock: Clock) -> Vec<FaultInterval> {
             intervals[interval].to = Some(time);
             continue;
         }
+
         let step = classify(f, &event.value, |name| {
             active.iter().any(|index| intervals[*index].name == name)
         });
@@ -193,11 +195,15 @@ fn update_details(interval: &mut FaultInterval, value: &Value) {
 
 /// Parses a collection of node names. Returns an empty list for any other value.
 fn node_names(value: &Value) -> Vec<String> {
-    let as_name = |item: &Value| {
-        matches!(item, Value::Int(_) | Value::Text(_) | Value::Symbol(_)).then(|| item.to_name())
-    };
     let items = value.items().unwrap_or_default();
-    items.into_iter().map(as_name).collect::<Option<Vec<_>>>().unwrap_or_default()
+    items
+        .into_iter()
+        .map(|item| {
+            matches!(item, Value::Int(_) | Value::Text(_) | Value::Symbol(_))
+                .then(|| item.to_name())
+        })
+        .collect::<Option<Vec<_>>>()
+        .unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -231,25 +231,27 @@ impl HistoryGenerator<'_> {
         if call >= self.shape.operations {
             return;
         }
+
         let key = self.rng.random_range(0..self.shape.keys);
         let op = self.random_op(key);
         let duration = self.random_duration(1.0);
         let crashed = self.rng.random_bool(self.shape.crash);
         let process = self.processes[usize::try_from(client).unwrap_or(0)];
+
         let returned = now + duration;
-        let observed = None;
-        let succeeded = true;
         self.calls.push(GeneratedCall {
             process,
             key,
             op,
-            observed,
-            succeeded,
+            observed: None,
+            succeeded: true,
             invoked: now,
             returned,
             crashed,
         });
         self.timeline.push((now, call, false));
+
+        // A call that crashed may take effect much later, or never.
         if !crashed {
             let time = now + self.rng.random_range(0..duration);
             self.schedule(time, SimStep::Apply { call });
@@ -316,6 +318,7 @@ impl HistoryGenerator<'_> {
                 "cannot inject a stale read: the mix must include both reads and writes".to_owned()
             );
         }
+
         let mut writes: Vec<Vec<(u64, u64, i64)>> = vec![Vec::new(); self.states.len()];
         for call in self.calls.iter().filter(|call| !call.crashed) {
             if let GeneratedOp::Write(value) = call.op {
@@ -324,10 +327,14 @@ impl HistoryGenerator<'_> {
             }
         }
         writes.iter_mut().for_each(|writes| writes.sort_unstable());
+
         let last_tenth = self.calls.len() - self.calls.len() / 10;
-        let is_read = |call: &GeneratedCall| call.op == GeneratedOp::Read && !call.crashed;
-        let mut candidates: Vec<usize> =
-            (last_tenth..self.calls.len()).filter(|index| is_read(&self.calls[*index])).collect();
+        let mut candidates: Vec<usize> = (last_tenth..self.calls.len())
+            .filter(|&index| {
+                self.calls[index].op == GeneratedOp::Read && !self.calls[index].crashed
+            })
+            .collect();
+
         while !candidates.is_empty() {
             let index = self.rng.random_range(0..candidates.len());
             let candidate = &mut self.calls[candidates.swap_remove(index)];
@@ -341,6 +348,7 @@ impl HistoryGenerator<'_> {
                 return Ok(());
             }
         }
+
         Err("cannot inject a stale read into the last 10% of the history: more operations are \
              needed"
             .to_owned())

@@ -92,8 +92,10 @@ fn test_cases(report: &Report, undecided: Undecided) -> Vec<TestCase> {
         message: message.to_owned(),
         lines: lines.to_vec(),
     };
-    let check = |name: &String, verdict: &Verdict| {
-        let result = match verdict {
+
+    let mut cases = Vec::new();
+    for check in &report.checks {
+        let result = match &check.verdict {
             Verdict::Valid { .. } => CaseResult::Passed,
             Verdict::Invalid { explanation } => {
                 let Explanation { operations, .. } = explanation;
@@ -108,10 +110,9 @@ fn test_cases(report: &Report, undecided: Undecided) -> Vec<TestCase> {
                 }
             }
         };
-        TestCase { name: name.clone(), result }
-    };
-    let mut cases: Vec<TestCase> =
-        report.checks.iter().map(|one| check(&one.name, &one.verdict)).collect();
+        cases.push(TestCase { name: check.name.clone(), result });
+    }
+
     let mut error = |name: &str, kind, messages: &[String]| {
         if let Some((first, others)) = messages.split_first() {
             let result = CaseResult::Errored(reason(kind, first, others));
@@ -120,6 +121,7 @@ fn test_cases(report: &Report, undecided: Undecided) -> Vec<TestCase> {
     };
     error("harness", "harness failure", &report.failures);
     error("evidence", "not evidence", &report.gaps);
+
     if let (Exit::Valid, Some(note)) = (report.exit(), report.weak_evidence()) {
         let result = CaseResult::Skipped(reason("weak evidence", note, &[]));
         cases.push(TestCase { name: "evidence".to_owned(), result });
@@ -162,6 +164,7 @@ fn write_suite(out: &mut String, report: &Report, cases: &[TestCase], count: &Su
             totals_attributes(count)
         ),
     );
+
     let (ok, fail, info) = report.stats.totals();
     let counted = ok + fail + info > 0;
     let operations = counted.then(|| format!("{ok} ok, {fail} fail, {info} info"));
@@ -180,6 +183,7 @@ fn write_suite(out: &mut String, report: &Report, cases: &[TestCase], count: &Su
         }
     }
     out.push_str("    </properties>\n");
+
     // Checks are not timed individually, so a case has a time only if it is the report's only one.
     let time = match (report.took, cases) {
         (Some(elapsed), [_]) => format!(" time=\"{:.3}\"", elapsed.as_secs_f64()),
@@ -197,6 +201,7 @@ fn write_suite(out: &mut String, report: &Report, cases: &[TestCase], count: &Su
             CaseResult::Errored(reason) => ("error", reason),
             CaseResult::Skipped(reason) => ("skipped", reason),
         };
+
         let CaseFailure { kind, message: summary, lines } = reason;
         let message = escape_attribute(summary);
         append(

@@ -81,6 +81,7 @@ pub fn lanes(events: &[Event], clock: Clock, faults: &[FaultInterval]) -> Vec<No
         if let Some(last) = lane.spans.last_mut() {
             last.to = Some(time);
         }
+
         let was_leader = previous.as_ref().is_some_and(|(role, _)| role == "leader");
         if role == "leader" && previous != Some((role.clone(), term)) {
             let of_term = term.map_or(String::new(), |term| format!(" of term {term}"));
@@ -90,6 +91,7 @@ pub fn lanes(events: &[Event], clock: Clock, faults: &[FaultInterval]) -> Vec<No
         }
         lane.spans.push(Span { role, term, from: time, to: None });
     }
+
     for fault in faults {
         let (begins, ends, role) = match fault.name.as_str() {
             "kill" | "crash" => ("killed", "restarted", "down"),
@@ -108,6 +110,7 @@ pub fn lanes(events: &[Event], clock: Clock, faults: &[FaultInterval]) -> Vec<No
             }
         }
     }
+
     let mut lanes: Vec<NodeLane> = lanes.into_values().collect();
     for lane in &mut lanes {
         sort_by_u64_key(&mut lane.events, |event| event.at);

@@ -187,6 +187,7 @@ impl Report {
     pub fn words_in(&self, colour: ColorChoice) -> String {
         let mut out = String::new();
         let mut line = |text: String| out += &(text + "\n");
+
         let (ok, fail, info) = self.stats.totals();
         let count = ok + fail + info;
         line(colour.paint(Tone::Strong, &terminal::escape_line(&self.subject)));
@@ -200,6 +201,7 @@ impl Report {
         for note in &self.notes {
             line(format!("  {}", colour.paint(Tone::Faint, &terminal::escape_line(note))));
         }
+
         for check in &self.checks {
             let word = check.verdict.word();
             line(format!("  {}: {}", check.name, colour.verdict(word)));
@@ -212,6 +214,7 @@ impl Report {
                 }
             }
         }
+
         let problems = [("harness failure", &self.failures), ("gap", &self.gaps)];
         for (kind, messages) in problems {
             for message in messages {
@@ -225,6 +228,7 @@ impl Report {
         if let Some(replay) = &self.replay {
             line(format!("  replay: {}", terminal::escape_line(replay)));
         }
+
         out + &self.verdict_in(colour)
     }
 

@@ -82,6 +82,7 @@ pub fn check(operations: &[Operation]) -> Result<SetReport, OpError> {
             }
         }
     }
+
     Ok(build_report(&adds, &reads))
 }
 
@@ -113,6 +114,7 @@ fn build_report(adds: &BTreeMap<&Value, &Operation>, reads: &[SetRead<'_>]) -> S
         .copied()
         .filter(|element| adds.get(element).is_none_or(|add| add.outcome == Outcome::Fail))
         .collect();
+
     let acknowledged = acked_adds.len();
     let seen = acked_adds.iter().any(|(element, _)| ever_read.contains(element));
     // If a read follows any add, it follows the add that completed first.
@@ -130,6 +132,7 @@ fn build_report(adds: &BTreeMap<&Value, &Operation>, reads: &[SetRead<'_>]) -> S
     } else {
         Verdict::Valid { operations: adds.len() + reads.len(), partitions: 1 }
     };
+
     let end = acked_adds.last().and_then(|(_, add)| add.returned);
     let last = acked_adds.partition_point(|(_, add)| add.returned < end);
     let is_final = |read: &Operation| acked_adds[last..].iter().all(|(_, add)| follows(read, add));
@@ -172,8 +175,10 @@ fn find_missed<'a>(
             }
         }
     }
-    let with_add = |(element, read)| Some((element, *adds.get(element)?, read));
-    missed.into_iter().filter_map(with_add).collect()
+    missed
+        .into_iter()
+        .filter_map(|(element, read)| Some((element, *adds.get(element)?, read)))
+        .collect()
 }
 
 fn explain_stale_read(element: &Value, add: &Operation, read: &Operation) -> Explanation {
@@ -213,10 +218,12 @@ fn explain(lost: &[(&Value, &Operation, &Operation)], unexpected: &[&Value]) -> 
         };
         parts.push(format!("{element} was read, but never successfully added{others}"));
     }
+
     let anomaly = if lost.is_empty() { Anomaly::UnwrittenValue } else { Anomaly::LostWrite };
     let sentence = anomaly.describe(None, &parts.join("; "));
     let culprits = lost.first().map(|(_, add, read)| vec![add.index, read.index]);
     let culprits = culprits.unwrap_or_default();
+
     let name = |kind: &str, element: &Value| format!("{kind}: {element}");
     let lost = lost.iter().take(LISTED_ELEMENTS_MAX).map(|(element, ..)| name("lost", element));
     let unexpected = unexpected.iter().take(LISTED_ELEMENTS_MAX).map(|e| name("unexpected", e));

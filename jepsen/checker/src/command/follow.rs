@@ -174,6 +174,7 @@ fn follow_loop(options: &FollowOptions<'_>) -> anyhow::Result<FollowOutcome> {
     let mut session = FollowSession::new(options);
     let mut last_growth = Instant::now();
     let mut last_flush = Instant::now();
+
     loop {
         let update = tail.look()?;
         if tail.keyed() && !options.model.has_keys() {
@@ -182,6 +183,7 @@ fn follow_loop(options: &FollowOptions<'_>) -> anyhow::Result<FollowOutcome> {
         if update.restarted {
             session = FollowSession::new(options);
         }
+
         if !update.events.is_empty() || update.more {
             last_growth = Instant::now();
         }
@@ -191,18 +193,21 @@ fn follow_loop(options: &FollowOptions<'_>) -> anyhow::Result<FollowOutcome> {
         if update.more {
             continue;
         }
+
         if last_flush.elapsed() >= FLUSH_INTERVAL {
             last_flush = Instant::now();
             if let Some(outcome) = session.flush(last_growth.elapsed() >= FLUSH_INTERVAL)? {
                 return Ok(outcome);
             }
         }
+
         let idle = options.idle_timeout.is_some_and(|idle| last_growth.elapsed() >= idle);
         if idle || interrupted.load(Ordering::Relaxed) {
             break;
         }
         thread::sleep(POLL_INTERVAL);
     }
+
     let others = tail.others().to_vec();
     let (events, skipped) = tail.finish()?;
     if let Some(outcome) = session.on_events(events)? {
@@ -251,6 +256,7 @@ impl FollowSession {
         if events.is_empty() {
             return Ok(None);
         }
+
         for event in events.into_iter().filter(|event| event.process != Process::Nemesis) {
             let clock = match event.time {
                 Some(_) => Clock::Nanoseconds,
@@ -278,6 +284,7 @@ impl FollowSession {
                 }
             }
         }
+
         self.advance(self.horizon())
     }
 

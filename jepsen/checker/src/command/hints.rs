@@ -114,11 +114,10 @@ impl Hints<'_> {
             return None;
         }
         let Value::Int(total) = self.model.split_key(&observer.value).1 else { return None };
-        let is_counted = |update: &&Operation| {
+        let counted = self.visible_to(observer).filter(|update| {
             let precedes = update.returned.is_some_and(|returned| returned <= observer.invoked);
             update.outcome == Outcome::Ok && (precedes || update.index == observer.index)
-        };
-        let counted = self.visible_to(observer).filter(is_counted);
+        });
         let excess = i128::from(*total)
             - i128::from(self.model.initial_total())
             - counted.filter_map(|add| self.delta(add)).sum::<i128>();

@@ -20,6 +20,7 @@ pub(super) fn select_string_model(
     if config.name != ModelName::Kv {
         return Ok(None);
     }
+
     if let Some(append) = operations.iter().find(|operation| operation.f == "append") {
         if [Value::from(""), Value::Nil].contains(&config.initial) && !config.nil_unknown {
             return Ok(Some(Keyed::of("kv", Text::new())));
@@ -28,6 +29,7 @@ pub(super) fn select_string_model(
                       because every key starts empty";
         return Err(OpError { index: append.index, reason: reason.to_owned() });
     }
+
     let reads_empty_string = |operation: &Operation| {
         operation.f == "get"
             && matches!(strip_key(&operation.value), Value::Text(text) if text.is_empty())
@@ -44,6 +46,7 @@ pub(super) fn select_string_model(
             && operation.outcome == Outcome::Ok
             && *strip_key(&operation.value) == Value::Nil
     };
+
     if config.initial == Value::Nil
         && operations.iter().any(reads_empty_string)
         && !(operations.iter().any(uses_nil) && operations.iter().any(reads_nil))

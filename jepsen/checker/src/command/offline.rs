@@ -132,6 +132,7 @@ impl ModelConfig {
             let register = register.beginning_with(&self.initial);
             if self.nil_unknown { register.with_nil_unknown() } else { register }
         };
+
         match self.name {
             ModelName::Register => self.visit_keyed(configure(Register::plain()), visitor),
             ModelName::CasRegister if self.is_plain_register => {
@@ -231,11 +232,13 @@ impl OfflineCheck<'_> {
             let operations = &Queue::expand_drains(operations, self.model.keyed)?;
             return self.model.clone().with_model(CheckVisitor { check: self, operations });
         }
-        let is_set = self.model.name == ModelName::Set && !self.model.keyed;
+
         self.model.reads_whole_set = operations.iter().any(|operation| operation.f == "read");
         self.model.is_plain_register = super::kv::is_plain_register(&self.model, operations);
         self.model.add_returns_total = self.model.name == ModelName::Counter
             && operations.iter().any(AddAndGetCounter::is_answer);
+
+        let is_set = self.model.name == ModelName::Set && !self.model.keyed;
         let only_adds = operations.iter().all(|o| matches!(&*o.f, "add" | "read"));
         let set_check = if is_set && self.model.reads_whole_set && only_adds {
             let report = set::check(operations)?;
@@ -244,6 +247,7 @@ impl OfflineCheck<'_> {
         } else {
             None
         };
+
         let config = self.model.clone();
         let mut results = config.with_model(CheckVisitor { check: self, operations })?;
         if config.name == ModelName::Counter
@@ -285,9 +289,11 @@ impl ModelVisitor for CheckVisitor<'_> {
         } = self;
         let verdict =
             linearizable::check_operations(&mut model, operations, clock, faults, &mut budget)?;
+
         let mut results =
             CheckResults { methods: describe_methods(&verdict), ..CheckResults::default() };
-        if let (true, Verdict::Linearizable { witness }) = (with_linearization || explain, &verdict)
+        if (with_linearization || explain)
+            && let Verdict::Linearizable { witness } = &verdict
         {
             let calls = model.calls(operations)?;
             let steps = || replay_witness(&model, witness, &calls, operations);
@@ -298,6 +304,7 @@ impl ModelVisitor for CheckVisitor<'_> {
                 results.explain_lines = format_linearization(&model, steps(), count, clock);
             }
         }
+
         let name = format!("linearizable ({})", model.name());
         let details = serde_json::json!({ "methods": results.methods });
         results.checks.push(Check { name, verdict: verdict.into(), details });
@@ -309,14 +316,16 @@ fn describe_methods(verdict: &Verdict) -> Vec<String> {
     match verdict {
         Verdict::Linearizable { witness } => {
             let methods = witness.methods();
-            let line = |(method, (objects, calls)): (&linearizable::Method, &(usize, usize))| {
-                let name = method.name();
-                let description = method.describe();
-                let objects = counted(*objects, "object");
-                let calls = counted(*calls, "operation");
-                format!("decided by {name}: {objects}, {calls} ({description})")
-            };
-            methods.iter().map(line).collect()
+            methods
+                .iter()
+                .map(|(method, (objects, calls))| {
+                    let name = method.name();
+                    let description = method.describe();
+                    let objects = counted(*objects, "object");
+                    let calls = counted(*calls, "operation");
+                    format!("decided by {name}: {objects}, {calls} ({description})")
+                })
+                .collect()
         }
         Verdict::Violation { method, .. } => {
             vec![format!("found by {} ({})", method.name(), method.describe())]

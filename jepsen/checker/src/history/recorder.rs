@@ -169,6 +169,7 @@ impl Worker {
         let in_flight = self.in_flight.take();
         assert!(in_flight.is_some(), "process {} has no operation to complete", self.process);
         let Some(mut entry) = in_flight else { return };
+
         entry.log_index = log_index;
         entry.details.node = node.map(SmolStr::from);
         entry.details.request = request.map(SmolStr::from);
@@ -186,6 +187,7 @@ impl Worker {
                 EventType::Info
             }
         };
+
         self.recorder.push(Process::Client(self.process), event_type, entry);
         if event_type == EventType::Info {
             self.process += self.recorder.concurrency;

@@ -119,6 +119,7 @@ impl Explainer<'_> {
         sorted.sort_unstable();
         let mut counterexample: Vec<_> =
             sorted.iter().map(|(.., index)| self.call_at(*index)).collect();
+
         let direct = self.explain_directly(&counterexample);
         let needs_related = direct.is_none();
         let Reasoning { anomaly, sentence, mentioned } = direct
@@ -132,6 +133,7 @@ impl Explainer<'_> {
             Some(anomaly) => anomaly.describe(key.as_deref(), &sentence),
             None => sentence,
         };
+
         // For a large counterexample, list only the calls that the sentence mentions.
         let listed = if counterexample.len() <= LISTED_MAX { &counterexample } else { &mentioned };
         let mut operations: Vec<String> =
@@ -147,6 +149,7 @@ impl Explainer<'_> {
         if counterexample.len() > listed.len() {
             operations.push(format!("and {} more", counterexample.len() - listed.len()));
         }
+
         let culprits = counterexample.iter().map(|entry| entry.history_index as usize).collect();
         Explanation { key, sentence, operations, culprits }
     }
@@ -159,11 +162,10 @@ impl Explainer<'_> {
             let sentence = facts.iter().map(|fragment| self.format_fragment(fragment)).collect();
             return Some(Reasoning { anomaly, sentence, mentioned: counterexample.to_vec() });
         }
-        let completed = |entry: &IndexedCall| entry.call.returned.is_some();
         // The counterexample is large if shrinking timed out, which leaves no time to compare all
         // pairs of calls. The violation is near the end, so look only there.
         let tail = &counterexample[counterexample.len().saturating_sub(SEARCHED_CALLS_MAX)..];
-        let observers = || tail.iter().copied().filter(completed);
+        let observers = || tail.iter().copied().filter(|entry| entry.call.returned.is_some());
         observers()
             .find_map(|entry| self.explain_unwritten(entry))
             .or_else(|| observers().rev().find_map(|entry| self.explain_stale_read(entry, tail)))
@@ -234,6 +236,7 @@ impl Explainer<'_> {
         let (later_writers, writers): (Vec<_>, Vec<_>) =
             self.writers(observer, value).into_iter().partition(|writer| observer.precedes(writer));
         let last_written = self.last_written(&writers, value)?;
+
         let last = writers.iter().filter_map(|writer| writer.call.returned).max().unwrap_or(0);
         // The other call must follow every write of the value. Unless timestamps tie, comparing it
         // with the last return is enough.
@@ -255,12 +258,14 @@ impl Explainer<'_> {
             .filter(follows_all_writers)
             // Prefer a write, which is easier to understand than a read, and then the latest call.
             .max_by_key(|other| (self.effect(*other).writes.is_some(), other.call.returned))?;
+
         let gap = self.format_gap(witness.call.returned?, observer.call.invoked);
         let claim = self.format_clause(observer);
         let verb = self.operation_name(observer);
         let noun = self.format_noun(witness);
         let sentence = format!("{claim}, but {noun} had finished {gap} before that {verb} began");
         let anomaly = Some(self.classify_stale(observer, witness));
+
         Some(match last_written {
             LastWritten::Initially => {
                 let why = self.history.format_unwritten(value);
@@ -286,6 +291,7 @@ impl Explainer<'_> {
                         mentioned,
                     });
                 }
+
                 let gap = self.format_gap(written_at, witness.call.invoked);
                 let later = if self.operation_name(witness) == verb {
                     format!("the {}", self.describe(witness).noun)
@@ -348,6 +354,7 @@ impl Explainer<'_> {
         if self.write_count(value) != 1 {
             return None;
         }
+
         let gap = self.format_gap(cas.call.returned?, observer.call.invoked);
         let anomaly = Some(self.classify_stale(observer, cas));
         let mentioned = vec![cas, observer];
@@ -373,6 +380,7 @@ impl Explainer<'_> {
         if self.write_count(value) != 1 {
             return None;
         }
+
         let observed = |entry: &IndexedCall| self.effect(*entry).observes == Some(value);
         let saw_before = |between: &IndexedCall| {
             counterexample.iter().copied().find(|first| first.precedes(between) && observed(first))
@@ -382,6 +390,7 @@ impl Explainer<'_> {
             .copied()
             .filter(|between| between.precedes(&last) && self.leaves_other_value(*between, value))
             .find_map(|between| Some((between, saw_before(&between)?)))?;
+
         let anomaly = Some(self.classify_stale(last, between));
         let mentioned = vec![first, between, last];
         let last = self.format_clause(last);
@@ -507,11 +516,14 @@ impl Explainer<'_> {
         // different violations.
         let index =
             counterexample.iter().position(|entry| entry.history_index == call.history_index)?;
-        let truncate = |state: &String| match state.char_indices().nth(STATE_CHARS_MAX) {
-            Some((end, _)) => format!("{} ..", &state[..end]),
-            None => state.clone(),
-        };
-        let formatted: Vec<String> = states.iter().map(truncate).collect();
+
+        let formatted: Vec<String> = states
+            .iter()
+            .map(|state| match state.char_indices().nth(STATE_CHARS_MAX) {
+                Some((end, _)) => format!("{} ..", &state[..end]),
+                None => state.clone(),
+            })
+            .collect();
         // A model may describe a state, as in "a string that no read saw".
         let noun = if formatted.first()?.starts_with("a ") { "" } else { "the state " };
         let states = match formatted.split_last()? {
@@ -524,6 +536,7 @@ impl Explainer<'_> {
                 formatted.join(", ")
             ),
         };
+
         let earlier =
             if fitted_earlier { "; ordering it earlier contradicts another result" } else { "" };
         let claim = self.format_clause(call);
@@ -531,6 +544,7 @@ impl Explainer<'_> {
             "{claim}, but by the time it returned, the other operations can only have led to \
              {states}{earlier}"
         );
+
         let mentioned = counterexample[(index + 1).saturating_sub(LISTED_MAX)..=index].to_vec();
         Some(Reasoning {
             anomaly: self.classify_key_value(call, counterexample, &mut sentence),
@@ -553,6 +567,7 @@ impl Explainer<'_> {
             _ => format!("no order of these {count} operations is"),
         };
         let claim = format!("{subject} valid for the {object} model{others}");
+
         let completed =
             counterexample.iter().copied().filter(|entry| entry.call.returned.is_some());
         let last = completed.max_by_key(|entry| entry.call.returned);
@@ -570,6 +585,7 @@ impl Explainer<'_> {
             Some(last) => format!("{claim}; last operation: {}", self.format_clause(last)),
             None => claim,
         };
+
         Reasoning {
             anomaly: last
                 .and_then(|last| self.classify_key_value(last, counterexample, &mut sentence)),
@@ -585,18 +601,21 @@ impl Explainer<'_> {
             counterexample.iter().filter_map(|entry| entry.call.returned).max().unwrap_or(u64::MAX);
         let needed: BTreeSet<u32> =
             counterexample.iter().map(|entry| entry.history_index).collect();
-        let is_related = |entry: &IndexedCall| {
-            let in_core = needed.contains(&entry.history_index);
-            !in_core && !self.history.is_read(entry.history_index) && entry.call.invoked <= end
-        };
-        self.calls().filter(is_related).collect()
+        self.calls()
+            .filter(|entry| {
+                let in_core = needed.contains(&entry.history_index);
+                !in_core && !self.history.is_read(entry.history_index) && entry.call.invoked <= end
+            })
+            .collect()
     }
 
     fn effect(&self, entry: IndexedCall) -> Effect {
         let nothing = Effect { observes: None, writes: None };
         let call = entry.history_index;
-        let partial = || Some(self.history.value_access(call)?.effect);
-        self.history.effect(call).or_else(partial).unwrap_or(nothing)
+        self.history
+            .effect(call)
+            .or_else(|| Some(self.history.value_access(call)?.effect))
+            .unwrap_or(nothing)
     }
 
     fn format_value(&self, value: Datum) -> String {
@@ -615,10 +634,12 @@ impl Explainer<'_> {
 
     /// Returns the object's calls that write `value`, excluding `reader`.
     fn writers(&self, reader: IndexedCall, value: Datum) -> Vec<IndexedCall> {
-        let writes = |entry: &IndexedCall| {
-            entry.history_index != reader.history_index && self.effect(*entry).writes == Some(value)
-        };
-        self.calls().filter(writes).collect()
+        self.calls()
+            .filter(|entry| {
+                entry.history_index != reader.history_index
+                    && self.effect(*entry).writes == Some(value)
+            })
+            .collect()
     }
 
     /// If `witness` is a read, returns the earliest write of the value that it saw. The read must

@@ -155,11 +155,13 @@ impl Sweep<'_> {
             {
                 continue;
             }
+
             let state = self.machine.step(config.state, timed.class, &mut self.budget).ok()?;
             if state == NO_ID {
                 continue;
             }
             self.ever_linearized[*call as usize] = true;
+
             // Charge for the clone below in proportion to its size.
             (0..config.linearized.len() + config.crashed_used.len())
                 .try_for_each(|_| self.budget.poll())

@@ -36,8 +36,7 @@ impl<T: Eq + Hash> Interner<T> {
             return (*id, false);
         }
         let new_id = to_u32(values.len());
-        let rehash = |id: &u32| FxBuildHasher.hash_one(&values[*id as usize]);
-        self.ids.insert_unique(hash, new_id, rehash);
+        self.ids.insert_unique(hash, new_id, |id| FxBuildHasher.hash_one(&values[*id as usize]));
         self.values.push(value);
         (new_id, true)
     }
@@ -122,6 +121,7 @@ impl<M: Model> StateSpace for InternedStates<'_, M> {
     }
 
     fn release_memory(&mut self) {
-        (self.states, self.heap_bytes) = (Interner::default(), 0);
+        self.states = Interner::default();
+        self.heap_bytes = 0;
     }
 }

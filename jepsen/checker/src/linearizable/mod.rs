@@ -210,8 +210,9 @@ pub fn check_operations<M: HistoryModel>(
             }
         }
         Verdict::Violation { explanation, .. } => {
-            let index = |call: &mut usize| *call = operations[sources[*call]].index;
-            explanation.culprits.iter_mut().for_each(index);
+            for call in &mut explanation.culprits {
+                *call = operations[sources[*call]].index;
+            }
         }
         Verdict::Unknown { .. } => {}
     }

@@ -197,11 +197,13 @@ fn timestamp_error(index: usize, call: &CallMeta) -> String {
 
 /// Returns `(process, invoked, returned)` for each call, as [`ties::rank`] expects.
 pub(super) fn times(history: &dyn ErasedHistory, call_indexes: &[u32]) -> Vec<(u64, u64, u64)> {
-    let time = |call: &u32| {
-        let CallMeta { process, invoked, returned, .. } = history.meta(*call);
-        (process, invoked, returned.unwrap_or(NEVER))
-    };
-    call_indexes.iter().map(time).collect()
+    call_indexes
+        .iter()
+        .map(|call| {
+            let CallMeta { process, invoked, returned, .. } = history.meta(*call);
+            (process, invoked, returned.unwrap_or(NEVER))
+        })
+        .collect()
 }
 
 /// The last completed call of a process.

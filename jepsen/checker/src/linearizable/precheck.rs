@@ -34,6 +34,7 @@ pub(super) fn find_violation(ops: &[RegisterOp], initial: u64) -> Option<Vec<u32
         writers.first_invoked = writers.first_invoked.min(op.invoked);
         writers.last_returned = writers.last_returned.max(op.returned);
     }
+
     let completed = || (0_u32..).zip(ops).filter(|(_, op)| op.is_completed());
     let mut by_return: Vec<(u64, u32)> =
         completed().map(|(index, op)| (op.returned, index)).collect();
@@ -43,6 +44,7 @@ pub(super) fn find_violation(ops: &[RegisterOp], initial: u64) -> Option<Vec<u32
         .map(|(index, op)| (op.invoked, index))
         .collect();
     observers.sort_unstable();
+
     let mut returned = by_return.into_iter().peekable();
     // Among the calls that have returned: the one invoked last, and the one invoked last with a
     // different value. At least one of the two differs from any observed value.
@@ -59,8 +61,8 @@ pub(super) fn find_violation(ops: &[RegisterOp], initial: u64) -> Option<Vec<u32
             Some((started, _, call)) if span.last_returned < *started => Some(*call),
             _ => continue,
         };
-        let wrote = |(_, op): &(u32, &RegisterOp)| op.writes == value;
-        let wrote = (0_u32..).zip(ops).filter(wrote).map(|(index, _)| index);
+
+        let wrote = (0_u32..).zip(ops).filter(|(_, op)| op.writes == value).map(|(index, _)| index);
         let mut counterexample: Vec<u32> = wrote.chain(witness).chain([observer]).collect();
         counterexample.sort_unstable();
         counterexample.dedup();

@@ -45,6 +45,7 @@ pub(super) fn run(
     let mut bfs = Some(Frontier::new(bfs, calls, tie_predecessors));
     // All memory charged from here on belongs to the searches, and is released at the end.
     let bytes_before = budget.bytes_taken();
+
     let first_turn = STEPS_PER_CALL * (calls.len() as u64 + 1);
     // The steps used by the depth-first search, or `u64::MAX` once it has dropped out.
     let mut dfs_steps = 0;
@@ -52,6 +53,7 @@ pub(super) fn run(
         if dfs_steps == u64::MAX && bfs.is_none() {
             break Err(Exhausted::Room);
         }
+
         let frontier_steps = bfs.as_ref().map_or(u64::MAX, Frontier::steps_used);
         // The search that has used fewer steps runs next.
         let turn =
@@ -61,6 +63,7 @@ pub(super) fn run(
             _ => dfs.attempt(turn / DFS_STEP_COST, budget),
         };
         let method = if frontier_steps < dfs_steps { Method::Frontier } else { Method::Search };
+
         let other_running =
             if frontier_steps < dfs_steps { dfs_steps < u64::MAX } else { bfs.is_some() };
         if matches!(attempt, Err(Exhausted::Memory(_))) && other_running {
@@ -75,6 +78,7 @@ pub(super) fn run(
             );
             attempt = Ok(SearchResult::OverCapacity);
         }
+
         match (attempt, method) {
             (Ok(SearchResult::Unfinished), Method::Search) => {
                 dfs_steps = dfs_steps.saturating_add(turn);
@@ -92,6 +96,7 @@ pub(super) fn run(
             (result, method) => break result.map(|outcome| (outcome, method)),
         }
     };
+
     budget.give(budget.bytes_taken().saturating_sub(bytes_before));
     result
 }

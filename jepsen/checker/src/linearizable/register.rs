@@ -59,6 +59,7 @@ pub(super) fn decide_repeated(
     if let Some(counterexample) = precheck::find_violation(ops, initial) {
         return Ok((RegisterResult::Contradiction(counterexample), Method::Obvious));
     }
+
     let kept = relevant_ops(ops);
     let kept_ops: Vec<RegisterOp> = kept.iter().map(|index| ops[*index as usize]).collect();
     let position = |index: &u32| kept.binary_search(index).ok().map(to_u32);
@@ -66,12 +67,14 @@ pub(super) fn decide_repeated(
         .iter()
         .filter_map(|(second, first)| Some((position(second)?, position(first)?)));
     let tie_predecessors = collect_map(pairs);
+
     let ClassifiedCalls { effects, calls } = machine::classify_register_ops(&kept_ops, initial);
     let dfs = Machine::for_register(effects.clone());
     let bfs = Machine::for_register(effects);
     let is_valid =
         |order: &[u32]| verify::register_order(order, &kept_ops, &tie_predecessors, initial);
     let (outcome, method) = race::run(dfs, bfs, &calls, &tie_predecessors, &is_valid, budget)?;
+
     let result = match outcome {
         SearchResult::Order(order) => {
             RegisterResult::Order(order.into_iter().map(|index| kept[index as usize]).collect())
@@ -99,9 +102,8 @@ pub(super) fn decide(
 /// Returns the completed operations, plus the crashed ones whose value a completed operation
 /// observes, either directly or through a chain of crashed compare-and-sets.
 fn relevant_ops(ops: &[RegisterOp]) -> Vec<u32> {
-    let observes = |op: &&RegisterOp| op.observes != NO_VALUE;
     let (completed, crashed): (Vec<&RegisterOp>, Vec<&RegisterOp>) =
-        ops.iter().filter(observes).partition(|op| op.is_completed());
+        ops.iter().filter(|op| op.observes != NO_VALUE).partition(|op| op.is_completed());
     let mut consumed_by: Map<u64, Vec<u64>> = Map::default();
     for op in crashed {
         consumed_by.entry(op.writes).or_default().push(op.observes);

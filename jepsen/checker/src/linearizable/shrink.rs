@@ -45,6 +45,7 @@ pub(super) fn zone_counterexample(
     if kept.len() > ZONE_COUNTEREXAMPLE_MAX {
         return kept;
     }
+
     let observed: BTreeSet<u64> = kept.iter().map(|call| ops[*call as usize].observes).collect();
     let written: BTreeSet<u64> =
         ops.iter().map(|op| op.writes).filter(|value| observed.contains(value)).collect();
@@ -60,9 +61,11 @@ pub(super) fn zone_counterexample(
             }
         }
         subset.retain(|op| op.observes != NO_VALUE || op.writes != NO_VALUE);
+
         let result = register::decide_unique(&subset, initial, &BTreeMap::new(), &mut buffers);
         if matches!(result, Some(RegisterResult::Contradiction(_))) {
-            (kept, index) = (rest, 0);
+            kept = rest;
+            index = 0;
         } else {
             index += 1;
         }
@@ -77,9 +80,10 @@ fn remove_with_observers(ops: &[RegisterOp], kept: &[u32], removed: u32) -> Vec<
     while let Some(removed) = stack.pop() {
         rest.retain(|call| *call != removed);
         let written = ops[removed as usize].writes;
-        let observes =
-            |call: &&u32| written != NO_VALUE && ops[**call as usize].observes == written;
-        stack.extend(rest.iter().filter(observes));
+        stack.extend(
+            rest.iter()
+                .filter(|call| written != NO_VALUE && ops[**call as usize].observes == written),
+        );
     }
     rest
 }
@@ -95,25 +99,32 @@ pub(super) fn register_history(
     // A call invoked after `until` cannot affect the calls that had returned by then.
     let prefix = (0_u32..).zip(ops).filter(|(_, op)| op.invoked <= until);
     let prefix: Vec<u32> = prefix.map(|(index, _)| index).collect();
-    let ended = |index: &u32| ops[*index as usize].returned <= until;
-    let intact: BTreeSet<u32> = prefix.iter().copied().filter(ended).collect();
+    let intact: BTreeSet<u32> =
+        prefix.iter().copied().filter(|index| ops[*index as usize].returned <= until).collect();
+
     let mut buffers = ZoneBuffers::default();
     let mut refute = |intact: &BTreeSet<u32>, budget: &mut Budget| {
-        let kept = |index: &&u32| intact.contains(*index) || !ops[**index as usize].is_read();
-        let indexes: Vec<u32> = prefix.iter().filter(kept).copied().collect();
-        let relaxed = |index: &u32| {
-            if intact.contains(index) {
-                ops[*index as usize]
-            } else {
-                RegisterOp { returned: NEVER, ..ops[*index as usize] }
-            }
-        };
-        let subset: Vec<RegisterOp> = indexes.iter().map(relaxed).collect();
+        let indexes: Vec<u32> = prefix
+            .iter()
+            .filter(|index| intact.contains(*index) || !ops[**index as usize].is_read())
+            .copied()
+            .collect();
+        let subset: Vec<RegisterOp> = indexes
+            .iter()
+            .map(|index| {
+                if intact.contains(index) {
+                    ops[*index as usize]
+                } else {
+                    RegisterOp { returned: NEVER, ..ops[*index as usize] }
+                }
+            })
+            .collect();
         let position = |index: &u32| indexes.binary_search(index).ok().map(to_u32);
         let pairs = tie_predecessors.iter().filter_map(|(second, first)| {
             intact.contains(first).then_some(())?;
             Some((position(second)?, position(first)?))
         });
+
         let result = register::decide(&subset, initial, &collect_map(pairs), &mut buffers, budget);
         match result {
             Ok((RegisterResult::Contradiction(counterexample), _)) => {
@@ -125,6 +136,7 @@ pub(super) fn register_history(
             _ => None,
         }
     };
+
     minimize(intact, &mut refute, budget)
 }
 
@@ -141,32 +153,42 @@ pub(super) fn model_history(
     until: u64,
     budget: &mut Budget,
 ) -> Vec<u32> {
-    let in_prefix = |index: &u32| {
-        let call = &calls[*index as usize];
-        call.invoked <= until && call.is_completed()
-    };
     let all: Vec<u32> = (0..to_u32(calls.len())).collect();
-    let intact: BTreeSet<u32> = all.iter().copied().filter(in_prefix).collect();
+    let intact: BTreeSet<u32> = all
+        .iter()
+        .copied()
+        .filter(|index| {
+            let call = &calls[*index as usize];
+            call.invoked <= until && call.is_completed()
+        })
+        .collect();
+
     let mut refute = |intact: &BTreeSet<u32>, budget: &mut Budget| {
-        let kept =
-            |index: &u32| intact.contains(index) || !history.is_read(calls[*index as usize].call);
-        let kept: Vec<u32> = all.iter().copied().filter(kept).collect();
+        let kept: Vec<u32> = all
+            .iter()
+            .copied()
+            .filter(|index| intact.contains(index) || !history.is_read(calls[*index as usize].call))
+            .collect();
         let position = |index: &u32| kept.binary_search(index).ok().map(to_u32);
-        let relaxed = |index: &u32| {
-            if intact.contains(index) {
-                calls[*index as usize]
-            } else {
-                CallSpan { returned: NEVER, ..calls[*index as usize] }
-            }
-        };
-        let subset: Vec<CallSpan> = kept.iter().map(relaxed).collect();
+        let subset: Vec<CallSpan> = kept
+            .iter()
+            .map(|index| {
+                if intact.contains(index) {
+                    calls[*index as usize]
+                } else {
+                    CallSpan { returned: NEVER, ..calls[*index as usize] }
+                }
+            })
+            .collect();
         let tie_predecessors = tie_predecessors.iter().filter_map(|(second, first)| {
             intact.contains(first).then_some(())?;
             Some((position(second)?, position(first)?))
         });
+
         let result = general::search(history, &subset, &collect_map(tie_predecessors), budget);
         matches!(result, Ok((general::ModelResult::Refuted { .. }, _))).then(|| intact.clone())
     };
+
     minimize(intact, &mut refute, budget)
 }
 

@@ -245,6 +245,7 @@ impl SavedFrontier {
             call.invoked = if index < self.crashed { 0 } else { call.invoked.saturating_add(1) };
             call.returned = call.returned.saturating_add(1);
         }
+
         let events = batch_events(&timed, self.crashed, new, horizon.saturating_add(1));
         let groups = CrashedByClass::new(&timed);
         let saved: Vec<SavedConfig> =
@@ -258,6 +259,7 @@ impl SavedFrontier {
             Ok(outcome) => outcome,
             Err(stuck) => return Ok(Err(stuck)),
         };
+
         let mut retained: Vec<u32> = (0..to_u32(timed.len()))
             .filter(|index| !timed[*index as usize].is_completed())
             .collect();
@@ -271,7 +273,8 @@ impl SavedFrontier {
             crashed_used: groups.to_indexes(&c.crashed_used, &retained),
         });
         self.configurations = configurations.collect();
-        (self.crashed, self.pending) = (retained.len(), pending.len());
+        self.crashed = retained.len();
+        self.pending = pending.len();
         retained.extend(pending);
         Ok(Ok(retained))
     }

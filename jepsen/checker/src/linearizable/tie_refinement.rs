@@ -54,6 +54,7 @@ pub(super) fn decide(
         });
         Some(restore_indexes(history.decide(&retimed.collect::<Vec<_>>())?, &sorted))
     };
+
     let spans = calls.iter().map(|call| (call.invoked, call.returned)).collect();
     let mut ticks = TiedTicks::new(spans, tie_predecessors);
     for _ in 0..BASE_ROUNDS + ticks.ties.len() / TICKS_PER_EXTRA_ROUND {
@@ -177,6 +178,7 @@ impl<'a> TiedTicks<'a> {
             calls.iter().flat_map(|call| [if_tied(call), self.tie_successors.get(call).copied()]);
         let affected: BTreeSet<u64> =
             affected.flatten().map(|second| self.spans[second as usize].0).collect();
+
         for tick in affected {
             let Some(sequence) = self.sequences.remove(&tick) else { continue };
             let mut early = Vec::new();
@@ -190,6 +192,7 @@ impl<'a> TiedTicks<'a> {
                 };
                 bucket.push((first, second));
             }
+
             // The ties of one process must keep their relative order.
             let mut sequence = [early, others, late].concat();
             let mut keyed: Vec<(usize, Tie)> = Vec::with_capacity(sequence.len());

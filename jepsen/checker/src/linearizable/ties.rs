@@ -58,8 +58,9 @@ pub(super) fn rank(calls: &[(u64, u64, u64)]) -> Ranks {
 fn rank_events(calls: &[(u64, u64, u64)], sole_process: &Map<u64, u64>) -> Vec<(u64, u64)> {
     let mut events = Vec::with_capacity(2 * calls.len());
     for (index, &(process, invoked, returned)) in calls.iter().enumerate() {
-        let is_sole = |time: u64| sole_process.get(&time) == Some(&process);
-        let phase = |time: u64, otherwise: u8| if is_sole(time) { 1 } else { otherwise };
+        let phase = |time: u64, otherwise: u8| {
+            if sole_process.get(&time) == Some(&process) { 1 } else { otherwise }
+        };
         events.push((invoked, phase(invoked, 0), index, false));
         if returned != NEVER {
             events.push((returned, phase(returned, 2), index, true));

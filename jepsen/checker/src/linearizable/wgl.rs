@@ -110,6 +110,7 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
             .map(|(index, call)| latest.insert(calls[*call as usize].class, index).unwrap_or(NONE));
         let previous_in_class = previous_in_class.collect();
         let (next, previous) = build_event_list(calls, &completed);
+
         Self {
             state: 0,
             machine,
@@ -145,6 +146,7 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
             self.linearize_reads(budget)?;
             self.cursor = Cursor::Call(0, HEAD);
         }
+
         let mut steps_left = steps;
         while self.linearized_count < self.completed.len() {
             if steps_left == 0 {
@@ -152,6 +154,7 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
             }
             steps_left -= 1;
             budget.poll()?;
+
             if let Some((choice, state)) = self.choose(budget)? {
                 self.apply(choice, state, false);
                 if self.memoize(budget)? {
@@ -165,6 +168,7 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
                 None => return Ok(SearchResult::Refuted { until: self.furthest_return }),
             }
         }
+
         Ok(SearchResult::Order(self.stack.iter().map(|frame| self.call(frame.choice)).collect()))
     }
 
@@ -198,6 +202,7 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
             }
             Cursor::Crashed(index) => index,
         };
+
         let first_return = self.first_return();
         for index in from..to_u32(self.crashed.len()) {
             let choice = Choice::Crashed(index);
@@ -215,11 +220,13 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
             {
                 continue;
             }
+
             let state = self.machine.step(self.state, class, budget)?;
             if state != NO_ID && state != self.state {
                 return Ok(Some((choice, state)));
             }
         }
+
         self.furthest_return = self.furthest_return.max(first_return);
         Ok(None)
     }
@@ -240,6 +247,7 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
             if self.examined.is_multiple_of(STEPS_PER_LOOK) {
                 budget.look()?;
             }
+
             let is_better = key > tried && best.is_none_or(|(best, _)| key < best);
             if is_better
                 && !self.machine.is_read(class)
@@ -259,10 +267,11 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
     /// Whether the call's tied predecessor, if any, has been linearized.
     fn is_unblocked(&self, choice: Choice) -> bool {
         let call = self.call(choice);
-        let position = |predecessor: &u32| self.completed.binary_search(predecessor);
         self.tie_predecessors.is_empty()
             || self.tie_predecessors.get(&call).is_none_or(|predecessor| {
-                position(predecessor).is_ok_and(|index| is_set(&self.linearized, to_u32(index)))
+                self.completed
+                    .binary_search(predecessor)
+                    .is_ok_and(|index| is_set(&self.linearized, to_u32(index)))
             })
     }
 

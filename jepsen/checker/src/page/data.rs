@@ -151,18 +151,22 @@ pub(super) fn json(page: &Page<'_>, metadata: &FileMetadata) -> String {
     for (slot, operation) in operations.iter().enumerate() {
         slots.insert(operation.index as u64, slot);
     }
+
     let mut strings = StringTable::default();
     let lanes = lanes::assign(operations);
     let mut columns = encode_columns(operations, origin, &lanes, &mut strings);
     if !metadata.fields.is_empty() {
-        let fields = |operation: &Operation| {
-            let lines = metadata.fields.get(&operation.index);
-            let lines =
-                lines.map(|lines| lines.lines().map(truncate).collect::<Vec<_>>().join("\n"));
-            strings.intern_optional(lines.as_deref())
-        };
-        columns.fields = operations.iter().map(fields).collect();
+        columns.fields = operations
+            .iter()
+            .map(|operation| {
+                let lines = metadata.fields.get(&operation.index);
+                let lines =
+                    lines.map(|lines| lines.lines().map(truncate).collect::<Vec<_>>().join("\n"));
+                strings.intern_optional(lines.as_deref())
+            })
+            .collect();
     }
+
     let order = page.order.as_ref().map(|steps| {
         let known =
             steps.iter().filter_map(|step| Some((*slots.get(&(step.operation as u64))?, step)));
@@ -170,6 +174,7 @@ pub(super) fn json(page: &Page<'_>, metadata: &FileMetadata) -> String {
             known.map(|(slot, step)| (slot, strings.intern(&truncate(&step.state)))).unzip();
         LinearizationColumns { operation, state }
     });
+
     let hidden = page.nodes.len().checked_sub(NODES_MAX).filter(|hidden| *hidden > 0);
     let hidden = hidden.map(|hidden| format!("{} not shown", counted(hidden, "more node")).into());
     let data = PageData {
@@ -196,6 +201,7 @@ pub(super) fn json(page: &Page<'_>, metadata: &FileMetadata) -> String {
         order,
         notes: page.notes.iter().map(|note| truncate(note)).chain(hidden).collect(),
     };
+
     // Serialization cannot fail, because all map keys are strings or integers.
     escape_for_script(&serde_json::to_string(&data).unwrap_or_default())
 }
@@ -228,6 +234,7 @@ fn encode_columns(
     for (lane, processes) in lanes.iter().enumerate() {
         lane_of.extend(processes.iter().map(|process| (*process, lane)));
     }
+
     let keyed = is_keyed(operations);
     let mut columns = OperationColumns::default();
     let mut previous_time = origin;
@@ -242,10 +249,12 @@ fn encode_columns(
             Outcome::Fail => 'f',
             Outcome::Info => 'i',
         });
+
         columns.invoked.push(difference(previous_time, operation.invoked));
         previous_time = operation.invoked;
         let elapsed = operation.returned.map(|returned| difference(operation.invoked, returned));
         columns.took.push(elapsed.unwrap_or(NONE));
+
         columns.f.push(strings.intern(&truncate(operation.f.as_str())));
         let (key, input) = split_key(&operation.input, keyed);
         let (_, value) = split_key(&operation.value, keyed);
@@ -257,6 +266,8 @@ fn encode_columns(
         let error = operation.error().map(truncate);
         columns.error.push(strings.intern_optional(error.as_deref()));
     }
+
+    // Omit the optional columns that no operation uses.
     let OperationColumns { key, node, request, error, .. } = &mut columns;
     for column in [key, node, request, error] {
         if column.iter().all(|number| *number == NONE) {

@@ -38,8 +38,9 @@ pub(super) fn assign(operations: &[Operation]) -> Vec<Vec<u64>> {
         lifetime.last = invoked.max(lifetime.last);
         lifetime.crashed = crashed;
     }
-    let one_lane_each = || lifetimes.keys().map(|process| vec![*process]).collect();
-    let Some(workers) = infer_worker_count(&lifetimes) else { return one_lane_each() };
+    let Some(workers) = infer_worker_count(&lifetimes) else {
+        return lifetimes.keys().map(|process| vec![*process]).collect();
+    };
     // Processes with equal IDs modulo the worker count share a lane. IDs are visited in ascending
     // order, which sorts the lanes too.
     let mut lanes = Vec::new();
@@ -61,7 +62,7 @@ fn infer_worker_count(lifetimes: &BTreeMap<u64, ProcessLifetime>) -> Option<u64>
     let (crashed, _) = lifetimes.iter().find(|(_, lifetime)| lifetime.crashed)?;
     let candidates = lifetimes.range(crashed + 1..).map(|(process, _)| process - crashed);
     candidates.take(TRIES_MAX).find(|workers| {
-        let is_consistent = |(process, lifetime): (&u64, &ProcessLifetime)| {
+        lifetimes.iter().all(|(process, lifetime)| {
             let predecessor =
                 process.checked_sub(*workers).filter(|predecessor| *predecessor >= base);
             let Some(predecessor) = predecessor else { return true };
@@ -69,8 +70,7 @@ fn infer_worker_count(lifetimes: &BTreeMap<u64, ProcessLifetime>) -> Option<u64>
             predecessor.is_some_and(|predecessor| {
                 predecessor.crashed && predecessor.last <= lifetime.first
             })
-        };
-        lifetimes.iter().all(is_consistent)
+        })
     })
 }
 

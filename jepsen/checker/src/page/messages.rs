@@ -59,6 +59,8 @@ fn svg(messages: &[Message]) -> String {
         let at = names.iter().position(|known| *known == sort_key(name)).unwrap_or(0);
         MARGIN + COLUMN_WIDTH / 2 + at * COLUMN_WIDTH
     };
+
+    // Each send and each receipt gets a row of its own, in time order.
     let mut events: Vec<(u64, usize, bool)> = Vec::new();
     for (at, message) in messages.iter().enumerate() {
         events.push((message.sent, at, false));
@@ -70,6 +72,7 @@ fn svg(messages: &[Message]) -> String {
         let row_y = (row + 3) * ROW_HEIGHT;
         if *is_received { rows[*message].1 = Some(row_y) } else { rows[*message].0 = row_y }
     }
+
     let width = MARGIN + names.len() * COLUMN_WIDTH;
     let height = (events.len() + 4) * ROW_HEIGHT;
     let mut out =
@@ -78,6 +81,7 @@ fn svg(messages: &[Message]) -> String {
         // Writing to a `String` cannot fail.
         let _written = out.write_fmt(text);
     };
+
     for (.., name) in &names {
         let x = column(name);
         let name = escape(name);
@@ -86,6 +90,7 @@ fn svg(messages: &[Message]) -> String {
             ROW_HEIGHT + 8
         ));
     }
+
     for (message, (sent, received)) in messages.iter().zip(&rows) {
         let from = column(&message.from);
         let to = column(&message.to);
@@ -93,6 +98,7 @@ fn svg(messages: &[Message]) -> String {
         let title = escape(&text);
         let word = escape(&message.word);
         let at = escape(&moment(Clock::Nanoseconds, message.sent));
+
         // A lost message ends halfway, with a cross.
         let (class, x, y) = match received {
             Some(received) => ("arrow", to, *received),

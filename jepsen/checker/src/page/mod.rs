@@ -117,6 +117,7 @@ impl<'a> Page<'a> {
     ) -> Self {
         let bands = faults::bands(events, clock);
         let nodes = nodes::lanes(events, clock, &bands);
+
         let finding = match report.exit() {
             Exit::Valid => Finding::Valid,
             Exit::Invalid => Finding::Invalid,
@@ -128,6 +129,7 @@ impl<'a> Page<'a> {
             Verdict::Invalid { explanation: Explanation { culprits, .. } } => Some(culprits),
             Verdict::Valid { .. } | Verdict::Unknown { .. } => None,
         });
+
         let replay = report.replay.iter().map(|replay| format!("replay: {replay}"));
         Self {
             title: report.subject.clone(),

@@ -202,6 +202,7 @@ fn into_ordered_calls<I, O>(entries: Vec<JournalEntry<I, O>>) -> Vec<Call<I, O>>
         events.extend(returned.map(|timestamp| (timestamp.logical, true, timestamp.nanos, index)));
     }
     events.sort_unstable();
+
     // An invocation reads the time before the counter, and a return reads it afterwards. If the
     // thread was preempted in between, an invocation looks too early and a return too late. First,
     // cap each time at the earliest return that follows it.
@@ -210,6 +211,7 @@ fn into_ordered_calls<I, O>(entries: Vec<JournalEntry<I, O>>) -> Vec<Call<I, O>>
         earliest_return = if *is_return { earliest_return.min(*time) } else { earliest_return };
         *time = earliest_return.min(*time);
     }
+
     // Then make the times strictly increasing.
     let mut last = 0;
     let mut calls: Vec<Call<I, O>> = entries.into_iter().map(Call::from).collect();
@@ -221,6 +223,7 @@ fn into_ordered_calls<I, O>(entries: Vec<JournalEntry<I, O>>) -> Vec<Call<I, O>>
             calls[index].invoked = last;
         }
     }
+
     calls.sort_unstable_by_key(|call| call.invoked);
     calls
 }

@@ -12,7 +12,7 @@
 //!
 //! The caller must already have ruled out all other anomalies.
 
-use super::edges::{ORDER, WR, WW};
+use super::edges::{EdgeList, ORDER, WR, WW};
 use super::graph::{Edge, Graph};
 use super::history::{AccessKind, NO_INDEX, TxnHistory};
 use super::level::Order;
@@ -37,10 +37,11 @@ pub(super) fn check(
     history: &TxnHistory,
     committed: &[bool],
     order: Order,
-    (nodes, known): (u32, &[Edge]),
+    known: &EdgeList,
 ) -> VisibilityResult {
     let mut reads: Vec<(u32, u32, Option<u32>)> = Vec::new();
     let mut edges: Vec<Edge> = known
+        .edges
         .iter()
         .copied()
         .filter(|(.., label)| label & (WW | ORDER | super::edges::LINK) != 0)
@@ -52,11 +53,13 @@ pub(super) fn check(
             edges.extend(writer.filter(|writer| *writer != txn).map(|writer| (writer, txn, WR)));
         }
     }
+
     let constraints = match order {
         Order::None => Some(read_atomic_constraints(history, &reads)),
         _ => causal_constraints(history, committed, &reads),
     };
     let Some(constraints) = constraints else { return VisibilityResult::TooLarge };
+
     let mut inferred: Vec<(Edge, u32)> = Vec::new();
     for (reader, visible, writer) in constraints {
         match writer {
@@ -64,8 +67,9 @@ pub(super) fn check(
             None => return VisibilityResult::Violated(vec![visible, reader]),
         }
     }
+
     edges.extend(inferred.iter().map(|(edge, _)| *edge));
-    let components = Graph::new(nodes as usize, &edges).components(u8::MAX);
+    let components = Graph::new(known.node_count as usize, &edges).components(u8::MAX);
     let in_cycle = inferred.iter().find(|((from, to, _), _)| components.same(*from, *to));
     in_cycle.map_or(VisibilityResult::Holds, |((visible, writer, _), reader)| {
         VisibilityResult::Violated(vec![*visible, *writer, *reader])
@@ -118,6 +122,8 @@ fn causal_constraints(
     all.sort_unstable_by_key(|txn| {
         (history.txns[*txn as usize].invoked, history.txns[*txn as usize].index)
     });
+
+    // A transaction follows the previous one of its session, and the writers that it read from.
     for txn in &all {
         let next = u32::try_from(lengths.len()).unwrap_or(NO_INDEX);
         let session = *sessions.entry(history.txns[*txn as usize].process).or_insert(next);
@@ -137,6 +143,7 @@ fn causal_constraints(
     for (reader, _, writer) in reads {
         predecessors[*reader as usize].extend(writer.filter(|writer| writer != reader));
     }
+
     // The writes to each key, grouped by session.
     let mut written: Map<u32, Vec<SessionWrites>> = Map::default();
     for txn in &all {
@@ -149,35 +156,8 @@ fn causal_constraints(
             }
         }
     }
-    // Compute the vector clocks in topological order. A cycle would already have been reported as
-    // G1c.
-    let edges: Vec<Edge> = (0..)
-        .zip(&predecessors)
-        .flat_map(|(txn, all)| all.iter().map(move |predecessor| (*predecessor, txn, WR)))
-        .collect();
-    let graph = Graph::new(count, &edges);
-    let mut in_degree: Vec<usize> = predecessors.iter().map(Vec::len).collect();
-    let mut ready: Vec<u32> =
-        all.iter().copied().filter(|txn| in_degree[*txn as usize] == 0).collect();
-    let mut clocks: Vec<Vec<u32>> = vec![Vec::new(); count];
-    while let Some(txn) = ready.pop() {
-        let mut clock = vec![0; lengths.len()];
-        for predecessor in &predecessors[txn as usize] {
-            for (clock, other) in clock.iter_mut().zip(&clocks[*predecessor as usize]) {
-                *clock = (*clock).max(*other);
-            }
-            let (session, index) = position[*predecessor as usize];
-            let clock = &mut clock[session as usize];
-            *clock = (*clock).max(index + 1);
-        }
-        clocks[txn as usize] = clock;
-        for (next, _) in graph.edges(txn, u8::MAX) {
-            in_degree[next as usize] -= 1;
-            if in_degree[next as usize] == 0 {
-                ready.push(next);
-            }
-        }
-    }
+
+    let clocks = vector_clocks(&all, &predecessors, &position, lengths.len());
     let mut constraints = Vec::new();
     for (reader, key, writer) in reads {
         for (session, positions) in written.get(key).into_iter().flatten() {
@@ -192,4 +172,44 @@ fn causal_constraints(
         }
     }
     Some(constraints)
+}
+
+/// Computes the vector clock of each of `txns`, in topological order. A cycle would already have
+/// been reported as G1c. `position` gives a transaction's session and its index in that session.
+fn vector_clocks(
+    txns: &[u32],
+    predecessors: &[Vec<u32>],
+    position: &[(u32, u32)],
+    session_count: usize,
+) -> Vec<Vec<u32>> {
+    let edges: Vec<Edge> = (0..)
+        .zip(predecessors)
+        .flat_map(|(txn, all)| all.iter().map(move |predecessor| (*predecessor, txn, WR)))
+        .collect();
+    let graph = Graph::new(predecessors.len(), &edges);
+    let mut in_degree: Vec<usize> = predecessors.iter().map(Vec::len).collect();
+    let mut ready: Vec<u32> =
+        txns.iter().copied().filter(|txn| in_degree[*txn as usize] == 0).collect();
+
+    let mut clocks: Vec<Vec<u32>> = vec![Vec::new(); predecessors.len()];
+    while let Some(txn) = ready.pop() {
+        let mut clock = vec![0; session_count];
+        for predecessor in &predecessors[txn as usize] {
+            for (clock, other) in clock.iter_mut().zip(&clocks[*predecessor as usize]) {
+                *clock = (*clock).max(*other);
+            }
+            let (session, index) = position[*predecessor as usize];
+            let clock = &mut clock[session as usize];
+            *clock = (*clock).max(index + 1);
+        }
+        clocks[txn as usize] = clock;
+
+        for (next, _) in graph.edges(txn, u8::MAX) {
+            in_degree[next as usize] -= 1;
+            if in_degree[next as usize] == 0 {
+                ready.push(next);
+            }
+        }
+    }
+    clocks
 }

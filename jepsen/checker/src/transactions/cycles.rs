@@ -39,15 +39,18 @@ pub(super) fn find_cycles(graph: &Graph, level: &Level) -> (Vec<DependencyCycle>
     if components.count == 0 {
         return (Vec::new(), true);
     }
+
     // Most transactions are in no cycle, so keep only the edges within a component.
     let edges: Vec<Edge> =
         graph.all_edges().filter(|(from, to, _)| components.same(*from, *to)).collect();
     let subgraph = Graph::new(graph.node_count() as usize, &edges);
+
     let orders: &[Order] = match level.order {
         Order::None => &[Order::None],
         order => &[Order::None, order],
     };
-    let (mut found, mut is_conclusive): (Vec<DependencyCycle>, bool) = (Vec::new(), true);
+    let mut found: Vec<DependencyCycle> = Vec::new();
+    let mut is_conclusive = true;
     for order in orders {
         for cycle in [Cycle::G0, Cycle::G1c, Cycle::Single, Cycle::Nonadjacent, Cycle::G2] {
             let anomaly = Anomaly::Cycle(cycle, *order);
@@ -55,6 +58,7 @@ pub(super) fn find_cycles(graph: &Graph, level: &Level) -> (Vec<DependencyCycle>
             if cycle > level.cycles || implied {
                 continue;
             }
+
             let order_mask = if *order == Order::None { 0 } else { ORDER };
             match find_cycle_of_class(&subgraph, &edges, cycle, order_mask, level.rule) {
                 Ok(None) => {}
@@ -72,6 +76,7 @@ pub(super) fn find_cycles(graph: &Graph, level: &Level) -> (Vec<DependencyCycle>
             }
         }
     }
+
     let is_conclusive = is_conclusive || !found.is_empty() || level.cycles > Cycle::Single;
     (found, is_conclusive)
 }
@@ -141,6 +146,7 @@ fn find_cycle_of_class(
         },
         _ => (label & return_mask != 0).then_some(AFTER_OTHER),
     };
+
     let cycle_mask = match cycle {
         Cycle::G0 | Cycle::G1c => non_rw_mask | LINK,
         Cycle::Single => return_mask | RW | LINK,
@@ -155,6 +161,7 @@ fn find_cycle_of_class(
             nonadjacent.as_ref().is_none_or(|nonadjacent| nonadjacent.same(2 * from + 1, 2 * to));
         label & first_mask != 0 && is_nonadjacent && components.same(*from, *to)
     };
+
     // For the other classes, the components prove that a cycle exists, so allow enough steps to
     // find one.
     let mut budget =
@@ -165,7 +172,7 @@ fn find_cycle_of_class(
         let (from, to, label) = *edge;
         let start = if label == RW { AFTER_RW } else { AFTER_OTHER };
         let accepts = |state: usize| cycle != Cycle::Nonadjacent || state == AFTER_OTHER;
-        let path = graph.shortest_path((to, from), start, step, accepts, &mut budget);
+        let path = graph.shortest_path(to, from, start, step, accepts, &mut budget);
         let Some(mut path) = path else {
             match (budget, &shortest) {
                 (0, None) => return Err(StepLimitReached),
@@ -173,6 +180,7 @@ fn find_cycle_of_class(
                 _ => continue,
             }
         };
+
         let length = |path: &[Edge]| path.iter().filter(|(.., label)| *label != LINK).count();
         if rule == CycleRule::Atomic && length(&path) > 1 {
             continue;

@@ -78,13 +78,15 @@ impl EdgeList {
     /// Adds session or real-time order. Real time uses a chain of auxiliary nodes, each of which
     /// represents all transactions that had completed by some invocation.
     pub(super) fn add_order(&mut self, history: &TxnHistory, committed: &[bool], order: Order) {
-        let if_committed =
-            |(index, txn, _): (u32, &Txn, _)| committed[index as usize].then_some((index, *txn));
-        let mut txns: Vec<(u32, Txn)> = history.iter().filter_map(if_committed).collect();
         if order == Order::None {
             return;
         }
+        let mut txns: Vec<(u32, Txn)> = history
+            .iter()
+            .filter_map(|(index, txn, _)| committed[index as usize].then_some((index, *txn)))
+            .collect();
         txns.sort_unstable_by_key(|(index, txn)| (txn.invoked, txn.index, *index));
+
         let mut last: Map<u64, (u32, u64)> = Map::default();
         for (index, txn) in &txns {
             let previous = match txn.outcome {
@@ -101,6 +103,8 @@ impl EdgeList {
         if order == Order::Process {
             return;
         }
+
+        // A chain of auxiliary nodes expresses real-time order in a linear number of edges.
         let mut returns: Vec<(u64, u32)> = txns
             .iter()
             .filter(|(_, txn)| txn.returned != NEVER)

@@ -3,9 +3,8 @@
 //! The summary names the level that fails and the strongest one that holds. For each cycle, the
 //! details list its transactions and the read or write that proves each edge.
 
-use super::cycles::DependencyCycle;
 use super::edges::{LINK, ORDER, RW, WR, WW};
-use super::graph::{Edge, Label};
+use super::graph::Edge;
 use super::history::{AccessKind, MicroOp, NEVER, TxnHistory, Workload};
 use super::level::{Anomaly, Level};
 use super::{LevelResult, explanation};
@@ -54,29 +53,31 @@ pub(super) fn explain_cycles(
         let index = history.txns[txn as usize].index;
         culprits.binary_search(&index).unwrap_or(0) + 1
     };
-    let explain_cycle = |found: &DependencyCycle| {
-        let step = |edge: Edge| {
+
+    let mut explanations = Vec::new();
+    for found in &result.cycles {
+        let mut steps = Vec::new();
+        for edge in collapse_aux_nodes(&found.cycle) {
             let (from, to, _) = edge;
             let [one, other] = [from, to].map(|txn| format!("T{}", number(txn)));
-            StepExplanation {
+            steps.push(StepExplanation {
                 index: history.txns[from as usize].index,
                 number: number(from),
                 subject: format_txn(history, clock, from),
                 operations: format_ops(history, from),
                 why: format!(
                     "{one} came before {other}: {}",
-                    explain_edge(history, clock, edge, (&one, &other))
+                    explain_edge(history, clock, edge, &one, &other)
                 ),
-            }
-        };
+            });
+        }
+
         let name = format!("{} ({})", found.anomaly, found.anomaly.known_as());
-        let mut steps: Vec<StepExplanation> =
-            collapse_aux_nodes(&found.cycle).into_iter().map(step).collect();
         let first = (0..steps.len()).min_by_key(|position| steps[*position].number);
         steps.rotate_left(first.unwrap_or(0));
-        CycleExplanation { name, steps }
-    };
-    result.cycles.iter().map(explain_cycle).collect()
+        explanations.push(CycleExplanation { name, steps });
+    }
+    explanations
 }
 
 /// Explains all anomalies found at a level.
@@ -85,7 +86,8 @@ pub(super) fn explain(
     clock: Clock,
     result: &LevelResult,
     cycles: &[CycleExplanation],
-    (fails, holds): (Level, Option<Level>),
+    fails: Level,
+    holds: Option<Level>,
 ) -> Explanation {
     let names: Vec<String> = result
         .anomalies
@@ -94,10 +96,9 @@ pub(super) fn explain(
         .collect();
     let holds = holds.map_or(String::new(), |holds| format!(", though {} holds", holds.name()));
     let mut sentence = format!("not {}{holds}: {}", fails.name(), names.join(", "));
+
     let mut lines = Vec::new();
-    let is_direct = |anomaly: &Anomaly| matches!(anomaly, Anomaly::Fault(_));
-    let culprits = result.culprits(history);
-    for anomaly in result.anomalies.iter().filter(|anomaly| is_direct(anomaly)) {
+    for anomaly in result.anomalies.iter().filter(|anomaly| matches!(anomaly, Anomaly::Fault(_))) {
         let Some(direct) =
             result.direct.iter().find(|direct| Anomaly::Fault(direct.fault) == *anomaly)
         else {
@@ -109,6 +110,7 @@ pub(super) fn explain(
     if let Some(first) = lines.first() {
         sentence = format!("{sentence}. {first}");
     }
+
     for CycleExplanation { name, steps } in cycles {
         lines.push(format!("{name}:"));
         for StepExplanation { number, subject, operations, .. } in steps {
@@ -119,6 +121,7 @@ pub(super) fn explain(
             lines.push(format!("  {but}{why}"));
         }
     }
+
     if let Some((txns, text)) = &result.unorderable {
         lines.push(fill_template(history, clock, text, txns));
         lines.extend(txns.iter().take(SHOWN_MAX).map(|txn| {
@@ -128,7 +131,8 @@ pub(super) fn explain(
             lines.push(format!("  and {} more", txns.len() - SHOWN_MAX));
         }
     }
-    explanation(sentence, lines, culprits)
+
+    explanation(sentence, lines, result.culprits(history))
 }
 
 /// Replaces the placeholders `{0}`, `{1}` and so on with descriptions of `txns`.
@@ -223,17 +227,10 @@ fn explain_edge(
     history: &TxnHistory,
     clock: Clock,
     (from, to, label): Edge,
-    (one, other): (&str, &str),
+    one: &str,
+    other: &str,
 ) -> String {
-    let first = history.ops(from);
-    let second = history.ops(to);
-    let pairs = || first.iter().flat_map(|one| second.iter().map(move |other| (one, other)));
-    let shared = || pairs().filter(|(one, other)| one.key == other.key);
-    let position = |op: &MicroOp| {
-        history.writers.get(&(op.key, op.value)).map_or(u32::MAX, |writer| writer.position)
-    };
-    let has_label = |kind: Label| label == kind;
-    if has_label(ORDER) {
+    if label == ORDER {
         let [ended, began] =
             [history.txns[from as usize].returned, history.txns[to as usize].invoked]
                 .map(|time| moment(clock, time));
@@ -244,7 +241,16 @@ fn explain_edge(
         }
         return format!("{prefix}{one} ended at {ended}, and {other} began at {began}");
     }
+
+    let first = history.ops(from);
+    let second = history.ops(to);
+    let pairs = first.iter().flat_map(|one| second.iter().map(move |other| (one, other)));
+    let shared = pairs.filter(|(one, other)| one.key == other.key);
+    let position = |op: &MicroOp| {
+        history.writers.get(&(op.key, op.value)).map_or(u32::MAX, |writer| writer.position)
+    };
     let is_list = history.workload == Workload::ListAppend;
+
     // Prefer a key with an evident version order. For registers, that means that the earlier
     // version is nil or was read by the later writer.
     let is_evident = |a: &MicroOp| {
@@ -253,7 +259,7 @@ fn explain_edge(
         };
         is_list || a.value == Datum::NIL || second.iter().any(overwrote)
     };
-    let found = shared().filter(|(a, _)| is_evident(a)).chain(shared()).find_map(|(a, b)| {
+    let found = shared.clone().filter(|(a, _)| is_evident(a)).chain(shared).find_map(|(a, b)| {
         let key = history.format_key(a.key);
         let [seen, written] = [a, b].map(|op| history.value(op.value));
         match label {
@@ -282,9 +288,10 @@ fn explain_edge(
             {
                 let reader = history.longest_reads[a.key as usize].reader;
                 let reader = history.txns.get(reader as usize).map_or(String::new(), |reader| {
-                    let index = match has_no_timestamps(history, clock) {
-                        true => String::new(),
-                        false => format!(" at {}", moment(clock, reader.returned)),
+                    let index = if has_no_timestamps(history, clock) {
+                        String::new()
+                    } else {
+                        format!(" at {}", moment(clock, reader.returned))
                     };
                     format!(", as read by process {}{index}", reader.process)
                 });

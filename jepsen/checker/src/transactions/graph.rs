@@ -58,9 +58,8 @@ impl Graph {
 
     /// Iterates over all edges.
     pub(super) fn all_edges(&self) -> impl Iterator<Item = Edge> + '_ {
-        let edges_of =
-            |node| self.edges(node, Label::MAX).map(move |(to, label)| (node, to, label));
-        (0..self.node_count()).flat_map(edges_of)
+        (0..self.node_count())
+            .flat_map(|node| self.edges(node, Label::MAX).map(move |(to, label)| (node, to, label)))
     }
 
     /// Returns each node's position in a topological order that prefers lower node IDs, or `None`
@@ -97,6 +96,7 @@ impl Graph {
         let mut count = 0;
         let mut next = 1;
         let mut done = vec![false; nodes];
+
         for root in 0..self.node_count() {
             if discovery[root as usize] != 0 {
                 continue;
@@ -105,6 +105,7 @@ impl Graph {
             (discovery[root as usize], lowlink[root as usize]) = (next, next);
             next += 1;
             stack.push(root);
+
             while let Some((node, cursor)) = path.last_mut() {
                 let node = *node as usize;
                 if *cursor < self.offsets[node + 1] {
@@ -124,6 +125,8 @@ impl Graph {
                     }
                     continue;
                 }
+
+                // This node is done. It closes a component unless it reaches an ancestor.
                 path.pop();
                 if let Some((parent, _)) = path.last() {
                     lowlink[*parent as usize] = lowlink[*parent as usize].min(lowlink[node]);
@@ -151,7 +154,8 @@ impl Graph {
     /// zero.
     pub(super) fn shortest_path(
         &self,
-        (from, to): (u32, u32),
+        from: u32,
+        to: u32,
         initial: usize,
         step: impl Fn(usize, Label) -> Option<usize>,
         accepts: impl Fn(usize) -> bool,
@@ -161,6 +165,7 @@ impl Graph {
             Default::default();
         let mut queue = VecDeque::from([(from, initial)]);
         parents.insert((from, initial), (NONE, 0, 0));
+
         while let Some((node, state)) = queue.pop_front() {
             if node == to && accepts(state) {
                 let mut path = Vec::new();
@@ -174,6 +179,7 @@ impl Graph {
                 path.reverse();
                 return Some(path);
             }
+
             for (next, label) in self.edges(node, Label::MAX) {
                 *budget = budget.saturating_sub(1);
                 if *budget == 0 {
@@ -229,7 +235,7 @@ mod tests {
         assert!(!some.contains(0) && some.same(3, 4));
         let path = |from, to, mask| {
             let step = |state, label| (label & mask != 0).then_some(state);
-            graph.shortest_path((from, to), 1, step, |_| true, &mut 1_000).map(|path| path.len())
+            graph.shortest_path(from, to, 1, step, |_| true, &mut 1_000).map(|path| path.len())
         };
         assert_eq!((path(0, 4, 1), path(3, 0, 3), path(2, 1, 3)), (Some(4), None, Some(2)));
     }

@@ -204,6 +204,7 @@ impl TxnHistory {
         if has_results {
             check_completion_matches(input, &micro_ops)?;
         }
+
         let to_u32 =
             |number| u32::try_from(number).ok().ok_or_else(|| "too many transactions".to_owned());
         let txn_id = to_u32(self.txns.len())?;
@@ -214,8 +215,9 @@ impl TxnHistory {
         let index = *index;
         let outcome = *outcome;
         self.txns.push(Txn { process, invoked, returned, index, outcome, first_op });
-        let (mut accesses, mut positions): (Vec<KeyAccess>, Map<u32, usize>) =
-            (Vec::new(), Map::default());
+
+        let mut accesses: Vec<KeyAccess> = Vec::new();
+        let mut positions: Map<u32, usize> = Map::default();
         for (op_index, [f, name, value]) in micro_ops.iter().copied().enumerate() {
             let key = self.intern_key(name);
             let position = *positions.entry(key).or_insert_with(|| {
@@ -227,6 +229,7 @@ impl TxnHistory {
             let later_writes = || {
                 micro_ops[op_index + 1..].iter().filter(|[f, key, _]| *key == name && !is_read(f))
             };
+
             match (f.to_name().as_str(), self.workload) {
                 ("r" | "read", _) if !has_results => {}
                 ("r" | "read", Workload::ListAppend) => {
@@ -271,6 +274,7 @@ impl TxnHistory {
                 "which cannot be distinguished from the initial state. Write only non-nil values";
             self.uncheckable.get_or_insert(format!("nil was written to {key}, {reason}"));
         }
+
         if let Some(previous) = access.last_written.replace(datum) {
             // The previous write turns out to be an intermediate one.
             if let Some(writer) = self.writers.get_mut(&(key, previous)) {
@@ -283,6 +287,7 @@ impl TxnHistory {
                 op.kind = AccessKind::IntermediateWrite;
             }
         }
+
         access.written.push(datum);
         let writer = ValueWriter { txn: txn_id, is_final: true, position: NO_INDEX };
         if let Some(other) = self.writers.insert((key, datum), writer) {
@@ -307,6 +312,7 @@ impl TxnHistory {
         let key = access.key;
         let datum = self.dictionary.datum(value);
         let expected = access.written.last().copied().or(access.read.as_ref().map(|read| read[0]));
+
         let key_name = self.format_key(key);
         if is_future_read {
             let text =
@@ -319,6 +325,7 @@ impl TxnHistory {
             );
             self.report(Fault::Internal, vec![txn_id], text);
         }
+
         if expected.is_none_or(|expected| expected != datum) {
             let kind = if expected.is_none() {
                 AccessKind::ExternalRead
@@ -327,7 +334,8 @@ impl TxnHistory {
             };
             self.ops.push(MicroOp { key, kind, length: 0, value: datum });
         }
-        (access.read, access.written) = (Some(vec![datum]), Vec::new());
+        access.read = Some(vec![datum]);
+        access.written = Vec::new();
     }
 
     fn read_list(
@@ -339,6 +347,7 @@ impl TxnHistory {
     ) {
         let key = access.key;
         let list: Vec<Datum> = elements.iter().map(|value| self.dictionary.datum(value)).collect();
+
         // The list must be the previous read, if any, followed by the transaction's own appends
         // since then.
         let own_start = list.len().checked_sub(access.written.len());
@@ -358,6 +367,7 @@ impl TxnHistory {
             );
             self.report(Fault::Internal, vec![txn_id], text);
         }
+
         let is_first = access.read.is_none() && access.last_written.is_none();
         if is_first || !is_consistent {
             let kind =
@@ -366,8 +376,10 @@ impl TxnHistory {
             let length = u32::try_from(list.len()).unwrap_or(NO_INDEX);
             self.ops.push(MicroOp { key, kind, length, value });
         }
+
         self.merge_into_longest(txn_id, key, &list);
-        (access.read, access.written) = (Some(list), Vec::new());
+        access.read = Some(list);
+        access.written = Vec::new();
     }
 
     /// Checks that `list` and the key's longest read agree on their common prefix, and keeps the

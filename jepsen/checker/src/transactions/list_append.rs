@@ -23,6 +23,7 @@ pub(super) fn analyse(history: &mut TxnHistory) -> (EdgeList, Vec<bool>, Vec<Edg
     assign_positions(history);
     let committed = infer_committed(history);
     report_anomalies(history, &committed);
+
     let mut edges = EdgeList::new(history.txns.len());
     let mut inconsistent = EdgeList::new(history.txns.len());
     // For each key, the transactions with an unobserved append, and those that read the longest
@@ -32,7 +33,8 @@ pub(super) fn analyse(history: &mut TxnHistory) -> (EdgeList, Vec<bool>, Vec<Edg
     let mut inconsistent_full_readers = full_readers.clone();
     for (txn, _, ops) in history.iter().filter(|(txn, ..)| committed[*txn as usize]) {
         for op in ops {
-            let (key, list) = (op.key as usize, &history.longest_reads[op.key as usize].elements);
+            let key = op.key as usize;
+            let list = &history.longest_reads[op.key as usize].elements;
             let writer = |position: usize| {
                 history.writers.get(&(op.key, *list.get(position)?)).map(|writer| writer.txn)
             };
@@ -49,6 +51,7 @@ pub(super) fn analyse(history: &mut TxnHistory) -> (EdgeList, Vec<bool>, Vec<Edg
                 }
                 continue;
             }
+
             let (edges, full_readers) = match op.kind {
                 AccessKind::InconsistentRead => (&mut inconsistent, &mut inconsistent_full_readers),
                 _ => (&mut edges, &mut full_readers),
@@ -63,6 +66,8 @@ pub(super) fn analyse(history: &mut TxnHistory) -> (EdgeList, Vec<bool>, Vec<Edg
             }
         }
     }
+
+    // An append that no read observed follows the longest version and all of its readers.
     for (key, (unread, full_readers)) in unread.iter_mut().zip(&full_readers).enumerate() {
         unread.dedup();
         if unread.is_empty() {
@@ -75,6 +80,7 @@ pub(super) fn analyse(history: &mut TxnHistory) -> (EdgeList, Vec<bool>, Vec<Edg
         }
         edges.add_all(full_readers, unread, RW);
     }
+
     // Both edge lists go into one graph, so their auxiliary nodes need distinct IDs.
     inconsistent.node_count = edges.node_count;
     inconsistent_full_readers
@@ -113,6 +119,7 @@ fn assign_positions(history: &mut TxnHistory) {
         }
         history.longest_reads[key] = list;
     }
+
     let divergent: Vec<(u32, Datum, u32)> = history
         .divergent
         .iter()
@@ -160,6 +167,7 @@ fn report_anomalies(history: &mut TxnHistory, committed: &[bool]) {
                 );
                 found.push((Fault::G1b, vec![txn, writer.txn], text));
             }
+
             let writes = has_written
                 && op.kind == AccessKind::ExternalRead
                 && ops.iter().any(|other| other.key == op.key && other.kind.is_write());
@@ -173,6 +181,7 @@ fn report_anomalies(history: &mut TxnHistory, committed: &[bool]) {
             }
         }
     }
+
     for (key, list) in (0..).zip(&history.longest_reads) {
         let mut aborted = None;
         for element in &list.elements {
@@ -196,6 +205,7 @@ fn report_anomalies(history: &mut TxnHistory, committed: &[bool]) {
             }
         }
     }
+
     for ((key, element), reader) in &history.divergent {
         let Some(writer) = history.writers.get(&(*key, *element)) else { continue };
         if failed(writer.txn) {
@@ -206,6 +216,7 @@ fn report_anomalies(history: &mut TxnHistory, committed: &[bool]) {
             found.push((Fault::G1a, vec![*reader, writer.txn], text));
         }
     }
+
     for (fault, txns, text) in found {
         history.report(fault, txns, text);
     }
@@ -218,8 +229,12 @@ pub(super) fn versions(
     history: &TxnHistory,
     committed: &[bool],
 ) -> Option<(Vec<Versions>, Vec<Edge>)> {
-    let initial = || Versions { all: vec![Version::default()], ordered: 0 };
-    let mut versions: Vec<Versions> = history.keys.iter().map(|_| initial()).collect();
+    let mut versions: Vec<Versions> = history
+        .keys
+        .iter()
+        .map(|_| Versions { all: vec![Version::default()], ordered: 0 })
+        .collect();
+
     // Maps a key and a list length to a version index.
     let mut lengths: Map<(u32, u32), usize> = Map::default();
     let mut edges = Vec::new();
@@ -240,6 +255,7 @@ pub(super) fn versions(
         }
     }
     versions.iter_mut().for_each(|versions| versions.ordered = versions.all.len() - 1);
+
     for (txn, _, ops) in history.iter().filter(|(txn, ..)| committed[*txn as usize]) {
         for op in ops {
             let Versions { all, ordered } = &mut versions[op.key as usize];
@@ -258,6 +274,7 @@ pub(super) fn versions(
             }
         }
     }
+
     let is_ambiguous = versions.iter().any(|versions| versions.all.len() > versions.ordered + 2);
     edges.retain(|(from, to, _)| from != to);
     is_ambiguous.then_some((versions, edges))

@@ -139,6 +139,7 @@ impl Transactions {
         if history.iter().all(|(_, txn, ops)| ops.is_empty() || txn.outcome != Outcome::Ok) {
             return unknown("no transaction is known to have read or written anything".into());
         }
+
         let analysis = TxnAnalysis::new(history);
         let requested = analysis.check_with_fallback(history, &level);
         if requested.anomalies.is_empty() {
@@ -153,6 +154,8 @@ impl Transactions {
                 },
             };
         }
+
+        // Find the weakest common level that fails, and the strongest before it that holds.
         let mut fails = None;
         let mut holds = None;
         for candidate in COMMON_LEVELS.iter().filter_map(|name| name.parse::<Level>().ok()) {
@@ -166,14 +169,14 @@ impl Transactions {
                 }
             }
         }
+
         let cycles = explanation::explain_cycles(history, clock, &requested);
         // Levels are only partially ordered. Report the requested level unless the failing one is
         // weaker.
-        let fails = fails.filter(|fails| level.implies(fails)).or(Some(level));
-        let bounds = (fails.unwrap_or(level), holds);
-        let explanation = explanation::explain(history, clock, &requested, &cycles, bounds);
+        let fails = fails.filter(|fails| level.implies(fails)).unwrap_or(level);
+        let explanation = explanation::explain(history, clock, &requested, &cycles, fails, holds);
         let verdict = Verdict::Invalid { explanation };
-        Judgement { verdict, anomalies: requested.anomalies, fails, holds, cycles }
+        Judgement { verdict, anomalies: requested.anomalies, fails: Some(fails), holds, cycles }
     }
 }
 
@@ -235,7 +238,8 @@ impl TxnAnalysis {
                 let edges = rw_register::dependency_edges(
                     history,
                     &self.committed,
-                    (&versions, &positions),
+                    &versions,
+                    &positions,
                     level.order,
                 );
                 (edges, Some(versions))
@@ -244,6 +248,7 @@ impl TxnAnalysis {
         edges.add_order(history, &self.committed, level.order);
         let is_included = |node: u32| self.committed.get(node as usize).copied().unwrap_or(true);
         edges.edges.retain(|(from, to, _)| is_included(*from) && is_included(*to));
+
         let graph = Graph::new(edges.node_count as usize, &edges.edges);
         let (cycles, is_conclusive) = find_cycles(&graph, level);
         let mut anomalies: Vec<Anomaly> = Vec::new();
@@ -256,11 +261,11 @@ impl TxnAnalysis {
         history.anomalies.truncate(anomaly_count);
         anomalies.sort_unstable();
         anomalies.dedup();
+
         let mut unknown = None;
         let mut unorderable = None;
         if anomalies.is_empty() && level.rule != CycleRule::Any {
-            let known = (edges.node_count, &edges.edges[..]);
-            match causal::check(history, &self.committed, level.order, known) {
+            match causal::check(history, &self.committed, level.order, &edges) {
                 VisibilityResult::Holds => {}
                 VisibilityResult::Violated(txns) => {
                     anomalies.push(Anomaly::Cycle(Cycle::Single, Order::None));
@@ -287,6 +292,8 @@ impl TxnAnalysis {
             );
             return LevelResult { anomalies, cycles, direct, unorderable, unknown };
         }
+
+        // An acyclic graph is not enough if it leaves the order of some writes open.
         let (versions, known) = match versions {
             Some(versions) => (Some(versions), Vec::new()),
             // Under snapshot isolation, the order of two appends matters even if neither was read.
@@ -296,10 +303,12 @@ impl TxnAnalysis {
             }
             None => (None, Vec::new()),
         };
-        if let (true, Some(versions)) = (anomalies.is_empty(), &versions) {
+        if anomalies.is_empty()
+            && let Some(versions) = &versions
+        {
             // A serial order must respect every edge, including anti-dependencies.
             let known = if level.cycles == Cycle::G2 { edges.edges.clone() } else { known };
-            match self.search_order(history, level, versions, (known, edges.node_count)) {
+            match self.search_order(history, level, versions, known, edges.node_count) {
                 OrderResult::Valid => {}
                 OrderResult::Impossible(cycle, txns, text) => {
                     anomalies.push(Anomaly::Cycle(cycle.min(level.cycles), Order::None));
@@ -322,7 +331,8 @@ impl TxnAnalysis {
         history: &TxnHistory,
         level: &Level,
         versions: &[rw_register::Versions],
-        (known, nodes): (Vec<Edge>, u32),
+        known: Vec<Edge>,
+        nodes: u32,
     ) -> OrderResult {
         let count = history.txns.len();
         match level.cycles {
@@ -331,6 +341,7 @@ impl TxnAnalysis {
             Cycle::G2 => return order_search::search(versions, count, nodes, &known, false),
             Cycle::Single | Cycle::Nonadjacent => {}
         }
+
         let mut edges = EdgeList::new(count);
         edges.edges = known;
         for version in versions.iter().flat_map(|versions| &versions.all) {
@@ -339,6 +350,7 @@ impl TxnAnalysis {
             }
         }
         edges.add_order(history, &self.committed, level.order);
+
         match order_search::search(versions, count, edges.node_count, &edges.edges, true) {
             // Snapshot isolation would have implied the weaker parallel snapshot isolation, which
             // now needs its own search.

@@ -107,6 +107,7 @@ impl TopologicalOrder {
         if from == to {
             return false;
         }
+
         let low = self.position[to as usize];
         let high = self.position[from as usize];
         if low < high {
@@ -127,6 +128,7 @@ impl TopologicalOrder {
                 }
                 index += 1;
             }
+
             let mut ancestors = vec![from];
             seen.insert(from, ());
             let mut index = 0;
@@ -138,6 +140,7 @@ impl TopologicalOrder {
                 }
                 index += 1;
             }
+
             let sort_by_position = |nodes: &mut Vec<u32>| {
                 nodes.sort_unstable_by_key(|node| self.position[*node as usize]);
             };
@@ -151,6 +154,7 @@ impl TopologicalOrder {
                 self.position[node as usize] = position;
             }
         }
+
         self.added_outgoing.entry(from).or_default().push((to, label));
         self.added_incoming.entry(to).or_default().push((from, label));
         true
@@ -196,6 +200,7 @@ pub(super) fn search(
         (true, true) => 2 * node + u32::from(is_commit),
         (true, false) => node + u32::try_from(transactions).unwrap_or(0),
     };
+
     let start_to_commit = (0..).take(if snapshots { transactions } else { 0 });
     let start_to_commit =
         start_to_commit.map(|txn| (position(txn, false), position(txn, true), ORDER));
@@ -203,6 +208,7 @@ pub(super) fn search(
     let known =
         known.iter().map(|(from, to, label)| (position(*from, true), position(*to, false), *label));
     let mut edges: Vec<Edge> = start_to_commit.chain(known).collect();
+
     let forward = Graph::new(node_count, &edges);
     let Some(position) = forward.topological_positions() else { return OrderResult::Inconclusive };
     edges.iter_mut().for_each(|(from, to, _)| std::mem::swap(from, to));
@@ -215,6 +221,7 @@ pub(super) fn search(
         position,
         snapshots,
     };
+
     let mut guesses = GUESSES_MAX;
     solve(versions, topo, &mut guesses)
 }
@@ -248,6 +255,7 @@ fn solve(versions: &[Versions], mut topo: TopologicalOrder, guesses: &mut usize)
                 changed = true;
             }
         }
+
         match undecided {
             None if !changed => return OrderResult::Valid,
             Some(choice) if !changed && can_backtrack => {
@@ -285,6 +293,7 @@ fn try_both(
             OrderResult::Inconclusive => is_conclusive = false,
         }
     }
+
     let text = "in every possible write order, one of these transactions read a value that was \
                 not visible to it";
     if is_conclusive {
@@ -350,6 +359,7 @@ fn explain_conflict(topo: &TopologicalOrder, choice: &EdgeChoice) -> OrderResult
             _ => Cycle::G2,
         }
     };
+
     let txn = |node: u32| topo.txn(node);
     let [(one, next, label), (_, writer, _)] = *choice;
     let (txns, text) = match label {

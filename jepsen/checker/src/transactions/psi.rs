@@ -83,12 +83,15 @@ struct PsiSearch<'a> {
 
 /// Searches for version orders that satisfy PSI, for `txn_count` transactions.
 pub(super) fn search(versions: &[Versions], txn_count: usize) -> OrderResult {
-    let edges = Vec::new();
-    let anti_dependencies = Vec::new();
-    let unordered_chains = Vec::new();
-    let mut search =
-        PsiSearch { txn_count, edges, anti_dependencies, unordered_chains, steps_left: STEPS_MAX };
+    let mut search = PsiSearch {
+        txn_count,
+        edges: Vec::new(),
+        anti_dependencies: Vec::new(),
+        unordered_chains: Vec::new(),
+        steps_left: STEPS_MAX,
+    };
     versions.iter().for_each(|versions| search.add_key(versions));
+
     let mut branches = vec![Branch::default()];
     let mut culprits = BTreeSet::new();
     while let Some(mut branch) = branches.pop() {
@@ -145,6 +148,7 @@ impl<'a> PsiSearch<'a> {
                 all[next].writer.into_iter().for_each(|to| self.add_overwrite(&all[index], to));
             }
         }
+
         let last = |first: usize| {
             let chain = std::iter::successors(Some(first), |index| next[*index]).take(all.len());
             &all[chain.last().unwrap_or(first)]
@@ -153,6 +157,7 @@ impl<'a> PsiSearch<'a> {
         let chains: Vec<VersionChain<'a>> = heads
             .filter_map(|index| Some(VersionChain { head: all[index].writer?, last: last(index) }))
             .collect();
+
         // The initial chain precedes all others.
         let first = last(0);
         self.edges.extend(chains.iter().filter_map(|to| Some((first.writer?, to.head, WW))));
@@ -190,10 +195,12 @@ impl<'a> PsiSearch<'a> {
                 }
             }
         }
+
         let graph = Graph::new(self.txn_count, &edges);
         self.steps_left =
             self.steps_left.checked_sub(self.txn_count + edges.len() + anti_dependencies.len())?;
         positions = positions.and_then(|_| graph.topological_positions());
+
         let conflict = |path: Vec<Edge>, guess: Option<OrderGuess>| {
             let guessed = path.iter().filter(|(.., label)| *label == GUESS);
             let guessed = guessed.filter_map(|(from, to, _)| guesses.get(&(*from, *to)).copied());
@@ -205,6 +212,7 @@ impl<'a> PsiSearch<'a> {
             txns.extend(guess.iter().map(|guess| guess.edge.0));
             Conflict { guesses: guesses.into_iter().collect(), txns }
         };
+
         let mut found = Vec::new();
         if let Some(positions) = positions {
             for (reader, writer, guess) in anti_dependencies {
@@ -237,6 +245,7 @@ impl<'a> PsiSearch<'a> {
                 return None;
             }
         }
+
         let txn_total: usize = found.iter().map(|conflict| conflict.txns.len()).sum();
         self.steps_left = self.steps_left.checked_sub(txn_total)?;
         Some(found)

@@ -96,6 +96,7 @@ pub(super) fn report_anomalies(history: &mut TxnHistory, committed: &[bool]) {
                 }
                 Some(_) => {}
             }
+
             let writes = has_written
                 && op.kind == AccessKind::ExternalRead
                 && ops.iter().any(|other| other.key == op.key && other.kind.is_write());
@@ -106,6 +107,7 @@ pub(super) fn report_anomalies(history: &mut TxnHistory, committed: &[bool]) {
             }
         }
     }
+
     for (fault, txns, text) in found {
         history.report(fault, txns, text);
     }
@@ -118,9 +120,11 @@ pub(super) fn versions(
     committed: &[bool],
     include_inconsistent: bool,
 ) -> (Vec<Versions>, Map<(u32, Datum), u32>) {
-    let initial = || Versions { all: vec![Version::default()], ordered: 0 };
-    let mut versions: Vec<Versions> = (0..history.keys.len()).map(|_| initial()).collect();
+    let mut versions: Vec<Versions> = (0..history.keys.len())
+        .map(|_| Versions { all: vec![Version::default()], ordered: 0 })
+        .collect();
     let mut positions: Map<(u32, Datum), u32> = Map::default();
+
     let committed_txns = || history.iter().filter(|(txn, ..)| committed[*txn as usize]);
     for (txn, _, ops) in committed_txns() {
         for op in ops.iter().filter(|op| op.kind == AccessKind::FinalWrite) {
@@ -129,6 +133,7 @@ pub(super) fn versions(
             all.push(Version { writer: Some(txn), readers: Vec::new() });
         }
     }
+
     for (txn, _, ops) in committed_txns() {
         for op in ops.iter().filter(|op| {
             op.kind == AccessKind::ExternalRead
@@ -157,11 +162,10 @@ pub(super) fn write_read_edges(
 ) -> EdgeList {
     let mut edges = EdgeList::new(history.txns.len());
     for (txn, _, ops) in history.iter().filter(|(txn, ..)| committed[*txn as usize]) {
-        let is_included = |op: &&MicroOp| {
+        for op in ops.iter().filter(|op| {
             op.kind == AccessKind::ExternalRead
                 || include_inconsistent && op.kind == AccessKind::InconsistentRead
-        };
-        for op in ops.iter().filter(is_included) {
+        }) {
             if let Some(writer) = history.writers.get(&(op.key, op.value)) {
                 edges.add(writer.txn, txn, WR);
             }
@@ -175,7 +179,8 @@ pub(super) fn write_read_edges(
 pub(super) fn dependency_edges(
     history: &mut TxnHistory,
     committed: &[bool],
-    (versions, positions): (&[Versions], &Map<(u32, Datum), u32>),
+    versions: &[Versions],
+    positions: &Map<(u32, Datum), u32>,
     order: Order,
 ) -> EdgeList {
     let mut edges = EdgeList::new(history.txns.len());
@@ -194,6 +199,7 @@ pub(super) fn dependency_edges(
             }
         }
     }
+
     let mut cyclic = Vec::new();
     for (key, (accesses, versions)) in accesses_by_key.iter().zip(versions).enumerate() {
         let writers: Vec<u32> = versions.all.iter().filter_map(|version| version.writer).collect();
@@ -203,6 +209,7 @@ pub(super) fn dependency_edges(
                 readers.iter().for_each(|reader| edges.add(*writer, *reader, WR));
             }
         }
+
         let read_then_written = accesses.iter().map(|access| (access.first, access.last));
         let mut known: Vec<(u32, u32)> = read_then_written.collect();
         let unconditional = known.len();
@@ -218,6 +225,7 @@ pub(super) fn dependency_edges(
         }
         pairs.sort_unstable();
         pairs.dedup();
+
         let components = Graph::new(versions.all.len(), &pairs).components(u8::MAX);
         let in_cycle = |(one, other, _): &(u32, u32, u8)| components.same(*one, *other);
         if let Some((first, second, _)) = pairs.iter().find(|pair| pair.2 == 2 && in_cycle(pair)) {
@@ -231,6 +239,7 @@ pub(super) fn dependency_edges(
             before.readers.iter().for_each(|reader| edges.add(*reader, writer, RW));
         }
     }
+
     for (key, writers) in cyclic {
         let key = history.format_key(u32::try_from(key).unwrap_or(0));
         let text = format!("the writes of {{0}} and {{1}} to {key} were observed in both orders");
@@ -255,6 +264,7 @@ fn ordered_version_pairs(
     let txn = |access: &VersionAccess| -> &Txn { &history.txns[access.txn as usize] };
     let mut accesses = accesses.to_vec();
     accesses.sort_unstable_by_key(|access| (txn(access).invoked, txn(access).index));
+
     let mut sessions: Map<u64, VersionAccess> = Map::default();
     for access in &accesses {
         if let Some(previous) = sessions.insert(txn(access).process, *access) {
@@ -264,6 +274,7 @@ fn ordered_version_pairs(
     if order == Order::Process {
         return pairs;
     }
+
     // The completed accesses that no other completed access follows. The rest are implied by
     // transitivity.
     let mut frontier: Vec<VersionAccess> = Vec::new();
@@ -275,6 +286,7 @@ fn ordered_version_pairs(
             frontier.retain(|other| txn(other).returned >= txn(&finished).invoked);
             frontier.push(finished);
         }
+
         // Many transactions access the same version, so deduplicate.
         let mut last_versions: Vec<u32> = frontier.iter().map(|previous| previous.last).collect();
         last_versions.sort_unstable();

@@ -35,6 +35,7 @@ impl CheckArgs {
             HistorySource::Bytes(name, bytes) => StreamSource::Bytes(name, bytes),
         };
         let model = self.model_config(self.keyed);
+
         let init = || (Transactions::new(workload), [0_usize; 3], Evidence::default());
         let (streamed, hints) = each_with_hints(
             input,
@@ -56,9 +57,11 @@ impl CheckArgs {
             others,
             names,
         } = streamed;
+
         let start = transactions.spans().map(|(invoked, _)| invoked).min().unwrap_or(0);
         let scale = self.time_source(&name, clock, hints).scale(start, transactions.spans())?;
         transactions.convert_times(|time| scale.convert(time));
+
         let is_untimed = is_untimed && clock == Clock::Nanoseconds && ok > 0;
         let strictest =
             if is_untimed { unsupported::default_untimed_level() } else { Level::STRICT };
@@ -68,6 +71,7 @@ impl CheckArgs {
         let verdict =
             if is_untimed { unsupported::untimed_verdict(verdict, level) } else { verdict };
         let holds = holds.filter(|_| !matches!(verdict, crate::Verdict::Unknown { .. }));
+
         let level_name = |level: Option<Level>| level.map(|level| level.name());
         let anomalies: Vec<String> = anomalies.iter().map(ToString::to_string).collect();
         let details = serde_json::json!({
@@ -78,6 +82,7 @@ impl CheckArgs {
             append(&mut check, &hint);
         }
         substitute_names(&mut check, &names);
+
         let mut notes = skipped_notes(&skipped, &others);
         notes.insert(
             0,
@@ -92,28 +97,25 @@ impl CheckArgs {
         notes.extend(super::notation_notes(hints, &scale));
         notes.extend(self.unused_options(clock, hints));
         notes.extend(is_untimed.then(|| unsupported::UNTIMED_NOTE.to_owned()));
+
         let results = CheckResults { checks: vec![check], ..CheckResults::default() };
         let culprit = primary_culprit(&results);
         let mut report =
             Report { subject: name, checks: results.checks, notes, ..Report::default() };
         evidence.add_to(&mut report, self.require_evidence);
+
         // Only the page and annotations need the events, which means reading the input again.
-        let needs_lines = self.html.is_some() || self.github;
-        let (page, line) = match needs_lines
-            .then(|| source.history(self.format.into(), &time_field))
-            .transpose()?
-        {
-            None => (None, 0),
-            Some(mut history) => {
-                scale.convert_events(&mut history.events);
-                let (clock, operations) = history.operations()?;
-                let page = Page::of(&report, &history.events, clock, &operations);
-                (
-                    Some(page.html_of(&history, &cycles)),
-                    culprit.map_or(0, |index| history.line(index)),
-                )
-            }
-        };
+        let mut page = None;
+        let mut line = 0;
+        if self.html.is_some() || self.github {
+            let mut history = source.history(self.format.into(), &time_field)?;
+            scale.convert_events(&mut history.events);
+            let (clock, operations) = history.operations()?;
+            let timeline = Page::of(&report, &history.events, clock, &operations);
+            page = Some(timeline.html_of(&history, &cycles));
+            line = culprit.map_or(0, |index| history.line(index));
+        }
+
         Ok(FileResult { report: Report { took: Some(started.elapsed()), ..report }, page, line })
     }
 }

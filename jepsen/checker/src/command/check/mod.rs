@@ -163,6 +163,7 @@ impl CheckArgs {
             }
             return Err(error.into());
         }
+
         let results: Vec<anyhow::Result<FileResult>> = match (self.follow, self.files.as_slice()) {
             (true, [file]) => vec![self.follow(file)],
             (_, files) => files
@@ -170,6 +171,7 @@ impl CheckArgs {
                 .map(|file| self.check_source(&HistorySource::from_arg(file)?))
                 .collect(),
         };
+
         let mut reports = Vec::new();
         let mut annotations = Vec::new();
         let mut page = None;
@@ -230,8 +232,8 @@ impl CheckArgs {
             write(path, &junit::xml(reports, undecided))?;
         }
         if let (Some(path), [report]) = (&self.html, reports) {
-            let error_page = || Page::of(report, &[], Clock::Positions, &[]).html();
-            write(path, &page.unwrap_or_else(error_page))?;
+            let page = page.unwrap_or_else(|| Page::of(report, &[], Clock::Positions, &[]).html());
+            write(path, &page)?;
         }
         Ok(())
     }
@@ -250,10 +252,12 @@ impl CheckArgs {
             writeln!(out, "{}", self.json_summary(reports, unreadable))?;
             return Ok(());
         }
+
         let colour = ColorChoice::of_stdout();
         for report in reports {
             writeln!(out, "{}", report.words_in(colour))?;
         }
+
         // With several files, the last line is the worst verdict.
         let worst = report::worst(reports);
         if let Some(report) = reports.iter().find(|report| report.exit() == worst)
@@ -408,6 +412,7 @@ impl CheckArgs {
             );
             return Err(BadArguments(reason).into());
         }
+
         let follow = |keyed| FollowOptions {
             file,
             format: self.format.into(),
@@ -421,6 +426,7 @@ impl CheckArgs {
             FollowOutcome::NeedsKeyedModel => follow(true).run()?,
             outcome => outcome,
         };
+
         match outcome {
             FollowOutcome::NeedsOfflineCheck | FollowOutcome::NeedsKeyedModel => {
                 self.check_source(&HistorySource::File(file))

@@ -80,8 +80,8 @@ impl TimeSource<'_> {
         if self.clock == Clock::Positions {
             return Ok(scale);
         }
+
         let declared = self.unit.map(|unit| unit as u64).or(self.hints.nanos_per_tick);
-        let mut ends = spans.clone().map(|(invoked, returned)| returned.unwrap_or(invoked));
         if self.hints.in_seconds {
             // Dates have no unit to override.
             if !UNIX_SECONDS.contains(&(start / SECOND)) {
@@ -93,18 +93,21 @@ impl TimeSource<'_> {
             }
         } else if let Some(tick) = declared {
             scale.multiplier = tick;
-        } else if let Some((unit, name)) = detect_unix_time(start, spans) {
+        } else if let Some((unit, name)) = detect_unix_time(start, spans.clone()) {
             scale.multiplier = unit as u64;
             scale.notes.push(format!(
                 "the timestamps look like Unix time in {name}; if they are not, pass --time-unit"
             ));
         }
+
         let start_nanos = scale.convert(start);
         if start_nanos >= RELATIVE_START_MAX {
             scale.origin = start;
             let start = format_start(start_nanos);
             scale.notes.push(format!("times are relative to the first operation, at {start}"));
         }
+
+        let mut ends = spans.map(|(invoked, returned)| returned.unwrap_or(invoked));
         let limit = i64::MAX.unsigned_abs() / scale.multiplier;
         if scale.multiplier > 1
             && let Some(time) = ends.find(|time| *time > limit)

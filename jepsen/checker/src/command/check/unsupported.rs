@@ -24,10 +24,10 @@ pub(super) fn is_untimed(clock: Clock, operation: &Operation) -> bool {
 /// Rejects histories that no built-in linearizability model can check.
 pub(super) fn check_supported(clock: Clock, operations: &[Operation]) -> Result<(), OpError> {
     let Some(first) = operations.first() else { return Ok(()) };
-    let is_transfer = |operation: &&Operation| {
+    let transfer = operations.iter().find(|operation| {
         operation.f == "transfer" && operation.input.to_string().contains("amount")
-    };
-    let (index, reason) = match operations.iter().find(is_transfer) {
+    });
+    let (index, reason) = match transfer {
         Some(transfer) => (transfer.index, BANK_WORKLOAD_HINT),
         None if operations.iter().all(|operation| is_untimed(clock, operation)) => (
             first.index,

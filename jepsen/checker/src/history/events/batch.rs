@@ -132,6 +132,7 @@ impl Batch {
             }),
             TimeField::Unsaid | TimeField::Nowhere => None,
         };
+
         let mut timestamp = (time, None);
         if let Some((path, value)) =
             chosen.or_else(|| lookup(TIME_FIELD).filter(|_| time.is_none()))
@@ -148,6 +149,7 @@ impl Batch {
                  `--time-field {name}` to use it, or `--time-field none` to order events by line"
             ));
         }
+
         for (name, _) in &unknown {
             self.skipped.unknown_keys += 1;
             if !self.unknown_names.contains(name) {
@@ -214,6 +216,7 @@ impl Batch {
                 );
             }
             *crashes += u32::from(completion.event.event_type == EventType::Info);
+
             let mut event =
                 Event::new(Process::Nemesis, EventType::Invoke, &completion.event.f, input);
             let negative_time;
@@ -232,6 +235,7 @@ impl Batch {
                 },
             )?;
         }
+
         (completion.event.time, completion.negative_time) =
             self.record_time(returned.unwrap_or(invoked));
         self.push_parsed(line, completion)

@@ -251,6 +251,7 @@ impl RecordConverter {
         if raw_process == Some(RawProcess::Resolved(Process::Nemesis)) {
             return self.push_nemesis(line, fields);
         }
+
         if self.is_empty() {
             self.first_line = line;
         }
@@ -260,6 +261,7 @@ impl RecordConverter {
                 Some(_) => Err("the event has a process, but earlier events do not".to_owned()),
             };
         }
+
         let raw_process = raw_process.unwrap_or(RawProcess::from_id(self.count));
         let record = RawRecord { line, sequence: self.count, raw_process, fields };
         self.count += 1;
@@ -295,6 +297,7 @@ impl RecordConverter {
                 (RawTimestamp::default(), Some(RawTimestamp::default()))
             }
         };
+
         normalize_error(&mut fields, timed_out);
         let outcome = match take_outcome(&mut fields)? {
             Some(EventType::Invoke) => {
@@ -315,6 +318,7 @@ impl RecordConverter {
             }
             None => EventType::Ok,
         };
+
         if self.layout == RecordLayout::CompletionsOnly {
             take_non_nil(&mut fields, &FUNCTION_FIELDS);
             fields.push(("f".into(), Value::from("txn")));
@@ -324,6 +328,7 @@ impl RecordConverter {
         let mut f = get_field(&fields, &FUNCTION_FIELDS).map(Value::to_name).unwrap_or_default();
         f.make_ascii_lowercase();
         let (outcome, output) = interpret_ack(&f, &fields, outcome, output)?;
+
         let is_read = parsed_event::is_read(&f);
         let is_counter_update = COUNTER_UPDATES.contains(&&*f);
         let is_delta_only = is_counter_update && input.is_none() && output.is_none();
@@ -331,6 +336,7 @@ impl RecordConverter {
         if is_read && outcome == EventType::Ok {
             check_read_result(&fields, output.as_ref())?;
         }
+
         let has_value = output.is_some() || input.is_some() && !is_read;
         let mut completion = build_event(raw_process, outcome, fields, has_value)?;
         let value = &mut completion.event.value;
@@ -341,6 +347,7 @@ impl RecordConverter {
         if let Some(output) = output.filter(|output| *output != Value::Nil || !is_result) {
             *value = output;
         }
+
         self.pending.push(OperationRecord {
             line,
             sequence,
@@ -482,8 +489,9 @@ fn build_event(
 ) -> Result<ParsedEvent, String> {
     let mut take_name =
         |names: &[&str]| take_non_nil(&mut fields, names).map(|name| name.to_name().into());
-    let (f, node, request): (Option<SmolStr>, _, _) =
-        (take_name(&FUNCTION_FIELDS), take_name(&["node"]), take_name(&["request"]));
+    let f: Option<SmolStr> = take_name(&FUNCTION_FIELDS);
+    let node = take_name(&["node"]);
+    let request = take_name(&["request"]);
     let error =
         take_non_nil(&mut fields, &["error"]).filter(is_error).map(|error| error.to_name().into());
     let log_index = match take_non_nil(&mut fields, &["logindex"]) {
@@ -494,6 +502,7 @@ fn build_event(
     take_non_nil(&mut fields, &["index"]);
     let key = take_non_nil(&mut fields, &["key"]);
     let value = remove_field(&mut fields, &["value"]);
+
     let f = f.or_else(|| parsed_event::infer_function(kind, value.as_ref()?));
     let f = f.ok_or("the record has no `f` (the operation name, such as read or write)")?;
     let value_like = |name: &str| {
@@ -506,6 +515,7 @@ fn build_event(
         let reason = "rename it to value, or add a null value";
         return Err(format!("the record has no value, and `{name}` would be ignored: {reason}"));
     }
+
     let details = Details { node, request, error }.boxed();
     let event = Event::new(Process::Nemesis, kind, &f, value.unwrap_or_default());
     let event = Event { log_index, details, ..event };
@@ -530,6 +540,7 @@ fn take_outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
             }
         }
     }
+
     let has_error = get_field(fields, &["error"]).is_some_and(is_error);
     let advice =
         "set type to fail if the operation had no effect, or to info if it may have had one";
@@ -541,6 +552,7 @@ fn take_outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
     {
         return Err(format!("ambiguous outcome ({name} is {flag}): {advice}"));
     }
+
     // These flags agree with the outcome, so do not report them as skipped.
     fields.retain(|(name, value)| {
         parse_flag(value).is_none()
@@ -632,6 +644,7 @@ fn interpret_ack(
     {
         return Ok((outcome, output));
     }
+
     let is_conditional = || {
         f == "cas" || get_field(fields, &["version"]).is_some_and(|version| *version != Value::Nil)
     };
@@ -661,6 +674,7 @@ fn check_read_result(fields: &Fields, output: Option<&Value>) -> Result<(), Stri
             || AMBIGUOUS_RESULT_FIELDS.iter().any(|reply| matches_name(name, reply));
         is_named && *value != Value::Nil
     };
+
     match (get_field(fields, &["value"]).unwrap_or(&Value::Nil), output) {
         (Value::Nil, None | Some(Value::Nil)) => match fields.iter().find(is_reply) {
             Some((name, _)) => Err(format!(

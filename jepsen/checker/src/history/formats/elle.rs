@@ -82,6 +82,7 @@ fn to_transaction(event: &Event, call: &Value, keyed: bool) -> Option<Value> {
     };
     let (key, argument) = split(call)?;
     let is_ok = event.event_type == EventType::Ok;
+
     let micro_op = |name: &str, value: Value| {
         Value::Vector(vec![Value::Keyword(name.to_owned()), key.clone(), value])
     };

@@ -164,6 +164,7 @@ impl<'a> LogColumns<'a> {
         let nemesis = raw_process == RawProcess::Resolved(Process::Nemesis);
         let mut edn = EdnReader::new(self.rest);
         let f = next_value(&mut edn)?.ok_or("the event has no function")?.to_name();
+
         let is_informational =
             nemesis || matches!(self.event_type, EventType::Fail | EventType::Info);
         let (value, error) = match (parse_value_and_error(&mut edn.clone()), is_informational) {
@@ -188,6 +189,7 @@ impl<'a> LogColumns<'a> {
             }
             (Err(reason), false) => return Err(reason),
         };
+
         let details = Details { error, ..Details::default() };
         let event = Event::new(Process::Nemesis, self.event_type, &f, value);
         let event = Event { details: details.boxed(), ..event };

@@ -67,8 +67,9 @@ impl Syntax {
             Syntax::Edn => {
                 let mut edn = EdnReader::new(start);
                 edn.enter_sequence().ok()?;
-                let next_record = || jepsen::parse_record(edn.next_form().ok()??.1).ok();
-                RecordLayout::detect(std::iter::from_fn(next_record))
+                RecordLayout::detect(std::iter::from_fn(|| {
+                    jepsen::parse_record(edn.next_form().ok()??.1).ok()
+                }))
             }
             Syntax::Jsonl => RecordLayout::detect(jsonl::leading_records(start)),
             Syntax::Table => table::record_layout(start),

@@ -96,6 +96,7 @@ impl Decoder {
             text.extend_from_slice(bytes);
             return Ok(());
         }
+
         self.pending.extend_from_slice(bytes);
         let encoding = match self.encoding {
             Some(encoding) => encoding,
@@ -114,14 +115,15 @@ impl Decoder {
                         .map_or(Encoding::Utf8, Encoding::Utf16),
                 };
                 // Strip the BOM, if there is one.
-                if let (Encoding::Utf16(_), true) =
-                    (encoding, detect_utf16_without_bom(&self.pending).is_none())
+                if matches!(encoding, Encoding::Utf16(_))
+                    && detect_utf16_without_bom(&self.pending).is_none()
                 {
                     self.pending.drain(..2);
                 }
                 *self.encoding.insert(encoding)
             }
         };
+
         let Encoding::Utf16(read_unit) = encoding else {
             text.append(&mut self.pending);
             return Ok(());
@@ -131,6 +133,7 @@ impl Decoder {
         // Hold back a high surrogate until its low surrogate arrives.
         units.pop_if(|last| (0xd800..0xdc00).contains(last));
         self.pending.drain(..2 * units.len());
+
         for ch in char::decode_utf16(units) {
             match ch {
                 Ok(ch) => text.extend_from_slice(ch.encode_utf8(&mut [0; 4]).as_bytes()),

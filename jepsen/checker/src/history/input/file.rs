@@ -52,7 +52,8 @@ macro_rules! constructors {
                 format: Format,
                 time_field: &TimeField,
             ) -> Result<Self, InputError> {
-                let (name, file) = (path.display().to_string(), InputLocation::File(path));
+                let name = path.display().to_string();
+                let file = InputLocation::File(path);
                 $read(&name, file, format, time_field, ParallelConfig::default())
             }
 

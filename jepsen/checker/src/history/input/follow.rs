@@ -175,6 +175,7 @@ impl Follower {
             let line = 1 + memchr::memchr_iter(b'\n', valid).count();
             self.error(ParseError { line, reason: NOT_UTF8.to_owned() })
         })?;
+
         let chunk = match self.syntax {
             Some(_) => ChunkPosition::Later { closing: None },
             None => ChunkPosition::First,
@@ -182,6 +183,7 @@ impl Follower {
         let Some(syntax) = self.syntax.or_else(|| self.detect_syntax(text, at_eof)) else {
             return self.check_buffer_limit();
         };
+
         let mut batch = Batch::new(&self.time_field);
         batch.has_earlier_events = self.events > 0;
         batch.ends_in_error = self.ends_in_error;
@@ -216,6 +218,7 @@ impl Follower {
                 (syntax.parser())(text, chunk, &mut batch).map(|()| text.len())
             }
         };
+
         // A merge error concerns an event before the syntax error, so it takes precedence.
         let consumed = self.merger.merge(&mut batch).and(consumed).map_err(
             |ParseError { line, reason }| {
@@ -226,6 +229,7 @@ impl Follower {
                 self.error(ParseError { line: line - line_offset, reason })
             },
         )?;
+
         self.syntax = Some(syntax);
         self.ends_in_error = batch.ends_in_error;
         self.events += batch.events.len();
@@ -235,6 +239,7 @@ impl Follower {
         let nemesis = batch.events.iter().filter(|event| event.process == Process::Nemesis);
         batch.skipped.nemesis_events = nemesis.count() as u64;
         self.skipped.add(batch.skipped);
+
         self.buffer.drain(..start + consumed);
         self.check_buffer_limit()?;
         Ok(batch.events)

@@ -164,10 +164,9 @@ impl ChunkMerger {
     fn resolve_keys(&mut self, batch: &mut Batch) -> Result<(), ParseError> {
         let mut keys = take(&mut batch.keys);
         if self.keyed.is_none() {
-            let is_invocation = |event: &Event| {
+            let first = batch.events.iter().position(|event| {
                 event.process != Process::Nemesis && event.event_type == EventType::Invoke
-            };
-            let first = batch.events.iter().position(is_invocation);
+            });
             self.keyed =
                 first.map(|first| keys.binary_search_by_key(&first, |(index, _)| *index).is_ok());
         }
@@ -219,6 +218,7 @@ impl ChunkMerger {
                 (None, None) => return Ok(()),
             },
         };
+
         event.value = Value::pair(key, take(&mut event.value));
         Ok(())
     }
@@ -230,6 +230,7 @@ impl ChunkMerger {
         if self.in_seconds.is_none() && batch.events.iter().any(|event| event.time.is_some()) {
             self.in_seconds = Some(!fractions.is_empty());
         }
+
         let error_at = |position, reason: &str| ParseError {
             line: batch.lines.line(position),
             reason: reason.to_owned(),
@@ -239,6 +240,7 @@ impl ChunkMerger {
                           fractional timestamps: omit --follow and check the complete file";
             return fractions.first().map_or(Ok(()), |position| Err(error_at(*position, reason)));
         }
+
         self.fractional_unit = self.fractional_unit.max(batch.fractional_unit.take());
         let unit = self.fractional_unit.unwrap_or(NANOS_PER_SECOND);
         let times = batch.events.iter_mut().enumerate();

@@ -57,6 +57,7 @@ pub(super) fn read(
 ) -> Option<ChunkMerger> {
     // Some allocators retain more memory once they have seen a large block freed.
     prime_allocator(4 * config.chunk_bytes);
+
     let ParallelConfig { chunk_bytes, threads } = config;
     let reader = ChunkReader {
         input: text,
@@ -73,6 +74,7 @@ pub(super) fn read(
         time_field,
         batch_pool: Mutex::default(),
     };
+
     thread::scope(|scope| {
         let (sender, receiver) = sync_channel(2 * threads);
         for _ in 0..threads {
@@ -187,6 +189,7 @@ impl<R: Read + Send> ParallelParse<'_, R> {
         let mut closed = false;
         let mut expected = 0;
         let mut merger = ChunkMerger::default();
+
         for (index, batch) in receiver {
             out_of_order.insert(index, batch?);
             while let Some(mut batch) = out_of_order.remove(&expected) {
@@ -197,6 +200,7 @@ impl<R: Read + Send> ParallelParse<'_, R> {
                 }
                 closed |= batch.closed;
                 expected += 1;
+
                 merger.merge(&mut batch).ok()?;
                 if !sink(&mut batch) {
                     return None;
@@ -205,6 +209,7 @@ impl<R: Read + Send> ParallelParse<'_, R> {
                 lock(&self.batch_pool).push(batch);
             }
         }
+
         // A thread that panicked sent nothing, so verify that every chunk arrived.
         let is_complete = out_of_order.is_empty() && lock(&self.reader).is_complete(expected);
         (is_complete && closed == self.closing.is_some() && merger.finish().is_ok())

@@ -81,6 +81,7 @@ fn with_source<T>(
         read(&DetectedInput { time_field, ..source })
             .map_err(|error| unsupported::with_format_hint(error, &text))
     };
+
     let path = match origin {
         InputLocation::Memory(text) => return in_memory(text),
         InputLocation::File(path) => path,
@@ -88,6 +89,7 @@ fn with_source<T>(
     let failed = |error: io::Error| unreadable(error.to_string());
     let metadata = fs::metadata(path).map_err(failed)?;
     let bytes = usize::try_from(metadata.len()).unwrap_or(usize::MAX);
+
     if metadata.is_file() && should_parallelize(bytes, config) {
         let mut start = Vec::new();
         let limit = u64::try_from(DETECT_BYTES).unwrap_or(u64::MAX);
@@ -99,6 +101,7 @@ fn with_source<T>(
             return read.map_err(|error| unsupported::with_format_hint(error, &start));
         }
     }
+
     in_memory(&fs::read(path).map_err(failed)?)
 }
 
@@ -165,6 +168,7 @@ impl<'a> DetectedInput<'a> {
                 merger
             }
         };
+
         let Batch { events, lines, mut skipped, unknown_fields: fields, .. } = merged;
         let nemesis = events.iter().filter(|event| event.process == Process::Nemesis);
         skipped.nemesis_events = nemesis.count() as u64;
@@ -199,6 +203,7 @@ impl<'a> DetectedInput<'a> {
             skipped.add(batch.skipped);
             batch.events.drain(..).all(|event| collector.push(event).is_ok())
         });
+
         match (collector, parallel_result) {
             (Some(collector), Some(merger)) => {
                 skipped.nemesis_events = collector.nemesis_events;
@@ -235,12 +240,14 @@ impl<'a> DetectedInput<'a> {
         {
             return None;
         }
+
         let mut sink = |batch: &mut Batch| {
             let estimated_chunks = self.bytes.div_ceil(batch.bytes.max(1));
             sink(batch, estimated_chunks)
         };
         let splitter = self.splitter.clone();
         let skip = if self.has_bom { BYTE_ORDER_MARK.len() } else { 0 };
+
         match self.origin {
             InputLocation::Memory(text) => parallel::read(
                 &text[skip..],
@@ -281,11 +288,13 @@ impl<'a> DetectedInput<'a> {
             let line = 1 + memchr::memchr_iter(b'\n', valid).count();
             self.error(line, decode::NOT_UTF8)
         })?;
+
         let mut batch = Batch::new(self.time_field);
         let mut merger = ChunkMerger::default();
         batch.records = self.layout.map(|layout| Box::new(RecordConverter::new(layout)));
         let parsed = (self.syntax.parser())(text, ChunkPosition::Whole, &mut batch)
             .and_then(|()| batch.finish_records());
+
         // EDN is the fallback, so a table with an unrecognized header ends up in its parser.
         if parsed.is_err() && self.syntax == Syntax::Edn && batch.forms <= 1 {
             if table::is_aligned(text) {
@@ -295,6 +304,7 @@ impl<'a> DetectedInput<'a> {
                 return Err(self.error(1, table::NO_HEADER));
             }
         }
+
         // A merge error concerns an event before the syntax error, so it takes precedence.
         merger
             .merge(&mut batch)

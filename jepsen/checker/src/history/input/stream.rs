@@ -90,9 +90,11 @@ pub(crate) fn each_with_hints<T>(
         }
         input => input,
     };
+
     if let Some(result) = try_stream(input, format, time_field, &init, &mut visit) {
         return Ok(result);
     }
+
     let history = match input {
         StreamSource::File(path) => Operations::read_with(path, format, time_field)?,
         StreamSource::Bytes(name, bytes) => {
@@ -104,6 +106,7 @@ pub(crate) fn each_with_hints<T>(
         visit(&mut accumulator, operation)
             .map_err(|error| history.error_at(error.index, error.reason))?;
     }
+
     let Operations { name, clock, skipped, others, names, hints, .. } = history;
     Ok((StreamedHistory { of: accumulator, name, clock, skipped, others, names }, hints))
 }
@@ -130,6 +133,7 @@ fn try_stream<T>(
         StreamSource::Bytes(name, bytes) => (name.to_owned(), Box::new(bytes)),
     };
     let mut follower = Follower::new(&name, format).with_times_in(time_field.clone());
+
     let mut accumulator = init();
     let mut pairs = None;
     let mut in_flight: Map<usize, Operation> = Map::default();
@@ -153,6 +157,7 @@ fn try_stream<T>(
         }
         Some(())
     };
+
     // A second thread parses, while this one pairs events and runs the callback.
     let (sender, events) = sync_channel::<Vec<Event>>(READ_AHEAD_CHUNKS);
     let (names, others, keyed, skipped, hints) = thread::scope(|scope| {
@@ -176,6 +181,7 @@ fn try_stream<T>(
         let paired = events.into_iter().try_for_each(&mut pair);
         reader.join().ok()?.filter(|_| paired.is_some())
     })?;
+
     let clock = pairs.as_ref().map_or(Clock::Positions, |(_, clock)| *clock);
     // Operations that never completed come last, in invocation order.
     let mut incomplete: Vec<(usize, Operation)> = in_flight.into_iter().collect();
@@ -184,6 +190,7 @@ fn try_stream<T>(
         operation.give_up();
         visit(&mut accumulator, &operation).ok()?;
     }
+
     (!keyed).then_some((
         StreamedHistory { of: accumulator, name, clock, skipped, others, names },
         hints,

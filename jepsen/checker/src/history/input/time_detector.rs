@@ -92,11 +92,10 @@ impl TimeFieldDetector {
             let completion_only = numeric_paths(sample)
                 .filter(|path| candidates.iter().all(|field| field.name != *path));
             let pairs = completion_only.flat_map(|path| {
-                let pair = move |call: &TimeCandidate| TimeCandidate {
+                candidates.iter().map(move |call| TimeCandidate {
                     completion_name: Some(path.clone()),
                     ..call.clone()
-                };
-                candidates.iter().map(pair)
+                })
             });
             let pairs: Vec<TimeCandidate> = pairs.take(CANDIDATES_MAX).collect();
             candidates.extend(pairs);
@@ -171,12 +170,14 @@ impl TimeCandidate {
             }
             _ => number_in(&self.name)?,
         };
+
         if let Some(before) = self.last_by_process.insert(process, number) {
             (before <= number).then_some(())?;
             let deltas =
                 if is_invocation { &mut self.idle_deltas } else { &mut self.latency_deltas };
             deltas.push(before, number);
         }
+
         if self.last.replace(number).is_some_and(|last| number < last) {
             self.first_decrease_line.get_or_insert(line);
         }

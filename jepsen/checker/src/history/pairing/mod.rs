@@ -278,6 +278,7 @@ impl Pairing {
             }
             Some(ProcessState::Idle { .. }) | None => {}
         }
+
         self.invocations += 1;
         self.in_flight += 1;
         let mut details = event.details;
@@ -315,6 +316,7 @@ impl Pairing {
         }) else {
             return Err(format!("process {process} completes an operation it never invoked"));
         };
+
         if f != event.f {
             return Err(format!("process {process} invoked {f} but completed {}", event.f));
         }
@@ -324,6 +326,7 @@ impl Pairing {
                  timestamps"
             ));
         }
+
         *state = match outcome {
             Outcome::Ok | Outcome::Fail => ProcessState::Idle { returned: time },
             Outcome::Info => ProcessState::Crashed,

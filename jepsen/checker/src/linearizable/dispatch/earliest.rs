@@ -76,6 +76,7 @@ impl HistoryChecker<'_> {
             buffers: ZoneBuffers::default(),
         };
         search.bisect(object, &whole);
+
         unverified.retain(|other| *other != object);
         unverified.sort_by_key(|other| self.partitions.calls_of(*other).len());
         for other in unverified {
@@ -86,6 +87,7 @@ impl HistoryChecker<'_> {
                 search.bisect(other, &self.subhistory(other));
             }
         }
+
         if let Some(mut earlier) = search.found {
             self.recheck_unwritten(&mut earlier, budget);
             let found = self.minimize(earlier.proof, &earlier.prefix.subhistory, budget);
@@ -212,6 +214,7 @@ impl EarliestSearch<'_> {
         // Only a return can make a prefix invalid. These are the returns that are still in doubt.
         let returns = whole.calls.iter().filter_map(|s| checker.history.meta(s.call).returned);
         let mut times: Vec<u64> = returns.filter(|time| *time < self.end).collect();
+
         // The known violation is usually the earliest, which one check of the longest prefix proves.
         let mut try_longest = true;
         while !times.is_empty() && !self.is_exhausted() {
@@ -224,6 +227,7 @@ impl EarliestSearch<'_> {
                 checker.check_slow(&prefix.subhistory, None, &mut self.buffers, &mut budget);
             // The fast algorithms count no steps, so charge for the prefix itself too.
             self.steps_left = self.steps_left.saturating_sub(budget.steps_taken() + size as u64);
+
             try_longest = !try_longest && matches!(result, Ok(ObjectResult::Violation(..)));
             match result {
                 Ok(ObjectResult::Order(..)) => times.retain(|other| *other > time),

@@ -123,20 +123,22 @@ impl HistoryChecker<'_> {
             let why = "the history has no operations to check".to_owned();
             return Verdict::Unknown { why };
         }
+
         let ops = partition::register_ops(self.history, &self.partitions);
         let mut found: Vec<Option<Order>> = vec![None; self.partitions.object_count()];
         let mut hard: Vec<(u64, u32)> = Vec::new();
+
         // Run the fast algorithms on every object before starting any slow one.
         let has_log_indexes = self.partitions.has_log_indexes;
         let zones = match &ops {
             Some(ops) if !has_log_indexes => self.check_zones(&objects, ops),
             _ => vec![None; objects.len()],
         };
-        let mut buffers = ZoneBuffers::default();
+
         let mut remaining = objects.iter().zip(zones);
         while let Some((&object, zones)) = remaining.next() {
-            let by_log = || if has_log_indexes { self.check_log_order(object) } else { None };
-            match by_log().or_else(|| self.convert_zone_result(object, ops.as_deref()?, zones)) {
+            let by_log = if has_log_indexes { self.check_log_order(object) } else { None };
+            match by_log.or_else(|| self.convert_zone_result(object, ops.as_deref()?, zones)) {
                 Some(ObjectResult::Order(order, method)) => {
                     found[object] = Some(self.to_history_order(object, order, method));
                 }
@@ -153,7 +155,10 @@ impl HistoryChecker<'_> {
                 None => hard.push((self.partitions.calls_of(object).len() as u64, to_u32(object))),
             }
         }
+
+        // Check the smallest objects first, because they all share one budget.
         hard.sort_unstable();
+        let mut buffers = ZoneBuffers::default();
         let mut undecided = None;
         for (_, object) in hard {
             let object = object as usize;
@@ -177,6 +182,7 @@ impl HistoryChecker<'_> {
                 }
             }
         }
+
         if let Some(why) = undecided {
             return Verdict::Unknown { why };
         }
@@ -199,24 +205,32 @@ impl HistoryChecker<'_> {
         ops: &[RegisterOp],
     ) -> Vec<Option<register::RegisterResult>> {
         let initial = self.history.initial_value().bits();
-        let part = |object: &usize| {
-            if self.partitions.has_ties(*object) {
-                &[]
-            } else {
-                &ops[self.partitions.range(*object)]
-            }
-        };
-        let parts: Vec<&[RegisterOp]> = objects.iter().map(part).collect();
+        let parts: Vec<&[RegisterOp]> = objects
+            .iter()
+            .map(|object| {
+                if self.partitions.has_ties(*object) {
+                    &[]
+                } else {
+                    &ops[self.partitions.range(*object)]
+                }
+            })
+            .collect();
+
         let check_all = |parts: &[&[RegisterOp]]| -> Vec<Option<register::RegisterResult>> {
             let mut buffers = ZoneBuffers::default();
             let tie_predecessors = BTreeMap::new();
-            let decide = |part: &&[RegisterOp]| match part.is_empty() {
-                // The object has tied timestamps, which the slow path replaces with ranks.
-                true => None,
-                false => register::decide_unique(part, initial, &tie_predecessors, &mut buffers),
-            };
-            parts.iter().map(decide).collect()
+            parts
+                .iter()
+                .map(|part| {
+                    // The object has tied timestamps, which the slow path replaces with ranks.
+                    if part.is_empty() {
+                        return None;
+                    }
+                    register::decide_unique(part, initial, &tie_predecessors, &mut buffers)
+                })
+                .collect()
         };
+
         let threads = match ops.len() {
             0..PARALLEL_MIN => 1,
             _ => thread::available_parallelism().map_or(1, NonZero::get).min(parts.len()),
@@ -272,6 +286,7 @@ impl HistoryChecker<'_> {
         ) {
             return Ok(ObjectResult::from_model(result, Method::Procedure));
         }
+
         let ranked_ops = if ops.is_none() { self.ranked_register_ops(subhistory) } else { None };
         if let Some(ops) = ops.or(ranked_ops.as_deref()) {
             let initial = self.history.initial_value().bits();
@@ -295,11 +310,13 @@ impl HistoryChecker<'_> {
                 }
             }
         }
+
         if let Some((counterexample, method)) =
             key_value::find_value_violation(self.history, &subhistory.calls, buffers)
         {
             return Ok(ObjectResult::contradiction(counterexample, method));
         }
+
         let (result, method) =
             general::search(self.history, &subhistory.calls, &subhistory.tie_predecessors, budget)?;
         Ok(ObjectResult::from_model(result, method))
@@ -329,11 +346,13 @@ impl HistoryChecker<'_> {
     /// Returns an object's calls. If there are ties, timestamps are replaced with ranks.
     fn subhistory(&self, object: usize) -> Subhistory {
         let call_indexes = self.partitions.calls_of(object);
-        let to_span = |call: &u32| {
-            let CallMeta { invoked, returned, .. } = self.history.meta(*call);
-            CallSpan { call: *call, invoked, returned: returned.unwrap_or(NEVER) }
-        };
-        let mut calls: Vec<CallSpan> = call_indexes.iter().map(to_span).collect();
+        let mut calls: Vec<CallSpan> = call_indexes
+            .iter()
+            .map(|call| {
+                let CallMeta { invoked, returned, .. } = self.history.meta(*call);
+                CallSpan { call: *call, invoked, returned: returned.unwrap_or(NEVER) }
+            })
+            .collect();
         let mut tie_predecessors = BTreeMap::new();
         if self.partitions.has_ties(object) {
             let ranks = ties::rank(&partition::times(self.history, call_indexes));
@@ -347,12 +366,15 @@ impl HistoryChecker<'_> {
 
     /// Converts ranked calls into register operations, if the model's state is a single value.
     fn ranked_register_ops(&self, subhistory: &Subhistory) -> Option<Vec<RegisterOp>> {
-        let op = |span: &CallSpan| {
-            let effect = self.history.effect(span.call)?;
-            let returned = span.is_completed().then_some(span.returned);
-            Some(RegisterOp::new(effect, span.invoked, returned).unwrap_or(RegisterOp::NO_OP))
-        };
-        subhistory.calls.iter().map(op).collect()
+        subhistory
+            .calls
+            .iter()
+            .map(|span| {
+                let effect = self.history.effect(span.call)?;
+                let returned = span.is_completed().then_some(span.returned);
+                Some(RegisterOp::new(effect, span.invoked, returned).unwrap_or(RegisterOp::NO_OP))
+            })
+            .collect()
     }
 
     fn to_history_order(&self, object: usize, order: Vec<u32>, method: Method) -> Order {

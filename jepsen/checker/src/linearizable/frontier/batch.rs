@@ -37,6 +37,7 @@ impl<const L: usize, const N: usize> FrontierPass<'_, '_, L, N> {
             let slot = self.window.insert(*call, self.calls, self.machine, false)?;
             self.slots[*call as usize] = slot;
         }
+
         self.configs.clear();
         for saved in saved {
             let mut bits = [BitSet::EMPTY; 2];
@@ -50,19 +51,18 @@ impl<const L: usize, const N: usize> FrontierPass<'_, '_, L, N> {
                     .flat_map(|base| base..base + count)
                     .for_each(|bit| crashed_used.insert(bit));
             }
+
             let [unlinearized, optional] = bits;
-            let state = saved.state;
-            let crashed_total = 0;
-            let step = ROOT;
             self.configs.push(FrontierConfig {
-                state,
+                state: saved.state,
                 unlinearized,
                 optional,
                 crashed_used,
-                crashed_total,
-                last_step: step,
+                crashed_total: 0,
+                last_step: ROOT,
             });
         }
+
         // Crashed calls from earlier batches are available from the start.
         for (index, group) in self.crashed.groups.iter().enumerate() {
             let old = group.calls.iter().filter(|call| self.calls[**call as usize].invoked == 0);

@@ -53,6 +53,7 @@ impl<const L: usize> InFlightCalls<L> {
     ) -> Option<usize> {
         let slot = self.free_slots.pop()?;
         let TimedCall { class, returned, .. } = calls[call as usize];
+
         let mut earlier = BitSet::EMPTY;
         for other in self.pending.iter() {
             let other_call = &calls[self.calls[other] as usize];
@@ -65,6 +66,7 @@ impl<const L: usize> InFlightCalls<L> {
                 self.earlier_in_class[other].insert(slot);
             }
         }
+
         if tied {
             self.tied.insert(slot);
         }

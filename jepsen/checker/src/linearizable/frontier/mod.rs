@@ -137,8 +137,9 @@ impl<'a, 'm> Frontier<'a, 'm> {
         steps: u64,
         budget: &mut Budget,
     ) -> Result<SearchResult, Exhausted> {
-        let spent = |turn: &usize| self.strategies[*turn].steps_used;
-        self.current = (0..self.strategies.len()).min_by_key(spent).unwrap_or(0);
+        self.current = (0..self.strategies.len())
+            .min_by_key(|turn| self.strategies[*turn].steps_used)
+            .unwrap_or(0);
         let (pass, steps_left) = match self.run_pass(steps, budget) {
             Err(Exhausted::Memory(_)) if self.strategies.len() > 1 => {
                 (PassResult::OverCapacity, steps)
@@ -146,6 +147,7 @@ impl<'a, 'm> Frontier<'a, 'm> {
             result => result?,
         };
         self.strategies[self.current].steps_used += steps - steps_left;
+
         if matches!(pass, PassResult::OverCapacity) {
             self.strategies.remove(self.current);
             return Ok(if self.strategies.is_empty() {
@@ -154,6 +156,7 @@ impl<'a, 'm> Frontier<'a, 'm> {
                 SearchResult::Unfinished
             });
         }
+
         let strategy = &mut self.strategies[self.current];
         let paths = match pass {
             PassResult::OverCapacity => return Ok(SearchResult::OverCapacity),
@@ -168,6 +171,7 @@ impl<'a, 'm> Frontier<'a, 'm> {
             }
             PassResult::Finished(paths) => paths,
         };
+
         let calls = self.calls;
         let spans = &self.spans;
         let tie_predecessors = self.tie_predecessors;

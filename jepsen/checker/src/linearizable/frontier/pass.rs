@@ -108,6 +108,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
             crashed_total: 0,
             last_step: ROOT,
         };
+
         let PassInput { calls, tie_predecessors, crashed } = input;
         Self {
             machine,
@@ -159,6 +160,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
             .collect();
         expiries.sort_unstable();
         let mut expiries = expiries.into_iter().peekable();
+
         for (number, event) in (0_u32..).zip(events) {
             self.event = number;
             if !event.is_return {
@@ -167,6 +169,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
                 }
                 continue;
             }
+
             // Clear the counts of expired groups, so that configurations that differ only in those
             // counts merge.
             while let Some((_, group)) = expiries.next_if(|(expiry, _)| *expiry < number) {
@@ -175,6 +178,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
                     .iter_mut()
                     .for_each(|c| c.crashed_used = c.crashed_used.without(&mask));
             }
+
             self.on_return(event.call, budget)?;
             if self.steps_left == 0 {
                 return Ok(PassResult::OutOfSteps);
@@ -185,6 +189,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
             self.paths.collect_garbage(self.configs.iter_mut().map(|config| &mut config.last_step));
             self.charge(budget)?;
         }
+
         sort_by_u64_key(&mut self.configs, |config| config.cost().into());
         let ends = self.configs.iter().take(PATHS_MAX);
         Ok(PassResult::Finished(ends.map(|config| self.paths.path_to(config.last_step)).collect()))
@@ -319,6 +324,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
     ) -> Result<(), Exhausted> {
         let max_candidates = self.candidates.len().saturating_add(self.width);
         let max_expansions = self.width.saturating_mul(EXPANSION_FACTOR);
+
         self.queue.clear();
         self.queue.push((false, config));
         let mut index = 0;
@@ -332,6 +338,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
                 break;
             }
             self.charge(budget)?;
+
             let available = config.unlinearized.union(&config.optional).without(&self.window.reads);
             for other in available.iter() {
                 let class = self.calls[self.window.call(other) as usize].class;
@@ -370,6 +377,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
             if unobserved_write && self.machine.is_blind_write(class) {
                 continue;
             }
+
             let mut next = config;
             if let Some(base) = self.crashed.groups[group].first_bit {
                 let Some(bit) =
@@ -379,6 +387,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
                 };
                 next.crashed_used.insert(bit);
             }
+
             // Prefer an identical completed call. It must be linearized anyway, and the crashed
             // call remains available.
             let same_class =
@@ -386,6 +395,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
             if available.without(self.window.constrained()).iter().any(same_class) {
                 continue;
             }
+
             next.crashed_total += 1;
             let linearized = Linearized::CrashedGroup(to_u32(group));
             self.apply(next, class, linearized, slot, budget)?;
@@ -415,6 +425,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
         if state == NO_ID || no_effect {
             return Ok(());
         }
+
         config.state = state;
         if overwrites {
             let constrained = self.window.constrained();
@@ -425,6 +436,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
         }
         let observed = self.linearize_reads(&mut config, budget)?;
         config.last_step = self.paths.add(linearized, self.event, config.last_step);
+
         // A tied write is useful even if unobserved, because it may unblock its successor.
         let may_unblock = matches!(linearized, Linearized::Call(call) if self.is_constrained(call));
         let unobserved_write = overwrites && !observed && !may_unblock;
@@ -435,6 +447,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
         if !unlinearized && (was_unlinearized || !optional) {
             self.emit(config, slot);
         }
+
         let expandable = unlinearized || optional;
         if expandable
             && !self.visited.contains(&(false, config))

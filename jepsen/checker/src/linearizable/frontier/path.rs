@@ -62,6 +62,8 @@ impl PathTree {
         if self.steps.len() < GC_THRESHOLD.max(2 * self.live_after_gc) {
             return;
         }
+
+        // Mark the steps that some leaf can reach.
         let mut leaves: Vec<&mut u32> = leaves.collect();
         let mut new_index = vec![ROOT; self.steps.len()];
         for leaf in &leaves {
@@ -71,6 +73,8 @@ impl PathTree {
                 index = self.steps[index as usize].parent;
             }
         }
+
+        // A parent precedes its children, so it has its new index by the time they move.
         let mut kept = 0;
         for index in 0..self.steps.len() {
             if new_index[index] == ROOT {
@@ -86,6 +90,7 @@ impl PathTree {
         }
         self.steps.truncate(kept);
         self.live_after_gc = kept;
+
         for leaf in &mut leaves {
             if **leaf != ROOT {
                 **leaf = new_index[**leaf as usize];
@@ -138,17 +143,20 @@ impl LinearizationBuilder<'_> {
             Ok(steps) => steps,
             Err(overused) => return Ok(Err(overused)),
         };
+
         let mut states = vec![0];
         for (call, _) in &steps {
             let state = states[states.len() - 1];
             let class = self.calls[*call as usize].class;
             states.push(machine.step(state, class, budget)?);
         }
+
         let (mut reads, mut absorbed) = self.assign_gaps(&steps, &states, machine, budget)?;
         reads.sort_unstable();
         absorbed.sort_unstable();
         let mut reads = reads.into_iter().peekable();
         let mut absorbed = absorbed.into_iter().peekable();
+
         let mut order = Vec::with_capacity(self.calls.len());
         for gap in 0..states.len() {
             while let Some((_, _, read)) = reads.next_if(|(index, _, _)| *index == gap) {
@@ -207,6 +215,7 @@ impl LinearizationBuilder<'_> {
         for (index, (call, _)) in steps.iter().enumerate() {
             gaps[*call as usize] = Some(index + 1);
         }
+
         let mut read_gaps = Vec::new();
         let mut absorbed = Vec::new();
         for (index, call) in self.calls.iter().enumerate() {
@@ -224,6 +233,7 @@ impl LinearizationBuilder<'_> {
                 gap = gap
                     .max(gaps[*predecessor as usize].unwrap_or(0) + usize::from(follows_absorbed));
             }
+
             while gap < states.len() {
                 let fits = if is_read {
                     machine.step(states[gap], call.class, budget)? != NO_ID
@@ -237,6 +247,7 @@ impl LinearizationBuilder<'_> {
                 }
                 gap += 1;
             }
+
             gaps[index] = Some(gap);
             if is_read {
                 read_gaps.push((gap, invoked, number));

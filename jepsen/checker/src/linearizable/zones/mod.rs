@@ -125,12 +125,14 @@ fn create_clusters(
         first_read: NONE,
         last_read: NONE,
     };
+
     clusters.clear();
     clusters.push(WriteCluster { required: true, ..cluster(NONE) });
     values.reset(ops.len() + 1);
     values.insert(initial, 0);
     cluster_of.clear();
     cluster_of.resize(ops.len(), NONE);
+
     for (call, op) in (0_u32..).zip(ops) {
         if op.writes != NO_VALUE {
             let id = cluster_index(clusters.len());
@@ -158,6 +160,7 @@ fn assign_reads(ops: &[RegisterOp], buffers: &mut ZoneBuffers) -> Result<(), Zon
         if !op.is_completed() {
             continue;
         }
+
         let Some(id) = values.get(op.observes) else {
             return Err(ZoneResult::Contradiction(vec![index]));
         };
@@ -225,6 +228,7 @@ fn build_blocks(ops: &[RegisterOp], buffers: &mut ZoneBuffers) -> Result<Vec<Blo
             max_invoke: 0,
             last_invoked: NONE,
         };
+
         let mut id = cluster_index(head);
         while id != NONE {
             seen += 1;
@@ -248,16 +252,19 @@ fn build_blocks(ops: &[RegisterOp], buffers: &mut ZoneBuffers) -> Result<Vec<Blo
                     ]));
                 }
                 if returned < block.min_return {
-                    (block.min_return, block.first_returned) = (returned, first_returned);
+                    block.min_return = returned;
+                    block.first_returned = first_returned;
                 }
                 if invoked > block.max_invoke {
-                    (block.max_invoke, block.last_invoked) = (invoked, last_invoked);
+                    block.max_invoke = invoked;
+                    block.last_invoked = last_invoked;
                 }
             }
             id = next;
         }
         blocks.push(block);
     }
+
     if seen < required {
         return Err(ZoneResult::Contradiction(find_cas_cycle(clusters)));
     }
@@ -368,6 +375,7 @@ fn with_writers(ops: &[RegisterOp], calls: Vec<u32>, buffers: &ZoneBuffers) -> V
         path
     };
     let paths: Vec<Vec<u32>> = calls.iter().map(path_of).collect();
+
     for call in paths.iter().flatten() {
         *visits.entry(*call).or_insert(0) += 1;
     }
@@ -378,6 +386,7 @@ fn with_writers(ops: &[RegisterOp], calls: Vec<u32>, buffers: &ZoneBuffers) -> V
         let end = shared.map_or(path.len().min(1), |position| position + 1);
         extended.extend(&path[..end]);
     }
+
     extended.sort_unstable();
     extended.dedup();
     extended
@@ -397,6 +406,7 @@ fn linearize(ops: &[RegisterOp], blocks: &[Block], buffers: &mut ZoneBuffers) ->
             sizes[*cluster_id as usize] += 1;
         }
     }
+
     let mut offset = 0;
     for block in blocks {
         let mut id = block.head;
@@ -407,6 +417,8 @@ fn linearize(ops: &[RegisterOp], blocks: &[Block], buffers: &mut ZoneBuffers) ->
             id = cluster.next;
         }
     }
+
+    // Within a cluster, the write comes first and its reads follow.
     let mut order = vec![0; offset as usize];
     for cluster in clusters.iter().zip(offsets.iter_mut()).filter(|(cluster, _)| cluster.required) {
         let (WriteCluster { writer, .. }, offset) = cluster;

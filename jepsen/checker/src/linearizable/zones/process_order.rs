@@ -29,6 +29,7 @@ pub(super) fn sort_blocks(
             positions.get(cluster as usize).copied().filter(|position| position.0 != NONE)?;
         Some((position.0, position.1 + u32::from(ops[call as usize].is_read())))
     };
+
     let mut edges = Vec::new();
     let mut calls = Vec::new();
     for (second, first) in tie_predecessors {
@@ -48,6 +49,7 @@ pub(super) fn sort_blocks(
             return Err(ZoneResult::Contradiction(vec![first, *second]));
         }
     }
+
     let intervals: Vec<ZoneBounds> = blocks
         .iter()
         .map(|block| ZoneBounds { min_return: block.min_return, max_invoke: block.max_invoke })
@@ -77,7 +79,8 @@ pub(super) fn sort_blocks(
 fn cluster_positions(blocks: &[Block], buffers: &ZoneBuffers) -> Vec<BlockPosition> {
     let mut positions = vec![(NONE, 0); buffers.clusters.len()];
     for (index, block) in blocks.iter().enumerate() {
-        let (mut cluster, mut offset) = (block.head, 0);
+        let mut cluster = block.head;
+        let mut offset = 0;
         while cluster != NONE {
             positions[cluster as usize] = (to_u32(index), offset);
             cluster = buffers.clusters[cluster as usize].next;

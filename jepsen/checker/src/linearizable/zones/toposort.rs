@@ -68,27 +68,27 @@ impl<'a> BlockSorter<'a> {
             intervals.iter().map(|block| block.max_invoke).zip(0..).collect();
         by_return.sort_unstable();
         by_invocation.sort_unstable();
+
         let mut outgoing = vec![Vec::new(); count];
         let mut in_degree = vec![0; count];
         for (edge, (first, second)) in (0..).zip(edges) {
             outgoing[*first as usize].push(edge);
             in_degree[*second as usize] += 1;
         }
-        let (unblocked, placed) = (vec![false; count], vec![false; count]);
-        let (first_unplaced, second_unplaced, unblocked_count, ready) = (0, 1, 0, Vec::new());
+
         Self {
             intervals,
             edges,
             by_return,
-            first_unplaced,
-            second_unplaced,
+            first_unplaced: 0,
+            second_unplaced: 1,
             by_invocation,
-            unblocked_count,
-            unblocked,
-            placed,
+            unblocked_count: 0,
+            unblocked: vec![false; count],
+            placed: vec![false; count],
             outgoing,
             in_degree,
-            ready,
+            ready: Vec::new(),
         }
     }
 
@@ -163,15 +163,17 @@ impl<'a> BlockSorter<'a> {
                 incoming[*second as usize] = Some(edge);
             }
         }
+
         let predecessor = |block: u32| -> Option<BlockEdge> {
             let precedes = |other: &(u64, u32)| {
                 other.1 != block && other.0 < self.intervals[block as usize].max_invoke
             };
             let by_time = earliest.filter(precedes).or(second.filter(precedes));
-            let by_edge =
-                || incoming[block as usize].map(|edge| (self.edges[edge as usize].0, Some(edge)));
-            by_time.map(|(_, other)| (other, None)).or_else(by_edge)
+            by_time.map(|(_, other)| (other, None)).or_else(|| {
+                incoming[block as usize].map(|edge| (self.edges[edge as usize].0, Some(edge)))
+            })
         };
+
         let mut seen = vec![usize::MAX; self.placed.len()];
         let mut path: Vec<BlockEdge> = Vec::new();
         let mut current = earliest.map(|(_, block)| block);

@@ -95,6 +95,8 @@ impl<'a> ListCalls<'a> {
         };
         let prefixes = self.list.prefixes.path_to(longest);
         let text = self.list.prefixes.suffix(longest, length as usize);
+
+        // The longest read gives the order of the appends that it contains.
         let mut seen = vec![false; object.calls.len()];
         let mut ranked = Vec::with_capacity(object.calls.len());
         let mut is_boundary = vec![false; text.len() + 1];
@@ -113,6 +115,8 @@ impl<'a> ListCalls<'a> {
             }
             ranked.push((2 * end as u64, *append));
         }
+
+        // Every read must be a prefix of the longest, and end where an append ends.
         for (depth, prefix, read) in &self.reads {
             if prefixes[*depth as usize] != *prefix {
                 let argument = vec![
@@ -132,6 +136,7 @@ impl<'a> ListCalls<'a> {
             }
             ranked.push((2 * u64::from(*depth) + 1, *read));
         }
+
         ranked.extend(self.rank_unobserved(object, 2 * u64::from(length) + 2, &seen));
         Ok(ranked)
     }
@@ -175,6 +180,7 @@ impl<'a> ListCalls<'a> {
         let reads = |call: u32| object.calls[call as usize].input.action == AppendAction::Read;
         let mut calls = vec![early, late];
         let finished = [" had finished ".into(), Piece::Gap(early, late)];
+
         let argument = match (reads(early), reads(late)) {
             (false, true) => {
                 let message =

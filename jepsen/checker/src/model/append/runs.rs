@@ -75,6 +75,7 @@ pub(super) fn decide(object: &TextCalls<'_>, list: &AppendList) -> Option<Decisi
     }
     // Longest first, because splitting a read also splits all of its prefixes.
     reads.sort_unstable_by_key(|(seen, call)| (u32::MAX - list.prefixes.depth(*seen), *call));
+
     let writes = WrittenStrings::new(object, list)?;
     let mut derivations = Map::default();
     for (seen, _) in &reads {
@@ -83,6 +84,7 @@ pub(super) fn decide(object: &TextCalls<'_>, list: &AppendList) -> Option<Decisi
         }
         (derivations[seen] != Derivation::Ambiguous).then_some(())?;
     }
+
     let mut runs = Runs {
         object,
         list,
@@ -151,6 +153,7 @@ impl WrittenStrings {
         let symbols = read_trie.suffix(seen, prefixes.len());
         let mut by_length = vec![Derivation::None; prefixes.len()];
         by_length[0] = Derivation::Empty;
+
         for from in 0..symbols.len() {
             let before = by_length[from];
             if before == Derivation::None {
@@ -173,6 +176,7 @@ impl WrittenStrings {
                 }
             }
         }
+
         derivations.extend(prefixes.into_iter().zip(by_length));
     }
 }
@@ -224,6 +228,7 @@ impl Runs<'_> {
                     }
                     None => {}
                 }
+
                 let position = RunPosition { run: None, string: Some(string), read: Some(read) };
                 self.positions[write as usize] = Some(position);
                 newly_placed.push(write);
@@ -235,12 +240,15 @@ impl Runs<'_> {
                 }
                 string = before;
             };
+
             for write in newly_placed {
                 self.positions[write as usize].iter_mut().for_each(|position| position.run = run);
             }
             self.positions[read as usize] =
                 Some(RunPosition { run, string: Some(seen), read: Some(read) });
         }
+
+        // A write that no read observed forms a run of its own.
         for ((call, op), position) in (0..).zip(&self.object.calls).zip(&mut self.positions) {
             if position.is_none() && op.happened() {
                 *position = Some(RunPosition { run: Some(call), string: None, read: None });
@@ -265,6 +273,7 @@ impl Runs<'_> {
                 bounds.first_returned = call;
             }
         }
+
         let sum = |bounds: &RunBounds| {
             u128::from(call_at(bounds.first_returned).returned)
                 + u128::from(call_at(bounds.last_invoked).invoked)
@@ -274,6 +283,7 @@ impl Runs<'_> {
         runs.sort_unstable();
         let ranks: Map<Option<u32>, u64> =
             runs.into_iter().map(|run| run.map(|(_, run)| run)).zip(0..).collect();
+
         let ranked = placed().map(|(call, RunPosition { run, string, .. })| {
             let length = string.map_or(0, |string| self.list.prefixes.depth(string));
             let within = 2 * u64::from(length) + u64::from(self.is_read(call));
@@ -341,6 +351,7 @@ impl Runs<'_> {
                 " began".into(),
             ]
         };
+
         let one = self.run_of(late);
         let other = self.run_of(early);
         // In each pair, the first call returned before the second was invoked.
@@ -360,6 +371,7 @@ impl Runs<'_> {
                     > (self.observer_of(other.last_invoked).is_some(), other.last_invoked)
             };
             let (stale, newer) = if is_later(one, other) { (one, other) } else { (other, one) };
+
             // Cite the calls that start the runs if they prove the same, because they are easier to
             // follow.
             let [old, new] = [stale, newer]
@@ -376,6 +388,7 @@ impl Runs<'_> {
             let pairs = vec![replaced, began.unwrap_or((stale.first_returned, newer.last_invoked))];
             (self.observer_of(stale.last_invoked).unwrap_or(stale.last_invoked), pairs)
         };
+
         let mut argument = vec![Piece::Subject(subject)];
         for (conjunction, (early, late)) in [", but ", ", and "].into_iter().zip(pairs) {
             argument.push(conjunction.into());

@@ -57,6 +57,7 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
         if amount == 0 || adds.any(|number| number != amount) {
             return None;
         }
+
         let mut calls = Self {
             object,
             observed_adds: Vec::new(),
@@ -83,6 +84,7 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
                 calls.by_return.push((call.returned, index));
             }
         }
+
         calls.by_return.sort_unstable();
         Some(calls)
     }
@@ -98,6 +100,7 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
             ];
             return Err(Some(Contradiction { calls: vec![impossible_read], argument }));
         }
+
         let calls = &self.object.calls;
         let mut order = Vec::with_capacity(calls.len());
         let mut placed = vec![false; calls.len()];
@@ -106,6 +109,7 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
         let mut reads: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
         let mut admitted = 0;
         let mut count = 0;
+
         for (end, first) in &self.by_return {
             while !placed[*first as usize] {
                 // A call becomes a candidate if it was invoked by the earliest outstanding return.
@@ -120,6 +124,7 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
                     }
                     admitted += 1;
                 }
+
                 let taken = match reads.remove(&count) {
                     Some(taken) => taken,
                     None => {
@@ -151,6 +156,7 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
         let read_call = &calls[read as usize];
         let all = || (0_u32..).zip(calls);
         let adds = || all().filter(|(_, call)| matches!(call.input, CounterInput::Add(_)));
+
         let finished = adds().filter(|(_, add)| add.precedes(read_call)).map(|(add, _)| add);
         let finished: Vec<u32> = finished.collect();
         if finished.len() as u64 > seen {
@@ -163,6 +169,7 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
                 vec![Anomaly::StaleRead.heading(), Piece::Subject(read), argument.into()];
             return Some(Contradiction { calls, argument });
         }
+
         let begun = adds().filter(|(_, add)| !read_call.precedes(add)).count();
         if (begun as u64) < seen {
             let argument = match begun {
@@ -175,6 +182,7 @@ impl<'a, 'b> CounterCalls<'a, 'b> {
             let argument = vec![anomaly.heading(), Piece::Subject(read), argument.into()];
             return Some(Contradiction { calls: vec![read], argument });
         }
+
         let observed_more = |other: &u32| {
             self.observed_adds[*other as usize].is_some_and(|observed_more| observed_more > seen)
         };

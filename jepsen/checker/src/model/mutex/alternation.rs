@@ -142,6 +142,7 @@ impl<'a, 'b> AlternationBuilder<'a, 'b> {
         for call in &self.order {
             max_return.push(call_at(*call).returned.max(max_return[max_return.len() - 1]));
         }
+
         // Find a cut after an even number of calls, all of which returned before any later call was
         // invoked.
         while from > 0
@@ -150,10 +151,11 @@ impl<'a, 'b> AlternationBuilder<'a, 'b> {
             from -= 1;
             min_invoke = min_invoke.min(call_at(self.order[from]).invoked);
         }
+
         let mut calls = self.order[from..].to_vec();
         calls.push(last);
-        let acquires = |call: &&u32| *call_at(**call).input == MutexInput::Acquire;
-        let acquires = calls.iter().filter(acquires).count();
+        let acquires =
+            calls.iter().filter(|call| *call_at(**call).input == MutexInput::Acquire).count();
         let argument = vec![
             Piece::Subject(last),
             format!(
@@ -188,6 +190,7 @@ fn find_unbalanced_interval(
     // Return times are bitwise inverted, so the latest sorts first.
     overlapping.sort_unstable();
     within.reverse();
+
     let mut overlap_count = 0;
     for (offset, first) in within.iter().enumerate() {
         let start = object.calls[*first as usize].invoked;

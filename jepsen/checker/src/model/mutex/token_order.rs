@@ -86,6 +86,7 @@ impl TokenCalls {
             twice.calls.extend(call_for_token(&self.acquires, pair[0].0));
             return Err(twice);
         }
+
         let known = self.acquires.iter().chain(&self.releases).map(|(token, _)| *token);
         let mut tokens: Vec<i64> = known.collect();
         tokens.sort_unstable();
@@ -98,6 +99,7 @@ impl TokenCalls {
                 None => self.match_orphan(release)?,
             };
             chain.push(acquire);
+
             let Some(next) = tokens.get(index + 1) else {
                 chain.extend(release);
                 break;

@@ -100,6 +100,7 @@ fn to_dequeues(
         details: drain.details.clone(),
         ..*drain
     };
+
     let Some(end) = drain.returned else {
         // The first crashed drain can account for every element, so later ones need no dequeues.
         return Ok(vec![dequeue(&Value::Nil, drain.invoked); take(&mut queue.enqueues)]);

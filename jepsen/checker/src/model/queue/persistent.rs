@@ -81,11 +81,10 @@ impl Line {
     }
 
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = Datum> + '_ {
-        let with_offset = |(index, chunk): (usize, &'_ Arc<Vec<Datum>>)| {
+        let chunks = self.chunks.iter().enumerate().map(|(index, chunk)| {
             let removed = if index == 0 { self.gone } else { 0 };
             (removed, Arc::clone(chunk))
-        };
-        let chunks = self.chunks.iter().enumerate().map(with_offset);
+        });
         chunks.flat_map(|(removed, chunk)| (removed..chunk.len()).map(move |index| chunk[index]))
     }
 }

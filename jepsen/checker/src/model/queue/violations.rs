@@ -130,6 +130,8 @@ impl<'a, 'b> QueueCalls<'a, 'b> {
         if let Some((_, dequeue)) = dequeues.next() {
             return Err(explain_unknown_element(dequeue));
         }
+
+        // The remaining elements can have left the queue only through a crashed dequeue.
         sort_by_u64_key(&mut unmatched, |enqueue| self.returned(*enqueue));
         for (index, enqueue) in unmatched.iter().enumerate() {
             let crashed = self.crashed_dequeues.get(index).copied();
@@ -239,9 +241,10 @@ impl<'a, 'b> QueueCalls<'a, 'b> {
     /// Checks rule 4. For each empty dequeue, finds a time during the call at which no element was
     /// definitely present.
     fn empty_points(&self, elements: &[QueueElement]) -> Result<Vec<(u64, u32)>, Contradiction> {
-        let is_ever_present = |element: &&QueueElement| element.enqueued.1 < element.dequeued.0;
-        let mut present: Vec<&QueueElement> = elements.iter().filter(is_ever_present).collect();
+        let mut present: Vec<&QueueElement> =
+            elements.iter().filter(|element| element.enqueued.1 < element.dequeued.0).collect();
         sort_by_u64_key(&mut present, |element| element.enqueued.1);
+
         // For each prefix of those elements, the one that stays in the queue until the latest time.
         let mut longest = present.clone();
         for index in 1..present.len() {
@@ -254,6 +257,7 @@ impl<'a, 'b> QueueCalls<'a, 'b> {
             let longest = longest[..enqueued_count].last()?;
             (time < longest.dequeued.0).then_some(*longest)
         };
+
         // Merge overlapping intervals, to find the next time at which the queue may be empty.
         let mut ends = vec![0; present.len()];
         for index in (0..present.len()).rev() {
@@ -261,6 +265,7 @@ impl<'a, 'b> QueueCalls<'a, 'b> {
             let joined = present.get(index + 1).is_some_and(|next| next.enqueued.1 < end);
             ends[index] = if joined { ends[index + 1] } else { end };
         }
+
         let mut points = Vec::with_capacity(self.empty_dequeues.len());
         for call in &self.empty_dequeues {
             let mut time = self.invoked(*call);

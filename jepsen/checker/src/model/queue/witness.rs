@@ -140,7 +140,8 @@ fn topological_sort(elements: &[QueueElement]) -> Vec<QueueElement> {
 
 /// Returns the sum of an element's four timestamps, as a heuristic sort key.
 fn time_sum(element: &QueueElement) -> u64 {
-    let ((from, to), (begun, ended)) = (element.enqueued, element.dequeued);
+    let (from, to) = element.enqueued;
+    let (begun, ended) = element.dequeued;
     [from, to, begun, ended].into_iter().fold(0, u64::saturating_add)
 }
 

@@ -84,6 +84,7 @@ impl<'a> SetCalls<'a> {
             if let Some(duplicate) = elements.windows(2).find(|pair| pair[0] == pair[1]) {
                 return Err(self.explain_duplicate(*read, duplicate[0], format_element));
             }
+
             level += u64::from(elements.len() > previous.1.len());
             let added = match difference(elements, previous.1) {
                 Ok(added) => added,
@@ -104,6 +105,7 @@ impl<'a> SetCalls<'a> {
             ranked.push((2 * level + 1, *read));
             previous = (*read, elements);
         }
+
         let unread = self
             .adds
             .iter()
@@ -137,6 +139,7 @@ impl<'a> SetCalls<'a> {
         let input = |call: u32| object.calls[call as usize].input.element();
         let finished = [" had finished ".into(), Piece::Gap(early, late)];
         let mut calls = vec![early, late];
+
         let argument = match (input(early), input(late)) {
             (Some(element), None) => {
                 let missing = format!(" without {}, but ", format_element(element));

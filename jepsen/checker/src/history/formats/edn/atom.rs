@@ -115,8 +115,8 @@ impl<'a> EdnReader<'a> {
     #[inline]
     pub(crate) fn take_token(&mut self, expected: &str) -> bool {
         let rest = &self.text.as_bytes()[self.offset..];
-        let ends = || rest.get(expected.len()).is_none_or(|byte| ends_token(*byte));
-        let parsed = rest.starts_with(expected.as_bytes()) && ends();
+        let parsed = rest.starts_with(expected.as_bytes())
+            && rest.get(expected.len()).is_none_or(|byte| ends_token(*byte));
         self.offset += if parsed { expected.len() } else { 0 };
         parsed
     }
@@ -240,6 +240,7 @@ impl<'a> EdnReader<'a> {
         // The first character may be a delimiter itself, as in `\(`.
         self.token();
         let name = &self.text[start..self.offset];
+
         let ch = match name {
             "newline" => '\n',
             "return" => '\r',

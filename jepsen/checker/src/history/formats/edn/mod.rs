@@ -96,7 +96,8 @@ impl<'a> EdnReader<'a> {
     /// the elements one at a time, so that a large vector need not be built in memory.
     pub fn enter_vector(&mut self) -> Result<bool, EdnError> {
         self.skip_whitespace(0)?;
-        (self.closing_bracket, self.opening_offset) = (b']', self.offset);
+        self.closing_bracket = b']';
+        self.opening_offset = self.offset;
         Ok(self.take_if(b'['))
     }
 
@@ -341,6 +342,7 @@ impl<'a> EdnReader<'a> {
                 None => Value::Tagged(tag.to_owned(), Box::new(inner)),
             });
         }
+
         self.offset += 1;
         match self.peek_char() {
             Some('{') => {

@@ -34,11 +34,13 @@ pub(super) fn parse(token: &str) -> Option<Value> {
         Some(decimal) => (decimal, true),
         None => (token, false),
     };
-    let is_float_char = |ch: char| ch.is_ascii_digit() || "+-.eE".contains(ch);
     if !exact && !decimal.contains(['.', 'e', 'E']) {
         return None;
     }
-    let number: f64 = decimal.parse().ok().filter(|_| decimal.chars().all(is_float_char))?;
+    let number: f64 = decimal
+        .parse()
+        .ok()
+        .filter(|_| decimal.chars().all(|ch| ch.is_ascii_digit() || "+-.eE".contains(ch)))?;
     let mantissa = decimal.split(['e', 'E']).next().unwrap_or_default();
     let significant =
         mantissa.chars().filter(char::is_ascii_digit).skip_while(|digit| *digit == '0');
@@ -74,6 +76,7 @@ fn to_decimal(digits: &str, radix: u32) -> Option<String> {
     if digits.is_empty() || !digits.chars().all(|digit| digit.is_digit(radix)) {
         return None;
     }
+
     let digits = digits.trim_start_matches('0');
     if let Ok(number) = u128::from_str_radix(if digits.is_empty() { "0" } else { digits }, radix) {
         return Some(number.to_string());
@@ -84,6 +87,7 @@ fn to_decimal(digits: &str, radix: u32) -> Option<String> {
     if digits.len() > RADIX_DIGITS_MAX {
         return Some(format!("{radix}r{}", digits.to_ascii_lowercase()));
     }
+
     // Long multiplication in base 10^9, least significant limb first.
     const LIMB_BASE: u64 = 1_000_000_000;
     let mut limbs: Vec<u64> = vec![0];
@@ -97,6 +101,7 @@ fn to_decimal(digits: &str, radix: u32) -> Option<String> {
             limbs.push(carry);
         }
     }
+
     let mut text = limbs.pop().unwrap_or_default().to_string();
     for limb in limbs.iter().rev() {
         let _ = write!(text, "{limb:09}");

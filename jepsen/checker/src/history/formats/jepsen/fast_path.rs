@@ -108,6 +108,7 @@ impl EdnFields {
         let log_index = to_unsigned(self.log_index)?;
         let raw_process = self.raw_process?;
         let event_type = self.event_type?;
+
         let has_value = self.seen & (1 << VALUE) != 0;
         let f = self.f.or_else(|| {
             parsed_event::infer_function(event_type, &self.value).filter(|_| has_value)
@@ -117,6 +118,7 @@ impl EdnFields {
         if !has_value && self.unknown.iter().any(value_like) {
             return None;
         }
+
         let mut negative_time = time.filter(|time| *time < 0).map(i64::unsigned_abs);
         let mut time = time.map(|time| u64::try_from(time).unwrap_or(0));
         if !self.unknown.is_empty() {
@@ -124,6 +126,7 @@ impl EdnFields {
                 batch.add_unknown_fields(time, super::into_named_fields(self.unknown)).ok()?;
             (time, negative_time) = (field_time, negative_time.or(field_negative_time));
         }
+
         let process = batch.resolve_process(raw_process);
         if self.key.is_some() || negative_time.is_some() {
             batch.record_key_and_negative_time(process, self.key, negative_time);

@@ -43,13 +43,13 @@ pub fn write(event: &Event) -> String {
     };
     let event_type = event.event_type.name();
     // A name that is not a valid keyword, such as one with spaces, is written as a string.
-    let is_keyword =
-        |name: &str| name.chars().all(|c| c.is_alphanumeric() || "-_?!*+/.".contains(c));
-    let f = if is_keyword(&event.f) && !event.f.is_empty() {
+    let is_keyword = event.f.chars().all(|c| c.is_alphanumeric() || "-_?!*+/.".contains(c));
+    let f = if is_keyword && !event.f.is_empty() {
         Value::Keyword(event.f.to_string())
     } else {
         Value::Text(event.f.to_string())
     };
+
     let mut line = format!("{{:index {}, :type :{event_type}, :process {process}", event.index);
     line += &format!(", :f {f}, :value {}", event.value);
     if let Some(time) = event.time {
@@ -58,6 +58,7 @@ pub fn write(event: &Event) -> String {
     if let Some(log_index) = event.log_index {
         line += &format!(", :log-index {log_index}");
     }
+
     let optional = [("node", event.node()), ("request", event.request()), ("error", event.error())];
     for (name, text) in optional {
         if let Some(text) = text {
@@ -85,6 +86,7 @@ pub(crate) fn parse_event(form: Value) -> Result<ParsedEvent, String> {
             fields.iter().filter(|(_, value)| matches!(value, Value::Int(_) | Value::Float(_)));
         parsed_event::check_not_operation_record(numbers.map(|(name, _)| name.to_name()))?;
     }
+
     let raw_process = match take_field(&mut fields, "process") {
         Some(Value::Int(id)) => match u64::try_from(id) {
             Ok(id) => RawProcess::from_id(id),
@@ -98,6 +100,7 @@ pub(crate) fn parse_event(form: Value) -> Result<ParsedEvent, String> {
     let type_name = take_field(&mut fields, "type").ok_or("the event has no :type")?;
     let event_type = EventType::from_name(&type_name.to_name())
         .ok_or_else(|| format!(":type {type_name} is not one of :invoke, :ok, :fail, :info"))?;
+
     let index = parse_uint(take_field(&mut fields, "index").filter(is_set), ":index")?;
     // Fractions, strings and `#inst` dates stay with the unknown fields, where `Batch` finds them.
     let is_deferred = matches!(
@@ -107,6 +110,7 @@ pub(crate) fn parse_event(form: Value) -> Result<ParsedEvent, String> {
     let (time, negative_time) =
         if is_deferred { (None, None) } else { parse_time(take_field(&mut fields, TIME_FIELD))? };
     let log_index = parse_uint(take_field(&mut fields, "log-index"), ":log-index")?;
+
     let value = take_field(&mut fields, "value");
     let f = parse_name(take_field(&mut fields, "f"))
         .or_else(|| parsed_event::infer_function(event_type, value.as_ref()?))
@@ -117,6 +121,7 @@ pub(crate) fn parse_event(form: Value) -> Result<ParsedEvent, String> {
         error: parse_name(take_field(&mut fields, "error")),
     };
     let key = take_field(&mut fields, "key").filter(|key| *key != Value::Nil);
+
     if value.is_none()
         && let mut names = fields.keys().map(Value::to_name)
         && let Some(name) = names.find(|name| parsed_event::may_be_value(event_type, &f, name))
@@ -124,6 +129,7 @@ pub(crate) fn parse_event(form: Value) -> Result<ParsedEvent, String> {
         let reason = "rename it to :value, or add :value nil";
         return Err(format!("the event has no :value, and :{name} would be ignored: {reason}"));
     }
+
     let unknown = into_named_fields(fields);
     let process = Process::Nemesis;
     let value = value.unwrap_or_default();
@@ -225,6 +231,7 @@ impl<'a> EdnEventReader<'a> {
         };
         self.depth = usize::from(self.closing_bracket.is_some());
         while self.read_event(batch)? {}
+
         batch.closing_bracket = self.closing_bracket;
         batch.closed = self.closing_bracket.is_some_and(|closing| self.edn.take_if(closing));
         if self.closing_bracket.is_some() && !batch.closed && chunk == ChunkPosition::Whole {
@@ -242,6 +249,7 @@ impl<'a> EdnEventReader<'a> {
                 return Err(ParseError { line, reason });
             }
         }
+
         batch.newlines = self.edn.line() - 1;
         Ok(())
     }
@@ -280,6 +288,7 @@ impl<'a> EdnEventReader<'a> {
             }
             Some(_) => {}
         }
+
         let line = self.edn.line();
         let start = self.edn.position();
         batch.forms += 1;
@@ -301,6 +310,7 @@ impl<'a> EdnEventReader<'a> {
                 }
                 form => form?,
             };
+
             let parsed = match batch.records {
                 Some(_) => parse_record(form).and_then(|fields| batch.push_record(line, fields)),
                 None => parse_event(form).and_then(|parsed| batch.push_parsed(line, parsed)),

@@ -34,6 +34,7 @@ pub(super) fn push_event(fields: JsonFields, line: usize, batch: &mut Batch) -> 
         seen,
         unknown,
     } = fields;
+
     let to_unsigned = |number: Option<i64>| match number {
         Some(number) => u64::try_from(number).ok().map(Some),
         None => Some(None),
@@ -46,6 +47,7 @@ pub(super) fn push_event(fields: JsonFields, line: usize, batch: &mut Batch) -> 
     {
         return None;
     }
+
     let index = to_unsigned(index)?;
     let log_index = to_unsigned(log_index)?;
     let raw_process = raw_process?;
@@ -55,6 +57,7 @@ pub(super) fn push_event(fields: JsonFields, line: usize, batch: &mut Batch) -> 
         let (field_time, field_negative_time) = batch.add_unknown_fields(time, unknown).ok()?;
         (time, negative_time) = (field_time, negative_time.or(field_negative_time));
     }
+
     let process = batch.resolve_process(raw_process);
     if key.is_some() || negative_time.is_some() {
         batch.record_key_and_negative_time(process, key, negative_time);
@@ -120,6 +123,7 @@ impl<'de> Visitor<'de> for FieldsVisitor {
                     continue;
                 }
             };
+
             if fields.seen & (1 << key) != 0 {
                 return Err(fallback_error());
             }

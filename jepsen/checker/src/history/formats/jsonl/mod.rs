@@ -101,6 +101,7 @@ pub(crate) fn parse_event(json: Json, text: &str) -> Result<ParsedEvent, String>
         let numbers = fields.iter().filter(|(_, value)| value.is_number());
         parsed_event::check_not_operation_record(numbers.map(|(name, _)| name.clone()))?;
     }
+
     let raw_process = match fields.remove("process") {
         Some(Json::Number(id)) => match id.as_u64() {
             Some(id) => RawProcess::from_id(id),
@@ -115,9 +116,11 @@ pub(crate) fn parse_event(json: Json, text: &str) -> Result<ParsedEvent, String>
     let type_name = take_string(&mut fields, "type")?.ok_or("the event has no type")?;
     let event_type = EventType::from_name(&type_name)
         .ok_or_else(|| format!("type {type_name:?} is not one of invoke, ok, fail, info"))?;
+
     let index = take_uint(&mut fields, "index")?;
     let (time, negative_time) = take_time(&mut fields)?;
     let log_index = take_uint(&mut fields, "log-index")?;
+
     let f = take_string(&mut fields, "f")?;
     let value = fields.remove("value");
     if value.is_none()
@@ -128,6 +131,7 @@ pub(crate) fn parse_event(json: Json, text: &str) -> Result<ParsedEvent, String>
         let reason = "rename it to value, or add \"value\": null";
         return Err(format!("the event has no value, and `{name}` would be ignored: {reason}"));
     }
+
     let has_value = value.is_some();
     let mut value = from_json(value.unwrap_or(Json::Null))?;
     let f = f
@@ -139,12 +143,15 @@ pub(crate) fn parse_event(json: Json, text: &str) -> Result<ParsedEvent, String>
         error: take_error(&mut fields),
     };
     let mut key = fields.remove("key").filter(|key| !key.is_null()).map(from_json).transpose()?;
+
+    // serde_json rounds an integer beyond 64 bits to a float, so parse the text again.
     if contains_large_float(&value) || key.as_ref().is_some_and(contains_large_float) {
         let exact: Json =
             serde_json::from_str(&wrap_big_integers(text)).map_err(|error| error.to_string())?;
         let field = |name| exact.get(name).cloned().map(from_json).transpose();
         (value, key) = (field("value")?.unwrap_or_default(), field("key")?.or(key));
     }
+
     let unknown = fields.into_iter().map(|(name, value)| Ok((name.into(), from_json(value)?)));
     let unknown = unknown.collect::<Result<Vec<_>, String>>()?;
     let process = Process::Nemesis;
@@ -328,8 +335,12 @@ pub fn from_json(json: Json) -> Result<Value, String> {
             if let (1, Some(Json::String(text))) = (fields.len(), fields.get(EDN_KEY)) {
                 return parse_embedded_edn(text);
             }
-            let entry = |(key, value)| Ok((Value::Text(key), from_json(value)?));
-            Value::Map(fields.into_iter().map(entry).collect::<Result<_, String>>()?)
+            Value::Map(
+                fields
+                    .into_iter()
+                    .map(|(key, value)| Ok((Value::Text(key), from_json(value)?)))
+                    .collect::<Result<_, String>>()?,
+            )
         }
     })
 }

@@ -74,6 +74,7 @@ impl<'a> JsonEventReader<'a> {
             ChunkPosition::Later { closing } => closing,
         };
         while self.read_object(closing, batch).map_err(|error| error.cause)? {}
+
         batch.closing_bracket = closing;
         batch.closed = closing.is_some() && self.take_if(b']');
         let line = self.line();
@@ -90,6 +91,7 @@ impl<'a> JsonEventReader<'a> {
                 return Err(ParseError { line: self.line(), reason });
             }
         }
+
         batch.newlines = self.line() - first_line;
         Ok(())
     }
@@ -127,6 +129,7 @@ impl<'a> JsonEventReader<'a> {
             byte if closing.is_some() && byte == closing.as_ref() => return Ok(false),
             Some(_) => {}
         }
+
         let line = self.line();
         batch.forms += 1;
         if batch.records.is_some()
@@ -140,6 +143,7 @@ impl<'a> JsonEventReader<'a> {
             self.offset += end;
             return Ok(true);
         }
+
         if self.one_per_line && batch.records.is_none() {
             // Finding the end of the line is faster than finding the end of the object.
             let end = memchr::memchr(b'\n', rest.as_bytes()).unwrap_or(rest.len());
@@ -151,6 +155,7 @@ impl<'a> JsonEventReader<'a> {
             }
             self.one_per_line = false;
         }
+
         let mut objects = Deserializer::from_str(rest).into_iter();
         if batch.records.is_none()
             && let Some(Ok(fields)) = objects.next()
@@ -160,6 +165,7 @@ impl<'a> JsonEventReader<'a> {
             self.one_per_line = self.text.as_bytes().get(self.offset) == Some(&b'\n');
             return Ok(true);
         }
+
         // Slow path: build a JSON tree, so that errors can be reported precisely.
         let line_start = self.text[..self.offset].rfind('\n').map_or(0, |end| end + 1);
         let object_error =
@@ -181,6 +187,7 @@ impl<'a> JsonEventReader<'a> {
             }
             None => return Ok(false),
         };
+
         let end = objects.byte_offset();
         let parsed =
             match batch.records {
@@ -190,6 +197,7 @@ impl<'a> JsonEventReader<'a> {
                     .and_then(|parsed| batch.push_parsed(line, parsed)),
             };
         parsed.map_err(|reason| object_error(reason, false))?;
+
         self.offset += end;
         self.one_per_line = self.text.as_bytes().get(self.offset) == Some(&b'\n');
         Ok(true)

@@ -29,6 +29,7 @@ pub(super) fn parse(
     {
         return Ok(list);
     }
+
     let value = parse_collection(text).unwrap_or_else(|| parse_scalar(text));
     match kind {
         _ if value == Value::Nil => Ok(value),

@@ -126,6 +126,7 @@ impl Header {
                         pass `--time-unit` if the timestamps need a unit"
                 .to_owned());
         }
+
         let has_excess =
             |row: &StringRecord, width| row.iter().skip(width).any(|cell| !cell.trim().is_empty());
         if has_excess(cells, self.cells.len()) || has_excess(&self.cells, cells.len()) {
@@ -137,6 +138,7 @@ impl Header {
                 char::from(self.delimiter)
             ));
         }
+
         let mut fields = Fields::with_capacity(self.names.len());
         for ((name, kind), text) in self.names.iter().zip(&self.kinds).zip(cells) {
             let value = cell::parse(text, *kind, self.delimiter)

@@ -113,6 +113,7 @@ fn rows(
     let mut line = first_line;
     let mut row_start = 0;
     let mut row_end = 0;
+
     std::iter::from_fn(move || {
         loop {
             // The reader's own line numbers do not account for empty lines before a row.
@@ -125,6 +126,7 @@ fn rows(
                 Err(error) => return Some(Err(ParseError { line, reason: error.to_string() })),
             }
             row_end = usize::try_from(reader.position().byte()).unwrap_or(text.len());
+
             let source = &text[row_start..row_end];
             if has_stray_quote(source, &cells, delimiter) {
                 let reason = STRAY_QUOTE.to_owned();
