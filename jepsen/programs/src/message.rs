@@ -92,12 +92,14 @@ pub(crate) fn to_history_value(json: &Json) -> Value {
         }
         Json::String(text) => Value::Text(text.clone()),
         Json::Array(items) => Value::Vector(items.iter().map(to_history_value).collect()),
-        Json::Object(fields) => {
-            let field = |(name, json_value): (&String, &Json)| {
-                (Value::Keyword(name.clone()), to_history_value(json_value))
-            };
-            Value::Map(fields.iter().map(field).collect())
-        }
+        Json::Object(fields) => Value::Map(
+            fields
+                .iter()
+                .map(|(name, json_value)| {
+                    (Value::Keyword(name.clone()), to_history_value(json_value))
+                })
+                .collect(),
+        ),
     }
 }
 

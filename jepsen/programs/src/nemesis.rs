@@ -85,6 +85,7 @@ impl Nemesis {
         if let Some(fault) = self.active.take() {
             return Some(NemesisStep::Heal(fault));
         }
+
         if self.remaining.is_empty() {
             self.remaining.clone_from(&self.kinds);
             self.remaining.shuffle(&mut self.rng);
@@ -94,6 +95,7 @@ impl Nemesis {
             }
         }
         let fault = self.remaining.pop()?;
+
         let node_ids: Vec<u64> = (0..nodes as u64).collect();
         let node = usize::try_from(*node_ids.choose(&mut self.rng)?).ok()?;
         let step = match fault {
@@ -113,6 +115,7 @@ impl Nemesis {
                 }
             }
         };
+
         self.active = Some(fault);
         Some(step)
     }

@@ -65,11 +65,16 @@ impl Node {
         arguments: Vec<String>,
         log: Option<PathBuf>,
     ) -> Self {
-        let running = None;
-        let is_ready = false;
-        let is_paused = false;
-        let is_busy = false;
-        Self { name, program, arguments, log, running, is_ready, is_paused, is_busy }
+        Self {
+            name,
+            program,
+            arguments,
+            log,
+            running: None,
+            is_ready: false,
+            is_paused: false,
+            is_busy: false,
+        }
     }
 
     /// Spawns the node's process.
@@ -84,6 +89,7 @@ impl Node {
                 file.map_err(|error| format!("{}: {error}", path.display()))?.into()
             }
         };
+
         let mut command = Command::new(&self.program);
         command.args(&self.arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
         // Use a new process group, so that signals also reach the children of a wrapper script.
@@ -96,18 +102,20 @@ impl Node {
         };
         let nonblocking = ioctl_fionbio(&stdin, true).and_then(|()| ioctl_fionbio(&stdout, true));
         nonblocking.map_err(|error| error.to_string())?;
-        let (pending_input, partial_line, _reap_guard) =
-            (Vec::new(), Vec::new(), ReapGuard::new(&child));
+
+        let _reap_guard = ReapGuard::new(&child);
         self.running = Some(RunningProcess {
             child,
             stdin,
             stdout,
-            pending_input,
-            partial_line,
+            pending_input: Vec::new(),
+            partial_line: Vec::new(),
             has_written: false,
             _reap_guard,
         });
-        (self.is_ready, self.is_paused, self.is_busy) = (false, false, true);
+        self.is_ready = false;
+        self.is_paused = false;
+        self.is_busy = true;
         Ok(())
     }
 
@@ -231,7 +239,8 @@ impl Node {
 
     pub(crate) fn resume(&mut self) {
         self.signal(Signal::CONT);
-        (self.is_paused, self.is_busy) = (false, true);
+        self.is_paused = false;
+        self.is_busy = true;
     }
 
     /// Kills the node's process group and reaps the node.
@@ -241,7 +250,8 @@ impl Node {
             // This returns promptly after SIGKILL.
             let _status = running.child.wait();
         }
-        (self.is_ready, self.is_paused) = (false, false);
+        self.is_ready = false;
+        self.is_paused = false;
     }
 
     fn signal(&self, signal: Signal) {

@@ -94,6 +94,7 @@ impl Shape {
             },
             Shape::OneWay => one_way(&nodes, rng, leader),
         };
+
         if links.is_empty() {
             Err(format!("{count} nodes are too few for a {self} partition"))
         } else {
@@ -153,10 +154,15 @@ fn one_way(nodes: &[u64], rng: &mut impl Rng, leader: Option<u64>) -> BTreeSet<L
         None => (chosen, rng.random_bool(0.5)),
     };
     let others = nodes.iter().filter(|other| **other != node);
-    let link = |other: &u64| {
-        if cut_inbound { Link { from: *other, to: node } } else { Link { from: node, to: *other } }
-    };
-    others.map(link).collect()
+    others
+        .map(|other| {
+            if cut_inbound {
+                Link { from: *other, to: node }
+            } else {
+                Link { from: node, to: *other }
+            }
+        })
+        .collect()
 }
 
 #[cfg(test)]

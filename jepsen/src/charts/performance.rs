@@ -125,13 +125,14 @@ impl Plots {
     /// Completions per second, in consecutive buckets of `bucket` nanoseconds. A partial last
     /// bucket is omitted, because it would show a false drop.
     fn rates(&self, outcome: EventType, bucket: u64) -> Vec<f64> {
-        let rate = |index: u64| {
-            let from = self.start + index * bucket;
-            let samples = self.completed(from, from + bucket);
-            let count = samples.iter().filter(|sample| sample.outcome == outcome).count();
-            count as f64 * SECOND as f64 / bucket as f64
-        };
-        (0..self.span / bucket).map(rate).collect()
+        (0..self.span / bucket)
+            .map(|index| {
+                let from = self.start + index * bucket;
+                let samples = self.completed(from, from + bucket);
+                let count = samples.iter().filter(|sample| sample.outcome == outcome).count();
+                count as f64 * SECOND as f64 / bucket as f64
+            })
+            .collect()
     }
 
     fn completed(&self, from: u64, to: u64) -> &[Sample] {

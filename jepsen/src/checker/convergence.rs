@@ -79,6 +79,7 @@ impl Convergence {
         if operations.iter().any(|operation| acquires_lease(&operation.act)) {
             return self.verdict.clone();
         }
+
         let acts: BTreeMap<u64, &Act<Workbench>> =
             operations.iter().map(|operation| (operation.number, &operation.act)).collect();
         let mut machine = Workbench::default();
@@ -90,11 +91,13 @@ impl Convergence {
                 _ => {}
             }
         }
+
         if matches!(self.verdict, Verdict::Invalid { .. })
             || digest(sixbells::encode(&machine)) == *state
         {
             return self.verdict.clone();
         }
+
         let sentence = format!(
             "all nodes have the same state after {commands} commands, but replaying those \
              commands produces a different state"
@@ -193,7 +196,8 @@ async fn fetch_summaries(cluster: &Cluster) -> anyhow::Result<BTreeMap<u64, Repl
         if let (Ok(Answer::Summary { position, chain, machine }), Ok(Answer::Order(order))) =
             (summary, order)
         {
-            let (replica_position, state_hash) = (replica_position.clone(), digest(machine));
+            let replica_position = replica_position.clone();
+            let state_hash = digest(machine);
             summaries.insert(
                 *node,
                 ReplicaSummary {
@@ -230,11 +234,15 @@ fn compare_summaries(nodes: &[u64], summaries: &BTreeMap<u64, ReplicaSummary>) -
                  order ({} and {} commands)",
                 summary.position, summary.commands, other.commands
             );
-            let line = |(node, summary): (&u64, &ReplicaSummary)| {
-                let ReplicaSummary { commands, chain, state_hash: state, .. } = summary;
-                format!("node {node}: {commands} commands, hash {chain:016x}, state {state:016x}")
-            };
-            let operations = summaries.iter().map(line).collect();
+            let operations = summaries
+                .iter()
+                .map(|(node, summary)| {
+                    let ReplicaSummary { commands, chain, state_hash: state, .. } = summary;
+                    format!(
+                        "node {node}: {commands} commands, hash {chain:016x}, state {state:016x}"
+                    )
+                })
+                .collect();
             let explanation = Explanation { sentence, operations, ..Explanation::default() };
             Verdict::Invalid { explanation }
         }

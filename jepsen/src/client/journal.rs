@@ -54,7 +54,8 @@ impl Journal {
         let act = Act::from(request.clone());
         let mut entries = self.lock();
         let number = entries.len() as u64 + 1;
-        let (node, invoked) = (Some(node.to_string()), self.recorder.elapsed());
+        let node = Some(node.to_string());
+        let invoked = self.recorder.elapsed();
         let operation = Typed { process, number, node, invoked, returned: None, act };
         entries.push(JournalEntry { operation, failed: false });
         number

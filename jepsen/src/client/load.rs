@@ -106,6 +106,7 @@ impl Load {
                 Reads::Local => cluster.client_of(node).await?,
             };
             let caller = WorkerClient { journal: Arc::clone(journal), client, reads, node };
+
             // Use a separate RNG from the generator's, so that pacing does not affect the
             // operations.
             let pacing_seed = pace.seed.wrapping_mul(31).wrapping_add(number);
@@ -190,6 +191,7 @@ async fn execute(
     let Action { invocation, request } = action;
     worker.invoke(invocation.f, invocation.value());
     let number = caller.journal.invoke(worker.process(), caller.node, request);
+
     let trace = trace_id(number);
     let call = within_trace(&trace, caller.send(number, request.clone()));
     let timed_call = timeout(DEADLINE * 2, call);
@@ -206,6 +208,7 @@ async fn execute(
             (Completion::Info("the client overran its deadline".to_owned()), None)
         }
     };
+
     if reply.is_none() && matches!(completion, Completion::Fail(_)) {
         caller.journal.failed(number);
     }
@@ -259,10 +262,12 @@ pub async fn last_reads(
     for (number, mut worker) in workers.into_iter().enumerate() {
         let mut assigned = Vec::new();
         for (node, action) in reads.iter().skip(number).step_by(count) {
-            let (journal, client) = (Arc::clone(journal), cluster.client_of(*node).await?);
+            let journal = Arc::clone(journal);
+            let client = cluster.client_of(*node).await?;
             let caller = WorkerClient { journal, client, reads: Reads::Linearizable, node: *node };
             assigned.push((action.clone(), caller));
         }
+
         let script = Arc::clone(script);
         tasks.spawn(async move {
             let mut missing = Vec::new();

@@ -19,7 +19,8 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sets a node's clock offset from the harness. Returns once it is applied, or any node has died.
 pub(super) async fn set_offset(file: &Path, ahead_ms: i64, deaths: &Deaths) -> anyhow::Result<()> {
-    let (temp_file, started) = (file.with_extension("new"), Instant::now());
+    let temp_file = file.with_extension("new");
+    let started = Instant::now();
     let written =
         fs::write(&temp_file, ahead_ms.to_string()).and_then(|()| fs::rename(&temp_file, file));
     written.with_context(|| format!("cannot write {}", file.display()))?;

@@ -64,6 +64,7 @@ impl Cluster {
             }
             Change::Replace => {}
         }
+
         if !self.deaths.so_far().is_empty() {
             // The run has already failed. Keep the data for debugging.
             return Ok(());
@@ -84,7 +85,8 @@ impl Cluster {
             return Ok(());
         }
         let old = member.id.fetch_add(ID_STRIDE, Ordering::Relaxed);
-        let (new, address) = (old + ID_STRIDE, member.address);
+        let new = old + ID_STRIDE;
+        let address = member.address;
         anyhow::ensure!(
             new < IDS_MAX * ID_STRIDE,
             "a machine was replaced so often that it has used all {IDS_MAX} of its node IDs; \
@@ -105,7 +107,8 @@ impl Cluster {
         what: &str,
         op: impl Fn(AdminClient) -> F,
     ) -> anyhow::Result<()> {
-        let (admin, started) = (self.admin_client()?, Instant::now());
+        let admin = self.admin_client()?;
+        let started = Instant::now();
         while let Err(error) = op(admin.clone()).await {
             tracing::info!(%error, "failed to {what}; retrying");
             let limit = ADMIN_OP_TIMEOUT.as_secs();

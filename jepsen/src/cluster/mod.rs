@@ -205,7 +205,9 @@ impl Cluster {
                 links.insert(Link { from, to }, Proxy::listen(addresses[&to]).await?);
             }
         }
-        let member = |id: &u64| {
+
+        let mut members = BTreeMap::new();
+        for id in &ids {
             let member = NodeSlot {
                 id: AtomicU64::new(*id),
                 dir: folder.node_data(*id),
@@ -219,10 +221,9 @@ impl Cluster {
                 slow_disk_file: folder.slow_disk(*id),
                 process: Mutex::new(None),
             };
-            (*id, member)
-        };
-        let members = ids.iter().map(member).collect();
-        let deaths = Arc::new(Deaths::default());
+            members.insert(*id, member);
+        }
+
         let config = ClientConfig {
             cluster: name.clone(),
             mode: plan.mode,
@@ -231,19 +232,20 @@ impl Cluster {
         };
         let all = addresses.values().map(SocketAddr::to_string);
         let secret = Some(folder.secret()).filter(|file| file.exists());
-        let asker = tls::connect(secret.as_deref(), all, config).await?;
-        let (mode, cut, probes) = (plan.mode, Lock::default(), AtomicU64::new(PROBES));
+        let status_client = tls::connect(secret.as_deref(), all, config).await?;
+
         let cluster = Self {
             name,
-            mode,
+            mode: plan.mode,
             members,
             links,
-            faulty_links: cut,
+            faulty_links: Lock::default(),
             secret,
-            status_client: asker,
-            next_probe: probes,
-            deaths,
+            status_client,
+            next_probe: AtomicU64::new(PROBES),
+            deaths: Arc::new(Deaths::default()),
         };
+
         for id in ids {
             cluster.start(id).await?;
         }
@@ -330,8 +332,10 @@ impl Cluster {
     pub async fn states(&self) -> BTreeMap<u64, State> {
         let mut requests = JoinSet::new();
         for (id, member) in &self.members {
-            let (id, mode) = (*id, self.mode);
-            let (client, address) = (self.status_client.clone(), member.address.to_string());
+            let id = *id;
+            let mode = self.mode;
+            let client = self.status_client.clone();
+            let address = member.address.to_string();
             requests.spawn(async move { Some((id, State::fetch(client, mode, address).await?)) });
         }
         requests.join_all().await.into_iter().flatten().collect()
@@ -463,6 +467,7 @@ fn node_arguments(
     for (link, proxy) in links.iter().filter(|(link, _)| link.from == id) {
         add(format!("--route={}={}", link.to, proxy.address()));
     }
+
     if folder.secret().exists() {
         arguments.push("--secret".into());
         arguments.push(folder.secret().into());

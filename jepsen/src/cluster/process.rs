@@ -189,6 +189,7 @@ async fn supervise(
             deaths.record(node, describe_exit("unexpectedly", status));
         }
     };
+
     // Take the pipe out of `child`, because `wait` would close it and shut the node down.
     let stdin = child.stdin.take();
     let request = tokio::select! {
@@ -196,6 +197,7 @@ async fn supervise(
         status = child.wait() => return on_exit(status),
         request = &mut stop_rx => request,
     };
+
     if let Ok(StopRequest::Shutdown) = request {
         drop(stdin);
         match timeout(SHUTDOWN_TIMEOUT, child.wait()).await {
@@ -209,11 +211,13 @@ async fn supervise(
             }
         }
     }
+
     // This fails if the process has already exited, which the status below reveals.
     let _ended = child.start_kill();
     let status = child.wait().await;
-    let killed = |status: &ExitStatus| status.signal() == Some(Signal::KILL.as_raw());
-    if !status.as_ref().is_ok_and(killed) {
+    let was_killed =
+        status.as_ref().is_ok_and(|status| status.signal() == Some(Signal::KILL.as_raw()));
+    if !was_killed {
         on_exit(status);
     }
 }

@@ -59,7 +59,8 @@ impl SlowLog {
     }
 
     fn delay_completion(&self, done: FlushCallback) -> FlushCallback {
-        let (completions, slow) = (self.completions.clone(), self.control_file.exists());
+        let completions = self.completions.clone();
+        let slow = self.control_file.exists();
         Box::new(move |result| {
             let due = Instant::now() + if slow { FSYNC_DELAY } else { Duration::ZERO };
             // Sending fails only if the thread has exited, in which case the node is exiting too.
@@ -111,7 +112,8 @@ pub(crate) fn environment(
     secret: Option<&Path>,
 ) -> anyhow::Result<Environment> {
     fs::create_dir_all(dir)?;
-    let (disk, log) = (Arc::new(OsDisk::open(dir)?), open_log(engine, dir)?);
+    let disk = Arc::new(OsDisk::open(dir)?);
+    let log = open_log(engine, dir)?;
     let encrypt = tls::transport_wrapper(secret)?;
     let transport = move |identity: &Identity| {
         let options = NodeOptions { disk: identity.disk, ..options };

@@ -46,15 +46,17 @@ pub(crate) fn run(args: &BugsArgs) -> anyhow::Result<Exit> {
     for name in &args.bugs {
         super::sim::lookup_bug(Some(name))?;
     }
-    let wanted =
-        |bug: &&BugSpec| args.bugs.is_empty() || args.bugs.iter().any(|name| name == bug.name);
+
     let jobs = args.jobs.unwrap_or_else(seeds::cores);
     let started = Instant::now();
     println!(
         "{:<28} {:>6} {:>7}  {:<22} {:>10} {:>8}  description",
         "bug", "seeds", "budget", "caught by", "simulated", "real"
     );
-    let wanted: Vec<_> = catalogue().filter(wanted).collect();
+
+    let wanted: Vec<_> = catalogue()
+        .filter(|bug| args.bugs.is_empty() || args.bugs.iter().any(|name| name == bug.name))
+        .collect();
     // Most bugs are caught by their first seed, so parallelize over bugs rather than seeds.
     let (parallel_bugs, jobs_per_bug) = if wanted.len() > 1 { (jobs, 1) } else { (1, jobs) };
     let test_bug = |index: u64| {
@@ -68,6 +70,7 @@ pub(crate) fn run(args: &BugsArgs) -> anyhow::Result<Exit> {
         (search.caught.is_some(), search.false_alarm.is_some())
     };
     let results = seeds::each(0..wanted.len() as u64, parallel_bugs, test_bug, |_, _| false);
+
     let all = results.len();
     let caught = results.iter().filter(|(_, (caught, _))| *caught).count();
     let false_alarms = results.iter().filter(|(_, (_, false_alarms))| *false_alarms).count();
@@ -95,7 +98,7 @@ fn search_for_bug(bug: &'static BugSpec, jobs: usize, quick: bool) -> BugSearch 
 }
 
 fn format_row(bug: &BugSpec, search: &BugSearch) -> String {
-    let (name, budget, about) = (bug.name, bug.budget, bug.about);
+    let BugSpec { name, budget, about, .. } = bug;
     let elapsed = search.elapsed.as_secs_f64();
     match &search.caught {
         Some((case, violation, simulated)) => format!(

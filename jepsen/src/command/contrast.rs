@@ -104,6 +104,7 @@ fn run_schedule(args: &ContrastArgs, schedule: &ScheduleArgs) -> anyhow::Result<
         let contrast = |seed| Setting { seed, ..setting.clone() }.run();
         seeds::each(schedule.seed..end, seeds::cores(), contrast, |_, _| false)
     };
+
     let Some((_, first)) = contrasts.first() else { return Ok(Exit::HarnessFailure) };
     // Report the first unexpected result, if there is one.
     let shown = contrasts.iter().find(|(_, c)| c.outcome() != Finding::AsExpected);
@@ -114,6 +115,7 @@ fn run_schedule(args: &ContrastArgs, schedule: &ScheduleArgs) -> anyhow::Result<
         }
         println!();
     }
+
     let replay = args.replay_command(seed);
     let folder = args.create_folder(seed)?;
     fs::write(folder.path().join("contrast.html"), page::html(shown, &replay))?;

@@ -72,11 +72,13 @@ pub(crate) fn run(args: &DamageArgs) -> anyhow::Result<Exit> {
     ensure!(args.cases > 0, super::BadArguments("--cases must be at least 1".into()));
     let replay = format!("cargo jepsen damage --log {} --seed {}", args.log, args.seed);
     let folder = RunFolder::create(&args.store, "damage", args.seed, &replay)?;
+
     let runtime = tokio::runtime::Runtime::new()?;
     let mut victims = Vec::new();
     for rows in [0, ROWS] {
         let victim = runtime.block_on(kill_under_load(args.log, rows, &folder))?;
-        let (all, acknowledged) = (victim.intact.order.len(), victim.acknowledged.len());
+        let all = victim.intact.order.len();
+        let acknowledged = victim.acknowledged.len();
         println!(
             "killed a node that had {rows} table rows and {all} commands ({acknowledged} \
              acknowledged)"
@@ -84,6 +86,7 @@ pub(crate) fn run(args: &DamageArgs) -> anyhow::Result<Exit> {
         victims.push(victim);
         std::fs::remove_dir_all(folder.node_data(1))?;
     }
+
     // sled and redb panic on corrupt files. The library converts those panics to errors, so
     // suppress their output.
     std::panic::set_hook(Box::new(|_| {}));
@@ -97,7 +100,9 @@ pub(crate) fn run(args: &DamageArgs) -> anyhow::Result<Exit> {
         },
         |_, _| false,
     );
-    let (mut table, mut wrong) = (BTreeMap::<String, [u64; 4]>::new(), 0);
+
+    let mut table = BTreeMap::<String, [u64; 4]>::new();
+    let mut wrong = 0;
     for (seed, outcome) in outcomes {
         let (file, damage, outcome) = outcome?;
         let column = match &outcome {
@@ -112,6 +117,7 @@ pub(crate) fn run(args: &DamageArgs) -> anyhow::Result<Exit> {
         };
         table.entry(file_kind(&file)).or_default()[column] += 1;
     }
+
     print_table(&table);
     folder.remove_data()?;
     Ok(if wrong == 0 { Exit::Valid } else { Exit::Invalid })
@@ -120,10 +126,9 @@ pub(crate) fn run(args: &DamageArgs) -> anyhow::Result<Exit> {
 /// Groups files by kind, by removing sequence numbers from their names.
 fn file_kind(file: &Path) -> String {
     let name = file.display().to_string();
-    let is_digit = |c: char| c.is_ascii_digit();
     match name.split_once("snapshot-") {
         Some((before, _)) => format!("{before}snapshot"),
-        None => name.replace(is_digit, "").replace("/.wal", "/*.wal"),
+        None => name.replace(|c: char| c.is_ascii_digit(), "").replace("/.wal", "/*.wal"),
     }
 }
 
@@ -155,12 +160,14 @@ async fn kill_under_load(
         let command = Command::Put { key: 0, count: rows, value: ROW };
         cluster.client(1).await?.write(Numbered { number: u64::MAX, command }).await?;
     }
+
     let deadline = Instant::now() + LOAD_DURATION + Duration::from_secs(1);
     let mut clients = JoinSet::new();
     for number in 0..CLIENTS {
         let client = cluster.client(1).await?;
         clients.spawn(async move {
-            let (mut next, mut acknowledged) = (number, Vec::new());
+            let mut next = number;
+            let mut acknowledged = Vec::new();
             while Instant::now() < deadline {
                 let key = i64::try_from(next % 100).unwrap_or(0);
                 let command = Command::Write { key, value: i64::try_from(next).unwrap_or(0) };
@@ -173,9 +180,11 @@ async fn kill_under_load(
             acknowledged
         });
     }
+
     sleep(LOAD_DURATION).await;
     Target::kill(&cluster, 1).await?;
     let acknowledged: Vec<u64> = clients.join_all().await.into_iter().flatten().collect();
+
     let name =
         Name { cluster: cluster.name().into(), address: cluster.address(1)?.to_string(), engine };
     let directory = Directory::read(&folder.node_data(1))?;
@@ -185,6 +194,7 @@ async fn kill_under_load(
         .await
         .context("the node failed to start on an intact copy of its data")?;
     std::fs::remove_dir_all(copy)?;
+
     ensure!(
         rows == 0 || folder.node_data(1).join("tables").is_file(),
         "the node did not write its tables to disk"

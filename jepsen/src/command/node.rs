@@ -112,10 +112,12 @@ async fn serve(args: &NodeArgs) -> anyhow::Result<Exit> {
     let mut builder =
         Node::<Tested>::builder(args.id).cluster(&args.cluster).log_engine(args.log).config(config);
     let options = args.transport_options()?;
-    builder = match args.id == membership::machine_of(args.id) {
-        true => builder.peers(args.peers.clone()),
-        false => builder.listen(options.listen),
+    builder = if args.id == membership::machine_of(args.id) {
+        builder.peers(args.peers.clone())
+    } else {
+        builder.listen(options.listen)
     };
+
     // A custom environment replaces the remaining settings, and the node would warn about them.
     let slow_disk_builder = builder.clone();
     builder = builder.data_dir(&args.dir);
@@ -125,18 +127,18 @@ async fn serve(args: &NodeArgs) -> anyhow::Result<Exit> {
     if let Some(secret) = &args.secret {
         builder = tls::with_secret(builder, secret)?;
     }
+
     match args.mode {
         Mode::Strong => {
             let node = match &args.slow_while {
                 None => builder.start().await?,
                 Some(control_file) => {
-                    let (secret, log) = (args.secret.as_deref(), args.log);
                     let environment = slow_disk::environment(
                         &args.dir,
-                        log,
+                        args.log,
                         control_file.clone(),
                         args.transport_options()?,
-                        secret,
+                        args.secret.as_deref(),
                     );
                     slow_disk_builder.start_on(environment?).await?
                 }

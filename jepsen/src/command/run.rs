@@ -115,6 +115,7 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
     }
     let config = args.timeouts.set_in(sixbells::Config::default());
     config.check().map_err(|error| BadArguments(error.to_string()))?;
+
     let seed = args.seed.unwrap_or_else(seed_from_clock);
     let script = args.workload.script(seed, args.concurrency);
     let replay = args.replay_command(seed);
@@ -123,6 +124,7 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
         .with_context(|| format!("cannot create a run folder in {}", args.store.display()))?;
     eprintln!("{}", folder.path().display());
     init_logging(&folder)?;
+
     if args.tls {
         tls::make_secret(&folder.secret())?;
     }
@@ -130,6 +132,7 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
     if faults.iter().any(|fault| matches!(fault, Fault::SlowDisk | Fault::HungDisk)) {
         std::fs::create_dir(folder.slow_disks()).context("cannot set up disk faults")?;
     }
+
     let trial = Trial {
         script,
         plan: Plan { nodes: args.nodes, mode: args.mode, engine: args.log },
@@ -148,6 +151,7 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
         let older = args.upgrade_from.clone();
         trial.run_upgrading(older, args.timeouts, &folder, interrupted).await
     })?;
+
     let subject = folder.path().display().to_string();
     let report = Report { subject, seed: Some(seed), replay: Some(replay), ..report };
     let mut results = report.json();
@@ -159,6 +163,7 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
     if report.exit() == Exit::Valid {
         folder.remove_data().context("cannot remove the nodes' data")?;
     }
+
     if args.json {
         println!("{results}");
     } else {
@@ -220,10 +225,11 @@ impl RunArgs {
     fn check_length(&self) -> Result<(), BadArguments> {
         let faults: BTreeSet<Fault> = self.nemesis.iter().copied().collect();
         let Some(last) = (2 * faults.len()).checked_sub(1) else { return Ok(()) };
-        let (count, limit, interval) = (faults.len(), self.time_limit, self.nemesis_interval);
-        let seconds = |time: u64| Duration::from_secs(time).as_secs_f64();
+        let count = faults.len();
+        let limit = self.time_limit;
+        let interval = self.nemesis_interval;
         let needed = (0..last).map(|_| interval).sum::<f64>() + LAST_FAULT_SECONDS;
-        if seconds(limit) > needed {
+        if Duration::from_secs(limit).as_secs_f64() > needed {
             return Ok(());
         }
         Err(BadArguments(format!(
@@ -235,9 +241,6 @@ impl RunArgs {
 
     /// The command that repeats this run. It spells out all defaults, because they may change.
     fn replay_command(&self, seed: u64) -> String {
-        let value_name = |value: &dyn Fn() -> Option<clap::builder::PossibleValue>| {
-            value().map(|value| value.get_name().to_owned()).unwrap_or_default()
-        };
         let mut command = format!(
             "cargo jepsen run --workload {} --mode {} --nodes {} --concurrency {} --rate {} \
              --time-limit {} --nemesis-interval {} --seed {seed} --log {}",
@@ -250,6 +253,7 @@ impl RunArgs {
             self.nemesis_interval,
             self.log,
         );
+
         if !self.nemesis.is_empty() {
             let faults: Vec<&str> = self.nemesis.iter().map(|fault| fault.name()).collect();
             command += &format!(" --nemesis {}", faults.join(","));
@@ -263,8 +267,8 @@ impl RunArgs {
         for option in self.timeouts.options() {
             command += &format!(" {option}");
         }
-        if let Some(plant) = self.plant {
-            command += &format!(" --plant {}", value_name(&|| plant.to_possible_value()));
+        if let Some(plant) = self.plant.and_then(|plant| plant.to_possible_value()) {
+            command += &format!(" --plant {}", plant.get_name());
         }
         command
     }

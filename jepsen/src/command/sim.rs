@@ -144,10 +144,10 @@ pub(crate) fn run(args: &SimArgs) -> anyhow::Result<Exit> {
 
 pub(super) fn lookup_bug(name: Option<&str>) -> anyhow::Result<Option<&'static bug::BugSpec>> {
     let Some(name) = name else { return Ok(None) };
-    let names = || bug::catalogue().map(|planted| planted.name).collect::<Vec<_>>().join(", ");
     let found = bug::BugSpec::named(name);
     Ok(Some(found.ok_or_else(|| {
-        BadArguments(format!("unknown bug {name:?}; this build can inject: {}", names()))
+        let names: Vec<_> = bug::catalogue().map(|planted| planted.name).collect();
+        BadArguments(format!("unknown bug {name:?}; this build can inject: {}", names.join(", ")))
     })?))
 }
 
@@ -158,6 +158,7 @@ fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
     if !args.nodes.is_empty() {
         constraints.nodes.clone_from(&args.nodes);
     }
+
     if args.nemesis.contains(&AnyKind::Basic(Kind::RareBranches)) {
         super::require_plant_feature("the rare-branches fault")?;
     }
@@ -179,6 +180,7 @@ fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
         }
         constraints.insist = true;
     }
+
     let planted = lookup_bug(args.plant.as_deref())?;
     Ok(Campaign { frame: constraints, workload: args.workload, planted })
 }
@@ -229,7 +231,8 @@ fn run_seeds(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<
     let is_terminal = io::stderr().is_terminal();
     let last_report = AtomicU64::new(0);
     let progress = |done: u64| {
-        let (elapsed, interval_s) = (started.elapsed(), if is_terminal { 1 } else { 30 });
+        let elapsed = started.elapsed();
+        let interval_s = if is_terminal { 1 } else { 30 };
         let period = elapsed.as_secs() / interval_s;
         if last_report.fetch_max(period, Ordering::Relaxed) < period {
             let line = format!(
@@ -239,6 +242,7 @@ fn run_seeds(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<
             if is_terminal { eprint!("\r{line} ") } else { eprintln!("{line}") }
         }
     };
+
     let jobs = args.jobs.unwrap_or_else(seeds::cores);
     let end = args.seed.checked_add(count);
     let end = end.ok_or_else(|| BadArguments("--seed is too large".to_owned()))?;
@@ -249,6 +253,7 @@ fn run_seeds(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<
     if is_terminal {
         eprintln!();
     }
+
     let elapsed = started.elapsed();
     println!("{}", sweep.table());
     println!(
@@ -258,6 +263,7 @@ fn run_seeds(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<
         elapsed.as_secs_f64(),
         seeds_per_minute(sweep.seeds, elapsed)
     );
+
     if let Some((case, outcome)) = &sweep.failed {
         let case = campaign.extended_case(case.plan.seed, &slow_kinds);
         return report_failure(&case, outcome, Some(args));
@@ -315,6 +321,7 @@ fn report_failure(
         );
         return Ok(Exit::Invalid);
     };
+
     let replay = replay_command(&case.base, args);
     eprintln!("seed {seed} failed; shrinking the test case");
     let shrunk = case.shrink(violation.oracle, SHRINK_ATTEMPTS);
@@ -323,6 +330,7 @@ fn report_failure(
     let path = folder.path().join("case.json");
     fs::write(&path, serde_json::to_vec_pretty(&shrunk)?)?;
     folder.write_history(&outcome.history)?;
+
     println!("{}", outcome.violation.as_ref().unwrap_or(violation));
     let plan = &shrunk.base.plan;
     println!(
@@ -359,6 +367,7 @@ fn report_failure(
         );
     }
     plan.calm.iter().for_each(|fault| println!("  then: {fault:?}"));
+
     println!("replay: cargo jepsen sim --case {}", path.display());
     println!("replay: {replay}");
     println!(

@@ -221,7 +221,8 @@ pub(super) fn capitalize(text: &str) -> String {
 }
 
 fn describe_reordering(side: &Side, reordering: &Reordering) -> String {
-    let (before, after) = (&side.operations[reordering.before], &side.operations[reordering.after]);
+    let before = &side.operations[reordering.before];
+    let after = &side.operations[reordering.after];
     let Reordering { came, shown, .. } = reordering;
     format!(
         "node {} returned a list containing {shown} at {}; by {}, the write of {came} had arrived \

@@ -113,7 +113,8 @@ impl Setting {
             let record = simulate(&plan, &suite, None, None);
             Side::of_story(&suite, mode, &record)
         };
-        let (strong, eventual) = (side(Mode::Strong), side(Mode::Eventual));
+        let strong = side(Mode::Strong);
+        let eventual = side(Mode::Eventual);
         Contrast { setting: self, strong, eventual }
     }
 }

@@ -115,6 +115,7 @@ impl Side {
             Some(violation) => Err(violation.to_string()),
             None => kept(suite, mode, record, &operations),
         };
+
         let visibility = Visibility::new(&operations, &record.order);
         let check_sessions = |routing: RoutingPolicy| {
             let entries = record.entries.iter().filter(|entry| entry.manner == routing);
@@ -123,6 +124,7 @@ impl Side {
         };
         let sessions =
             [check_sessions(RoutingPolicy::Roaming), check_sessions(RoutingPolicy::Session)];
+
         let first_to_apply = |nodes: &BTreeMap<Host, Duration>| {
             nodes.iter().min_by_key(|(_, at)| **at).map(|(node, _)| *node)
         };
@@ -154,6 +156,7 @@ impl Side {
             healed,
             ..
         } = outcome;
+
         let violation = report.checks.iter().find_map(|check| match &check.verdict {
             Verdict::Invalid { explanation } if !checks_responses(&check.name) => {
                 Some(format!("{}: {}", check.name, explanation.sentence))
@@ -166,6 +169,7 @@ impl Side {
             (None, None, None) => Err("the replicas did not converge".to_owned()),
             (None, None, Some(_)) => Ok(()),
         };
+
         let end = operations.iter().map(|operation| operation.invoked).max().unwrap_or(0);
         let known = operations.iter().map(|o| Attempt {
             client: o.process % clients,
@@ -183,6 +187,7 @@ impl Side {
             end: OpOutcome::Fail,
             number: 0,
         });
+
         Self {
             healed: healed.unwrap_or(end),
             bands,

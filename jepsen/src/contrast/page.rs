@@ -64,11 +64,13 @@ fn timeline(side: &Side) -> String {
         LEFT + (WIDTH - LEFT) * (time.clamp(start, end) - start) as f64 / (end - start) as f64
     };
     let height = ROW * clients.len() as f64;
+
     let mut svg = Svg::default();
     for band in &side.bands {
         let span = x(band.from)..x(band.to.unwrap_or(end));
         svg.rect("band", span, 0.0..height, &table::fault_label(band));
     }
+
     let revoked: BTreeSet<u64> = side.revoked.iter().map(|revoked| revoked.number).collect();
     let stale = side.staleness.ages.iter().filter(|age| age.missed > 0);
     let stale: BTreeSet<u64> = stale.map(|age| side.operations[age.read].number).collect();
@@ -96,6 +98,7 @@ fn timeline(side: &Side) -> String {
     for time in (0..10).map(|tenth| start + (end - start) * tenth / 10) {
         svg.text("middle muted", x(time), height + 16.0, &format!("{:.1} s", time as f64 / 1e9));
     }
+
     let legend = legend(&[
         ("ok", "succeeded"),
         ("slow", &format!("succeeded after more than {SLOW_MS} ms")),
@@ -128,12 +131,14 @@ fn replication_lag(contrast: &Contrast) -> String {
         return String::new();
     };
     let longest = longest.as_secs_f64().max(0.001);
+
     let mut svg = Svg::default();
     svg.path("axis", &format!("M{LEFT},0 V{HEIGHT} H{WIDTH}"));
     svg.text("end muted", LEFT - 8.0, 12.0, "100%");
     svg.text("end muted", LEFT - 8.0, HEIGHT, "0%");
     svg.text("muted", LEFT, HEIGHT + 16.0, "0 s");
     svg.text("end muted", WIDTH, HEIGHT + 16.0, &format!("{longest:.3} s"));
+
     for side in sides {
         let mut path = format!("M{LEFT},0");
         for (index, delay) in side.visible.iter().enumerate() {
@@ -143,6 +148,7 @@ fn replication_lag(contrast: &Contrast) -> String {
         }
         svg.path(&format!("curve {}", side.mode), &path);
     }
+
     format!(
         "<h2>Replication lag</h2>\n<p>The share of writes that another node has not applied yet, by \
          time since their acknowledgement.</p>\n<figure class='panel'>{}{}</figure>\n",
@@ -157,14 +163,14 @@ fn staleness(contrast: &Contrast) -> String {
     if ages.is_empty() {
         return String::new();
     }
-    let row = |age: u64| {
+    let mut rows = Vec::new();
+    for age in ages {
         let share = |curve: &[(u64, f64)]| {
             let found = curve.iter().find(|(at, _)| *at == age);
             found.map_or("-".to_owned(), |(_, share)| format!("{:.1}%", share * 100.0))
         };
-        vec![format!("from {age} ms"), share(&strong), share(&eventual)]
-    };
-    let rows: Vec<_> = ages.into_iter().map(row).collect();
+        rows.push(vec![format!("from {age} ms"), share(&strong), share(&eventual)]);
+    }
     let table = html::table(&["age of the latest write", "strong", "eventual"], &rows);
     format!("<h2>Reads that missed the latest write</h2>\n{table}")
 }

@@ -39,6 +39,7 @@ pub async fn run(
     let names = setting.faults.iter().map(|kind| kind.name().parse::<Fault>());
     let faults: Vec<Fault> = names.collect::<Result<_, _>>().map_err(anyhow::Error::msg)?;
     let mut interrupted = std::pin::pin!(interrupted);
+
     let mut sides = Vec::new();
     for mode in [Mode::Strong, Mode::Eventual] {
         let folder = RunFolder::create(store, &format!("contrast-{mode}"), setting.seed, replay)?;
@@ -51,6 +52,7 @@ pub async fn run(
             faults: faults.clone(),
             interval: INTERVAL,
         };
+
         let outcome = trial.run(&folder, interrupted.as_mut()).await?;
         folder.remove_data()?;
         if let Some(failure) = outcome.report.failures.first() {
@@ -58,6 +60,7 @@ pub async fn run(
         }
         sides.push(Side::of_trial(mode, CLIENTS, outcome).without_setup(&setting.workload.suite()));
     }
+
     let both: Result<[Side; 2], _> = sides.try_into();
     let [strong, eventual] = both.map_err(|_sides| anyhow::anyhow!("expected one run per mode"))?;
     Ok(Contrast { setting, strong, eventual })

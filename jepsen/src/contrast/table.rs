@@ -30,6 +30,7 @@ pub fn rows(contrast: &Contrast) -> Vec<Row> {
     let during_faults = |side: &Side, sessions: bool| {
         latency(&side.stats_where(|attempt| attempt.is_from_session_client(&plan) == sessions).0)
     };
+
     let mut rows = vec![
         ("expected".to_owned(), ["linearizable".to_owned(), expected.to_owned()]),
         row("linearizable", &|side| linearizable(&side.linearizable)),
@@ -54,7 +55,8 @@ pub fn rows(contrast: &Contrast) -> Vec<Row> {
         }),
         row("money overspent", &|side| side.overspent().to_string()),
         row("stale reads", &|side| {
-            let (stale, all) = (side.staleness.stale(), side.staleness.ages.len());
+            let stale = side.staleness.stale();
+            let all = side.staleness.ages.len();
             let worst = side.staleness.worst().map_or(0, |age| age.missed);
             if all == 0 {
                 "-".to_owned()
@@ -64,11 +66,12 @@ pub fn rows(contrast: &Contrast) -> Vec<Row> {
         }),
         row("reorderings observed", &|side| side.reordered.len().to_string()),
         row("replication lag p50 / p99", &|side| {
-            let (p50, p99) = (percentile(&side.visible, 50), percentile(&side.visible, 99));
-            match side.visible.is_empty() {
-                true => "-".to_owned(),
-                false => format!("{} / {}", format_duration(p50), format_duration(p99)),
+            if side.visible.is_empty() {
+                return "-".to_owned();
             }
+            let p50 = format_duration(percentile(&side.visible, 50));
+            let p99 = format_duration(percentile(&side.visible, 99));
+            format!("{p50} / {p99}")
         }),
         row("time to converge after healing", &|side| {
             side.converged.map_or("-".to_owned(), format_duration)
@@ -84,6 +87,7 @@ pub fn rows(contrast: &Contrast) -> Vec<Row> {
         };
         rows.push(row(&format!("session anomalies {clients}"), &value));
     }
+
     let workload = contrast.setting.workload;
     rows.retain(|(label, values)| match label.as_str() {
         "money overspent" => workload == Workload::Bank,
@@ -108,6 +112,7 @@ pub fn faults(contrast: &Contrast) -> Vec<Row> {
         }
         format!("{}, p99 {}", format_availability(&stats), format_duration(stats.p99))
     };
+
     let mut unmatched: Vec<&FaultInterval> = eventual.bands.iter().collect();
     let mut rows = Vec::new();
     for fault in &strong.bands {
@@ -118,7 +123,8 @@ pub fn faults(contrast: &Contrast) -> Vec<Row> {
         };
         let other = unmatched.remove(index);
         let seconds = |time: u64| time as f64 / 1e9;
-        let (from, to) = (seconds(fault.from), seconds(fault.to.unwrap_or(strong.healed)));
+        let from = seconds(fault.from);
+        let to = seconds(fault.to.unwrap_or(strong.healed));
         let period = format!("{from:.1} to {to:.1} s, {}", fault_label(fault));
         rows.push((period, [during(strong, fault), during(eventual, other)]));
     }

@@ -118,7 +118,8 @@ impl Directory {
     /// # Errors
     /// Returns any I/O error.
     pub fn read(dir: &Path) -> io::Result<Self> {
-        let (mut files, mut pending_dirs) = (Vec::new(), vec![dir.to_owned()]);
+        let mut files = Vec::new();
+        let mut pending_dirs = vec![dir.to_owned()];
         while let Some(next) = pending_dirs.pop() {
             for entry in fs::read_dir(next)? {
                 let path = entry?.path();
@@ -165,7 +166,8 @@ impl Directory {
                 if rng.random_bool(0.5) && !large.is_empty() { &large } else { &non_empty };
             let chosen =
                 tables.or_else(|| candidates.choose(&mut rng)).ok_or(io::ErrorKind::NotFound)?;
-            let (mut bytes, mut length) = (chosen.bytes.clone(), chosen.length);
+            let mut bytes = chosen.bytes.clone();
+            let mut length = chosen.length;
             let damage = Damage::random(&mut rng, bytes.len());
             if !damage.apply(&mut bytes, &mut length) {
                 continue;
@@ -244,8 +246,10 @@ pub async fn start_with_rows(
     dir: &Path,
     rows: i64,
 ) -> anyhow::Result<(RecoveredState, Option<i64>)> {
-    let (log, disk) = (open_log(name.engine, dir)?, OsDisk::open(dir)?);
+    let log = open_log(name.engine, dir)?;
+    let disk = OsDisk::open(dir)?;
     let vote = log.state().vote;
+
     let address = name.address.clone();
     let network = MemoryNetwork::default();
     let transport =
@@ -258,6 +262,7 @@ pub async fn start_with_rows(
     let builder = Node::<Tested>::builder(1).cluster(&name.cluster).config(config);
     let builder = builder.peers([(1, name.address.clone())]).log_engine(name.engine);
     let node = builder.start_on(Environment { disk: Arc::new(disk), log, transport }).await?;
+
     let handle = node.handle();
     let read_with_retry = async |query: Question<_>| loop {
         match handle.read(query.clone()).await {
@@ -276,6 +281,7 @@ pub async fn start_with_rows(
         }
         Some((order, None))
     };
+
     let found = tokio::select! {
         found = timeout(STARTUP_TIMEOUT, read) => found.ok().flatten().context("the node neither served requests nor reported an error"),
         reason = node.stopped() => Err(anyhow::Error::msg(reason)),
@@ -298,14 +304,15 @@ pub fn judge(
             let text = format!("{error:#}");
             let names_a_file = text.contains(&dir.display().to_string())
                 || matches!(error.downcast_ref(), Some(StartError::Damaged(_)));
-            return match names_a_file {
-                true => Outcome::Refused,
-                false => Outcome::Wrong(format!(
-                    "the node's error does not name the corrupt file: {text}"
-                )),
-            };
+            if names_a_file {
+                return Outcome::Refused;
+            }
+            return Outcome::Wrong(format!(
+                "the node's error does not name the corrupt file: {text}"
+            ));
         }
     };
+
     let lost = acknowledged.iter().find(|number| !found.order.contains(number));
     if let Some(lost) = lost {
         return Outcome::Wrong(format!("acknowledged command {lost} was lost"));

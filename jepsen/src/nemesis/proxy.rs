@@ -168,7 +168,8 @@ async fn accept_loop(
         };
         while connections.try_join_next().is_some() {}
         if connections.len() < CONNECTIONS_MAX {
-            let (control, counters) = (control.clone(), Arc::clone(&counters));
+            let control = control.clone();
+            let counters = Arc::clone(&counters);
             connections.spawn(async move {
                 // An error closes the connection, which is how its two ends learn of it.
                 let _closed = proxy_connection(client, control, &counters).await;
@@ -195,6 +196,7 @@ async fn proxy_connection(
         // The dialer waits one round trip for the handshake.
         sleep(2 * delay).await;
     }
+
     let mut server = TcpStream::connect(target).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
@@ -209,6 +211,7 @@ async fn proxy_connection(
             () = wait_for_mode(&mut watched, |mode| mode == Mode::Reset) => true,
         }
     };
+
     if reset {
         counters.reset_connections.fetch_add(1, Ordering::Relaxed);
         client.set_zero_linger()?;

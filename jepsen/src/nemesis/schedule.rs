@@ -232,6 +232,7 @@ impl Schedule {
                 return (coverage, Err(failure));
             }
         }
+
         let result = match active {
             Some((scheduled, action)) => {
                 heal(target, recorder, &mut coverage, &scheduled, &action).await
@@ -248,6 +249,7 @@ impl Schedule {
         // Use a separate RNG for the targets, so that the cluster size does not affect later
         // choices.
         let mut rng = SmallRng::seed_from_u64(self.rng.random());
+
         let (variant, action) = match fault {
             Fault::Kill => {
                 next_applicable(&mut self.kills, &NodeSelector::ALL, &mut self.rng, |selector| {
@@ -320,14 +322,13 @@ impl Schedule {
             Fault::Clock => {
                 next_applicable(&mut self.clocks, &NodeSelector::ALL, &mut self.rng, |selector| {
                     let ms = CLOCK_OFFSETS_MS.choose(&mut rng).copied().unwrap_or_default();
-                    let targets =
-                        selector.select(nodes, &mut rng, leader).and_then(|targets| {
-                            match self.minority_skew_only && targets.len() * 2 >= nodes.len() {
-                                true => Err("this workload requires a majority of correct clocks"
-                                    .to_owned()),
-                                false => Ok(targets),
-                            }
-                        });
+                    let targets = selector.select(nodes, &mut rng, leader).and_then(|targets| {
+                        if self.minority_skew_only && targets.len() * 2 >= nodes.len() {
+                            let reason = "this workload requires a majority of correct clocks";
+                            return Err(reason.to_owned());
+                        }
+                        Ok(targets)
+                    });
                     (selector.name(), targets.map(|targets| FaultAction::Clock(targets, ms)))
                 })
             }
@@ -399,6 +400,7 @@ async fn inject(
             return Ok(());
         }
     };
+
     let result = match action {
         FaultAction::Kill(nodes) => for_each_node(nodes, |node| target.kill(node)).await,
         FaultAction::Pause(nodes) => for_each_node(nodes, |node| target.pause(node)).await,
@@ -424,6 +426,7 @@ async fn inject(
             for_each_node(nodes, |node| target.set_date(node, *ms)).await
         }
     };
+
     record_result(recorder, scheduled, "installed", action.details(), &result);
     row.installed += u64::from(result.is_ok());
     result
@@ -461,6 +464,7 @@ async fn heal(
         }
         FaultAction::Partition(_) | FaultAction::Delay(_) => target.heal().await,
     };
+
     let held_back = *result.as_ref().unwrap_or(&0);
     let details = match action {
         FaultAction::Partition(_) | FaultAction::Delay(_) => {
@@ -469,6 +473,7 @@ async fn heal(
         action => action.details(),
     };
     record_result(recorder, scheduled, "healed", details, &result);
+
     let row = coverage.row(scheduled.fault, scheduled.variant);
     row.healed += u64::from(result.is_ok());
     row.held_back += held_back;
@@ -490,8 +495,12 @@ where
 
 fn nodes_value(nodes: &[u64]) -> Value {
     // Test node IDs are small. One that does not fit an `i64` is recorded as text.
-    let value = |node: &u64| i64::try_from(*node).map_or(node.to_string().into(), Value::Int);
-    Value::Vector(nodes.iter().map(value).collect())
+    Value::Vector(
+        nodes
+            .iter()
+            .map(|node| i64::try_from(*node).map_or(node.to_string().into(), Value::Int))
+            .collect(),
+    )
 }
 
 fn record_result<T>(

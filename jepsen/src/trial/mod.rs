@@ -174,6 +174,7 @@ impl Trial {
         if self.faults.is_empty() && !upgrades {
             outcome.report.notes.push(Report::NO_FAULTS.to_owned());
         }
+
         let launched = match old_binary {
             Some(old_binary) => Cluster::start_from(old_binary, self.plan, timeouts, folder).await,
             None => Cluster::start_with(self.plan, timeouts, folder).await,
@@ -197,6 +198,7 @@ impl Trial {
             }
             Err(error) => outcome.report.failures.push(format!("{error:#}")),
         }
+
         outcome.report.checks.extend(check_logs_for_panics(self.plan.nodes, folder));
         if self.plan.mode == Mode::Strong {
             outcome.report.notes.push(snapshot_summary(self.plan.nodes, folder));
@@ -205,6 +207,7 @@ impl Trial {
         outcome.operations = journal.operations();
         folder.write_history(&outcome.events).context("cannot write the history")?;
         request_traces::attach_traces(&mut outcome.events, &outcome.slow_write_traces);
+
         announce("checking the history");
         self.check_history(&mut outcome);
         outcome.report.took = Some(started.elapsed());
@@ -230,15 +233,18 @@ impl Trial {
         let Some(elapsed) = ready.await? else { return Ok(()) };
         announce(&format!("ready after {:.1} s", elapsed.as_secs_f64()));
         sleep(WARMUP_MAX.min(self.time_limit / 10)).await;
-        let mirror = match self.script.is_watched() {
-            true => Some(spawn_watcher(cluster.client(1).await?)),
-            false => None,
+
+        let mirror = if self.script.is_watched() {
+            Some(spawn_watcher(cluster.client(1).await?))
+        } else {
+            None
         };
         let workers = self.run_load(cluster, journal, outcome, upgrades).await?;
         let report = &mut outcome.report;
         if !cluster.deaths().so_far().is_empty() {
             return Ok(());
         }
+
         let healed = Instant::now();
         outcome.healed = Some(journal.recorder().elapsed());
         announce(&format!("waiting for every node to serve after {}", self.last_step()));
@@ -252,6 +258,7 @@ impl Trial {
                 report.checks.push(failed_check("recovery", error.to_string(), Vec::new()));
             }
         }
+
         let convergence = convergence::compare(cluster, RECOVERY_TIMEOUT).await?;
         outcome.order = convergence.order();
         outcome.rested = convergence.reached().then(|| healed.elapsed());
@@ -259,6 +266,7 @@ impl Trial {
             outcome.report.checks.push(check_watcher(mirror, convergence.all()).await);
         }
         self.report_convergence(convergence.replayed(&journal.operations()), outcome);
+
         if self.plan.mode == Mode::Strong {
             outcome.slow_write_traces =
                 request_traces::fetch_traces(cluster, &journal.recorder().events()).await;
@@ -309,6 +317,7 @@ impl Trial {
             // fault.
             convergence::at_rest(cluster, STARTUP_TIMEOUT).await?;
         }
+
         let activity = match (self.faults.is_empty(), upgrades) {
             (false, _) => "load and faults",
             (true, true) => "load and a rolling upgrade",
@@ -316,6 +325,7 @@ impl Trial {
         };
         announce(&format!("running {activity} for {} s", self.time_limit.as_secs()));
         let load_phase = load_phase.insert(recorder.elapsed()..u64::MAX);
+
         let (stop_sender, stop) = watch::channel(false);
         let schedule = Schedule::new(self.pace.seed, &self.faults, self.interval)
             .with_minority_skew_only(self.script.goes_by_time());
@@ -330,6 +340,7 @@ impl Trial {
             stop_sender.send_replace(true);
             (coverage, result)
         };
+
         let supervise = async {
             let mut stopped = stop.clone();
             tokio::select! {
@@ -342,6 +353,7 @@ impl Trial {
             load_phase.end = recorder.elapsed();
             stop_sender.send_replace(true);
         };
+
         let (workers, (coverage, result), ()) = tokio::join!(load.run(&stop), nemesis, supervise);
         report.gaps.extend(coverage.gaps());
         report.notes.extend(coverage.table());
@@ -400,6 +412,7 @@ impl Trial {
                 return;
             }
         };
+
         report.stats = Stats::of(&operations, clock);
         if report.stats.totals().0 == 0 {
             report.gaps.push("no operation succeeded".to_owned());
@@ -407,6 +420,7 @@ impl Trial {
             let name = "stats".to_owned();
             report.checks.push(Check { name, verdict, details: serde_json::Value::Null });
         }
+
         let mut checks = Vec::new();
         if self.plan.mode == Mode::Eventual && convergence_time.is_some() {
             checks.extend(analysis::checks(typed, order, Clock::Nanoseconds));
@@ -418,6 +432,7 @@ impl Trial {
             Ok(workload_checks) => checks.extend(workload_checks),
             Err(error) => report.failures.push(error.to_string()),
         }
+
         // The verdict quotes the first failed check. Put the workload's checks first, except that a
         // failure to converge is more serious than any anomaly that clients saw.
         let index = report.checks.iter().take_while(|check| check.name == CONVERGENCE).count();
@@ -427,7 +442,8 @@ impl Trial {
 
 /// Spawns a watcher that mirrors the cluster's state until the returned `JoinSet` is dropped.
 fn spawn_watcher(client: Client<Tested>) -> (Mirror, JoinSet<()>) {
-    let (mirror, mut tasks) = (Mirror::default(), JoinSet::new());
+    let mirror = Mirror::default();
+    let mut tasks = JoinSet::new();
     tasks.spawn(mirror.clone().follow::<TokioRuntime, _, _>(client));
     (mirror, tasks)
 }
@@ -460,28 +476,31 @@ async fn check_watcher(mirror: &Mirror, order: &[u64]) -> Check {
 /// Reports each node that exited unexpectedly, with the end of its log.
 fn check_unexpected_exits(cluster: &Cluster, folder: &RunFolder) -> Vec<Check> {
     let deaths = cluster.deaths().so_far();
-    let check = |death: &Death| {
-        let log = folder.node_log(death.node);
-        let Death { node, how } = death;
-        let message = format!("node {node} {how}; its log is {}", log.display());
-        let text = std::fs::read_to_string(&log).unwrap_or_default();
-        let lines: Vec<&str> = text.lines().collect();
-        let tail = lines.iter().skip(lines.len().saturating_sub(TAIL_LINES));
-        failed_check("processes", message, tail.map(|line| (*line).to_owned()).collect())
-    };
-    deaths.iter().map(check).collect()
+    deaths
+        .iter()
+        .map(|death| {
+            let log = folder.node_log(death.node);
+            let Death { node, how } = death;
+            let message = format!("node {node} {how}; its log is {}", log.display());
+            let text = std::fs::read_to_string(&log).unwrap_or_default();
+            let lines: Vec<&str> = text.lines().collect();
+            let tail = lines.iter().skip(lines.len().saturating_sub(TAIL_LINES));
+            failed_check("processes", message, tail.map(|line| (*line).to_owned()).collect())
+        })
+        .collect()
 }
 
 /// Finds panics that a node survived. They end a single task, so only the log shows them.
 fn check_logs_for_panics(nodes: u64, folder: &RunFolder) -> Vec<Check> {
-    let panic = |node: u64| {
-        let text = std::fs::read_to_string(folder.node_log(node)).unwrap_or_default();
-        let lines: Vec<&str> = text.lines().collect();
-        let index = lines.iter().position(|line| line.contains("panicked at"))?;
-        let tail = lines[index..].iter().take(TAIL_LINES).map(|line| (*line).to_owned());
-        Some(failed_check("logs", format!("node {node} panicked"), tail.collect()))
-    };
-    (1..=nodes).filter_map(panic).collect()
+    (1..=nodes)
+        .filter_map(|node| {
+            let text = std::fs::read_to_string(folder.node_log(node)).unwrap_or_default();
+            let lines: Vec<&str> = text.lines().collect();
+            let index = lines.iter().position(|line| line.contains("panicked at"))?;
+            let tail = lines[index..].iter().take(TAIL_LINES).map(|line| (*line).to_owned());
+            Some(failed_check("logs", format!("node {node} panicked"), tail.collect()))
+        })
+        .collect()
 }
 
 /// Counts snapshots, so that the report shows whether the run exercised them.
@@ -490,7 +509,8 @@ fn snapshot_summary(nodes: u64, folder: &RunFolder) -> String {
         .map(|node| std::fs::read_to_string(folder.node_log(node)).unwrap_or_default())
         .collect();
     let count = |pattern: &str| logs.iter().map(|log| log.matches(pattern).count()).sum::<usize>();
-    let (taken, installed) = (count("snapshot taken"), count("snapshot installed"));
+    let taken = count("snapshot taken");
+    let installed = count("snapshot installed");
     format!("{taken} snapshots taken, {installed} installed from another node")
 }
 
@@ -510,11 +530,13 @@ async fn progress_loop(recorder: &Recorder) {
             let client_events = events.iter().filter(|event| event.process != Process::Nemesis);
             client_events.filter(|event| event.event_type == event_type).count()
         };
-        let (ok, fail) = (count(EventType::Ok), count(EventType::Fail));
+        let ok = count(EventType::Ok);
+        let fail = count(EventType::Fail);
         let info = count(EventType::Info);
-        let is_fault =
-            |event: &&Event| event.process == Process::Nemesis && event.f != nodes::STATUS;
-        let nemesis = events.iter().rev().find(is_fault);
+        let nemesis = events
+            .iter()
+            .rev()
+            .find(|event| event.process == Process::Nemesis && event.f != nodes::STATUS);
         let nemesis = nemesis.map(|event| format!("; {} {}", event.f, event.value));
         let seconds = started.elapsed().as_secs();
         let nemesis = nemesis.unwrap_or_default();

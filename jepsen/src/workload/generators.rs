@@ -153,7 +153,8 @@ struct CounterGenerator;
 
 impl Generator<Workbench> for CounterGenerator {
     fn next(&mut self, rng: &mut SmallRng) -> Op<Workbench> {
-        let (key, by) = (rng.random_range(0..KEYS), rng.random_range(1..10));
+        let key = rng.random_range(0..KEYS);
+        let by = rng.random_range(1..10);
         Op::Write(Command::Increment { key, by })
     }
 }
@@ -270,7 +271,6 @@ impl Generator<Workbench> for BankGenerator {
 }
 
 fn bank() -> Suite<Workbench> {
-    let open = |account| Command::Bank(bank::Command::Open { account, deposit: DEPOSIT });
     let total = |machine: &Workbench| match machine.bank() {
         bank if bank.total() == bank.accounts() * DEPOSIT => Ok(()),
         bank => {
@@ -278,7 +278,9 @@ fn bank() -> Suite<Workbench> {
         }
     };
     Suite {
-        setup: (0..ACCOUNTS).map(open).collect(),
+        setup: (0..ACCOUNTS)
+            .map(|account| Command::Bank(bank::Command::Open { account, deposit: DEPOSIT }))
+            .collect(),
         invariants: vec![("the total balance is conserved".to_owned(), Arc::new(total))],
         last: (0..ACCOUNTS).map(|at| Query::Bank(bank::Query::Balance(at))).collect(),
         ..suite::<BankGenerator>()

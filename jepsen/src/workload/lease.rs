@@ -96,7 +96,8 @@ fn lease_intervals(operations: &[Typed<Workbench>]) -> BTreeMap<i64, Vec<LeaseIn
             // An operation with an unknown outcome may take effect at any later time, or never.
             (None, _) => (u64::MAX, 0, u64::MAX),
         };
-        let (owner, held_until) = (*owner, held_until.saturating_sub(CLOCK_TOLERANCE_NS));
+        let owner = *owner;
+        let held_until = held_until.saturating_sub(CLOCK_TOLERANCE_NS);
         let expired_by = expired_by.saturating_add(CLOCK_TOLERANCE_NS);
         intervals.entry(*key).or_default().push(LeaseInterval {
             owner,
@@ -106,6 +107,7 @@ fn lease_intervals(operations: &[Typed<Workbench>]) -> BTreeMap<i64, Vec<LeaseIn
             op_index,
         });
     }
+
     // A lease may be free as soon as its owner invokes a release.
     for operation in operations {
         if let Act::Write { command: Command::GiveBack { key, owner }, .. } = &operation.act {
@@ -142,7 +144,8 @@ fn check_exclusive(operations: &[Typed<Workbench>]) -> LeaseCheckResult {
 
 /// Checks that no acquisition was rejected because of a lease that had definitely expired.
 fn check_expiry(operations: &[Typed<Workbench>]) -> LeaseCheckResult {
-    let (held, mut checked) = (lease_intervals(operations), 0);
+    let held = lease_intervals(operations);
+    let mut checked = 0;
     for rejected in operations {
         let Act::Write {
             command: Command::Borrow { key, .. },
@@ -155,8 +158,8 @@ fn check_expiry(operations: &[Typed<Workbench>]) -> LeaseCheckResult {
         let leases = held.get(key).into_iter().flatten().filter(|held| held.owner == *owner);
         let last = leases.max_by_key(|held| held.expired_by);
         if let Some(last) = last.filter(|held| held.expired_by < rejected.invoked) {
-            let (rejected, last) =
-                (debug_truncated(rejected), debug_truncated(&operations[last.op_index]));
+            let rejected = debug_truncated(rejected);
+            let last = debug_truncated(&operations[last.op_index]);
             return (checked, Some(format!("{rejected}, but that lease had expired: {last}")));
         }
     }

@@ -41,12 +41,13 @@ impl Script for Registers {
     }
 
     fn final_reads(&self, nodes: &[u64], events: &[Event]) -> Vec<(u64, Action)> {
-        let is_client_invocation = |event: &&Event| {
-            event.process != Process::Nemesis && event.event_type == EventType::Invoke
-        };
-        let key = |event: &Event| event.value.as_pair().and_then(|(key, _)| integer(key));
-        let keys: BTreeSet<i64> =
-            events.iter().filter(is_client_invocation).filter_map(key).collect();
+        let keys: BTreeSet<i64> = events
+            .iter()
+            .filter(|event| {
+                event.process != Process::Nemesis && event.event_type == EventType::Invoke
+            })
+            .filter_map(|event| event.value.as_pair().and_then(|(key, _)| integer(key)))
+            .collect();
         let read = |key| action(Invocation { f: "read", key: Some(key), argument: Value::Nil });
         nodes.iter().copied().cycle().zip(keys.into_iter().map(read)).collect()
     }
@@ -85,7 +86,8 @@ fn action(invocation: Invocation) -> Action {
     let argument = &invocation.argument;
     let request = match (invocation.f, argument.as_pair()) {
         ("cas", Some((from, to))) => {
-            let (from, to) = (integer(from), integer(to).unwrap_or_default());
+            let from = integer(from);
+            let to = integer(to).unwrap_or_default();
             Request::Write(Command::Cas { key, from, to })
         }
         ("write", _) => {

@@ -59,12 +59,13 @@ impl Script for SuiteScript {
 
     fn final_reads(&self, nodes: &[u64], _events: &[Event]) -> Vec<(u64, Action)> {
         let queries = self.workload.suite().last;
-        let reads_for_node = |node: &u64| {
-            let node = *node;
-            let read = move |query| (node, action(Request::Read(query)));
-            queries.clone().into_iter().map(read).collect::<Vec<_>>()
-        };
-        nodes.iter().flat_map(reads_for_node).collect()
+        let mut reads = Vec::new();
+        for &node in nodes {
+            for query in &queries {
+                reads.push((node, action(Request::Read(query.clone()))));
+            }
+        }
+        reads
     }
 
     fn check(&self, evidence: &Evidence<'_>, budget: &mut Budget) -> Result<Vec<Check>, OpError> {

@@ -52,19 +52,18 @@ impl Script for Transactions {
     fn final_reads(&self, nodes: &[u64], events: &[Event]) -> Vec<(u64, Action)> {
         let keys: BTreeSet<i64> = events.iter().flat_map(|event| keys(&event.value)).collect();
         let keys: Vec<i64> = keys.into_iter().collect();
-        let read = |key: &i64| match self.0.workload {
-            Workload::Wr => Query::Register(*key),
-            _ => Query::List(*key),
-        };
-        let reads_for_node = |node: &u64| {
-            let node = *node;
-            let transaction = move |keys: &[i64]| {
-                let queries = keys.iter().map(read).collect();
-                (node, suite_script::action(Request::Read(Query::All(queries))))
-            };
-            keys.chunks(KEYS_PER_FINAL_READ).map(transaction).collect::<Vec<_>>()
-        };
-        nodes.iter().flat_map(reads_for_node).collect()
+        let mut reads = Vec::new();
+        for &node in nodes {
+            for keys in keys.chunks(KEYS_PER_FINAL_READ) {
+                let queries = keys.iter().map(|key| match self.0.workload {
+                    Workload::Wr => Query::Register(*key),
+                    _ => Query::List(*key),
+                });
+                let request = Request::Read(Query::All(queries.collect()));
+                reads.push((node, suite_script::action(request)));
+            }
+        }
+        reads
     }
 
     fn check(&self, evidence: &Evidence<'_>, _budget: &mut Budget) -> Result<Vec<Check>, OpError> {

@@ -66,7 +66,8 @@ impl MaelstromTest<'_> {
     pub(super) fn invoke(&mut self, client: usize, request: ClientRequest) {
         self.last_msg_id += 1;
         let MaelstromClient { node, process, .. } = self.clients[client];
-        let (id, deadline) = (self.last_msg_id, self.clock.now() + self.request_timeout());
+        let id = self.last_msg_id;
+        let deadline = self.clock.now() + self.request_timeout();
         let name = self.nodes[node].name.clone();
         let event = self.record(
             Process::Client(process),
@@ -96,6 +97,7 @@ impl MaelstromTest<'_> {
         {
             client.unmatched_reply = Some(Json::Object(message.body.clone()));
         }
+
         let awaits_reply = |client: &MaelstromClient| {
             let id = client.in_flight.as_ref().map(|in_flight| in_flight.id);
             client.name == message.dest && id.is_some() && id == message.in_reply_to()
@@ -105,6 +107,7 @@ impl MaelstromTest<'_> {
             return Ok(());
         };
         let request = request.clone();
+
         let completion = if message.kind() == "error" {
             // Default to Maelstrom's `crash` code, which is indefinite.
             let code = message.body.get("code").and_then(Json::as_i64).unwrap_or(13);
@@ -129,6 +132,7 @@ impl MaelstromTest<'_> {
                     "`type` must be `{request_type}_ok` or `error`"
                 )));
             }
+
             let fields = self.workload.reply_fields(request.f);
             let is_allowed = |name: &str| {
                 ["type", "msg_id", "in_reply_to"].contains(&name) || fields.contains(&name)
@@ -142,6 +146,7 @@ impl MaelstromTest<'_> {
                     .map_err(invalid_reply)?,
             )
         };
+
         self.complete(client, completion);
         Ok(())
     }
@@ -187,8 +192,11 @@ impl MaelstromTest<'_> {
         }
         self.expire_setup_requests(now)?;
         for client in 0..self.clients.len() {
-            let is_expired = |request: &InFlightRequest| request.deadline <= now;
-            if self.clients[client].in_flight.as_ref().is_some_and(is_expired) {
+            if self.clients[client]
+                .in_flight
+                .as_ref()
+                .is_some_and(|request| request.deadline <= now)
+            {
                 let error = match self.clients[client].unmatched_reply.take() {
                     Some(body) => format!(
                         "no response: {body} needs `in_reply_to` set to the request's `msg_id`"

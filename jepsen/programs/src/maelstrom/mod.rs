@@ -109,22 +109,25 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     if options.node_count == 1 && options.nemesis.contains(&Fault::Partition) {
         return Err(BadArguments("a partition requires at least two nodes".to_owned()).into());
     }
+
     let seed = options.seed.unwrap_or_else(seed_from_clock);
     let replay = replay_command(options, seed);
     let name = options.workload().name();
     let folder = RunFolder::create(&options.store, &name, seed, &replay)
         .with_context(|| format!("cannot create a directory in {}", options.store.display()))?;
+
     let interrupted = Arc::new(AtomicBool::new(false));
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
         signal_hook::flag::register(signal, interrupted.clone())?;
     }
-    let name = |node: u16| format!("n{node}");
-    let node = |node: u16| {
-        let log = folder.path().join(format!("{}.log", name(node)));
-        let log = (!options.log_stderr).then_some(log);
-        Node::new(name(node), program.clone(), options.arguments.clone(), log)
-    };
-    let nodes: Vec<Node> = (0..options.node_count).map(node).collect();
+
+    let mut nodes = Vec::new();
+    for number in 0..options.node_count {
+        let name = format!("n{number}");
+        let log = (!options.log_stderr).then(|| folder.path().join(format!("{name}.log")));
+        nodes.push(Node::new(name, program.clone(), options.arguments.clone(), log));
+    }
+
     let config = WorkloadConfig { seed, clients, level: options.consistency_models };
     let mut test = MaelstromTest {
         options,
@@ -154,14 +157,16 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         trace: Vec::new(),
         last_envelope_id: 0,
     };
+
     raise_open_file_limit();
     let started = Instant::now();
     let mut quiesced_at = u64::MAX;
     let result = test.run_phases(&mut quiesced_at);
     // Kill the nodes first, so that their logs do not grow while the report is built.
     test.nodes.iter_mut().for_each(Node::kill);
+
     let report =
-        test.write_report(&folder, result.err(), quiesced_at, (seed, replay, started.elapsed()))?;
+        test.write_report(&folder, result.err(), quiesced_at, seed, replay, started.elapsed())?;
     println!("{}", report.words_in(sixbells_checker::terminal::ColorChoice::of_stdout()));
     Ok(report.exit())
 }
@@ -258,6 +263,7 @@ impl MaelstromTest<'_> {
                 progressed = true;
                 continue;
             }
+
             let Some(busy) = self.nodes.iter().position(|node| node.is_busy && !node.is_idle())
             else {
                 // Poll once more, for output that a node wrote just before it became idle.
@@ -268,6 +274,7 @@ impl MaelstromTest<'_> {
                 self.nodes.iter_mut().for_each(|node| node.is_busy = false);
                 return Ok(progressed);
             };
+
             if started.elapsed() > BUSY_TIMEOUT {
                 let name = &self.nodes[busy].name;
                 return Err(Abort::SimulatedTimeViolated(format!(
@@ -301,6 +308,7 @@ impl MaelstromTest<'_> {
         if ready == 0 {
             return Ok(false);
         }
+
         let mut received = false;
         for index in 0..self.nodes.len() {
             let mut lines = Vec::new();
@@ -330,12 +338,14 @@ impl MaelstromTest<'_> {
         if line.trim().is_empty() {
             return Ok(());
         }
+
         let message = Message::parse(line).map_err(|reason| {
             Abort::NodeFailed(format!(
                 "{name} wrote an invalid message to stdout ({reason}): `{excerpt}`. Write logs to \
                  stderr instead"
             ))
         })?;
+
         let dest = message.dest.as_str();
         if message.kind().is_empty() && !self.node_indexes.contains_key(dest) {
             return Err(Abort::NodeFailed(format!(
@@ -350,6 +360,7 @@ impl MaelstromTest<'_> {
                 "{name} sent a message to unknown node {dest}: `{excerpt}`"
             )));
         }
+
         self.send(message);
         Ok(())
     }

@@ -25,12 +25,14 @@ impl MaelstromTest<'_> {
         let rng = crate::generator::rng(self.rng.random(), 0);
         let interval = secs_to_nanos(self.options.nemesis_interval());
         self.nemesis = Nemesis::new(rng, self.options.nemesis.clone(), interval);
+
         let mut next_request_at = started;
         while self.clock.now() < end {
             let now = self.clock.now();
             if let Some(step) = self.nemesis.poll(now - started, self.nodes.len()) {
                 self.apply_nemesis_step(step)?;
             }
+
             let idle = (0..self.clients.len()).filter(|client| self.clients[*client].is_idle());
             let idle = idle.collect::<Vec<_>>();
             let mut next = end.min(self.nemesis.next_step_at().map_or(end, |next| started + next));
@@ -48,6 +50,7 @@ impl MaelstromTest<'_> {
             }
             self.step(next)?;
         }
+
         // Let in-flight requests complete or time out.
         while self.clients.iter().any(|client| !client.is_idle()) {
             self.step(self.clock.now() + secs_to_nanos(1.0))?;
@@ -58,8 +61,9 @@ impl MaelstromTest<'_> {
     /// Records a nemesis step in the history and executes it.
     fn apply_nemesis_step(&mut self, step: NemesisStep) -> Result<(), Abort> {
         let names = |indexes: &[usize]| {
-            let name = |index: &usize| Value::Text(self.nodes[*index].name.clone());
-            Value::Vector(indexes.iter().map(name).collect())
+            Value::Vector(
+                indexes.iter().map(|index| Value::Text(self.nodes[*index].name.clone())).collect(),
+            )
         };
         let (fault, result, nodes, variant) = match &step {
             NemesisStep::Partition(shape, _) => (Fault::Partition, "installed", None, Some(*shape)),
@@ -74,6 +78,7 @@ impl MaelstromTest<'_> {
         let fields =
             fields.into_iter().map(|(name, value)| (Value::Text(name.to_owned()), value)).collect();
         self.record(Process::Nemesis, EventType::Info, fault.name(), Value::Map(fields));
+
         match step {
             NemesisStep::Partition(_, links) => self.network.cut_links = links,
             NemesisStep::Kill(index) => {

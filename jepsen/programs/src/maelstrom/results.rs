@@ -64,9 +64,13 @@ impl MaelstromTest<'_> {
 
     /// Records a message's delivery time. Only recent messages are searched, to bound the cost.
     pub(super) fn trace_delivery(&mut self, now: u64, message: &Message) {
-        let is_match =
-            |sent: &&mut TracedMessage| sent.received_at.is_none() && sent.message == *message;
-        if let Some(sent) = self.trace.iter_mut().rev().take(200).find(is_match) {
+        if let Some(sent) = self
+            .trace
+            .iter_mut()
+            .rev()
+            .take(200)
+            .find(|sent| sent.received_at.is_none() && sent.message == *message)
+        {
             sent.received_at = Some(now);
         }
     }
@@ -91,7 +95,9 @@ impl MaelstromTest<'_> {
         folder: &RunFolder,
         abort: Option<Abort>,
         quiesced_at: u64,
-        (seed, replay, took): (u64, String, Duration),
+        seed: u64,
+        replay: String,
+        took: Duration,
     ) -> anyhow::Result<Report> {
         let (clock, operations) =
             pairing::pair(&self.events).unwrap_or((Clock::Nanoseconds, Vec::new()));
@@ -104,6 +110,7 @@ impl MaelstromTest<'_> {
             took: Some(took),
             ..Report::default()
         };
+
         let check =
             |name: &str, verdict| Check { name: name.to_owned(), verdict, details: Json::Null };
         match abort {
@@ -126,27 +133,12 @@ impl MaelstromTest<'_> {
                     report.checks.push(check("stats", verdict));
                 }
                 report.checks.extend(self.check_availability(ok, ok + fail + info));
-                if let Some(missing) = missing_fault(&self.events, &self.options.nemesis) {
-                    report.gaps.push(missing);
-                } else if self.options.nemesis.contains(&Fault::Partition)
-                    && self.network.dropped == 0
-                {
-                    match self.network.peer_messages {
-                        0 => report.notes.push(
-                            "the nodes sent no messages to each other, so partitions had no \
-                             effect"
-                                .to_owned(),
-                        ),
-                        _ => report.gaps.push(
-                            "no partition dropped a message: increase --time-limit or --rate"
-                                .to_owned(),
-                        ),
-                    }
-                }
+                self.report_ineffective_faults(&mut report);
             }
         }
         report.stats = stats;
         explain_unknown(&mut report, &self.events);
+
         let unseen = report.checks.iter().find_map(|check| check.details.get("unseen")?.as_u64());
         report.notes.extend(unseen.filter(|unseen| *unseen > 0).map(|unseen| {
             format!(
@@ -154,6 +146,7 @@ impl MaelstromTest<'_> {
                  this, because they are at the ends of their logs"
             )
         }));
+
         let requests = u32::try_from((ok + fail + info).max(1)).unwrap_or(u32::MAX);
         let server_messages = u32::try_from(self.network.server_messages).unwrap_or(u32::MAX);
         let per_request =
@@ -167,6 +160,7 @@ impl MaelstromTest<'_> {
             format!("time until an element is visible to every read (ms, by quantile): {latencies}")
         });
         report.notes.extend(latencies);
+
         let workload = report.checks.first().map(|check| check.details.clone()).unwrap_or_default();
         let results = json!({
             "valid?": report.exit().code() == 0,
@@ -177,6 +171,7 @@ impl MaelstromTest<'_> {
         });
         fs::write(folder.path().join("results.edn"), format!("{}\n", to_edn(&results)))
             .context("cannot write the results")?;
+
         let messages = self.trace.iter().map(|sent| TimelineMessage {
             from: sent.from.clone(),
             to: sent.message.dest.clone(),
@@ -188,6 +183,21 @@ impl MaelstromTest<'_> {
         let messages: Vec<TimelineMessage> = messages.collect();
         save_artifacts(folder, &report, &self.events, &messages)?;
         Ok(report)
+    }
+
+    /// Reports a requested fault that was never injected, or that had no effect.
+    fn report_ineffective_faults(&self, report: &mut Report) {
+        if let Some(missing) = missing_fault(&self.events, &self.options.nemesis) {
+            report.gaps.push(missing);
+        } else if self.options.nemesis.contains(&Fault::Partition) && self.network.dropped == 0 {
+            if self.network.peer_messages == 0 {
+                let note = "the nodes sent no messages to each other, so partitions had no effect";
+                report.notes.push(note.to_owned());
+            } else {
+                let gap = "no partition dropped a message: increase --time-limit or --rate";
+                report.gaps.push(gap.to_owned());
+            }
+        }
     }
 
     /// Checks the success ratio against `--availability`, if that flag is set.

@@ -35,13 +35,10 @@ impl MaelstromTest<'_> {
     fn send_topology(&mut self, node_index: usize) {
         let names: Vec<String> = self.nodes.iter().map(|node| node.name.clone()).collect();
         let neighbours = self.options.neighbours();
-        let names_of = |indexes: &Vec<usize>| {
-            indexes.iter().map(|index| names[*index].clone()).collect::<Vec<_>>()
-        };
-        let topology = names
-            .iter()
-            .zip(&neighbours)
-            .map(|(name, indexes)| (name.clone(), json!(names_of(indexes))));
+        let topology = names.iter().zip(&neighbours).map(|(name, indexes)| {
+            let neighbours: Vec<_> = indexes.iter().map(|index| &names[*index]).collect();
+            (name.clone(), json!(neighbours))
+        });
         let topology: serde_json::Map<_, _> = topology.collect();
         self.send_setup_request(node_index, "topology", json!({ "topology": topology }));
     }

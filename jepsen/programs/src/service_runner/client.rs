@@ -112,6 +112,7 @@ impl<'a> ServiceClient<'a> {
             }),
             None => self.call_http(invocation.f, key, from, to),
         };
+
         let capabilities = self.file.capabilities();
         let is_counter_add = invocation.f == "add" && capabilities.model == Model::Counter;
         match outcome {
@@ -205,6 +206,7 @@ impl<'a> ServiceClient<'a> {
             }
             self.program = Some(program);
         }
+
         match self.program.as_mut().and_then(|program| program.call(request, self.file.timeout_ms))
         {
             Some(Ok(outcome)) => outcome,

@@ -87,6 +87,7 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
                       node that opened a connection; remove `partition` from --nemesis";
         return Err(BadArguments(reason.to_owned()).into());
     }
+
     let seed = options.seed.unwrap_or_else(crate::maelstrom::seed_from_clock);
     let replay = crate::maelstrom::replay_command(options, seed);
     let name = path
@@ -96,10 +97,12 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
         .replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     let folder = RunFolder::create(&options.store, &name, seed, &replay)
         .with_context(|| format!("cannot create a directory in {}", options.store.display()))?;
+
     let interrupted = Arc::new(AtomicBool::new(false));
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
         signal_hook::flag::register(signal, interrupted.clone())?;
     }
+
     let clients = options.client_count_for(file.nodes)?;
     // Reserve one extra worker per node for the final reads.
     let recorder = Recorder::new((clients + file.nodes) as u64);
@@ -115,15 +118,17 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
         report.notes.push(warning);
     }
     report.notes.extend(file.default_status_note());
+
     let mut system = ServiceTest::new(&file, folder.path())?;
     let result = system.run_phases(options, seed, clients, &recorder, &interrupted);
-    let (bytes, connections) =
-        (system.proxies.blocked_bytes(), system.proxies.blocked_connections());
+    let bytes = system.proxies.blocked_bytes();
+    let connections = system.proxies.blocked_connections();
     drop(system);
     let final_read_error = result.unwrap_or_else(|error| {
         report.failures.push(format!("{error:#}"));
         None
     });
+
     let events = recorder.events();
     let (clock, operations) = pairing::pair(&events).unwrap_or((Clock::Nanoseconds, Vec::new()));
     report.stats = Stats::of(&operations, clock);
@@ -141,6 +146,7 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
                 .to_owned(),
         );
     }
+
     let check = |name: &str, verdict| Check { name: name.to_owned(), verdict, details: json!({}) };
     let name = format!("linearizable ({})", capabilities.model.name());
     report.checks.push(check(&name, capabilities.check_history(operations, clock)));
@@ -149,6 +155,7 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
     }
     crate::maelstrom::explain_unknown(&mut report, &events);
     report.checks.extend(final_read_error.map(|why| check("last reads", Verdict::Unknown { why })));
+
     report.gaps.extend(crate::maelstrom::missing_fault(&events, &options.nemesis));
     if options.nemesis.contains(&Fault::Partition) && report.gaps.is_empty() {
         let note = format!("partitions blocked {bytes} bytes and {connections} new connections");
@@ -158,6 +165,7 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
             report.gaps.push("no partition blocked any traffic: increase --time-limit".to_owned());
         }
     }
+
     report.took = Some(started.elapsed());
     crate::maelstrom::save_artifacts(&folder, &report, &events, &[])?;
     if report.exit() == Exit::Valid {
@@ -170,14 +178,17 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
 impl<'a> ServiceTest<'a> {
     fn new(file: &'a ServiceFile, folder: &Path) -> anyhow::Result<Self> {
         let (proxies, placeholders) = file.provision(folder)?;
-        let node = |(index, placeholders): (usize, &Placeholders)| {
-            ServiceProcess::new(
-                file.start_command(index, placeholders),
-                &file.dir,
-                folder.join(format!("n{}.log", index + 1)),
-            )
-        };
-        let nodes = placeholders.iter().enumerate().map(node).collect();
+        let nodes = placeholders
+            .iter()
+            .enumerate()
+            .map(|(index, placeholders)| {
+                ServiceProcess::new(
+                    file.start_command(index, placeholders),
+                    &file.dir,
+                    folder.join(format!("n{}.log", index + 1)),
+                )
+            })
+            .collect();
         Ok(Self { file, nodes, proxies, placeholders, leader: 0 })
     }
 
@@ -196,11 +207,13 @@ impl<'a> ServiceTest<'a> {
             self.proxies.set_node_pids(self.nodes.iter().map(ServiceProcess::pid).collect());
         }
         self.wait_until_ready(interrupted)?;
+
         let workload = RegisterWorkload::new(seed, clients as u64);
         let rate = options.rate_or(100.0) / f64::from(u32::try_from(clients).unwrap_or(u32::MAX));
         let stop = AtomicBool::new(false);
-        let (file, capabilities, placeholders) =
-            (self.file, self.file.capabilities(), self.placeholders.clone());
+        let file = self.file;
+        let capabilities = self.file.capabilities();
+        let placeholders = self.placeholders.clone();
         scope(|threads| {
             for number in 0..clients {
                 let stop = &stop;
@@ -212,6 +225,7 @@ impl<'a> ServiceTest<'a> {
                     let mut worker = recorder.worker(number as u64);
                     let mut pacing_rng = rng(seed, 1_000 + number as u64);
                     let node = format!("n{}", file.node_for_client(number) + 1);
+
                     let started = Instant::now();
                     let limit = secs_to_nanos(options.time_limit);
                     while !stop.load(Ordering::Relaxed) && nanoseconds(started.elapsed()) < limit {
@@ -228,10 +242,12 @@ impl<'a> ServiceTest<'a> {
                     }
                 });
             }
+
             let outcome = self.run_nemesis(options, seed, recorder, interrupted);
             stop.store(true, Ordering::Relaxed);
             outcome
         })?;
+
         self.wait_until_ready(interrupted)?;
         Ok(self.run_final_reads(clients, recorder))
     }
@@ -248,6 +264,7 @@ impl<'a> ServiceTest<'a> {
         let mut nemesis = Nemesis::new(rng(seed, 3), options.nemesis.clone(), interval);
         let started = Instant::now();
         let end = secs_to_nanos(options.time_limit);
+
         loop {
             let now = nanoseconds(started.elapsed());
             let step = if now < end {
@@ -260,6 +277,7 @@ impl<'a> ServiceTest<'a> {
             } else if now >= end {
                 return Ok(());
             }
+
             anyhow::ensure!(!interrupted.load(Ordering::Relaxed), "the test was interrupted");
             for node in &mut self.nodes {
                 node.check_alive()?;
@@ -275,6 +293,7 @@ impl<'a> ServiceTest<'a> {
             "result",
             text(if matches!(step, NemesisStep::Heal(_)) { "healed" } else { "installed" }),
         )];
+
         let fault = match step {
             NemesisStep::Partition(shape, links) => {
                 let node_ids: Vec<u64> = (0..self.nodes.len() as u64).collect();
@@ -316,6 +335,7 @@ impl<'a> ServiceTest<'a> {
                     self.proxies
                         .set_node_pids(self.nodes.iter().map(ServiceProcess::pid).collect());
                 }
+
                 if let Some(command) = &self.file.healed {
                     let leader = self.placeholders[self.leader].get("to_me").to_owned();
                     for node in (0..self.nodes.len()).filter(|node| *node != self.leader) {
@@ -330,6 +350,7 @@ impl<'a> ServiceTest<'a> {
                 fault
             }
         };
+
         let fields = fields.into_iter().map(|(name, value)| (text(name), value)).collect();
         recorder.nemesis(fault.name(), Value::Map(fields));
         Ok(())
@@ -368,6 +389,7 @@ impl<'a> ServiceTest<'a> {
             events.iter().filter(|event| event.event_type == EventType::Ok && event.f != "read");
         let mut unread: BTreeMap<i64, String> =
             updates.filter_map(key).map(|key| (key, String::new())).collect();
+
         for (number, node) in (clients as u64..).zip(self.file.client_nodes()) {
             let placeholders = &self.placeholders[node];
             let mut client = ServiceClient::new(self.file, placeholders.clone());
@@ -405,6 +427,7 @@ impl<'a> ServiceTest<'a> {
                 }
             }
         }
+
         let (key, error) = unread.pop_first()?;
         Some(format!("the final read of key {key} failed, so its data may be lost: {error}"))
     }

@@ -127,7 +127,8 @@ impl Capabilities {
         // Treat the outcomes as unknown, to avoid a false violation.
         if !operations.iter().any(|operation| is_ok("cas", operation)) {
             for cas in operations.iter_mut().filter(|operation| operation.f == "cas") {
-                (cas.outcome, cas.returned) = (Outcome::Info, None);
+                cas.outcome = Outcome::Info;
+                cas.returned = None;
             }
         }
         let add_returns_total = self.add_returns_total

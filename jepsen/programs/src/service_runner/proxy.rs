@@ -138,6 +138,7 @@ fn proxy_connection(
     });
     let forward_link = from.filter(|from| *from != node).map(|from| Link { from, to: node });
     let reverse_link = forward_link.map(|Link { from, to }| Link { from: to, to: from });
+
     // A TCP handshake needs both directions.
     let is_blocked =
         || [forward_link, reverse_link].into_iter().flatten().any(|link| is_cut(state, link));
@@ -150,6 +151,7 @@ fn proxy_connection(
         }
         sleep(POLL_INTERVAL);
     }
+
     let Ok(upstream) = TcpStream::connect((Ipv4Addr::LOCALHOST, target)) else { return };
     let streams = (
         downstream.set_nonblocking(false),
@@ -160,6 +162,7 @@ fn proxy_connection(
     let (Ok(()), Ok(downstream_reader), Ok(downstream_writer), Ok(responses)) = streams else {
         return;
     };
+
     let reverse_state = state.clone();
     let responses =
         spawn(move || forward_loop(responses, downstream_writer, reverse_link, &reverse_state));

@@ -97,6 +97,7 @@ impl RequestSpec {
             404 if is_read => Some(StatusMeaning::Nothing),
             _ => Some(StatusMeaning::Unknown),
         };
+
         match (
             self.status.get(&response.status.to_string()).copied().or(default_meaning),
             self.missing_content(response),

@@ -91,7 +91,6 @@ impl ServiceFile {
     }
 
     fn validate(&self) -> Result<(), String> {
-        let known = |name: &String| self.ports.contains(name);
         if !(1..=100).contains(&self.nodes) || self.ports.is_empty() || self.start.is_empty() {
             return Err(
                 "a service needs 1 to 100 `nodes`, at least one name in `ports`, and a command \
@@ -105,12 +104,13 @@ impl ServiceFile {
                 self.nodes
             ));
         }
-        if let Some(links) = self.links.as_ref().filter(|links| !known(links)) {
+        if let Some(links) = self.links.as_ref().filter(|links| !self.ports.contains(links)) {
             return Err(format!("`links` is {links}, which is not listed in `ports`"));
         }
         if self.client.is_none() {
             self.validate_requests()?;
         }
+
         // Define every placeholder with a dummy value, to find misspelled ones.
         let mut placeholders = self.placeholders(0, "", &|_| 0, &|_| 0);
         for name in ["key", "value", "from", "to"] {
@@ -131,6 +131,7 @@ impl ServiceFile {
                 required.join("] and [")
             ));
         }
+
         for (f, request) in self.requests() {
             if !required.contains(&f) && !optional.contains(&f) {
                 return Err(format!(
@@ -158,6 +159,7 @@ impl ServiceFile {
                 return Err(format!("{status} in `status` is not an HTTP status code"));
             }
         }
+
         let Capabilities { model, has_read, add_returns_total, .. } = self.capabilities();
         if model == Model::Counter && !has_read && !add_returns_total {
             Err("a counter needs [read], or `value` in [add] pointing to the new total in \

@@ -90,16 +90,22 @@ impl Workload for CounterWorkload {
                 }
             }
         }
-        let is_final = |read: &&_| {
-            let read: &sixbells_checker::history::Operation = read;
-            read.f == "read" && read.outcome == Outcome::Ok && read.invoked >= history.quiesced_at
-        };
-        let final_reads: Vec<_> = history.operations.iter().filter(is_final).collect();
+
+        let final_reads: Vec<_> = history
+            .operations
+            .iter()
+            .filter(|read| {
+                read.f == "read"
+                    && read.outcome == Outcome::Ok
+                    && read.invoked >= history.quiesced_at
+            })
+            .collect();
         let invalid_read =
             final_reads.iter().find(|read| !unknown_sums.contains(&(number(&read.value) - sum)));
         let min = sum + unknown_sums.first().copied().unwrap_or(0);
         let max = sum + unknown_sums.last().copied().unwrap_or(0);
         let expected = if min == max { min.to_string() } else { format!("{min} to {max}") };
+
         let verdict = match invalid_read {
             Some(read) => {
                 let sentence = format!(

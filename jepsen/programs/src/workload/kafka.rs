@@ -123,6 +123,7 @@ impl KafkaWorkload {
             keys().filter_map(|key| Some(messages.get(&key)?.as_array()?.len())).sum::<usize>();
         // Polls may return partial results, so only an empty one marks the end of the logs.
         let is_final = in_final_pass && count == 0;
+
         for key in keys() {
             let list = messages.get(&key).and_then(Json::as_array).cloned().unwrap_or_default();
             let from = next.get(&key).copied().unwrap_or(0);
@@ -146,18 +147,20 @@ impl KafkaWorkload {
                         )
                     });
                 }
+
                 self.record_message(&key, offset, message);
                 offsets.push(offset);
                 next.insert(key.clone(), offset + 1);
             }
             self.polls.push(PollResult { key, from, offsets, is_final });
         }
+
         let has_violation = self.violation.is_some();
         let consumer = self.consumers.entry(client).or_default();
         // Stop the final pass after a violation, because a faulty node may never return an empty
         // poll.
-        (consumer.next_offsets, consumer.is_done) =
-            (next, is_final || in_final_pass && has_violation);
+        consumer.next_offsets = next;
+        consumer.is_done = is_final || in_final_pass && has_violation;
         Ok(())
     }
 
@@ -166,8 +169,8 @@ impl KafkaWorkload {
         self.polls.iter().find_map(|PollResult { key, from, offsets, is_final }| {
             let last = offsets.last().copied();
             let range = (key.clone(), *from)..=(key.clone(), last?);
-            let missing = |((_, offset), _): &(&(String, u64), &Json)| !offsets.contains(offset);
-            let ((_, offset), message) = self.messages.range(range).find(missing)?;
+            let ((_, offset), message) =
+                self.messages.range(range).find(|((_, offset), _)| !offsets.contains(offset))?;
             let suffix = if *is_final { " during the final reads" } else { "" };
             Some(format!(
                 "a poll of {key} from offset {from} to {} skipped offset {offset} (message \
@@ -237,6 +240,7 @@ impl Workload for KafkaWorkload {
                 if offsets.is_empty() {
                     return self.poll_request(client);
                 }
+
                 self.commits += 1;
                 consumer.last_commit = self.commits;
                 self.attempted_commits.extend(offsets.clone());
@@ -290,6 +294,7 @@ impl Workload for KafkaWorkload {
                     &request.body.get("msg").cloned().unwrap_or_default(),
                 );
                 self.acknowledged.push((key, position));
+
                 let mut result = request
                     .value
                     .items()
@@ -355,13 +360,14 @@ impl Workload for KafkaWorkload {
         let violation =
             self.violation.take().or_else(|| self.find_skipped()).or_else(|| self.find_lost());
         let seen = self.highest_polled(self.polls.len());
-        let is_unseen = |(key, offset): &&(String, u64)| seen.get(key) < Some(offset);
-        let unseen = self.acknowledged.iter().filter(is_unseen).count();
+        let unseen =
+            self.acknowledged.iter().filter(|(key, offset)| seen.get(key) < Some(offset)).count();
         let count = |key: &String| {
             self.acknowledged.iter().filter(|(acked_key, _)| acked_key == key).count()
         };
         let never_polled = keys()
             .find(|key| !seen.contains_key(key) && count(key) > usize::from(!seen.is_empty()));
+
         let verdict = match violation {
             Some(sentence) => invalid(sentence, []),
             None if !self.polls.iter().any(|poll| poll.is_final) => {
@@ -378,6 +384,7 @@ impl Workload for KafkaWorkload {
             },
             None => Verdict::Valid { operations: history.operations.len(), partitions: KEYS },
         };
+
         let details = json!({ "acknowledged": self.acknowledged.len(), "unseen": unseen, "polls": self.polls.len() });
         vec![check("no message is lost, skipped or moved", verdict, details)]
     }

@@ -108,6 +108,7 @@ impl Workload for GSetWorkload {
             .filter(|o| o.f == "read" && o.outcome == Outcome::Ok)
             .collect();
         reads.sort_by_key(|read| read.returned);
+
         let mut lost = BTreeMap::new();
         let mut unexpected = None;
         for read in &reads {
@@ -130,6 +131,7 @@ impl Workload for GSetWorkload {
                 }
             }
         }
+
         let final_read_count =
             reads.iter().filter(|read| read.invoked >= history.quiesced_at).count();
         let mut stable_latencies: Vec<u64> = elements
@@ -140,6 +142,7 @@ impl Workload for GSetWorkload {
             })
             .collect();
         stable_latencies.sort_unstable();
+
         let verdict = if let Some((read, element)) = unexpected {
             let sentence =
                 format!("{} read {element}, which no client had added", describe_process(read));
@@ -161,6 +164,7 @@ impl Workload for GSetWorkload {
         } else {
             Verdict::Valid { operations: elements.len() + reads.len(), partitions: 1 }
         };
+
         let lost_sample: Vec<String> =
             lost.keys().take(REPORTED_ELEMENTS_MAX).map(ToString::to_string).collect();
         let details = json!({

@@ -53,7 +53,8 @@ impl Workload for TxnWorkload {
                     *writes
                 ]));
                 if *writes == WRITES_MAX {
-                    (*key, *writes) = (self.next_key, 0);
+                    *key = self.next_key;
+                    *writes = 0;
                     self.next_key += 1;
                 }
             }

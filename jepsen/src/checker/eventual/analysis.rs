@@ -68,18 +68,23 @@ fn check_revocations(operations: &[Typed<Workbench>], order: &[u64], clock: Cloc
     let acknowledged = operations.iter().filter(|o| o.is_write() && o.returned.is_some()).count();
     revoked.sort_by_key(|revoked| std::cmp::Reverse(severity(revoked)));
     let overspent_amounts: Vec<u64> = revoked.iter().filter_map(overspent).collect();
-    let (payments, money) = (overspent_amounts.len(), overspent_amounts.iter().sum::<u64>());
+    let payments = overspent_amounts.len();
+    let money: u64 = overspent_amounts.iter().sum();
     let details = json!({
         "answers": acknowledged, "revoked": revoked.len(), "payments": payments, "overspent": money,
     });
+
     let by_number: BTreeMap<u64, &Typed<Workbench>> =
         operations.iter().map(|operation| (operation.number, operation)).collect();
-    let describe = |revoked: &Revocation<Workbench>| {
-        by_number
-            .get(&revoked.number)
-            .map(|operation| describe_revocation(operation, revoked, clock))
-    };
-    let mut lines: Vec<String> = revoked.iter().take(LISTED_MAX).filter_map(describe).collect();
+    let mut lines: Vec<String> = revoked
+        .iter()
+        .take(LISTED_MAX)
+        .filter_map(|revoked| {
+            let operation = by_number.get(&revoked.number)?;
+            Some(describe_revocation(operation, revoked, clock))
+        })
+        .collect();
+
     let verdict = match lines.first().cloned() {
         None => Verdict::Valid { operations: acknowledged, partitions: 1 },
         Some(worst) => {
@@ -117,7 +122,8 @@ fn describe_revocation(
     };
     let node = node.as_deref().map_or(String::new(), |node| format!(" (a client of node {node})"));
     let at = returned.map_or(String::new(), |at| format!(" at {}", moment(clock, at)));
-    let (told, settled) = (format_response(told), format_response(settled));
+    let told = format_response(told);
+    let settled = format_response(settled);
     format!(
         "process {process}{node} received {told} for {command}{at}, but the final response was \
          {settled}"
@@ -163,7 +169,8 @@ pub fn notes(operations: &[Typed<Workbench>], order: &[u64], clock: Clock) -> Ve
     }
     let reordered = reorderings(operations);
     if let Some(first) = reordered.first() {
-        let (later, earlier) = (&operations[first.after], &operations[first.before]);
+        let later = &operations[first.after];
+        let earlier = &operations[first.before];
         notes.push(format!(
             "{} list reads returned two elements in a different order than the previous read; the \
              first was by process {} at {}, after a read by process {} at {}",
@@ -182,7 +189,8 @@ fn staleness_notes(
     operations: &[Typed<Workbench>],
     clock: Clock,
 ) -> impl Iterator<Item = String> {
-    let (stale, all) = (staleness.stale(), staleness.ages.len());
+    let stale = staleness.stale();
+    let all = staleness.ages.len();
     let worst = staleness.worst().map_or(String::new(), |age| {
         format!(
             "; the stalest, by process {} at {}, missed {} writes, the latest of which was \

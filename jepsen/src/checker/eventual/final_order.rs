@@ -38,9 +38,10 @@ pub fn settled<S: StateMachine>(
             return Err((EXACTLY_ONCE, format!("{} was applied twice", debug_truncated(write))));
         }
     }
+
     let lost =
-        |(number, write): &(&u64, &&Typed<S>)| write.returned.is_some() && !seen.contains(number);
-    match writes.iter().find(lost) {
+        writes.iter().find(|(number, write)| write.returned.is_some() && !seen.contains(number));
+    match lost {
         None => Ok(()),
         Some((_, write)) => {
             let message = format!(

@@ -46,7 +46,9 @@ pub fn reorderings(operations: &[Typed<Workbench>]) -> Vec<Reordering> {
             && let Some((shown, came)) =
                 earlier.iter().zip(list).find(|(shown, came)| shown != came)
         {
-            let (before, shown, came) = (*before, *shown, *came);
+            let before = *before;
+            let shown = *shown;
+            let came = *came;
             found.push(Reordering { before, after: index, came, shown });
         }
         previous_reads.insert((*key, node), (index, *returned, list));

@@ -56,7 +56,9 @@ pub fn revocations<S: StateMachine>(
         if let (Some(_), Some(tentative)) = (returned, response)
             && *tentative != final_response
         {
-            let (number, command, tentative) = (*number, command.clone(), tentative.clone());
+            let number = *number;
+            let command = command.clone();
+            let tentative = tentative.clone();
             revoked.push(Revocation { number, command, told: tentative, settled: final_response });
         }
     }

@@ -60,6 +60,7 @@ pub fn guarantees(
         if !includes(&visibility.operations[read]) {
             continue;
         }
+
         let required = required_by_session.entry((process, object)).or_default();
         for effect in visibility.acknowledged_before(object, invoked) {
             let own = visibility.operations[effect.operation].process == process;
@@ -68,6 +69,7 @@ pub fn guarantees(
             }
         }
         outcome.judged += usize::from(!required.is_empty());
+
         let last = match observed {
             ObservedWrites::Prefix(Some(last)) => {
                 visibility.writes_to(object).find(|effect| effect.position == last)
@@ -88,6 +90,7 @@ pub fn guarantees(
             write: *write,
             own: *own,
         }));
+
         for effect in visibility.writes_to(object) {
             // A read of a revoked value does not reveal which other writes the state contained.
             if observed.definitely_contains(effect.position) && !effect.conditional {

@@ -48,15 +48,19 @@ impl Staleness {
     /// write. Each bucket is labelled with its lower bound in milliseconds. Empty buckets are
     /// omitted.
     pub fn curve(&self) -> Vec<(u64, f64)> {
-        let stale_fraction = |(index, bucket_ms): (usize, &u64)| {
-            let upto = BUCKETS_MS.get(index + 1).map_or(u64::MAX, |next| next * 1_000_000);
-            let from = bucket_ms * 1_000_000;
-            let reads = self.ages.iter().filter(|age| (from..upto).contains(&age.since));
-            let (stale, all) = reads
-                .fold((0_u32, 0_u32), |(stale, all), age| (stale + u32::from(age.stale), all + 1));
-            (all > 0).then(|| (*bucket_ms, f64::from(stale) / f64::from(all)))
-        };
-        BUCKETS_MS.iter().enumerate().filter_map(stale_fraction).collect()
+        BUCKETS_MS
+            .iter()
+            .enumerate()
+            .filter_map(|(index, bucket_ms)| {
+                let upto = BUCKETS_MS.get(index + 1).map_or(u64::MAX, |next| next * 1_000_000);
+                let from = bucket_ms * 1_000_000;
+                let reads = self.ages.iter().filter(|age| (from..upto).contains(&age.since));
+                let (stale, all) = reads.fold((0_u32, 0_u32), |(stale, all), age| {
+                    (stale + u32::from(age.stale), all + 1)
+                });
+                (all > 0).then(|| (*bucket_ms, f64::from(stale) / f64::from(all)))
+            })
+            .collect()
     }
 }
 

@@ -114,18 +114,20 @@ impl<S: StateMachine> Explainer<'_, S> {
 
     fn describe_unplaced(&self, unplaced: &UnplacedRead) -> String {
         let UnplacedRead { read, expected, stale, early } = unplaced;
-        let (description, expected) = (self.describe_operation(*read), truncate(expected));
+        let description = self.describe_operation(*read);
+        let expected = truncate(expected);
         match (*stale, *early) {
             (Some((replaced, evidence)), _) if replaced == evidence => {
                 let by = format!(", which changed the result to {expected},");
                 format!("{description}, but {}", self.finished_before(evidence, *read, &by))
             }
             (Some((replaced, evidence)), _) => {
-                let (overwriter, finished) =
-                    (self.short_description(replaced), self.finished_before(evidence, *read, ""));
-                let how = match self.operations[evidence].is_write() {
-                    true => "and comes after that change in the log",
-                    false => "and had already observed a newer state",
+                let overwriter = self.short_description(replaced);
+                let finished = self.finished_before(evidence, *read, "");
+                let how = if self.operations[evidence].is_write() {
+                    "and comes after that change in the log"
+                } else {
+                    "and had already observed a newer state"
                 };
                 format!(
                     "{description}, but that result is stale: {overwriter} changed it, and {finished} {how}; \
@@ -133,17 +135,16 @@ impl<S: StateMachine> Explainer<'_, S> {
                 )
             }
             (None, Some((first, bound))) => {
-                let (first, began) =
-                    (self.short_description(first), self.started_after(bound, *read));
-                let how = match early.is_some_and(|(first, bound)| first == bound) {
-                    true => format!("{first}, the first write to produce that result, {began}"),
-                    false => {
-                        format!(
-                            "{first}, the first write to produce that result, comes later in the \
-                             log than {}, which {began}",
-                            self.short_description(bound)
-                        )
-                    }
+                let first = self.short_description(first);
+                let began = self.started_after(bound, *read);
+                let how = if early.is_some_and(|(first, bound)| first == bound) {
+                    format!("{first}, the first write to produce that result, {began}")
+                } else {
+                    format!(
+                        "{first}, the first write to produce that result, comes later in the \
+                         log than {}, which {began}",
+                        self.short_description(bound)
+                    )
                 };
                 format!("{description}, but {how}; expected {expected}")
             }
@@ -159,7 +160,8 @@ impl<S: StateMachine> Explainer<'_, S> {
     fn finished_before(&self, earlier: usize, later: usize, aside: &str) -> String {
         let returned = self.operations[earlier].returned.unwrap_or(0);
         let gap = gap(self.clock, returned, self.operations[later].invoked);
-        let (noun, kind) = (self.short_description(earlier), self.kind(later));
+        let noun = self.short_description(earlier);
+        let kind = self.kind(later);
         format!("{noun}{aside} had finished {gap} before that {kind} began")
     }
 

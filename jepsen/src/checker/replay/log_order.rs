@@ -140,19 +140,25 @@ impl<'a, S: StateMachine> LogOrderChecker<'a, S> {
             }
             order.push(write);
         }
+
         let missing = operations.iter().zip(&positions).position(|(operation, position)| {
             operation.is_write() && operation.returned.is_some() && position.is_none()
         });
         if let Some(write) = missing {
             return Err(LogOrderError::MissingWrite { write });
         }
+
         let unbounded = GapBounds { low: 0, after: None, high: order.len(), before: None };
         let size = operations.len();
-        let (bounds, previous_in_process, gaps) =
-            (vec![unbounded; size], vec![None; size], vec![None; size]);
-        let timeline = Cow::Owned(ApplyTimeline::default());
-        let mut checker =
-            Self { operations, order, timeline, positions, bounds, previous_in_process, gaps };
+        let mut checker = Self {
+            operations,
+            order,
+            timeline: Cow::Owned(ApplyTimeline::default()),
+            positions,
+            bounds: vec![unbounded; size],
+            previous_in_process: vec![None; size],
+            gaps: vec![None; size],
+        };
         checker.compute_bounds();
         Ok(checker)
     }
@@ -269,25 +275,27 @@ impl<'a, S: StateMachine> LogOrderChecker<'a, S> {
     /// bounds. They are then propagated along each process, which orders operations with equal
     /// timestamps.
     fn compute_bounds(&mut self) {
-        let is_relevant = |index: &usize| {
-            self.positions[*index].is_some() || self.operations[*index].is_completed_read()
-        };
-        let relevant: Vec<usize> = (0..self.operations.len()).filter(is_relevant).collect();
+        let relevant: Vec<usize> = (0..self.operations.len())
+            .filter(|index| {
+                self.positions[*index].is_some() || self.operations[*index].is_completed_read()
+            })
+            .collect();
         self.compute_lower_bounds(&relevant);
         self.compute_upper_bounds(&relevant);
     }
 
     fn compute_lower_bounds(&mut self, relevant: &[usize]) {
         let operations = self.operations;
-        let returned = |&write: &usize| Some((operations[write].returned?, write));
         let returns =
-            PrefixExtremes::new(self.order.iter().filter_map(returned), &self.positions, Ord::max);
+            self.order.iter().filter_map(|&write| Some((operations[write].returned?, write)));
+        let returns = PrefixExtremes::new(returns, &self.positions, Ord::max);
         let mut last: BTreeMap<u64, usize> = BTreeMap::new();
         for &index in relevant {
             let Typed { process, invoked, returned, .. } = operations[index];
             let latest = returns.before(invoked);
             let mut low = latest.map_or(0, |(position, _)| position + 1);
             let mut after = latest.map(|(_, write)| write);
+
             let previous = last
                 .get(&process)
                 .copied()
@@ -299,9 +307,11 @@ impl<'a, S: StateMachine> LogOrderChecker<'a, S> {
                     None => (self.bounds[previous].low, self.bounds[previous].after),
                 };
                 if bound > low {
-                    (low, after) = (bound, by);
+                    low = bound;
+                    after = by;
                 }
             }
+
             self.bounds[index] = GapBounds { low, after, ..self.bounds[index] };
             if returned.is_some() {
                 last.insert(process, index);
@@ -312,8 +322,11 @@ impl<'a, S: StateMachine> LogOrderChecker<'a, S> {
     fn compute_upper_bounds(&mut self, relevant: &[usize]) {
         let operations = self.operations;
         // Reverse the time axis, so that `before` finds the writes invoked after a given time.
-        let called = |&write: &usize| (u64::MAX - operations[write].invoked, write);
-        let calls = PrefixExtremes::new(self.order.iter().map(called), &self.positions, Ord::min);
+        let calls = PrefixExtremes::new(
+            self.order.iter().map(|&write| (u64::MAX - operations[write].invoked, write)),
+            &self.positions,
+            Ord::min,
+        );
         let mut next: BTreeMap<u64, usize> = BTreeMap::new();
         for &index in relevant.iter().rev() {
             let Typed { process, returned, .. } = operations[index];
@@ -330,7 +343,8 @@ impl<'a, S: StateMachine> LogOrderChecker<'a, S> {
                     None => (self.bounds[successor].high, self.bounds[successor].before),
                 };
                 if bound < high {
-                    (high, before) = (bound, by);
+                    high = bound;
+                    before = by;
                 }
             }
             self.bounds[index] = GapBounds { high, before, ..self.bounds[index] };
@@ -344,11 +358,15 @@ impl<'a, S: StateMachine> LogOrderChecker<'a, S> {
             if let Some(gap) = gap.filter(|gap| *gap > low)
                 && precedes(self.operations, other, read)
             {
-                (low, after) = (gap, Some(other));
+                low = gap;
+                after = Some(other);
             }
         }
+
         let act = &self.operations[read].act;
-        let (mut last_before, mut first_after, mut expected) = (None, None, String::new());
+        let mut last_before = None;
+        let mut first_after = None;
+        let mut expected = String::new();
         let mut machine = S::default();
         for gap in 0..=self.order.len() {
             if gap == low
@@ -370,6 +388,7 @@ impl<'a, S: StateMachine> LogOrderChecker<'a, S> {
                 self.timeline.apply(gap, &mut machine, command.clone());
             }
         }
+
         UnplacedRead {
             read,
             expected,

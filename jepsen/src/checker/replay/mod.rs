@@ -252,7 +252,8 @@ fn check_well_formed<S: StateMachine>(operations: &[Typed<S>]) -> Result<(), Str
 ///
 /// A process is sequential, so its operations are ordered even if their timestamps are equal.
 fn precedes<S: StateMachine>(operations: &[Typed<S>], one: usize, other: usize) -> bool {
-    let (a, b) = (&operations[one], &operations[other]);
+    let a = &operations[one];
+    let b = &operations[other];
     a.returned.is_some_and(|returned| {
         let earlier = a.process == b.process && one < other;
         returned < b.invoked || (earlier && returned == b.invoked)

@@ -55,10 +55,11 @@ impl<'a, S: StateMachine> MachineModel<'a, S> {
 
     /// Returns the calls to linearize, and the history index of each.
     pub(super) fn calls(&self) -> (Vec<Call<usize, usize>>, Vec<usize>) {
-        let is_relevant = |(_, operation): &(usize, &Typed<S>)| {
-            operation.is_write() || operation.is_completed_read()
-        };
-        let relevant = self.operations.iter().enumerate().filter(is_relevant);
+        let relevant = self
+            .operations
+            .iter()
+            .enumerate()
+            .filter(|(_, operation)| operation.is_write() || operation.is_completed_read());
         let calls = relevant.map(|(index, operation)| {
             let Typed { process, invoked, returned, .. } = *operation;
             let (input, output) = self.representatives[index];

@@ -59,9 +59,10 @@ struct DiagnosisStats {
 impl DiagnoseArgs {
     /// Returns the number of simulated runs, and the fault of each run on real processes.
     fn split_runs(&self) -> Result<(u64, Vec<DiagnosisCase>), BadArguments> {
-        let is_wanted =
-            |case: &DiagnosisCase| self.fault.is_none_or(|fault| fault == AnyCase::Basic(*case));
-        let faults = REAL_CASES.into_iter().filter(is_wanted).cycle();
+        let faults = REAL_CASES
+            .into_iter()
+            .filter(|case| self.fault.is_none_or(|fault| fault == AnyCase::Basic(*case)))
+            .cycle();
         let real: Vec<DiagnosisCase> =
             faults.zip(0..self.real.min(self.runs)).map(|(fault, _)| fault).collect();
         match self.fault.filter(|fault| !AnyCase::simulated().contains(fault)) {
@@ -129,7 +130,11 @@ fn print_report(rows: &BTreeMap<(bool, AnyCase), DiagnosisStats>) -> Exit {
         "{:<22} {:<10} {:>5} {:>12} {:>7}  expected cause",
         "fault", "cluster", "runs", "diagnosed", "fixed"
     );
-    let (mut runs, mut diagnosed, mut false_alarms, mut unfixed) = (0, 0, 0, 0);
+
+    let mut runs = 0;
+    let mut diagnosed = 0;
+    let mut false_alarms = 0;
+    let mut unfixed = 0;
     for ((real, case), row) in rows {
         let cluster = if *real { "real" } else { "simulated" };
         let expected = case.cause().map_or("none".into(), |cause| cause.to_string());
@@ -141,9 +146,13 @@ fn print_report(rows: &BTreeMap<(bool, AnyCase), DiagnosisStats>) -> Exit {
         unfixed += row.runs - row.fixed;
         match case.cause() {
             None => false_alarms += row.runs - row.diagnosed,
-            Some(_) => (runs, diagnosed) = (runs + row.runs, diagnosed + row.diagnosed),
+            Some(_) => {
+                runs += row.runs;
+                diagnosed += row.diagnosed;
+            }
         }
     }
+
     let percent = (diagnosed * 100).checked_div(runs).unwrap_or(100);
     println!(
         "`why` listed the correct cause first in {percent} % of {runs} runs, with {false_alarms} false \
@@ -155,6 +164,7 @@ fn print_report(rows: &BTreeMap<(bool, AnyCase), DiagnosisStats>) -> Exit {
     if !never_diagnosed.is_empty() {
         println!("never diagnosed correctly: {}", never_diagnosed.join(", "));
     }
+
     if percent >= ACCURACY_PERCENT_MIN
         && false_alarms == 0
         && unfixed == 0

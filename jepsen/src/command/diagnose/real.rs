@@ -82,7 +82,8 @@ async fn inject(cluster: &Cluster, case: DiagnosisCase) -> anyhow::Result<()> {
 async fn exhaust_connections(cluster: &Cluster, node: u64) -> anyhow::Result<Vec<Client<Tested>>> {
     cluster.restart_with(node, format!("--connections-max={CONNECTIONS}")).await?;
     cluster.serves(RECOVERY_TIMEOUT).await?;
-    let (address, mut clients) = (cluster.address(node)?.to_string(), Vec::new());
+    let address = cluster.address(node)?.to_string();
+    let mut clients = Vec::new();
     for _ in 0..2 * CONNECTIONS {
         let client = cluster.client_of(node).await?;
         if client.status_of(&address).await.is_ok() {

@@ -75,6 +75,7 @@ pub(super) async fn run<T: Testbed>(
     for method in ReadMethod::for_mode(mode) {
         probes.push((method, driver.connect().await?));
     }
+
     driver.open_accounts(&observers).await.context("cannot open the bank accounts")?;
     let minority = match isolated {
         Some(node) => node,
@@ -97,6 +98,7 @@ pub(super) async fn run<T: Testbed>(
                 .map(|(method, clients)| driver.probe(clients, *method, majority, minority))
         ),
     );
+
     Ok(Recording {
         mode,
         partition: partition?,
@@ -241,6 +243,7 @@ impl<T: Testbed> Driver<'_, T> {
         let client = WALLETS[customer];
         let pay = bank::Command::Pay { from: ACCOUNT, to: client, amount: WITHDRAWAL.into() };
         let command = self.numbered(Command::Bank(pay));
+
         let start = self.now();
         let mut receipt = None;
         let result = match self.mode {
@@ -251,6 +254,7 @@ impl<T: Testbed> Driver<'_, T> {
             }
         };
         let end = self.now();
+
         let mut revoked = None;
         if let Some(receipt) = &receipt {
             let settled = self.retry(|| async { receipt.settled().await.ok() }).await;

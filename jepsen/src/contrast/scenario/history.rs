@@ -116,6 +116,7 @@ fn client_events(process: u64, request: &Request) -> [Event; 2] {
         }
         Err(error) => (EventType::Info, Some(error.to_string())),
     };
+
     let event = |event_type, time, value, error: Option<String>| {
         let node = Some(request.node.to_string().into());
         Event {

@@ -24,6 +24,7 @@ pub(super) fn html(comparison: &Comparison, replay: &str) -> String {
         body += &banner(&outcome);
     }
     body += &format!("<div class='cards'>{}</div>\n", comparison.modes().map(card).concat());
+
     let legend = legend(&[
         ("ok", "read served"),
         ("slow", "served after a wait"),
@@ -33,6 +34,7 @@ pub(super) fn html(comparison: &Comparison, replay: &str) -> String {
     ]);
     body += &format!("<figure class='panel'>{}{legend}</figure>\n", chart::svg(comparison));
     body += &matrix(comparison);
+
     body += &format!(
         "<h2>Availability and read latency</h2>\n<p>A client at each node reads the balance every \
          {} ms, with a deadline of {} s. The two withdrawals are the only writes. {} The chart \
@@ -48,6 +50,7 @@ pub(super) fn html(comparison: &Comparison, replay: &str) -> String {
     );
     body += "<h2>Failures by kind</h2>\n";
     body += &table(&["side", "strong", "eventual"], &text::failure_rows(comparison));
+
     body += "<h2>Check the histories yourself</h2>\n<p>Run <code>cargo jepsen check --model \
              cas-register</code> on <a href='strong.jsonl'>strong.jsonl</a> or \
              <a href='eventual.jsonl'>eventual.jsonl</a>.</p>\n";
@@ -60,6 +63,7 @@ fn card(analysis: &Analysis) -> String {
     let figure = |value: String, label: &str, is_good| {
         format!("<p><b class='{}'>{value}</b>{label}</p>", tone(is_good))
     };
+
     let served = analysis.client_stats(PartitionSide::Minority, Phase::During).available();
     let withdrawn = analysis.withdrawn();
     let stale = text::stale_reads(analysis);
@@ -76,6 +80,7 @@ fn card(analysis: &Analysis) -> String {
         ),
         figure(stale.to_string(), "stale reads", stale == 0),
     ];
+
     let is_violated = matches!(analysis.linearizable, Verdict::Invalid { .. });
     format!(
         "<section class='panel'><h2>{}</h2><div class='figures'>{}</div><p>The history is \
@@ -101,6 +106,7 @@ fn matrix(comparison: &Comparison) -> String {
         out += &format!("<th>{}</th>", guarantee.name());
     }
     out += "</tr>\n";
+
     for analysis in comparison.modes() {
         let mode = analysis.recording.mode;
         for row in &analysis.matrix {
