@@ -221,17 +221,13 @@ fn append(out: &mut String, text: std::fmt::Arguments<'_>) {
     let _infallible = out.write_fmt(text);
 }
 
-/// Escapes element content.
-fn escape_text(text: &str) -> String {
-    escape(text, false)
-}
-
 /// Escapes an attribute value, including newlines and tabs, which a parser would turn into spaces.
 fn escape_attribute(text: &str) -> String {
-    escape(text, true)
+    escape_text(text).replace('\n', "&#10;").replace('\t', "&#9;")
 }
 
-fn escape(text: &str, in_attribute: bool) -> String {
+/// Escapes element content.
+fn escape_text(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for ch in text.chars() {
         match ch {
@@ -240,8 +236,8 @@ fn escape(text: &str, in_attribute: bool) -> String {
             // Required only in `]]>`, but harmless elsewhere.
             '>' => out.push_str("&gt;"),
             '"' => out.push_str("&quot;"),
-            '\n' | '\t' if !in_attribute => out.push(ch),
-            '\n' | '\t' | '\r' => append(&mut out, format_args!("&#{};", u32::from(ch))),
+            '\n' | '\t' => out.push(ch),
+            '\r' => out.push_str("&#13;"),
             // XML forbids U+FFFE, U+FFFF and most control characters, even as references.
             ch if ch.is_control() || matches!(ch, '\u{fffe}' | '\u{ffff}') => {
                 append(&mut out, format_args!("\\u{:04x}", u32::from(ch)));

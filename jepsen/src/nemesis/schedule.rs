@@ -31,13 +31,20 @@ const DELAY: Duration = Duration::from_millis(75);
 /// The wall clock offsets to choose from, in milliseconds.
 const CLOCK_OFFSETS_MS: [i64; 6] = [1_000, -1_000, 60_000, -60_000, 7_200_000, -7_200_000];
 
-/// The variants of the `members` fault: name, change, and whether it targets the leader.
-const CHANGES: [(&str, Change, bool); 5] = [
-    ("remove follower", Change::Remove, false),
-    ("remove leader", Change::Remove, true),
-    ("replace follower", Change::Replace, false),
-    ("replace leader", Change::Replace, true),
-    ("transfer", Change::Transfer, false),
+/// The role of the node that a membership change targets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Role {
+    Leader,
+    Follower,
+}
+
+/// The variants of the `members` fault.
+const CHANGES: [(&str, Change, Role); 5] = [
+    ("remove follower", Change::Remove, Role::Follower),
+    ("remove leader", Change::Remove, Role::Leader),
+    ("replace follower", Change::Replace, Role::Follower),
+    ("replace leader", Change::Replace, Role::Leader),
+    ("transfer", Change::Transfer, Role::Follower),
 ];
 
 /// Selects the nodes that a fault affects.
@@ -159,7 +166,7 @@ pub struct Schedule {
     slow_disks: Vec<NodeSelector>,
     hung_disks: Vec<NodeSelector>,
     restarts: Vec<NodeSelector>,
-    changes: Vec<(&'static str, Change, bool)>,
+    changes: Vec<(&'static str, Change, Role)>,
     clocks: Vec<NodeSelector>,
     minority_skew_only: bool,
 }
@@ -314,8 +321,8 @@ impl Schedule {
                 &mut self.changes,
                 &CHANGES,
                 &mut self.rng,
-                |(name, change, targets_leader)| {
-                    let member = pick_member(change, targets_leader, nodes, &mut rng, leader);
+                |(name, change, role)| {
+                    let member = pick_member(change, role, nodes, &mut rng, leader);
                     (name, member.map(|node| FaultAction::Members(node, change)))
                 },
             ),
@@ -340,7 +347,7 @@ impl Schedule {
 /// Picks the leader or a follower as the target of `change`, if the cluster is large enough.
 fn pick_member(
     change: Change,
-    targets_leader: bool,
+    role: Role,
     nodes: &[u64],
     rng: &mut SmallRng,
     leader: Option<u64>,
@@ -351,7 +358,7 @@ fn pick_member(
     }
     let leader = leader.ok_or("no leader is known")?;
     let candidates: Vec<u64> =
-        nodes.iter().copied().filter(|node| (*node == leader) == targets_leader).collect();
+        nodes.iter().copied().filter(|node| (*node == leader) == (role == Role::Leader)).collect();
     candidates.choose(rng).copied().ok_or_else(|| "no member has the required role".to_owned())
 }
 

@@ -11,7 +11,7 @@
 //! supply, and tied calls as concurrent. A reported violation may be spurious if the frontier
 //! exceeded the beam width, so confirm it with [`check`](super::check).
 
-use super::frontier::{self, CallEvent, SavedConfig};
+use super::frontier::{self, BatchOutcome, CallEvent, Checkpoint, SavedConfig};
 use super::interned::{InternedStates, Interner};
 use super::machine::{ClassifiedCalls, Machine, StateSpace, TimedCall, to_u32};
 use super::object::{NEVER, Object, ObjectCall};
@@ -176,8 +176,8 @@ impl<M: Model> Stream<M> {
             let result = object.check_batch(&self.model, horizon, budget);
             budget.give(budget.bytes_taken().saturating_sub(bytes_before));
             match result? {
-                Ok(checked) => self.checked += checked,
-                Err(call) => return Ok(Some(call)),
+                BatchOutcome::Accepted(checked) => self.checked += checked,
+                BatchOutcome::Stuck(call) => return Ok(Some(call)),
             }
         }
         Ok(None)
@@ -197,33 +197,36 @@ impl<M: Model> StreamObject<M> {
         self.retained.iter().any(|call| call.returned.is_some_and(|returned| returned < horizon))
     }
 
-    /// Checks the calls invoked before `horizon`. Returns the number of new calls accepted, or the
-    /// call that could not be linearized.
+    /// Checks the calls invoked before `horizon`. Returns the number of new calls accepted.
     fn check_batch(
         &mut self,
         model: &M,
         horizon: u64,
         budget: &mut Budget,
-    ) -> Result<Result<u64, CallOf<M>>, Exhausted> {
+    ) -> Result<BatchOutcome<u64, CallOf<M>>, Exhausted> {
         // The search uses the crashed calls of each class in invocation order.
         sort_by_u64_key(&mut self.unchecked, |call| call.invoked);
         let batch_len = self.unchecked.partition_point(|call| call.invoked < horizon);
         let mut calls = std::mem::take(&mut self.retained);
         calls.extend(self.unchecked.drain(..batch_len));
+
         let object = to_object(&calls);
         let (mut states, classes) = InternedStates::new(model, &object);
         for (state, configuration) in self.states.drain(..).zip(&mut self.frontier.configurations) {
             configuration.state = states.intern(state);
         }
         let retained = match self.frontier.advance(&mut states, classes, horizon, budget)? {
-            Ok(retained) => retained,
-            Err(stuck) => return Ok(Err(calls[stuck as usize].clone())),
+            BatchOutcome::Accepted(retained) => retained,
+            BatchOutcome::Stuck(stuck) => {
+                return Ok(BatchOutcome::Stuck(calls[stuck as usize].clone()));
+            }
         };
+
         for configuration in &self.frontier.configurations {
             self.states.push(states.state(configuration.state).clone());
         }
         self.retained.extend(retained.iter().map(|index| calls[*index as usize].clone()));
-        Ok(Ok(batch_len as u64))
+        Ok(BatchOutcome::Accepted(batch_len as u64))
     }
 }
 
@@ -231,14 +234,14 @@ impl SavedFrontier {
     /// Advances the frontier to `horizon`. The input lists earlier crashed calls in invocation
     /// order, then the calls in flight, then the new calls.
     ///
-    /// Returns the calls to keep for the next batch, or the call that could not be linearized.
+    /// Returns the calls to keep for the next batch.
     fn advance(
         &mut self,
         states: &mut dyn StateSpace,
         ClassifiedCalls { effects, calls: mut timed }: ClassifiedCalls,
         horizon: u64,
         budget: &mut Budget,
-    ) -> Result<Result<Vec<u32>, u32>, Exhausted> {
+    ) -> Result<BatchOutcome<Vec<u32>>, Exhausted> {
         let new = self.crashed + self.pending;
         for (index, call) in timed.iter_mut().enumerate() {
             // Time 0 is reserved for crashed calls from earlier batches.
@@ -252,12 +255,12 @@ impl SavedFrontier {
             self.configurations.iter().map(|c| c.to_saved(self.crashed, &groups)).collect();
         let pending: Vec<u32> = (to_u32(self.crashed)..to_u32(new)).collect();
         let mut machine = Machine::for_model(effects, states);
-        let start = (pending.as_slice(), saved.as_slice());
+        let start = Checkpoint { pending, configs: saved };
         let outcome =
-            frontier::check_batch(&mut machine, &timed, &events, start, BEAM_WIDTH, budget)?;
-        let (pending, saved) = match outcome.ok_or(Exhausted::Room)? {
-            Ok(outcome) => outcome,
-            Err(stuck) => return Ok(Err(stuck)),
+            frontier::check_batch(&mut machine, &timed, &events, &start, BEAM_WIDTH, budget)?;
+        let Checkpoint { pending, configs: saved } = match outcome {
+            BatchOutcome::Accepted(end) => end,
+            BatchOutcome::Stuck(stuck) => return Ok(BatchOutcome::Stuck(stuck)),
         };
 
         let mut retained: Vec<u32> = (0..to_u32(timed.len()))
@@ -276,7 +279,7 @@ impl SavedFrontier {
         self.crashed = retained.len();
         self.pending = pending.len();
         retained.extend(pending);
-        Ok(Ok(retained))
+        Ok(BatchOutcome::Accepted(retained))
     }
 }
 

@@ -81,8 +81,8 @@ pub(super) fn find_cycles(graph: &Graph, level: &Level) -> (Vec<DependencyCycle>
     (found, is_conclusive)
 }
 
-/// The step limit was reached before any cycle was found.
-struct StepLimitReached;
+/// A search reached its step limit before it found anything.
+pub(super) struct StepLimitReached;
 
 /// Returns the components that contain cycles without adjacent anti-dependencies. Node `n` is split
 /// into `2n`, which is entered by an anti-dependency, and `2n + 1`, which is entered by any other

@@ -45,7 +45,7 @@ pub use self::history::Workload;
 use self::history::{DirectAnomaly, TxnHistory};
 pub use self::level::{Anomaly, Cycle, Fault, Level, Order};
 use self::level::{COMMON_LEVELS, CycleRule};
-use self::order_search::OrderResult;
+use self::order_search::{Isolation, OrderResult};
 
 // Kept for compatibility with released code.
 #[doc(hidden)]
@@ -338,7 +338,15 @@ impl TxnAnalysis {
         match level.cycles {
             // At these levels, any write order that is consistent with the acyclic graph is valid.
             Cycle::G0 | Cycle::G1c => return OrderResult::Valid,
-            Cycle::G2 => return order_search::search(versions, count, nodes, &known, false),
+            Cycle::G2 => {
+                return order_search::search(
+                    versions,
+                    count,
+                    nodes,
+                    &known,
+                    Isolation::Serializable,
+                );
+            }
             Cycle::Single | Cycle::Nonadjacent => {}
         }
 
@@ -351,7 +359,13 @@ impl TxnAnalysis {
         }
         edges.add_order(history, &self.committed, level.order);
 
-        match order_search::search(versions, count, edges.node_count, &edges.edges, true) {
+        match order_search::search(
+            versions,
+            count,
+            edges.node_count,
+            &edges.edges,
+            Isolation::Snapshot,
+        ) {
             // Snapshot isolation would have implied the weaker parallel snapshot isolation, which
             // now needs its own search.
             OrderResult::Impossible(..) | OrderResult::Inconclusive

@@ -184,15 +184,22 @@ impl TopologicalOrder {
 /// Two edges, one of which every valid order must respect.
 type EdgeChoice = [(u32, u32, u8); 2];
 
-/// Searches for a valid order that respects the acyclic `known` edges. Checks snapshot isolation if
-/// `snapshots` is set, and serializability otherwise.
+/// The isolation level that an order must satisfy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Isolation {
+    Serializable,
+    Snapshot,
+}
+
+/// Searches for a valid order that respects the acyclic `known` edges.
 pub(super) fn search(
     versions: &[Versions],
     transactions: usize,
     nodes: u32,
     known: &[Edge],
-    snapshots: bool,
+    isolation: Isolation,
 ) -> OrderResult {
+    let snapshots = isolation == Isolation::Snapshot;
     // Under snapshot isolation, auxiliary nodes are numbered after the start and commit nodes.
     let node_count = if snapshots { transactions + nodes as usize } else { nodes as usize };
     let position = |node: u32, is_commit: bool| match (snapshots, (node as usize) < transactions) {

@@ -17,6 +17,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
+use super::cycles::StepLimitReached;
 use super::edges::{WR, WW};
 use super::graph::{Edge, Graph, Label};
 use super::level::Cycle;
@@ -221,10 +222,12 @@ impl<'a> PsiSearch<'a> {
                 if reader != writer && not_after_reader(writer) {
                     let path = path_with_fewest_guesses(
                         &graph,
-                        (writer, reader),
+                        writer,
+                        reader,
                         not_after_reader,
                         &mut self.steps_left,
-                    )?;
+                    )
+                    .ok()?;
                     found.extend(path.map(|path| conflict(path, guess)));
                 }
             }
@@ -237,7 +240,8 @@ impl<'a> PsiSearch<'a> {
                 if components.same(from, to) && done.insert(components.id_of(from)) {
                     let inside = |txn: u32| components.same(txn, from);
                     let path =
-                        path_with_fewest_guesses(&graph, (to, from), inside, &mut self.steps_left)?;
+                        path_with_fewest_guesses(&graph, to, from, inside, &mut self.steps_left)
+                            .ok()?;
                     found.extend(path.map(|path| conflict([path, vec![edge]].concat(), None)));
                 }
             }
@@ -261,14 +265,14 @@ impl VersionChain<'_> {
     }
 }
 
-/// Finds the path with the fewest guessed edges, by 0-1 breadth-first search. Returns `Some(None)`
-/// if there is no path, and `None` if the step limit is reached.
+/// Finds the path with the fewest guessed edges, by 0-1 breadth-first search.
 fn path_with_fewest_guesses(
     graph: &Graph,
-    (from, to): (u32, u32),
+    from: u32,
+    to: u32,
     may_pass: impl Fn(u32) -> bool,
     steps: &mut usize,
-) -> Option<Option<Vec<Edge>>> {
+) -> Result<Option<Vec<Edge>>, StepLimitReached> {
     let mut reached: Map<u32, Edge> = Map::default();
     let mut queue = VecDeque::from([(from, from, WW)]);
     while let Some(edge @ (_, txn, _)) = queue.pop_front() {
@@ -277,10 +281,10 @@ fn path_with_fewest_guesses(
         }
         if txn == to {
             let back = std::iter::successors(Some(edge), |edge| reached.get(&edge.0).copied());
-            return Some(Some(back.take_while(|edge| edge.1 != from).collect()));
+            return Ok(Some(back.take_while(|edge| edge.1 != from).collect()));
         }
         for (next, label) in graph.edges(txn, Label::MAX) {
-            *steps = steps.checked_sub(1)?;
+            *steps = steps.checked_sub(1).ok_or(StepLimitReached)?;
             match (may_pass(next), label) {
                 (false, _) => {}
                 (true, GUESS) => queue.push_back((txn, next, label)),
@@ -288,5 +292,5 @@ fn path_with_fewest_guesses(
             }
         }
     }
-    Some(None)
+    Ok(None)
 }

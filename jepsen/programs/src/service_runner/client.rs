@@ -201,34 +201,52 @@ impl<'a> ServiceClient<'a> {
             let mut program =
                 ClientProcess { reap_guard: Some(ReapGuard::new(&child)), child, stdin, stdout };
             // Startup may exceed the request timeout, so wait for it separately.
-            if let Some(Err(output)) = program.call(&json!({ "f": "ready" }), STARTUP_TIMEOUT_MS) {
+            if let ProgramReply::Malformed(output) =
+                program.call(&json!({ "f": "ready" }), STARTUP_TIMEOUT_MS)
+            {
                 return Completion::Fail(describe_malformed_output(&output));
             }
             self.program = Some(program);
         }
 
-        match self.program.as_mut().and_then(|program| program.call(request, self.file.timeout_ms))
-        {
-            Some(Ok(outcome)) => outcome,
-            failed => {
-                // Kill the program, or its late response would be matched to the next request.
-                self.program = None;
-                Completion::Info(match failed {
-                    Some(Err(output)) => describe_malformed_output(&output),
-                    _ => format!(
-                        "the client exited or did not respond within {} ms",
-                        self.file.timeout_ms
-                    ),
-                })
+        let timeout_ms = self.file.timeout_ms;
+        let error = match self.program.as_mut().map(|program| program.call(request, timeout_ms)) {
+            Some(ProgramReply::Completed(completion)) => return completion,
+            Some(ProgramReply::Malformed(output)) => describe_malformed_output(&output),
+            Some(ProgramReply::Missing) | None => {
+                format!("the client exited or did not respond within {timeout_ms} ms")
             }
-        }
+        };
+        // Kill the program, or its late response would be matched to the next request.
+        self.program = None;
+        Completion::Info(error)
     }
 }
 
+/// The result of a request to the client program.
+enum ProgramReply {
+    Completed(Completion),
+    /// The start of an output that is not a valid response.
+    Malformed(String),
+    /// The program exited or timed out.
+    Missing,
+}
+
 impl ClientProcess {
-    /// Sends a request and waits for the response. Returns `None` on a timeout or I/O error, and
-    /// `Some(Err(output))` if the program's output is malformed.
-    fn call(&mut self, request: &Json, timeout_ms: u64) -> Option<Result<Completion, String>> {
+    /// Sends a request and waits for the response.
+    fn call(&mut self, request: &Json, timeout_ms: u64) -> ProgramReply {
+        let Some(line) = self.exchange(request, timeout_ms) else { return ProgramReply::Missing };
+        match parse_completion(&line) {
+            Some(completion) => ProgramReply::Completed(completion),
+            None => {
+                let output = String::from_utf8_lossy(&line);
+                ProgramReply::Malformed(output.trim().chars().take(200).collect())
+            }
+        }
+    }
+
+    /// Writes one line and reads one. Returns `None` on a timeout or I/O error.
+    fn exchange(&mut self, request: &Json, timeout_ms: u64) -> Option<Vec<u8>> {
         writeln!(self.stdin, "{request}").ok()?;
         let deadline = Instant::now() + Duration::from_millis(timeout_ms);
         let mut line = Vec::new();
@@ -247,10 +265,7 @@ impl ClientProcess {
                 return None;
             }
         }
-        Some(
-            parse_completion(&line)
-                .ok_or_else(|| String::from_utf8_lossy(&line).trim().chars().take(200).collect()),
-        )
+        Some(line)
     }
 }
 

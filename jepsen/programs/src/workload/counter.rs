@@ -24,13 +24,17 @@ const DELTA_MAX: i64 = 5;
 /// Generates and checks operations on an eventually consistent counter.
 #[derive(Debug)]
 pub(super) struct CounterWorkload {
-    allows_decrements: bool,
+    delta_min: i64,
     final_reads: FinalReads,
 }
 
 impl CounterWorkload {
-    pub(super) fn new(allows_decrements: bool) -> Self {
-        Self { allows_decrements, final_reads: FinalReads::default() }
+    pub(super) fn grow_only() -> Self {
+        Self { delta_min: 0, final_reads: FinalReads::default() }
+    }
+
+    pub(super) fn with_decrements() -> Self {
+        Self { delta_min: -DELTA_MAX, ..Self::grow_only() }
     }
 }
 
@@ -39,11 +43,7 @@ impl Workload for CounterWorkload {
         if rng.random_bool(0.5) {
             return read_request();
         }
-        let delta = rng.random_range(if self.allows_decrements {
-            -DELTA_MAX..=DELTA_MAX
-        } else {
-            0..=DELTA_MAX
-        });
+        let delta = rng.random_range(self.delta_min..=DELTA_MAX);
         let body = body(json!({ "type": "add", "delta": delta }));
         ClientRequest { f: "add", value: Value::Int(delta), body }
     }

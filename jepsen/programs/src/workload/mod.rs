@@ -22,6 +22,7 @@ use serde_json::{Value as Json, json};
 use sixbells_checker::history::{Clock, Operation, Value};
 use sixbells_checker::report::Check;
 use sixbells_checker::transactions::Level;
+use sixbells_checker::transactions::Workload::{ListAppend, RwRegister};
 use sixbells_checker::{Explanation, Verdict};
 
 use crate::message::{Body, body};
@@ -66,16 +67,16 @@ impl WorkloadKind {
         match self {
             WorkloadKind::Echo => Box::new(echo::EchoWorkload::default()),
             WorkloadKind::UniqueIds => Box::new(echo::UniqueIdsWorkload),
-            WorkloadKind::Broadcast => Box::new(set::GSetWorkload::new(true)),
-            WorkloadKind::GSet => Box::new(set::GSetWorkload::new(false)),
-            WorkloadKind::GCounter => Box::new(counter::CounterWorkload::new(false)),
-            WorkloadKind::PnCounter => Box::new(counter::CounterWorkload::new(true)),
+            WorkloadKind::Broadcast => Box::new(set::GSetWorkload::broadcast()),
+            WorkloadKind::GSet => Box::new(set::GSetWorkload::new()),
+            WorkloadKind::GCounter => Box::new(counter::CounterWorkload::grow_only()),
+            WorkloadKind::PnCounter => Box::new(counter::CounterWorkload::with_decrements()),
             WorkloadKind::LinKv => Box::new(kv::LinKvWorkload::new(config)),
             WorkloadKind::TxnListAppend => {
-                Box::new(transactions::TxnWorkload::new(true, config.level))
+                Box::new(transactions::TxnWorkload::new(ListAppend, config.level))
             }
             WorkloadKind::TxnRwRegister => {
-                Box::new(transactions::TxnWorkload::new(false, config.level))
+                Box::new(transactions::TxnWorkload::new(RwRegister, config.level))
             }
             WorkloadKind::Kafka => Box::new(kafka::KafkaWorkload::default()),
         }

@@ -42,8 +42,12 @@ struct Element<'a> {
 }
 
 impl GSetWorkload {
-    pub(super) fn new(is_broadcast: bool) -> Self {
-        Self { is_broadcast, added: 0, final_reads: FinalReads::default() }
+    pub(super) fn new() -> Self {
+        Self { is_broadcast: false, added: 0, final_reads: FinalReads::default() }
+    }
+
+    pub(super) fn broadcast() -> Self {
+        Self { is_broadcast: true, ..Self::new() }
     }
 }
 

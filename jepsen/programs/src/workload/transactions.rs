@@ -20,7 +20,7 @@ const OPERATIONS_MAX: usize = 4;
 /// Generates transactions, and checks them at the requested consistency level.
 #[derive(Debug)]
 pub(super) struct TxnWorkload {
-    is_list_append: bool,
+    kind: transactions::Workload,
     level: Level,
     /// The active keys, each with its number of writes.
     keys: Vec<(i64, i64)>,
@@ -28,27 +28,28 @@ pub(super) struct TxnWorkload {
 }
 
 impl TxnWorkload {
-    pub(super) fn new(is_list_append: bool, level: Level) -> Self {
+    pub(super) fn new(kind: transactions::Workload, level: Level) -> Self {
         let keys: Vec<(i64, i64)> = (0..).take(KEYS).map(|key| (key, 0)).collect();
-        Self { is_list_append, level, next_key: keys.len().try_into().unwrap_or(0), keys }
+        Self { kind, level, next_key: keys.len().try_into().unwrap_or(0), keys }
     }
 }
 
 impl Workload for TxnWorkload {
     fn next_request(&mut self, _client: usize, rng: &mut SmallRng) -> ClientRequest {
+        let is_list_append = self.kind == transactions::Workload::ListAppend;
         let mut operations = Vec::new();
         for _ in 0..rng.random_range(1..=OPERATIONS_MAX) {
             let (key, writes) = &mut self.keys[rng.random_range(0..KEYS)];
             // Read a register before overwriting it, which reveals the version order to the
             // checker.
             let is_read = rng.random_bool(0.5);
-            if is_read || !self.is_list_append {
+            if is_read || !is_list_append {
                 operations.push(json!(["r", *key, null]));
             }
             if !is_read {
                 *writes += 1;
                 operations.push(json!([
-                    if self.is_list_append { "append" } else { "w" },
+                    if is_list_append { "append" } else { "w" },
                     *key,
                     *writes
                 ]));
@@ -94,11 +95,7 @@ impl Workload for TxnWorkload {
     }
 
     fn check_history(&mut self, history: &History<'_>) -> Vec<Check> {
-        let mut checker = transactions::Transactions::new(if self.is_list_append {
-            transactions::Workload::ListAppend
-        } else {
-            transactions::Workload::RwRegister
-        });
+        let mut checker = transactions::Transactions::new(self.kind);
         for operation in history.operations {
             if let Err(error) = checker.push(operation) {
                 let verdict = invalid(

@@ -84,22 +84,31 @@ pub(crate) fn run(args: &DiagnoseArgs) -> anyhow::Result<Exit> {
     let round_robin = |seed: u64| cases[usize::try_from(seed).unwrap_or(0) % cases.len()];
     let case = |seed| args.fault.unwrap_or_else(|| round_robin(seed));
     let results = seeds::each(seeds, jobs, |seed| case(seed).simulate(seed), |_, _| false);
-    let mut rows = BTreeMap::<(bool, AnyCase), DiagnosisStats>::new();
+    let mut rows = BTreeMap::<(ClusterKind, AnyCase), DiagnosisStats>::new();
     for (seed, verdict) in results {
         let case = case(seed);
         let verdict = verdict.map_err(|error| anyhow::anyhow!("seed {seed}, {case}: {error}"))?;
-        rows.entry((false, case)).or_default().record(&format!("seed {seed}"), &verdict);
+        rows.entry((ClusterKind::Simulated, case))
+            .or_default()
+            .record(&format!("seed {seed}"), &verdict);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     for (number, case) in (1..).zip(real) {
         let course = runtime.block_on(real::run_case(case))?;
         let verdict =
             DiagnosisVerdict { diagnosed: case.check_diagnosis(&course.why), result: course };
-        rows.entry((true, AnyCase::Basic(case)))
+        rows.entry((ClusterKind::Real, AnyCase::Basic(case)))
             .or_default()
             .record(&format!("real run {number}"), &verdict);
     }
     Ok(print_report(&rows))
+}
+
+/// The kind of cluster on which a case ran.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ClusterKind {
+    Simulated,
+    Real,
 }
 
 fn parse_fault(name: &str) -> Result<AnyCase, String> {
@@ -125,7 +134,7 @@ impl DiagnosisStats {
     }
 }
 
-fn print_report(rows: &BTreeMap<(bool, AnyCase), DiagnosisStats>) -> Exit {
+fn print_report(rows: &BTreeMap<(ClusterKind, AnyCase), DiagnosisStats>) -> Exit {
     println!(
         "{:<22} {:<10} {:>5} {:>12} {:>7}  expected cause",
         "fault", "cluster", "runs", "diagnosed", "fixed"
@@ -135,8 +144,11 @@ fn print_report(rows: &BTreeMap<(bool, AnyCase), DiagnosisStats>) -> Exit {
     let mut diagnosed = 0;
     let mut false_alarms = 0;
     let mut unfixed = 0;
-    for ((real, case), row) in rows {
-        let cluster = if *real { "real" } else { "simulated" };
+    for ((kind, case), row) in rows {
+        let cluster = match kind {
+            ClusterKind::Simulated => "simulated",
+            ClusterKind::Real => "real",
+        };
         let expected = case.cause().map_or("none".into(), |cause| cause.to_string());
         println!(
             "{case:<22} {cluster:<10} {:>5} {:>12} {:>7}  {expected}",
@@ -218,8 +230,8 @@ mod tests {
                 failures: Vec::new(),
             };
             let rows = [
-                ((false, AnyCase::Basic(DiagnosisCase::Down)), row(99, 99)),
-                ((false, AnyCase::Basic(case)), row(runs, diagnosed)),
+                ((ClusterKind::Simulated, AnyCase::Basic(DiagnosisCase::Down)), row(99, 99)),
+                ((ClusterKind::Simulated, AnyCase::Basic(case)), row(runs, diagnosed)),
             ];
             print_report(&rows.into())
         };

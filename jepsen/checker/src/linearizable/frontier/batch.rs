@@ -25,21 +25,32 @@ pub(in super::super) struct SavedConfig {
     pub(in super::super) crashed_used: Vec<(usize, usize)>,
 }
 
-/// The calls in flight and the configurations at the end of a batch, or the call that could not be
-/// linearized.
-pub(super) type BatchOutcome = Result<(Vec<u32>, Vec<SavedConfig>), u32>;
+/// The result of checking one batch.
+pub(in super::super) enum BatchOutcome<T, C = u32> {
+    /// The history is linearizable so far.
+    Accepted(T),
+    /// This call cannot be linearized.
+    Stuck(C),
+}
+
+/// The state of the search between two batches.
+pub(in super::super) struct Checkpoint {
+    /// The calls in flight.
+    pub(in super::super) pending: Vec<u32>,
+    pub(in super::super) configs: Vec<SavedConfig>,
+}
 
 impl<const L: usize, const N: usize> FrontierPass<'_, '_, L, N> {
     /// Restores the state at the end of the previous batch. Returns `None` if there are too many
     /// calls in flight.
-    pub(super) fn resume(mut self, pending: &[u32], saved: &[SavedConfig]) -> Option<Self> {
-        for call in pending {
+    pub(super) fn resume(mut self, start: &Checkpoint) -> Option<Self> {
+        for call in &start.pending {
             let slot = self.window.insert(*call, self.calls, self.machine, false)?;
             self.slots[*call as usize] = slot;
         }
 
         self.configs.clear();
-        for saved in saved {
+        for saved in &start.configs {
             let mut bits = [BitSet::EMPTY; 2];
             for (bits, calls) in bits.iter_mut().zip([&saved.unlinearized, &saved.optional]) {
                 calls.iter().for_each(|call| bits.insert(self.slots[*call as usize]));
@@ -76,12 +87,13 @@ impl<const L: usize, const N: usize> FrontierPass<'_, '_, L, N> {
         mut self,
         events: &[CallEvent],
         budget: &mut Budget,
-    ) -> Result<BatchOutcome, Exhausted> {
+    ) -> Result<BatchOutcome<Checkpoint>, Exhausted> {
         let result = self.process_events(events, budget);
         budget.give(self.charged_bytes);
         if let PassResult::Stuck { event, .. } = result? {
-            return Ok(Err(events[event as usize].call));
+            return Ok(BatchOutcome::Stuck(events[event as usize].call));
         }
+
         let calls =
             |bits: &BitSet<L>| bits.iter().map(|slot| self.window.call(slot)).collect::<Vec<_>>();
         let saved = self.configs.iter().map(|config| SavedConfig {
@@ -99,6 +111,7 @@ impl<const L: usize, const N: usize> FrontierPass<'_, '_, L, N> {
                 .filter(|(_, count)| *count > 0)
                 .collect(),
         });
-        Ok(Ok((calls(&self.window.pending), saved.collect())))
+        let pending = calls(&self.window.pending);
+        Ok(BatchOutcome::Accepted(Checkpoint { pending, configs: saved.collect() }))
     }
 }

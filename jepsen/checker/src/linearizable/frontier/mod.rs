@@ -34,8 +34,7 @@ mod path;
 
 use std::collections::BTreeMap;
 
-use self::batch::BatchOutcome;
-pub(super) use self::batch::SavedConfig;
+pub(super) use self::batch::{BatchOutcome, Checkpoint, SavedConfig};
 use self::crashed::CrashedCalls;
 pub(super) use self::pass::CallEvent;
 use self::pass::{FrontierPass, PassInput, PassResult};
@@ -180,8 +179,11 @@ impl<'a, 'm> Frontier<'a, 'm> {
         // If every path overuses crashed calls, start counting as few groups as possible.
         let mut fewest: Option<Vec<u32>> = None;
         for path in paths {
-            match builder.build(&path, &mut self.machine, budget)? {
-                Ok(order) => return Ok(SearchResult::Order(order)),
+            match builder.resolve_steps(&path) {
+                Ok(steps) => {
+                    let order = builder.build(&steps, &mut self.machine, budget)?;
+                    return Ok(SearchResult::Order(order));
+                }
                 Err(Overused(groups)) => {
                     if fewest.as_ref().is_none_or(|fewest| groups.len() < fewest.len()) {
                         fewest = Some(groups);
@@ -222,17 +224,16 @@ impl<'a, 'm> Frontier<'a, 'm> {
     }
 }
 
-/// Checks one batch of a growing history, resuming from `saved` and keeping at most `width`
-/// configurations. Counts as many crashed calls as fit. Returns `None` if too many calls are in
-/// flight.
+/// Checks one batch of a growing history, resuming from `start` and keeping at most `width`
+/// configurations. Counts as many crashed calls as fit. Fails if too many calls are in flight.
 pub(super) fn check_batch(
     machine: &mut Machine<'_>,
     calls: &[TimedCall],
     events: &[CallEvent],
-    (pending, saved): (&[u32], &[SavedConfig]),
+    start: &Checkpoint,
     width: usize,
     budget: &mut Budget,
-) -> Result<Option<BatchOutcome>, Exhausted> {
+) -> Result<BatchOutcome<Checkpoint>, Exhausted> {
     let mut crashed = CrashedCalls::without_expiry(calls);
     for group in 0..to_u32(crashed.groups.len()) {
         if crashed.bit_count() + crashed.groups[group as usize].calls.len() <= COUNTED_CRASHES_MAX {
@@ -241,12 +242,11 @@ pub(super) fn check_batch(
     }
     let tie_predecessors = BTreeMap::new();
     let input = PassInput { calls, tie_predecessors: &tie_predecessors, crashed: &crashed };
-    let start = (pending, saved);
-    match (peak_in_flight(calls, events, pending.len()), crashed.bit_count()) {
+    match (peak_in_flight(calls, events, start.pending.len()), crashed.bit_count()) {
         (0..=64, 0) => check_batch_sized::<1, 0>(machine, input, events, start, width, budget),
         (0..=64, _) => check_batch_sized::<1, 8>(machine, input, events, start, width, budget),
         (65..=256, _) => check_batch_sized::<4, 8>(machine, input, events, start, width, budget),
-        _ => Ok(None),
+        _ => Err(Exhausted::Room),
     }
 }
 
@@ -254,12 +254,12 @@ fn check_batch_sized<const L: usize, const N: usize>(
     machine: &mut Machine<'_>,
     input: PassInput<'_>,
     events: &[CallEvent],
-    (pending, saved): (&[u32], &[SavedConfig]),
+    start: &Checkpoint,
     width: usize,
     budget: &mut Budget,
-) -> Result<Option<BatchOutcome>, Exhausted> {
-    let search = FrontierPass::<L, N>::new(machine, input, width, u64::MAX).resume(pending, saved);
-    search.map(|search| search.run_batch(events, budget)).transpose()
+) -> Result<BatchOutcome<Checkpoint>, Exhausted> {
+    let search = FrontierPass::<L, N>::new(machine, input, width, u64::MAX).resume(start);
+    search.ok_or(Exhausted::Room)?.run_batch(events, budget)
 }
 
 /// Returns the events in time order, and the indexes of each call's invocation and return events.

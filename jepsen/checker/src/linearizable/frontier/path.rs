@@ -131,27 +131,23 @@ pub(super) struct LinearizationBuilder<'a> {
 }
 
 impl LinearizationBuilder<'_> {
-    /// Builds the linearization for a path. Calls without a step are inserted as early as possible:
-    /// a read as soon as the state matches, and an absorbed write just before the next blind write.
+    /// Builds the linearization from resolved steps. Calls without a step are inserted as early as
+    /// possible: a read as soon as the state matches, and an absorbed write just before the next
+    /// blind write.
     pub(super) fn build(
         &self,
-        path: &[(Linearized, u32)],
+        steps: &[(u32, u32)],
         machine: &mut Machine<'_>,
         budget: &mut Budget,
-    ) -> Result<Result<Vec<u32>, Overused>, Exhausted> {
-        let steps = match self.resolve_steps(path) {
-            Ok(steps) => steps,
-            Err(overused) => return Ok(Err(overused)),
-        };
-
+    ) -> Result<Vec<u32>, Exhausted> {
         let mut states = vec![0];
-        for (call, _) in &steps {
+        for (call, _) in steps {
             let state = states[states.len() - 1];
             let class = self.calls[*call as usize].class;
             states.push(machine.step(state, class, budget)?);
         }
 
-        let (mut reads, mut absorbed) = self.assign_gaps(&steps, &states, machine, budget)?;
+        let (mut reads, mut absorbed) = self.assign_gaps(steps, &states, machine, budget)?;
         reads.sort_unstable();
         absorbed.sort_unstable();
         let mut reads = reads.into_iter().peekable();
@@ -169,12 +165,15 @@ impl LinearizationBuilder<'_> {
                 order.push(*call);
             }
         }
-        Ok(Ok(order))
+        Ok(order)
     }
 
     /// Resolves each step to a `(call, event)` pair. A step of a crashed-call group gets the
     /// group's earliest unused call.
-    fn resolve_steps(&self, path: &[(Linearized, u32)]) -> Result<Vec<(u32, u32)>, Overused> {
+    pub(super) fn resolve_steps(
+        &self,
+        path: &[(Linearized, u32)],
+    ) -> Result<Vec<(u32, u32)>, Overused> {
         let mut used = vec![0_usize; self.crashed.groups.len()];
         let mut overused = Vec::new();
         let mut steps = Vec::with_capacity(path.len());

@@ -21,7 +21,7 @@ mod trie;
 
 use super::{Action, HistoryModel, Model, Read, Words};
 use crate::datum::{Datum, Dictionary};
-use crate::history::{Outcome, Value};
+use crate::history::{EventType, Outcome, Value};
 use crate::linearizable::{Decision, Object};
 
 pub use text::{Text, TextInput};
@@ -143,7 +143,7 @@ impl AppendList {
     /// A read may omit its value in the invocation.
     fn parse_micro_op(
         value: &Value,
-        is_invocation: bool,
+        event_type: EventType,
     ) -> Result<(String, &Value, &Value), String> {
         let micros =
             value.items().ok_or_else(|| format!("a transaction must be a list, not {value}"))?;
@@ -156,7 +156,7 @@ impl AppendList {
         };
         match micro.items().as_deref() {
             Some([f, key, argument]) => Ok((f.to_name(), key, argument)),
-            Some([f, key]) if is_invocation && f.to_name() == "r" => {
+            Some([f, key]) if event_type == EventType::Invoke && f.to_name() == "r" => {
                 Ok((f.to_name(), key, &Value::Nil))
             }
             _ => Err(format!("a micro-operation must be [f key value], not {micro}")),
@@ -164,11 +164,12 @@ impl AppendList {
     }
 
     fn parse_transaction(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
-        let (f, key, argument) = Self::parse_micro_op(action.input, true)?;
+        let (f, key, argument) = Self::parse_micro_op(action.input, EventType::Invoke)?;
         let value = match (action.outcome, action.value) {
             (Outcome::Ok, Value::Nil) => &Value::Nil,
             (Outcome::Ok, value) => {
-                let (completed_f, completed_key, value) = Self::parse_micro_op(value, false)?;
+                let (completed_f, completed_key, value) =
+                    Self::parse_micro_op(value, EventType::Ok)?;
                 if (&completed_f, completed_key) != (&f, key) {
                     return Err(format!(
                         "the invocation is {}, but its completion is {}, which has a different \
