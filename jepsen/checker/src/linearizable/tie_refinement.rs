@@ -1,11 +1,10 @@
 //! Runs a model-specific algorithm on a history with tied timestamps.
 //!
-//! Those algorithms order calls by their timestamps alone. With a coarse clock, a process may
-//! complete one call and invoke its next one in the same tick, which we call a *tie*. If several
-//! processes have ties in one tick, timestamps cannot express each process's order without also
-//! ordering calls of different processes. In any real execution, however, the ties occurred in some
-//! sequence. The history is therefore linearizable if and only if it is linearizable for some
-//! sequence of the ties in each tick, and a given sequence can be encoded in finer timestamps.
+//! Those algorithms order calls by their timestamps alone. If several processes have [ties](super)
+//! in one tick, timestamps cannot express each process's order without also ordering calls of
+//! different processes. In any real execution, however, the ties occurred in some sequence. The
+//! history is therefore linearizable if and only if it is linearizable for some sequence of the
+//! ties in each tick, and a given sequence can be encoded in finer timestamps.
 //!
 //! We look for such sequences by iterative refinement, starting with none. If the algorithm returns
 //! a linearization that violates process order, the affected ticks get a sequence. If it returns a

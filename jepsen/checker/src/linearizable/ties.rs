@@ -1,7 +1,7 @@
 //! Preserves process order when a coarse clock gives events the same timestamp.
 //!
 //! If one call returns in the tick in which another is invoked, the two are concurrent unless they
-//! belong to the same process. We call such a pair within a process a *tie*.
+//! belong to the same process. In that case they are [tied](super).
 //!
 //! This module replaces an object's timestamps with ranks. If only one process has ties in a tick,
 //! ranks can express them: that process's events go after the other processes' invocations and
