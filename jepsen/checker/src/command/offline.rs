@@ -213,6 +213,8 @@ pub(super) struct OfflineCheck<'a> {
 #[derive(Debug, Default)]
 pub(super) struct CheckResults {
     pub(super) checks: Vec<Check>,
+    /// The event position of the operation that a CI annotation points to.
+    pub(super) culprit: Option<usize>,
     /// The algorithms used, one per line.
     pub(super) methods: Vec<String>,
     /// The linearization, if it was requested and the history is valid.
@@ -260,6 +262,11 @@ impl OfflineCheck<'_> {
                 }
             }
         }
+
+        // The report leads with the set check, whose last culprit is the read at fault.
+        if let Some(Check { verdict: crate::Verdict::Invalid { explanation }, .. }) = &set_check {
+            results.culprit = explanation.culprits.last().copied().or(results.culprit);
+        }
         results.checks.splice(0..0, set_check);
         Ok(results)
     }
@@ -287,11 +294,20 @@ impl ModelVisitor for CheckVisitor<'_> {
             check: OfflineCheck { clock, faults, mut budget, with_linearization, explain, .. },
             operations,
         } = self;
-        let verdict =
-            linearizable::check_operations(&mut model, operations, clock, faults, &mut budget)?;
+        let linearizable::LocatedVerdict { verdict, subject: culprit } =
+            linearizable::check_operations_and_locate(
+                &mut model,
+                operations,
+                clock,
+                faults,
+                &mut budget,
+            )?;
 
-        let mut results =
-            CheckResults { methods: describe_methods(&verdict), ..CheckResults::default() };
+        let mut results = CheckResults {
+            culprit,
+            methods: describe_methods(&verdict),
+            ..CheckResults::default()
+        };
         if (with_linearization || explain)
             && let Verdict::Linearizable { witness } = &verdict
         {

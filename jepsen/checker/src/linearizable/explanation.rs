@@ -17,11 +17,11 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::Anomaly;
 use super::erased::{CallMeta, ErasedHistory};
 use super::failure_point::FailurePoint;
 use super::machine::to_u32;
 use super::object::Piece;
+use super::{Anomaly, LocatedVerdict, Method, Verdict};
 use crate::Explanation;
 use crate::datum::Datum;
 use crate::faults::FaultInterval;
@@ -97,6 +97,8 @@ impl IndexedCall {
 struct Reasoning {
     anomaly: Option<Anomaly>,
     sentence: String,
+    /// The call whose result the sentence disputes.
+    subject: Option<IndexedCall>,
     mentioned: Vec<IndexedCall>,
 }
 
@@ -110,7 +112,7 @@ enum LastWritten {
 
 impl Explainer<'_> {
     /// Explains the counterexample. `key` names the object if the history has several.
-    pub(super) fn explain(&self, key: Option<String>) -> Explanation {
+    pub(super) fn explain(&self, key: Option<String>, method: Method) -> LocatedVerdict {
         let mut sorted = Vec::with_capacity(self.counterexample.len());
         for index in self.counterexample {
             let IndexedCall { history_index: source, call } = self.call_at(*index);
@@ -122,7 +124,7 @@ impl Explainer<'_> {
 
         let direct = self.explain_directly(&counterexample);
         let needs_related = direct.is_none();
-        let Reasoning { anomaly, sentence, mentioned } = direct
+        let Reasoning { subject, anomaly, sentence, mentioned } = direct
             .or_else(|| self.explain_failure_point(&counterexample))
             .unwrap_or_else(|| self.explain_generically(&counterexample));
         if anomaly == Some(Anomaly::FutureRead) && counterexample.len() == 1 {
@@ -151,7 +153,12 @@ impl Explainer<'_> {
         }
 
         let culprits = counterexample.iter().map(|entry| entry.history_index as usize).collect();
-        Explanation { key, sentence, operations, culprits }
+        let explanation = Explanation { key, sentence, operations, culprits };
+        let subject = subject.or(counterexample.last().copied());
+        LocatedVerdict {
+            verdict: Verdict::Violation { explanation, method },
+            subject: subject.map(|call| call.history_index as usize),
+        }
     }
 
     /// Looks for an explanation that depends only on the calls that it mentions.
@@ -160,7 +167,16 @@ impl Explainer<'_> {
             let anomaly = Anomaly::from_heading(first);
             let facts = if anomaly.is_some() { rest } else { self.argument };
             let sentence = facts.iter().map(|fragment| self.format_fragment(fragment)).collect();
-            return Some(Reasoning { anomaly, sentence, mentioned: counterexample.to_vec() });
+            let subject = facts.iter().find_map(|fragment| match fragment {
+                Piece::Subject(index) => Some(self.call_at(*index)),
+                _ => None,
+            });
+            return Some(Reasoning {
+                subject,
+                anomaly,
+                sentence,
+                mentioned: counterexample.to_vec(),
+            });
         }
         // The counterexample is large if shrinking timed out, which leaves no time to compare all
         // pairs of calls. The violation is near the end, so look only there.
@@ -206,7 +222,12 @@ impl Explainer<'_> {
         let Some(writer) = writers.iter().copied().min_by_key(|w| w.call.invoked) else {
             let sentence = format!("{claim}, but {}", self.history.format_unwritten(value));
             let anomaly = Some(Anomaly::UnwrittenValue);
-            return Some(Reasoning { anomaly, sentence, mentioned: vec![observer] });
+            return Some(Reasoning {
+                subject: Some(observer),
+                anomaly,
+                sentence,
+                mentioned: vec![observer],
+            });
         };
         let returned = observer.call.returned?;
         if !writers.iter().all(|writer| observer.precedes(writer)) {
@@ -222,7 +243,12 @@ impl Explainer<'_> {
         let sentence =
             format!("{claim}, but {first}{qualifier} began {gap} after that {verb} had finished");
         let anomaly = Some(Anomaly::FutureRead);
-        Some(Reasoning { anomaly, sentence, mentioned: vec![observer, writer] })
+        Some(Reasoning {
+            subject: Some(observer),
+            anomaly,
+            sentence,
+            mentioned: vec![observer, writer],
+        })
     }
 
     /// Explains a stale read: an earlier call shows that the observed value had been overwritten.
@@ -271,6 +297,7 @@ impl Explainer<'_> {
                 let why = self.history.format_unwritten(value);
                 let until = if later_writers.is_empty() { "" } else { " until later" };
                 Reasoning {
+                    subject: Some(observer),
                     anomaly,
                     sentence: format!("{sentence}, and {why}{until}"),
                     mentioned: vec![witness, observer],
@@ -286,6 +313,7 @@ impl Explainer<'_> {
                     let why = format!("{noun} had finished {gap} before {first} began");
                     let mentioned = vec![writer, source, witness, observer];
                     return Some(Reasoning {
+                        subject: Some(observer),
                         anomaly,
                         sentence: format!("{sentence}, and {why}"),
                         mentioned,
@@ -300,7 +328,12 @@ impl Explainer<'_> {
                 };
                 let why = format!("{noun} had finished {gap} before {later} began");
                 let mentioned = vec![writer, witness, observer];
-                Reasoning { anomaly, sentence: format!("{sentence}, and {why}"), mentioned }
+                Reasoning {
+                    subject: Some(observer),
+                    anomaly,
+                    sentence: format!("{sentence}, and {why}"),
+                    mentioned,
+                }
             }
         })
     }
@@ -324,6 +357,7 @@ impl Explainer<'_> {
         if !replaces(one) || self.write_count(value) != 1 {
             return None;
         }
+        let subject = Some(one);
         let mentioned = vec![one, other];
         let one = self.format_clause(one);
         let other = self.format_clause(other);
@@ -332,7 +366,7 @@ impl Explainer<'_> {
             "{one}, and {other}, but {value} was stored only once, so only one of them could \
              have replaced it"
         );
-        Some(Reasoning { anomaly: Some(Anomaly::LostUpdate), sentence, mentioned })
+        Some(Reasoning { subject, anomaly: Some(Anomaly::LostUpdate), sentence, mentioned })
     }
 
     /// Explains a value that was written only once, and observed after a compare-and-set had
@@ -366,7 +400,7 @@ impl Explainer<'_> {
             "{claim}, but {cas} had finished {gap} before that {verb} began, and {value} was \
              never written again"
         );
-        Some(Reasoning { anomaly, sentence, mentioned })
+        Some(Reasoning { subject: Some(observer), anomaly, sentence, mentioned })
     }
 
     /// Explains a value that was written only once, but observed both before and after another
@@ -392,6 +426,7 @@ impl Explainer<'_> {
             .find_map(|between| Some((between, saw_before(&between)?)))?;
 
         let anomaly = Some(self.classify_stale(last, between));
+        let subject = Some(last);
         let mentioned = vec![first, between, last];
         let last = self.format_clause(last);
         let between = self.format_noun(between);
@@ -401,7 +436,7 @@ impl Explainer<'_> {
             "{last}, but {between} had already followed {first}: {value} reappeared after being \
              overwritten, although it was written only once"
         );
-        Some(Reasoning { anomaly, sentence, mentioned })
+        Some(Reasoning { subject, anomaly, sentence, mentioned })
     }
 
     /// Explains two reads of different values, neither of which can have been written between them.
@@ -430,7 +465,12 @@ impl Explainer<'_> {
             self.format_noun(other)
         );
         let mentioned = vec![one, other, first, second];
-        Some(Reasoning { anomaly: Some(Anomaly::ConflictingReads), sentence, mentioned })
+        Some(Reasoning {
+            subject: Some(first),
+            anomaly: Some(Anomaly::ConflictingReads),
+            sentence,
+            mentioned,
+        })
     }
 
     /// Names the anomaly in which `observer` saw an older value than `witness` did.
@@ -547,6 +587,7 @@ impl Explainer<'_> {
 
         let mentioned = counterexample[(index + 1).saturating_sub(LISTED_MAX)..=index].to_vec();
         Some(Reasoning {
+            subject: Some(call),
             anomaly: self.classify_key_value(call, counterexample, &mut sentence),
             sentence,
             mentioned,
@@ -587,6 +628,7 @@ impl Explainer<'_> {
         };
 
         Reasoning {
+            subject: last,
             anomaly: last
                 .and_then(|last| self.classify_key_value(last, counterexample, &mut sentence)),
             sentence,

@@ -103,6 +103,19 @@ pub enum Verdict {
     },
 }
 
+/// A verdict, and the place in the history to which it sends the user.
+pub(crate) struct LocatedVerdict {
+    pub(crate) verdict: Verdict,
+    /// The call that a violation is mainly about, numbered like [`Explanation::culprits`].
+    pub(crate) subject: Option<usize>,
+}
+
+impl From<Verdict> for LocatedVerdict {
+    fn from(verdict: Verdict) -> Self {
+        Self { verdict, subject: None }
+    }
+}
+
 /// Proof that a history is linearizable: a valid order for each object.
 #[doc(alias = "linearization")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -196,27 +209,38 @@ pub fn check_operations<M: HistoryModel>(
     faults: &[FaultInterval],
     budget: &mut Budget,
 ) -> Result<Verdict, OpError> {
+    Ok(check_operations_and_locate(model, operations, clock, faults, budget)?.verdict)
+}
+
+pub(crate) fn check_operations_and_locate<M: HistoryModel>(
+    model: &mut M,
+    operations: &[Operation],
+    clock: Clock,
+    faults: &[FaultInterval],
+    budget: &mut Budget,
+) -> Result<LocatedVerdict, OpError> {
     let (calls, sources) = model.calls(operations)?;
     let node = |call: usize| {
         let operation = sources.get(call).and_then(|source| operations.get(*source));
         operation.and_then(Operation::node).map(ToOwned::to_owned)
     };
     let context = Context { clock, node: &node, faults };
-    let mut verdict = check_in(&calls, model, &context, budget);
-    match &mut verdict {
+    let mut located = dispatch::check_and_locate(&calls, model, &context, budget);
+
+    match &mut located.verdict {
         Verdict::Linearizable { witness } => {
             for call in witness.orders.iter_mut().flat_map(|order| &mut order.calls) {
                 *call = machine::to_u32(sources[*call as usize]);
             }
         }
         Verdict::Violation { explanation, .. } => {
-            for call in &mut explanation.culprits {
+            for call in explanation.culprits.iter_mut().chain(&mut located.subject) {
                 *call = operations[sources[*call]].index;
             }
         }
         Verdict::Unknown { .. } => {}
     }
-    Ok(verdict)
+    Ok(located)
 }
 
 impl From<Verdict> for crate::Verdict {

@@ -7,18 +7,18 @@
 use std::time::Instant;
 
 use super::{
-    CheckArgs, FileResult, HistorySource, LINE_ORDER_NOTE, primary_culprit, skipped_notes,
-    substitute_names, unsupported,
+    CheckArgs, FileResult, HistorySource, LINE_ORDER_NOTE, skipped_notes, substitute_names,
+    unsupported,
 };
+use crate::Verdict;
 use crate::command::evidence::Evidence;
 use crate::command::hints::{append, outcome_hint};
-use crate::command::offline::CheckResults;
 use crate::history::Clock;
 use crate::history::stream::{StreamSource, StreamedHistory, each_with_hints};
 use crate::page::Page;
 use crate::plural::counted;
 use crate::report::{Check, Report};
-use crate::transactions::{Judgement, Level, Transactions, Workload};
+use crate::transactions::{Anomaly, Judgement, Level, Transactions, Workload};
 
 impl CheckArgs {
     /// Streams a history of transactions, and checks it at the requested consistency level.
@@ -70,8 +70,9 @@ impl CheckArgs {
             transactions.judge(level, clock);
         let verdict =
             if is_untimed { unsupported::untimed_verdict(verdict, level) } else { verdict };
-        let holds = holds.filter(|_| !matches!(verdict, crate::Verdict::Unknown { .. }));
+        let holds = holds.filter(|_| !matches!(verdict, Verdict::Unknown { .. }));
 
+        let culprit = primary_culprit(&verdict, &anomalies);
         let level_name = |level: Option<Level>| level.map(|level| level.name());
         let anomalies: Vec<String> = anomalies.iter().map(ToString::to_string).collect();
         let details = serde_json::json!({
@@ -98,10 +99,7 @@ impl CheckArgs {
         notes.extend(self.unused_options(clock, hints));
         notes.extend(is_untimed.then(|| unsupported::UNTIMED_NOTE.to_owned()));
 
-        let results = CheckResults { checks: vec![check], ..CheckResults::default() };
-        let culprit = primary_culprit(&results);
-        let mut report =
-            Report { subject: name, checks: results.checks, notes, ..Report::default() };
+        let mut report = Report { subject: name, checks: vec![check], notes, ..Report::default() };
         evidence.add_to(&mut report, self.require_evidence);
 
         // Only the page and annotations need the events, which means reading the input again.
@@ -117,5 +115,16 @@ impl CheckArgs {
         }
 
         Ok(FileResult { report: Report { took: Some(started.elapsed()), ..report }, page, line })
+    }
+}
+
+/// Returns the event position for a CI annotation: the last transaction of a cycle, or the first
+/// transaction if the history has an anomaly that needs no cycle.
+fn primary_culprit(verdict: &Verdict, anomalies: &[Anomaly]) -> Option<usize> {
+    let Verdict::Invalid { explanation } = verdict else { return None };
+    if anomalies.iter().any(|anomaly| matches!(anomaly, Anomaly::Fault(_))) {
+        explanation.culprits.first().copied()
+    } else {
+        explanation.culprits.last().copied()
     }
 }

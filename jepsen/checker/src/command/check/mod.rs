@@ -29,7 +29,7 @@ use crate::report::{self, Check, Exit, Report};
 use crate::stats::Stats;
 use crate::terminal::ColorChoice;
 use crate::transactions;
-use crate::{Explanation, OpError, Verdict};
+use crate::{OpError, Verdict};
 use anyhow::Context;
 use clap::{Args, ValueEnum};
 
@@ -490,8 +490,7 @@ impl CheckArgs {
                     .check_operations(history.keyed, *clock, operations, &[], &history.others)
                     .map_err(|OpError { index, reason }| history.error_at(index, reason))?;
                 substitute_all_names(&mut results, &history.names);
-                let line =
-                    primary_culprit(&results).map_or(0, |index| history.error_at(index, "").line);
+                let line = results.culprit.map_or(0, |index| history.error_at(index, "").line);
                 let mut report = self.build_report(
                     &history.name,
                     *clock,
@@ -523,7 +522,7 @@ impl CheckArgs {
                     )
                     .map_err(|OpError { index, reason }| history.error_at(index, reason))?;
                 substitute_all_names(&mut results, &history.names);
-                let line = primary_culprit(&results).map_or(0, |index| history.line(index));
+                let line = results.culprit.map_or(0, |index| history.line(index));
                 let order = results.linearization.take();
                 let mut report = self.build_report(
                     &history.name,
@@ -641,21 +640,6 @@ fn substitute_names(check: &mut Check, names: &ProcessNames) {
         Verdict::Unknown { why } => substitute(why),
         Verdict::Valid { .. } => {}
     }
-}
-
-/// Returns the event position of the first operation that the explanation mentions, or else of the
-/// last conflicting operation.
-fn primary_culprit(results: &CheckResults) -> Option<usize> {
-    results.checks.iter().find_map(|check| match &check.verdict {
-        Verdict::Invalid { explanation: Explanation { sentence, operations, culprits, .. } } => {
-            let mentioned = operations.iter().zip(culprits).filter_map(|(operation, culprit)| {
-                let subject = operation.split("), during ").next()?.trim_end_matches(')');
-                Some((sentence.find(subject)?, *culprit))
-            });
-            mentioned.min().map(|(_, culprit)| culprit).or_else(|| culprits.last().copied())
-        }
-        Verdict::Valid { .. } | Verdict::Unknown { .. } => None,
-    })
 }
 
 fn parse_edn(text: &str) -> Result<Value, String> {

@@ -15,7 +15,7 @@ use crate::linearizable::erased::CallSpan;
 use crate::linearizable::machine::{collect_map, to_u32};
 use crate::linearizable::object::{Contradiction, NEVER, Piece};
 use crate::linearizable::zones::buffers::ZoneBuffers;
-use crate::linearizable::{Anomaly, Method, Verdict, general};
+use crate::linearizable::{Anomaly, LocatedVerdict, Method, general};
 use crate::time_format::moment;
 
 /// The step limit for checking one prefix is this base plus an allowance per call.
@@ -65,7 +65,7 @@ impl HistoryChecker<'_> {
         method: Method,
         mut unverified: Vec<usize>,
         budget: &Budget,
-    ) -> Verdict {
+    ) -> LocatedVerdict {
         let whole = self.subhistory(object);
         let mut search = EarliestSearch {
             checker: self,

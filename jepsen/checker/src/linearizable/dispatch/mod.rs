@@ -19,8 +19,8 @@ use super::partition::{self, Partitions};
 use super::register_op::RegisterOp;
 use super::zones::buffers::ZoneBuffers;
 use super::{
-    Method, Order, Verdict, Witness, failure_point, general, key_value, log_order, register,
-    shrink, ties,
+    LocatedVerdict, Method, Order, Verdict, Witness, failure_point, general, key_value, log_order,
+    register, shrink, ties,
 };
 use crate::budget::{Budget, Exhausted};
 use crate::call::Call;
@@ -50,11 +50,20 @@ pub fn check_in<M: Model>(
     context: &Context<'_>,
     budget: &mut Budget,
 ) -> Verdict {
+    check_and_locate(calls, model, context, budget).verdict
+}
+
+pub(super) fn check_and_locate<M: Model>(
+    calls: &[Call<M::Input, M::Output>],
+    model: &M,
+    context: &Context<'_>,
+    budget: &mut Budget,
+) -> LocatedVerdict {
     match TypedHistory::new(calls, model) {
         Ok((typed, partitions)) => {
             HistoryChecker { history: &typed, context, partitions }.check(budget)
         }
-        Err(why) => Verdict::Unknown { why },
+        Err(why) => Verdict::Unknown { why }.into(),
     }
 }
 
@@ -117,11 +126,11 @@ struct Subhistory {
 }
 
 impl HistoryChecker<'_> {
-    fn check(&self, budget: &mut Budget) -> Verdict {
+    fn check(&self, budget: &mut Budget) -> LocatedVerdict {
         let objects: Vec<usize> = self.partitions.objects().collect();
         if objects.is_empty() {
             let why = "the history has no operations to check".to_owned();
-            return Verdict::Unknown { why };
+            return Verdict::Unknown { why }.into();
         }
 
         let ops = partition::register_ops(self.history, &self.partitions);
@@ -184,9 +193,10 @@ impl HistoryChecker<'_> {
         }
 
         if let Some(why) = undecided {
-            return Verdict::Unknown { why };
+            return Verdict::Unknown { why }.into();
         }
-        Verdict::Linearizable { witness: Witness { orders: found.into_iter().flatten().collect() } }
+        let witness = Witness { orders: found.into_iter().flatten().collect() };
+        Verdict::Linearizable { witness }.into()
     }
 
     /// Returns the object's log order if it is a valid linearization.
@@ -389,7 +399,7 @@ impl HistoryChecker<'_> {
         found: &Counterexample,
         method: Method,
         budget: &Budget,
-    ) -> Verdict {
+    ) -> LocatedVerdict {
         let Counterexample { calls: counterexample, argument } = found;
         let call_indexes = self.partitions.calls_of(object);
         let failure_point = &|| {
@@ -406,7 +416,7 @@ impl HistoryChecker<'_> {
             failure_point,
         };
         let key = self.history.format_key(object);
-        Verdict::Violation { explanation: explainer.explain(key), method }
+        explainer.explain(key, method)
     }
 
     fn explain_unknown(&self, object: usize, why: Exhausted) -> String {
