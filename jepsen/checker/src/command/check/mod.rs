@@ -475,84 +475,63 @@ impl CheckArgs {
         if let Some(workload) = self.model.transaction_workload() {
             return self.check_transactions(source, workload);
         }
+
         let started = Instant::now();
-        let time_field = self.time_field.clone().unwrap_or_default();
-        let has_versions = self.model == ModelName::VersionedKv;
-        // Only the page and version fields need the events.
-        let (report, page, line) = match &self.html {
-            None if !has_versions => {
-                let mut history = source.operations(self.format.into(), &time_field)?;
-                history.operations.iter_mut().for_each(lowercase_name);
-                let times = self.time_source(&history.name, history.clock, history.hints);
-                let scale = times.rescale(&mut history.operations)?;
-                let Operations { clock, operations, .. } = &history;
-                let mut results = self
-                    .check_operations(history.keyed, *clock, operations, &[], &history.others)
-                    .map_err(|OpError { index, reason }| history.error_at(index, reason))?;
-                substitute_all_names(&mut results, &history.names);
-                let line = results.culprit.map_or(0, |index| history.error_at(index, "").line);
-                let mut report = self.build_report(
-                    &history.name,
-                    *clock,
-                    operations,
-                    (&history.skipped, &history.others),
-                    results,
-                );
-                report.notes.splice(0..0, notation_notes(history.hints, &scale));
-                report.notes.extend(self.unused_options(*clock, history.hints));
-                (report, None, line)
+        let (mut paired, mut history) = self.load(source)?;
+        let times = self.time_source(&paired.name, paired.clock, paired.hints);
+        let scale = times.rescale(&mut paired.operations)?;
+        let events = history.as_mut().map_or(&mut [][..], |history| &mut history.events);
+        scale.convert_events(events);
+
+        let mut results = self
+            .check_operations(&paired, events)
+            .map_err(|OpError { index, reason }| paired.error_at(index, reason))?;
+        substitute_all_names(&mut results, &paired.names);
+        let line = results.culprit.map_or(0, |index| paired.error_at(index, "").line);
+        let order = results.linearization.take();
+
+        let mut report = self.build_report(&paired, results);
+        report.notes.splice(0..0, notation_notes(paired.hints, &scale));
+        report.notes.extend(self.unused_options(paired.clock, paired.hints));
+        let page = match history {
+            Some(history) if self.html.is_some() => {
+                let page = Page::of(&report, &history.events, paired.clock, &paired.operations);
+                Some(Page { order, ..page }.html_of(&history, &[]))
             }
-            _ => {
-                let mut history = source.history(self.format.into(), &time_field)?;
-                let (clock, mut operations) = history.operations()?;
-                operations.iter_mut().for_each(lowercase_name);
-                if has_versions {
-                    versions::attach(&mut history, &mut operations)?;
-                }
-                let times = self.time_source(&history.name, clock, history.hints);
-                let scale = times.rescale(&mut operations)?;
-                scale.convert_events(&mut history.events);
-                let mut results = self
-                    .check_operations(
-                        history.keyed,
-                        clock,
-                        &operations,
-                        &history.events,
-                        &history.others,
-                    )
-                    .map_err(|OpError { index, reason }| history.error_at(index, reason))?;
-                substitute_all_names(&mut results, &history.names);
-                let line = results.culprit.map_or(0, |index| history.line(index));
-                let order = results.linearization.take();
-                let mut report = self.build_report(
-                    &history.name,
-                    clock,
-                    &operations,
-                    (&history.skipped, &history.others),
-                    results,
-                );
-                report.notes.splice(0..0, notation_notes(history.hints, &scale));
-                report.notes.extend(self.unused_options(clock, history.hints));
-                let page = self.html.is_some().then(|| {
-                    let page = Page::of(&report, &history.events, clock, &operations);
-                    Page { order, ..page }.html_of(&history, &[])
-                });
-                (report, page, line)
-            }
+            _ => None,
         };
         Ok(FileResult { report: Report { took: Some(started.elapsed()), ..report }, page, line })
     }
 
+    /// Reads the operations. The events are kept only if the page or the version fields need them.
+    fn load(&self, source: &HistorySource<'_>) -> anyhow::Result<(Operations, Option<History>)> {
+        let time_field = self.time_field.clone().unwrap_or_default();
+        let has_versions = self.model == ModelName::VersionedKv;
+        if self.html.is_none() && !has_versions {
+            let mut paired = source.operations(self.format.into(), &time_field)?;
+            paired.operations.iter_mut().for_each(lowercase_name);
+            return Ok((paired, None));
+        }
+
+        let mut history = source.history(self.format.into(), &time_field)?;
+        let (clock, mut operations) = history.operations()?;
+        operations.iter_mut().for_each(lowercase_name);
+        if has_versions {
+            versions::attach(&mut history, &mut operations)?;
+        }
+        Ok((Operations::from_paired(&history, clock, operations), Some(history)))
+    }
+
     fn check_operations(
         &self,
-        keyed: bool,
-        clock: Clock,
-        operations: &[Operation],
+        paired: &Operations,
         events: &[Event],
-        unknown_fields: &[SmolStr],
     ) -> Result<CheckResults, OpError> {
+        let Operations { operations, others: unknown_fields, .. } = paired;
+        let clock = paired.clock;
         unsupported::check_supported(clock, operations)?;
-        let model = self.model_config(keyed);
+
+        let model = self.model_config(paired.keyed);
         let mut results = OfflineCheck {
             model: model.clone(),
             clock,
@@ -593,14 +572,9 @@ impl CheckArgs {
         Budget::new(Duration::from_secs(self.timeout), bytes)
     }
 
-    fn build_report(
-        &self,
-        name: &str,
-        clock: Clock,
-        operations: &[Operation],
-        (skipped, unknown_fields): (&Skipped, &[SmolStr]),
-        results: CheckResults,
-    ) -> Report {
+    fn build_report(&self, paired: &Operations, results: CheckResults) -> Report {
+        let Operations { name, operations, skipped, others: unknown_fields, .. } = paired;
+        let clock = paired.clock;
         let mut notes = skipped_notes(skipped, unknown_fields);
         notes.extend(versions::skipped_note(self.model, unknown_fields));
         notes.extend(ignored_reads_note(operations));
@@ -611,6 +585,7 @@ impl CheckArgs {
             notes.extend(results.methods);
             notes.extend(results.explain_lines);
         }
+
         let mut report = Report {
             subject: name.to_owned(),
             checks: results.checks,

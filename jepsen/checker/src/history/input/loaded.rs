@@ -134,6 +134,22 @@ impl History {
 }
 
 impl Operations {
+    /// Combines `operations` with the metadata of the `history` from which they were paired.
+    #[cfg(feature = "cli")]
+    pub(crate) fn from_paired(history: &History, clock: Clock, operations: Vec<Operation>) -> Self {
+        Self {
+            name: history.name.clone(),
+            clock,
+            operations,
+            skipped: history.skipped,
+            keyed: history.keyed,
+            names: history.names.clone(),
+            others: history.others.clone(),
+            lines: history.lines.clone(),
+            hints: history.hints,
+        }
+    }
+
     /// Creates an error that points to the line of the event at `position`.
     pub fn error_at(&self, position: usize, reason: impl Into<String>) -> InputError {
         let line = self.lines.line(position);
