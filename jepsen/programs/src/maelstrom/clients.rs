@@ -121,7 +121,7 @@ impl MaelstromTest<'_> {
         } else {
             let invalid_reply = |reason: String| {
                 let body = Json::Object(message.body.clone());
-                Abort::NodeFailed(format!(
+                Abort::node_failed(format!(
                     "{} replied to {} with {body}: {reason}",
                     message.src, request.f
                 ))

@@ -67,12 +67,26 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 enum Abort {
     /// A node failed to start, exited or violated the protocol. The verdict is invalid.
-    NodeFailed(String),
+    NodeFailed(NodeFailure),
     /// A node is incompatible with simulated time. The verdict is unknown.
     SimulatedTimeViolated(String),
     /// A node never wrote any output. There is no verdict, because the host may be overloaded.
-    NoOutput(String),
+    NoOutput(NodeFailure),
     Interrupted,
+}
+
+impl Abort {
+    /// A failure that needs no log to be understood.
+    fn node_failed(reason: String) -> Self {
+        Self::NodeFailed(NodeFailure { reason, log_tail: Vec::new() })
+    }
+}
+
+/// What a node did wrong, with the last lines that it wrote to stderr.
+#[derive(Debug)]
+struct NodeFailure {
+    reason: String,
+    log_tail: Vec<String>,
 }
 
 /// The state of a running Maelstrom test. Times are nanoseconds since it started.
@@ -340,7 +354,7 @@ impl MaelstromTest<'_> {
         }
 
         let message = Message::parse(line).map_err(|reason| {
-            Abort::NodeFailed(format!(
+            Abort::node_failed(format!(
                 "{name} wrote an invalid message to stdout ({reason}): `{excerpt}`. Write logs to \
                  stderr instead"
             ))
@@ -348,7 +362,7 @@ impl MaelstromTest<'_> {
 
         let dest = message.dest.as_str();
         if message.kind().is_empty() && !self.node_indexes.contains_key(dest) {
-            return Err(Abort::NodeFailed(format!(
+            return Err(Abort::node_failed(format!(
                 "{name} sent a message whose `body` has no `type` string: `{excerpt}`"
             )));
         }
@@ -356,7 +370,7 @@ impl MaelstromTest<'_> {
             && !Services::is_service(dest)
             && !dest.starts_with('c')
         {
-            return Err(Abort::NodeFailed(format!(
+            return Err(Abort::node_failed(format!(
                 "{name} sent a message to unknown node {dest}: `{excerpt}`"
             )));
         }
@@ -419,7 +433,7 @@ impl MaelstromTest<'_> {
     }
 
     /// Waits up to a second for a node whose stdout has closed to exit, and describes the failure.
-    fn await_exit(&mut self, index: usize) -> String {
+    fn await_exit(&mut self, index: usize) -> NodeFailure {
         let node = &mut self.nodes[index];
         let started = Instant::now();
         let name = node.name.clone();
@@ -432,7 +446,7 @@ impl MaelstromTest<'_> {
                 None => std::thread::sleep(Duration::from_millis(1)),
             }
         };
-        format!("{name} {status}{}", self.log_tail(index))
+        self.with_log_tail(index, format!("{name} {status}"))
     }
 }
 

@@ -17,7 +17,7 @@ use sixbells_checker::report::{Check, Report};
 use sixbells_checker::stats::Stats;
 use sixbells_checker::{Explanation, Verdict};
 
-use super::{Abort, MaelstromTest};
+use super::{Abort, MaelstromTest, NodeFailure};
 use crate::message::{Message, to_history_value};
 use crate::nemesis::Fault;
 use crate::options::Options;
@@ -75,18 +75,16 @@ impl MaelstromTest<'_> {
         }
     }
 
-    /// Formats the tail of a node's log as a suffix for an error message.
-    pub(super) fn log_tail(&self, index: usize) -> String {
+    /// Adds the tail of a node's log to the reason for its failure.
+    pub(super) fn with_log_tail(&self, index: usize, mut reason: String) -> NodeFailure {
         let text = self.nodes[index].log_path().and_then(|log| fs::read_to_string(log).ok());
         let text = text.unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         let tail = &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..];
-        match tail.last() {
-            None => String::new(),
-            Some(last_line) => {
-                format!("; last line on stderr: {last_line}\n    {}", tail.join("\n    "))
-            }
+        if let Some(last_line) = tail.last() {
+            reason += &format!("; last line on stderr: {last_line}");
         }
+        NodeFailure { reason, log_tail: tail.iter().map(|line| (*line).to_owned()).collect() }
     }
 
     /// Builds the report and saves the artifacts. The history is only checked if `abort` is `None`.
@@ -114,17 +112,17 @@ impl MaelstromTest<'_> {
         let check =
             |name: &str, verdict| Check { name: name.to_owned(), verdict, details: Json::Null };
         match abort {
-            Some(Abort::NodeFailed(reason)) => {
-                let (sentence, lines) = reason.split_once('\n').unwrap_or((&reason, ""));
-                let operations = lines.lines().map(|line| line.trim().to_owned()).collect();
-                let sentence = sentence.to_owned();
+            Some(Abort::NodeFailed(NodeFailure { reason: sentence, log_tail })) => {
+                let operations = log_tail.iter().map(|line| line.trim().to_owned()).collect();
                 let explanation = Explanation { sentence, operations, ..Explanation::default() };
                 report.checks.push(check("programs", Verdict::Invalid { explanation }));
             }
             Some(Abort::SimulatedTimeViolated(why)) => {
                 report.checks.push(check("time", Verdict::Unknown { why }));
             }
-            Some(Abort::NoOutput(reason)) => report.failures.push(reason.replace("\n    ", "; ")),
+            Some(Abort::NoOutput(NodeFailure { reason, log_tail })) => {
+                report.failures.push([vec![reason], log_tail].concat().join("; "));
+            }
             Some(Abort::Interrupted) => report.failures.push("the test was interrupted".to_owned()),
             None => {
                 let history = History { operations: &operations, clock, quiesced_at };

@@ -5,7 +5,7 @@
 
 use serde_json::json;
 
-use super::{Abort, MaelstromTest, REPLY_TIMEOUT_SECS, SETUP_CLIENT};
+use super::{Abort, MaelstromTest, NodeFailure, REPLY_TIMEOUT_SECS, SETUP_CLIENT};
 use crate::message::{Body, Message, body};
 use crate::time::secs_to_nanos;
 use crate::workload::WorkloadKind;
@@ -45,7 +45,7 @@ impl MaelstromTest<'_> {
 
     /// Spawns a node and sends `init`. The node becomes ready when it replies.
     pub(super) fn start_node(&mut self, node_index: usize) -> Result<(), Abort> {
-        self.nodes[node_index].start().map_err(Abort::NodeFailed)?;
+        self.nodes[node_index].start().map_err(Abort::node_failed)?;
         let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
         let fields = json!({ "node_id": names[node_index], "node_ids": names });
         self.send_setup_request(node_index, "init", fields);
@@ -86,7 +86,7 @@ impl MaelstromTest<'_> {
         };
         if message.kind() != format!("{kind}_ok") {
             let reply = serde_json::Value::Object(message.body.clone());
-            return Err(Abort::NodeFailed(format!(
+            return Err(Abort::node_failed(format!(
                 "{} replied to `{kind}` with {reply}",
                 message.src
             )));
@@ -126,7 +126,7 @@ impl MaelstromTest<'_> {
     fn describe_setup_timeout(
         &self,
         &SetupRequest { node_index, kind, is_extended, .. }: &SetupRequest,
-    ) -> String {
+    ) -> NodeFailure {
         let waited = if is_extended { STARTUP_TIMEOUT_SECS } else { REPLY_TIMEOUT_SECS };
         let node = &self.nodes[node_index];
         let reply =
@@ -142,10 +142,7 @@ impl MaelstromTest<'_> {
                 "it wrote nothing, so check that it flushes stdout after each line".to_owned()
             }
         };
-        format!(
-            "{} did not reply to `{kind}` within {waited} s; {hint}{}",
-            node.name,
-            self.log_tail(node_index)
-        )
+        let reason = format!("{} did not reply to `{kind}` within {waited} s; {hint}", node.name);
+        self.with_log_tail(node_index, reason)
     }
 }
