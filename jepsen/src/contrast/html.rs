@@ -25,28 +25,11 @@ pub(super) fn banner(finding: &Finding) -> String {
     format!("<p class='verdict {class}'>{}</p>\n", escape(&capitalize(&finding.to_string())))
 }
 
-/// A table in which the first cell of each row is its label.
-pub(super) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
-    let mut out = "<div class='panel'><table>\n<tr>".to_owned();
-    for cell in header {
-        out += &format!("<th>{}</th>", escape(cell));
-    }
-    out += "</tr>\n";
-    for (label, cells) in rows.iter().filter_map(|row| row.split_first()) {
-        out += &format!("<tr><th scope='row'>{}</th>", escape(label));
-        for cell in cells {
-            out += &format!("<td>{}</td>", escape(cell));
-        }
-        out += "</tr>\n";
-    }
-    out + "</table></div>\n"
-}
-
-/// A figure's legend, from pairs of CSS class and label.
-pub(super) fn legend(entries: &[(&str, &str)]) -> String {
-    let mut out = "<figcaption>".to_owned();
-    for (class, label) in entries {
+/// A chart with its legend, which consists of pairs of CSS class and label.
+pub(super) fn figure(svg: &str, legend: &[(&str, &str)]) -> String {
+    let mut out = format!("<figure class='panel'>{svg}<figcaption>");
+    for (class, label) in legend {
         out += &format!("<span><i class='{class}'></i>{}</span>", escape(label));
     }
-    out + "</figcaption>"
+    out + "</figcaption></figure>\n"
 }

@@ -12,7 +12,9 @@
 //! have converged.
 
 mod describe;
+mod grid;
 mod html;
+mod measure;
 mod mode_result;
 pub mod page;
 pub mod processes;
@@ -23,7 +25,7 @@ use std::{fmt, time::Duration};
 
 use sixbells::{Config, Mode};
 
-pub use self::mode_result::{ClientStats, Side};
+pub use self::{measure::ClientStats, mode_result::Side};
 use crate::{
     checker::Verdict,
     report::Exit,

@@ -11,10 +11,10 @@ use std::{
 use sixbells::Mode;
 use sixbells_checker::faults::FaultInterval;
 
+use super::measure::{ClientStats, check_budget, nanoseconds};
 use crate::{
     checker::{
         Verdict,
-        budget::Budget,
         eventual::{
             Guarantees, Reordering, Revocation, Staleness, Visibility, analysis, guarantees,
             reorderings, revocations, staleness,
@@ -33,10 +33,6 @@ use crate::{
     trial,
 };
 
-/// The time and memory limits of the linearizability search.
-pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
-pub(super) const CHECK_BYTES_MAX: usize = 512 << 20;
-
 /// One client request, successful or not.
 #[derive(Clone, Copy, Debug)]
 pub struct Attempt {
@@ -50,19 +46,6 @@ pub struct Attempt {
     pub end: OpOutcome,
     /// Its operation's number.
     pub number: u64,
-}
-
-/// Availability and latency over a period.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct ClientStats {
-    /// The number of requests.
-    pub attempts: usize,
-    /// How many of them succeeded.
-    pub succeeded: usize,
-    /// The median latency of the successful requests.
-    pub p50: Duration,
-    /// Their 99th-percentile latency.
-    pub p99: Duration,
 }
 
 /// The checked results of a run in one mode.
@@ -101,10 +84,6 @@ pub struct Side {
     pub order: Vec<u64>,
     /// The node that accepted each command, by command number.
     pub accepted: BTreeMap<u64, Host>,
-}
-
-pub(super) fn nanoseconds(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
 impl Side {
@@ -220,7 +199,7 @@ impl Side {
         order: Vec<u64>,
         promises: Result<(), String>,
     ) -> Self {
-        let mut budget = Budget::new(CHECK_TIMEOUT, CHECK_BYTES_MAX);
+        let mut budget = check_budget();
         let linearizable =
             replay::check(&operations, &order, Clock::Nanoseconds, &mut budget).verdict;
         Self {
@@ -297,34 +276,12 @@ impl ClientStats {
             ok.filter_map(|a| Some(Duration::from_nanos(a.ended?.saturating_sub(a.invoked))));
         Self::new(attempts.len(), latencies.collect())
     }
-
-    /// Summarizes `attempts` requests, given the latencies of those that succeeded.
-    pub(super) fn new(attempts: usize, mut latencies: Vec<Duration>) -> Self {
-        latencies.sort_unstable();
-        Self {
-            attempts,
-            succeeded: latencies.len(),
-            p50: percentile(&latencies, 50),
-            p99: percentile(&latencies, 99),
-        }
-    }
-
-    /// The percentage of requests that succeeded, or 100 if there were none.
-    pub fn available(&self) -> usize {
-        (self.succeeded * 100).checked_div(self.attempts).unwrap_or(100)
-    }
 }
 
 /// Whether a trial's check concerns responses. Eventual mode may fail those checks, so the contrast
 /// evaluates them separately.
 fn checks_responses(check: &str) -> bool {
     check == analysis::REVOCATION || check.starts_with("linearizable")
-}
-
-/// The nearest-rank percentile, or zero if `sorted` is empty.
-pub(super) fn percentile(sorted: &[Duration], percent: usize) -> Duration {
-    let index = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
-    sorted.get(index).copied().unwrap_or_default()
 }
 
 fn attempt(entry: &Entry<Workbench>) -> Attempt {

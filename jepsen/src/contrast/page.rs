@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     Contrast, Side,
     describe::{self, capitalize},
-    html::{self, banner, document, legend},
+    grid::Grid,
+    html::{banner, document, figure},
     mode_result::Attempt,
     table,
 };
@@ -27,7 +28,7 @@ const SLOW_MS: u64 = 500;
 pub fn html(contrast: &Contrast, replay: &str) -> String {
     let mut body = banner(&contrast.outcome());
     body += &format!("<p>In eventual mode, {}.</p>\n", escape(&contrast.example()));
-    body += &html::table(&["", "strong", "eventual"], &table::cells(table::rows(contrast)));
+    body += &Grid::by_mode("", table::rows(contrast)).html();
     for note in contrast.notes() {
         body += &format!("<p class='muted'>{}</p>\n", code_spans(note));
     }
@@ -37,7 +38,7 @@ pub fn html(contrast: &Contrast, replay: &str) -> String {
     body += "<h2>Successful requests during each fault</h2>\n<p>Eventual mode has no leader, so \
              faults aimed at the leader hit its first running node. Session clients are \
              excluded.</p>\n";
-    body += &html::table(&["fault", "strong", "eventual"], &table::cells(table::faults(contrast)));
+    body += &Grid::by_mode("fault", table::faults(contrast)).html();
     body += &replication_lag(contrast);
     body += &staleness(contrast);
     body += &revocations(&contrast.eventual);
@@ -99,17 +100,18 @@ fn timeline(side: &Side) -> String {
         svg.text("middle muted", x(time), height + 16.0, &format!("{:.1} s", time as f64 / 1e9));
     }
 
-    let legend = legend(&[
+    let slow = format!("succeeded after more than {SLOW_MS} ms");
+    let legend = [
         ("ok", "succeeded"),
-        ("slow", &format!("succeeded after more than {SLOW_MS} ms")),
+        ("slow", &slow),
         ("revoked", "acknowledged, then revoked"),
         ("stale", "stale read"),
         ("failed", "failed"),
         ("unknown", "outcome unknown"),
         ("band", "fault"),
-    ]);
+    ];
     let svg = svg.finish(WIDTH, height + 20.0, "Each client's requests over time");
-    format!("<figure class='panel'>{svg}{legend}</figure>\n")
+    figure(&svg, &legend)
 }
 
 /// The CSS class for a request's outcome. Clients retry, so an outage often ends in a slow success.
@@ -149,11 +151,11 @@ fn replication_lag(contrast: &Contrast) -> String {
         svg.path(&format!("curve {}", side.mode), &path);
     }
 
+    let svg = svg.finish(WIDTH, HEIGHT + 20.0, "Replication lag in both modes");
     format!(
         "<h2>Replication lag</h2>\n<p>The share of writes that another node has not applied yet, by \
-         time since their acknowledgement.</p>\n<figure class='panel'>{}{}</figure>\n",
-        svg.finish(WIDTH, HEIGHT + 20.0, "Replication lag in both modes"),
-        legend(&[("strong", "strong"), ("eventual", "eventual")])
+         time since their acknowledgement.</p>\n{}",
+        figure(&svg, &[("strong", "strong"), ("eventual", "eventual")])
     )
 }
 
@@ -169,9 +171,9 @@ fn staleness(contrast: &Contrast) -> String {
             let found = curve.iter().find(|(at, _)| *at == age);
             found.map_or("-".to_owned(), |(_, share)| format!("{:.1}%", share * 100.0))
         };
-        rows.push(vec![format!("from {age} ms"), share(&strong), share(&eventual)]);
+        rows.push((format!("from {age} ms"), [share(&strong), share(&eventual)]));
     }
-    let table = html::table(&["age of the latest write", "strong", "eventual"], &rows);
+    let table = Grid::by_mode("age of the latest write", rows).html();
     format!("<h2>Reads that missed the latest write</h2>\n{table}")
 }
 

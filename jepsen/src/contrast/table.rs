@@ -1,20 +1,17 @@
 //! Formats the results of a [`Contrast`] as a table with one column per mode.
 
-use std::time::Duration;
-
 use sixbells::Mode;
 use sixbells_checker::faults::FaultInterval;
 
-use super::{ClientStats, Contrast, Side, mode_result::percentile};
+use super::{
+    Contrast, Side,
+    grid::Grid,
+    measure::{format_duration, percentile},
+};
 use crate::{checker::Verdict, sim::OpOutcome, workload::Workload};
 
 /// A label, and its value in strong and in eventual mode.
 pub type Row = (String, [String; 2]);
-
-fn format_duration(time: Duration) -> String {
-    let ms = time.as_secs_f64() * 1e3;
-    if ms < 10.0 { format!("{ms:.1} ms") } else { format!("{ms:.0} ms") }
-}
 
 /// The rows that apply to the workload.
 pub fn rows(contrast: &Contrast) -> Vec<Row> {
@@ -28,7 +25,9 @@ pub fn rows(contrast: &Contrast) -> Vec<Row> {
     // A session client waits for its node to catch up, so its latency is reported separately.
     let plan = contrast.setting.plan(Mode::Eventual);
     let during_faults = |side: &Side, sessions: bool| {
-        latency(&side.stats_where(|attempt| attempt.is_from_session_client(&plan) == sessions).0)
+        side.stats_where(|attempt| attempt.is_from_session_client(&plan) == sessions)
+            .0
+            .format_latency()
     };
 
     let mut rows = vec![
@@ -45,9 +44,9 @@ pub fn rows(contrast: &Contrast) -> Vec<Row> {
             };
             format!("{} / {}", count(OpOutcome::Fail), count(OpOutcome::Info))
         }),
-        row("succeeded without faults", &|side| format_availability(&side.bills().1)),
-        row("succeeded during faults", &|side| format_availability(&side.bills().0)),
-        row("p50 / p99 without faults", &|side| latency(&side.bills().1)),
+        row("succeeded without faults", &|side| side.bills().1.format_availability()),
+        row("succeeded during faults", &|side| side.bills().0.format_availability()),
+        row("p50 / p99 without faults", &|side| side.bills().1.format_latency()),
         row("p50 / p99 during faults, plain clients", &|side| during_faults(side, false)),
         row("p50 / p99 during faults, session clients", &|side| during_faults(side, true)),
         row("responses revoked in the whole run", &|side| {
@@ -108,9 +107,9 @@ pub fn faults(contrast: &Contrast) -> Vec<Row> {
         let (stats, _) =
             side.stats_where(|a| period.contains(&a.invoked) && !a.is_from_session_client(&plan));
         if stats.succeeded == 0 {
-            return format_availability(&stats);
+            return stats.format_availability();
         }
-        format!("{}, p99 {}", format_availability(&stats), format_duration(stats.p99))
+        format!("{}, p99 {}", stats.format_availability(), format_duration(stats.p99))
     };
 
     let mut unmatched: Vec<&FaultInterval> = eventual.bands.iter().collect();
@@ -156,40 +155,7 @@ fn guarantees(side: &Side) -> String {
     .to_owned()
 }
 
-fn format_availability(stats: &ClientStats) -> String {
-    format!("{} of {}", stats.succeeded, stats.attempts)
-}
-
-pub(super) fn latency(stats: &ClientStats) -> String {
-    if stats.succeeded == 0 {
-        return "-".to_owned();
-    }
-    format!("{} / {}", format_duration(stats.p50), format_duration(stats.p99))
-}
-
-/// Flattens each row into its cells.
-pub(super) fn cells(rows: Vec<Row>) -> Vec<Vec<String>> {
-    rows.into_iter().map(|(label, [strong, eventual])| vec![label, strong, eventual]).collect()
-}
-
-/// Lays out rows of equal length in left-aligned columns.
-pub(super) fn align(rows: &[Vec<String>]) -> String {
-    let mut out = String::new();
-    for row in rows {
-        let mut line = String::new();
-        for (column, cell) in row.iter().enumerate() {
-            let width = rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
-            line += &format!("{cell:<width$}  ");
-        }
-        out += line.trim_end();
-        out.push('\n');
-    }
-    out
-}
-
 /// The table as plain text.
 pub fn text(contrast: &Contrast) -> String {
-    let mut table = vec![["", "strong", "eventual"].map(str::to_owned).to_vec()];
-    table.extend(cells(rows(contrast)));
-    align(&table)
+    Grid::by_mode("", rows(contrast)).text()
 }

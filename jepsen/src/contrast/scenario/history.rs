@@ -12,8 +12,8 @@ use super::{
     recording::{Action, Partition, Reply, Request},
 };
 use crate::{
-    checker::{Verdict, budget::Budget, linearizable::check_operations},
-    contrast::mode_result::{CHECK_BYTES_MAX, CHECK_TIMEOUT, nanoseconds},
+    checker::{Verdict, linearizable::check_operations},
+    contrast::measure::{check_budget, nanoseconds},
     faults,
     history::{Clock, Details, Event, EventType, Operation, Process, Value, pairing},
     model::HistoryModel,
@@ -66,7 +66,7 @@ impl History {
     pub(super) fn check(&self, mut model: impl HistoryModel) -> Verdict {
         let clock = Clock::Nanoseconds;
         let bands = faults::bands(&self.events, clock);
-        let mut budget = Budget::new(CHECK_TIMEOUT, CHECK_BYTES_MAX);
+        let mut budget = check_budget();
         match check_operations(&mut model, &self.operations, clock, &bands, &mut budget) {
             Ok(verdict) => verdict.into(),
             Err(error) => Verdict::Unknown { why: error.to_string() },

@@ -11,7 +11,7 @@ use crate::{
     checker::Verdict,
     contrast::{
         Finding,
-        html::{banner, document, legend, table},
+        html::{banner, document, figure},
     },
     page::escape,
 };
@@ -25,14 +25,14 @@ pub(super) fn html(comparison: &Comparison, replay: &str) -> String {
     }
     body += &format!("<div class='cards'>{}</div>\n", comparison.modes().map(card).concat());
 
-    let legend = legend(&[
+    let legend = [
         ("ok", "read served"),
         ("slow", "served after a wait"),
         ("stale", "served a stale balance"),
         ("failed", "read failed"),
         ("state diverged", "state differs from the majority's"),
-    ]);
-    body += &format!("<figure class='panel'>{}{legend}</figure>\n", chart::svg(comparison));
+    ];
+    body += &figure(&chart::svg(comparison), &legend);
     body += &matrix(comparison);
 
     body += &format!(
@@ -44,12 +44,9 @@ pub(super) fn html(comparison: &Comparison, replay: &str) -> String {
         DEADLINE.as_secs(),
         text::STRADDLING_NOTE
     );
-    body += &table(
-        &["side and phase", "strong: served", "p50 / p99", "eventual: served", "p50 / p99"],
-        &text::service_rows(comparison),
-    );
+    body += &text::service_table(comparison, "side and phase").html();
     body += "<h2>Failures by kind</h2>\n";
-    body += &table(&["side", "strong", "eventual"], &text::failure_rows(comparison));
+    body += &text::failure_table(comparison, "side").html();
 
     body += "<h2>Check the histories yourself</h2>\n<p>Run <code>cargo jepsen check --model \
              cas-register</code> on <a href='strong.jsonl'>strong.jsonl</a> or \

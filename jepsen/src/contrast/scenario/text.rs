@@ -8,10 +8,7 @@ use super::{
 };
 use crate::{
     checker::Verdict,
-    contrast::{
-        describe::capitalize,
-        table::{align, latency},
-    },
+    contrast::{describe::capitalize, grid::Grid},
     terminal::{ColorChoice, Tone},
 };
 
@@ -28,16 +25,11 @@ pub(crate) fn report(comparison: &Comparison, color: ColorChoice) -> String {
             out += &format!("  {line}\n");
         }
     }
-    let header =
-        ["Reads + 2 withdrawals", "strong: served", "p50 / p99", "eventual: served", "p50 / p99"];
-    let mut service = vec![header.map(str::to_owned).to_vec()];
-    service.extend(service_rows(comparison));
-    let mut failures = vec![["Failures", "strong", "eventual"].map(str::to_owned).to_vec()];
-    failures.extend(failure_rows(comparison));
-    out += &format!("\n{}{STRADDLING_NOTE}\n", align(&service));
-    for table in [failures, matrix_rows(comparison)] {
-        out += &format!("\n{}", align(&table));
-    }
+
+    let service = service_table(comparison, "Reads + 2 withdrawals").text();
+    let failures = failure_table(comparison, "Failures").text();
+    let matrix = matrix_table(comparison).text();
+    out += &format!("\n{service}{STRADDLING_NOTE}\n\n{failures}\n{matrix}");
     let bound = STALENESS_BOUND.as_secs();
     out + &format!("The staleness bound is {bound} s. The page links to each counterexample.\n")
 }
@@ -131,48 +123,44 @@ fn summary_lines(analysis: &Analysis) -> [String; 4] {
 }
 
 /// One row per side and phase: its label, then availability and latency in each mode.
-pub(super) fn service_rows(comparison: &Comparison) -> Vec<Vec<String>> {
-    let mut rows = Vec::new();
+pub(super) fn service_table(comparison: &Comparison, title: &str) -> Grid {
+    let columns = ["strong: served", "p50 / p99", "eventual: served", "p50 / p99"];
+    let mut grid = Grid::new(title, &columns);
     for (group, side) in PartitionSide::ALL {
         for (phase, when) in Phase::ALL {
-            let mut row = vec![format!("{side}, {when}")];
-            for analysis in comparison.modes() {
+            let cells = comparison.modes().into_iter().flat_map(|analysis| {
                 let stats = analysis.client_stats(group, phase);
-                row.push(format!("{} of {}", stats.succeeded, stats.attempts));
-                row.push(latency(&stats));
-            }
-            rows.push(row);
+                [stats.format_availability(), stats.format_latency()]
+            });
+            grid.push(format!("{side}, {when}"), cells);
         }
     }
-    rows
+    grid
 }
 
 /// One row per side: its label, then the failures by kind in each mode.
-pub(super) fn failure_rows(comparison: &Comparison) -> Vec<Vec<String>> {
-    let row = |(group, side): (PartitionSide, &str)| {
-        let [strong, eventual] = comparison.modes().map(|analysis| {
+pub(super) fn failure_table(comparison: &Comparison, title: &str) -> Grid {
+    let rows = PartitionSide::ALL.map(|(group, side)| {
+        let cells = comparison.modes().map(|analysis| {
             let failures = analysis.failures(group);
             let kinds: Vec<_> =
                 failures.iter().map(|(kind, count)| format!("{kind}: {count}")).collect();
             if kinds.is_empty() { "none".to_owned() } else { kinds.join(", ") }
         });
-        vec![side.to_owned(), strong, eventual]
-    };
-    PartitionSide::ALL.map(row).into()
+        (side.to_owned(), cells)
+    });
+    Grid::by_mode(title, rows)
 }
 
-fn matrix_rows(comparison: &Comparison) -> Vec<Vec<String>> {
-    let mut header = vec!["Read method".to_owned()];
-    header.extend(Guarantee::ALL.map(|guarantee| guarantee.name().to_owned()));
-    let mut rows = vec![header];
+fn matrix_table(comparison: &Comparison) -> Grid {
+    let mut grid = Grid::new("Read method", &Guarantee::ALL.map(Guarantee::name));
     for analysis in comparison.modes() {
         for row in &analysis.matrix {
-            let mut cells = vec![format!("{} {}", analysis.recording.mode, row.method.name())];
-            for (guarantee, cell) in &row.cells {
-                cells.push(cell.label(guarantee.is_required_of(row.method)).to_owned());
-            }
-            rows.push(cells);
+            let cells = row.cells.iter().map(|(guarantee, cell)| {
+                cell.label(guarantee.is_required_of(row.method)).to_owned()
+            });
+            grid.push(format!("{} {}", analysis.recording.mode, row.method.name()), cells);
         }
     }
-    rows
+    grid
 }
