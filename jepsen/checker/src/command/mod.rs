@@ -19,6 +19,7 @@ mod generate;
 mod hints;
 mod kv;
 mod offline;
+mod refusals;
 mod stale_junit;
 mod versions;
 

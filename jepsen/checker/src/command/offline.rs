@@ -63,6 +63,10 @@ pub(super) enum ModelName {
 }
 
 impl ModelName {
+    pub(super) fn checks_refusals(self) -> bool {
+        matches!(self, Self::CasRegister | Self::Kv | Self::VersionedKv)
+    }
+
     /// Returns the transaction workload, or `None` if this is a linearizability model.
     pub(super) fn transaction_workload(self) -> Option<Workload> {
         match self {
@@ -112,6 +116,20 @@ impl ModelConfig {
             Some((key, value)) if self.has_keys() => (Some(key), value.untagged()),
             _ => (None, value.untagged()),
         }
+    }
+
+    /// Returns the version in an argument or result of `versioned-kv`.
+    pub(super) fn version(&self, value: &Value) -> Option<u64> {
+        if self.name != ModelName::VersionedKv {
+            return None;
+        }
+        let (version, _) = value.as_pair()?.1.as_pair()?;
+        KeyValue::parse_version(version)
+    }
+
+    /// Whether `operation` requires its key to have a certain value or version.
+    pub(super) fn is_conditional(&self, operation: &Operation) -> bool {
+        operation.f == "cas" || self.version(&operation.input).is_some()
     }
 
     /// Returns `operation` without its key and versions.

@@ -167,3 +167,30 @@ fn late_false_refusal_is_shown_with_few_operations() {
     run.assert_verdict(1, "was refused a cas from 299 to 0");
     assert!(!run.output.contains(" more\n"), "{}", run.output);
 }
+
+#[test]
+fn refusal_with_an_error_is_checked_if_its_type_is_ok() {
+    let refusal = ":type :ok :result false :error :condition-failed";
+    for (update, model) in [("cas [1 2]", "kv"), ("put 2 :version 1", "versioned-kv")] {
+        check(&records(&format!("put 1; {update} {refusal}")), model)
+            .assert_verdict(1, "false refusal");
+    }
+}
+
+#[test]
+fn report_says_whether_refusals_were_checked() {
+    let in_result_field = events("put 1; cas [1 2] -> [1 2] :result false");
+    for (history, model, part) in [
+        (records("put 1; cas [3 2] :result false"), "kv", "include 1 refusal"),
+        (records("put 1; cas [1 2] :error :mismatch"), "kv", "no refusal was checked"),
+        (records("put 1 :version 0 :err :version"), "versioned-kv", "no refusal was checked"),
+        (records("cas [1 2] :swapped false"), "kv", "`result: false`"),
+        (records("put 1 :result false"), "versioned-kv", "has a `version`"),
+        (in_result_field.clone(), "kv", "`result` was not checked"),
+        (in_result_field, "kv --follow --idle 0", "`result` was not checked"),
+        (events("cas [1 2] -> [1 2] :swapped false"), "kv", "`swapped` was not checked"),
+    ] {
+        let output = check(&history, model).output;
+        assert!(output.contains(part), "{output}");
+    }
+}

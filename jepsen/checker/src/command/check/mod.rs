@@ -39,7 +39,7 @@ use super::evidence::Evidence;
 use super::follow::{FollowOptions, FollowOutcome};
 use super::hints::Hints;
 use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck, lowercase_name};
-use super::{BadArguments, is_user_error, stale_junit, versions};
+use super::{BadArguments, is_user_error, refusals, stale_junit, versions};
 
 mod isolation;
 mod options;
@@ -444,6 +444,7 @@ impl CheckArgs {
                     ..Report::default()
                 };
                 report.notes.extend(versions::skipped_note(self.model, &others));
+                report.notes.extend(refusals::skipped_note(self.model, &others));
                 report.notes.extend(self.unused_by_follow());
                 evidence.add_to(&mut report, self.require_evidence);
                 Ok(FileResult { report, page: None, line: 0 })
@@ -577,6 +578,8 @@ impl CheckArgs {
         let clock = paired.clock;
         let mut notes = skipped_notes(skipped, unknown_fields);
         notes.extend(versions::skipped_note(self.model, unknown_fields));
+        notes.extend(refusals::skipped_note(self.model, unknown_fields));
+        notes.extend(refusals::count_note(&self.model_config(paired.keyed), operations));
         notes.extend(ignored_reads_note(operations));
         if clock == Clock::Positions && !operations.is_empty() {
             notes.push(LINE_ORDER_NOTE.to_owned());

@@ -51,6 +51,11 @@ const FAILURE_FLAGS: [(&str, bool); 8] = [
     ("aborted", true),
 ];
 
+/// How to record an operation that did not simply succeed.
+const OUTCOME_ADVICE: &str = "set type to fail if the operation had no effect, or to info if it \
+    may have had one. To check the refusal of a cas, or of an update that has a `version`, record \
+    it only as `result: false`";
+
 /// Counter updates, which may return the new total.
 const COUNTER_UPDATES: [&str; 5] = ["add", "increment", "inc", "decrement", "dec"];
 
@@ -542,15 +547,14 @@ fn take_outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
     }
 
     let has_error = get_field(fields, &["error"]).is_some_and(is_error);
-    let advice =
-        "set type to fail if the operation had no effect, or to info if it may have had one";
+
     let suggests_failure = |(name, flag): &(&str, bool)| {
         get_field(fields, &[name]).and_then(parse_flag) == Some(*flag)
     };
     if outcome.map_or(!has_error, |outcome| outcome == EventType::Ok)
         && let Some((name, flag)) = FAILURE_FLAGS.into_iter().find(suggests_failure)
     {
-        return Err(format!("ambiguous outcome ({name} is {flag}): {advice}"));
+        return Err(format!("ambiguous outcome ({name} is {flag}): {OUTCOME_ADVICE}"));
     }
 
     // These flags agree with the outcome, so do not report them as skipped.
@@ -562,7 +566,7 @@ fn take_outcome(fields: &mut Fields) -> Result<Option<EventType>, String> {
     let name = if get_field(fields, &["ok"]).is_some() { "ok" } else { "success" };
     match take_non_nil(fields, &[name]) {
         Some(ok) if parse_flag(&ok) != Some(true) && outcome.is_none() && !has_error => {
-            Err(format!("ambiguous outcome ({name} is {ok}): {advice}"))
+            Err(format!("ambiguous outcome ({name} is {ok}): {OUTCOME_ADVICE}"))
         }
         _ => Ok(outcome),
     }
@@ -649,17 +653,13 @@ fn interpret_ack(
         f == "cas" || get_field(fields, &["version"]).is_some_and(|version| *version != Value::Nil)
     };
     match &output {
-        // A refusal is a result for the model to check, unless an error may have caused it.
-        Some(Value::Bool(false))
-            if f != "acquire" && is_conditional() && get_field(fields, &["error"]).is_none() =>
-        {
-            Ok((outcome, output))
-        }
+        // A refusal is a result for the model to check. Some stores send an error with it, but
+        // then the outcome is only `ok` if the record says so.
+        Some(Value::Bool(false)) if f != "acquire" && is_conditional() => Ok((outcome, output)),
         Some(Value::Bool(false)) if f == "cas" || f == "acquire" => Ok((EventType::Fail, None)),
-        Some(Value::Bool(false)) => Err(format!(
-            "the result of this {f} is false: set type to fail if the operation had no effect, \
-             or to info if it may have had one"
-        )),
+        Some(Value::Bool(false)) => {
+            Err(format!("the result of this {f} is false: {OUTCOME_ADVICE}"))
+        }
         Some(result) if *result == Value::Bool(true) || matches_name(&result.to_name(), "ok") => {
             Ok((outcome, None))
         }

@@ -48,14 +48,23 @@ impl HistoryModel for KeyValue {
 }
 
 impl KeyValue {
+    pub(crate) fn parse_version(version: &Value) -> Option<u64> {
+        match version {
+            Value::Int(version) => u64::try_from(*version).ok(),
+            _ => None,
+        }
+    }
+
     fn split_version<'a>(&self, value: &'a Value) -> Result<(Option<u64>, &'a Value), String> {
         if !self.is_versioned || matches!(value, Value::Nil | Value::Bool(_)) {
             return Ok((None, value));
         }
         match value.as_pair() {
             Some((Value::Nil, value)) => Ok((None, value)),
-            Some((Value::Int(version @ 0..), value)) => Ok((Some(version.unsigned_abs()), value)),
-            Some((version, _)) => Err(format!("version {version} is not a non-negative integer")),
+            Some((version, value)) => match Self::parse_version(version) {
+                Some(version) => Ok((Some(version), value)),
+                None => Err(format!("version {version} is not a non-negative integer")),
+            },
             None => Err(format!(
                 "the value {value} has no version: record versions in a `version` field, or write \
                  values as [version value]"
