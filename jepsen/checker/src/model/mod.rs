@@ -237,16 +237,25 @@ impl<'a> Action<'a> {
         }
     }
 
-    /// Rejects a delete whose result could mean that it had no effect.
-    pub(crate) fn check_delete_result(&self) -> Result<(), String> {
+    /// Rejects a delete that may have been conditional on a value, or may have had no effect.
+    pub(crate) fn check_delete(&self) -> Result<(), String> {
+        // Go writes its zero value for an argument that is not used.
+        if ![Value::Nil, Value::Int(0), Value::from("")].contains(self.input.untagged()) {
+            return Err(format!(
+                "cannot check a delete with the value {}: omit the value, or in `kv`, record a \
+                 compare-and-delete as a cas from that value to null",
+                self.input
+            ));
+        }
+
         let is_ack =
             self.condition_held() == Some(true) || self.value.to_name().eq_ignore_ascii_case("ok");
         if is_ack || self.argument().is_ok() {
             return Ok(());
         }
         Err(format!(
-            "cannot check a delete that returns {}: record null if the key is now missing, or set \
-             type to fail or info",
+            "cannot check a delete that returns {}: if the key is now missing, omit the result or \
+             record it as true; otherwise, set type to fail or info",
             self.value
         ))
     }

@@ -194,3 +194,17 @@ fn report_says_whether_refusals_were_checked() {
         assert!(output.contains(part), "{output}");
     }
 }
+
+#[test]
+fn value_of_a_delete_is_not_ignored() {
+    for (operations, code, part) in [
+        ("put 1; delete 5 :result true; get nil", 254, "compare-and-delete"),
+        ("append \"a\"; delete \"b\"", 254, "compare-and-delete"),
+        ("put 1; delete \"\"; delete 0; get nil", 0, "holds"),
+        ("put 1; cas [1 nil]; get nil", 0, "holds"),
+        ("put 1; cas [5 nil]; get nil", 1, "never written"),
+        ("put 1; delete nil :result 1", 254, "omit the result"),
+    ] {
+        check(&records(operations), "kv").assert_verdict(code, part);
+    }
+}

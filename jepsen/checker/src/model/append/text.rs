@@ -123,7 +123,7 @@ impl HistoryModel for Text {
                 Ok((TextInput::Get, seen.transpose()?))
             }
             _ if action.is_delete() => {
-                action.check_delete_result()?;
+                action.check_delete()?;
                 Ok((TextInput::Put(self.list.element(&Value::from(""))), None))
             }
             other => Err(format!(

@@ -17,7 +17,7 @@ impl HistoryModel for KeyValue {
         }
 
         let (expected, change) = if action.is_delete() {
-            action.check_delete_result()?;
+            action.check_delete()?;
             (None, Change::Delete)
         } else {
             match self.register.read(&action)? {
