@@ -37,6 +37,10 @@ const OUTCOME_STEMS: [&str; 10] = [
 /// Strings that suggest an outcome only as whole words, because they also occur in other words.
 const OUTCOME_WORDS: [&str; 8] = ["err", "errno", "errcode", "exc", "ok", "code", "rc", "result"];
 
+const HIGH_VERSION_HINT: &str = "the version exceeds the number of recorded writes to the key. \
+    On an update, `version` is the condition, and `new_version` is the result. If your versions \
+    are store-wide revisions, survive deletes or do not start at 0, use --model kv";
+
 /// The parts of a history that hints are based on.
 pub(super) struct Hints<'a> {
     pub(super) model: &'a ModelConfig,
@@ -59,6 +63,11 @@ impl Hints<'_> {
             .filter(|culprit| culprit.outcome == Outcome::Ok)
             .find_map(|culprit| match self.model.name {
                 ModelName::Counter => self.counter_hint(culprit),
+                name if name.checks_refusals() => self
+                    .value_hint(culprit)
+                    .or_else(|| self.retry_hint(culprit))
+                    .or_else(|| self.failed_delete_hint(culprit))
+                    .or_else(|| self.version_hint(culprit)),
                 _ => self.value_hint(culprit),
             });
         let hints = [hint, self.key_hint(), outcome_hint(self.unknown_fields)];
@@ -106,6 +115,67 @@ impl Hints<'_> {
              was returned; record written and returned values with the same type",
             write.process
         ))
+    }
+
+    /// Looks for a value that was read, although the only update that carried it was refused.
+    fn retry_hint(&self, culprit: &Operation) -> Option<String> {
+        let value = match Access::of(culprit) {
+            Access::Read => self.model.action(culprit).value,
+            _ => self.attempted(culprit)?,
+        };
+        if *value == Value::Nil || *value == self.model.initial {
+            return None;
+        }
+
+        let key = self.model.split_key(&culprit.input).0;
+        let mut others = self.operations.iter().filter(|other| {
+            other.outcome != Outcome::Fail && self.model.split_key(&other.input).0 == key
+        });
+        let mut updates = others.clone().filter(|other| self.attempted(other) == Some(value));
+        let refusal = updates.clone().next()?;
+        let was_read = others
+            .any(|read| Access::of(read) == Access::Read && self.model.action(read).value == value);
+        (was_read && updates.all(|update| self.model.is_refusal(update))).then(|| {
+            format!(
+                "{value} was read, although process {}'s {} of it was refused; if the client \
+                 retried, record the update as `info`",
+                refusal.process, refusal.f
+            )
+        })
+    }
+
+    /// Looks for a failed delete that would explain why `observer` found its key missing.
+    fn failed_delete_hint(&self, observer: &Operation) -> Option<String> {
+        let observed = self.observed(observer)?;
+        let [seen] = observed[..] else { return None };
+        if ![Value::Nil, Value::from("")].contains(seen) && *seen != self.model.initial {
+            return None;
+        }
+        let failed = self
+            .visible_to(observer)
+            .rfind(|other| other.outcome == Outcome::Fail && Access::of(other) == Access::Remove)?;
+        Some(self.format_failed(failed))
+    }
+
+    /// Looks for the reason why `observer` had a version above the number of writes to its key.
+    fn version_hint(&self, observer: &Operation) -> Option<String> {
+        if self.model.is_refusal(observer) {
+            return None;
+        }
+        let own_write = u64::from(self.written(observer).is_some());
+        let required = self.model.version(&observer.input);
+        let required = required.map(|version| version.saturating_add(own_write));
+        let version = required.max(self.model.version(&observer.value))?;
+
+        let (failed, effective): (Vec<_>, Vec<_>) = self
+            .visible_to(observer)
+            .filter(|write| self.written(write).is_some())
+            .partition(|write| write.outcome == Outcome::Fail);
+        match version.saturating_sub(effective.len() as u64) {
+            0 => None,
+            excess if excess <= failed.len() as u64 => Some(self.format_failed(failed.last()?)),
+            _ => Some(HIGH_VERSION_HINT.to_owned()),
+        }
     }
 
     /// Looks for a failed update that would move the counter towards the total that `observer` saw.
@@ -169,9 +239,13 @@ impl Hints<'_> {
     }
 
     fn written<'v>(&self, operation: &'v Operation) -> Option<&'v Value> {
+        if self.model.is_refusal(operation) { None } else { self.attempted(operation) }
+    }
+
+    /// Returns the value that `operation` tried to store.
+    fn attempted<'v>(&self, operation: &'v Operation) -> Option<&'v Value> {
         let argument = self.model.split_key(&operation.input).1;
         match Access::of(operation) {
-            _ if self.model.is_refusal(operation) => None,
             Access::Write => Some(argument),
             Access::Conditional => argument.as_pair().map(|(_, new)| new),
             Access::Read | Access::Remove => None,

@@ -148,6 +148,14 @@ impl Explainer<'_> {
                 related.map(|other| format!("related: {}", self.format_with_faults(other))),
             );
         }
+        // A read of the missing key proves the violation, but the user also needs the delete.
+        if anomaly == Some(Anomaly::DeletedValue)
+            && !listed.iter().any(|call| self.is_delete(*call))
+            && let Some(read) = mentioned.iter().find(|call| self.finds_missing(**call))
+            && let Some(delete) = self.last_delete_before(*read)
+        {
+            operations.push(format!("related: {}", self.format_with_faults(delete)));
+        }
         if counterexample.len() > listed.len() {
             operations.push(format!("and {} more", counterexample.len() - listed.len()));
         }
@@ -496,13 +504,18 @@ impl Explainer<'_> {
 
     /// Whether the call is a delete, or a read that found the key missing after a delete began.
     fn shows_delete(&self, entry: IndexedCall) -> bool {
-        let is_delete = |call: IndexedCall| {
-            let access = self.history.value_access(call.history_index);
-            access.is_some_and(|access| access.kind == AccessKind::Delete)
-        };
-        is_delete(entry)
-            || self.finds_missing(entry)
-                && self.calls().any(|other| is_delete(other) && !entry.precedes(&other))
+        self.is_delete(entry)
+            || self.finds_missing(entry) && self.last_delete_before(entry).is_some()
+    }
+
+    fn is_delete(&self, entry: IndexedCall) -> bool {
+        let access = self.history.value_access(entry.history_index);
+        access.is_some_and(|access| access.kind == AccessKind::Delete)
+    }
+
+    /// Returns the last delete that began before `entry` returned.
+    fn last_delete_before(&self, entry: IndexedCall) -> Option<IndexedCall> {
+        self.calls().filter(|other| self.is_delete(*other) && !entry.precedes(other)).last()
     }
 
     /// Names the anomaly of a key-value store in which `stuck` cannot be linearized. If an earlier

@@ -208,3 +208,30 @@ fn value_of_a_delete_is_not_ignored() {
         check(&records(operations), "kv").assert_verdict(code, part);
     }
 }
+
+#[test]
+fn recording_mistakes_get_a_hint() {
+    for (operations, model, part) in [
+        ("put 5 :version 1", "versioned-kv", "wrote 5 conditional on version 1"),
+        ("put 5 :version 1", "versioned-kv", "`new_version` is the result"),
+        ("put 5; get 5 :version 17", "versioned-kv", "store-wide revisions"),
+        ("put 5; delete nil; put 6 :new-version 3", "versioned-kv", "survive deletes"),
+        ("put 5 :type :fail; put 6; get 6 :version 2", "versioned-kv", "recorded as `fail`"),
+        ("put 5; delete nil :type :fail; get nil", "kv", "recorded as `fail`"),
+        ("put 5 :version 0 :result false; get 5 :version 1", "versioned-kv", "client retried"),
+        ("put 1; cas [1 2] :result false; get 2", "kv", "client retried"),
+    ] {
+        check(&records(operations), model).assert_verdict(1, part);
+    }
+
+    for operations in ["put 5 :version 0; put 6 :version 0", "put 5 :version 0 :result false"] {
+        let output = check(&records(operations), "versioned-kv").output;
+        assert!(!output.contains("Hint"), "{output}");
+    }
+}
+
+#[test]
+fn read_of_a_deleted_value_lists_the_delete() {
+    let output = check(&records("put 1; delete nil :type :info; get nil; get 1"), "kv").output;
+    assert!(output.contains("related: process 1 deleted the key"), "{output}");
+}

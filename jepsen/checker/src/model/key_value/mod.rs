@@ -95,8 +95,9 @@ impl KeyValue {
     }
 
     fn update_words(&self, condition: Pattern, change: Change) -> Words {
-        let guard =
-            condition.version.map_or(String::new(), |version| format!(" at version {version}"));
+        let guard = condition
+            .version
+            .map_or(String::new(), |version| format!(" conditional on version {version}"));
         let Change::Put(value) = change else {
             return Words {
                 verb: format!("deleted the key{guard}"),
