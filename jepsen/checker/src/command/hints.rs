@@ -1,17 +1,18 @@
 //! Points out recording mistakes that can make a correct system look invalid.
 //!
 //! A model never sees failed operations or unknown fields, so its explanation cannot mention them.
-//! These hints are appended to the explanation, and never change the verdict.
+//! These hints are appended to the explanation or to an input error, and never change the verdict.
 
 use std::collections::BTreeSet;
 
 use super::evidence::Access;
 use super::offline::{ModelConfig, ModelName};
-use crate::Verdict;
+use super::versions;
 use crate::history::{Clock, FieldKind, Operation, Outcome, SmolStr, Value};
 use crate::model::AddAndGetCounter;
 use crate::report::Check;
 use crate::time_format::moment;
+use crate::{OpError, Verdict};
 
 /// The maximum number of conflicting operations to examine. Each costs a pass over the history.
 const EXAMINED_MAX: usize = 8;
@@ -75,6 +76,40 @@ impl Hints<'_> {
             for hint in hints.iter().flatten() {
                 append(check, hint);
             }
+        }
+    }
+
+    /// Appends a hint to an error about an operation that the model could not parse.
+    pub(super) fn add_to_error(&self, mut error: OpError) -> OpError {
+        let operation = self.operations.iter().find(|operation| operation.index == error.index);
+        if let Some(hint) = operation.and_then(|operation| self.notation_hint(operation)) {
+            error.reason += &format!(". Hint: {hint}");
+        }
+        error
+    }
+
+    /// Looks for a version or a refusal in a notation that the model does not accept.
+    fn notation_hint(&self, operation: &Operation) -> Option<String> {
+        if !self.model.name.checks_refusals() {
+            return None;
+        }
+        let is_versioned = self.model.name == ModelName::VersionedKv;
+        if is_versioned && self.model.split_key(&operation.input).0 == Some(&Value::Nil) {
+            return Some("without a `key` field, write values as [key [version value]]".to_owned());
+        }
+
+        let action = self.model.action(operation);
+        if Access::of(operation) == Access::Read || action.argument().is_ok() {
+            return None;
+        }
+        match (action.input.as_pair(), action.value.as_pair()) {
+            (Some((_, sent)), Some((Value::Int(_), echoed))) if sent == echoed && !is_versioned => {
+                Some("for [version value] pairs, use --model versioned-kv".to_owned())
+            }
+            _ if self.model.is_conditional(operation) && action.condition_held().is_none() => {
+                Some("record the result as the boolean true, or false for a refusal".to_owned())
+            }
+            _ => versions::skipped_note(self.model.name, self.unknown_fields),
         }
     }
 

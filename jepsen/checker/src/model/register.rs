@@ -182,8 +182,8 @@ impl Register {
     fn intern(&mut self, value: &Value) -> Result<Datum, String> {
         match value.untagged() {
             Value::Vector(_) | Value::List(_) => Err(format!(
-                "a register holds a single value, not {value}; for [key value] use `--keyed`, or the \
-                 model `kv`"
+                "a register holds a single value, not {value}; record a list as a string, or if \
+                 this is [key value], use `--keyed` or the model `kv`"
             )),
             // A write of nil must match a read of nil.
             Value::Nil if !self.nil_unknown => Ok(self.initial),

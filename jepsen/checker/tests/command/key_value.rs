@@ -235,3 +235,25 @@ fn read_of_a_deleted_value_lists_the_delete() {
     let output = check(&records("put 1; delete nil :type :info; get nil; get 1"), "kv").output;
     assert!(output.contains("related: process 1 deleted the key"), "{output}");
 }
+
+#[test]
+fn versions_may_be_numeric_strings() {
+    check(&records(r#"put 5 :version "0"; get 5 :version "1""#), "versioned-kv")
+        .assert_verdict(0, "holds");
+}
+
+#[test]
+fn unsupported_notation_is_rejected_with_its_remedy() {
+    let pairs = events("write [nil 5] -> [1 5]");
+    for (history, model, part) in [
+        (records("put [7 8]"), "kv", "record a list as a string"),
+        (records("put 5 :version 0 :result false"), "kv", "--model versioned-kv"),
+        (pairs.clone(), "cas-register", "--model versioned-kv"),
+        (pairs.replace(":key 7", ""), "versioned-kv", "[key [version value]]"),
+        (records("get 5 :version \"9b2c\""), "versioned-kv", "ETag"),
+        (records("cas [5 2] :result 0"), "kv", "false for a refusal"),
+        (records("put 5 :version 0 :result :ErrVersion"), "versioned-kv", "false for a refusal"),
+    ] {
+        check(&history, model).assert_verdict(254, part);
+    }
+}

@@ -533,6 +533,7 @@ impl CheckArgs {
         unsupported::check_supported(clock, operations)?;
 
         let model = self.model_config(paired.keyed);
+        let hints = Hints { model: &model, clock, operations, unknown_fields };
         let mut results = OfflineCheck {
             model: model.clone(),
             clock,
@@ -541,8 +542,9 @@ impl CheckArgs {
             with_linearization: self.html.is_some(),
             explain: self.explain,
         }
-        .run(operations)?;
-        Hints { model: &model, clock, operations, unknown_fields }.add_to(&mut results.checks);
+        .run(operations)
+        .map_err(|error| hints.add_to_error(error))?;
+        hints.add_to(&mut results.checks);
         results.evidence = Evidence::from_operations(&model, operations);
         Ok(results)
     }

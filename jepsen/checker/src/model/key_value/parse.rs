@@ -51,6 +51,8 @@ impl KeyValue {
     pub(crate) fn parse_version(version: &Value) -> Option<u64> {
         match version {
             Value::Int(version) => u64::try_from(*version).ok(),
+            // Protobuf writes 64-bit integers to JSON as strings.
+            Value::Text(version) => version.parse().ok(),
             _ => None,
         }
     }
@@ -63,7 +65,10 @@ impl KeyValue {
             Some((Value::Nil, value)) => Ok((None, value)),
             Some((version, value)) => match Self::parse_version(version) {
                 Some(version) => Ok((Some(version), value)),
-                None => Err(format!("version {version} is not a non-negative integer")),
+                None => Err(format!(
+                    "version {version} is not a non-negative integer: for an opaque version such \
+                     as an ETag, use `cas` in the model `kv`"
+                )),
             },
             None => Err(format!(
                 "the value {value} has no version: record versions in a `version` field, or write \
