@@ -1,4 +1,4 @@
-//! Hooks for the test kit: injected bugs, buggify points, clock skew and a slow `apply`.
+//! Hooks for the test kit: injected bugs, buggify points, clock skew and slow user code.
 //!
 //! Each [`Bug`] is a plausible implementation mistake that the test kit must detect. A buggify
 //! point, as in FoundationDB, forces a legal but unusual path. The functions that enable the hooks
@@ -9,7 +9,7 @@ pub use crate::test_hooks::injected_bugs::Bug;
 pub use crate::{
     runtime::clock_skew::set_clock_skew,
     test_hooks::{
-        apply_cost::set_apply_cost_hook,
+        apply_cost::{set_apply_cost_hook, set_query_cost_hook},
         buggify::{BuggifyPoint, set_buggify_hook},
         injected_bugs::{bug_injected, inject_bug},
     },

@@ -3,7 +3,8 @@
 //! Retrying on a slow but healthy node would only add load. So after half the attempt timeout, the
 //! client starts polling the node's status, and keeps waiting while the result, a [`ProbeResult`],
 //! shows that the node can still complete the request. Otherwise the attempt fails and the retry
-//! loop takes over.
+//! loop takes over. A query that has started is awaited even if its node lags, because the query
+//! itself may be the cause.
 //!
 //! All requests that wait for the same node share one probe, whether or not it succeeds. A node
 //! does not count as unresponsive while bytes are arriving from it, because the probe's response
@@ -14,15 +15,20 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use super::{
     backend::{ClientCore, STATUS_REQUEST},
     causal::EVENTUAL_STATUS_REQUEST,
-    request::{AttemptFailure, ClientRequest, TimeoutPolicy, any_node_at},
+    request::{AttemptFailure, ClientRequest, RouteTarget, TimeoutPolicy, any_node_at},
     retry_loop::TIMEOUT_PREFIX,
 };
 use crate::{
     config::mode::Mode,
+    encoding::codec,
     error::Error,
     runtime::{BoxFuture, Instant, Runtime, sync::Mutex},
     status::strong::{QUORUM_ACK_TIMEOUT, Role, Status},
-    transport::{ANY_CLUSTER_ID, Kind, Message, Peer, RpcError},
+    transport::{
+        ANY_CLUSTER_ID, Kind, Message, Peer, RpcError,
+        rpc::{self, StatusRequest},
+    },
+    types::ids::RequestId,
 };
 
 /// The result of probing a slow node.
@@ -61,7 +67,7 @@ impl ProbeResult {
             // rejects a single command (`Kind::Propose`).
             Self::CaughtUp if kind != Kind::Propose => None,
             _ if policy == TimeoutPolicy::WhileAlive => None,
-            // The query has not started on this node, so redirect it to the leader.
+            // A query has no effect, so redirect it to the leader.
             Self::Lagging(leader) if !kind.may_carry_command() => {
                 Some(AttemptFailure::Response(Error::NotLeader { leader: leader.clone() }))
             }
@@ -113,6 +119,7 @@ impl<R: Runtime> ClientCore<R> {
         &'a self,
         to: &'a Peer,
         kind: Kind,
+        id: RequestId,
         policy: TimeoutPolicy,
     ) -> BoxFuture<'a, AttemptFailure> {
         Box::pin(async move {
@@ -140,12 +147,30 @@ impl<R: Runtime> ClientCore<R> {
                     }
                 };
                 drop(cached);
+
                 if let Some(failure) = result.to_failure(to, kind, policy) {
-                    return failure;
+                    let may_run_query =
+                        !kind.may_carry_command() && result != ProbeResult::Unresponsive;
+                    if !may_run_query || !self.is_query_running(to, id, interval).await {
+                        return failure;
+                    }
                 }
                 R::sleep_until(round_started + interval).await;
             }
         })
+    }
+
+    /// Whether the node confirms that it is running the query with request ID `id`.
+    async fn is_query_running(&self, to: &Peer, id: RequestId, timeout: Duration) -> bool {
+        let request = ClientRequest {
+            kind: Kind::Status,
+            id,
+            target: RouteTarget::Nearest,
+            body: &|| codec::encode(&StatusRequest::IsRunning(id)).into(),
+            decode: &rpc::read_reply,
+            timeout_policy: TimeoutPolicy::Fixed,
+        };
+        self.probe(to, &request, timeout).await == Ok(true)
     }
 
     /// Sends a status request to a node that has other requests pending. The response may be queued

@@ -368,7 +368,8 @@ impl<R: Runtime> ClientCore<R> {
                 } else {
                     request.timeout_policy
                 };
-                match select(call, self.probe_until_failure(to, request.kind, policy)).await {
+                let failure = self.probe_until_failure(to, request.kind, request.id, policy);
+                match select(call, failure).await {
                     Either::Left((reply, _)) => reply.map_err(AttemptFailure::Transport),
                     Either::Right((failure, _)) => Err(failure),
                 }

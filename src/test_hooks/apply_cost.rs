@@ -1,28 +1,29 @@
-//! Gives `apply` a cost in simulated time.
+//! Gives `apply` and `query` a cost in simulated time.
 //!
 //! A simulation runs all nodes on one thread, so its state machine cannot block. The node sleeps
 //! before the call instead, and counts that time as part of the call. Unlike a real call, the sleep
-//! does not hold the state lock.
+//! does not hold the state lock. A query holds a stand-in for that lock, which delays `apply`.
 
-use std::time::Duration;
+use std::{cell::Cell, time::Duration};
 
 use crate::runtime::{Instant, Runtime};
 
 /// How often a running call checks whether its cost has changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns the cost of one `apply` call on the node with the given ID.
-type ApplyCostHook = fn(u64) -> Duration;
+/// Returns the cost of one call on the node with the given ID.
+type CostHook = fn(u64) -> Duration;
 
 thread_local! {
-    static APPLY_COST_HOOK: std::cell::Cell<Option<ApplyCostHook>> = const { std::cell::Cell::new(None) };
+    static APPLY_COST_HOOK: Cell<Option<CostHook>> = const { Cell::new(None) };
+    static QUERY_COST_HOOK: Cell<Option<CostHook>> = const { Cell::new(None) };
 }
 
 /// Installs a hook that maps a node ID to the duration of one `apply` call, for the strong-mode
 /// nodes on this thread. `None` makes all calls free.
 ///
 /// The hook is polled during a call, so `Duration::MAX` blocks the call until the cost is lowered.
-pub fn set_apply_cost_hook(hook: Option<ApplyCostHook>) {
+pub fn set_apply_cost_hook(hook: Option<CostHook>) {
     APPLY_COST_HOOK.set(hook);
 }
 
@@ -31,12 +32,22 @@ pub(crate) fn apply_cost(node_id: u64) -> Duration {
     APPLY_COST_HOOK.get().map_or(Duration::ZERO, |hook| hook(node_id))
 }
 
-/// Sleeps for one `apply` call on `node_id`, and returns how long that took.
-pub(crate) async fn simulate_call<R: Runtime>(node_id: u64) -> Duration {
+/// Like [`set_apply_cost_hook`], for the linearizable reads of clients.
+pub fn set_query_cost_hook(hook: Option<CostHook>) {
+    QUERY_COST_HOOK.set(hook);
+}
+
+/// The current cost of one `query` call on `node_id`.
+pub(crate) fn query_cost(node_id: u64) -> Duration {
+    QUERY_COST_HOOK.get().map_or(Duration::ZERO, |hook| hook(node_id))
+}
+
+/// Sleeps for one call on `node_id`, and returns how long that took.
+pub(crate) async fn simulate_call<R: Runtime>(cost: CostHook, node_id: u64) -> Duration {
     let started = R::Instant::now();
     loop {
         let elapsed = R::Instant::now() - started;
-        let remaining = apply_cost(node_id).saturating_sub(elapsed);
+        let remaining = cost(node_id).saturating_sub(elapsed);
         if remaining.is_zero() {
             return elapsed;
         }

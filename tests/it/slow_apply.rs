@@ -1,14 +1,15 @@
-//! Tests members whose `apply` is slow or blocked, with a simulated cost on the paused clock.
+//! Tests members whose `apply` or `query` is slow, with a simulated cost on the paused clock.
 
 use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 
 use sixbells::{
-    Config, Error,
-    plant::{Bug, inject_bug, set_apply_cost_hook},
+    Client, ClientConfig, Config, Error,
+    plant::{Bug, inject_bug, set_apply_cost_hook, set_query_cost_hook},
+    runtime::{AsyncRuntime, TokioRuntime},
     why::Cause,
 };
 
-use crate::cluster::{Cluster, Command, eventually, sleep_secs};
+use crate::cluster::{Cluster, Command, Ledger, addr, eventually, sleep_secs};
 
 thread_local! {
     static COSTS: RefCell<BTreeMap<u64, Duration>> = RefCell::default();
@@ -177,4 +178,54 @@ async fn slow_batch_is_not_reported_as_one_slow_call() {
     assert!(results.iter().all(Result::is_ok), "{results:?}");
     let status = cluster.status(1).to_string();
     assert!(status.contains("(total for 5 commands)"), "{status}");
+}
+
+fn client_of(cluster: &Cluster, node: u64) -> Client<Ledger> {
+    let transport = cluster.network.client::<TokioRuntime>("client", "sixbells");
+    let config = ClientConfig { deadline: Duration::from_secs(5), ..ClientConfig::default() };
+    Client::with_transport::<TokioRuntime>(transport, [addr(node)], config).unwrap()
+}
+
+/// Sends a slow read to `node` while a write arrives. Its deadline allows only one execution.
+async fn assert_slow_read_is_harmless(node: u64) {
+    let cluster = start().await;
+    let term = cluster.status(1).term;
+    let client = client_of(&cluster, node);
+    set_query_cost_hook(Some(|_| Duration::from_millis(4_800)));
+
+    let write = async {
+        TokioRuntime::sleep(Duration::from_millis(100)).await;
+        cluster.increment(3, 1, 7).await
+    };
+    assert_eq!(tokio::join!(client.read(0), write), (Ok(1), Ok(7)));
+    assert_eq!(cluster.status(1).term, term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_read_on_the_leader_causes_no_transfer() {
+    assert_slow_read_is_harmless(1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_read_on_a_follower_runs_once() {
+    assert_slow_read_is_harmless(2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_query_holds_up_neither_the_leadership_nor_other_reads() {
+    let cluster = start().await;
+    set_query_cost_hook(Some(|node| if node == 1 { Duration::MAX } else { Duration::ZERO }));
+    let transport = cluster.network.client::<TokioRuntime>("patient", "sixbells");
+    let config = ClientConfig { deadline: Duration::from_secs(100), ..ClientConfig::default() };
+    let patient =
+        Client::<Ledger>::with_transport::<TokioRuntime>(transport, [addr(1)], config).unwrap();
+
+    let others = async {
+        sleep_secs(1).await;
+        cluster.increment(2, 0, 1).await.unwrap_err();
+        eventually("another node leads", || cluster.status(1).leader > Some(1)).await;
+        assert_eq!(client_of(&cluster, 1).read(0).await, Ok(2));
+        set_query_cost_hook(None);
+    };
+    tokio::join!(patient.read(0), others).0.unwrap();
 }

@@ -74,7 +74,6 @@ async fn slow_command_or_query_causes_no_election() {
     handle.write(Command::Rebuild { ms: 5_000 }).await.unwrap();
     assert_eq!(handle.read(5_000).await, Ok(2));
     // The node now expects application code to block, and must also cope with concurrent calls.
-    // A longer query would delay `apply` on the leader alone, which then rightly hands over.
     let (write, read) =
         tokio::join!(handle.write(Command::Rebuild { ms: 4_200 }), handle.read(900));
     assert!(write.is_ok() && read.is_ok(), "{write:?} {read:?}");

@@ -5,9 +5,10 @@
 //! with a backlog may be the only one whose log is up to date enough to win.
 //!
 //! A voter must be well ahead to take over, so a command that is slow on every member causes no
-//! transfer.
+//! transfer. A slow query is no reason for one either, unless it appears to hang, because the next
+//! leader would be sent the same queries.
 
-use std::{cmp::Reverse, time::Duration};
+use std::{cmp::Reverse, sync::atomic::Ordering, time::Duration};
 
 use futures_util::future::join_all;
 
@@ -26,6 +27,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// leader's oldest unapplied entry has waited, clamped to these bounds.
 const AHEAD_MIN: Duration = Duration::from_secs(2);
 const AHEAD_MAX: Duration = Duration::from_secs(10);
+
+/// How long queries may delay the leader's `apply` without causing a transfer.
+const QUERY_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// The bounds on the wait between two transfers by this node.
 const BACKOFF_MIN: Duration = Duration::from_secs(5);
@@ -58,9 +62,19 @@ impl<R: Runtime> LeaderService<R> {
     pub(in crate::strong) async fn stalled_apply_loop(&self) {
         let mut backoff = Duration::ZERO;
         let mut allowed_at = R::Instant::now();
+        let mut excused_until = R::Instant::now();
         loop {
             R::sleep(CHECK_INTERVAL).await;
             let lag = self.ctx.apply_lag();
+
+            // Let a query finish, and allow time to apply the entries that have waited for it.
+            if self.ctx.state.waits_for_readers.load(Ordering::Relaxed) {
+                excused_until = R::Instant::now() + AHEAD_MIN;
+            }
+            if R::Instant::now() < excused_until && lag.delay < QUERY_DELAY_MAX {
+                continue;
+            }
+
             if lag.delay < CHECK_INTERVAL
                 || !matches!(self.ctx.leader(), Leader::Local)
                 || R::Instant::now() < allowed_at

@@ -196,6 +196,11 @@ pub(crate) struct SharedState<R: Runtime> {
     clone_duration_us: AtomicU64,
     /// The call into the state machine that holds the write lock, if any.
     pub(in crate::strong) running_call: RunningCall,
+    /// Whether a mutation is waiting for the write lock, usually because a query is running.
+    pub(in crate::strong) waits_for_readers: AtomicBool,
+    /// Stands in for the state lock while a query takes simulated time.
+    #[cfg(any(test, feature = "plant"))]
+    pub(in crate::strong) simulated_lock: tokio::sync::RwLock<()>,
 }
 
 /// Queries run on a clone of the state only if cloning takes at most this long.
@@ -301,6 +306,9 @@ impl<R: Runtime> SharedState<R> {
             has_written_to_tables: AtomicBool::new(false),
             clone_duration_us: AtomicU64::new(0),
             running_call: RunningCall::default(),
+            waits_for_readers: AtomicBool::new(false),
+            #[cfg(any(test, feature = "plant"))]
+            simulated_lock: tokio::sync::RwLock::default(),
         })
     }
 
@@ -675,7 +683,10 @@ impl<R: Runtime> SharedState<R> {
                 }
                 // Declared first, so that it notifies after the lock is released, even on a panic.
                 let _notify = NotifyOnDrop(&self.changed);
+                self.waits_for_readers.store(true, Ordering::Relaxed);
                 let state = self.state.write();
+                self.waits_for_readers.store(false, Ordering::Relaxed);
+
                 let mut state = state
                     .map_err(|_poisoned| io::Error::other("the state machine panicked earlier"))?;
                 let result =

@@ -480,6 +480,12 @@ impl<R: Runtime> StateMachineStore<R> {
     async fn simulate_apply_cost(&self, id: LogId, batch: Option<&ProposalBatch>) {
         use crate::test_hooks::apply_cost::{apply_cost, simulate_call};
 
+        if self.state.simulated_lock.try_write().is_err() {
+            self.state.waits_for_readers.store(true, std::sync::atomic::Ordering::Relaxed);
+            drop(self.state.simulated_lock.write().await);
+            self.state.waits_for_readers.store(false, std::sync::atomic::Ordering::Relaxed);
+        }
+
         let node_id = self.fetcher.as_ref().map(|fetcher| fetcher.node_id);
         let (Some(node_id), Some(batch)) = (node_id, batch) else { return };
         if apply_cost(node_id).is_zero() {
@@ -488,7 +494,7 @@ impl<R: Runtime> StateMachineStore<R> {
         let mut timing = slow_code::ApplyTiming::default();
         for nth in 0..batch.proposals().filter(|proposal| !proposal.command().is_empty()).count() {
             self.state.running_call.begin(position(id.index, nth));
-            timing.apply += simulate_call::<R>(node_id).await;
+            timing.apply += simulate_call::<R>(apply_cost, node_id).await;
         }
         slow_code::check_apply(&self.warnings, batch, timing);
     }

@@ -19,6 +19,7 @@ pub(super) mod raft_rpc;
 pub(super) mod read;
 pub(super) mod read_barrier;
 mod read_rounds;
+mod running_queries;
 pub(super) mod staleness;
 pub(super) mod watch;
 pub(super) mod watch_registry;

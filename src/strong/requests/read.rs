@@ -27,6 +27,7 @@ use openraft::async_runtime::Instant;
 
 use super::{
     read_barrier::ReadBarrier,
+    running_queries::RunningQueries,
     staleness::{ClockPair, StalenessBound},
 };
 use crate::{
@@ -62,6 +63,7 @@ pub(in crate::strong) struct ReadService<R: Runtime> {
     /// Lets a method spawn a task that outlives its caller.
     weak_self: Weak<Self>,
     staleness: StalenessBound,
+    running: RunningQueries,
 }
 
 impl<R: Runtime> ReadService<R> {
@@ -78,6 +80,7 @@ impl<R: Runtime> ReadService<R> {
             fence: fence.clone(),
             weak_self: weak_self.clone(),
             staleness: StalenessBound::default(),
+            running: RunningQueries::default(),
         })
     }
 
@@ -142,7 +145,7 @@ impl<R: Runtime> ReadService<R> {
         let query = self.prepare_query(query)?;
         self.admission.check_size("query", &query)?;
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
-        if let Some(result) = self.query_if_fresh(max_age, &query, deadline).await? {
+        if let Some(result) = self.query_if_fresh(None, max_age, &query, deadline).await? {
             return Ok(result);
         }
         let started = self.read_clocks();
@@ -162,7 +165,9 @@ impl<R: Runtime> ReadService<R> {
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
         self.admission.validate_query(query, self.ctx.state.version())?;
-        if let Some(result) = self.query_if_fresh(max_age, query, deadline).await? {
+        if let Some(result) =
+            self.query_if_fresh(Some(request_id), max_age, query, deadline).await?
+        {
             return Ok(result);
         }
         let _permit = self.admission.admit(query.len())?;
@@ -175,6 +180,7 @@ impl<R: Runtime> ReadService<R> {
     /// Runs the query if the local state is within the staleness bound.
     async fn query_if_fresh(
         &self,
+        client_request: Option<RequestId>,
         max_age: Duration,
         query: &[u8],
         deadline: R::Instant,
@@ -191,7 +197,7 @@ impl<R: Runtime> ReadService<R> {
             None
         };
         self.fence.check_read()?;
-        let result = self.run_query(query)?;
+        let result = self.run_query_timed(client_request, query).0?;
         // Check again, because the process may have been paused since the first check.
         Ok(self.staleness.is_within(max_age, self.read_clocks()).then_some(result))
     }
@@ -270,7 +276,9 @@ impl<R: Runtime> ReadService<R> {
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
         let _permit = self.wait_until_readable(request_id, deadline).await?;
-        self.run_query(query)
+        #[cfg(any(test, feature = "plant"))]
+        self.simulate_query_cost(request_id).await;
+        self.run_query_timed(Some(request_id), query).0
     }
 
     /// Waits for a read barrier, and then for a query permit, which limits how many queries run at
@@ -299,20 +307,52 @@ impl<R: Runtime> ReadService<R> {
 
     /// Runs a query on the local state, and raises a warning if it is slow.
     fn run_query(&self, query: &[u8]) -> Result<Bytes, Error> {
-        self.run_query_timed(query).0
+        self.run_query_timed(None, query).0
     }
 
     /// Like [`run_query`](Self::run_query), but also returns the end time, to save a clock read.
-    fn run_query_timed(&self, query: &[u8]) -> (Result<Bytes, Error>, R::Instant) {
+    /// A `client_request` is listed as running meanwhile.
+    fn run_query_timed(
+        &self,
+        client_request: Option<RequestId>,
+        query: &[u8],
+    ) -> (Result<Bytes, Error>, R::Instant) {
         // Exclude the wait for the state lock, or a slow `apply` would be blamed on the query.
         let mut started = None;
-        let result = self.ctx.state.query(query, || started = Some(R::Instant::now()));
+        let mut running = None;
+        let result = self.ctx.state.query(query, || {
+            started = Some(R::Instant::now());
+            running = client_request.map(|id| self.running.begin(id));
+        });
+
         let ended = R::Instant::now();
         let elapsed = ended - started.unwrap_or(ended);
         if elapsed >= slow_code::SLOW_CALL_THRESHOLD {
             slow_code::report_query(&self.ctx.warnings, query, elapsed);
         }
         (result, ended)
+    }
+
+    /// Whether the query of a client's request has started, and has not finished.
+    pub(super) fn is_running(&self, request_id: RequestId) -> bool {
+        self.running.contains(request_id)
+    }
+
+    /// Holds up `apply` for the time that the simulator charges for a client's query.
+    #[cfg(any(test, feature = "plant"))]
+    async fn simulate_query_cost(&self, request_id: RequestId) {
+        use crate::test_hooks::apply_cost::{query_cost, simulate_call};
+
+        let node_id = self.ctx.identity.node;
+        if query_cost(node_id).is_zero() {
+            return;
+        }
+        let query = async {
+            let _lock = self.ctx.state.simulated_lock.read().await;
+            let _running = self.running.begin(request_id);
+            simulate_call::<R>(query_cost, node_id).await;
+        };
+        Box::pin(query).await;
     }
 
     /// Encodes a query from this process and checks that its key belongs to this shard.
@@ -387,7 +427,11 @@ impl<R: Runtime> ReadService<R> {
                 if now < caller.deadline { barrier_result.clone() } else { Err(query_expired()) };
             let result;
             (result, now) = match can_run {
-                Ok(()) => self.run_query_timed(&query),
+                Ok(()) => {
+                    #[cfg(any(test, feature = "plant"))]
+                    self.simulate_query_cost(caller.request_id).await;
+                    self.run_query_timed(Some(caller.request_id), &query)
+                }
                 Err(error) => (Err(error), R::Instant::now()),
             };
             caller.reply(&result);
@@ -421,7 +465,9 @@ impl<R: Runtime> ReadService<R> {
                 let _query_permit = R::timeout_at(deadline, reads.ctx.state.query_permit())
                     .await
                     .map_err(|_elapsed| query_expired())?;
-                reads.run_query(&query)
+                #[cfg(any(test, feature = "plant"))]
+                reads.simulate_query_cost(id).await;
+                reads.run_query_timed(Some(id), &query).0
             };
             respond(rpc::reply(id, &result.await));
         });
