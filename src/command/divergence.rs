@@ -1,7 +1,6 @@
-//! Decides which member is wrong when states diverge after the same commands.
+//! Decides which member is wrong when states diverge after the same commands, in eventual mode.
 //!
-//! The state hash held by the most members wins. Ties are broken by the leader in strong mode, and
-//! by the member with the lowest ID in eventual mode. Each mode collects the hashes itself.
+//! The state hash held by the most members wins. The member with the lowest ID breaks a tie.
 
 use std::collections::BTreeMap;
 

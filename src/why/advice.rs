@@ -26,6 +26,10 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              reloaded within seconds; other settings require a restart."
         }
         Cause::BrokenLink => "Check DNS, routing and firewalls between these nodes.",
+        Cause::StateDiffers => {
+            "Start any voters that are down, so that the next comparison can decide. Fix the \
+             nondeterminism in `apply`, or roll back the version that introduced it."
+        }
         Cause::FullDisk => "Free disk space on that node.",
         Cause::DamagedDisk => {
             "Check that node's disk (`dmesg`, `smartctl`). If the disk is \

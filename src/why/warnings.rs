@@ -35,6 +35,8 @@ pub(crate) enum WarningKind {
     LowDiskSpace,
     /// Taking or verifying a snapshot failed, for a reason other than a full disk.
     SnapshotFailed,
+    /// This node's state differs from a voter's, and it is not known which is wrong.
+    StateDiffers,
     /// Clones of the state share mutable data.
     SharedState,
     /// Equal states serialize a sequence in different orders.
@@ -90,6 +92,7 @@ impl From<WarningKind> for why::Cause {
             WarningKind::DiskFull | WarningKind::LowDiskSpace => Self::FullDisk,
             WarningKind::SnapshotFailed | WarningKind::PreferredLeader => Self::Other,
             WarningKind::Settings | WarningKind::UnsupportedTimer => Self::Other,
+            WarningKind::StateDiffers => Self::StateDiffers,
             WarningKind::Undecodable => Self::ReleasesDiffer,
             WarningKind::NoLeader => Self::NoMajority,
             WarningKind::SharedState | WarningKind::UnstableOrder => Self::Other,

@@ -10,7 +10,10 @@ use sixbells::{
     transport::memory::MemoryNetwork,
 };
 
-use crate::cluster::{Cluster, NodeStorage, eventually};
+use crate::{
+    cluster::{Cluster, NodeStorage, addr, eventually, sleep_secs},
+    hosts::Hosts,
+};
 
 /// A running sum. With `CROOKED`, it adds 8 instead of 7. Responses are empty, so only the state
 /// hash reveals the divergence.
@@ -164,4 +167,85 @@ async fn deterministic_state_machine_never_reports_divergence() {
     let agreed = || cluster.nodes.values().all(|node| node.status().agreed > Some(200));
     eventually("all have compared their states", agreed).await;
     assert!(cluster.nodes.values().all(|node| node.status().fault.is_none()));
+}
+
+/// A sum to which each command adds `FEE`, in application version `RELEASE`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Fees<const FEE: u64, const RELEASE: u32>(u64);
+
+impl<const FEE: u64, const RELEASE: u32> StateMachine for Fees<FEE, RELEASE> {
+    type Command = ();
+    type Response = ();
+    type Query = ();
+    type Answer = u64;
+    const RELEASE: u32 = RELEASE;
+
+    fn apply(&mut self, (): ()) {
+        self.0 += FEE;
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.0
+    }
+}
+
+type Correct = Fees<0, 0>;
+
+fn hosts(voters: u64) -> Hosts {
+    Hosts::new(voters, Config { state_hash_entries: 20, ..Config::default() })
+}
+
+async fn start_as<S: StateMachine>(hosts: &Hosts, id: u64) -> Node<Correct> {
+    hosts.start::<S>(id).await.spoken_to_as()
+}
+
+/// Writes up to the first comparison under `leader`, and returns the nodes that it stops.
+async fn stopped_by_comparison(nodes: &[Node<Correct>], leader: u64) -> Vec<u64> {
+    nodes[0].transfer_leadership(leader).await.unwrap();
+    while nodes[0].status().last_log_index < Some(20) {
+        nodes[0].handle().write(()).await.unwrap();
+    }
+
+    // Outlast the comparison's timeout.
+    sleep_secs(10).await;
+    nodes.iter().map(Node::status).filter(|it| it.fault.is_some()).map(|it| it.id).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_learners_do_not_outvote_correct_voters() {
+    let hosts = hosts(3);
+    let nodes = [
+        hosts.start(1).await,
+        hosts.start(2).await,
+        start_as::<Fees<1, 0>>(&hosts, 3).await,
+        start_as::<Fees<1, 0>>(&hosts, 4).await,
+        start_as::<Fees<1, 0>>(&hosts, 5).await,
+    ];
+    nodes[0].add_reader(4, addr(4)).await.unwrap();
+    nodes[0].add_reader(5, addr(5)).await.unwrap();
+    assert_eq!(stopped_by_comparison(&nodes, 1).await, [3, 4, 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn equal_hash_from_another_version_counts() {
+    let hosts = hosts(3);
+    let nodes = [
+        hosts.start(1).await,
+        start_as::<Fees<0, 1>>(&hosts, 2).await,
+        start_as::<Fees<1, 1>>(&hosts, 3).await,
+    ];
+    assert_eq!(stopped_by_comparison(&nodes, 1).await, [3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tie_that_the_leader_cannot_break_is_diagnosed() {
+    let hosts = hosts(3);
+    let nodes = [
+        hosts.start(1).await,
+        start_as::<Fees<1, 1>>(&hosts, 2).await,
+        start_as::<Fees<2, 1>>(&hosts, 3).await,
+    ];
+    assert!(stopped_by_comparison(&nodes, 1).await.is_empty());
+    let why = nodes[0].why().await.to_string();
+    assert!(why.contains("the state of node 2 differs from that of node 3"), "{why}");
 }

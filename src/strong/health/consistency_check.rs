@@ -1,12 +1,11 @@
 //! Detects diverged state machines by comparing state hashes between members.
 //!
-//! A member stops if another hash is held by more members than its own, so in a cluster of three,
-//! the odd one out stops. The state is not repaired, because a snapshot from a peer would only hide
-//! the bug.
+//! A member stops if it loses the [vote](super::hash_vote), so in a cluster of three, the odd one
+//! out stops. The state is not repaired, because a snapshot from a peer would only hide the bug.
 //!
-//! If two members differ and no third has a hash, the result is a tie. The third may only have
-//! skipped this hash because it was busy, so the two wait for a few more comparisons. If the tie
-//! persists, each of them stops unless it is the leader.
+//! A comparison is undecided if the missing hashes could change its result. The member then warns,
+//! and leaves the decision to a later comparison. It waits only a few comparisons for voters that
+//! are down, because those may have stopped with yet another state.
 //!
 //! # Invariants
 //!
@@ -25,44 +24,37 @@
 //! - A *schema* describes the fields and variants of the application's types, and a *fingerprint*
 //!   is a hash of a schema.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use openraft::async_runtime::{Instant, watch::WatchReceiver};
+use openraft::async_runtime::Instant;
 
-use super::fail_stop::Lifecycle;
+use super::{
+    fail_stop::Lifecycle,
+    hash_vote::{Ballot, HashVote},
+};
 use crate::{
-    command::{
-        divergence::{outvoted_by, plurality_size},
-        state_hash::{StateHash, StateHashes},
-    },
+    command::state_hash::{StateHash, StateHashes},
     encoding::{
         codec,
         payload::observed_schema::{SchemaSummary, first_conflict},
     },
     error::Error,
     runtime::{Runtime, low_priority},
-    strong::{
-        context::{NodeContext, cluster_view::Leader},
-        probe::Prober,
-    },
+    strong::{context::NodeContext, probe::Prober},
     transfer::divergence::Divergence,
     transport::{
         Kind, Lane, Message, Peer, Transport,
         rpc::{self, StatusRequest},
     },
+    why::warnings::WarningKind,
 };
 
 /// How often to poll the members that do not have the hash yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How many comparisons may end in a tie because a member's hash is missing, before this node
-/// stops.
-const DEFERRED_TIES_MAX: u32 = 8;
+/// How many comparisons in a row may be undecided before unreachable voters are left out.
+const UNDECIDED_MAX: u32 = 8;
 
 /// A member's application version and incarnation.
 type VersionAndIncarnation = (u32, u64);
@@ -96,8 +88,9 @@ impl<R: Runtime> ConsistencyChecker<R> {
 
     /// Compares each new state hash with the peers', until the node closes.
     pub(in crate::strong) async fn consistency_check_loop(&self) {
-        let (mut last_compared, mut expected_mismatches) = (None, ExpectedMismatches::default());
-        let mut deferred_ties = 0;
+        let mut last_compared = None;
+        let mut expected_mismatches = ExpectedMismatches::default();
+        let mut undecided = 0;
         while !self.ctx.is_closed() {
             let Some((index, local)) =
                 self.state_hashes.newest().filter(|(index, _)| last_compared != Some(*index))
@@ -106,114 +99,98 @@ impl<R: Runtime> ConsistencyChecker<R> {
                 continue;
             };
             last_compared = Some(index);
-            let local_hash = local.value;
-            let (peer_hashes, is_decided) =
-                self.collect_peer_hashes(index, &local, &mut expected_mismatches).await;
-            if let Some(node) =
-                outvoted_by(local_hash, &peer_hashes, matches!(self.ctx.leader(), Leader::Local))
-            {
-                // Recount with ties going to this node. If it is no longer outvoted, it was a tie.
-                let wins_ties = true;
-                let is_tie = outvoted_by(local_hash, &peer_hashes, wins_ties).is_none();
-                if is_tie && !is_decided && deferred_ties < DEFERRED_TIES_MAX {
-                    deferred_ties += 1;
-                    tracing::error!(
-                        index,
-                        node,
-                        "the local state hash differs from a peer's. It is not yet known which \
-                         node has diverged, because too few members have a hash for this log \
-                         index. A later comparison will decide"
-                    );
-                    continue;
-                }
-                // The addresses of the peers whose hash differs.
-                let peers = self
-                    .ctx
-                    .membership()
-                    .nodes()
-                    .filter(|(node, _)| {
-                        peer_hashes.get(node).is_some_and(|hash| *hash != local_hash)
-                    })
-                    .map(|(node, member)| (*node, member.addr.clone()))
-                    .collect();
-                let divergence = Divergence {
-                    index,
-                    position: format!("entry {index}"),
-                    local: &local,
-                    winner: (node, peer_hashes[&node]),
-                    peers,
-                };
-                let reason = divergence.record::<R>(&*self.ctx.transport, &self.ctx.disk).await;
-                return self.lifecycle.fail_stop(reason);
+
+            let mut vote = self.collect_votes(index, &local, &mut expected_mismatches).await;
+            if undecided >= UNDECIDED_MAX {
+                vote.give_up_on_unreachable();
             }
-            if peer_hashes.values().any(|hash| *hash == local_hash) {
+            if let Some(winner) = vote.outvoted_by() {
+                return self.stop_diverged(index, &local, winner, &vote).await;
+            }
+
+            if vote.has_match() {
                 self.state_hashes.record_match(index);
-                deferred_ties = 0;
+            }
+            let dissenter = vote.dissenters().next();
+            match dissenter {
+                Some((node, _)) if !vote.has_majority() => {
+                    undecided += 1;
+                    self.report_undecided(index, node, &vote);
+                }
+                _ if vote.has_match() || vote.has_majority() => {
+                    undecided = 0;
+                    self.ctx.warnings.clear(WarningKind::StateDiffers);
+                }
+                _ => {}
             }
         }
     }
 
-    /// Collects the peers' hashes at `index`, until all have one, a majority agrees or the request
-    /// timeout elapses. Also returns whether the comparison is conclusive: all peers had a hash, or
-    /// a majority agrees.
-    ///
-    /// Peers with a different version or schema are left out. Their mismatches are logged once per
-    /// incarnation.
-    async fn collect_peer_hashes(
+    /// Reports a mismatch with `node` that no majority has settled.
+    fn report_undecided(&self, index: u64, node: u64, vote: &HashVote) {
+        let text = format!(
+            "after entry {index}, the state of node {} differs from that of node {node}, and no \
+             majority of the voters has confirmed it",
+            self.ctx.identity.node
+        );
+        if vote.leader_hash() == Some(vote.local_hash) {
+            // The other node stops or warns. A warning here would outlast that node's repair.
+            tracing::error!("{text}");
+        } else {
+            self.ctx.warnings.raise(WarningKind::StateDiffers, text);
+        }
+    }
+
+    /// Records that this node has lost `vote` to `winner`, a node ID and its hash, and stops.
+    async fn stop_diverged(
+        &self,
+        index: u64,
+        local: &StateHash,
+        winner: (u64, u64),
+        vote: &HashVote,
+    ) {
+        let membership = self.ctx.membership();
+        let peers = vote
+            .dissenters()
+            .filter_map(|(node, _)| Some((node, membership.get_node(&node)?.addr.clone())))
+            .collect();
+        let divergence =
+            Divergence { index, position: format!("entry {index}"), local, winner, peers };
+        let reason = divergence.record::<R>(&*self.ctx.transport, &self.ctx.disk).await;
+        self.lifecycle.fail_stop(reason);
+    }
+
+    /// Polls the members for their hashes at `index`, until all have one, the result is certain or
+    /// the request timeout elapses.
+    async fn collect_votes(
         &self,
         index: u64,
         local: &StateHash,
         expected_mismatches: &mut ExpectedMismatches,
-    ) -> (BTreeMap<u64, u64>, bool) {
-        let local_hash = local.value;
+    ) -> HashVote {
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
-        let (mut hashes, mut excluded) = (BTreeMap::new(), BTreeSet::new());
+        let membership = self.ctx.membership();
+        let mut vote = HashVote {
+            local_hash: local.value,
+            ballots: membership.nodes().map(|(node, _)| (*node, Ballot::Pending)).collect(),
+            voter_sets: membership.get_joint_config().clone(),
+            leader: self.ctx.live_leader(),
+        };
+        vote.ballots.insert(self.ctx.identity.node, Ballot::Hash(local.value));
+
         loop {
-            let members = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
-            let member_count = members.membership().nodes().count();
-            let pending: Vec<_> = members
-                .membership()
-                .nodes()
-                .filter(|(node, _)| **node != self.ctx.identity.node)
-                .filter(|(node, _)| !hashes.contains_key(*node) && !excluded.contains(*node))
-                .map(|(node, member)| (*node, member.addr.clone()))
-                .collect();
-            let probes = pending.iter().map(async |(node, addr)| {
-                let probe = self.prober.probe_node(*node, addr).await.ok()?;
-                // The peer's hash at `index`, if it has one in a comparable format.
-                let hash = local.comparable_peer_hash(index, &probe.state_hashes)?;
-                // A build that reports no application version counts as version 0.
-                let app_version = probe.app_version.unwrap_or(0);
-                let version_and_incarnation = (app_version, probe.incarnation);
-                let local_schema = self.ctx.schemas.fingerprints().state;
-                // Comparable hashes need the same application version and state schema. If they
-                // differ although the fingerprints match, also compare the schemas in detail.
-                let is_comparable = app_version == self.ctx.machine.app_version
-                    && probe.schemas.is_none_or(|fingerprints| fingerprints.state == local_schema)
-                    && (hash == local_hash
-                        || self
-                            .has_same_state_schema(
-                                *node,
-                                addr,
-                                version_and_incarnation,
-                                expected_mismatches,
-                            )
-                            .await?);
-                Some((*node, hash, version_and_incarnation, is_comparable))
+            let missing: Vec<_> =
+                membership.nodes().filter(|(node, _)| vote.ballots[*node].is_missing()).collect();
+            let polls = missing.iter().map(|(node, member)| {
+                self.fetch_ballot(**node, &member.addr, index, local, expected_mismatches)
             });
-            for (node, hash, version_and_incarnation, is_comparable) in
-                join_all(probes).await.into_iter().flatten()
-            {
-                if is_comparable {
-                    hashes.insert(node, hash);
-                    continue;
-                }
-                excluded.insert(node);
-                if hash != local_hash
-                    && expected_mismatches.insert(node, version_and_incarnation)
-                        != Some(version_and_incarnation)
+            let responses = join_all(polls).await;
+            for ((&node, _), response) in missing.into_iter().zip(responses) {
+                vote.ballots
+                    .insert(node, response.map_or(Ballot::Unreachable, |(ballot, _)| ballot));
+                if let Some((Ballot::OtherVersion(_), run @ (release, _))) = response
+                    && expected_mismatches.insert(node, run) != Some(run)
                 {
-                    let (release, _) = version_and_incarnation;
                     tracing::info!(
                         index,
                         node,
@@ -223,17 +200,42 @@ impl<R: Runtime> ConsistencyChecker<R> {
                     );
                 }
             }
-            let all_responded = pending
-                .iter()
-                .all(|(node, _)| hashes.contains_key(node) || excluded.contains(node));
-            let closing = self.ctx.is_closed();
-            let is_decided =
-                all_responded || plurality_size(local_hash, &hashes) * 2 > member_count;
-            if is_decided || closing || R::Instant::now() + POLL_INTERVAL >= deadline {
-                return (hashes, is_decided);
+            vote.leader = self.ctx.live_leader().or(vote.leader);
+
+            let is_final = (vote.has_majority() && vote.has_match())
+                || vote.outvoted_by().is_some()
+                || !vote.ballots.values().any(|ballot| ballot.is_missing());
+            if is_final || self.ctx.is_closed() || R::Instant::now() + POLL_INTERVAL >= deadline {
+                return vote;
             }
             R::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Asks a member for its hash at `index`. Returns `None` if it does not respond.
+    async fn fetch_ballot(
+        &self,
+        node: u64,
+        addr: &str,
+        index: u64,
+        local: &StateHash,
+        expected_mismatches: &ExpectedMismatches,
+    ) -> Option<(Ballot, VersionAndIncarnation)> {
+        let probe = self.prober.probe_node(node, addr).await.ok()?;
+        // A build that reports no application version counts as version 0.
+        let app_version = probe.app_version.unwrap_or(0);
+        let run = (app_version, probe.incarnation);
+        let Some(hash) = local.comparable_peer_hash(index, &probe.state_hashes) else {
+            return Some((Ballot::Pending, run));
+        };
+
+        // Equal fingerprints do not prove that the schemas match, so also compare them in detail.
+        let local_schema = self.ctx.schemas.fingerprints().state;
+        let counts = hash == local.value
+            || (app_version == self.ctx.machine.app_version
+                && probe.schemas.is_none_or(|fingerprints| fingerprints.state == local_schema)
+                && self.has_same_state_schema(node, addr, run, expected_mismatches).await?);
+        Some((if counts { Ballot::Hash(hash) } else { Ballot::OtherVersion(hash) }, run))
     }
 
     /// Whether a peer's state schema matches this node's, or `None` if the peer does not respond. A

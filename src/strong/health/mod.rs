@@ -9,6 +9,7 @@ pub(super) mod connectivity;
 pub(super) mod consistency_check;
 pub(super) mod fail_stop;
 pub(super) mod flight_recorder;
+mod hash_vote;
 mod index_ages;
 mod lag;
 pub(crate) mod metrics;
