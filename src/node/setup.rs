@@ -54,7 +54,7 @@ use crate::{
         SnapshotFetcher, StateMachineStore, Strong, StrongService, announce_replay, describe_fatal,
         forced_recovery::{
             Survivor, finish_forced_recovery, force_new_cluster, is_already_recovered,
-            replay_state_hash,
+            replay_state_hash, stored_voters,
         },
         raft_config,
         repair::Repair,
@@ -379,9 +379,18 @@ impl NodeSetup {
         let transport = RedirectingTransport::new(transport(&identity));
         // A node that stopped because its state diverged may restart only if the hashes now agree.
         if let Some(marker) = diverged {
+            let stored = R::blocking({
+                let state = state.clone();
+                let log = log.clone();
+                move || stored_voters(&state, &*log)
+            });
+            let sets = stored.await.flatten().map_err(|e| StartError::io("read the log", e))?;
+            let voters = divergence::Voters { local_id: self.id, sets };
+
             let (state, log) = (state.clone(), log.clone());
             let replay = move |index| replay_state_hash(&state, &*log, index);
-            divergence::ensure_resolved::<R>(marker, replay, &*transport, disk.clone()).await?;
+            divergence::ensure_resolved::<R>(marker, voters, replay, &*transport, disk.clone())
+                .await?;
         }
         // Claim the listen address and the data directory.
         let backup_name = restore_from.map(|path| path.display().to_string());

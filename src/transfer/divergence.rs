@@ -2,7 +2,8 @@
 //!
 //! Members compare their state hashes in both strong and eventual mode. A node whose hash is
 //! outvoted writes a [`DivergenceMarker`] before it stops. It starts again only if replaying its
-//! log up to the marker's index yields the other members' state.
+//! log up to the marker's index yields the state of a member that outvoted it, or of a majority.
+//! A match with just any member is not enough, because a wrong member would readmit its twin.
 
 use std::{
     collections::BTreeMap,
@@ -56,6 +57,8 @@ impl Divergence<'_> {
     ) -> CodedError {
         let Self { index, position, local, winner: (winner, expected_hash), peers } = self;
         let hashes = fetch_peer_hashes(transport, &peers, index).await;
+        let hashes: BTreeMap<_, _> =
+            hashes.into_iter().filter_map(|(node, hash)| Some((node, hash?))).collect();
         // Compare with the winner, or else with any peer that responded. If every member has a
         // different state, the winner may have stopped as well.
         let (node, field) = match hashes.get_key_value(&winner).or(hashes.first_key_value()) {
@@ -99,49 +102,94 @@ pub(crate) async fn fetch_state_hash(
     rpc::read_reply(&reply.map_err(|error| Error::Unavailable(error.to_string()))?)
 }
 
-/// Returns the hashes at `index` of those peers that provide one, by node ID.
+/// Returns each peer that responds, with its hash at `index` if it has one.
 async fn fetch_peer_hashes(
     transport: &dyn Transport,
     peers: &BTreeMap<u64, String>,
     index: u64,
-) -> BTreeMap<u64, StateHash> {
+) -> BTreeMap<u64, Option<StateHash>> {
     let mut fetches = Vec::new();
     for (node, addr) in peers {
         fetches.push(fetch_state_hash(transport, *node, addr, index));
     }
     let replies = join_all(fetches).await;
-    peers.keys().zip(replies).filter_map(|(node, reply)| Some((*node, reply.ok()??))).collect()
+    peers.keys().zip(replies).filter_map(|(node, reply)| Some((*node, reply.ok()?))).collect()
+}
+
+/// The voters according to a node's stored membership. In eventual mode, all members count.
+pub(crate) struct Voters {
+    pub(crate) local_id: u64,
+    /// The voters' addresses by node ID. There are two sets during joint consensus.
+    pub(crate) sets: Vec<BTreeMap<u64, String>>,
+}
+
+impl Voters {
+    fn is_majority(&self, includes: impl Fn(&u64) -> bool) -> bool {
+        self.sets.iter().all(|set| set.keys().filter(|node| includes(node)).count() * 2 > set.len())
+    }
 }
 
 /// Removes the marker if the states now agree, and fails otherwise. `replay` recomputes the local
 /// hash at an index, or returns `None` if the snapshot and log cannot reproduce that state.
 pub(crate) async fn ensure_resolved<R: Runtime>(
     marker: DivergenceMarker,
+    voters: Voters,
     replay: impl FnOnce(u64) -> io::Result<Option<u64>> + Send + 'static,
     transport: &dyn Transport,
     disk: Arc<dyn Disk>,
 ) -> Result<(), StartError> {
-    let DivergenceMarker { index, expected_hash, peers, reason } = marker;
-    let still_diverged = |finding: &str| {
-        let error = ErrorCode::Diverged.with_message(format!(
-            "{reason}. {finding}. Fix the cause, then replace this node; see \
-             docs/runbook.md#state-differs"
-        ));
-        StartError::io("restart a node whose state has diverged", io::Error::other(error))
-    };
+    let index = marker.index;
     let replayed = R::blocking(move || replay(index)).await.flatten();
-    let Some(hash) = replayed.map_err(|error| StartError::io("replay the log", error))? else {
-        return Err(still_diverged("The node can no longer recompute that state from its log"));
-    };
-    // A fix to `apply` may have changed the peers' hashes too, which makes `expected_hash` out of
-    // date. It is then enough to match one peer's current hash.
-    if hash != expected_hash {
-        let current = fetch_peer_hashes(transport, &peers, index).await;
-        if current.values().all(|peer| peer.value != hash) {
-            return Err(still_diverged("Replaying the log still produces a different state"));
-        }
+    let hash = replayed.map_err(|error| StartError::io("replay the log", error))?;
+
+    // `expected_hash` may be wrong too, or a fix to `apply` may have changed the peers' hashes.
+    if hash != Some(marker.expected_hash) {
+        let mut peers = marker.peers.clone();
+        peers.extend(voters.sets.iter().flat_map(Clone::clone));
+        peers.remove(&voters.local_id);
+        let responses = fetch_peer_hashes(transport, &peers, index).await;
+        check_agreement(&marker, &voters, hash, &responses).map_err(|error| {
+            StartError::io("restart a node whose state has diverged", io::Error::other(error))
+        })?;
     }
+
     tracing::info!(index, "this node's state agrees with the other members' again");
     let removed = R::blocking(move || DivergenceMarker::remove(&*disk)).await.flatten();
     removed.map_err(|error| StartError::io("remove the divergence marker", error))
+}
+
+/// Checks that a member that outvoted this node, or a majority, now shares the `replayed` hash.
+fn check_agreement(
+    marker: &DivergenceMarker,
+    voters: &Voters,
+    replayed: Option<u64>,
+    responses: &BTreeMap<u64, Option<StateHash>>,
+) -> Result<(), CodedError> {
+    let id = voters.local_id;
+    let agrees = |node: &u64| match responses.get(node) {
+        Some(Some(hash)) => Some(hash.value) == replayed,
+        _ => false,
+    };
+    let has_majority =
+        responses.keys().any(agrees) && voters.is_majority(|node| *node == id || agrees(node));
+    if has_majority || marker.peers.keys().any(agrees) {
+        return Ok(());
+    }
+
+    let finding = match replayed {
+        Some(_) => "Replaying the log still produces a different state",
+        None => "The node can no longer recompute that state from its log",
+    };
+    let advice = if voters.is_majority(|node| responses.contains_key(node)) {
+        format!("Fix the cause, then replace node {id}")
+    } else {
+        format!(
+            "Keep the data directory of node {id}, because no majority is running without it. Fix \
+             the cause, and start the other members"
+        )
+    };
+    Err(ErrorCode::Diverged.with_message(format!(
+        "{}. {finding}. {advice}; see docs/runbook.md#state-differs",
+        marker.reason
+    )))
 }

@@ -249,3 +249,38 @@ async fn tie_that_the_leader_cannot_break_is_diagnosed() {
     let why = nodes[0].why().await.to_string();
     assert!(why.contains("the state of node 2 differs from that of node 3"), "{why}");
 }
+
+/// Node 3 is outvoted by a leader that is wrong too, and that is down during the rollback.
+#[tokio::test(start_paused = true)]
+async fn rollback_to_the_state_of_a_majority_clears_the_marker() {
+    let hosts = hosts(3);
+    let nodes = [
+        hosts.start(1).await,
+        start_as::<Fees<1, 1>>(&hosts, 2).await,
+        start_as::<Fees<2, 1>>(&hosts, 3).await,
+    ];
+    assert_eq!(stopped_by_comparison(&nodes, 2).await, [3]);
+    nodes[1].shutdown().await;
+
+    let error = hosts.try_start::<Fees<2, 1>>(3).await.unwrap_err().to_string();
+    assert!(error.contains("still produces") && !error.contains("replace"), "{error}");
+
+    let rolled_back = hosts.start::<Correct>(3).await;
+    assert_eq!(rolled_back.handle().read(()).await, Ok(0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_member_does_not_readmit_its_twin() {
+    let hosts = hosts(5);
+    let nodes = [
+        hosts.start(1).await,
+        hosts.start(2).await,
+        hosts.start(3).await,
+        start_as::<Fees<1, 1>>(&hosts, 4).await,
+        start_as::<Fees<1, 0>>(&hosts, 5).await,
+    ];
+    assert_eq!(stopped_by_comparison(&nodes, 1).await, [5]);
+
+    let error = hosts.try_start::<Fees<1, 0>>(5).await.unwrap_err().to_string();
+    assert!(error.contains("replace node 5"), "{error}");
+}

@@ -24,7 +24,7 @@ use crate::{
     eventual::{context::EventualContext, store::ReplicaStore},
     runtime::{Runtime, low_priority},
     storage::{Disk, divergence_marker::DivergenceMarker},
-    transfer::divergence::{Divergence, ensure_resolved, fetch_state_hash},
+    transfer::divergence::{Divergence, Voters, ensure_resolved, fetch_state_hash},
     transport::{
         Kind, Message, Peer,
         rpc::{self, StatusRequest},
@@ -65,7 +65,9 @@ impl<R: Runtime> DivergenceDetector<R> {
             let state = replica.replay_from(store.load_snapshot(&replica)?, count);
             state.map_err(io::Error::other)?.map(|state| state.applier.hash()).transpose()
         };
-        ensure_resolved::<R>(marker, replay, &self.context.transport, disk).await
+        let members = self.context.membership().members.nodes.clone();
+        let voters = Voters { local_id: self.context.identity.node, sets: vec![members] };
+        ensure_resolved::<R>(marker, voters, replay, &self.context.transport, disk).await
     }
 
     /// Returns the local hash after `count` final operations, if it is still retained.

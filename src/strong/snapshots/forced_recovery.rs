@@ -24,7 +24,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use openraft::{Membership, alias::StoredMembershipOf};
+use openraft::{EntryPayload, Membership, alias::StoredMembershipOf};
 
 use super::index_bump::{INDEX_BUMP, first_log_id_after_restore};
 use crate::{
@@ -33,7 +33,9 @@ use crate::{
     error_code::ErrorCode,
     runtime::{Instant, Runtime},
     status::strong::Member,
-    storage::{ClusterMeta, Identity, LogStore, PreviousCluster, SnapshotFile, SnapshotStore},
+    storage::{
+        ClusterMeta, Identity, LogStore, Peers, PreviousCluster, SnapshotFile, SnapshotStore,
+    },
     strong::{
         leader::clock::wall_clock_ms,
         raft::{
@@ -257,6 +259,30 @@ pub(crate) fn replay_state_hash<R: Runtime>(
     let replayed = apply_log(copy, log, index + 1)?;
     let is_at_index = replayed.applied().is_some_and(|last| last.index == index);
     is_at_index.then(|| replayed.state_hash()).transpose()
+}
+
+/// Returns the voter sets of the latest membership in `state` or `log`, with the voters' addresses.
+pub(crate) fn stored_voters<R: Runtime>(
+    state: &SharedState<R>,
+    log: &dyn LogStore,
+) -> std::io::Result<Vec<Peers>> {
+    let (mut last, mut membership) = state
+        .with_cached_summary(|summary| (summary.applied(), summary.membership().clone()))
+        .map_err(std::io::Error::other)?;
+    loop {
+        let records = log.read(last.map_or(0, |id| id.index + 1)..u64::MAX, LOG_READ_BYTES)?;
+        let Some(record) = records.last() else { break };
+        last = Some(record.id);
+        for record in records {
+            if let EntryPayload::Membership(later) = to_entry::<R>(record)?.payload {
+                membership = later;
+            }
+        }
+    }
+
+    let with_addr = |node: &u64| Some((*node, membership.get_node(node)?.addr.clone()));
+    let sets = membership.get_joint_config().iter();
+    Ok(sets.map(|voters| voters.iter().filter_map(with_addr).collect()).collect())
 }
 
 /// Applies the unapplied log entries before index `end`.
