@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use sixbells::{
     Builder, Client, ClientConfig, Environment, Error, Handle, Node, Role, StartError,
     StateMachine, Table,
+    plant::set_apply_cost_hook,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::Disk,
     transport::memory::MemoryNetwork,
@@ -404,4 +405,28 @@ async fn skips_of_every_release_are_readable() {
         }
         node.shutdown().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn following_the_advice_skips_despite_an_apply_backlog() {
+    let mut cluster = Cluster::new().await;
+    set_apply_cost_hook(Some(|node| Duration::from_secs(u64::from(node == 3))));
+    for item in 2..=30 {
+        cluster.handle(1).write(Push(item)).await.unwrap();
+    }
+    let skip = cluster.poison(930).await;
+    let advice = cluster.nodes[&1].stopped().await;
+    assert!(advice.contains("has no apply backlog, then restart"), "{advice}");
+
+    let has_backlog = || {
+        let status = cluster.nodes[&3].status();
+        status.fault.is_none() && status.applied < status.committed
+    };
+    assert!(has_backlog());
+    eventually("node 3 has no backlog", || !has_backlog()).await;
+    join_all(cluster.nodes.values().map(Node::shutdown)).await;
+
+    set_apply_cost_hook(None);
+    cluster.restart(&skip).await;
+    cluster.assert_items(&Vec::from_iter(1..=30)).await;
 }

@@ -133,7 +133,9 @@ impl PanicJournal {
         } else {
             match self.write_record(entry, offset, is_proposer, vote) {
                 Ok(id) => format!(
-                    "Deploy a fix, or restart all members with {SKIP_ENV}={id} to skip the command"
+                    "Deploy a fix, or skip the command: wait until every member has stopped by \
+                     itself or has no apply backlog, then restart all members with {SKIP_ENV}={id} \
+                     to skip it"
                 ),
                 Err(error) => format!(
                     "The command cannot be skipped, because recording the panic failed ({error}). \
