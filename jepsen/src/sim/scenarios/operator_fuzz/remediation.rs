@@ -35,7 +35,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             let stopped = std::mem::take(&mut self.safety.borrow_mut().stopped);
             for node in stopped.into_iter().filter(|node| round > 0 && self.is_current(*node)) {
                 self.stop_other_clusters();
-                self.cluster.use_new_version(node);
+                self.upgrade_now(node);
             }
             match &diagnosis {
                 Some(diagnosis) => {
@@ -117,8 +117,17 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
     /// version from the node's startup error.
     fn restart_on_new_version(&mut self, node: Host) {
         self.offline.remove(&node);
-        self.cluster.use_new_version(node);
+        self.upgrade_now(node);
         self.cluster.reinstate(node);
+    }
+
+    /// Switches a node to the new application version. It may have come up on the old one since
+    /// the diagnosis, and would then count as upgraded unless it is restarted.
+    fn upgrade_now(&self, node: Host) {
+        if self.cluster.outdated_nodes().contains(&node) {
+            self.cluster.kill(node, Duration::ZERO);
+        }
+        self.cluster.use_new_version(node);
     }
 
     fn restart_with_all_addresses(&self) {
