@@ -8,7 +8,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use sixbells::StateMachine;
+use sixbells::{Mode, StateMachine};
 
 use crate::sim::{
     Host,
@@ -32,13 +32,20 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Like [`change_address`](Self::change_address), but does nothing and returns `None` if a node
     /// has already moved or the cluster started with fewer than three. Clients could otherwise run
-    /// out of valid addresses.
+    /// out of valid addresses. Nor does a node move before the cluster has formed, because a
+    /// bootstrap needs the current addresses in every `peers` list.
     pub(crate) fn try_change_address(&self, node: Host, restart_at: Duration) -> Option<()> {
-        if !self.address_changes().is_empty() || self.initial_size() < 3 {
+        if !self.address_changes().is_empty() || self.initial_size() < 3 || !self.has_formed() {
             return None;
         }
         self.change_address(node, restart_at);
         Some(())
+    }
+
+    /// Whether a running node has applied a log entry. Eventual mode has no bootstrap to wait for.
+    pub(crate) fn has_formed(&self) -> bool {
+        let mut statuses = self.wanted().into_iter().filter_map(|node| self.status(node));
+        self.mode() == Mode::Eventual || statuses.any(|status| status.applied.is_some())
     }
 
     /// Powers a node off and gives its host a new address. The node restarts after `restart_at`.
