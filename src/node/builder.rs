@@ -183,8 +183,10 @@ impl<S: StateMachine> Builder<S> {
     /// ID was removed or belongs to another data directory, or if no leader accepts it for a
     /// minute.
     ///
-    /// A node that has data starts without contacting the seeds, so leave this option set. If it
-    /// was interrupted while catching up, it finishes joining in the background.
+    /// A node that has data starts without waiting for the seeds, so leave this option set. If its
+    /// join was interrupted, it finishes in the background, even at a new address, and reports
+    /// failed attempts in [`Status::warnings`](crate::Status::warnings). A node that was added with
+    /// [`Node::add_reader`] stays a learner.
     ///
     /// With TLS, the node needs [admin rights](crate::Rights::Administer). The cluster secret
     /// includes them. With your own certificates, the members must grant them to the first name in
@@ -405,7 +407,7 @@ impl<S: StateMachine> Builder<S> {
         environment: Environment,
     ) -> Result<Node<S>, StartError> {
         let (setup, machine) = self.with_custom_environment().into_parts(Mode::Strong)?;
-        Ok(Node::from_running(setup.start_strong::<R>(machine, environment).await?))
+        Ok(Node::from_running(setup.start_and_join::<R>(machine, environment).await?))
     }
 
     /// Starts the node in eventual mode. Must be called within a tokio runtime, although the node

@@ -1,28 +1,14 @@
-//! Joins an existing cluster through seed addresses.
+//! Checks the settings for joining a cluster, and makes startup wait for the join.
 //!
-//! The new node requests its own addition as an admin client would. The leader therefore applies
-//! the usual checks: it requires admin rights, and rejects an ID that was removed or belongs to
-//! another disk. The request is idempotent, so it can be retried after an unknown outcome.
-//!
-//! A joining node has no `peers`, so it cannot bootstrap a cluster.
+//! A joining node has no `peers`, so it cannot bootstrap a cluster. The protocol is in
+//! `strong::membership::join`.
 
-use std::{sync::Arc, time::Duration};
-
-use super::{setup::NodeSetup, strong::StrongControl};
+use super::{setup::NodeSetup, strong::RunningStrong};
 use crate::{
-    client::AdminClient,
     config::{address, mode::Mode},
-    error::{Error, StartError},
-    runtime::{AsyncRuntime, Instant as _, TokioRuntime},
-    transport::{audit, rpc::AdminRequest},
+    error::StartError,
+    transport::{Peer, Transport},
 };
-
-/// How long a new node retries after retryable errors. An unknown outcome restarts the timeout.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 
 impl NodeSetup {
     /// Rejects settings that conflict with `join` or `advertise`.
@@ -39,9 +25,6 @@ impl NodeSetup {
         if mode == Mode::Eventual {
             return Err("join: not supported in eventual mode. Use `EventualNode::add`");
         }
-        if self.has_custom_environment {
-            return Err("join: not supported with a custom `Environment`. Use `Node::add`");
-        }
         if !self.peers.is_empty() {
             return Err("join: `peers` would bootstrap a new cluster. Set either `join` or \
                 `peers`, not both");
@@ -52,89 +35,38 @@ impl NodeSetup {
         }
         Ok(())
     }
-}
 
-/// A node's request to become a voter.
-pub(super) struct Join {
-    client: AdminClient,
-    seeds: Vec<String>,
-    node_id: u64,
-    addr: String,
-}
-
-impl Join {
-    /// Prepares the request, if the node has seeds. This performs no I/O.
-    pub(super) fn from_setup(setup: &NodeSetup) -> Result<Option<Self>, StartError> {
-        let Some(mut seeds) = setup.seeds.clone() else { return Ok(None) };
+    /// Returns the other nodes among the seeds, or none if `join` is not set.
+    pub(super) fn seed_peers(&self) -> Result<Vec<Peer>, StartError> {
+        let Some(mut seeds) = self.seeds.clone() else { return Ok(Vec::new()) };
         let is_connectable =
             |addr: &String| !address::is_wildcard(addr) && address::port(addr) != Some(0);
-        let Some(addr) = setup.advertised_addr().filter(is_connectable) else {
+        let Some(addr) = self.advertised_addr().filter(is_connectable) else {
             let problem = "join: the members cannot connect to a wildcard address or to port 0. \
                            Pass this node's real address to `advertise`";
             return Err(StartError::Config(problem.into()));
         };
+
         // Skip this node's own address, so that all nodes can share one list of seeds.
         seeds.retain(|seed| !address::are_equivalent(seed, &addr));
         if seeds.is_empty() {
             let problem = "join: no other node is listed. To bootstrap a cluster, use `peers`";
             return Err(StartError::Config(problem.into()));
         }
-        let client = AdminClient::new(&seeds, setup.cluster.clone(), setup.encryption.clone())?;
-        Ok(Some(Self { client, seeds, node_id: setup.id, addr }))
-    }
-
-    /// Asks the leader to add this node, and waits until the node is a voter.
-    pub(super) async fn run(self) -> Result<(), Error> {
-        let mut deadline = Instant::now() + JOIN_TIMEOUT;
-        loop {
-            let Err(error) = self.client.add(self.node_id, self.addr.clone()).await else {
-                return Ok(());
-            };
-            if !error.is_definite() {
-                // The outcome is unknown: the node may still be catching up, or the leader may have
-                // changed. Catching up can take arbitrarily long, so restart the timeout.
-                deadline = Instant::now() + JOIN_TIMEOUT;
-            } else if !error.is_retryable() {
-                return Err(error);
-            } else if Instant::now() >= deadline {
-                let reason = error.code().with_message(format!(
-                    "no leader accepted this node within {JOIN_TIMEOUT:?} ({}). Check that the \
-                     seeds ({}) are running, and that the members can reach this node at {}",
-                    error.message_without_outcome(),
-                    self.seeds.join(", "),
-                    self.addr
-                ));
-                return Err(Error::from_coded(Error::Unavailable, reason));
-            }
-            tracing::warn!(
-                error = error.message_without_outcome(),
-                "cannot join the cluster yet; retrying"
-            );
-            TokioRuntime::sleep(RETRY_DELAY).await;
+        if let Some(seed) = seeds.iter().find(|seed| address::port(seed) == Some(0)) {
+            let problem = format!("join: the address {seed:?} has port 0; use the member's port");
+            return Err(StartError::Config(problem));
         }
+        Ok(seeds.into_iter().map(|addr| Peer { addr, node: None, disk: None }).collect())
     }
+}
 
-    /// Requests the promotion of a node that restarted while it was catching up. Its log names the
-    /// members, so it needs no seed.
-    pub(super) async fn resume(node: Arc<dyn StrongControl>) {
-        loop {
-            // After a linearizable read, the status shows the node's current role.
-            let is_status_current = node.read_with(&|_| {}).await.is_ok();
-            let status = node.status();
-            if status.fault.is_some() {
-                return;
-            }
-            if is_status_current {
-                let Some(member) = status.learners.get(&status.id) else { return };
-                // `readers` are the permanent learners, which must not be promoted.
-                if status.readers.contains(&status.id) {
-                    return;
-                }
-                let op = AdminRequest::Add { node: status.id, addr: member.addr.clone() };
-                let description = op.audit_description().unwrap_or_default();
-                audit::log_local_op(&description, &node.execute_admin(op).await);
-            }
-            TokioRuntime::sleep(RETRY_DELAY).await;
-        }
-    }
+/// Waits until a node without a log has joined, and shuts it down if it cannot.
+pub(super) async fn join_or_shut_down(
+    node: &RunningStrong,
+    client: Option<&dyn Transport>,
+) -> Result<(), StartError> {
+    let Err(error) = node.control.join(client).await else { return Ok(()) };
+    node.shut_down(node.control.clone().shutdown(node.storage.clone())).await;
+    Err(StartError::Join(error))
 }

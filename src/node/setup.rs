@@ -29,7 +29,7 @@ use futures_util::future::LocalBoxFuture;
 
 use super::{
     eventual::RunningEventual,
-    join::Join,
+    join::join_or_shut_down,
     recovery::{self, Recovered},
     running::StorageHandles,
     settings_warning::warn_if_panics_abort,
@@ -200,7 +200,9 @@ impl NodeSetup {
                 self.force_recovery = ForceRecovery::parse(&value)?;
             }
             self.config.check()?;
-            let join = Join::from_setup(&self)?;
+            let join_client = (!self.seed_peers()?.is_empty()).then(|| {
+                TcpTransport::client(self.cluster.clone()).with_encryption(self.encryption.clone())
+            });
             let admin = self.bind_admin()?;
             self.use_staged_backup();
             let started = NodeRuntime::launch(self.config.threads, async move || {
@@ -221,20 +223,15 @@ impl NodeSetup {
             });
             let ((running, has_log), threads) = started.await?;
             let node = Arc::downgrade(&running.control);
-            // A node with a log has already been added, but may not have been promoted to voter. A
-            // node without one asks the seeds to add it, below.
-            if join.is_some() && has_log {
-                drop(threads.spawn(Box::pin(Join::resume(running.control.clone()))));
-            }
             let running = running
                 .with_threads_and_admin_server(threads, admin.map(|listener| (listener, node as _)))
                 .await?;
-            if let Some(join) = join
+
+            // A node with a log finishes joining in the background.
+            if let Some(client) = join_client
                 && !has_log
-                && let Err(error) = join.run().await
             {
-                running.shut_down(running.control.clone().shutdown(running.storage.clone())).await;
-                return Err(StartError::Join(error));
+                join_or_shut_down(&running, Some(&client)).await?;
             }
             Ok(running)
         })
@@ -276,16 +273,31 @@ impl NodeSetup {
         machine: MachineVtable,
         environment: Environment,
     ) -> LocalStartFuture<RunningStrong> {
-        Box::pin(self.start_strong::<TokioRuntime>(machine, environment))
+        Box::pin(self.start_and_join::<TokioRuntime>(machine, environment))
+    }
+
+    /// Starts a strong-mode node in `environment`, and waits for it to join if it is new.
+    pub(crate) async fn start_and_join<R: Runtime>(
+        self,
+        machine: MachineVtable,
+        environment: Environment,
+    ) -> Result<RunningStrong, StartError> {
+        let must_join = self.seeds.is_some() && environment.log.state().last.is_none();
+        let running = self.start_strong::<R>(machine, environment).await?;
+        if must_join {
+            join_or_shut_down(&running, None).await?;
+        }
+        Ok(running)
     }
 
     /// Starts a strong-mode node in `environment`.
-    pub(crate) async fn start_strong<R: Runtime>(
+    async fn start_strong<R: Runtime>(
         mut self,
         machine: MachineVtable,
         environment: Environment,
     ) -> Result<RunningStrong, StartError> {
         self.config.check()?;
+        let seeds = self.seed_peers()?;
         warn_if_panics_abort();
         let settings_warning = self.settings_warning();
         let Environment { disk, log, transport } = environment;
@@ -530,6 +542,7 @@ impl NodeSetup {
             transport.clone(),
             (machine, schemas),
         );
+        strong.ctx.seeds.get_or_init(|| seeds);
         strong.bootstrap.set_pending_restore(pending_restore);
         if let Some(node) = self.preferred_leader {
             strong.leadership.set_preferred_leader(node);

@@ -13,7 +13,7 @@ use crate::{
     storage::Backup,
     strong::{Strong, ignore_never_member, metrics},
     transfer::backup::Progress,
-    transport::rpc::AdminRequest,
+    transport::{Transport, rpc::AdminRequest},
     why::Why,
 };
 
@@ -23,6 +23,7 @@ pub(crate) type RunningStrong = RunningNode<dyn StrongControl, Arc<StorageHandle
 /// Node operations that are specific to strong mode.
 pub(crate) trait StrongControl: NodeControl + LeadershipBackend {
     fn status(&self) -> Status;
+    fn join<'a>(&'a self, client: Option<&'a dyn Transport>) -> BoxFuture<'a, Result<(), Error>>;
     fn snapshot(&self) -> BoxFuture<'_, Result<(), Error>>;
     fn shutdown(self: Arc<Self>, storage: Arc<StorageHandles>) -> BoxFuture<'static, ()>;
 }
@@ -30,6 +31,10 @@ pub(crate) trait StrongControl: NodeControl + LeadershipBackend {
 impl<R: Runtime> StrongControl for Strong<R> {
     fn status(&self) -> Status {
         self.health.status()
+    }
+
+    fn join<'a>(&'a self, client: Option<&'a dyn Transport>) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(self.membership.join(client))
     }
 
     fn snapshot(&self) -> BoxFuture<'_, Result<(), Error>> {

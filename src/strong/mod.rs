@@ -55,7 +55,7 @@ mod upgrade;
 
 use std::{
     fmt,
-    sync::{Arc, Weak, atomic::AtomicBool},
+    sync::{Arc, OnceLock, Weak, atomic::AtomicBool},
 };
 
 use openraft::errors::ForwardToLeader;
@@ -174,6 +174,7 @@ impl<R: Runtime> Strong<R> {
         let ctx = Arc::new(NodeContext {
             identity,
             cluster_meta,
+            seeds: OnceLock::new(),
             config,
             raft,
             state,

@@ -5,7 +5,7 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use futures_util::future::{join3, join4, join5};
+use futures_util::future::{join4, join5};
 use openraft::async_runtime::Instant;
 use tokio::sync::oneshot;
 
@@ -105,7 +105,12 @@ impl<R: Runtime> Strong<R> {
             self.split_brain_detector.split_brain_loop(),
             self.change_feed.backfill_loop(),
         );
-        let loops = join3(loops, self.snapshots.scrub_loop(), self.reads.staleness_bound_loop());
+        let loops = join4(
+            loops,
+            self.snapshots.scrub_loop(),
+            self.reads.staleness_bound_loop(),
+            self.membership.resume_join_loop(),
+        );
         R::select2(pin!(self.ctx.liveness.shutdown.notified()), pin!(loops)).await;
     }
 

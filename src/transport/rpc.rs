@@ -170,6 +170,9 @@ pub(crate) enum AdminRequest {
     /// Appends proposals atomically and in order, as one log entry, and returns [`BatchOutcomes`].
     /// A follower forwards them to the leader unless `forwarded` is set.
     ProposeBatch { proposals: Vec<Bytes>, forwarded: bool },
+    /// Like `Add`, but sent by the node itself, so a permanent learner keeps its role. Older builds
+    /// cannot decode this variant.
+    Join { node: u64, addr: String },
 }
 
 /// The response to [`AdminRequest::ProposeBatch`]: the first outcome, then the rest. This way,
@@ -187,6 +190,7 @@ impl AdminRequest {
         current_addr: impl FnOnce(u64) -> Option<String>,
     ) -> Result<Self, Error> {
         if let Self::Add { node, addr }
+        | Self::Join { node, addr }
         | Self::AddLearner { node, addr }
         | Self::Replace { node, addr, .. } = &mut self
             && current_addr(*node).as_ref() != Some(addr)
@@ -201,7 +205,9 @@ impl AdminRequest {
     /// Describes the operation for the audit log, or returns `None` if it is not audited.
     pub(crate) fn audit_description(&self) -> Option<String> {
         Some(match self {
-            Self::Add { node, addr } => format!("add node {node} at {addr:?}"),
+            Self::Add { node, addr } | Self::Join { node, addr } => {
+                format!("add node {node} at {addr:?}")
+            }
             Self::AddLearner { node, addr } => format!("add node {node} at {addr:?} as a reader"),
             Self::IfMembers { members, op } => {
                 format!("{} if the members are {members:?}", op.audit_description()?)

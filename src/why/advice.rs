@@ -30,6 +30,7 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
             "Start any voters that are down, so that the next comparison can decide. Fix the \
              nondeterminism in `apply`, or roll back the version that introduced it."
         }
+        Cause::ChangeWaiting => "Fix the reported cause. The node retries by itself.",
         Cause::FullDisk => "Free disk space on that node.",
         Cause::DamagedDisk => {
             "Check that node's disk (`dmesg`, `smartctl`). If the disk is \

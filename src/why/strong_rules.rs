@@ -722,6 +722,10 @@ fn member_warnings(view: &ClusterView<'_>, existing: &[Finding]) -> Vec<Finding>
             .iter()
             .any(|finding| matches!(finding.cause, Cause::BrokenLink | Cause::Certificates)),
         Cause::SlowReplication => existing.iter().any(|finding| finding.cause == Cause::SlowDisk),
+        // A join is expected to wait while the node catches up.
+        Cause::ChangeWaiting => existing
+            .iter()
+            .any(|finding| matches!(finding.cause, Cause::ChangeWaiting | Cause::MemberBehind)),
         // An expiring certificate is a separate problem from a rejected one.
         Cause::Certificates => false,
         cause => existing.iter().any(|finding| finding.cause == cause),

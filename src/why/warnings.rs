@@ -49,6 +49,8 @@ pub(crate) enum WarningKind {
     HighLatency,
     /// Bootstrap with the given node is failing, or the cluster formed without it or without us.
     PeerMismatch(u64),
+    /// This node's last attempt to join the cluster failed.
+    Joining,
     /// A copy of the given member's data directory was started.
     CopiedDisk(u64),
     /// The given member has lost entries that it had acknowledged.
@@ -99,6 +101,7 @@ impl From<WarningKind> for why::Cause {
             WarningKind::HighLatency => Self::SlowNetwork,
             WarningKind::PeerMismatch(_) => Self::PeersDiffer,
             WarningKind::CopiedDisk(_) | WarningKind::LostEntries(_) => Self::CopiedDisk,
+            WarningKind::Joining => Self::ChangeWaiting,
             WarningKind::SplitBrain => Self::TwoClusters,
             WarningKind::Unresponsive(_) => Self::MemberDown,
             WarningKind::SlowReplication(_) => Self::SlowReplication,

@@ -39,6 +39,7 @@ mod handshake_errors;
 mod hosts;
 mod incompatible_data;
 mod join;
+mod join_faults;
 mod lagging_members;
 mod leader_tasks;
 mod leadership;

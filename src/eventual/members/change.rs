@@ -389,6 +389,7 @@ impl<R: Runtime> MembershipService<R> {
             | AdminRequest::ProposeBatch { .. }
             | AdminRequest::Reencode { .. }
             | AdminRequest::FetchSnapshot { .. }
+            | AdminRequest::Join { .. }
             | AdminRequest::Forward { .. } => Err(rpc::mode_mismatch(Mode::Eventual, Kind::Admin)),
         }
     }

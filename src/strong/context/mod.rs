@@ -9,7 +9,7 @@ mod peer_calls;
 use std::{
     pin::pin,
     sync::{
-        Arc, Weak,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -41,6 +41,7 @@ use crate::{
     runtime::Runtime,
     status::health::DISK_STALL_TIMEOUT,
     storage::{ClusterMeta, Disk, Identity, LogStore},
+    transport::Peer,
     why::warnings::Warnings,
 };
 
@@ -50,6 +51,8 @@ pub(crate) struct NodeContext<R: Runtime> {
     pub(super) identity: Identity,
     /// The persistent cluster ID, and the configured `peers` and address.
     pub(super) cluster_meta: Arc<ClusterMeta>,
+    /// The addresses from `Builder::join`. Set before the tasks start.
+    pub(crate) seeds: OnceLock<Vec<Peer>>,
     pub(crate) config: Arc<Config>,
     pub(crate) raft: Raft<R>,
     pub(crate) state: Arc<SharedState<R>>,
@@ -80,6 +83,10 @@ pub(crate) struct NodeContext<R: Runtime> {
 }
 
 impl<R: Runtime> NodeContext<R> {
+    pub(super) fn seeds(&self) -> &[Peer] {
+        self.seeds.get().map_or(&[], Vec::as_slice)
+    }
+
     /// Whether this node has stopped serving.
     pub(crate) fn is_closed(&self) -> bool {
         self.closing.load(Ordering::Relaxed)

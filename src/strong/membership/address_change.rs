@@ -50,6 +50,18 @@ const CLONE_ADVICE: &str = "stop the copy and delete the copied directory. If th
     you only moved the node to a new address, keep the directory and restart the node. To make \
     backups, use `Node::backup` instead of copying the directory";
 
+/// What was found at an address that a member claims.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::strong) enum AddressCheck {
+    /// The member's RPCs go to this address.
+    Current,
+    /// The member itself, which also responds at its known address.
+    Alias,
+    Clone,
+    /// No response, another disk or a stale process.
+    Unverified,
+}
+
 /// Announces this node's address, and verifies and commits the address changes of its peers.
 pub(in crate::strong) struct AddressTracker<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
@@ -168,22 +180,34 @@ impl<R: Runtime> AddressTracker<R> {
     }
 
     /// Verifies that a member has moved to `addr`, and if so redirects its RPCs there.
-    pub(in crate::strong) async fn verify_and_redirect(&self, node: u64, disk_id: u64, addr: &str) {
-        let Some(member) = self.ctx.membership().get_node(&node).cloned() else { return };
+    pub(in crate::strong) async fn verify_and_redirect(
+        &self,
+        node: u64,
+        disk_id: u64,
+        addr: &str,
+    ) -> AddressCheck {
+        let Some(member) = self.ctx.membership().get_node(&node).cloned() else {
+            return AddressCheck::Unverified;
+        };
         let old_addr = self.ctx.transport.resolve(node, &member.addr);
         // Injected bug `MoveIgnored`: keep using the old address.
-        if member.disk != disk_id || old_addr == addr || bug_injected(Bug::MoveIgnored) {
-            return;
+        if member.disk != disk_id || bug_injected(Bug::MoveIgnored) {
+            return AddressCheck::Unverified;
         }
+        if old_addr == addr {
+            return AddressCheck::Current;
+        }
+
         let same_disk = |probe: &NodeInfo| probe.disk_id == disk_id;
         let Some(new_addr_info) = self.prober.probe_node(node, addr).await.ok().filter(same_disk)
         else {
-            return;
+            return AddressCheck::Unverified;
         };
         match self.prober.probe_node(node, &old_addr).await.ok().filter(same_disk) {
             // One process is reachable at both addresses.
             Some(old_addr_info) if old_addr_info.incarnation == new_addr_info.incarnation => {
                 self.ctx.transport.confirm_address(node, old_addr_info.incarnation);
+                AddressCheck::Alias
             }
             // Two processes run with the same disk ID, so the one at the new address is a clone.
             Some(_) => {
@@ -191,12 +215,14 @@ impl<R: Runtime> AddressTracker<R> {
                 drop(
                     self.warn_of_clone(node, &format!("is running at both {old_addr} and {addr}")),
                 );
+                AddressCheck::Clone
             }
             // The member has left the old address, and the new one has a newer incarnation.
             None if self.ctx.transport.can_redirect(node, new_addr_info.incarnation) => {
                 tracing::info!(node, from = old_addr, to = addr, "member address changed");
                 self.ctx.transport.record_move(node, &old_addr, addr);
                 self.ctx.transport.confirm_address(node, new_addr_info.incarnation);
+                AddressCheck::Current
             }
             None => {
                 tracing::warn!(
@@ -205,6 +231,7 @@ impl<R: Runtime> AddressTracker<R> {
                     "ignoring a member's new address. The process at that address is either \
                      stale or running on a copied data directory"
                 );
+                AddressCheck::Unverified
             }
         }
     }

@@ -48,6 +48,9 @@ use crate::{
     types::{ids::random_request_id, text::format_list},
 };
 
+/// Decides from the latest membership whether to make a change, to skip it, or to reject it.
+type IsNeeded<'a> = &'a (dyn Fn(&openraft::Membership<u64, Member>) -> Result<bool, Error> + Sync);
+
 /// Treats the removal of a node that was never a member as a success.
 pub(crate) fn ignore_never_member(result: Result<(), Error>) -> Result<(), Error> {
     match result {
@@ -142,6 +145,9 @@ impl<R: Runtime> MembershipService<R> {
                         })?;
                 }
                 Ok(())
+            }
+            AdminRequest::Join { node, addr } => {
+                self.handle_join(node, addr, precondition, deadline).await
             }
             AdminRequest::AddLearner { node, addr } => self
                 .add_learner((node, &addr), JoinRole::ReadReplica, precondition, deadline)
@@ -318,6 +324,20 @@ impl<R: Runtime> MembershipService<R> {
         precondition: &MembershipPrecondition,
         deadline: R::Instant,
     ) -> Result<(), Error> {
+        self.change_membership_if(change, retain_as_learner, precondition, &|_| Ok(true), deadline)
+            .await
+    }
+
+    /// Like [`change_membership`](Self::change_membership), but first asks `is_needed`, at a point
+    /// where no other operation can change the membership.
+    pub(super) async fn change_membership_if(
+        &self,
+        change: ChangeMembers<u64, Member>,
+        retain_as_learner: bool,
+        precondition: &MembershipPrecondition,
+        is_needed: IsNeeded<'_>,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
         let deadline = self.ctx.request_deadline(deadline);
         // In simulation, delay the change to expose races.
         if buggify(BuggifyPoint::OrderWaits) {
@@ -333,6 +353,10 @@ impl<R: Runtime> MembershipService<R> {
                 if !bug_injected(Bug::ExpectedOnce) {
                     precondition.check(current.nodes().map(|(node, _)| *node))?;
                 }
+                if !is_needed(current.membership())? {
+                    return Ok(Ok(()));
+                }
+
                 // Have openraft reject the change if the membership differs from the one just
                 // checked.
                 let unchanged =
@@ -343,7 +367,8 @@ impl<R: Runtime> MembershipService<R> {
                     self.ctx
                         .raft
                         .change_membership_if(change.clone(), retain_as_learner, conditions)
-                        .await,
+                        .await
+                        .map(drop),
                 )
             };
             // Return errors from the checks. Keep the timeout and openraft's result for the match.
@@ -354,7 +379,7 @@ impl<R: Runtime> MembershipService<R> {
             match result {
                 Ok(Err(error))
                     if is_concurrent_change(&error) && self.ctx.back_off(deadline).await => {}
-                Ok(Ok(_)) => return Ok(()),
+                Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => return Err(errors::membership_change_failed(&error)),
                 Err(_elapsed) => {
                     let reason = format!(

@@ -13,10 +13,11 @@
 //!   sixbells *build*, the version of this library.
 //! - A *probe* is an RPC that asks a node for its identity, versions and progress.
 
-use openraft::{ChangeMembers, async_runtime::Instant};
+use openraft::{ChangeMembers, Membership, async_runtime::Instant};
 
 use super::{
-    MembershipService, precondition::MembershipPrecondition, read_replicas::READ_REPLICA_PROTOCOL,
+    MembershipService, address_change::AddressCheck, precondition::MembershipPrecondition,
+    read_replicas::READ_REPLICA_PROTOCOL,
 };
 use crate::{
     error::Error, error_code::ErrorCode, runtime::Runtime, status::strong::Member,
@@ -40,15 +41,17 @@ impl<R: Runtime> MembershipService<R> {
         precondition: &MembershipPrecondition,
         deadline: R::Instant,
     ) -> Result<bool, Error> {
-        if self.ctx.was_removed(node)? {
-            return Err(Error::invalid(format!(
-                "ID {node} belonged to a removed member and cannot be reused; choose a new ID"
-            )));
-        }
+        self.check_not_removed(node, &self.ctx.membership())?;
         let probe = self.prober.probe_node(node, addr).await?;
         self.check_joiner_version(node, role, &probe)?;
         self.schema_checker.check_joiner_schema(node, addr, &probe).await?;
+
         let member = Member { addr: addr.to_owned(), disk: probe.disk_id };
+        self.follow_move(node, &member).await?;
+
+        // A deposed leader may have replicated to the node without committing its addition.
+        let is_from_this_cluster =
+            probe.cluster_id != 0 && probe.cluster_id == self.ctx.cluster_meta.cluster_id();
         match self.ctx.membership().get_node(&node) {
             Some(existing) if *existing != member => {
                 return Err(Error::invalid(format!(
@@ -73,10 +76,10 @@ impl<R: Runtime> MembershipService<R> {
             }
             // An earlier attempt has added the node, so only wait for it to catch up.
             Some(_) => {}
-            None if probe.initialized => {
+            None if probe.initialized && !is_from_this_cluster => {
                 return Err(Error::invalid(format!(
-                    "node {node} already has a log, from another cluster or from a cancelled \
-                     attempt to add it. Start a new node with an empty data directory"
+                    "node {node} already has a log, which may be from another cluster. Start a new \
+                     node with an empty data directory"
                 )));
             }
             None => {
@@ -85,7 +88,17 @@ impl<R: Runtime> MembershipService<R> {
                 }
                 let learner = ChangeMembers::AddNodes([(node, member)].into());
                 let retain_as_learner = true;
-                self.change_membership(learner, retain_as_learner, precondition, deadline).await?;
+                let is_needed = |latest: &Membership<u64, Member>| {
+                    self.check_not_removed(node, latest).map(|()| true)
+                };
+                self.change_membership_if(
+                    learner,
+                    retain_as_learner,
+                    precondition,
+                    &is_needed,
+                    deadline,
+                )
+                .await?;
                 // The cluster may have enabled a new feature or version since the first check. If
                 // the node no longer qualifies, remove it again.
                 if let Err(error) = self.check_joiner_version(node, role, &probe) {
@@ -102,6 +115,55 @@ impl<R: Runtime> MembershipService<R> {
             }
         }
         self.wait_for_catch_up(node, addr, deadline).await.map(|()| true)
+    }
+
+    /// Rejects the ID of a removed member, even if the removal has only reached `latest`, the last
+    /// membership in the log.
+    fn check_not_removed(&self, node: u64, latest: &Membership<u64, Member>) -> Result<(), Error> {
+        let (is_removed, is_applied_member) = self.ctx.state.with_cached_summary(|state| {
+            (state.is_removed(node), state.membership().get_node(&node).is_some())
+        })?;
+        if is_removed {
+            return Err(Error::invalid(format!(
+                "ID {node} belonged to a removed member and cannot be reused; choose a new ID"
+            )));
+        }
+        if is_applied_member && latest.get_node(&node).is_none() {
+            return Err(Error::refused(ErrorCode::NotNow, format!("node {node} is being removed")));
+        }
+        Ok(())
+    }
+
+    /// Commits the new address of a member whose disk was `found` there, if it really has moved.
+    async fn follow_move(&self, node: u64, found: &Member) -> Result<(), Error> {
+        let is_registered_elsewhere = || {
+            self.ctx
+                .membership()
+                .get_node(&node)
+                .is_some_and(|member| member.disk == found.disk && member.addr != found.addr)
+        };
+        if !is_registered_elsewhere() {
+            return Ok(());
+        }
+
+        let addr = &found.addr;
+        match self.addresses.verify_and_redirect(node, found.disk, addr).await {
+            AddressCheck::Current => self.addresses.commit_address_changes().await,
+            AddressCheck::Alias => return Ok(()),
+            AddressCheck::Clone => {
+                return Err(Error::invalid(format!(
+                    "the process at {addr} runs on a copy of node {node}'s data directory. Stop \
+                     that process, and delete the copy"
+                )));
+            }
+            AddressCheck::Unverified => {}
+        }
+
+        if is_registered_elsewhere() {
+            let reason = format!("the move of node {node} to {addr} has not been confirmed yet");
+            return Err(Error::refused(ErrorCode::NotNow, reason));
+        }
+        Ok(())
     }
 
     /// Rejects a node whose sixbells build or application version is too old for the log.

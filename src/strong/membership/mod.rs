@@ -2,13 +2,16 @@
 
 pub(super) mod address_change;
 pub(crate) mod admin;
+mod join;
 pub(super) mod learner;
 mod precondition;
 mod read_replicas;
 pub(super) mod redirect;
+mod seeds;
 
 use std::sync::Arc;
 
+use self::address_change::AddressTracker;
 use super::{
     context::NodeContext,
     leader::LeaderService,
@@ -27,6 +30,9 @@ pub(crate) struct MembershipService<R: Runtime> {
     version_gate: Arc<VersionGate<R>>,
     leadership: Arc<LeaderService<R>>,
     proposals: Arc<ProposalQueue>,
+    addresses: Arc<AddressTracker<R>>,
+    /// Held while a node without a log joins, to keep the background attempts out.
+    join_lock: tokio::sync::Mutex<()>,
 }
 
 impl<R: Runtime> MembershipService<R> {
@@ -47,6 +53,8 @@ impl<R: Runtime> MembershipService<R> {
             version_gate: version_gate.clone(),
             leadership: leadership.clone(),
             proposals: proposals.clone(),
+            addresses: AddressTracker::new(ctx, barrier, prober),
+            join_lock: tokio::sync::Mutex::default(),
         })
     }
 }

@@ -160,6 +160,7 @@ impl StrongRequest {
             }
             Wire::Snapshot => Self::Operator(OperatorRpc::Snapshot),
             Wire::Add { .. }
+            | Wire::Join { .. }
             | Wire::AddLearner { .. }
             | Wire::Remove { .. }
             | Wire::Replace { .. }

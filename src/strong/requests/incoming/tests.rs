@@ -37,6 +37,7 @@ fn required_access_of_requests_sent_as_admin() {
         (WRITE, AdminRequest::ProposeBatch { proposals: Vec::new(), forwarded: true }),
         (WRITE, AdminRequest::Reencode { command: Bytes::new(), local: true }),
         (ADMIN, AdminRequest::Add { node: 1, addr: "a:1".into() }),
+        (ADMIN, AdminRequest::Join { node: 1, addr: "a:1".into() }),
         (ADMIN, AdminRequest::AddLearner { node: 1, addr: "a:1".into() }),
         (ADMIN, AdminRequest::Remove { node: 1 }),
         (ADMIN, AdminRequest::Replace { lost: 1, node: 2, addr: "a:1".into() }),

@@ -1,0 +1,245 @@
+//! Joins a cluster through seed addresses: the new node's requests, and the leader's response.
+//!
+//! The node repeats one idempotent request until it has joined, across restarts and leader changes.
+//! The leader works out which steps remain, because the node's own view may be stale.
+//!
+//! # Invariants
+//!
+//! - A join passes the same checks as an operator's request to add the node.
+//! - A join never promotes a read replica, and never undoes the removal of a voter.
+//! - A node that has applied its promotion sends no requests.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use openraft::{ChangeMembers, Membership, async_runtime::Instant};
+
+use super::{
+    MembershipService, address_change::AddressCheck, learner::JoinRole,
+    precondition::MembershipPrecondition, seeds::Survey,
+};
+use crate::{
+    encoding::codec,
+    error::Error,
+    error_code::ErrorCode,
+    runtime::Runtime,
+    status::strong::{Member, Status},
+    transport::{
+        ANY_CLUSTER_ID, Kind, Lane, Message, Peer, Transport,
+        rpc::{self, AdminRequest},
+    },
+    types::text::format_list,
+    why::warnings::WarningKind,
+};
+
+/// How long a new node retries after retryable errors. An unknown outcome restarts the timeout.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long to wait for the leader's response. The node keeps catching up between attempts.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The additional delay after a rejection that needs an operator's attention.
+const REJECTED_DELAY: Duration = Duration::from_secs(10);
+
+/// Whether a join has nothing left to do for `node`. During joint consensus, the first voter set is
+/// the old one, so it lacks a node that is being promoted, and has one that is being removed.
+fn has_joined(
+    node: u64,
+    membership: &Membership<u64, Member>,
+    read_replicas: &BTreeSet<u64>,
+) -> bool {
+    membership.get_joint_config().first().is_some_and(|voters| voters.contains(&node))
+        || (read_replicas.contains(&node) && membership.get_node(&node).is_some())
+}
+
+/// Whether a plain `Add` can stand in for a join, judging by the leader's `status`. A leader knows
+/// all read replicas once it has applied an entry of its own term.
+fn may_add(node: u64, status: &Status) -> bool {
+    status.leader == Some(status.id)
+        && status.applied.is_some_and(|last| last.term == status.term)
+        && !status.readers.contains(&node)
+}
+
+impl<R: Runtime> MembershipService<R> {
+    /// Joins the cluster as a node without a log. Connects through `client` if there is one, so
+    /// that the leader checks for admin rights.
+    pub(crate) async fn join(&self, client: Option<&dyn Transport>) -> Result<(), Error> {
+        let _joining = self.join_lock.lock().await;
+        let transport = client.unwrap_or(&*self.ctx.transport);
+        let mut deadline = R::Instant::now() + JOIN_TIMEOUT;
+        while !self.has_applied_join()? {
+            let Err(error) = self.request_join(transport, ANY_CLUSTER_ID).await else { break };
+            if !error.is_definite() {
+                // The node may still be catching up, which can take arbitrarily long.
+                deadline = R::Instant::now() + JOIN_TIMEOUT;
+            } else if !error.is_retryable() {
+                return Err(error);
+            } else if R::Instant::now() >= deadline {
+                let reason = format!(
+                    "no leader accepted this node within {JOIN_TIMEOUT:?} {}",
+                    self.explain_failure(&error)
+                );
+                return Err(Error::from_coded(
+                    Error::Unavailable,
+                    error.code().with_message(reason),
+                ));
+            }
+
+            self.warn_not_joined(&error);
+            R::sleep(RETRY_DELAY).await;
+        }
+        self.ctx.warnings.clear(WarningKind::Joining);
+        Ok(())
+    }
+
+    /// Finishes an interrupted join, if this node has seeds.
+    pub(in crate::strong) async fn resume_join_loop(&self) {
+        if self.ctx.seeds().is_empty() {
+            return;
+        }
+        loop {
+            // Sleep first, so that a member that has restarted can learn what is committed.
+            R::sleep(RETRY_DELAY).await;
+            drop(self.join_lock.lock().await);
+            if self.has_applied_join() != Ok(false) {
+                return self.ctx.warnings.clear(WarningKind::Joining);
+            }
+            // The node may connect as a member only if a log shows that a leader has approved it.
+            if self.ctx.log.upgrade().is_none_or(|log| log.state().last.is_none()) {
+                continue;
+            }
+
+            let cluster_id = self.ctx.cluster_meta.cluster_id();
+            match self.request_join(&*self.ctx.transport, cluster_id).await {
+                Ok(()) => self.ctx.warnings.clear(WarningKind::Joining),
+                Err(error) => {
+                    self.warn_not_joined(&error);
+                    if error.is_definite() && !error.is_retryable() {
+                        R::sleep(REJECTED_DELAY).await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Whether this node has applied the end of its join, which no later leader can undo.
+    fn has_applied_join(&self) -> Result<bool, Error> {
+        self.ctx.ensure_running()?;
+        self.ctx.state.with_cached_summary(|state| {
+            has_joined(self.ctx.identity.node, state.membership(), &state.read_replicas)
+        })
+    }
+
+    /// Finds the leader through the seeds and the members in the log, and sends it one request.
+    async fn request_join(&self, transport: &dyn Transport, cluster_id: u64) -> Result<(), Error> {
+        let mut peers = self.ctx.seeds().to_vec();
+        for (node, member) in self.ctx.membership().nodes() {
+            let addr = self.ctx.transport.resolve(*node, &member.addr);
+            peers.push(Peer { addr, node: Some(*node), disk: None });
+        }
+        let (leader, _) = Survey::run(transport, cluster_id, peers).await.into_leader()?;
+
+        let node = self.ctx.identity.node;
+        let addr = self.ctx.cluster_meta.addr.clone().unwrap_or_default();
+        match self
+            .send_op(transport, &leader, AdminRequest::Join { node, addr: addr.clone() })
+            .await
+        {
+            Err(error) if error.code() == ErrorCode::OlderBuild => {}
+            result => return result,
+        }
+
+        // The leader's build only knows `Add`, which would also promote a read replica.
+        let (leader, status) =
+            Survey::run(transport, cluster_id, vec![leader]).await.into_leader()?;
+        if !may_add(node, &status) {
+            return Err(Error::Unavailable("the leader has not confirmed this node's role".into()));
+        }
+        self.send_op(transport, &leader, AdminRequest::Add { node, addr }).await
+    }
+
+    async fn send_op(
+        &self,
+        transport: &dyn Transport,
+        leader: &Peer,
+        op: AdminRequest,
+    ) -> Result<(), Error> {
+        let request = Message { kind: Kind::Admin, request: 0, body: codec::encode(&op).into() };
+        let timeout = ATTEMPT_TIMEOUT.max(self.ctx.config.request_timeout);
+        match transport.call_explained(ANY_CLUSTER_ID, leader, Lane::Client, request, timeout).await
+        {
+            Ok(reply) => rpc::read_reply(&reply),
+            Err(error) if error.was_sent() => Err(Error::Unknown(error.to_string())),
+            Err(error) => Err(Error::from_coded(Error::Unavailable, error.to_coded_error())),
+        }
+    }
+
+    fn warn_not_joined(&self, error: &Error) {
+        let node = self.ctx.identity.node;
+        let text =
+            format!("node {node} has not finished joining yet {}", self.explain_failure(error));
+        self.ctx.warnings.raise(WarningKind::Joining, text);
+    }
+
+    fn explain_failure(&self, error: &Error) -> String {
+        format!(
+            "({}). Check that the seeds ({}) are running, and that the members can reach the node \
+             at {}",
+            error.message_without_outcome(),
+            format_list(self.ctx.seeds().iter().map(|seed| &seed.addr)),
+            self.ctx.cluster_meta.addr.as_deref().unwrap_or_default()
+        )
+    }
+
+    /// Performs the remaining steps of a node's join. Runs on the leader, after a read barrier.
+    pub(super) async fn handle_join(
+        &self,
+        node: u64,
+        mut addr: String,
+        precondition: &MembershipPrecondition,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
+        // An operator may have added the node under another name for its address.
+        if let Some(member) = self.ctx.membership().get_node(&node)
+            && self.addresses.verify_and_redirect(node, member.disk, &addr).await
+                == AddressCheck::Alias
+        {
+            addr = self.ctx.transport.resolve(node, &member.addr);
+        }
+
+        let read_replicas =
+            || self.ctx.state.with_cached_summary(|state| state.read_replicas.clone());
+        let role = if read_replicas()?.contains(&node) && !self.ctx.is_voter(node) {
+            JoinRole::ReadReplica
+        } else {
+            JoinRole::Voter
+        };
+        self.add_learner((node, &addr), role, precondition, deadline).await?;
+
+        let promote = ChangeMembers::AddVoterIds([node].into());
+        let is_needed = |membership: &Membership<u64, Member>| {
+            Ok(!has_joined(node, membership, &*read_replicas()?))
+        };
+        self.change_membership_if(promote, true, precondition, &is_needed, deadline).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn join_finishes_a_promotion_but_leaves_a_removal_alone() {
+        let joined = |sets: &[&[u64]], read_replicas: &[u64]| {
+            let sets = sets.iter().map(|set| set.iter().copied().collect()).collect();
+            let membership = Membership::new_with_defaults(sets, [1, 2]);
+            has_joined(2, &membership, &read_replicas.iter().copied().collect())
+        };
+        assert!(!joined(&[&[1]], &[]));
+        assert!(!joined(&[&[1], &[1, 2]], &[]));
+        assert!(joined(&[&[1, 2]], &[]));
+        assert!(joined(&[&[1, 2], &[1]], &[]));
+        assert!(joined(&[&[1]], &[2]));
+    }
+}

@@ -1,0 +1,92 @@
+//! Finds the members and their leader through seed addresses, which come without node IDs.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use crate::{
+    compat::protocol_version,
+    error::Error,
+    error_code::ErrorCode,
+    status::strong::Status,
+    transport::{Kind, Lane, Message, Peer, Transport, versioned},
+};
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The responses to a status request that was sent to several addresses.
+#[derive(Default)]
+pub(super) struct Survey {
+    pub(super) statuses: Vec<(Peer, Status)>,
+    errors: Vec<Error>,
+    /// The IDs of the clusters that have a leader, as far as the transport knows them.
+    clusters: BTreeSet<u64>,
+}
+
+impl Survey {
+    /// Asks `peers` for their status, provided that they belong to `cluster_id` (any if 0).
+    pub(super) async fn run(transport: &dyn Transport, cluster_id: u64, peers: Vec<Peer>) -> Self {
+        let request = Message {
+            kind: Kind::Status,
+            request: protocol_version::REQUEST_HEADER,
+            body: Bytes::new(),
+        };
+        let calls = peers.iter().map(|peer| {
+            transport.call_explained(
+                cluster_id,
+                peer,
+                Lane::Client,
+                request.clone(),
+                STATUS_TIMEOUT,
+            )
+        });
+        let replies = join_all(calls).await;
+
+        let mut survey = Self::default();
+        for (peer, reply) in peers.into_iter().zip(replies) {
+            let reply =
+                reply.map_err(|error| Error::from_coded(Error::Unavailable, error.reason()));
+            match reply.and_then(|reply| versioned::read_reply::<Status>(&reply)) {
+                Ok(status) => {
+                    if let (Some(_), cluster_id @ 1..) =
+                        (status.leader, transport.cluster_of(&peer))
+                    {
+                        survey.clusters.insert(cluster_id);
+                    }
+                    survey.statuses.push((peer, status));
+                }
+                Err(error) => survey.errors.push(error),
+            }
+        }
+        survey
+    }
+
+    /// Returns the leader of the highest term, and the status that names it.
+    pub(super) fn into_leader(self) -> Result<(Peer, Status), Error> {
+        if self.clusters.len() > 1 {
+            let problem =
+                "the seeds belong to different clusters. List members of one cluster only";
+            return Err(Error::refused(ErrorCode::Misconfigured, problem));
+        }
+        if self.statuses.is_empty()
+            && let Some(error) =
+                self.errors.into_iter().max_by_key(|error| error.refusal().is_some())
+        {
+            return Err(error);
+        }
+
+        // Prefer the address at which the leader responded to its registered one.
+        let leaders = self.statuses.into_iter().filter_map(|(responder, status)| {
+            let id = status.leader?;
+            if id == status.id {
+                return Some((responder, status));
+            }
+            let addr = status.voters.get(&id)?.addr.clone();
+            Some((Peer { addr, node: Some(id), disk: None }, status))
+        });
+        leaders
+            .max_by_key(|(_, status)| (status.term, status.leader == Some(status.id)))
+            .ok_or_else(|| Error::Unavailable("there is no leader".into()))
+    }
+}
