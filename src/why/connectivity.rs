@@ -138,7 +138,7 @@ pub(super) fn address_changed(view: &ClusterView<'_>) -> Vec<Finding> {
             capitalize(&nodes)
         ),
         evidence,
-        "Restart each member with the new addresses of all members in `peers`.",
+        "Restart each member with the new addresses of all members in `peers` or `join`.",
     )]
 }
 

@@ -149,3 +149,20 @@ async fn copied_wiped_and_removed_nodes_are_refused() {
     assert!(node.stopped().await.contains("removed"));
     assert_eq!(cluster.status(1).voters.len() + cluster.status(1).learners.len(), 3);
 }
+
+#[tokio::test(start_paused = true)]
+async fn members_that_all_move_find_each_other_through_their_seeds() {
+    for addrs in [["m1", "m2", "m3"], ["n2", "n3", "n1"]] {
+        let mut cluster = start(3).await;
+        cluster.converged_value(0).await;
+        cluster.power_cut();
+
+        let mut nodes = Vec::new();
+        for (id, addr) in (1..).zip(addrs) {
+            nodes.push(join(&cluster, id, addr, &cluster.storage[&id], &addrs).await.unwrap());
+        }
+        let knows_all =
+            |node: &Node<Ledger>| node.status().voters.values().map(|it| &it.addr).eq(&addrs);
+        eventually("the new addresses are registered", || nodes.iter().all(knows_all)).await;
+    }
+}

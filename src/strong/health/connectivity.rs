@@ -141,8 +141,8 @@ impl<R: Runtime> HealthMonitor<R> {
             (None, Some(last)) => Some(format!(
                 "this node has moved to a new address, and other members may have moved too. To \
                  reconnect the cluster, restart each member with the new addresses of all members \
-                 in `peers`. (This node's last log entry is {last}. You need that value only for \
-                 a forced recovery, if the other members are permanently lost.)"
+                 in `peers` or `join`. (This node's last log entry is {last}. You need that value \
+                 only for a forced recovery, if the other members are permanently lost.)"
             )),
             (None, None) => None,
         };

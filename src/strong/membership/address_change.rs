@@ -27,6 +27,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use openraft::{ChangeMembers, async_runtime::Instant};
 
+use super::seeds::Survey;
 use crate::{
     encoding::codec,
     error_code::{CodedError, ErrorCode},
@@ -100,10 +101,14 @@ impl<R: Runtime> AddressTracker<R> {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
         if membership.get_node(&node_id).is_none() {
+            self.announce_before_catch_up().await;
             return false;
         }
+
         let changed_addr = self.ctx.changed_address();
+        let mut configured = Peers::new();
         if let Some(new_addr) = changed_addr {
+            configured = self.configured_addresses().await;
             notified.clear();
             // Record the move locally too, because this node may be the leader that commits it.
             self.verify_and_redirect(node_id, self.ctx.identity.disk, new_addr).await;
@@ -114,16 +119,15 @@ impl<R: Runtime> AddressTracker<R> {
             let known_addr = self.ctx.transport.resolve(*node, &member.addr);
             let known_moves = self.announce_address_to(*node, member, &known_addr).await;
             // If this node has moved and the peer did not respond, the peer may have moved too. Try
-            // its address in the configured `peers`.
-            let may_have_moved = known_moves.is_none() && changed_addr.is_some();
-            match self.ctx.cluster_meta.peers.get(node).filter(|_| may_have_moved) {
-                Some(addr) => {
+            // its configured address.
+            match configured.get(node) {
+                Some(addr) if known_moves.is_none() => {
                     // Verify before announcing. An announcement can mark the peer's incarnation as
                     // confirmed at its old address, after which `can_redirect` rejects its move.
                     self.verify_and_redirect(*node, member.disk, addr).await;
                     (*node, self.announce_address_to(*node, member, addr).await)
                 }
-                None => (*node, known_moves),
+                _ => (*node, known_moves),
             }
         });
         let responses = join_all(calls).await;
@@ -144,6 +148,36 @@ impl<R: Runtime> AddressTracker<R> {
         changed_addr.is_none() && all_responded
     }
 
+    /// The other nodes' addresses according to `peers`, or the seeds at which they respond.
+    async fn configured_addresses(&self) -> Peers {
+        let cluster_id = self.ctx.cluster_meta.cluster_id();
+        let survey = Survey::run(&*self.ctx.transport, cluster_id, self.ctx.seeds().to_vec()).await;
+
+        let mut addresses = self.ctx.cluster_meta.peers.clone();
+        addresses.extend(survey.statuses.into_iter().map(|(seed, status)| (status.id, seed.addr)));
+        addresses.remove(&self.ctx.identity.node);
+        addresses
+    }
+
+    /// Announces the address of a node that belongs to a cluster, but has not received the entry
+    /// that lists it. If the node has moved, that entry would never arrive.
+    async fn announce_before_catch_up(&self) {
+        if self.ctx.cluster_meta.cluster_id() == 0 || self.ctx.cluster_meta.addr.is_none() {
+            return;
+        }
+        let addresses = self.configured_addresses().await;
+        let probes = addresses
+            .iter()
+            .map(|(node, addr)| self.prober.send_probe(*node, addr, self.announcement()));
+        join_all(probes).await;
+    }
+
+    /// The body of a probe that carries this node's address, and asks for no bootstrap.
+    fn announcement(&self) -> Vec<u8> {
+        let addr = self.ctx.cluster_meta.addr.clone();
+        codec::encode(&ProbeRequest { addr, ..self.prober.probe_request(0) })
+    }
+
     /// Announces this node's address to the member at `addr`. If the member responds, returns the
     /// address changes that it knows about.
     pub(in crate::strong) async fn announce_address_to(
@@ -152,12 +186,7 @@ impl<R: Runtime> AddressTracker<R> {
         member: &Member,
         addr: &str,
     ) -> Option<Peers> {
-        let no_bootstrap = 0;
-        let request = ProbeRequest {
-            addr: self.ctx.cluster_meta.addr.clone(),
-            ..self.prober.probe_request(no_bootstrap)
-        };
-        match self.prober.send_probe(node, addr, codec::encode(&request)).await {
+        match self.prober.send_probe(node, addr, self.announcement()).await {
             Ok(info) if info.disk_id == member.disk => {
                 // Record that this incarnation responded at the member's known address. If `addr`
                 // is a new one, `verify_and_redirect` must check it first.
