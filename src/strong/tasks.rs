@@ -144,6 +144,7 @@ impl<R: Runtime> Strong<R> {
             self.snapshots.expire_transfers().await;
             self.schema_checker.prune_schemas();
             self.watch_service.prune_watches();
+            self.bootstrap.update_lone_founder_warning();
             let majority_only = false;
             // Whether every member's build supports timestamped log entries (cluster time).
             let all_support_time = self.clock_sync.sync_clocks(majority_only).await;

@@ -82,6 +82,8 @@ pub(crate) enum WarningKind {
     PreferredLeader,
     /// The node was started with settings that are ignored or unsafe.
     Settings,
+    /// This member of a larger cluster would bootstrap a second one if it lost its disk.
+    LoneFounder,
     /// In eventual mode, the state machine has set a timer, so the node rejects writes.
     UnsupportedTimer,
     /// Evaluating all watched queries takes seconds.
@@ -93,7 +95,9 @@ impl From<WarningKind> for why::Cause {
         match kind {
             WarningKind::DiskFull | WarningKind::LowDiskSpace => Self::FullDisk,
             WarningKind::SnapshotFailed | WarningKind::PreferredLeader => Self::Other,
-            WarningKind::Settings | WarningKind::UnsupportedTimer => Self::Other,
+            WarningKind::Settings | WarningKind::LoneFounder | WarningKind::UnsupportedTimer => {
+                Self::Other
+            }
             WarningKind::StateDiffers => Self::StateDiffers,
             WarningKind::Undecodable => Self::ReleasesDiffer,
             WarningKind::NoLeader => Self::NoMajority,
@@ -263,9 +267,14 @@ impl<R: Runtime> Warnings<R> {
         self.lock_active().values().map(ActiveWarning::full_message).collect()
     }
 
-    /// Returns all active messages with their diagnostic causes.
+    /// Returns the active messages with their diagnostic causes. `LoneFounder` is left out, because
+    /// every cluster that grows from one node has it for a while, and is healthy.
     pub(crate) fn messages_with_causes(&self) -> Vec<(why::Cause, String)> {
-        self.lock_active().values().map(|warning| (warning.cause, warning.full_message())).collect()
+        self.lock_active()
+            .iter()
+            .filter(|(kind, _)| **kind != WarningKind::LoneFounder)
+            .map(|(_, warning)| (warning.cause, warning.full_message()))
+            .collect()
     }
 
     /// Locks the warnings and drops the expired ones.

@@ -166,3 +166,19 @@ async fn members_that_all_move_find_each_other_through_their_seeds() {
         eventually("the new addresses are registered", || nodes.iter().all(knows_all)).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn founder_warns_until_it_uses_join() {
+    let mut cluster = start(1).await;
+    let warns = |node: &Node<Ledger>| node.status().to_string().contains("lists only itself");
+    sleep_secs(5).await;
+    assert!(!warns(cluster.node(1)));
+
+    let _second = join(&cluster, 2, "n2", &NodeStorage::default(), SEEDS).await.unwrap();
+    eventually("node 1 warns", || warns(cluster.node(1))).await;
+
+    cluster.crash(1).await;
+    let founder = join(&cluster, 1, "n1", &cluster.storage[&1], SEEDS).await.unwrap();
+    sleep_secs(5).await;
+    assert!(founder.ready().is_ok() && !warns(&founder), "{}", founder.status());
+}

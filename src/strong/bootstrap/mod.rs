@@ -290,6 +290,21 @@ impl<R: Runtime> Bootstrap<R> {
         Some(members)
     }
 
+    /// Warns while this node is one of several members, but has only itself in `peers`.
+    pub(super) fn update_lone_founder_warning(&self) {
+        let id = self.ctx.identity.node;
+        let is_at_risk = self.ctx.cluster_meta.peers.keys().eq([&id])
+            && self.ctx.membership().nodes().count() > 1;
+        let text = is_at_risk.then(|| {
+            format!(
+                "node {id} lists only itself in `peers`, so it would form a second cluster if it \
+                 lost its disk. Restart it with `join` instead of `peers`; see \
+                 docs/members.md#grow-a-cluster-from-one-node"
+            )
+        });
+        self.ctx.warnings.set(WarningKind::LoneFounder, text);
+    }
+
     fn warn_bootstrap_blocked(&self, node: u64, reason: &str) {
         let text = format!("the cluster cannot form: node {node} {reason}");
         self.ctx.warnings.raise_with_cause(
