@@ -12,14 +12,13 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
         Cause::TwoClusters => "Decide which cluster to keep, and stop the nodes of the other one.",
         Cause::PeersDiffer => "Give all initial members the same `peers`, then restart them.",
         Cause::NotAMember => {
-            "If the node should join, add it with an ID that has never been used. Run `sixbells \
-             members add`, or `sixbells members replace` if it replaces a lost member. If the \
-             node should not join, stop it."
+            "If the node that is not a member should join, add it with an ID that has never been \
+             used. Run `sixbells members add`, or `sixbells members replace` if it replaces a lost \
+             member."
         }
         Cause::CopiedDisk => {
-            "If a member has lost log entries, replace it with `sixbells members replace`. If \
-             two processes are running with the same node ID, stop the one that runs on the \
-             copied data directory, and delete the copy."
+            "Follow the advice above for the node that it names. A copy of a data directory must \
+             never run, whether or not the original does."
         }
         Cause::Certificates => {
             "Fix the TLS configuration. Certificate and secret files are \
@@ -32,10 +31,6 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
         }
         Cause::ChangeWaiting => "Fix the reported cause. The node retries by itself.",
         Cause::FullDisk => "Free disk space on that node.",
-        Cause::DamagedDisk => {
-            "Check that node's disk (`dmesg`, `smartctl`). If the disk is \
-             failing, replace the node with `sixbells members replace`."
-        }
         Cause::ReleasesDiffer => {
             "Run the same application version on all members; see docs/upgrades.md."
         }
@@ -118,11 +113,12 @@ pub(super) fn for_rpc_error(code: ErrorCode) -> Option<&'static str> {
              are reloaded within seconds."
         }
         ErrorCode::ShutOut => {
-            "That member is blocked by `Tls::refuse`. If its key was stolen, stop the member, \
-             run `sixbells members remove`, and add a node with a new ID. If the member is the \
-             leader and cannot be stopped, run `sixbells members transfer` first. If the member \
-             has already been removed, just stop it. If it was blocked by mistake, restart the \
-             members without that `Tls::refuse` call."
+            "A member is blocked by `Tls::refuse`, and the error gives the name in its \
+             certificate. If its key was stolen, stop the member with that name, run `sixbells \
+             members remove`, and add a node with a new ID. If the member is the leader and cannot \
+             be stopped, run `sixbells members transfer` first. If the member has already been \
+             removed, just stop it. If it was blocked by mistake, restart the members without that \
+             `Tls::refuse` call."
         }
         ErrorCode::NameNotFound => {
             "The host name cannot be resolved. Check DNS and `/etc/hosts` on \

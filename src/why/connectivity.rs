@@ -388,15 +388,15 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
             ErrorCode::NotListening if view.live_voter_count() < view.quorum_size() => {
                 "Start the node again."
             }
-            ErrorCode::NotListening if !view.voters.contains(&node) => {
-                "Start the node again. If its disk is lost, remove the node with `sixbells \
-                 members remove`."
-            }
-            ErrorCode::NotListening => {
-                "Start the node again. If its disk is lost, replace it with `sixbells members \
+            ErrorCode::NotListening if !view.voters.contains(&node) => &format!(
+                "Start node {node} again. If its disk is lost, remove it with `sixbells members \
+                 remove`."
+            ),
+ErrorCode::NotListening => &format!(
+                "Start node {node} again. If its disk is lost, replace it with `sixbells members \
                  replace`."
-            }
-            code => advice::for_rpc_error(code).unwrap_or(
+            ),
+code => advice::for_rpc_error(code).unwrap_or(
                 "Check that the machine is up and reachable. If the process is still starting, \
                  wait for it. If the process is hung or paused, resume or restart it.",
             ),

@@ -122,15 +122,17 @@ fn node_stopped(replicas: &[EventualStatus]) -> Vec<Finding> {
             replica.fault.as_ref()?,
             legacy_messages::classify_fault,
         );
-        let (cause, summary, next_step) = match fault.fact {
+        let (cause, summary, next_step): (_, _, &str) = match fault.fact {
             ErrorCode::Diverged => (
                 Cause::StateDiffers,
                 format!(
                     "Node {node} has stopped because its state diverged from the other \
                      members."
                 ),
-                "Fix the nondeterminism in `apply`, then restart the node with an empty data \
-                 directory.",
+                &format!(
+                    "Fix the nondeterminism in `apply`, then restart node {node} with an empty \
+                     data directory."
+                ),
             ),
             ErrorCode::DiskFull => (
                 Cause::FullDisk,
@@ -186,7 +188,10 @@ fn not_a_member(replicas: &[EventualStatus]) -> Vec<Finding> {
             Cause::NotAMember,
             summary,
             evidence,
-            "If the node should join, run `sixbells members add`. Otherwise, stop it.",
+            &format!(
+                "If node {} should join, run `sixbells members add`. Otherwise, stop it.",
+                replica.id
+            ),
         )
     });
     findings.collect()

@@ -108,20 +108,39 @@ fn queried_node_removed(view: &ClusterView<'_>) -> Option<Finding> {
         Cause::NotAMember,
         summary,
         vec![fault.text.clone()],
-        "Stop the removed node, and query a current member instead.",
+        &format!("Stop node {id}, and query a current member instead."),
     ))
+}
+
+/// Advises replacing a member that cannot run, unless there is no majority to do that.
+fn replacement_advice(view: &ClusterView<'_>, id: u64) -> String {
+    if view.live_voter_count() < view.quorum_size() {
+        format!(
+            "keep the data directory of node {id} and follow the runbook, because no majority is \
+             known to be running"
+        )
+    } else if view.is_read_replica(id) {
+        format!("remove node {id}, and add a learner with a new ID")
+    } else {
+        format!(
+            "replace node {id}: start a node with an empty data directory and a new ID, and run \
+             `sixbells members replace`"
+        )
+    }
 }
 
 /// Finds members that have stopped, and derives the cause from their error code.
 fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
     let faults = view.stopped.iter().filter_map(|(id, fault)| {
-        let (cause, subject, next_step) = match fault.fact {
+        let replace = replacement_advice(view, *id);
+        let (cause, subject, next_step): (_, _, &str) = match fault.fact {
             ErrorCode::Diverged => (
                 Cause::StateDiffers,
                 format!("Node {id} has diverged from the other members' state, so it"),
-                "Fix the nondeterminism in `apply`, such as `HashMap` iteration, a clock or a \
-                 random number. Then replace the node. Replacing a node requires a majority, so \
-                 if most members have stopped, follow the runbook instead.",
+                &format!(
+                    "Fix the nondeterminism in `apply`, such as `HashMap` iteration, a clock or a \
+                     random number, and restart node {id}. If it does not start, {replace}."
+                ),
             ),
             ErrorCode::DiskFull => (
                 Cause::FullDisk,
@@ -131,9 +150,10 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
             ErrorCode::Damaged => (
                 Cause::DamagedDisk,
                 format!("Node {id} found corrupt data on its disk, so it"),
-                "Restart the node: it may be able to repair its log or snapshot from its peers. \
-                 If it stops again, start a new node with an empty data directory and a new ID, \
-                 and run `sixbells members replace`.",
+                &format!(
+                    "Restart node {id}: it may be able to repair its log or snapshot from its \
+                     peers. If it stops again, {replace}."
+                ),
             ),
             ErrorCode::Repairing => {
                 let summary = format!(
@@ -161,7 +181,7 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
             ErrorCode::EntriesLost => (
                 Cause::CopiedDisk,
                 format!("Node {id} has lost acknowledged log entries, so it"),
-                advice::for_cause(Cause::CopiedDisk),
+                &format!("{}.", capitalize(&replace)),
             ),
             ErrorCode::OtherCluster => (
                 Cause::TwoClusters,
@@ -169,10 +189,12 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
                     "Node {id} was force-recovered, but its original cluster is still \
                      serving, so the node"
                 ),
-                "Choose which data to keep. Normally, keep the original cluster's data: leave \
-                 that cluster running, and replace the stopped node with a new node. If you need \
-                 to keep the stopped node's data instead, do not replace the node, and stop the \
-                 original cluster first.",
+                &format!(
+                    "Choose which data to keep. Normally, keep the original cluster's data: leave \
+                     that cluster running, and replace node {id} with a new node. If you need to \
+                     keep the data of node {id} instead, do not replace it, and stop the original \
+                     cluster first."
+                ),
             ),
             ErrorCode::Panicked => (
                 Cause::NodeStopped,
@@ -211,15 +233,18 @@ fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
             split_brain
                 .map(|warning| format!("node {} reports: {}", report.status.id, warning.text))
         });
+        let learners = format_nodes(&ids);
         let formed = "the voters of the learner's cluster no longer run on their original data \
             directories, and have formed a new cluster";
         finding(
             Cause::TwoClusters,
-            format!("A learner from an earlier cluster still runs: {}.", format_nodes(&ids)),
+            format!("A learner from an earlier cluster still runs: {learners}."),
             [formed.to_owned()].into_iter().chain(warnings).collect(),
-            "Keep that learner's disk: it may have the only copy of the data (see \
-             docs/recovery.md). If the new cluster has all the data you need, stop the learner \
-             and add a new learner with a new ID and an empty data directory.",
+            &format!(
+                "Keep that learner's disk: it may have the only copy of the data (see \
+                 docs/recovery.md). If the new cluster has all the data you need, stop {learners} \
+                 and add a new learner with a new ID and an empty data directory."
+            ),
         )
     })
 }
@@ -230,31 +255,25 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     if let Some(leftover) = leftover_learners(view) {
         return vec![leftover];
     }
-    let next_step = match view.live_voter_count() >= view.quorum_size() {
-        true => {
-            "If the old disk still exists, restart the node with that disk. If that disk is lost, \
-             stop the node. Then start a new node with an empty data directory and a new ID, and \
-             run `sixbells members replace`."
-        }
-        false => {
-            "If the old disk still exists, restart the node with that disk. If a majority of the \
-             disks are permanently lost, see docs/recovery.md."
-        }
-    };
     let lost = view.lost_disks.iter().map(|(node, message)| {
-        let next_step = match view.is_read_replica(*node) {
-            true => {
-                "If the old disk still exists, restart the node with that disk. If that disk is \
-                 lost, add a learner with a new ID (`sixbells members add --reader`) and remove \
-                 the old learner."
-            }
-            false => next_step,
+        let otherwise = if view.is_read_replica(*node) {
+            format!(
+                "If that disk is lost, add a learner with a new ID (`sixbells members add \
+                 --reader`) and remove node {node}."
+            )
+        } else if view.live_voter_count() >= view.quorum_size() {
+            format!(
+                "If that disk is lost, stop node {node}. Then start a new node with an empty data \
+                 directory and a new ID, and run `sixbells members replace`."
+            )
+        } else {
+            "If a majority of the disks are permanently lost, see docs/recovery.md.".into()
         };
         finding(
             Cause::LostDisk,
             format!("Node {node} restarted without its data, so the other members reject it."),
             vec![message.clone()],
-            next_step,
+            &format!("If the old disk still exists, restart node {node} with it. {otherwise}"),
         )
     });
     lost.collect()
@@ -414,14 +433,16 @@ fn election_storm(view: &ClusterView<'_>) -> Vec<Finding> {
 fn no_leader(view: &ClusterView<'_>) -> Finding {
     let statuses = view.reports.iter().map(|report| format!("{}", report.status));
     if view.voters.is_empty() {
+        let id = view.reports.first().map_or(0, |report| report.status.id);
         return finding(
             Cause::NotAMember,
-            "This node is not a member of a cluster yet.".into(),
+            format!("Node {id} is not a member of a cluster yet."),
             statuses.collect(),
-            "To join a cluster, make sure its members are running, then run `sixbells members \
-             add ID HOST:PORT --at MEMBER`. To bootstrap a new cluster, start this node with \
-             `peers`. If this node was a member and lost its disk, replace the node using a new \
-             ID.",
+            &format!(
+                "To join a cluster, make sure its members are running, then run `sixbells members \
+                 add ID HOST:PORT --at MEMBER`. To bootstrap a new cluster, start the node with \
+                 `peers`. If node {id} was a member and lost its disk, replace it using a new ID."
+            ),
         );
     }
     let next_step = match view.reports.iter().any(|report| report.status.restoring.is_some()) {
@@ -441,6 +462,10 @@ fn snapshot_stuck(view: &ClusterView<'_>) -> Vec<Finding> {
     let stuck = view.reports.iter().flat_map(|report| {
         let failing = report.snapshots.iter().filter(|(_, failure)| failure.failures >= 3);
         failing.map(|(node, failure)| {
+            let check_disk = format!(
+                "The snapshot is intact when sent, but corrupt on the receiving node's disk. Check \
+                 that disk, and replace node {node} if the disk is failing."
+            );
             finding(
                 Cause::SnapshotStuck,
                 format!("Snapshot transfers to node {node} keep failing, so it cannot catch up."),
@@ -463,10 +488,7 @@ fn snapshot_stuck(view: &ClusterView<'_>) -> Vec<Finding> {
                         "A snapshot chunk timed out. Check the receiving node's network and disk."
                     }
                     ErrorCode::Unreadable => advice::for_cause(Cause::ReleasesDiffer),
-                    ErrorCode::Damaged => {
-                        "The snapshot is intact when sent, but corrupt on the receiving node's \
-                         disk. Check that disk, and replace the node if the disk is failing."
-                    }
+                    ErrorCode::Damaged => &check_disk,
                     _ => {
                         "Check that the receiving node has free disk space for twice the size of \
                           the state, and check the network between the two nodes."
@@ -755,15 +777,24 @@ fn member_warnings(view: &ClusterView<'_>, existing: &[Finding]) -> Vec<Finding>
                     warning.cause,
                     summary,
                     vec![source],
-                    match warning.cause {
-                        Cause::SlowReplication => progress::advice_for_slow_replication(view),
-                        cause => advice::for_cause(cause),
-                    },
+                    &advice_for_warning(view, id, warning.cause),
                 )),
             }
         }
     }
     findings
+}
+
+/// Returns the advice for a warning that node `id` has raised.
+fn advice_for_warning(view: &ClusterView<'_>, id: u64, cause: Cause) -> String {
+    match cause {
+        Cause::SlowReplication => progress::advice_for_slow_replication(view).into(),
+        Cause::DamagedDisk => format!(
+            "Check that node's disk (`dmesg`, `smartctl`). If the disk is failing, replace node \
+             {id} with `sixbells members replace`."
+        ),
+        cause => advice::for_cause(cause).into(),
+    }
 }
 
 #[cfg(test)]

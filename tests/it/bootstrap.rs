@@ -116,7 +116,7 @@ async fn peer_that_bootstrapped_alone_is_reported() {
         eventually("the node warns", || deployment.has_warning(addr, "a different `peers` list"))
             .await;
     }
-    assert!(deployment.has_warning("n1", "formed a cluster without this node"));
+    assert!(deployment.has_warning("n1", "formed a cluster without node 1"));
     deployment.nodes.remove("n1").unwrap().shutdown().await;
     sleep_secs(15).await;
     assert!(deployment.nodes["n2"].status().warnings.is_empty(), "the warning expires");

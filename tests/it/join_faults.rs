@@ -182,3 +182,16 @@ async fn founder_warns_until_it_uses_join() {
     sleep_secs(5).await;
     assert!(founder.ready().is_ok() && !warns(&founder), "{}", founder.status());
 }
+
+#[tokio::test(start_paused = true)]
+async fn why_names_the_founder_that_lost_its_disk() {
+    let mut cluster = start(1).await;
+    let second = join(&cluster, 2, "n2", &NodeStorage::default(), SEEDS).await.unwrap();
+    let _third = join(&cluster, 3, "n3", &NodeStorage::default(), SEEDS).await.unwrap();
+    cluster.crash(1).await;
+    cluster.start_standalone(1).await;
+
+    let names_node = |why: &Why| why.to_string().to_lowercase().contains("stop node 1");
+    wait_for_why(async || cluster.node(1).why().await, names_node).await;
+    wait_for_why(async || second.why().await, names_node).await;
+}

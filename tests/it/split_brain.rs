@@ -251,8 +251,7 @@ async fn wiped_seed_node_does_not_serve_as_new_cluster() {
     deployment.stop("n1").await;
     deployment.storage.remove("n1");
     deployment.start(1, "n1", &[(1, "n1")]).await;
-    eventually("the node warns", || deployment.has_warning("n1", "this node has lost its data"))
-        .await;
+    eventually("the node warns", || deployment.has_warning("n1", "node 1 has lost its data")).await;
     let wiped = deployment.nodes["n1"].handle();
     assert!(matches!(wiped.write(Command::Add(1, 1)).await, Err(Error::Unavailable(_))));
     assert!(matches!(wiped.read(1).await, Err(Error::Unavailable(_))));

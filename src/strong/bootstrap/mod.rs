@@ -176,8 +176,9 @@ impl<R: Runtime> Bootstrap<R> {
 
     /// Exchanges `peers` lists with the members whose list is not known to match yet.
     async fn poll_initial_members(&self, progress: &mut BootstrapProgress<R>) {
+        let id = self.ctx.identity.node;
         for (node, addr) in &self.ctx.cluster_meta.peers {
-            if *node == self.ctx.identity.node || progress.matching_members.contains_key(node) {
+            if *node == id || progress.matching_members.contains_key(node) {
                 continue;
             }
             // Cluster ID 0 only exchanges lists, without asking the peer to commit to a cluster.
@@ -193,19 +194,19 @@ impl<R: Runtime> Bootstrap<R> {
                     let text = match peer_list_mismatch(*node, &peers, &self.ctx.cluster_meta.peers)
                     {
                         _ if removed => format!(
-                            "node {node} is in a cluster that has removed the local node's ID. \
-                             Start the local node with a new ID, then add it to that cluster"
+                            "node {node} is in a cluster that has removed node {id}. Start node \
+                             {id} with a new ID, then add it to that cluster"
                         ),
                         Some(mismatch) => {
                             format!(
-                                "{mismatch}. The other node has already formed a cluster without \
-                                 this node"
+                                "{mismatch}. Node {node} has already formed a cluster without \
+                                 node {id}. If node {id} should not join, stop it"
                             )
                         }
                         None => format!(
-                            "node {node} is already in a cluster, so the local node is waiting to \
-                             be added to that cluster. If the local node was a member and lost \
-                             its disk, replace it using a new ID"
+                            "node {node} is already in a cluster, so node {id} is waiting to be \
+                             added to that cluster. If node {id} was a member and lost its disk, \
+                             replace it using a new ID"
                         ),
                     };
                     self.ctx.warnings.raise_with_cause(
@@ -330,7 +331,10 @@ impl<R: Runtime> Bootstrap<R> {
             {
                 // The cluster already exists, so correcting the caller's `peers` list would not
                 // make it a member.
-                let text = format!("{mismatch}. The other node is not a member of this cluster");
+                let text = format!(
+                    "{mismatch}. Node {node} is not a member of this cluster. If node {node} \
+                     should not join, stop it"
+                );
                 self.ctx.warnings.raise_with_cause(
                     WarningKind::PeerMismatch(node),
                     why::Cause::NotAMember,

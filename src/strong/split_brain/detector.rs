@@ -191,9 +191,9 @@ impl<R: Runtime> SplitBrainDetector<R> {
         match (fork.original_may_write(), self.fence.had_leader()) {
             (true, _) if fork.has_leader_and_added_voters => {
                 let text = format!(
-                    "split brain: {evidence}. Stop the nodes of that recovered cluster, which is \
-                     rejecting writes. The original cluster never lost its leader and remains \
-                     available"
+                    "split brain: {evidence}. Stop node {node} and the rest of that recovered \
+                     cluster, which is rejecting writes. The original cluster never lost its \
+                     leader and remains available"
                 );
                 self.ctx.warnings.raise(WarningKind::SplitBrain, text);
             }

@@ -26,6 +26,7 @@ use crate::{
     strong::{context::NodeContext, snapshots::index_bump::INDEX_BUMP},
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Caller, rpc::NodeInfo},
+    types::text::format_list,
     why::warnings::WarningKind,
 };
 
@@ -96,23 +97,24 @@ impl<R: Runtime> SplitBrainGuard<R> {
         };
         let evidence = format!(
             "node {from} belongs to a second cluster with the same name, in which node {to} has a \
-             different data directory than it has in the local cluster"
+             different data directory"
         );
         let text = match (bootstrap.must_fence(), bootstrap.is_single_node) {
             (true, true) => {
                 format!(
-                    "{evidence}. This means that this node has lost its data and formed a cluster \
-                     of its own. Stop this node and replace it with one that has an empty data \
-                     directory, a new ID and no `peers`. To keep this node's new cluster instead, \
-                     stop node {from}'s cluster"
+                    "node {node_id} has lost its data and formed a cluster of its own: {evidence}. \
+                     Stop node {node_id}, and replace it with a node that has an empty data \
+                     directory, a new ID and no `peers`. To keep the new cluster of node {node_id} \
+                     instead, stop node {from}'s cluster"
                 )
             }
             (true, false) => {
+                let members = format_list(membership.nodes().map(|(node, _)| node));
                 format!(
-                    "{evidence}. This means that the local cluster has formed on empty disks, and \
-                     node {from} has the data. Stop the local cluster and recover from node \
-                     {from} as described in docs/recovery.md. To keep the empty cluster instead, \
-                     stop node {from}"
+                    "{evidence}. This means that the cluster of node {node_id} has formed on empty \
+                     disks, and node {from} has the data. Stop that cluster (nodes {members}), and \
+                     recover from node {from} as described in docs/recovery.md. To keep the empty \
+                     cluster instead, stop node {from}"
                 )
             }
             (false, _) => {

@@ -690,3 +690,17 @@ fn forced_recovery_advice_warns_of_data_loss_before_giving_the_setting() {
     // Nodes send this text as a warning too, and older builds parse the setting out of it.
     assert_eq!(legacy_messages::parse_recovery_hint(&advice), Some((vec![1, 3], last)));
 }
+
+#[test]
+fn replacement_names_its_node_and_needs_a_majority() {
+    for code in [ErrorCode::Diverged, ErrorCode::Damaged, ErrorCode::EntriesLost] {
+        let mut reports = healthy();
+        for (index, has_majority) in [(2, true), (1, false)] {
+            reports[index].status.fault = Some("stopped".into());
+            reports[index].fault_fact = Some(code);
+            let text = why(&reports, &[]).to_string().to_lowercase();
+            assert_eq!(text.contains("replace node 3"), has_majority, "{text}");
+            assert_eq!(text.contains("replace"), has_majority, "{text}");
+        }
+    }
+}
