@@ -16,6 +16,7 @@ mod connectivity;
 mod eventual_rules;
 pub(crate) mod finding;
 mod progress;
+mod roster;
 mod strong_rules;
 mod view;
 pub(crate) mod warnings;
@@ -176,8 +177,9 @@ pub(crate) fn select_main_cluster(responses: Vec<(&String, Why)>) -> (Vec<Why>, 
 
 impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let responded = self.reports.len() + self.replicas.len();
-        let total = responded + self.silent.len();
+        let members = roster::Roster::new(&self.reports, &self.silent);
+        let responded = members.reports.len() + self.replicas.len();
+        let total = responded + members.unreachable.len();
         if let Some((index, count)) = shard_name::parse(self.cluster_name()) {
             write!(f, "Group {index} of {count}: ")?;
         }

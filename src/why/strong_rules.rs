@@ -18,6 +18,7 @@ use super::{
     advice, connectivity,
     finding::{Finding, UnreachableMember},
     progress,
+    roster::Roster,
     view::{ClusterView, capitalize, finding, format_micros, format_nodes},
 };
 use crate::{
@@ -81,7 +82,8 @@ pub(super) fn diagnose(
     reports: &[Report],
     unreachable: &BTreeMap<u64, UnreachableMember>,
 ) -> Vec<Finding> {
-    let view = ClusterView::new(reports, unreachable);
+    let roster = Roster::new(reports, unreachable);
+    let view = ClusterView::new(&roster.reports, &roster.unreachable);
     if let Some(removed) = queried_node_removed(&view) {
         return vec![removed];
     }
@@ -93,6 +95,7 @@ pub(super) fn diagnose(
     if findings.is_empty() {
         findings = progress::unexplained(&view);
     }
+    findings.extend(roster.findings);
     findings.sort_by_key(|finding| finding.cause);
     findings
 }

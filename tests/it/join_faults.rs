@@ -195,3 +195,16 @@ async fn why_names_the_founder_that_lost_its_disk() {
     wait_for_why(async || cluster.node(1).why().await, names_node).await;
     wait_for_why(async || second.why().await, names_node).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn why_does_not_count_a_removed_node() {
+    let cluster = start(3).await;
+    cluster.isolate(3);
+    cluster.node(1).remove(3).await.unwrap();
+    eventually("node 3 has no leader", || cluster.status(3).leader.is_none()).await;
+
+    let why = cluster.node(3).why().await.and(cluster.node(1).why().await);
+    let text = why.to_string();
+    assert!(text.contains("2 of 2") && text.contains("Node 3 is not a member"), "{text}");
+    assert_eq!(why.findings.len(), 1, "{text}");
+}
