@@ -53,6 +53,7 @@ pub(crate) fn inject(
             );
         }
         Slowdown::SlowApply(cost) => world::set_apply_cost(node, cost, until),
+        Slowdown::SlowQuery(cost) => world::set_query_cost(node, cost, until),
         Slowdown::BlockedApply => world::set_apply_cost(node, Duration::MAX, until),
     }
 }

@@ -1,4 +1,4 @@
-//! Plans the faults that slow a member down: a bandwidth limit, or a slow or blocked `apply`.
+//! Plans the faults that slow a member down: a bandwidth limit, or a slow `apply` or `query`.
 //!
 //! A `SlowPlan` complements a [`Plan`], whose types are exhaustive and therefore cannot gain
 //! fields or variants. It has its own random stream, and an empty one has no effect on the run.
@@ -22,10 +22,12 @@ pub enum SlowKind {
     Apply,
     /// A scenario in which one member stays slow. Requires strong mode and three nodes.
     Member,
+    /// A node's `query` is slow, and delays `apply`. Requires strong mode and the `plant` feature.
+    Query,
 }
 
 impl SlowKind {
-    pub(crate) const ALL: [Self; 3] = [Self::Bandwidth, Self::Apply, Self::Member];
+    pub(crate) const ALL: [Self; 4] = [Self::Bandwidth, Self::Apply, Self::Member, Self::Query];
 
     /// Returns the kinds that this build supports in `mode`.
     pub fn supported(mode: Mode) -> &'static [Self] {
@@ -46,6 +48,7 @@ impl SlowKind {
             Self::Bandwidth => "slowdown: bandwidth",
             Self::Apply => "slowdown: slow-apply",
             Self::Member => "slowdown: slow-member",
+            Self::Query => "slowdown: slow-query",
         }
     }
 }
@@ -59,6 +62,8 @@ pub(crate) enum Slowdown {
     SlowApply(Duration),
     /// Blocks `apply` until the fault ends.
     BlockedApply,
+    /// Makes each linearizable read of a client take this long.
+    SlowQuery(Duration),
 }
 
 impl Slowdown {
@@ -66,6 +71,7 @@ impl Slowdown {
         match self {
             Self::Bandwidth(_) => SlowKind::Bandwidth,
             Self::SlowApply(_) | Self::BlockedApply => SlowKind::Apply,
+            Self::SlowQuery(_) => SlowKind::Query,
         }
     }
 
@@ -116,6 +122,9 @@ impl SlowPlan {
                     slow.slow_member = SlowMember::SUPPORTED.choose(rng).copied();
                 }
                 SlowKind::Member => {}
+                SlowKind::Query => {
+                    slow.schedule(plan, &[300, 3_500].map(millis).map(Slowdown::SlowQuery), rng);
+                }
             }
         }
         slow
@@ -142,6 +151,6 @@ impl SlowPlan {
     pub(crate) fn slows_apply(&self) -> bool {
         let steps = self.slow_steps.iter().map(|step| step.slowdown);
         let mut slowdowns = steps.chain(self.slow_member.map(SlowMember::slowdown));
-        slowdowns.any(|slowdown| slowdown.kind() == SlowKind::Apply)
+        slowdowns.any(|slowdown| matches!(slowdown.kind(), SlowKind::Apply | SlowKind::Query))
     }
 }

@@ -82,6 +82,8 @@ pub struct World {
     disk_busy_until: BTreeMap<Host, Duration>,
     /// The duration of one `apply` call on each host, and when that cost ends.
     apply_costs: BTreeMap<Host, (Duration, Duration)>,
+    /// The duration of one `query` call on each host, and when that cost ends.
+    query_costs: BTreeMap<Host, (Duration, Duration)>,
     settings: Settings,
     halted: bool,
     mixed_versions: bool,
@@ -147,6 +149,7 @@ impl World {
             pending_kills: Vec::new(),
             disk_busy_until: BTreeMap::new(),
             apply_costs: BTreeMap::new(),
+            query_costs: BTreeMap::new(),
             settings,
             halted: false,
             mixed_versions: false,
@@ -486,6 +489,18 @@ pub(crate) fn set_apply_cost(host: Host, cost: Duration, until: Duration) {
     #[cfg(feature = "plant")]
     sixbells::plant::set_apply_cost_hook(Some(|host| {
         match with_world(|world| world.apply_costs.get(&host).copied()).flatten() {
+            Some((cost, until)) if now() < until => cost,
+            _ => Duration::ZERO,
+        }
+    }));
+}
+
+/// Like [`set_apply_cost`], for the linearizable reads of clients.
+pub(crate) fn set_query_cost(host: Host, cost: Duration, until: Duration) {
+    with_world(|world| world.query_costs.insert(host, (cost, until)));
+    #[cfg(feature = "plant")]
+    sixbells::plant::set_query_cost_hook(Some(|host| {
+        match with_world(|world| world.query_costs.get(&host).copied()).flatten() {
             Some((cost, until)) if now() < until => cost,
             _ => Duration::ZERO,
         }
