@@ -20,6 +20,7 @@ use crate::{
         },
         run::{RunResult, phases::AfterSetup},
         scenarios::{
+            join::JoinPlan,
             large_values::{self, LargeValues},
             partial_network::{self, PartialNetwork},
             slow_member::{self, SlowMember},
@@ -40,11 +41,15 @@ pub struct ExtendedCase {
     /// The second such scenario.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) partial_network: Option<PartialNetwork>,
+    /// The join during the safety phase in strong mode.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) join: Option<JoinPlan>,
 }
 
-/// The part of a saved case that describes its eventual-mode scenarios.
+/// The part of a saved case that describes its scenarios.
 #[derive(Deserialize)]
 struct SavedScenarios {
+    join: Option<JoinPlan>,
     large_values: Option<LargeValues>,
     partial_network: Option<PartialNetwork>,
 }
@@ -69,7 +74,8 @@ impl Campaign {
         };
         let is_default_mix = self.planted.is_none() && !kinds.is_empty() && !self.frame.insist;
         let large_values = if is_default_mix { LargeValues::draw(&base.plan) } else { None };
-        ExtendedCase { base, slow, large_values, partial_network }
+        let join = if is_default_mix { JoinPlan::draw(&base.plan) } else { None };
+        ExtendedCase { base, slow, large_values, partial_network, join }
     }
 }
 
@@ -80,12 +86,13 @@ impl ExtendedCase {
     /// Fails if `json` does not describe a case.
     pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
         // Parse each part, because serde cannot read integer map keys inside a flattened field.
-        let SavedScenarios { large_values, partial_network } = serde_json::from_slice(json)?;
+        let SavedScenarios { join, large_values, partial_network } = serde_json::from_slice(json)?;
         Ok(Self {
             base: serde_json::from_slice(json)?,
             slow: serde_json::from_slice(json)?,
             large_values,
             partial_network,
+            join,
         })
     }
 
@@ -112,6 +119,7 @@ impl ExtendedCase {
                 best = candidate;
             }
         };
+        try_change(&|case| case.join = None);
         try_change(&|case| case.large_values = None);
         try_change(&|case| case.partial_network = None);
         try_change(&|case| case.slow.slow_member = None);
@@ -150,6 +158,9 @@ impl AfterSetup<Workbench> for ExtendedCase {
                 let suite = self.base.workload.suite();
                 let result = partial_network::run_scenario(cluster, &suite, clients, network).await;
                 result.map_err(|error| format!("with {network}: {error}"))?;
+            }
+            if let Some(join) = &self.join {
+                join.spawn(cluster, self.base.plan.active);
             }
             nemesis::slow::spawn(cluster, &self.slow.slow_steps, self.base.plan.active);
             Ok(())

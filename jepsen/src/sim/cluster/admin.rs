@@ -69,10 +69,10 @@ impl<S: StateMachine> Cluster<S> {
     /// Returns a node that can be added. Reuses one from a failed attempt, or starts a new one.
     async fn spare_node(self: &Arc<Self>) -> Host {
         let (members, lost) = (self.voters(), self.missing());
-        let idle = self
-            .wanted()
-            .into_iter()
-            .find(|node| !members.contains(node) && !self.is_initial(*node) && lost != Some(*node));
+        let idle =
+            self.wanted().into_iter().filter(|node| *self.joiner() != Some(*node)).find(|node| {
+                !members.contains(node) && !self.is_initial(*node) && lost != Some(*node)
+            });
         match idle {
             Some(node) => node,
             None => {

@@ -29,7 +29,7 @@ use std::{
     time::Duration,
 };
 
-use sixbells::{Config, Mode, StartError, StateMachine, runtime::AsyncRuntime};
+use sixbells::{Config, Mode, Refusal, StartError, StateMachine, runtime::AsyncRuntime};
 use tokio::sync::oneshot;
 
 pub use self::process::CLUSTER;
@@ -102,6 +102,8 @@ pub struct Cluster<S: StateMachine> {
     hosts: Mutex<BTreeMap<Host, HostState<S>>>,
     /// The node that lost its disk and has not been replaced yet.
     lost_node: Mutex<Option<Host>>,
+    /// The node that starts with `Builder::join`.
+    joiner: Mutex<Option<Host>>,
     bootstrap: BootstrapOptions<S>,
     backups: Mutex<Vec<BackupFile>>,
     /// The backup that node 1 restores when it starts.
@@ -151,6 +153,7 @@ impl<S: StateMachine> Cluster<S> {
             forced_recovery: Mutex::default(),
             hosts: Mutex::default(),
             lost_node: Mutex::default(),
+            joiner: Mutex::default(),
             started_with_skew: AtomicBool::new(false),
             address_changes: Mutex::default(),
             peer_overrides: Mutex::default(),
@@ -220,6 +223,11 @@ impl<S: StateMachine> Cluster<S> {
     /// Locks the slot for the node that lost its disk and has not been replaced yet.
     pub(crate) fn lost_node(&self) -> MutexGuard<'_, Option<Host>> {
         self.lost_node.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the slot for the node that joins through seeds.
+    pub(crate) fn joiner(&self) -> MutexGuard<'_, Option<Host>> {
+        self.joiner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the list of backups taken so far.
@@ -370,6 +378,11 @@ impl<S: StateMachine> Cluster<S> {
         {
             peers = overrides.iter().map(|peer| (*peer, self.address_of(*peer))).collect();
         }
+
+        let joins = *self.joiner() == Some(node) && self.missing() != Some(node);
+        let seeds =
+            joins.then(|| self.wanted().into_iter().map(|seed| self.address_of(seed)).collect());
+
         let survivor = self.forced_recovery.lock().unwrap_or_else(PoisonError::into_inner);
         let recovery = survivor.as_ref().filter(|(survivor, _)| *survivor == node);
         StartOptions {
@@ -378,6 +391,7 @@ impl<S: StateMachine> Cluster<S> {
             preferred_leader: self.plan.prefers.get(&node).copied(),
             config: self.config(),
             peers,
+            seeds,
             backup: self
                 .restore_from
                 .lock()
@@ -457,7 +471,16 @@ impl<S: StateMachine> Cluster<S> {
                         server.running = Some(running.clone());
                         Some(Ok(running))
                     }
-                    Some(Err(error)) => Some(Err(error.to_string())),
+                    Some(Err(error)) => {
+                        // A first join rightly fails at once if the leader rejects the handshake.
+                        if let StartError::Join(cause) = &error
+                            && cause.refusal() == Some(Refusal::Misconfigured)
+                            && self.fault_kinds().any(|kind| kind == Kind::Refusal)
+                        {
+                            server.expected_exit = Some(incarnation);
+                        }
+                        Some(Err(error.to_string()))
+                    }
                     None => None,
                 }
             }

@@ -40,6 +40,8 @@ pub(crate) struct StartOptions {
     pub(crate) config: Config,
     /// The initial members. Empty for a node that joins later.
     pub(crate) peers: Vec<(Host, String)>,
+    /// The addresses through which the node joins by itself.
+    pub(crate) seeds: Option<Vec<String>>,
     /// The backup to restore.
     pub(crate) backup: Option<PathBuf>,
     /// The members to declare lost in a forced recovery.
@@ -51,9 +53,10 @@ pub(crate) struct StartOptions {
 impl StartOptions {
     /// Converts the options into a node builder for state machine `S`.
     pub(crate) fn into_builder<S: StateMachine>(self) -> Builder<S> {
-        let Self { node, listen, config, peers, backup, lost, preferred_leader } = self;
+        let Self { node, listen, config, peers, seeds, backup, lost, preferred_leader } = self;
         let builder = Node::builder(node).cluster(CLUSTER).listen(listen).config(config);
         let builder = builder.peers(peers).recover(lost);
+        let builder = seeds.into_iter().fold(builder, Builder::join);
         let builder = preferred_leader.into_iter().fold(builder, Builder::prefer_leader);
         match backup {
             Some(backup) => builder.restore(backup),

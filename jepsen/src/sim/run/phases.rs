@@ -37,7 +37,7 @@ use crate::{
         scenarios::{
             address_change, clock_skew, conflicting_removals,
             decommission::{self, RevocationNotices},
-            disk_swap, forced_recovery,
+            disk_swap, forced_recovery, join,
             operator_fuzz::scenario,
             split_brain,
         },
@@ -360,6 +360,7 @@ async fn strong_liveness_phase<S: StateMachine>(
         cluster.upgrade_next().await.is_none().then_some(())
     })
     .await?;
+    join::wait_until_joined(cluster).await?;
     for fault in &plan.calm {
         eventually("an admin operation on the healed cluster has not completed", async || {
             match nemesis::operate(cluster, fault).await {

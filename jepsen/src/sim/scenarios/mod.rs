@@ -9,6 +9,7 @@ pub(crate) mod conflicting_removals;
 pub(crate) mod decommission;
 pub(crate) mod disk_swap;
 pub(crate) mod forced_recovery;
+pub(crate) mod join;
 pub(crate) mod large_values;
 pub mod operator_fuzz;
 pub(crate) mod partial_network;
