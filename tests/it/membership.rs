@@ -311,3 +311,19 @@ async fn admin_op_without_quorum_fails_promptly_and_names_dead_nodes() {
         assert!(dead.iter().all(|node| text.contains(&addr(*node))), "operation {op}: {text}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn half_removed_leader_leaves_the_next_change_to_its_successor() {
+    let cluster = Cluster::start(4, Config::default()).await;
+    cluster.increment(1, 0, 1).await.unwrap();
+    cluster.node(1).transfer_leadership(1).await.unwrap();
+    cluster.network.delay(std::time::Duration::from_millis(20));
+
+    // Abandon the removal once the joint configuration is in the log.
+    let last = cluster.status(1).last_log_index;
+    let is_joint = eventually("joint consensus", || cluster.status(1).last_log_index > last);
+    futures_util::future::select(Box::pin(cluster.node(1).remove(1)), Box::pin(is_joint)).await;
+
+    cluster.node(2).remove(4).await.unwrap();
+    eventually("two voters remain", || cluster.status(2).voters.keys().eq(&[2, 3])).await;
+}

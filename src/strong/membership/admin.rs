@@ -18,7 +18,7 @@
 //! - A *read barrier* (Raft's `ReadIndex`) waits until this node has applied every write that was
 //!   committed before the barrier started.
 
-use std::pin::pin;
+use std::{collections::BTreeSet, pin::pin};
 
 use openraft::{
     ChangeMembers, Precondition,
@@ -357,6 +357,21 @@ impl<R: Runtime> MembershipService<R> {
                     return Ok(Ok(()));
                 }
 
+                // Only a member may append a membership. If this leader's removal is unfinished,
+                // the first step of the change would complete it, and the second would be illegal.
+                let node_id = self.ctx.identity.node;
+                if current.membership().get_node(&node_id).is_none() {
+                    return Err(Error::NotLeader { leader: None });
+                }
+                if let [_, next] = &current.membership().get_joint_config()[..]
+                    && !next.contains(&node_id)
+                    && changes_voters(&change, next)
+                {
+                    let finish = ChangeMembers::RemoveVoters([node_id].into());
+                    drop(self.ctx.raft.change_membership_if(finish, false, [same_term]).await);
+                    return Err(Error::NotLeader { leader: None });
+                }
+
                 // Have openraft reject the change if the membership differs from the one just
                 // checked.
                 let unchanged =
@@ -390,6 +405,16 @@ impl<R: Runtime> MembershipService<R> {
                 }
             }
         }
+    }
+}
+
+/// Whether `change` adds a node to `voters`, or removes one.
+fn changes_voters(change: &ChangeMembers<u64, Member>, voters: &BTreeSet<u64>) -> bool {
+    match change {
+        ChangeMembers::AddVoterIds(added) => !added.is_subset(voters),
+        ChangeMembers::RemoveVoters(removed) => !removed.is_disjoint(voters),
+        ChangeMembers::Batch(steps) => steps.iter().any(|step| changes_voters(step, voters)),
+        _ => false,
     }
 }
 
