@@ -82,6 +82,8 @@ struct CachedProbe<I> {
     started_at: I,
     finished_at: I,
     result: ProbeResult,
+    /// On a follower that lags behind its leader, the queries that it is running.
+    running_queries: Vec<RequestId>,
 }
 
 /// A node's latest probe. Locked while a probe is in flight.
@@ -139,38 +141,47 @@ impl<R: Runtime> ClientCore<R> {
                     None => {
                         let started_at = R::Instant::now();
                         let result = self.probe_node(to, interval).await;
+                        let running_queries = match result {
+                            ProbeResult::Lagging(Some(_)) => {
+                                self.running_queries(to, interval).await
+                            }
+                            _ => Vec::new(),
+                        };
                         let finished_at = R::Instant::now();
                         cached
-                            .insert(CachedProbe { started_at, finished_at, result })
+                            .insert(CachedProbe {
+                                started_at,
+                                finished_at,
+                                result,
+                                running_queries,
+                            })
                             .result
                             .clone()
                     }
                 };
+                let is_running =
+                    cached.as_ref().is_some_and(|probe| probe.running_queries.contains(&id));
                 drop(cached);
 
-                if let Some(failure) = result.to_failure(to, kind, policy) {
-                    let may_run_query =
-                        !kind.may_carry_command() && result != ProbeResult::Unresponsive;
-                    if !may_run_query || !self.is_query_running(to, id, interval).await {
-                        return failure;
-                    }
+                if !is_running && let Some(failure) = result.to_failure(to, kind, policy) {
+                    return failure;
                 }
                 R::sleep_until(round_started + interval).await;
             }
         })
     }
 
-    /// Whether the node confirms that it is running the query with request ID `id`.
-    async fn is_query_running(&self, to: &Peer, id: RequestId, timeout: Duration) -> bool {
+    /// Returns the request IDs of the queries that a node reports as running.
+    async fn running_queries(&self, to: &Peer, timeout: Duration) -> Vec<RequestId> {
         let request = ClientRequest {
             kind: Kind::Status,
-            id,
+            id: STATUS_REQUEST.id,
             target: RouteTarget::Nearest,
-            body: &|| codec::encode(&StatusRequest::IsRunning(id)).into(),
+            body: &|| codec::encode(&StatusRequest::RunningQueries).into(),
             decode: &rpc::read_reply,
             timeout_policy: TimeoutPolicy::Fixed,
         };
-        self.probe(to, &request, timeout).await == Ok(true)
+        self.probe(to, &request, timeout).await.unwrap_or_default()
     }
 
     /// Sends a status request to a node that has other requests pending. The response may be queued

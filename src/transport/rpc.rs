@@ -287,9 +287,9 @@ pub(crate) enum StatusRequest {
     /// the receiver's disk ID and its `Stance`, such as whether it has already applied the command.
     /// Older builds cannot decode this variant.
     Skip { command: CommandId, members: Members },
-    /// Returns whether the node is running the query with this request ID. Older builds cannot
-    /// decode this variant.
-    IsRunning(u128),
+    /// Returns the request IDs of the queries that the node is running. Older builds cannot decode
+    /// this variant.
+    RunningQueries,
 }
 
 /// Members by node ID.

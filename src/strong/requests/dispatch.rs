@@ -238,7 +238,7 @@ impl<R: Runtime> Strong<R> {
                 let read = self.reads.handle_local_read_with_age(&query, deadline).await;
                 rpc::reply(id, &read.map_err(rpc::stopped_as_not_leader))
             }
-            QueryRpc::IsRunning(query_id) => rpc::reply(id, &Ok(self.reads.is_running(query_id))),
+            QueryRpc::RunningQueries => rpc::reply(id, &Ok(self.reads.running_queries())),
             QueryRpc::Changes { from } => {
                 rpc::reply(id, &self.change_feed.handle_changes(id, from, deadline).await)
             }

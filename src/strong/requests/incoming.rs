@@ -63,7 +63,7 @@ pub(super) enum QueryRpc {
     ReadWithAge { query: Bytes },
     Changes { from: u64 },
     ChangesFromPeers { from: u64 },
-    IsRunning(RequestId),
+    RunningQueries,
 }
 
 /// A request for the health of the cluster or the progress of a write.
@@ -180,7 +180,7 @@ impl StrongRequest {
             Wire::ReadWithAge { query } => Self::Query(QueryRpc::ReadWithAge { query }),
             Wire::Changes { from } => Self::Query(QueryRpc::Changes { from }),
             Wire::ChangesFromPeers { from } => Self::Query(QueryRpc::ChangesFromPeers { from }),
-            Wire::IsRunning(id) => Self::Query(QueryRpc::IsRunning(id)),
+            Wire::RunningQueries => Self::Query(QueryRpc::RunningQueries),
             Wire::Status | Wire::EventualStatus => Self::Diagnostic(DiagnosticRpc::Status),
             Wire::Report => Self::Diagnostic(DiagnosticRpc::Report),
             Wire::Diagnose => Self::Diagnostic(DiagnosticRpc::Diagnosis),

@@ -333,9 +333,9 @@ impl<R: Runtime> ReadService<R> {
         (result, ended)
     }
 
-    /// Whether the query of a client's request has started, and has not finished.
-    pub(super) fn is_running(&self, request_id: RequestId) -> bool {
-        self.running.contains(request_id)
+    /// The request IDs of the client queries that have started, and have not finished.
+    pub(super) fn running_queries(&self) -> Vec<RequestId> {
+        self.running.ids()
     }
 
     /// Holds up `apply` for the time that the simulator charges for a client's query.

@@ -16,8 +16,8 @@ impl RunningQueries {
         RunningQuery { queries: self, id }
     }
 
-    pub(super) fn contains(&self, id: RequestId) -> bool {
-        self.0.lock().contains(&id)
+    pub(super) fn ids(&self) -> Vec<RequestId> {
+        self.0.lock().clone()
     }
 }
 

@@ -70,7 +70,7 @@ fn required_access_of_requests_sent_as_status() {
         (MEMBER, StatusRequest::Replaying { node: 1, entries_left: 2 }),
         (MEMBER, StatusRequest::Schemas),
         (MEMBER, StatusRequest::SchemaSummary),
-        (READ, StatusRequest::IsRunning(9)),
+        (READ, StatusRequest::RunningQueries),
         (MEMBER, StatusRequest::StateHash { index: 9 }),
         (MEMBER, StatusRequest::ChangeBackfill { upto: 9 }),
         (MEMBER, StatusRequest::Entries { cluster: 1, range: 2..3 }),
