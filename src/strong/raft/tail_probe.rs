@@ -3,7 +3,7 @@
 //! openraft bisects the whole log, with one round trip per step, although most followers are up to
 //! date. [`TailProbe`] tries the end of the log first. openraft accepts a match index only within
 //! the range of its current step, so the steps are then answered locally. If the follower is
-//! further behind, openraft bisects as usual.
+//! far behind, openraft bisects as usual.
 //!
 //! Near its end, the bisection stops halving and sends 8 entries per round trip. A local answer
 //! therefore ends it a little early, by reporting a conflict. That is safe, because it only makes
@@ -130,13 +130,12 @@ impl<R: Runtime> RaftPeerClient<R> {
         }))
     }
 
-    /// Tries the last entry of the earlier terms and, in case the follower has just missed that
-    /// one, the last committed entry. Returns `None` if the follower has neither, or if `request`,
-    /// which ends with `last`, needs no shortcut.
+    /// Tries the last entry of the earlier terms and, in case the follower lags, a few before it.
+    /// Returns `None` if the follower has none of them, or if `request`, which ends with `last`,
+    /// needs no shortcut.
     async fn probe_tail(&self, request: &Request<R>, last: LogId) -> Option<AppendOutcome<R>> {
-        let log = self.shared.log_tail.before_term(request.vote.leader_id.term)?;
-        let committed = if log.committed < log.last { log.committed } else { None };
-        let candidates = [committed, log.last].into_iter().flatten().filter(|entry| *entry > last);
+        let points = self.shared.log_tail.probe_points(request.vote.leader_id.term)?;
+        let candidates = points.into_iter().filter(|entry| *entry > last);
 
         let probes = candidates.map(|entry| self.probe_at(request, log_id_to_raft::<R>(entry)));
         let outcomes = join_all(probes).await;
@@ -185,7 +184,7 @@ mod tests {
                 match probe.answer(entry(prev)) {
                     Some(LocalAnswer::Match) => assert!(reported < prev && prev <= 100),
                     Some(LocalAnswer::Conflict(at)) => {
-                        assert!(reported < at.index && at.index < prev)
+                        assert!(reported < at.index && at.index < prev);
                     }
                     None => assert_eq!(probe, TailProbe::Finished),
                 }
