@@ -1,7 +1,7 @@
 //! Reassembles and verifies incoming snapshots.
 //!
-//! - Each sender has at most one open transfer, whose chunks must arrive in order. A duplicate of
-//!   the latest chunk is ignored. Any other unexpected offset aborts the transfer.
+//! - Each sender has at most one open transfer, whose chunks must arrive in order. Bytes that have
+//!   arrived before are ignored. A gap aborts the transfer.
 //! - A snapshot is returned for installation only after its checksum is verified, and its file is
 //!   never written again.
 //! - Each chunk is fsynced before it is acknowledged, so a log fsync on the same disk waits for at
@@ -131,6 +131,7 @@ impl SnapshotReceiver {
             .map(|transfer| transfer.file_id)
             .or_else(unused_file_id)
             .unwrap_or(sender_id);
+        let next_offset = chunk.offset.saturating_add(chunk.bytes.len() as u64);
         let step = R::blocking(move || {
             let mut writer = match transfer {
                 _ if chunk.offset == 0 => snapshots.receive(file_id)?,
@@ -139,11 +140,16 @@ impl SnapshotReceiver {
                 {
                     writer
                 }
-                // A duplicate chunk, resent because the response was lost.
-                Some(IncomingTransfer { writer, .. })
-                    if writer.received_bytes()
-                        == chunk.offset.saturating_add(chunk.bytes.len() as u64) =>
+                // The response was lost, so the sender repeats the chunk, whole or in parts.
+                Some(IncomingTransfer { mut writer, .. })
+                    if writer.received_bytes() > chunk.offset && !chunk.bytes.is_empty() =>
                 {
+                    let repeated = usize::try_from(writer.received_bytes() - chunk.offset);
+                    if let Some(rest @ [_, ..]) =
+                        repeated.ok().and_then(|end| chunk.bytes.get(end..))
+                    {
+                        writer.append(rest)?;
+                    }
                     return Ok(ReceiveStep::Partial(writer));
                 }
                 _ => {
@@ -172,7 +178,6 @@ impl SnapshotReceiver {
                 Ok(file)
             }
             ReceiveStep::Partial(writer) => {
-                let next_offset = writer.received_bytes();
                 state.transfers.insert(
                     sender_id,
                     IncomingTransfer { file_id, writer, idle: Stopwatch::start() },

@@ -7,17 +7,19 @@
 //!
 //! An unacknowledged chunk is resent, which resumes an interrupted transfer. Retries continue for
 //! 30 s or the transfer's duration so far, whichever is longer, up to `Config::snapshot_timeout`. A
-//! transfer that makes progress has no time limit.
+//! transfer that makes progress has no time limit. A large chunk that times out is resent in parts,
+//! because the link may have slowed down. An older receiver that already has the chunk rejects its
+//! parts, and the transfer then restarts.
 //!
 //! An empty final chunk tells the receiver to install the snapshot. The sender waits for that as
 //! long as the receiver responds to *probes*, which are empty liveness RPCs.
 
 use std::{io, time::Duration};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::chunk_size::ChunkSize;
+use super::chunk_size::{ChunkSize, NEARBY_CHUNK_BYTES};
 use crate::{
     config::Config,
     encoding::codec,
@@ -115,6 +117,13 @@ const CHUNK_BYTES_MIN: usize = 4 << 10;
 /// Maximum delay before resending a chunk.
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(200);
 
+/// The result of sending one chunk.
+enum Delivery {
+    Replied(Message),
+    /// The chunk timed out, and is to be resent in parts.
+    TooLarge,
+}
+
 /// The transfer of one snapshot to one peer.
 pub(crate) struct SnapshotTransfer<'a, R: Runtime> {
     transport: &'a dyn Transport,
@@ -179,21 +188,30 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
         let bounds = CHUNK_BYTES_MIN.min(chunk_bytes_max)..=chunk_bytes_max;
         let mut chunk_size = ChunkSize::new(bounds, self.config.append_timeout);
         let mut offset = 0;
+        let mut unacknowledged = Bytes::new();
         loop {
             on_progress(offset);
             let chunk_bytes = chunk_size.bytes();
-            let read =
-                R::blocking(move || reader.read_chunk(chunk_bytes).map(|bytes| (bytes, reader)));
-            let bytes;
-            (bytes, reader) = read.await.and_then(|read| read).map_err(read_error)?;
+            if unacknowledged.is_empty() {
+                let read = R::blocking(move || {
+                    reader.read_chunk(chunk_bytes).map(|bytes| (bytes, reader))
+                });
+                (unacknowledged, reader) = read.await.and_then(|read| read).map_err(read_error)?;
+            }
+
+            let bytes = unacknowledged.slice(..chunk_bytes.min(unacknowledged.len()));
             let end_offset = offset + bytes.len() as u64;
             let chunk =
                 SnapshotChunk { from, vote: vote.clone(), offset, total_bytes: total, bytes };
             let (kind, body) = (Kind::Snapshot, codec::encode(&chunk).into());
             // In a snapshot message, the header's `request` field carries the sender's cluster ID.
             let message = Message { kind, request: cluster_id.into(), body };
+
             let sent_at = R::Instant::now();
-            let reply = self.send_chunk(&message, offset == total).await?;
+            let Delivery::Replied(reply) = self.send_chunk(&message, offset == total).await? else {
+                chunk_size.on_lost();
+                continue;
+            };
             chunk_size.on_delivered(sent_at.elapsed());
 
             match rpc::read_reply::<SnapshotReply<T>>(&reply)? {
@@ -201,6 +219,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
                     if next_offset == end_offset && next_offset > offset =>
                 {
                     offset = next_offset;
+                    unacknowledged.advance(chunk.bytes.len());
                 }
                 SnapshotReply::Next(next_offset) => {
                     return Err(Error::invalid(format!(
@@ -215,7 +234,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
     }
 
     /// Sends a chunk, retrying until there is a response or the retry window closes.
-    async fn send_chunk(&mut self, chunk: &Message, is_last: bool) -> Result<Message, CallError> {
+    async fn send_chunk(&mut self, chunk: &Message, is_last: bool) -> Result<Delivery, CallError> {
         let Config { snapshot_timeout, append_timeout, .. } = *self.config;
         let first_attempt = R::Instant::now();
         let retry_window =
@@ -241,7 +260,10 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
                 Ok(reply) => {
                     // Allow the next chunk twice this round-trip time.
                     self.chunk_timeout = ((now - sent_at) * 2).max(append_timeout);
-                    return Ok(reply);
+                    return Ok(Delivery::Replied(reply));
+                }
+                Err(_) if now - sent_at >= timeout && chunk.body.len() > 2 * NEARBY_CHUNK_BYTES => {
+                    return Ok(Delivery::TooLarge);
                 }
                 // The chunk timed out, but the peer still responds to probes. The link may just be
                 // slow, so retry with twice the timeout.
