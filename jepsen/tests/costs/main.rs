@@ -13,7 +13,10 @@ use bytes::Bytes;
 use futures_util::future::{join, join5};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use sixbells::{Config, runtime::AsyncRuntime};
-use sixbells_jepsen::sim::{SimRuntime, world};
+use sixbells_jepsen::{
+    nemesis::Link,
+    sim::{SimRuntime, world},
+};
 
 use self::testbed::{Hardware, Request, Testbed, run_on, simulate, time_until};
 
@@ -189,6 +192,26 @@ fn leadership_transfer_takes_at_most_four_round_trips() {
     });
 }
 
+/// Two nearby voters commit without the distant one, so it lacks committed entries.
+#[test]
+fn new_leader_finds_lagging_follower_in_few_round_trips() {
+    let config = Config { append_entries_max: 32, ..long_link_config() };
+    simulate(1, LONG_LINKS, config, async |cluster| {
+        let [leader, target, distant] = cluster.roles();
+        cluster.network.slow(leader, target, ms(1)..ms(1));
+        cluster.network.slow(target, leader, ms(1)..ms(1));
+        cluster.at(leader).load(WRITE, ms(5), 1_024).await;
+        cluster.network.cut(leader, distant);
+        cluster.at(leader).load(WRITE, ms(5), 20).await;
+
+        let node = cluster.node(leader);
+        run_on(leader, async move { node.transfer_leadership(target).await.unwrap() }).await;
+        let goal = cluster.applied_index(target);
+        let elapsed = time_until(|| cluster.applied_index(distant) >= goal).await;
+        assert_cost("round trips to resume replication", elapsed, LONG_LINKS.round_trip, 3.0);
+    });
+}
+
 fn assert_no_request_fails_during_failover(fail: impl Fn(&Testbed, u64)) {
     let seeds = if std::env::var_os("SIXBELLS_LONG").is_some() { 1..11 } else { 1..2 };
     for seed in seeds {
@@ -262,8 +285,8 @@ fn follower_catches_up_in_few_round_trips() {
     assert_cost("round trips to catch up", catch_up_time(hardware), hardware.round_trip, 4.0);
 }
 
-#[test]
-fn snapshot_chunks_grow_on_long_links() {
+/// Runs `test` on long links, as soon as a follower that needs a 15 MiB snapshot has started.
+fn with_snapshot_transfer(test: impl AsyncFnOnce(&Testbed, Link)) {
     const STATE_BYTES: usize = 15 << 20;
     let config = Config { command_bytes_max: 16 << 20, log_keep_entries: 1, ..long_link_config() };
     simulate(1, LONG_LINKS, config, async |cluster| {
@@ -282,8 +305,50 @@ fn snapshot_chunks_grow_on_long_links() {
         time_until(|| cluster.status(leader).purged >= large_entry).await;
 
         cluster.start(follower).await;
-        let goal = cluster.applied_index(leader);
-        let elapsed = time_until(|| cluster.applied_index(follower) >= goal).await;
+        test(cluster, Link { from: leader, to: follower }).await;
+    });
+}
+
+#[test]
+fn snapshot_chunks_grow_on_long_links() {
+    with_snapshot_transfer(async |cluster, link| {
+        let goal = cluster.applied_index(link.from);
+        let elapsed = time_until(|| cluster.applied_index(link.to) >= goal).await;
         assert_cost("round trips per snapshot", elapsed, LONG_LINKS.round_trip, 17.0);
     });
+}
+
+/// When the chunks of a transfer on [`LONG_LINKS`] have grown to several MiB.
+const CHUNKS_ARE_LARGE: Duration = ms(2_250);
+
+/// Returns how much of the snapshot the receiver has acknowledged.
+async fn snapshot_progress(cluster: &Testbed, link: Link) -> u64 {
+    let node = cluster.node(link.from);
+    let why = run_on(link.from, async move { node.why().await }).await;
+    let report = why.reports.iter().find(|report| report.status.id == link.from).unwrap();
+    report.copies[&link.to].sent_bytes
+}
+
+#[test]
+fn snapshot_transfer_continues_when_link_slows_down() {
+    // If only its acknowledgement is lost, the parts of a large chunk repeat what the receiver has.
+    for lost_replies in [Duration::ZERO, LONG_LINKS.round_trip] {
+        with_snapshot_transfer(async |cluster, link| {
+            SimRuntime::sleep(CHUNKS_ARE_LARGE).await;
+            cluster.network.cut(link.to, link.from);
+            SimRuntime::sleep(lost_replies).await;
+            cluster.network.heal();
+            let rate = (1 << 20).try_into().unwrap();
+            cluster.network.limit_bandwidth(&[link], rate, world::now() + ms(10_000));
+
+            SimRuntime::sleep(ms(1_000)).await;
+            let before = snapshot_progress(cluster, link).await;
+            SimRuntime::sleep(ms(7_000)).await;
+            let after = snapshot_progress(cluster, link).await;
+            assert!(1 << 20 < before && before < after, "from {before} to {after} bytes");
+
+            let goal = cluster.applied_index(link.from);
+            time_until(|| cluster.applied_index(link.to) >= goal).await;
+        });
+    }
 }

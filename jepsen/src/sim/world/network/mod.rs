@@ -250,12 +250,7 @@ impl SimNetwork {
     }
 
     /// Limits the bandwidth of `links` until the given time, replacing any earlier limit.
-    pub(crate) fn limit_bandwidth(
-        &self,
-        links: &[Link],
-        bytes_per_second: NonZeroU32,
-        until: Duration,
-    ) {
+    pub fn limit_bandwidth(&self, links: &[Link], bytes_per_second: NonZeroU32, until: Duration) {
         let mut state = self.lock();
         links.iter().for_each(|link| state.bandwidth.limit(*link, bytes_per_second, until));
     }
