@@ -324,6 +324,7 @@ function roleOf(member) {
   if (!status) return ["unreachable", true];
   if (status.role === "stopped" || status.fault) return ["stopped", true];
   if (status.outdated) return ["needs an upgrade", true];
+  if (status.warning_facts?.includes("backlog-full")) return ["rejecting writes", true];
   if (!status.role) return ["accepting writes", false];
   if (hasLostQuorum(member)) return ["leader (no quorum)", true];
   if (status.role === "leader" && !isLeader) return ["leader (unconfirmed)", false];

@@ -309,7 +309,7 @@ impl Refusal {
             ErrorCode::OlderRelease | ErrorCode::OlderBuild | ErrorCode::Unreadable => {
                 Self::NotUpgraded
             }
-            ErrorCode::NotNow | ErrorCode::DiskFull => Self::NotNow,
+            ErrorCode::NotNow | ErrorCode::BacklogFull | ErrorCode::DiskFull => Self::NotNow,
             ErrorCode::NoLongerKept => Self::Gone,
             ErrorCode::KeyReused => Self::KeyReused,
             ErrorCode::OtherMembers => Self::OtherMembers,

@@ -151,6 +151,8 @@ error_codes! {
     56 Repairing "repairing";
     /// The member's state machine panicked.
     57 Panicked "panicked";
+    /// In eventual mode, the member rejects writes until more of its operations are final.
+    58 BacklogFull "backlog-full";
 }
 
 impl ErrorCode {
@@ -267,7 +269,7 @@ mod tests {
             12 other-cluster-name, 13 other-cluster, 14 other-node, 15 other-disk, 16 other-secret, 17 one-sided-tls, \
             18 certificate-name, 19 certificate-invalid, 20 shut-out, 21 removed, 22 replaced, 23 strangers, 30 invalid, \
             31 forbidden, 32 misconfigured, 33 older-build, 34 older-release, 35 not-now, 36 no-longer-kept, 37 never-member, \
-            38 carried-out, 39 too-late, 40 key-reused, 41 other-members, 42 skipped, 43 too-large, 44 unserializable, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable, 56 repairing, 57 panicked";
+            38 carried-out, 39 too-late, 40 key-reused, 41 other-members, 42 skipped, 43 too-large, 44 unserializable, 50 diverged, 51 entries-lost, 52 disk-full, 53 disk-hangs, 54 damaged, 55 unreadable, 56 repairing, 57 panicked, 58 backlog-full";
         assert_eq!(all.join(", "), released);
     }
 

@@ -137,6 +137,7 @@ impl Cause {
         match code {
             // The node is at its connection limit, or has too many unauthenticated connections.
             ErrorCode::Full | ErrorCode::Strangers => Self::Connections,
+            ErrorCode::BacklogFull => Self::Overload,
             ErrorCode::DiskHangs => Self::SlowDisk,
             ErrorCode::DiskFull => Self::FullDisk,
             ErrorCode::Damaged => Self::DamagedDisk,

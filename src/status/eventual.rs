@@ -101,11 +101,12 @@ impl EventualStatus {
     /// Returns whether the node accepts writes.
     ///
     /// A node rejects writes if it is still joining, has stopped, needs an upgrade, is handing off
-    /// its writes, or may have been removed from the cluster.
+    /// its writes, has too many tentative operations, or may have been removed from the cluster.
     pub fn accepts_writes(&self) -> bool {
         let is_running = self.fault.is_none() && self.outdated.is_none();
-        let blocks_writes =
-            |code: &ErrorCode| matches!(code, ErrorCode::Removed | ErrorCode::Misconfigured);
+        let blocks_writes = |code: &ErrorCode| {
+            matches!(code, ErrorCode::Removed | ErrorCode::Misconfigured | ErrorCode::BacklogFull)
+        };
         is_running && self.waits_for.is_none() && !self.warning_facts.iter().any(blocks_writes)
     }
 }

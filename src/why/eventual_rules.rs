@@ -36,6 +36,9 @@ const STALLED_MS: u64 = 3_000;
 /// How far a running member's closed timestamp may differ from those of the other members.
 const FRESH_MS: u64 = 1_000;
 
+const BACKLOG_ADVICE: &str = "Bring back or remove the member that prevents writes from becoming \
+    final. Operations stay tentative while any member is down, isolated or lagging.";
+
 /// Runs all rules, and returns their findings with the most likely cause first.
 pub(super) fn diagnose(
     replicas: &[EventualStatus],
@@ -251,6 +254,8 @@ fn member_warnings(replicas: &[EventualStatus]) -> Vec<Finding> {
             evidence,
             if is_removed {
                 "Follow the instructions in the warning."
+            } else if cause == Cause::Overload {
+                BACKLOG_ADVICE
             } else {
                 advice::for_cause(cause)
             },
@@ -280,10 +285,13 @@ fn clock_skew(replicas: &[EventualStatus]) -> Vec<Finding> {
     findings.collect()
 }
 
-/// Finds nodes that have reached 90% of their limit on tentative operations.
+/// Finds nodes that have reached 90% of their limit on tentative operations. A node at the limit
+/// has a warning of its own.
 fn overload(replicas: &[EventualStatus]) -> Vec<Finding> {
     let is_nearly_full = |replica: &&EventualStatus| {
-        replica.tentative_max > 0 && replica.tentative * 10 >= replica.tentative_max * 9
+        !replica.warning_facts.contains(&ErrorCode::BacklogFull)
+            && replica.tentative_max > 0
+            && replica.tentative * 10 >= replica.tentative_max * 9
     };
     let findings = replicas.iter().filter(is_nearly_full).map(|replica| {
         let EventualStatus { id, tentative, tentative_max, .. } = replica;
@@ -291,8 +299,7 @@ fn overload(replicas: &[EventualStatus]) -> Vec<Finding> {
             Cause::Overload,
             format!("Node {id} will soon reject writes because too many operations are tentative."),
             vec![format!("{tentative} operations are tentative; the limit is {tentative_max}")],
-            "Bring back or remove the member that prevents writes from becoming final. \
-             Operations stay tentative while any member is down or isolated.",
+            BACKLOG_ADVICE,
         )
     });
     findings.collect()

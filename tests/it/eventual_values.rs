@@ -196,3 +196,21 @@ async fn node_restarts_although_its_responses_contain_a_hash_set() {
         assert_eq!(pair.start_node(0).await.read_stable(&()), Ok(words));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_at_either_limit_reports_that_it_rejects_writes() {
+    let pair = Pair::with_small_limits();
+    let nodes = pair.start().await;
+    for size in [128, LARGE] {
+        pair.block(&[(1, 2)]);
+        write_until_overloaded(&nodes[0], size).await;
+        let why = nodes[0].why().await;
+        assert_eq!(why.who_leads(), "Not every node accepts writes");
+        assert!(why.to_string().contains("Node 1 is rejecting writes"), "{why}");
+        assert!(!why.to_string().contains("will soon"), "{why}");
+
+        pair.block(&[]);
+        wait_until_final(&nodes).await;
+        assert!(nodes[0].status().accepts_writes());
+    }
+}

@@ -142,12 +142,14 @@ impl<R: Runtime> HealthReporter<R> {
             .filter_map(|replicator| replicator.access_denied_error())
             .collect();
         let membership_warnings = membership_warnings.into_iter().chain(denied);
+        let backlog_warning = self.store.replica().backlog_warning();
         // `warnings_explained` returns the transport's warnings with their error codes.
         let warnings = self
             .health
             .warnings()
             .chain(self.context.transport.warnings_explained())
-            .chain(membership_warnings);
+            .chain(membership_warnings)
+            .chain(backlog_warning);
         EventualStatus { relayed, ..status }.with_node_state(
             &self.context.config,
             &self.context.membership().members,

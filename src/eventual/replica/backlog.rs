@@ -11,6 +11,7 @@ use super::{Replica, hlc::HlcTimestamp};
 use crate::{
     config::Config,
     error::{Error, overloaded},
+    error_code::{CodedError, ErrorCode},
 };
 
 /// Operations up to this size are limited only by their number.
@@ -57,6 +58,18 @@ impl Volume {
 }
 
 impl Replica {
+    /// Returns a warning while the backlog leaves no room for another local write.
+    pub(crate) fn backlog_warning(&self) -> Option<CodedError> {
+        let Volume { count, bytes } = self.config.backlog_max;
+        self.tentative.backlog().reaches(self.config.backlog_max).then(|| {
+            ErrorCode::BacklogFull.with_message(format!(
+                "node {} is rejecting writes, because it has reached its limit of {count} \
+                 tentative operations or {bytes} bytes",
+                self.author.node
+            ))
+        })
+    }
+
     /// Fails if `backlog` leaves no room for another local write.
     pub(super) fn check_backlog(&self, backlog: Volume) -> Result<(), Error> {
         if !backlog.reaches(self.config.backlog_max) {
