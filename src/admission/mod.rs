@@ -2,8 +2,7 @@
 //!
 //! At most `Config::in_flight_max` requests and `Config::in_flight_bytes_max` bytes (rounded up to
 //! whole KiB) are in flight. Excess requests are rejected immediately, because queueing them would
-//! only make every caller time out. The error is *definite*: the caller knows that the request was
-//! not executed.
+//! only make every caller time out. The error is [definite](Error::is_definite).
 //!
 //! A command is also validated before it is proposed, because every member must be able to apply it
 //! once it is in the log. It is checked against the [`ClusterVersion`]: the encoding and the

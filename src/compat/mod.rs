@@ -1,5 +1,7 @@
 //! Wire compatibility with older sixbells builds, which may share a cluster with this one.
 //!
+//! A *build* is a version of sixbells itself, as opposed to the application version.
+//!
 //! | Module | Purpose |
 //! |---|---|
 //! | [`protocol_version`] | Negotiates the version of a reply |

@@ -4,8 +4,7 @@
 //! may have different settings. Because `sessions_max` and `keys_max` affect the replicated state,
 //! the proposing node writes its values to the log, and all members apply those.
 //!
-//! Some settings apply only to *eventual mode*, in which any node accepts writes without Raft.
-//! There, an operation is *tentative* until all members agree on its position, and then *final*.
+//! Some settings apply only to [eventual mode](crate::eventual).
 
 pub(crate) mod address;
 pub(crate) mod mode;

@@ -2,11 +2,6 @@
 //!
 //! The context holds no component, so depending on it gives access to no other part of the node.
 //! Components wake each other through its signals.
-//!
-//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
-//! A *closed timestamp* is a node's promise to assign only higher timestamps from then on. The
-//! *ceiling* is a durable upper bound on the timestamps that the node's hybrid logical clock (HLC)
-//! may issue.
 
 use std::{
     any::Any,

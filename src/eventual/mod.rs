@@ -17,12 +17,16 @@
 //!    operations. An operation is *final* once every member has stored it, and every member's
 //!    closed timestamp has reached the operation's timestamp.
 //! 5. If the final response differs from the tentative one, the response is *revoked* and the
-//!    application receives a revocation notice.
+//!    application receives a revocation *notice*.
 //!
 //! A *receipt* identifies a write, so that its caller can wait for the final outcome ([`Settled`]).
-//! A causal [`Token`] records which operations a client has observed.
+//! A causal [`Token`] records which operations a client has observed. A node must have them before
+//! it serves that client.
 //!
-//! Reads see tentative operations, except for [`ReadService::read_stable`].
+//! Reads see tentative operations, except for [`ReadService::read_stable`]. It queries the *final
+//! state*, which includes only final operations.
+//!
+//! [`replica`], [`log`] and [`members`] define the terms of their own areas.
 //!
 //! # Components
 //!

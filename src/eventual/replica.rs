@@ -10,12 +10,12 @@
 //! property, and it provides causal delivery. An operation is never dropped for having a timestamp
 //! far in the future.
 //!
-//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
-//! that accepted it. A write is *tentative* while it can still be reordered, and *final* once its
-//! position is fixed. The *frontier* is the point in the order up to which operations are final. A
-//! *closed timestamp* is a node's promise to assign only higher timestamps from then on. A *digest*
-//! summarizes which operations a replica has, and carries its closed timestamp. The *ceiling* is a
-//! durable upper bound on the timestamps that the node's hybrid logical clock (HLC) may issue.
+//! # Terms
+//!
+//! - The *frontier* is the point in the order up to which operations are final.
+//! - A *digest* summarizes which operations a replica has, and carries its closed timestamp.
+//! - The *ceiling* is a durable upper bound on the timestamps that the node's HLC may issue.
+//! - To *accept* a proposal is to timestamp and apply it, which makes it an operation.
 //!
 //! # Invariants
 //!
@@ -230,7 +230,7 @@ impl Replica {
         };
         let last = operations.last().map(|last| (last.author, last.sequence));
         // Operations that are in both the snapshot and the log can still be sent individually. That
-        // spares peers a snapshot, which would hide whether the final order changed (*revoked*)
+        // spares peers a snapshot, which would hide whether the final order changed (revoked)
         // their responses. For each author, find the `(first, last)` sequence numbers of its last
         // gapless run.
         let mut runs: BTreeMap<ReplicaId, (u64, u64)> = BTreeMap::new();

@@ -6,9 +6,6 @@
 //!
 //! A state is always captured (cloned) between two commands. The copy can be written to disk while
 //! further commands are applied.
-//!
-//! [`At`] is the context in which a command is applied, such as its log index and the cluster time
-//! (the replicated clock). The *application version* is [`StateMachine::RELEASE`].
 
 use std::{
     any::{Any, TypeId},

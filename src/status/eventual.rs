@@ -1,8 +1,6 @@
 //! A node's status in eventual mode, and the replica IDs and version vectors that it contains.
 //!
-//! An *operation* is a timestamped write. A write is *tentative* while it can still be reordered,
-//! and *final* once its position is fixed. A response is *revoked* if the final order gives a
-//! different one, and a *notice* reports that to the application.
+//! [`eventual`](crate::eventual) defines the terms.
 
 use std::{collections::BTreeMap, fmt};
 

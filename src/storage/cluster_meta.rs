@@ -2,8 +2,8 @@
 //!
 //! They are stored in the file "belonging", separately from the node's immutable identity.
 //!
-//! - The *cluster ID* distinguishes clusters that have the same name, such as a cluster and its
-//!   successor after a forced recovery from quorum loss.
+//! - The [cluster ID](crate::transport) tells a cluster from its successor after a forced recovery
+//!   from quorum loss.
 //! - The *incarnation* identifies one run of the node. It is the boot counter, followed by 16
 //!   random bits. The node presents it and the cluster ID in every handshake (see `HandshakeInfo`).
 //! - The *bootstrap commitment* is the node's promise to form a new cluster with certain peers.

@@ -9,10 +9,9 @@
 //! members that cannot read it (see [`SnapshotLayout`]). The state and membership are opaque to
 //! this module.
 //!
-//! To *publish* a snapshot is to give it its final name, and to *retire* one is to delete it,
-//! possibly in the background. A state with disk-backed [tables](crate::Table) is saved
-//! incrementally in a separate file instead, as a *table checkpoint*. It is *exported* to a
-//! temporary snapshot file when a full copy is needed.
+//! To *publish* a snapshot is to give it its final name. A state with disk-backed
+//! [tables](crate::Table) is saved incrementally in a separate file instead, as a *table
+//! checkpoint*. It is *exported* to a temporary snapshot file when a full copy is needed.
 //!
 //! # Invariants
 //!

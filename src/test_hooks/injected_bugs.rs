@@ -12,16 +12,6 @@
 //! thread and many run in one process.
 //!
 //! Bugs in a custom log, network or state machine are injected by the test code that supplies it.
-//!
-//! # Terms
-//!
-//! - In *eventual mode*, any node accepts writes. An operation is *final* once all members agree on
-//!   its position. A *revocation notice* reports that reordering changed its response.
-//! - A *closed timestamp* is a node's promise to issue no more operations before it.
-//! - An *incarnation* identifies one run of a node, from start to stop.
-//! - *Forced recovery* continues without a majority of the members, after they are lost.
-//! - A *leader task* is application code that runs only on the leader, with a fencing token.
-//! - *Cluster time* is the timestamp that the leader records in the log.
 
 /// A bug that can be injected. Each variant describes the misbehaviour that tests must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,9 +7,8 @@
 //! cluster u64 | start u48 | reads u16
 //! ```
 //!
-//! `start` is the *incarnation*, which identifies one run of a node, and `reads` is the highest
-//! protocol version that the sender supports. The public API also calls this metadata a `passport`.
-//! A *disk ID* identifies a node's data directory, and is recorded in the membership.
+//! `start` is the sender's [incarnation](crate::storage::cluster_meta), and `reads` is the highest
+//! protocol version that it supports. The public API also calls this metadata a `passport`.
 //!
 //! Builds that predate this metadata send zeros and ignore the field, so all-zero metadata must be
 //! accepted. The metadata is not authenticated: any peer that can connect can claim any value.

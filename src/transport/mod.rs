@@ -6,9 +6,9 @@
 //! simulated networks implement the same trait.
 //!
 //! A *cluster ID* is chosen at random during bootstrap, and distinguishes clusters of the same
-//! name. A *disk ID* identifies a node's data directory, so that a node that has lost its data
-//! cannot pass for the member that it was. Methods that end in `_explained` add an error code to
-//! the result.
+//! name. The [disk ID](crate::storage::Identity::disk) keeps a node that has lost its data from
+//! passing for the member that it was. Methods that end in `_explained` add an error code to the
+//! result.
 //!
 //! An implementation must guarantee the following:
 //!

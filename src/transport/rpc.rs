@@ -17,10 +17,7 @@
 //!
 //! Every reply is a `Result` whose error indicates whether the request may have taken effect.
 //!
-//! `ReadStable`, `ProposeAfter`, `ReadAfter` and `Sync` belong to eventual mode, in which any node
-//! accepts writes. A `Token` records what a client has observed there. A *build* is a version of
-//! sixbells, as opposed to the application's version. *Forced recovery* forms a new cluster from a
-//! survivor after quorum loss.
+//! `ReadStable`, `ProposeAfter`, `ReadAfter` and `Sync` belong to eventual mode.
 //!
 //! These types are encoded by position, so fields and variants must keep their order.
 

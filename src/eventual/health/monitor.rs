@@ -3,9 +3,8 @@
 //! All durations use the local monotonic clock, so a wrong wall clock on any node cannot distort
 //! them. [`why`](crate::why) interprets the results.
 //!
-//! A *closed timestamp* is a node's promise to assign only higher timestamps from then on. A peer
-//! is *stalled* while its closed timestamp does not advance, or while it does not store this node's
-//! operations. Either keeps writes from becoming final.
+//! A peer is *stalled* while its closed timestamp does not advance, or while it does not store this
+//! node's operations. Either keeps writes from becoming final.
 
 use std::{
     collections::BTreeMap,

@@ -2,7 +2,6 @@
 //!
 //! They read only in-memory state, so they respond even if the disk hangs or peers are unreachable.
 //!
-//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
 //! Finality needs every member to be reachable, directly or through other members.
 
 use std::time::Duration;

@@ -1,8 +1,4 @@
 //! Builds this node's [`EventualStatus`] from local state, without contacting peers.
-//!
-//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
-//! A *closed timestamp* is a node's promise to assign only higher timestamps from then on. Finality
-//! waits for the closed timestamps of all members.
 
 use std::{collections::BTreeMap, time::Duration};
 

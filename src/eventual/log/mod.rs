@@ -5,19 +5,15 @@
 //! [`FlushCallback`] that runs after the fsync; [`ignore_flush_result`] means that the caller does
 //! not wait.
 //!
-//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
-//! that accepted it. A write is *tentative* while it can still be reordered, and *final* once its
-//! position is fixed. A response is *revoked* if the final order gives a different one, and a
-//! *notice* reports that to the application. The *outbox* holds the revoked responses of all nodes,
-//! and the *feed* holds the notices that this node delivers. The *ceiling* is a durable upper bound
-//! on the timestamps that the node's hybrid logical clock (HLC) may issue. A *disk ID* is a random
-//! number that identifies a data directory.
+//! The *outbox* ([`RevocationOutbox`]) holds the revoked responses of all nodes, and the *feed*
+//! ([`RevocationFeed`]) holds the notices that this node delivers. A removed node's *successor* is
+//! the member that delivers its remaining notices.
 //!
 //! # Invariants
 //!
 //! - A crash leaves a prefix of the log that includes every write whose callback received `Ok`. A
 //!   surviving operation's causal dependencies therefore survive too.
-//! - Each open starts a new *incarnation*, which is durable before any of its operations. A node
+//! - Each open starts a new incarnation, which is durable before any of its operations. A node
 //!   that lost unsynced operations therefore never reuses their IDs. Incarnations start at a random
 //!   value and grow by random steps, so this also holds if the disk is lost or rolled back to an
 //!   older copy.

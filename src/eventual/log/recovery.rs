@@ -1,8 +1,7 @@
 //! Log recovery: scans the operation log, without modifying it, to rebuild its in-memory state and
 //! collect what the replica needs at startup.
 //!
-//! An *incarnation* is one run of a node. Each log record stores the incarnation that wrote it in
-//! place of a Raft term.
+//! Each log record stores the incarnation that wrote it in place of a Raft term.
 
 use std::io;
 

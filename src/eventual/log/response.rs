@@ -4,11 +4,6 @@
 //! the final outcome to detect revocations. Short responses are stored in full, so that an
 //! application version with additional response fields can still compare them. Long ones are
 //! hashed.
-//!
-//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
-//! that accepted it. A response is *revoked* if the final order gives a different one. A write with
-//! a *checked* idempotency key (`write_once_checked`) fails if a different command has used the
-//! key.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,5 @@
 //! This node's feed of revocation notices.
 //!
-//! In eventual mode, a response is tentative until its command's position in the order is final. If
-//! the command produces a different response in that position, the tentative response is *revoked*.
-//! A *revocation notice* reports this to the application, so that it can compensate.
-//!
 //! [`RevocationFeed`] holds the most recent notices for this node's own responses, and those that
 //! it took over from members that were removed or lost their disks. Consumers read the feed by
 //! notice number, and clients that await one write's outcome look it up by operation.

@@ -2,13 +2,6 @@
 //!
 //! A revocation is always logged before the entry that makes its operation final. The replica never
 //! compares a final response again, so a crash between the two would otherwise lose the revocation.
-//!
-//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
-//! that accepted it. It is *final* once its position in the order is fixed. A response is *revoked*
-//! if the final order gives a different one, and a *notice* reports that to the application. The
-//! *outbox* holds the revoked responses of all nodes, and the *feed* holds the notices that this
-//! node delivers. A removed node's *successor* is the member that delivers its remaining revocation
-//! notices.
 
 use std::collections::BTreeSet;
 

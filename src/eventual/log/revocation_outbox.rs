@@ -1,19 +1,14 @@
 //! The revocation outbox, which decides which node delivers each revocation notice.
 //!
-//! A *revocation* occurs when a command's final response differs from the tentative response that
-//! the client received. Responses are replicated with their operations, so every member detects and
-//! stores every revocation. Only one member adds a *notice* for it to the feed that its application
-//! consumes. [`RevocationOutbox`] makes that choice from the [`RevocationBatch`] of newly final
-//! operations, from membership changes and from acknowledgements. The caller numbers and persists
-//! the notices.
-//!
-//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
-//! that accepted it.
+//! Responses are replicated with their operations, so every member detects and stores every
+//! revocation. Only one member adds a notice for it to the feed that its application consumes.
+//! [`RevocationOutbox`] makes that choice from the [`RevocationBatch`] of newly final operations,
+//! from membership changes and from acknowledgements. The caller numbers and persists the notices.
 //!
 //! # Invariants
 //!
 //! - The node that returned a response delivers its notice. If that node is removed, its
-//!   *successor* takes over: the remaining member with the lowest ID.
+//!   successor takes over: the remaining member with the lowest ID.
 //! - If a member restarts on a new disk, the incarnations that ran on the lost disk also get a
 //!   successor: the member with the lowest ID, not counting the one that restarted.
 //! - If a successor is removed or loses its disk, its own successor also takes over the notices

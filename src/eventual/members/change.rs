@@ -4,11 +4,6 @@
 //! handshake. Removing a node does not rescue writes that only that node has, so a running node
 //! must be shut down first, which drains them to its peers.
 //!
-//! A *forced recovery* is an operator's removal of members without a vote, after quorum loss. A
-//! *closed timestamp* is a node's promise to assign only higher timestamps from then on. A write's
-//! position in the order is *final* once every member's closed timestamp has reached the write's
-//! timestamp.
-//!
 //! # Invariants
 //!
 //! - A membership is durable before a node uses it.

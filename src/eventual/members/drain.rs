@@ -1,12 +1,11 @@
 //! Draining: replicates a node's remaining operations before it shuts down or is removed.
 //!
-//! A draining node accepts no writes and delivers no further revocation notices (reports that
-//! reordering changed a response). It does not need to reach every member, because peers relay
-//! operations to each other. It keeps trying for the whole timeout, since a request can fail merely
-//! because the connection is still backing off from an earlier failure.
+//! A write is acknowledged before it is replicated, so this node may hold the only copy.
 //!
-//! In eventual mode, a write (an *operation*) is acknowledged before it is replicated, so this node
-//! may hold the only copy.
+//! A draining node accepts no writes and delivers no further revocation notices. It does not need
+//! to reach every member, because peers relay operations to each other. It keeps trying for the
+//! whole timeout, since a request can fail merely because the connection is still backing off from
+//! an earlier failure.
 
 use std::{sync::Arc, time::Duration};
 

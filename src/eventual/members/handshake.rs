@@ -14,10 +14,6 @@
 //! - **Two clusters share a name.** Nodes with different cluster IDs never exchange operations.
 //!
 //! Older builds reject the handshake, and are trusted without these checks.
-//!
-//! A *disk ID* is a random number that identifies a data directory. A disk is *retired*, and can
-//! never rejoin, once operations have become final without it. An *incarnation* is one run of a
-//! node. A *closed timestamp* is a node's promise to assign only higher timestamps from then on.
 
 use std::{sync::Arc, time::Duration};
 

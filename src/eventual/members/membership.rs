@@ -4,9 +4,6 @@
 //! membership with a new ID that records the IDs of all its ancestors. A descendant supersedes its
 //! ancestors. Forced recovery can fork this history, and forks are ranked deterministically, so
 //! given two memberships, all nodes prefer the same one.
-//!
-//! A *forced recovery* is an operator's removal of members without a vote, after quorum loss. It is
-//! *overruled* if the removed members turn out to be alive and their fork wins.
 
 use std::{
     cmp::Reverse,

@@ -4,9 +4,15 @@
 //! choose each membership with Paxos and spread it through peer handshakes. These modules also
 //! cover draining, split brain after a forced recovery, and agreement on the application version.
 //!
-//! *Finality* means that a write's position in the order can no longer change. A *draining* node
-//! rejects writes, and replicates its remaining ones before it leaves. A *forced recovery* is an
-//! operator's removal of members without a vote, after quorum loss.
+//! # Terms
+//!
+//! - A *draining* node rejects writes, and replicates its remaining ones before it leaves.
+//! - A *forced recovery* is an operator's removal of members without a vote, after quorum loss. If
+//!   the removed members turn out to be alive, they *contest* it. If they win, the recovery is
+//!   *overruled*, and the recovered node *surrenders* its log to them.
+//! - A disk is *retired*, and can never rejoin, once operations have become final without it.
+//! - A *clone* is a second process with a member's ID, typically started from a copy of its data
+//!   directory.
 
 pub(crate) mod change;
 pub(super) mod drain;

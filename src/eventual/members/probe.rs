@@ -1,9 +1,6 @@
 //! Queries peers with handshake requests, to detect a clone of this node or unreplicated writes.
 //!
 //! A probe never changes the membership, so it is safe to send one during a membership change.
-//!
-//! A *clone* is a second process with this node's ID, typically started from a copy of its data
-//! directory.
 
 use std::{sync::Arc, time::Duration};
 

@@ -14,12 +14,6 @@
 //!
 //! If the quorum has already removed the losing node, that node's writes cannot be merged.
 //! `sixbells unreplicated` lists them.
-//!
-//! A *forced recovery* is an operator's removal of members without a vote, after quorum loss. The
-//! removed members *contest* it, and a recovered node that loses *surrenders* its log. A *closed
-//! timestamp* is a node's promise to assign only higher timestamps from then on. A write is *final*
-//! once every member has closed its timestamp. A removed node's *successor* is the member that
-//! delivers its remaining *revocation notices*, the reports of such changed responses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -8,9 +8,6 @@
 //! `StateMachine::since` does. A member that receives one anyway stops serving until it is
 //! upgraded.
 //!
-//! The *application version* is `StateMachine::RELEASE`, whereas a *build* is a version of sixbells
-//! itself.
-//!
 //! # Invariants
 //!
 //! - An application version is proposed only after every member has reported running it or a later

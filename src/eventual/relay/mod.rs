@@ -15,7 +15,7 @@
 //! - A relayed request reaches the target only at the address that its sender knows, so a response
 //!   still proves which process owns that address.
 //! - A sync request is relayed only if its sender has responded at the member's own address. A
-//!   *clone* (a second process with the member's ID) thus cannot extend its reach through relays.
+//!   clone thus cannot extend its reach through relays.
 //! - A route is set up only to a build that supports relays. An older build could not send its own
 //!   requests back, so its peer would never learn that it is draining.
 //! - A request passes through each member at most once.

@@ -2,11 +2,6 @@
 //!
 //! This module also defines when a replica must delay or reject a request. A rejected proposal gets
 //! no timestamp and has no effect. The caller makes accepted operations durable.
-//!
-//! An accepted proposal is an *operation*. A write is *tentative* while it can still be reordered,
-//! and *final* once its position is fixed. The *ceiling* is a durable upper bound on the timestamps
-//! that the node's hybrid logical clock (HLC) may issue. An error is *definite* if the command is
-//! known not to have been applied. A *digest* is a peer's summary of which operations it has.
 
 use super::{
     Replica, ReplicaError, backlog::Volume, ceiling_reached_error, hlc::HlcTimestamp,

@@ -2,8 +2,7 @@
 //!
 //! A node sends its own operations, and omits those of other members, who send them directly. It
 //! passes another member's operation on if the peer has asked for that member's operations, or if
-//! the operation is overdue. An *operation* is a timestamped write, and its *author* is the
-//! incarnation (one run of a node) that accepted it.
+//! the operation is overdue.
 //!
 //! # Invariants
 //!

@@ -10,8 +10,8 @@
 //!   proposes an *HLC offset* of that size. From that operation on, timestamps are wall-clock time
 //!   plus the offset, and [`At::time`](crate::At::time) subtracts it again.
 //!
-//! A *step* is a sudden jump of a system clock. A *sample* is a peer's clock reading, taken during
-//! an RPC.
+//! A *sample* is a peer's clock reading, taken during an RPC. The [wall
+//! clock](crate::eventual::health::wall_clock) detects steps.
 //!
 //! # Invariants
 //!

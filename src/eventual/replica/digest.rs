@@ -1,8 +1,4 @@
 //! The [`SyncDigest`] that replicas exchange in every sync message, and version vector helpers.
-//!
-//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
-//! that accepted it. A version vector holds the highest sequence number of each author. A *closed
-//! timestamp* is a node's promise to assign only higher timestamps from then on.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,9 @@
-//! Computes how much of the order of operations (timestamped writes) can no longer change.
+//! Computes how much of the order of operations can no longer change.
 //!
-//! Each member announces a *closed timestamp*: a guarantee that its future operations will have
-//! higher timestamps. That guarantee takes effect here once all operations that the member had at
-//! the time have arrived. No operation can still arrive at or below the minimum over all members.
-//! The *frontier* advances towards that minimum, but stops before the first operation that some
-//! member has not stored. The order up to the frontier is final. One unreachable member stalls it.
+//! A member's closed timestamp takes effect here once all operations that the member had at the
+//! time have arrived. No operation can still arrive at or below the minimum over all members. The
+//! frontier advances towards that minimum, but stops before the first operation that some member
+//! has not stored. One unreachable member stalls it.
 //!
 //! # Invariants
 //!
@@ -14,7 +13,7 @@
 //! - The caller persists a [`FinalityRecord`] before any read observes its state, so final
 //!   operations stay final across restarts.
 //! - The record lists the participating disks. Once the frontier advances without a disk, that disk
-//!   is *retired* and can never rejoin, because its operations might belong below the frontier.
+//!   is retired and can never rejoin, because its operations might belong below the frontier.
 
 use super::{
     Replica, ReplicaError,

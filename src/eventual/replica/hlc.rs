@@ -4,11 +4,9 @@
 //! observed before it. See Kulkarni et al., "Logical Physical Clocks and Consistent Snapshots in
 //! Globally Distributed Databases" (OPODIS 2014).
 //!
-//! The clock issues timestamps only below a durable *ceiling*, and resumes from that ceiling after
+//! The clock issues timestamps only below a durable ceiling, and resumes from that ceiling after
 //! a restart. It therefore never reuses a timestamp or violates a closed timestamp, whatever the
 //! wall clock shows by then. The caller reads the wall clock and persists the ceiling.
-//!
-//! A *closed timestamp* is a node's promise to assign only higher timestamps from then on.
 
 use std::fmt;
 

@@ -1,10 +1,6 @@
 //! A replica's view of one peer, built from handshakes and from [`SyncDigest`]s that may arrive out
 //! of order.
 //!
-//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
-//! that accepted it. A *closed timestamp* is a node's promise to assign only higher timestamps from
-//! then on. A *digest* summarizes which operations a replica has, and carries its closed timestamp.
-//!
 //! # Invariants
 //!
 //! - A peer's closed timestamp takes effect (is *activated*) only once all operations that the peer
@@ -118,7 +114,7 @@ impl PeerReplica {
         Some(self.presumed_offset.or(self.clock_offset)?.proven_skew_ms(wall_ms))
     }
 
-    /// Returns whether `author` is a dead process or a *clone* (a second process with the node ID),
+    /// Returns whether `author` is a dead process or a clone (a second process with the node ID),
     /// because another incarnation has since responded at the member's address.
     pub(in crate::eventual) fn is_replaced(&self, author: ReplicaId) -> bool {
         self.replaced_authors.contains(&author)

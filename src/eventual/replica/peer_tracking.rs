@@ -3,13 +3,7 @@
 //! A replica rejects messages from a peer with a different membership, and from a process that
 //! another incarnation has replaced. This module only keeps the state; the caller does the I/O.
 //!
-//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
-//! that accepted it. A *closed timestamp* is a node's promise to assign only higher timestamps from
-//! then on. An operation is *tentative* until every member has stored it and closed its timestamp;
-//! it is then *final*. A *digest* summarizes which operations a replica has, and carries
-//! its closed timestamp. A *draining* node rejects writes, and replicates its remaining ones before
-//! it leaves. A *disk ID* identifies a data directory, and is 0 while unknown. A disk is *retired*,
-//! and can never rejoin, once operations have become final without it.
+//! A peer's disk ID is 0 while it is unknown.
 
 use std::collections::BTreeSet;
 
@@ -307,7 +301,7 @@ impl Replica {
         }
     }
 
-    /// Stops accepting writes. The first call lowers the clock's *ceiling*, the durable upper bound
+    /// Stops accepting writes. The first call lowers the clock's ceiling, the durable upper bound
     /// on its timestamps, and returns it for persisting. A restart resumes from the ceiling, and
     /// would otherwise start ahead of the wall clock.
     pub(crate) fn start_draining(&mut self) -> Option<HlcTimestamp> {

@@ -5,7 +5,6 @@
 //! agrees on a hash or all members have reported. The caller then rules out version differences and
 //! stops the node.
 //!
-//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
 //! Only the final state is hashed, because tentative states legitimately differ.
 
 use std::collections::{BTreeMap, BTreeSet};

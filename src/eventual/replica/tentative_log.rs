@@ -23,10 +23,6 @@
 //!   states and outcomes as a replay.
 //! - A long replay can run on another thread; see [`TentativeLog::prepare_replay`].
 //!
-//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
-//! that accepted it. A write is *tentative* while it can still be reordered, and *final* once its
-//! position is fixed. The *frontier* is the point in the order up to which operations are final.
-//!
 //! # Invariants
 //!
 //! - The current state equals the final state plus the tentative operations in order. It depends on

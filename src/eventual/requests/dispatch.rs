@@ -3,11 +3,6 @@
 //! A client's request is handled locally, never forwarded. Every request gets a `Result` in
 //! response. Undecodable requests are rejected. So are strong-mode requests, because their senders
 //! would assume guarantees that eventual mode does not provide.
-//!
-//! A *token* records the writes that a client has seen, which a node must have before it serves
-//! that client. A *receipt* identifies a write, so that the client can ask for its final outcome
-//! later. A response is *revoked* if the final order gives a different one, and a *notice* reports
-//! that to the application.
 
 use std::{future::ready, sync::Arc, time::Duration};
 

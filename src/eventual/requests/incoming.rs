@@ -4,10 +4,6 @@
 //! kinds of strong mode: receipt requests travel as `Admin`, and Paxos requests as `Vote`. Relay
 //! requests travel as `Sync`. [`EventualRequest::decode`] undoes that. Authorization, client
 //! identification and dispatch all use it, so they cannot disagree about a message.
-//!
-//! A *token* records the writes that a client has seen, which a node must have before it serves
-//! that client. A *receipt* identifies a write, so that the client can ask for its final outcome
-//! later.
 
 use bytes::Bytes;
 

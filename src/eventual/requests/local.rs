@@ -1,9 +1,5 @@
 //! Dispatches the calls of a local [`Handle`](crate::Handle), causal session or receipt to the
 //! node's components.
-//!
-//! A *token* records the writes that a client has seen, which a node must have before it serves
-//! that client. A *receipt* identifies a write, so that the client can ask for its final outcome
-//! later. A *notice* tells the application that the final order changed a write's response.
 
 use std::time::Duration;
 

@@ -6,8 +6,8 @@
 //! Requests enter through `dispatch` (RPCs) or `local` (handles), which pass them to the components
 //! in `write`, `read` and `outcomes`.
 //!
-//! A *token* records the writes that a client has seen, which a node must have before it serves
-//! that client.
+//! A write with a *checked* idempotency key (`write_once_checked`) fails if a different command has
+//! used the key.
 
 pub(super) mod dispatch;
 mod incoming;

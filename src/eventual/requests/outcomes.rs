@@ -1,11 +1,4 @@
 //! Looks up the final outcomes of writes, for the API in [`receipt`](super::receipt).
-//!
-//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
-//! A *receipt* identifies a write, so that the client can ask for its final outcome later. A
-//! response is *revoked* if the final order gives a different one, and a *notice* reports that to
-//! the application. The *outbox* holds the revoked responses of all nodes, and the *feed* holds the
-//! notices that this node delivers. A removed node's *successor* is the member that delivers its
-//! remaining revocation notices.
 
 use std::sync::Arc;
 

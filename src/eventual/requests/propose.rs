@@ -3,12 +3,6 @@
 //! [`Proposer::apply_and_log`] works on batches, and a single proposal is a batch of one. Assigning
 //! session sequence numbers and retrying are up to the caller.
 //!
-//! To *accept* a proposal is to timestamp and apply it, which makes it an *operation*. Its response
-//! is *tentative*, because the operation can still be reordered. A *token* records the writes that
-//! a client has seen, which a node must have before it serves that client. The *ceiling* is a
-//! durable upper bound on the timestamps that the node's hybrid logical clock (HLC) may issue. An
-//! error is *definite* if the command is known not to have been applied.
-//!
 //! # Invariants
 //!
 //! - An operation is applied immediately, but its tentative response is returned only once it is
@@ -193,7 +187,7 @@ impl<R: Runtime> Proposer<R> {
         Ok((results, fsync_rx))
     }
 
-    /// If a wrong clock has pushed timestamps far ahead, proposes an *HLC offset*: an amount that
+    /// If a wrong clock has pushed timestamps far ahead, proposes an HLC offset: an amount that
     /// all members subtract from later timestamps, so that commands see the correct time.
     pub(in crate::eventual) fn update_hlc_offset(
         &self,

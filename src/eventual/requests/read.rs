@@ -1,8 +1,4 @@
 //! The read path: queries against the tentative or the final state, and causal reads.
-//!
-//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
-//! A *token* records the writes that a client has seen, which a node must have before it serves
-//! that client.
 
 use std::sync::Arc;
 

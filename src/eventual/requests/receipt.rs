@@ -4,10 +4,6 @@
 //! notices. Both only look up results: the replica detects revocations when operations become
 //! final.
 //!
-//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
-//! A response is *revoked* if the final order gives a different one, and a *notice* reports that to
-//! the application.
-//!
 //! # Invariants
 //!
 //! - The node that accepted a write records its response durably, so it alone resolves the receipt

@@ -1,8 +1,4 @@
 //! The write path up to the proposal: encoding, deduplication sessions and admission control.
-//!
-//! A *token* records the writes that a client has seen, which a node must have before it serves
-//! that client. The default token requires nothing. A *receipt* identifies a write, so that the
-//! client can ask for its final outcome later.
 
 mod batching;
 

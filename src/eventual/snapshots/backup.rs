@@ -5,8 +5,6 @@
 //!
 //! A restore writes the backup as a node's first snapshot. The other members of the new cluster
 //! receive it from that node, and serve no requests until then.
-//!
-//! The *final state* includes only the writes whose position in the order can no longer change.
 
 use std::{
     collections::BTreeSet,

@@ -3,10 +3,6 @@
 //! Snapshots bound the size of the log, and let a peer catch up on compacted operations. An
 //! interrupted transfer restarts from the beginning.
 //!
-//! An *operation* is a timestamped write. A write is *tentative* while it can still be reordered,
-//! and *final* once its position is fixed. A response is *revoked* if the final order gives a
-//! different one, and a *notice* reports that to the application.
-//!
 //! # Invariants
 //!
 //! - A snapshot contains only final operations, so nothing in it can be revoked.

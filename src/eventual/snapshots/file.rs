@@ -1,7 +1,6 @@
 //! Converts between a replica's final state and a snapshot file.
 //!
-//! The *final state* includes only the writes whose position in the order can no longer change. The
-//! file format comes from strong mode, so the term is always 0 and the index is the number of
+//! The file format comes from strong mode, so the term is always 0 and the index is the number of
 //! writes.
 
 use std::io;

@@ -1,9 +1,6 @@
 //! The task that maintains the hybrid logical clock (HLC).
 //!
 //! A node assigns timestamps only below a durable ceiling, so it never reuses one after a restart.
-//!
-//! A *closed timestamp* is a node's promise to assign only higher timestamps from then on. A *step*
-//! is a sudden jump of the system clock.
 
 use std::{sync::Arc, time::Duration};
 

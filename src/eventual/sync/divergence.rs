@@ -4,9 +4,6 @@
 //! first checks the disagreeing peers' application versions and schemas, and ignores peers where
 //! those differ, because their state may legitimately hash differently. Diverged state is not
 //! repaired.
-//!
-//! The *final state* includes only the writes whose position in the order can no longer change. A
-//! hash is *outvoted* if more members report another hash after the same writes.
 
 use std::{
     io,

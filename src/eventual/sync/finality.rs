@@ -2,11 +2,6 @@
 //!
 //! The replica computes the frontier. This task persists it with the resulting revocations, at most
 //! once per heartbeat, and then applies it.
-//!
-//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
-//! The *frontier* is the point in the order up to which operations are final. A response is
-//! *revoked* if the final order gives a different one, and a *notice* reports that to the
-//! application.
 
 use std::sync::Arc;
 

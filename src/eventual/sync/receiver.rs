@@ -3,11 +3,6 @@
 //! Every build understands [`SyncRequest`]. The extensions [`SyncRequestExt`] and
 //! [`SendOnceExt`] are appended only for peers whose protocol version supports them.
 //!
-//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
-//! that accepted it. A *digest* summarizes which operations a replica has. Operations that arrive
-//! late force a *replay* of those with later timestamps. A response is *revoked* if the final order
-//! gives a different one, and a *notice* reports that to the application.
-//!
 //! # Invariants
 //!
 //! - Received operations are durable before the response is sent.

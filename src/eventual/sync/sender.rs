@@ -10,9 +10,6 @@
 //! [`Config::heartbeat`](crate::Config::heartbeat), because finality needs fresh closed timestamps
 //! even when there are no writes. Other members' operations do not wake the tasks.
 //!
-//! An *operation* is a timestamped write, and its *author* is the incarnation (one run of a node)
-//! that accepted it. A *closed timestamp* is a node's promise to assign only higher timestamps from
-//! then on. A *digest* summarizes which operations a replica has, and carries its closed timestamp.
 //! The `buggify` calls provoke rare timings in simulation.
 
 use std::{

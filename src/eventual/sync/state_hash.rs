@@ -3,8 +3,7 @@
 //! At the next startup, the replica compares the last hash with its replayed state to detect an
 //! incompatible change to `apply`.
 //!
-//! The *final state* includes only the writes whose position in the order can no longer change.
-//! Each hash is identified by the count of those writes.
+//! Each hash is identified by the number of final operations that it covers.
 
 use std::{sync::Arc, time::Duration};
 

@@ -5,10 +5,8 @@
 //! same length. Space not taken by entries is filled with *markers*: fixed-size commit or purge
 //! records.
 //!
-//! Besides entries, the log holds votes, truncations, and a *checkpoint* of the log state at the
-//! start of each segment. A *position* is a byte offset in the log, and each record's header stores
-//! the *durable position* up to which the log had been fsynced. See [`records`] for the format. A
-//! *placeholder* is an entry with an all-zero payload, which only fills space.
+//! See [`records`] for the format. A *placeholder* is an entry with an all-zero payload, which only
+//! fills space.
 //!
 //! # Invariants
 //!

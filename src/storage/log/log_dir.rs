@@ -6,9 +6,9 @@
 //! - "format" is one line with the engine, format version and checksum. It is named "creating"
 //!   until the log has been fully created. Without a format file, the directory therefore holds
 //!   either an interrupted creation, which is discarded, or foreign files, which are rejected.
-//! - "witness" holds the *durable watermark*: how far the log has been fsynced and possibly
-//!   acknowledged, in a unit that the engine chooses. A log that ends below its watermark has lost
-//!   acknowledged data, which is corruption and must not be mistaken for a torn write.
+//! - "witness" holds the durable watermark, in a unit that the engine chooses. A log that ends
+//!   below its watermark has lost acknowledged data, which is corruption and must not be mistaken
+//!   for a torn write.
 //!
 //! The watermark is written after each fsync of the log and before the callbacks run, but is not
 //! itself fsynced. After a power failure it may be a few seconds old. That weakens the check but is

@@ -5,9 +5,16 @@
 //! `wal` and `sled`, which share the group commit layer. Payloads are opaque, and callers decide
 //! when to snapshot and purge.
 //!
-//! As in openraft, to *purge* is to remove a prefix of the log that a snapshot covers, and to
-//! *truncate* is to remove a conflicting suffix. The *commit position* is the term and index of the
-//! last committed entry.
+//! # Terms
+//!
+//! - As in openraft, to *purge* is to remove a prefix of the log that a snapshot covers, and to
+//!   *truncate* is to remove a conflicting suffix.
+//! - The *commit position* is the term and index of the last committed entry.
+//! - A *group* is a batch of writes that share one fsync.
+//! - The *durable watermark* is stored apart from the log, and records how far the log has been
+//!   fsynced and possibly acknowledged.
+//! - In the write-ahead log, a *position* is a byte offset in the record stream that spans all
+//!   segments. Each segment starts with a *checkpoint* of its position and the log state.
 //!
 //! # Invariants
 //!

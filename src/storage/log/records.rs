@@ -1,7 +1,7 @@
 //! The record format of the write-ahead log, and its replay during recovery.
 //!
-//! The log is a single stream of records that spans all segments. A *position* is a byte offset in
-//! that stream. Each record has this layout, with little-endian integers:
+//! The log is a single stream of records that spans all segments. Each record has this layout, with
+//! little-endian integers:
 //!
 //! | Bytes | Field |
 //! |---|---|

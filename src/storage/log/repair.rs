@@ -5,9 +5,8 @@
 //! entries and the first corrupt range. [`CorruptRange`] builds the replacement for that range, and
 //! normal recovery afterwards decides whether the log is usable.
 //!
-//! A *position* is a byte offset in the record stream that spans all segments, and each segment
-//! starts with a *checkpoint* of the log state (see [`records`]). A corrupt range's [`Anchor`] is
-//! the first entry ID after it, which shows which entries were lost.
+//! A corrupt range's [`Anchor`] is the first entry ID after it, which shows which entries were
+//! lost.
 //!
 //! # Invariants
 //!

@@ -1,10 +1,5 @@
 //! Scans the write-ahead log at startup, and distinguishes a torn tail from corruption.
 //!
-//! A *position* is a byte offset in the record stream that spans all segments, and each segment
-//! starts with a *checkpoint* of its position and the log state. The *durable watermark* is a
-//! separately stored position up to which the log is known to have been fsynced. A *group* is a
-//! batch of writes that share one fsync.
-//!
 //! Trailing zeros in a segment are unused space. Any other bytes that fail to decode count as a
 //! torn tail, the normal result of a crash during a write, only if all of these hold:
 //!

@@ -12,7 +12,7 @@
 //! - Each slot has a checksum that covers its first index. The metadata holds the XOR of all slot
 //!   checksums, which exposes a missing, stale or extra slot.
 //! - The metadata counts the batches. After each fsync, [`LogDir`] stores that count outside sled
-//!   as the *durable watermark*, which exposes a lost suffix.
+//!   as the durable watermark, which exposes a lost suffix.
 //! - A panic while opening or scanning the database is reported as corruption.
 //!
 //! sled reclaims space lazily, so a purge does not free disk space immediately.

@@ -4,8 +4,7 @@
 //! [segments](super::segments). A group of writes is encoded into a buffer and, unless it is large,
 //! takes one write call and one fsync. Batching and caching are left to the group commit layer.
 //!
-//! A *position* is a byte offset in that stream, across all segments. Nothing is modified in place:
-//! votes, truncations and purges (log compaction) are appended as records too.
+//! Nothing is modified in place: votes, truncations and purges are appended as records too.
 //!
 //! # Invariants
 //!

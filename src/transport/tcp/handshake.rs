@@ -5,9 +5,8 @@
 //! message in its body. Both sides check the IDs and the other's [`HandshakeInfo`] before any
 //! request is sent, within time and size limits.
 //!
-//! An address is not enough, because addresses are reused and disks are replaced. The *disk ID*
-//! identifies a node's data directory. A node with a new one may have forgotten its votes and
-//! acknowledged entries.
+//! An address is not enough, because addresses are reused and disks are replaced. A node with a new
+//! disk ID may have forgotten its votes and acknowledged entries.
 //!
 //! Authentication happens earlier, in TLS. This module checks each claimed node ID against the
 //! [`PeerIdentity`], so another process on a node's host cannot impersonate it. Over plaintext, a

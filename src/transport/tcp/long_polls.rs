@@ -1,6 +1,6 @@
 //! Keeps abandoned long polls from occupying all flow-control slots of a connection.
 //!
-//! Each request holds at least one of its connection's *slots* until its reply is written. A client
+//! Each request holds at least one of its connection's slots until its reply is written. A client
 //! does not tell the node when it drops a watch or change feed, so that poll holds its slot until
 //! it expires. A client waits for at most `LONG_POLLS_MAX` polls, so any excess is abandoned. If
 //! the slots run out and there is such an excess, all polls on the connection end early. The client

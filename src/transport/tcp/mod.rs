@@ -9,7 +9,9 @@
 //! - Once [`Transport::closed`] returns, all tasks have ended and the port is free.
 //!
 //! There is one outbound connection, called a *link*, per peer and [`Lane`] (traffic class). An
-//! idle link *retires*: its task exits, and the next request creates a new link.
+//! idle link *retires*: its task exits, and the next request creates a new link. Each inbound
+//! connection has a fixed number of flow-control *slots*, which a request acquires in proportion to
+//! its size.
 //!
 //! Traffic is neither encrypted nor authenticated unless TLS is configured. Without TLS, use a
 //! trusted network.

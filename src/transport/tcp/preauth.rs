@@ -5,8 +5,8 @@
 //! can be evicted, the new connection is rejected. Without TLS, every connection gets a grace
 //! period, and the new connection waits for a slot.
 //!
-//! With TLS, a quarter of the slots are reserved for *known* (recently authenticated) addresses,
-//! with a cap per address, so that a flood cannot lock out members.
+//! With TLS, a quarter of the slots are reserved for [known](super::rate_limit) addresses, with a
+//! cap per address, so that a flood cannot lock out members.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 

@@ -1,7 +1,6 @@
 //! Queues a connection's replies and writes them in batches.
 //!
-//! Each connection has a semaphore of flow-control *slots*, which a request acquires in proportion
-//! to its size. The reply holds them until it is written, which bounds the queue.
+//! A reply holds its request's slots until it is written, which bounds the queue.
 
 use std::{collections::VecDeque, time::Duration};
 

@@ -3,8 +3,7 @@
 //! Each connection has one task for I/O, and each request runs in its own task. Batchable client
 //! requests of one kind that arrive together share a task, to amortize the service's work.
 //!
-//! A connection carries one [`Lane`] (traffic class), and has a fixed number of flow-control
-//! *slots*. The lanes for log entries and snapshots are *ordered*.
+//! A connection carries one [`Lane`]. The lanes for log entries and snapshots are *ordered*.
 //!
 //! - A request holds connection slots in proportion to its size until its reply is written. Reading
 //!   stops when they run out, which applies backpressure to a peer that does not read its replies.

@@ -2,14 +2,6 @@
 //!
 //! When an operation becomes final, a difference means that its response is revoked. At startup, a
 //! difference in an operation that was already final suggests that `apply` has changed.
-//!
-//! A write is *tentative* while it can still be reordered, and *final* once its position is fixed.
-//! A response is *revoked* if the final order gives a different one, and a *notice* reports that to
-//! the application. The caller stores revoked responses in the *outbox* (`RevocationOutbox`), and
-//! adds the notices that this node delivers to its *feed* (`RevocationFeed`). A write with a
-//! *checked* idempotency key (`write_once_checked`) fails if a different command has used the key.
-//! Entries are keyed by `(timestamp, author)`, where the author is the node incarnation that
-//! accepted the write.
 
 use std::{
     collections::BTreeMap,

@@ -4,10 +4,6 @@
 //! Batching does not change any result: each request is admitted, rejected or timed out
 //! individually. A command that has to wait, for example for the operations in its token, leaves
 //! the batch and runs separately.
-//!
-//! A *token* records the writes that a client has seen, which a node must have before it serves
-//! that client. A write with a *checked* idempotency key (`write_once_checked`) fails if a
-//! different command has used the key.
 
 use futures_util::future::{join, join_all};
 
