@@ -192,6 +192,7 @@ async fn handle_request(
         let status = if health.is_ok() { 200 } else { 503 };
         HttpResponse::text(status, health.to_string())
     };
+
     let is_allowed =
         |host| hosts.allows(host) || AllowedHosts::new(&node.member_addrs()).allows(host);
     if !matches!(path, "/livez" | "/readyz" | "/metrics") && !host.is_none_or(is_allowed) {
@@ -202,6 +203,7 @@ async fn handle_request(
                 .into(),
         );
     }
+
     match path {
         "/" => HttpResponse::new(200, "text/html; charset=utf-8", include_str!("page.html").into()),
         "/page.css" => {

@@ -122,6 +122,7 @@ impl Admission {
     ) -> Result<(Proposal, AdmissionPermit<'_>), Error> {
         self.check_size("command", proposal.command())?;
         let proposal = proposal.with_limits(self.sessions_max, self.keys_max);
+
         // Clients may only open sessions and submit commands. The other kinds are internal.
         match proposal.kind() {
             ProposalKind::OpenSession { .. } => {}
@@ -171,6 +172,7 @@ impl Admission {
                 }
             }
         }
+
         let permit = self.admit(proposal.command().len())?;
         Ok((proposal, permit))
     }

@@ -136,6 +136,7 @@ impl StartupSchemaCheck {
         if self.history_changed {
             markers::write_schema_history(&*disk, &self.history)?;
         }
+
         for field in &self.comparison.removed_fields {
             tracing::info!(
                 "field `{field}` was removed from the schema; its stored values are now ignored"

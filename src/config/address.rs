@@ -18,6 +18,7 @@ pub(crate) fn normalize(input: &str) -> Result<String, String> {
     if let Ok(address) = address.parse::<SocketAddr>() {
         return Ok(address.to_string());
     }
+
     let example = |host: &str| format!("; use host:port, such as {host}:7001");
     if address.is_empty() {
         return Err(format!("is empty{}", example("127.0.0.1")));
@@ -26,6 +27,7 @@ pub(crate) fn normalize(input: &str) -> Result<String, String> {
         let rest = rest.trim_end_matches('/');
         return Err(format!("is a URL; write it without {scheme}://, such as {rest}"));
     }
+
     let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) => (host.trim(), port.trim()),
         None if address.parse::<u16>().is_ok() => {
@@ -33,6 +35,7 @@ pub(crate) fn normalize(input: &str) -> Result<String, String> {
         }
         None => return Err(format!("has no port{}", example(address))),
     };
+
     if host.contains(INVALID_HOST_CHARS)
         || host.contains(|c: char| c.is_whitespace() || c.is_control())
     {
@@ -55,6 +58,7 @@ pub(crate) fn normalize(input: &str) -> Result<String, String> {
     if host.contains(['[', ']']) || is_invalid_ipv4(host) {
         return Err(format!("has an invalid host{}", example("127.0.0.1")));
     }
+
     let Ok(port) = port.parse::<u16>() else {
         return Err(format!("has the port {port:?}, which is not between 1 and 65535"));
     };

@@ -470,6 +470,7 @@ impl Replica {
                 .map(|peer| peer.version_vector.get(author).copied().unwrap_or(0));
             sequences.min().unwrap_or(up_to).min(up_to)
         };
+
         let compactable: VersionVector = snapshot
             .iter()
             .map(|(author, up_to)| (*author, replicated_upto(author, *up_to)))

@@ -91,10 +91,12 @@ impl<R: Runtime> ReplicaStore<R> {
         self.context.check_running()?;
         let mut replica = self.replica();
         replica.mark_durable(self.durable_count.load(Ordering::Acquire));
+
         let result = panic::catch_unwind(AssertUnwindSafe(|| {
             let value = change(&mut replica)?;
             self.rebuild_if_needed(&mut replica).map(|()| value)
         }));
+
         let reason = match result {
             Ok(Ok(value)) => {
                 // `change` may have captured a state for the periodic divergence check.
@@ -115,6 +117,7 @@ impl<R: Runtime> ReplicaStore<R> {
                 ))
             }
         };
+
         drop(replica);
         self.context.halt(reason.clone());
         Err(Error::Stopped(reason.text))

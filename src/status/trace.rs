@@ -172,6 +172,7 @@ fn slowest_step(leader: &NodeTrace, rows: &[Row]) -> Option<String> {
     let duration = |row: &Row| row.to_us - row.from_us;
     let find = |node: u64, step: Step| rows.iter().find(|row| row.node == node && row.step == step);
     let proposal = find(leader.node, Step::Proposed)?;
+
     // The entry commits once a majority has persisted it, so slower members are irrelevant.
     let mut acknowledged: Vec<&Row> = rows
         .iter()
@@ -179,6 +180,7 @@ fn slowest_step(leader: &NodeTrace, rows: &[Row]) -> Option<String> {
         .collect();
     acknowledged.sort_by_key(|row| row.to_us);
     let majority = usize::try_from(leader.majority).unwrap_or(usize::MAX);
+
     // Descriptions of the steps on the critical path, keyed by duration in microseconds.
     let mut steps_by_duration: BTreeMap<i64, String> = BTreeMap::new();
     // `ack` completed the majority. It is a follower's response or the leader's own disk write.
@@ -196,6 +198,7 @@ fn slowest_step(leader: &NodeTrace, rows: &[Row]) -> Option<String> {
             steps_by_duration.insert(duration(ack), format!("disk write on node {}", ack.node));
         }
     }
+
     if let Some(queued) = find(leader.node, Step::Waited) {
         steps_by_duration
             .insert(duration(queued), format!("queued for batching on node {}", leader.node));
@@ -203,6 +206,7 @@ fn slowest_step(leader: &NodeTrace, rows: &[Row]) -> Option<String> {
     if let Some(applied) = find(leader.node, Step::Applied) {
         steps_by_duration.insert(duration(applied), format!("apply on node {}", leader.node));
     }
+
     let (longest, description) = steps_by_duration.pop_last()?;
     let start = find(leader.node, Step::Waited).map_or(proposal.from_us, |queued| queued.from_us);
     Some(format!(

@@ -59,6 +59,7 @@ pub(super) fn read<T: DeserializeOwned>(
         .take(FILE_BYTES_MAX)
         .read_to_end(&mut bytes)
         .map_err(|e| StartError::io(context(), e))?;
+
     let corrupt = |offset: usize, reason: &str| {
         let (file, reason) = (disk.path(name), reason.to_owned());
         StartError::Damaged(Corruption { file, offset: offset as u64, reason })
@@ -71,6 +72,7 @@ pub(super) fn read<T: DeserializeOwned>(
     if crc32fast::hash(body).to_le_bytes() != crc {
         return Err(corrupt(0, "checksum does not match"));
     }
+
     match codec::decode_tagged(body) {
         Ok(value) => Ok(Some(value)),
         // The checksum matches, so the file is not corrupt. `Foreign` means that another version or

@@ -241,6 +241,7 @@ pub(super) fn verify(file: &mut dyn DiskReader, path: &Path) -> Result<Backup, S
         offset,
         reason: reason.to_owned(),
     };
+
     let file_len = file.seek(SeekFrom::End(0)).map_err(read_error)?;
     let not_a_backup = || StartError::Foreign {
         file: path.to_owned(),
@@ -256,6 +257,7 @@ pub(super) fn verify(file: &mut dyn DiskReader, path: &Path) -> Result<Backup, S
     if magic != *MAGIC || info_len >= INFO_BYTES_MAX {
         return Err(not_a_backup());
     }
+
     let info_offset = trailer_offset.checked_sub(info_len).ok_or_else(not_a_backup)?;
     file.seek(SeekFrom::Start(info_offset)).map_err(read_error)?;
     let mut info = Vec::new();
@@ -269,6 +271,7 @@ pub(super) fn verify(file: &mut dyn DiskReader, path: &Path) -> Result<Backup, S
             corrupt(info_offset, "the length in the trailer does not match the file size").into()
         );
     }
+
     snapshots::verify(file, info_offset, ReadPacing::Cooperative, &corrupt).map_err(read_error)?;
     Ok(info)
 }

@@ -102,6 +102,7 @@ fn try_scan_segment(bytes: &[u8]) -> bool {
         Ok(())
     });
     let _ = replay.missing_prefix();
+
     for (scanned, location) in records {
         let offset =
             usize::try_from(location.position - start).expect("the offset is within the input");

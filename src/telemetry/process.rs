@@ -33,6 +33,7 @@ fn read_metrics() -> Option<String> {
     let boot_time_secs =
         system_stat.lines().find_map(|line| line.strip_prefix("btime "))?.parse::<f64>().ok()?;
     let open_fds = fs::read_dir("/proc/self/fd").ok()?.count();
+
     // After the command name, fields 11, 12 and 19 are `utime`, `stime` and `starttime`; see
     // proc(5).
     let rows = [
@@ -56,6 +57,7 @@ fn read_metrics() -> Option<String> {
             boot_time_secs + stat_seconds(19)?,
         ),
     ];
+
     let mut out = String::new();
     for (name, kind, help, value) in rows {
         writeln!(

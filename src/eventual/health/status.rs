@@ -102,6 +102,7 @@ impl BlockedOn {
 impl<R: Runtime> HealthReporter<R> {
     pub(crate) fn status(&self) -> EventualStatus {
         self.update_timer_warning();
+
         let mut relayed =
             self.context.transport.lasting_routes(self.context.wall_clock.uptime_ms());
         let status = {
@@ -116,6 +117,7 @@ impl<R: Runtime> HealthReporter<R> {
                 self.context.stop_reason(),
             )
         };
+
         let membership_warnings = {
             let replica = self.store.replica();
             let id = self.context.identity.node;
@@ -130,6 +132,7 @@ impl<R: Runtime> HealthReporter<R> {
         let membership_warnings = membership_warnings
             .filter(|_| status.fault.is_none())
             .map(|reason| ErrorCode::Removed.with_message(reason));
+
         // Report denied connections: they keep a removed node from learning of its removal.
         let denied: Vec<_> = self
             .context

@@ -33,6 +33,7 @@ impl<R: Runtime> HealthReporter<R> {
                 BTreeMap::new(),
             );
         }
+
         let peers: Vec<_> = self.context.membership().replicators().collect();
         let requests = peers.iter().map(async |replicator| {
             let body = codec::encode(&StatusRequest::EventualStatus).into();
@@ -56,6 +57,7 @@ impl<R: Runtime> HealthReporter<R> {
             });
             (replicator.node_id, replicator.peer.addr.clone(), status)
         });
+
         let mut replicas = vec![self.status()];
         let mut unreachable = BTreeMap::new();
         for (node, addr, status) in join_all(requests).await {

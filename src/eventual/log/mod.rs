@@ -516,6 +516,7 @@ impl OperationLog {
         else {
             return;
         };
+
         // A purge must append all retained revocations again, because the removed prefix may hold
         // their only copy. It pays off only if it removes at least four entries per revocation, or
         // one operation per two revocations.
@@ -531,9 +532,11 @@ impl OperationLog {
         {
             return;
         }
+
         state.purge_points.drain(..purgeable_count);
         (state.first_index, state.bytes_since_purge) = (up_to.index + 1, 0);
         shrink_if_sparse(&mut state.purge_points);
+
         let incarnation = self.author.incarnation;
         let since_incarnation = state.responses_complete_since.unwrap_or(incarnation);
         let notices = state.feed.iter().cloned().map(OperationLogEntry::Notice);
@@ -549,6 +552,7 @@ impl OperationLog {
         let rewritten: Vec<OperationLogEntry> =
             header.into_iter().chain(state.metadata.to_entries()).chain(revocations).collect();
         drop(state);
+
         self.append_entries(&rewritten, ignore_flush_result());
         self.store.purge(up_to, ignore_flush_result());
     }

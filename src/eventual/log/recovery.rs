@@ -40,6 +40,7 @@ pub(super) fn recover(
         outbox: RevocationOutbox::new(node),
         ..OperationLogState::default()
     };
+
     let mut next_index = first_index;
     while next_index < end_index {
         let records = store.read(next_index..end_index, READ_BATCH_BYTES)?;
@@ -85,6 +86,7 @@ fn replay_entry(
                 .responses
                 .extend((first_sequence..).map(|sequence| (author, sequence)).zip(responses));
         };
+
     match entry {
         OperationLogEntry::LegacyResponseHashes { first_sequence, hashes } => {
             let logged = |hash| LoggedResponse {

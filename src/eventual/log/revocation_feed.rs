@@ -144,6 +144,7 @@ impl RevocationFeed {
                 ),
             });
         }
+
         let mut bytes = 0;
         let fits = |notice: &&RevocationNotice| {
             let before = bytes;

@@ -218,6 +218,7 @@ impl RevocationOutbox {
                 authors.extend(claimed_up_to.keys());
             }
         }
+
         // If a node ID is added again, keep responsibility only for its earlier incarnations.
         let is_readded = |node: &u64| nodes.contains(node) && after.contains(node);
         authors.extend(version_vector.keys().filter(|author| is_readded(&author.node)));

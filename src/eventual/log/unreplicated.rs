@@ -174,6 +174,7 @@ fn read_unreplicated(log: &dyn LogStore, node: u64) -> std::io::Result<Vec<Unrep
             operation.timestamp <= metadata.finality.final_up_to || operation.author.node != node
         }
     };
+
     let unreplicated = operations.into_iter().filter(|operation| !is_replicated(operation));
     let writes = unreplicated.filter_map(|operation| {
         let Operation { author, sequence, timestamp, payload } = operation;

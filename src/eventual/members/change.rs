@@ -196,6 +196,7 @@ impl<R: Runtime> MembershipService<R> {
                  yet, or it runs an older sixbells build that does not support membership changes"
             )));
         }
+
         // Serialize changes, so that each one builds on the previous result.
         let _guard = self.membership_change_lock.lock().await;
         let deadline = R::Instant::now() + self.context.config.request_timeout;
@@ -204,6 +205,7 @@ impl<R: Runtime> MembershipService<R> {
         loop {
             let members = self.context.membership().members.clone();
             let Some(proposed) = change(&members) else { return Ok(()) };
+
             // Rivals are force-recovered nodes to leave out of the vote. A normal change has none.
             let no_rivals = BTreeSet::new();
             // Paxos may choose another proposer's value. The next iteration then retries on top of
@@ -253,6 +255,7 @@ impl<R: Runtime> MembershipService<R> {
         // If a forced recovery removed this node, try to overrule it, because the removed members
         // may still be a running majority. A new node never joined, so it has nothing to contest.
         let next = if is_new { next } else { self.split_brain.contest_recovery(next).await? };
+
         let previous_ids = {
             let membership = &mut *self.context.membership();
             let is_overruled =
@@ -270,6 +273,7 @@ impl<R: Runtime> MembershipService<R> {
             }
             membership.members.ids()
         };
+
         if !next.nodes.contains_key(&node_id) {
             if is_new {
                 return Err(Error::Unavailable(format!(
@@ -291,6 +295,7 @@ impl<R: Runtime> MembershipService<R> {
             self.context.halt(ErrorCode::Removed.with_message(&reason));
             return Err(Error::Stopped(reason));
         }
+
         let (version_vector, drained) = self.store.with_replica(|replica| {
             Ok((replica.version_vector().clone(), replica.drained_peers()))
         })?;
@@ -308,6 +313,7 @@ impl<R: Runtime> MembershipService<R> {
             // The outcome is unknown, because the membership may still take effect.
             return Err(Error::Unknown(reason.text));
         }
+
         tracing::info!(node = node_id, members = ?next.nodes, "membership changed");
         for removed in
             previous_ids.difference(&next.ids()).filter(|removed| !drained.contains(removed))
@@ -321,6 +327,7 @@ impl<R: Runtime> MembershipService<R> {
                  that directory"
             );
         }
+
         self.context.schemas.retain_members(|node| next.nodes.contains_key(&node));
         self.store.with_replica(|replica| {
             replica.set_members(&next.ids());
@@ -330,6 +337,7 @@ impl<R: Runtime> MembershipService<R> {
             let mut membership = self.context.membership();
             (membership.members, membership.excluded_since) = (next, None);
         }
+
         // The sender is gone only if the node has stopped.
         if let Some(sender) = self.sender.upgrade() {
             sender.reconcile_replicators();

@@ -135,10 +135,12 @@ impl<R: Runtime> HandshakeService<R> {
     ) -> Result<HandshakeResponse, Error> {
         let HandshakeRequest { node_id: node, disk_id, members, .. } = handshake;
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+
         // Check this first. Adopting another cluster's membership could make this node stop.
         if !protocol_version::may_be_from_cluster(header, log.cluster_id()) {
             return Err(other_cluster_error(&format!("the calling node {node}")));
         }
+
         let is_second_process = self
             .store
             .with_replica(|r| Ok(!r.is_retired(disk_id) && r.runs_on_other_disk(node, disk_id)))?;
@@ -152,6 +154,7 @@ impl<R: Runtime> HandshakeService<R> {
                  cluster only, and give each cluster a unique name"
             )));
         }
+
         self.membership.adopt_membership(members).await?;
         let members = self.context.membership().members.clone();
         self.store.with_replica(|replica| {
@@ -183,6 +186,7 @@ impl<R: Runtime> HandshakeService<R> {
             // The peer's build predates handshakes.
             return Ok(());
         };
+
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         if !cluster_ids_compatible(response.cluster_id, log.cluster_id()) {
             return Err(other_cluster_error(&format!("node {node} at {}", peer.addr)));
@@ -195,12 +199,14 @@ impl<R: Runtime> HandshakeService<R> {
                  the same backup. When restoring, start all members on empty directories"
             )));
         }
+
         if !self
             .store
             .with_replica(|replica| Ok(replica.has_handshake_with(node, response.author)))?
         {
             self.fetch_peer_schema(node, peer).await?;
         }
+
         let peer_has_data = !response.version_vector.is_empty();
         let info = PeerHandshake {
             author: response.author,
@@ -215,6 +221,7 @@ impl<R: Runtime> HandshakeService<R> {
         // Record the peer's version vector first. If this node turns out to be removed, the vector
         // shows which of its writes were replicated.
         self.store.with_replica(|replica| Ok(replica.on_handshake(node, info)))??;
+
         // Ignore a report that our disk is retired if the peer's membership is outdated, or comes
         // from a forced recovery (a removal without a vote) that may still be overruled.
         let local_members = self.context.membership().members.clone();
@@ -232,11 +239,13 @@ impl<R: Runtime> HandshakeService<R> {
             self.context.halt(ErrorCode::Removed.with_message(&reason));
             return Err(Error::Stopped(reason));
         }
+
         self.membership.adopt_membership(response.members).await?;
         // Adopt the peer's cluster ID if ours is still unknown (0).
         if response.cluster_id != 0 && log.cluster_id() == 0 {
             self.store.persist_metadata(OperationLogEntry::ClusterId(response.cluster_id)).await?;
         }
+
         // A new node adopts the initial application version of a peer that has data. Between two
         // empty nodes, the lower version wins.
         let takes_precedence = |initial_app_version: &u32| {
@@ -257,6 +266,7 @@ impl<R: Runtime> HandshakeService<R> {
                 Ok(())
             })?;
         }
+
         self.store.with_replica(|replica| {
             replica.record_clock_sample(
                 node,

@@ -62,6 +62,7 @@ impl<R: Runtime> PaxosService<R> {
             removed: member_ids.difference(&proposed.ids()).copied().collect(),
             cluster_id: self.store.cluster_id(),
         };
+
         // The first iteration is the prepare phase, and the second is the accept phase.
         let mut next = proposed;
         for _ in 0..2 {
@@ -94,6 +95,7 @@ impl<R: Runtime> PaxosService<R> {
                     }
                 }
             }
+
             // Require our own vote, because only its durable promise keeps us from reusing the
             // ballot.
             let has_quorum =
@@ -115,6 +117,7 @@ impl<R: Runtime> PaxosService<R> {
                     Some(_) => undecided_error(&reason),
                 });
             }
+
             if request.proposed.is_none() {
                 // A previously accepted value may already be chosen, so it replaces ours.
                 let highest_accepted = prior_values.into_iter().max_by_key(|(ballot, _)| *ballot);
@@ -159,6 +162,7 @@ impl<R: Runtime> PaxosService<R> {
             let (_, proposer) = request.ballot;
             return Err(other_cluster_error(&format!("the proposing node {proposer}")));
         }
+
         // In the prepare phase, veto the removal of a member that this node can still reach.
         if request.proposed.is_none() {
             let find_running =
@@ -167,6 +171,7 @@ impl<R: Runtime> PaxosService<R> {
                 return Ok(PaxosResponse::StillRunning(node));
             }
         }
+
         let mut acceptor = log.acceptor_state();
         let vote = acceptor.handle_request(&members, request);
         if matches!(vote, PaxosResponse::Granted(_)) {

@@ -113,12 +113,14 @@ impl<R: Runtime> PeerProber<R> {
             let highest = replicated.entry(author).or_default();
             *highest = sequence.max(*highest);
         }
+
         let has_unreplicated = self.store.with_replica(|replica| {
             Ok(replica
                 .version_vector()
                 .iter()
                 .any(|(author, n)| replicated.get(author).is_none_or(|up_to| up_to < n)))
         });
+
         // If the write fails, the next start detects the exclusion again.
         let _ = self.store.persist_metadata(OperationLogEntry::Excluded { replicated }).await;
         match has_unreplicated {

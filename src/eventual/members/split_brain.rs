@@ -146,6 +146,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
         {
             return Ok(incoming);
         }
+
         // The recovery time comes from the other side's clock, which may be wrong, so measure its
         // age with that clock too.
         let handshakes = peers(&incoming).map(async |(_, peer)| {
@@ -159,6 +160,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
         let Some(recovery_age_ms) = incoming.recovery_ages_ms(&members, rival_wall_ms).max() else {
             return Ok(incoming);
         };
+
         let removed = peers(&members).filter(|(node, _)| !rivals.contains(node));
         let uptimes = removed.map(async |(node, peer)| {
             if node == self.context.identity.node {
@@ -172,6 +174,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
             &join_all(uptimes).await.into_iter().collect(),
             recovery_age_ms,
         );
+
         let undecided = || {
             Error::Unavailable(
                 "another member was force-recovered, and the remaining members are voting on \
@@ -235,6 +238,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
                 R::sleep(self.context.config.heartbeat).await;
             }
         }
+
         let removal_step = if is_removed { "" } else { "remove it and then " };
         let reason = format!(
             "node {node_id} was force-recovered while other members were still alive, and those \
@@ -282,6 +286,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
         if retired || !members.nodes.contains_key(&node) {
             return Ok(!members.nodes.contains_key(&node));
         }
+
         // Send an empty digest that closes no timestamp, so that the winners cannot finalize
         // anything before they have the whole log.
         let digest = SyncDigest {
@@ -293,6 +298,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
             last_local_op: (self.store.replica().author(), 0),
             state_hash: None,
         };
+
         let is_missing = |o: &&Operation| !contains_op(&version_vector, o.author, o.sequence);
         let missing: Vec<&Operation> = recovered.operations.iter().filter(is_missing).collect();
         let mut missing = missing.into_iter().peekable();
@@ -305,6 +311,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
             };
             let operations: Vec<_> =
                 std::iter::from_fn(|| missing.next_if(&mut fits)).cloned().collect();
+
             let last = operations.last().map(|last| (last.author, last.sequence));
             let response_of =
                 |o: &Operation| recovered.responses.get(&(o.author, o.sequence)).cloned();
@@ -319,6 +326,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
             let sync_request = SyncRequest { digest: digest.clone(), operations };
             let sync_request = sync_request
                 .to_message(Some(&ext).filter(|_| protocol_version >= SYNC_EXT_PROTOCOL));
+
             let result = rpc::read_reply::<SyncDigest>(
                 &self.context.call_peer(peer, sync_request, SURRENDER_RPC_TIMEOUT).await?,
             );
@@ -337,6 +345,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
                 (Err(error), _) => return Err(error),
             }
         }
+
         let body = codec::encode(&AdminRequest::Remove { node }).into();
         let reply = self
             .context

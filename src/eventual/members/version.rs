@@ -108,6 +108,7 @@ impl<R: Runtime> VersionNegotiator<R> {
         if !all_support {
             return Ok(ClusterVersion::LEGACY);
         }
+
         // Members that have not reported a version may run an older one. In that case, leave the
         // application version unset. `propose_app_version_upgrade` raises it later.
         let app_version = self.store.with_replica(|replica| {
@@ -119,6 +120,7 @@ impl<R: Runtime> VersionNegotiator<R> {
             }
             None => ClusterVersion { encoding: self.context.machine.encoding, app_version: 0 },
         };
+
         let proposal =
             Proposal::new(random_request_id::<R>(), ProposalKind::SetVersion(version), &[]);
         let result = self.proposer.accept_local(proposal, &mut Token::default(), deadline).await;

@@ -59,6 +59,7 @@ impl<R: Runtime> RelayService<R> {
         if !is_member {
             return Err(Error::Unavailable(format!("{target} is not one of its peers")));
         }
+
         let sender = request.sender;
         let is_first_hop = request.path.is_empty();
         if is_first_hop
@@ -71,11 +72,13 @@ impl<R: Runtime> RelayService<R> {
                 sender.node
             )));
         }
+
         let relay = self.context.transport.relay_for(&target);
         let next_hop = relay.as_ref().unwrap_or(&target).node;
         if next_hop.is_some_and(|node| node == sender.node || request.path.contains(&node)) {
             return Err(Error::Unavailable("its route leads back to the sender".into()));
         }
+
         request.path.push(self.context.identity.node);
         let remaining = deadline.saturating_duration_since(R::Instant::now());
         match self.context.transport.send(request, relay.as_ref(), remaining).await {

@@ -138,6 +138,7 @@ impl Replica {
                 && !peer.wanted_members.contains(&author)
                 && !self.is_draining
         };
+
         let mut omitted = VersionVector::new();
         let mut bytes = 0;
         let start = peer.send_cursor.max(self.compacted_count);
@@ -164,6 +165,7 @@ impl Replica {
                 batch.operations.push(operation.clone());
             }
         }
+
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.send_cursor = cursor;
         }

@@ -99,16 +99,19 @@ impl Replica {
             version_vector,
             protocol_version,
         } = handshake;
+
         // Injected bug: lets a retired disk rejoin.
         if self.is_retired(disk_id) && !bug_injected(Bug::RetiredReturns) {
             return Err(Error::Unavailable(format!(
                 "node {node} runs on a data directory that is no longer part of the cluster"
             )));
         }
+
         for (author, count) in op_counts {
             let highest = self.reported_op_counts.entry(author).or_default();
             *highest = (*highest).max(count);
         }
+
         let members = self.members();
         if let Some(peer) = self.peers.get_mut(&node) {
             let previous_disk = Some(peer.disk_id).filter(|disk_id| *disk_id != 0).or(self

@@ -33,6 +33,7 @@ impl Replica {
         if state.op_count + operations.len() as u64 != self.tentative.final_count() {
             return Ok(None);
         }
+
         operations.sort_unstable_by_key(|op| (op.timestamp, op.author));
         // The range stops the loop once the state has `count` operations.
         for (op, _) in operations.into_iter().zip(state.op_count..count) {

@@ -310,6 +310,7 @@ impl TentativeLog {
             self.entries.insert(key, entry);
             new_keys.push(key);
         }
+
         new_keys.sort_unstable();
         let Some(&first) = new_keys.first() else { return Ok(()) };
         if let Some((undecodable, _)) = &self.undecodable {
@@ -319,6 +320,7 @@ impl TentativeLog {
         if let Some(end) = replayed.and_then(|replayed| self.adopt_replay(replayed, first)) {
             return self.replay(Some(end));
         }
+
         let late_count = new_keys.partition_point(|key| Some(*key) < last);
         // Injected bug: skips the rollback that a late operation needs.
         if late_count == 0
@@ -346,6 +348,7 @@ impl TentativeLog {
         {
             return false;
         }
+
         let Some(&first) = late.first() else { return false };
         let (from, start_state) = self.checkpoint_before(first);
         // Collect `(position, proposal, is_late)` for the late and the already applied operations.
@@ -359,6 +362,7 @@ impl TentativeLog {
                 return false;
             }
         }
+
         // The applier orders operations by their positions, so those must be distinct and must not
         // depend on the operation count.
         if order
@@ -372,6 +376,7 @@ impl TentativeLog {
         if !self.current.applier.commutes(&order, &start_state.applier, entry_count) {
             return false;
         }
+
         self.commute_misses = 0;
         for key in late {
             let Some(entry) = self.entries.get_mut(key) else { return false };
@@ -383,6 +388,7 @@ impl TentativeLog {
             entry.outcome = Some(outcome);
             entry.was_deduplicated = self.current.applier.duplicate_count() > duplicates_before;
             self.stats.applies += 1;
+
             // Later checkpoints must include the operation too.
             for (_, checkpoint) in self.checkpoints.range_mut((Excluded(*key), Unbounded)) {
                 if checkpoint.apply_late(*key, &entry.proposal).is_err() {
@@ -452,6 +458,7 @@ impl TentativeLog {
             self.checkpoints.last_key_value().map_or(self.base_state.op_count, |(_, s)| s.op_count);
         let mut took_checkpoint = false;
         self.undecodable = None;
+
         for (key, entry) in self.entries.range_mut((start, Unbounded)) {
             let duplicates_before = self.current.applier.duplicate_count();
             let outcome = match self.current.apply(*key, &entry.proposal) {
@@ -461,12 +468,14 @@ impl TentativeLog {
                     break;
                 }
             };
+
             self.stats.applies += 1;
             if entry.outcome.as_ref().is_some_and(|before| *before != outcome) {
                 self.stats.revised += 1;
             }
             entry.outcome = Some(outcome);
             entry.was_deduplicated = self.current.applier.duplicate_count() > duplicates_before;
+
             let since_checkpoint = self.current.op_count - last_checkpoint_count;
             let needs_deep_copy = self.current.applier.clone_check().uses_deep_copies();
             if since_checkpoint >= checkpoint_spacing(end_count - self.current.op_count)
@@ -478,6 +487,7 @@ impl TentativeLog {
                 took_checkpoint = true;
             }
         }
+
         // If clones share mutable data, that usually shows in the first commands, before there is
         // any checkpoint.
         if self.stats.applies < CHECKPOINT_SPACING_MIN {

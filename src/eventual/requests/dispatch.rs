@@ -110,6 +110,7 @@ impl<R: Runtime> Eventual<R> {
             Ok(request) => request,
             Err(error) => return rpc::reject(message, error),
         };
+
         // The `request` field is overloaded: a request ID, or protocol versions in some messages.
         // Handlers that depend on those versions take the raw `message.request`.
         let id = message.request_id();

@@ -75,6 +75,7 @@ impl<R: Runtime> ReceiptService<R> {
             )))
         };
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+
         // A current member checks its own receipts. The exception is a write from a disk that the
         // member has since lost, if this node took over that disk's revocations.
         if !is_local
@@ -83,6 +84,7 @@ impl<R: Runtime> ReceiptService<R> {
         {
             return wrong_node();
         }
+
         let refused = |reason: &str| {
             Err(Error::refused(ErrorCode::NoLongerKept, format!("node {node} {reason}")))
         };
@@ -111,6 +113,7 @@ impl<R: Runtime> ReceiptService<R> {
             None | Some(false) => return Ok(None),
             Some(true) => {}
         }
+
         // The write is final. Its response is confirmed unless a revocation is on record, or the
         // records may be incomplete.
         let ReceiptId { author, sequence, stamp: timestamp } = id;

@@ -77,6 +77,7 @@ impl<R: Runtime> Proposer<R> {
                 }
                 Ok(accepted)
             })?;
+
             let blocker = match results.pop().expect("invariant: each proposal has a result") {
                 AcceptResult::Accepted(outcome, receipt) => break (outcome, receipt, synced),
                 AcceptResult::Rejected(error) => return Err(error),
@@ -86,6 +87,7 @@ impl<R: Runtime> Proposer<R> {
                 return Err(self.context.with_peer_error(blocker));
             }
         };
+
         if bug_injected(Bug::AckBeforeSync) {
             // Injected bug: acknowledges the write before its fsync.
             return Ok((outcome, receipt));
@@ -94,6 +96,7 @@ impl<R: Runtime> Proposer<R> {
             Ok(synced) => synced?,
             Err(_elapsed) => return Err(fsync_timeout_error()),
         }
+
         self.context.wake_replication();
         Ok((outcome, receipt))
     }
@@ -129,6 +132,7 @@ impl<R: Runtime> Proposer<R> {
         let wall_ms = self.context.wall_clock.now_ms();
         self.update_hlc_offset(replica, wall_ms)?;
         let node_blocker = replica.write_blocker(wall_ms);
+
         let (mut ready, mut rejects_reuse_flags) =
             (Vec::with_capacity(proposals.len()), Vec::with_capacity(proposals.len()));
         // First, find the proposals that are blocked or rejected. `None` marks one that is ready.
@@ -152,6 +156,7 @@ impl<R: Runtime> Proposer<R> {
             }
         };
         let results: Vec<Option<AcceptResult>> = proposals.into_iter().map(classify).collect();
+
         // Then apply the ready ones, and fill in their results in order.
         let mut accepted = replica.accept_all(ready, wall_ms)?.into_iter().zip(rejects_reuse_flags);
         let (mut operations, mut responses) =
@@ -178,6 +183,7 @@ impl<R: Runtime> Proposer<R> {
             .into_iter()
             .map(|result| result.unwrap_or_else(&mut next_accepted_result))
             .collect();
+
         let (fsync_tx, fsync_rx) = oneshot::channel();
         if let Some(log) = self.store.log()
             && !operations.is_empty()
@@ -199,6 +205,7 @@ impl<R: Runtime> Proposer<R> {
             return Ok(());
         }
         let Some(log) = self.store.log() else { return Ok(()) };
+
         if let Some(ms) = new_offset
             && replica.write_blocker(wall_ms).is_none()
         {
@@ -226,6 +233,7 @@ impl<R: Runtime> Proposer<R> {
                 );
             }
         }
+
         log.save_hlc_offset(HlcOffset {
             effective_from: replica.last_timestamp(),
             offset_ms: replica.hlc_offset_ms(),

@@ -149,6 +149,7 @@ impl<R: Runtime> SnapshotService<R> {
         // to describe which operations the snapshot includes; see `snapshot_meta`.
         let final_prefix: FinalPrefix = codec::decode(&file.meta.membership)
             .map_err(|e| Error::Stopped(format!("failed to decode the local snapshot: {e}")))?;
+
         let compact_batch = || {
             self.store.with_replica(|replica| {
                 let (compacted, has_more) =
@@ -267,6 +268,7 @@ impl<R: Runtime> SnapshotService<R> {
             Err(next_offset) => return Ok(SnapshotReply::Next(next_offset)),
             Ok(file) => file,
         };
+
         let Some(snapshots) = self.store.snapshots() else { return Ok(SnapshotReply::Done(())) };
         let (applier, file_to_load) =
             (self.store.with_replica(|replica| Ok(replica.empty_applier()))?, file.clone());
@@ -282,6 +284,7 @@ impl<R: Runtime> SnapshotService<R> {
             Error::refused(ErrorCode::Unreadable, format!("failed to load the snapshot: {error}"))
         })?;
         self.health.warnings.clear(WarningKind::Undecodable);
+
         let should_install = self
             .store
             .with_replica(|replica| Ok(replica.should_install(state.op_count, &final_prefix)))?;

@@ -51,8 +51,10 @@ impl<R: Runtime> ClockDriver<R> {
                     self.context.wall_clock.apply_step(step_ms);
                     replica.correct_implausible_clock(self.context.wall_clock.now_ms());
                 }
+
                 let now_ms = self.context.wall_clock.now_ms();
                 self.proposer.update_hlc_offset(replica, now_ms)?;
+
                 // How far the latest timestamp is ahead of physical time.
                 let lead = replica
                     .last_timestamp()
@@ -73,10 +75,12 @@ impl<R: Runtime> ClockDriver<R> {
                     );
                 }
                 was_far_ahead = is_far_ahead;
+
                 replica.close_timestamp(now_ms);
                 Ok(replica.next_ceiling(now_ms, CEILING_AHEAD_MS))
             })
         };
+
         while let Ok(next_ceiling) = tick() {
             self.context.finality_wakeup.notify_one();
             if let Some(ceiling) = next_ceiling {

@@ -82,6 +82,7 @@ impl<R: Runtime> DivergenceDetector<R> {
         };
         let Some(local) = self.state_hash(count)? else { return Ok(()) };
         let peer_hashes = self.store.replica().peer_state_hashes(count);
+
         for node in &disagreeing {
             let is_comparable = match self.peer_runs_same_app(*node).await {
                 Some(true) if local.has_sets => self.peer_ignores_set_order(*node, count).await,
@@ -106,6 +107,7 @@ impl<R: Runtime> DivergenceDetector<R> {
                 None => return Ok(()),
             }
         }
+
         let wins_ties = false;
         let Some(winner) = outvoted_by(local.value, &peer_hashes, wins_ties) else { return Ok(()) };
         let mut peers = self.context.membership().members.nodes.clone();
@@ -117,6 +119,7 @@ impl<R: Runtime> DivergenceDetector<R> {
             winner: (winner, peer_hashes[&winner]),
             peers,
         };
+
         let reason = divergence.record::<R>(&self.context.transport, &self.disk).await;
         self.context.halt(reason.clone());
         Err(Error::Stopped(reason.text))
@@ -141,6 +144,7 @@ impl<R: Runtime> DivergenceDetector<R> {
         {
             return Some(false);
         }
+
         let addr = self.context.membership().members.nodes.get(&node)?.clone();
         let peer = Peer { addr, node: Some(node), disk: None };
         let fetch = async |query: StatusRequest| {
@@ -149,12 +153,14 @@ impl<R: Runtime> DivergenceDetector<R> {
                 Message { kind: Kind::Status, request: 0, body: codec::encode(&query).into() };
             self.context.call_peer(&peer, request, SCHEMA_TIMEOUT).await.ok()
         };
+
         // An older build rejects this request.
         if rpc::read_reply::<Vec<u8>>(&fetch(StatusRequest::Schemas).await?)
             .is_ok_and(|schema| self.context.schemas.state_schema_differs(&schema))
         {
             return Some(false);
         }
+
         let reply = fetch(StatusRequest::SchemaSummary).await?;
         match rpc::read_reply::<SchemaSummary>(&reply) {
             Ok(theirs) => {

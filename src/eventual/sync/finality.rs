@@ -53,11 +53,13 @@ impl<R: Runtime> Finalizer<R> {
                 Ok(next.map(|next| (replica.revocations_up_to(next.final_up_to), next)))
             })
         };
+
         let mut was_synced = false;
         while let Ok(next) = prepare_next() {
             if self.divergence.stop_if_diverged().await.is_err() {
                 return;
             }
+
             // A client may be waiting for the outcome of a removed member's write. Once this node
             // has synced with every peer, it can tell whether that write was lost.
             let is_synced = self.store.replica().is_synced_with_all();
@@ -68,6 +70,7 @@ impl<R: Runtime> Finalizer<R> {
             if self.publish_adopted_notices().await.is_err() {
                 return;
             }
+
             let Some((revocations, finality)) = next else {
                 self.context.finality_wakeup.notified().await;
                 continue;
@@ -83,9 +86,11 @@ impl<R: Runtime> Finalizer<R> {
             {
                 return self.context.halt(log_write_error(&error));
             }
+
             // An error has already stopped the node, which ends the loop.
             let _ = self.store.with_replica(|replica| replica.finalize(finality));
             self.release_notices();
+
             // Limit the rate, because each record costs an fsync that delays the next write.
             R::sleep(self.context.config.heartbeat).await;
         }

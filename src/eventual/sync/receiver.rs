@@ -170,6 +170,7 @@ impl<R: Runtime> SyncReceiver<R> {
         let deadline = R::Instant::now() + config.heartbeat.min(config.append_timeout / 4);
         let total = sync_request.operations.len();
         let mut fsyncs = Vec::new();
+
         // Apply each part as soon as it is ready. Waiting for all of a request's dependencies could
         // deadlock, because two requests may each contain operations that the other one needs.
         loop {
@@ -179,6 +180,7 @@ impl<R: Runtime> SyncReceiver<R> {
             if count == 0 && ready < total && R::timeout_at(deadline, arrived).await.is_ok() {
                 continue;
             }
+
             let (part, part_ext) = split_off_front(&mut sync_request, &mut ext, count);
             fsyncs.push(if count == 0 {
                 let no_replay = None;
@@ -190,9 +192,11 @@ impl<R: Runtime> SyncReceiver<R> {
                 break;
             }
         }
+
         for fsync_rx in fsyncs {
             self.store.wait_for_fsync(fsync_rx).await?;
         }
+
         let (sender, clock) = (sync_request.digest.node_id, &self.context.wall_clock);
         self.store.with_replica(|replica| {
             replica.set_wanted_members(sender, wanted_members);
@@ -220,6 +224,7 @@ impl<R: Runtime> SyncReceiver<R> {
         let Some(replay) = replay else {
             return self.apply_sync_request(sync_request, ext, no_replay);
         };
+
         let this = self.clone();
         let (sender, receiver) = oneshot::channel();
         runtime::spawn::<R>(async move {
@@ -242,10 +247,12 @@ impl<R: Runtime> SyncReceiver<R> {
         let node = self.context.identity.node;
         let (fsync_tx, fsync_rx) = oneshot::channel();
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+
         self.store.with_replica(|replica| {
             if let Err(refused) = check_sync_request(replica, &sync_request) {
                 return Ok(Err(refused));
             }
+
             let ids: Vec<_> =
                 sync_request.operations.iter().map(|o| (o.author, o.sequence)).collect();
             let mut responses = ids.into_iter().zip(ext.responses);
@@ -266,11 +273,13 @@ impl<R: Runtime> SyncReceiver<R> {
                     .for_each(|logged| replica.record_response(&operation, logged.clone()));
                 received.push((operation, logged));
             }
+
             replica.on_request_digest(sync_request.digest, ext.is_draining)?;
             log.merge_acks(ext.acked_notices);
             log.append_remote(received, self.store.flush_callback(replica, fsync_tx));
             Ok(Ok(()))
         })??;
+
         self.operations_arrived.notify_waiters();
         self.context.finality_wakeup.notify_one();
         self.context.peer_exchanged.notify_waiters();

@@ -119,10 +119,12 @@ impl<R: Runtime> SyncSender<R> {
         let mut window = SendWindow::new(&self.context.config);
         let mut timer = OverdueTimer::new(self.overdue_ms());
         let mut errors = PeerErrorLog::<R>::default();
+
         while self.context.check_running().is_ok() && self.is_current_replicator(replicator) {
             is_connected &= !replicator.needs_handshake.swap(false, Ordering::Relaxed);
             let result =
                 self.replicate_once(node, peer, is_connected, &mut window, &mut timer).await;
+
             // Before the first write, also try through a relay. This peer may be the only one that
             // knows that our disk is retired, or was rolled back.
             if std::mem::take(&mut is_first_attempt) && result.is_err() {
@@ -132,6 +134,7 @@ impl<R: Runtime> SyncSender<R> {
                     continue;
                 }
             }
+
             // The memberships differ. Retry once with a handshake, which reconciles them, before
             // marking the peer as unreachable.
             if is_connected
@@ -143,6 +146,7 @@ impl<R: Runtime> SyncSender<R> {
             }
             // Allow another such retry only after a full exchange has succeeded.
             retried_mismatch &= !(is_connected && result.is_ok());
+
             // After startup, writes wait until this node has tried to contact every peer once.
             let completed_first_attempts = self.store.with_replica(|replica| {
                 let before = replica.peer_awaiting_first_attempt();
@@ -154,6 +158,7 @@ impl<R: Runtime> SyncSender<R> {
                 self.context.writes_unblocked.notify_waiters();
             }
             self.context.peer_exchanged.notify_waiters();
+
             match result {
                 Ok(has_more) => {
                     errors = PeerErrorLog::default();
@@ -200,6 +205,7 @@ impl<R: Runtime> SyncSender<R> {
         if !is_connected {
             self.handshakes.handshake(node, peer).await?;
         }
+
         // Send no data until every peer has had the chance to report that our disk is retired.
         let may_send = is_connected && self.store.replica().peer_awaiting_first_attempt().is_none();
         let has_route = || self.context.transport.relay_for(peer).is_some();
@@ -210,6 +216,7 @@ impl<R: Runtime> SyncSender<R> {
         {
             self.snapshots.send_snapshot(peer).await?;
         }
+
         let is_relayed = was_relayed || has_route();
         let bytes_max = self.context.config.append_bytes_max.min(window.bytes());
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
@@ -227,6 +234,7 @@ impl<R: Runtime> SyncSender<R> {
         let last_sent = outgoing.request.operations.last().map(|last| (last.author, last.sequence));
         let sent = last_sent.is_some();
         let request = outgoing.into_message();
+
         if buggify(BuggifyPoint::NewsWait) {
             buggify::random_delay::<R>().await;
         }
@@ -239,11 +247,13 @@ impl<R: Runtime> SyncSender<R> {
         let reply = self.context.call_peer(peer, request, timeout).await;
         window.record(bytes, sent_at.elapsed(), reply.is_ok());
         let reply = reply?;
+
         let received_uptime_ms = self.context.wall_clock.uptime_ms();
         let digest: SyncDigest = rpc::read_reply(&reply)?;
         if self.store.with_replica(|replica| Ok(replica.needs_handshake(node, digest.author())))? {
             self.handshakes.handshake(node, peer).await?;
         }
+
         let is_incomplete = last_sent.is_some_and(|(author, sequence)| {
             !contains_op(&digest.version_vector, author, sequence)
         });
@@ -252,14 +262,17 @@ impl<R: Runtime> SyncSender<R> {
         }
         // After an outage, send everything that the peer is missing.
         timer.on_response(sent_uptime_ms, durable_count, !is_connected);
+
         let has_more = self.store.with_replica(|replica| {
             if let Err(refused) = replica.check_same_members(&digest) {
                 return Ok(Err(refused));
             }
+
             let [sent_ms, received_ms] = [sent_uptime_ms, received_uptime_ms]
                 .map(|uptime| self.context.wall_clock.wall_ms_at(uptime));
             replica.record_clock_sample(node, digest.wall_ms, sent_ms, received_ms);
             replica.on_response_digest(digest)?;
+
             // The peer counts this node as a member, so clear any record that an earlier run was
             // removed. An `Excluded` entry with an empty vector does that.
             if replica.clear_exclusion()
@@ -270,12 +283,14 @@ impl<R: Runtime> SyncSender<R> {
                     ignore_flush_result(),
                 );
             }
+
             if is_draining {
                 replica.record_leave_ack(node, is_relayed);
             }
             let overdue_count = overdue_count(replica, node, timer);
             Ok(Ok(sent && !replica.batch_for(node, 0, overdue_count).operations.is_empty()))
         })?;
+
         self.context.finality_wakeup.notify_one();
         has_more
     }

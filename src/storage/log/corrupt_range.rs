@@ -131,6 +131,7 @@ impl CorruptRange {
         {
             return Err(RepairError::Missing);
         }
+
         // A single lost entry can be verified against its surviving checksum or contents.
         let first_lost =
             peer_entries.iter().find(|record| record.id.index == self.state_before.next_index());
@@ -144,6 +145,7 @@ impl CorruptRange {
         }) {
             return Ok(bytes);
         }
+
         // Otherwise, rely on the Log Matching property.
         let (lost, anchor) = self.lost_indexes().ok_or(RepairError::Unverified)?;
         let logs_match = match self.is_single_term(anchor) {

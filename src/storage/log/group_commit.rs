@@ -156,6 +156,7 @@ impl<E: StorageEngine> GroupCommit<E> {
             queue = self.shared.not_full.wait(queue).unwrap_or_else(PoisonError::into_inner);
             queue.blocked_callers -= 1;
         }
+
         if let Some(failure) = queue.failure.clone() {
             drop(queue);
             if let Some(callback) = callback {
@@ -163,6 +164,7 @@ impl<E: StorageEngine> GroupCommit<E> {
             }
             return;
         }
+
         queue.buffer.push(op, callback);
         let force = false;
         let wake_writer =

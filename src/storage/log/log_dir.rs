@@ -161,6 +161,7 @@ impl LogDir {
             }
             Err(e) => return Err(StartError::io(format!("read {}", file.display()), e)),
         };
+
         let foreign = |reason: String| StartError::Foreign { file: file.clone(), reason };
         // The line has the form `MAGIC ENGINE VERSION CHECKSUM`.
         let mut words = found.split_ascii_whitespace();
@@ -244,6 +245,7 @@ impl LogDir {
         if is_new {
             return Ok((file, 0));
         }
+
         let bytes = file_system::read_all(&*file);
         let bytes = bytes.map_err(|e| StartError::io(format!("read {}", path.display()), e))?;
         // Re-encoding the value and comparing it with the file verifies the checksum and length.

@@ -371,6 +371,7 @@ impl WalReplay {
             }
             WalRecord::Checkpoint(_) | WalRecord::Change(_) => {}
         }
+
         record.apply_to(&mut self.state);
         // A truncation may have moved the end of the log below the first replayed entry.
         self.first_index = self.first_index.min(self.state.next_index());

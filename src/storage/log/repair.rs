@@ -217,6 +217,7 @@ impl RepairScan {
         if used_bytes == 0 {
             return;
         }
+
         // Read the start position from the checkpoint, correcting one flipped bit if necessary.
         // Without that position, no checksum in the segment can be verified.
         let verified_start = |bytes: &[u8]| {
@@ -229,6 +230,7 @@ impl RepairScan {
             return self.on_corruption(None);
         };
         self.segments.insert(start_position, path);
+
         let mut offset = 0;
         while offset < used_bytes {
             let position = start_position + offset as u64;
@@ -243,6 +245,7 @@ impl RepairScan {
                 offset = end;
                 continue;
             }
+
             // Leave a torn tail to normal recovery.
             if (InvalidRecord { segment_bytes: bytes, offset, used_bytes, start_position })
                 .corruption_evidence(watermark)
@@ -250,11 +253,13 @@ impl RepairScan {
             {
                 return;
             }
+
             if let Some(record) = correct_bit_flip(&bytes[offset..], position) {
                 bytes[offset..offset + record.len()].copy_from_slice(&record);
                 self.corrections.push((position, record));
                 continue;
             }
+
             let end = next_intact_offset(&bytes[..used_bytes], offset, start_position);
             self.on_corruption(Some((position, &bytes[offset..end])));
             offset = end;
@@ -289,6 +294,7 @@ impl RepairScan {
             // A checkpoint counts too, because it contains the vote.
             range.has_later_vote |=
                 matches!(record, WalRecord::Checkpoint(_) | WalRecord::Change(LogChange::Vote(_)));
+
             // If there is only one corrupt range, it must have held any commit or purge record (a
             // marker) that this checkpoint reflects but the scan has not seen.
             if let (WalRecord::Checkpoint(checkpoint), 1) = (record, self.corrupt_range_count) {
@@ -298,6 +304,7 @@ impl RepairScan {
                 range.markers.extend(committed.map(LogChange::Committed));
                 range.markers.extend(purged.map(LogChange::Purge));
             }
+
             // `None` if this record does not end the search for an anchor. Otherwise, the result of
             // the search, which is `Some(None)` if there can be no anchor.
             let search_result = match *record {
@@ -321,6 +328,7 @@ impl RepairScan {
                 (range.anchor, self.is_awaiting_anchor) = (anchor, false);
             }
         }
+
         // After lost records, a truncation or purge may not fit the state, and applying it would
         // panic.
         let is_valid = match *record {

@@ -72,6 +72,7 @@ pub(in crate::storage) fn scan(
             first_empty = first_empty.or(Some(path));
             continue;
         }
+
         if let Some(first_empty) = first_empty {
             let reason = format!(
                 "this segment is empty, although the later segment {} contains data",
@@ -83,9 +84,11 @@ pub(in crate::storage) fn scan(
             let reason = format!("{}; more files follow, so this is not a torn write", tail.reason);
             return Err(corruption(file, end - start, reason));
         }
+
         let start = segment_start(path, &bytes, previous)?;
         scanned.push(scan_segment(path, start, &bytes, used_bytes, watermark, &mut on_record)?);
     }
+
     let end = scanned.last().map_or(0, |file| file.end);
     // Injected bug: accept a log that has lost acknowledged data.
     if end < watermark && !bug_injected(Bug::DamageCut) {
@@ -208,6 +211,7 @@ impl InvalidRecord<'_> {
                  had been acknowledged"
             ));
         }
+
         let mut budget_bytes = SEARCH_BUDGET_BYTES;
         // Search for a later record that was written after this one had been fsynced.
         let durable_threshold = if bug_injected(Bug::TearIsDamage) {
@@ -232,6 +236,7 @@ impl InvalidRecord<'_> {
                      that the damaged data had already been fsynced"
                 ));
             }
+
             budget_bytes = budget_bytes.saturating_sub(record_len);
             if budget_bytes == 0 {
                 return Some(
@@ -240,6 +245,7 @@ impl InvalidRecord<'_> {
                 );
             }
         }
+
         (!self.is_torn()).then(|| "the record is complete, so this is not a torn write".into())
     }
 

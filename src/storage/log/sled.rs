@@ -99,6 +99,7 @@ pub(in crate::storage) fn open(
     let file = File::open(&path).map_err(context)?;
     // Recovered entries may be only in the page cache. Fsync them before acknowledging them.
     file.sync_all().map_err(context)?;
+
     let index = if log_dir.is_new() {
         let index = SlotIndex::default();
         let created = SledBatch::new(index).commit(&db).and_then(|index| {
@@ -126,6 +127,7 @@ pub(in crate::storage) fn open(
         log_dir.set_watermark(found).map_err(context)?;
         index
     };
+
     let state = index.meta.state();
     // The first slot may begin with purged entries, because a purge removes only whole slots.
     let first_index = index
@@ -151,6 +153,7 @@ fn open_db(dir: &Path) -> Result<Db, StartError> {
     }
     remove_partial_snapshots(dir)
         .map_err(|e| StartError::io(format!("open log {}", dir.display()), e))?;
+
     let error = match catch_engine_panic(|| Ok(config.open())) {
         Ok(Ok(db)) => return Ok(db),
         Ok(Err(error)) => error,
@@ -158,6 +161,7 @@ fn open_db(dir: &Path) -> Result<Db, StartError> {
             return Err(Corruption { file: path, offset: 0, reason: panic.to_string() }.into());
         }
     };
+
     let text = error.to_string();
     Err(match error {
         ::sled::Error::Io(source)
@@ -201,6 +205,7 @@ fn load_index(db: &Db) -> io::Result<SlotIndex> {
     if crc32fast::hash(body).to_le_bytes() != *crc {
         return Err(invalid_data("the checksum of the log's meta record does not match"));
     }
+
     let mut index = SlotIndex { meta: codec::decode_tagged(body)?, slots: BTreeMap::new() };
     let state = index.meta.state();
     let mut checksum_xor = 0;
@@ -213,6 +218,7 @@ fn load_index(db: &Db) -> io::Result<SlotIndex> {
         if chunk_number > 0 {
             continue;
         }
+
         let (slot, records) = read_slot(db, slot_start)?;
         checksum_xor ^= slot.crc;
         index.slots.insert(slot_start, slot);
@@ -220,6 +226,7 @@ fn load_index(db: &Db) -> io::Result<SlotIndex> {
         if slot.last_index < state.first_index() {
             continue;
         }
+
         first_index.get_or_insert(slot_start);
         for record in records {
             if let Some(last) = previous
@@ -233,6 +240,7 @@ fn load_index(db: &Db) -> io::Result<SlotIndex> {
             previous = Some(record.id);
         }
     }
+
     // The slots must match the metadata's checksum and last entry, and leave no gap after the
     // purged prefix.
     if checksum_xor != index.meta.checksum_xor

@@ -93,6 +93,7 @@ pub(in crate::storage) fn open(
     let segment_dir = SegmentDir { files: log_dir.fs.clone(), dir: log_dir.engine_dir() };
     let SegmentDir { files: fs, dir } = &segment_dir;
     let context = |e| StartError::io(format!("open log {}", dir.display()), e);
+
     let paths = segments::list(&segment_dir).map_err(context)?;
     let (mut replay, mut index) = (WalReplay::default(), WalIndex::default());
     let mut scanned = scan(&segment_dir, &paths, log_dir.watermark(), |record, location| {
@@ -104,6 +105,7 @@ pub(in crate::storage) fn open(
         let file = scanned.first().map_or(dir.clone(), |file| file.path.clone());
         return Err(Corruption { file, offset: 0, reason: missing }.into());
     }
+
     truncate_torn_tail(&**fs, &mut scanned)?;
     for empty in &paths[scanned.len()..] {
         segments::recycle_or_remove(&segment_dir, empty).map_err(context)?;
@@ -111,6 +113,7 @@ pub(in crate::storage) fn open(
     // Fsync the directory, so that removals from before a crash are durable. A recycled segment may
     // be zeroed from now on, and must not reappear under its old name.
     fs.sync_names(dir).map_err(context)?;
+
     let writer = match scanned.last() {
         Some(last) => WalWriter::resume(last, replay.state, &segment_dir, segment_bytes, mode),
         None if log_dir.is_new() => WalWriter::new(&segment_dir, segment_bytes, mode),
@@ -120,12 +123,14 @@ pub(in crate::storage) fn open(
         }
     };
     let writer = writer.map_err(context)?;
+
     let older = &scanned[..scanned.len().saturating_sub(1)];
     for ScannedSegment { path, start, .. } in older {
         let file = fs.open(path, OpenMode::Existing).map_err(context)?;
         index.add_segment(Segment { path: path.clone(), file, start_position: *start });
     }
     index.add_segment(writer.active_segment.clone());
+
     match log_dir.is_new() {
         true => log_dir.finish_creation(writer.end_position)?,
         false => log_dir.set_watermark(writer.end_position).map_err(context)?,

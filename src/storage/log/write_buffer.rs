@@ -129,6 +129,7 @@ impl WriteBuffer {
         if !self.is_group_ready(force) {
             return None;
         }
+
         self.group_in_flight = true;
         self.queue_bytes = 0;
         let (ops, callbacks): (Vec<_>, Vec<_>) =

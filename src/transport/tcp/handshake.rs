@@ -119,6 +119,7 @@ where
             return Err(ErrorCode::Unknown.with_message(text));
         }
     };
+
     if response.kind == Kind::Refused {
         return Err(decode_rejection(&response).with_prefix("refused: "));
     }
@@ -128,6 +129,7 @@ where
             response.kind
         )));
     }
+
     let welcome = codec::decode_tagged::<Welcome>(&response.body);
     let welcome = welcome.map_err(|e| {
         ErrorCode::Refused.with_message(format!("failed to decode the handshake response: {e}"))
@@ -140,6 +142,7 @@ where
     if let Some(reason) = identity_mismatch(&identity, hello) {
         return Err(reason.with_prefix(format!("{to} answered, but ")));
     }
+
     let cluster_name =
         Some(&*hello.cluster_name).filter(|cluster_name| *cluster_name != ANY_CLUSTER);
     if !peer_identity.may_act_as(cluster_name, welcome.node_id) {
@@ -149,6 +152,7 @@ where
             welcome.node_id
         )));
     }
+
     let peer_info = response.handshake_info();
     peer_info
         .check_same_cluster(local_info)
@@ -202,6 +206,7 @@ where
             "the first frame is not a handshake",
         )));
     }
+
     match admit_hello(&frame.message, identity, service, peer_identity).await {
         Ok((from, lane)) => {
             let permits = if from.is_some() { &permits.members } else { &permits.clients };
@@ -244,6 +249,7 @@ async fn admit_hello(
         passport: handshake_info,
         knows_disk: hello.from.is_some() && hello.disk_id.is_some(),
     };
+
     if let Some(reason) = identity_mismatch(identity, &hello) {
         let is_authenticated = hello
             .from
@@ -256,6 +262,7 @@ async fn admit_hello(
         }
         return Err(reason);
     }
+
     let lane = Lane::from_byte(hello.lane);
     let lane = lane.ok_or_else(|| {
         ErrorCode::Refused.with_message(format!(
@@ -263,6 +270,7 @@ async fn admit_hello(
             hello.lane
         ))
     })?;
+
     if let Some(name) = &peer_identity.denied_name {
         let role = if hello.from.is_some() { "member" } else { "client" };
         return Err(ErrorCode::ShutOut.with_message(format!(
@@ -300,6 +308,7 @@ async fn admit_hello(
         }
         _ => {}
     }
+
     let admitted = service.admit_explained(caller).await;
     admitted.map_err(|reason| reason.with_prefix(format!("node {} ", identity.node_id)))?;
     Ok((hello.from, lane))

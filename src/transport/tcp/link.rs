@@ -163,6 +163,7 @@ async fn reconnect_loop(
             }
             continue;
         }
+
         let reason = match dial(target).await {
             Ok((mut reader, mut writer, revoked, cluster_id)) => {
                 tracing::debug!(%target, "connected");
@@ -181,6 +182,7 @@ async fn reconnect_loop(
                     failures = 0;
                     last_logged.clear();
                 }
+
                 // Without an error, the connection was closed because it was idle.
                 let Some(reason) = error.map(|error| error.to_string()) else { continue };
                 pending.fail_sent("broken", &reason);
@@ -193,11 +195,13 @@ async fn reconnect_loop(
             }
             Err(reason) => reason,
         };
+
         if reason.text != last_logged {
             // `reword` replaces legacy phrases, which older builds parse, with clearer ones.
             tracing::warn!(%target, reason = reword(&reason.text), "failed to connect");
             last_logged.clone_from(&reason.text);
         }
+
         pending.mark_down(&reason);
         failures += 1;
         TokioRuntime::sleep(backoff(failures)).await;

@@ -265,6 +265,7 @@ impl TcpTransport {
                 format!("a frame of {length} bytes exceeds the size limit"),
             ));
         }
+
         for _ in 0..ENQUEUE_ATTEMPTS_MAX {
             let Some(queue) = self.link(to, lane) else {
                 return Err(CallFailure::not_sent("closed", "the transport is closed"));

@@ -171,6 +171,7 @@ impl PendingRequests {
                 "send queue full",
             )));
         }
+
         let call_id = state.next_call_id;
         let timeout = timeout.min(TIMEOUT_MAX);
         let deadline = Instant::now() + timeout;
@@ -183,6 +184,7 @@ impl PendingRequests {
             self.deadline_changed.notify_one();
         }
         drop(state);
+
         self.request_queued.notify_one();
         Ok(ReplyHandle {
             pending: Arc::clone(self),
@@ -405,6 +407,7 @@ impl PendingRequests {
                 (None, Some(sent)) => (sent.reply_tx, true, sent.sent_at),
                 (None, None) => return None,
             };
+
         let is_silent = state.silent_since.is_some_and(|since| {
             since <= sent_at
                 && now.saturating_duration_since(since) >= silence_threshold.max(SILENCE_MIN)

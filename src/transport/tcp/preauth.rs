@@ -122,6 +122,7 @@ impl PendingHandshakes {
             reserved_in_use < reserved_max
                 && used_by_address < reserved_max.div_ceil(PER_ADDRESS_DIVISOR)
         });
+
         let evict = |slots: &mut OccupiedSlots| slots.evict_one(TLS_GRACE).is_ok();
         // Prefer a reserved slot, then a shared one.
         let reserved_for = if can_reserve {

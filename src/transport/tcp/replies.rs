@@ -67,12 +67,14 @@ where
             replies.added.notified().await;
             continue;
         };
+
         let others_in_flight =
             slots.available_permits() + first.slots.num_permits() < SLOTS_PER_CONNECTION as usize;
         if others_in_flight {
             // Let other in-flight requests finish, so that one write covers their replies too.
             yield_now().await;
         }
+
         let mut next = Some(first);
         while let Some(QueuedReply { call_id, message, slots }) = next {
             batch.push(Frame { call_id, remaining: Duration::ZERO, message });
@@ -82,6 +84,7 @@ where
             }
             next = if batch.is_full() { None } else { replies.pop() };
         }
+
         if let Err(error) = batch.write_to(writer).await {
             return error;
         }

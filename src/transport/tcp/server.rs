@@ -301,6 +301,7 @@ impl TcpServer {
                 auth.map_err(|_elapsed| HandshakeError::TimedOut)??
             }
         };
+
         let mut reader = FrameReader::new(halves.read, HELLO_BYTES_MAX);
         let mut writer = halves.write;
         let (identity, service) = (&self.identity, &*self.service);
@@ -319,6 +320,7 @@ impl TcpServer {
                 exchange.await?
             }
         };
+
         let principal = Arc::new(Principal::new(hello.from, &peer_identity, peer));
         // A peer that sends no node ID is a client. If it could have claimed to be any member (it
         // uses plaintext or has the cluster secret), its rights are unrestricted.
@@ -363,6 +365,7 @@ impl TcpServer {
                 ("handshake", stream_error.diagnose(no_encryption).text)
             }
         };
+
         count_rejected_connection(label);
         tracing::debug!(%peer, reason, "connection refused");
         if matches!(error, HandshakeError::Refused(_) | HandshakeError::Unauthenticated(_)) {
@@ -473,6 +476,7 @@ impl TcpServer {
             turn: None,
         };
         let audit_writes = audit::writes_enabled();
+
         loop {
             let mut frame = match reader.next_buffered() {
                 Ok(Some(frame)) => frame,
@@ -482,12 +486,14 @@ impl TcpServer {
                     return no_frame.map(drop);
                 }
             };
+
             // `shares` tells whether the service handles this kind of request in batches.
             let is_batchable =
                 connection.lane == Lane::Client && self.service.shares(frame.message.kind);
             if !is_batchable || !batch.can_add(&frame.message) {
                 self.dispatch(connection, &mut batch);
             }
+
             let slots =
                 match Arc::clone(&connection.slots).try_acquire_many_owned(slots_needed(&frame)) {
                     Ok(slots) => slots,
@@ -501,6 +507,7 @@ impl TcpServer {
                         slots.await.map_err(|_closed| StreamError::Closed)?
                     }
                 };
+
             let AuditClass { admin_op, is_reencode } = AuditClass::from_message(&frame.message);
             let mut audited = None;
             if let Some(ClientAuth { rights, name }) = &connection.client {
@@ -534,6 +541,7 @@ impl TcpServer {
                 connection.principal.log_request(&admin_op);
                 audited = Some(AuditedRequest::AdminOp(admin_op));
             }
+
             let permit = self.acquire_lane_permit(connection, &mut batch).await?;
             batch.add(frame, audited, connection, slots, permit);
         }
@@ -581,6 +589,7 @@ impl TcpServer {
         for request in &mut requests {
             request.remaining = request.remaining.saturating_sub(waited);
         }
+
         let service = Arc::clone(&self.service);
         if requests.len() > 1 {
             self.tasks.spawn(async move { service.serve_together(requests).await });

@@ -102,6 +102,7 @@ impl TlsConfigs {
             .with_client_auth_cert(chain.clone(), key.clone_key())?;
         let local_chain = chain.clone();
         client.resumption = Resumption::disabled();
+
         let mut all_inbound_roots = RootCertStore::empty();
         for (_, roots) in &inbound_roots {
             all_inbound_roots.roots.extend(roots.roots.iter().cloned());
@@ -117,6 +118,7 @@ impl TlsConfigs {
                 Some(Arc::new(server))
             }
         };
+
         let client_verifiers = inbound_roots
             .into_iter()
             .map(|(role, roots)| Ok::<_, TlsConfigError>((role, verifier(roots)?)));

@@ -66,6 +66,7 @@ pub(super) fn build_configs(files: &[Vec<u8>], names: [&Path; 3]) -> Result<TlsC
         );
     };
     let [certificate_name, key_name, authority_name] = names.map(Path::display);
+
     if str::from_utf8(key).is_ok_and(|key| key.contains("ENCRYPTED")) {
         return Err(format!(
             "{key_name}: encrypted private keys are not supported; remove the passphrase"
@@ -73,6 +74,7 @@ pub(super) fn build_configs(files: &[Vec<u8>], names: [&Path; 3]) -> Result<TlsC
     }
     let key = PrivateKeyDer::from_pem_slice(key)
         .map_err(|error| format!("{key_name}: no PEM private key found: {error}"))?;
+
     let mut roots = RootCertStore::empty();
     for root in
         parse_certificates(authority).map_err(|reason| format!("{authority_name}: {reason}"))?
@@ -80,8 +82,10 @@ pub(super) fn build_configs(files: &[Vec<u8>], names: [&Path; 3]) -> Result<TlsC
         let added = roots.add(root);
         added.map_err(|error| format!("{authority_name}: invalid CA certificate: {error}"))?;
     }
+
     let chain = parse_certificates(certificate);
     let chain = chain.map_err(|reason| format!("{certificate_name}: {reason}"))?;
+
     let outbound_trust = roots.clone();
     let inbound_roots = vec![(CaRole::External, roots)];
     let no_server_name = None;

@@ -248,6 +248,7 @@ impl Tls {
             state.last_reload = Some(Instant::now());
             (configs, state.contents.clone(), state.member_name.clone())
         };
+
         let source = self.source.clone();
         let reload = TokioRuntime::blocking(move || {
             let new_contents = source.read()?;
@@ -257,6 +258,7 @@ impl Tls {
             let new_configs = source.build_configs(&new_contents, member_name.as_deref())?;
             Ok(Some((new_configs.validity(), new_configs, new_contents)))
         });
+
         match reload.await.unwrap_or_else(|error| Err(error.to_string())) {
             Ok(None) => {
                 self.state().reload_error = None;
@@ -390,6 +392,7 @@ impl Encryption for Tls {
             if self.allow_plaintext && !speaks_tls(&stream).await.map_err(|e| e.to_string())? {
                 return Ok(PeerStream::plaintext(stream));
             }
+
             let configs = self.reload_if_due().await?;
             let server = configs.server.clone().ok_or(
                 "a node cannot accept connections with a client credential; give the node the \
@@ -399,6 +402,7 @@ impl Encryption for Tls {
             let stream = accepted.map_err(|error| {
                 errors::explain_inbound(&error, configs.trust_model(), configs.validity_problem())
             })?;
+
             let peer_chain = to_owned_chain(stream.get_ref().1.peer_certificates());
             let mut identity = configs.verify_client(&peer_chain, &self.access)?;
             if self.allow_plaintext {
@@ -406,6 +410,7 @@ impl Encryption for Tls {
                 // members may still run a build that cannot decode them, so drop the name.
                 identity.name = None;
             }
+
             let (read, write) = split(stream);
             let (read, write) = (Box::new(read), Box::new(write));
             let halves = StreamHalves {
@@ -434,9 +439,11 @@ impl Encryption for Tls {
                     "the host of {addr} is not a valid TLS server name: {error}"
                 ))
             })?;
+
             let connector = TlsConnector::from(configs.client.clone());
             let connected = connector.connect(name.clone(), stream).await;
             let stream = connected.map_err(|error| self.explain_outbound(&error))?;
+
             let peer_chain = to_owned_chain(stream.get_ref().1.peer_certificates());
             let identity = configs.server_identity(&peer_chain, &self.access).map_err(invalid)?;
             if let Some(name) = &identity.denied_name {
@@ -444,6 +451,7 @@ impl Encryption for Tls {
                     "the peer's certificate has the name {name}, which `Tls::refuse` blocks here"
                 )));
             }
+
             let (read, write) = split(stream);
             let (read, write) = (Box::new(read), Box::new(write));
             let halves = StreamHalves {

@@ -45,6 +45,7 @@ impl TentativeLog {
             true => (last.or(self.base_prefix.frontier), &self.current),
             false => self.checkpoint_before(first),
         };
+
         let (reapplied_count, incoming_count) =
             (self.current.op_count.checked_sub(start_state.op_count)?, incoming.len() as u64);
         // Late operations that commute with the later ones need no replay. Expect that if the last
@@ -57,6 +58,7 @@ impl TentativeLog {
         {
             return None;
         }
+
         let final_prefix = FinalPrefix { frontier: from, ..FinalPrefix::default() };
         // An interval of 0 disables state hashing in the copy.
         let mut copy = TentativeLog::new(start_state.capture(), final_prefix, StateHashes::new(0));
@@ -86,12 +88,14 @@ impl TentativeLog {
         ) {
             return None;
         }
+
         let end = *replayed.entries.last_key_value()?.0;
         // The base state may have advanced during the replay.
         let from = replayed.base_prefix.frontier.max(self.base_prefix.frontier);
         if from >= Some(first) || first > end {
             return None;
         }
+
         let range = (from.map_or(Unbounded, Excluded), Included(end));
         let count = self.base_state.op_count + self.entries.range(..=end).count() as u64;
         let log_keys = self.entries.range(range).map(|(key, _)| key);
@@ -100,6 +104,7 @@ impl TentativeLog {
         if count != replayed.current.op_count || !log_keys.eq(replayed_keys) {
             return None;
         }
+
         // Copy the new outcomes. An entry that already has an outcome was applied before.
         let mut rolled_back = false;
         for ((key, ours), (_, new)) in
@@ -109,6 +114,7 @@ impl TentativeLog {
             self.stats.revised += u64::from(ours.outcome.is_some() && ours.outcome != new.outcome);
             (ours.outcome, ours.was_deduplicated) = (new.outcome.take(), new.was_deduplicated);
         }
+
         self.checkpoints.retain(|key, _| Some(*key) <= from);
         self.checkpoints
             .extend(replayed.checkpoints.into_iter().filter(|(key, _)| Some(*key) > from));

@@ -85,6 +85,7 @@ impl TentativeLog {
                 batch.unknown_up_to.insert(author, *sequence);
                 continue;
             };
+
             // A checked write is discarded if a different command ends up owning its key. The
             // tentative log then holds that other command's response, because only strong mode
             // produces `Outcome::KeyReused`. Report `Expired` instead, which tells the application
@@ -96,6 +97,7 @@ impl TentativeLog {
             if recorded.equals_across_versions(outcome, applier.running_app_version()) {
                 continue;
             }
+
             // All attempts of a command share this ID, so the outbox can deduplicate their notices.
             // The ID is either a session and sequence number, or an idempotency key. Encoding the
             // first as `Ok` and the second as `Err` keeps the two kinds from colliding; `Err` does
@@ -127,6 +129,7 @@ impl TentativeLog {
                     continue;
                 }
             };
+
             let (command, outcome) = (Bytes::copy_from_slice(proposal.command()), outcome.clone());
             let notice = RevocationNotice {
                 // The feed assigns the number later.

@@ -48,6 +48,7 @@ impl<R: Runtime> WriteService<R> {
         let (callers, commands) = pending::admit_batch::<R, _>(requests, |body, _| {
             version.clone().and_then(|version| self.admit_command(&body, version))
         });
+
         let (results, batch_token, fsync_rx) = match self.accept_batch(&commands) {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -56,6 +57,7 @@ impl<R: Runtime> WriteService<R> {
                 return all.for_each(|caller| caller.reply::<()>(&Err(error.clone())));
             }
         };
+
         let (mut accepted, mut outcomes, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
         for ((caller, result), command) in callers.into_iter().flatten().zip(results).zip(commands)
         {
@@ -68,6 +70,7 @@ impl<R: Runtime> WriteService<R> {
                 AcceptResult::Blocked(_) => waiting.push(self.propose_unbatched(caller, command)),
             }
         }
+
         join(self.acknowledge_batch(accepted, outcomes, batch_token, fsync_rx), join_all(waiting))
             .await;
     }
