@@ -247,7 +247,9 @@ fn fuzz_frames(bytes: &[u8]) -> bool {
 
 /// Feeds `bytes` to the frame decoder in chunks, and returns the frames and the first error.
 fn decode_frames(bytes: &[u8], chunk: usize) -> (Vec<Frame>, Option<FrameError>) {
-    let (mut input, mut frames, mut skipping) = (BytesMut::new(), Vec::new(), None::<SkippedFrame>);
+    let mut input = BytesMut::new();
+    let mut frames = Vec::new();
+    let mut skipping = None::<SkippedFrame>;
     for chunk in bytes.chunks(chunk.max(1)) {
         input.extend_from_slice(chunk);
         loop {
@@ -283,7 +285,8 @@ fn decode_frames(bytes: &[u8], chunk: usize) -> (Vec<Frame>, Option<FrameError>)
 /// Recomputes each frame's CRC, so that mutated input gets past the checksum. A frame starts with a
 /// 4-byte length and a 4-byte CRC.
 fn with_checksums(stream: &[u8]) -> Vec<u8> {
-    let (mut stream, mut offset) = (stream.to_vec(), 0);
+    let mut stream = stream.to_vec();
+    let mut offset = 0;
     while let Some(length) = stream.get(offset..).and_then(|rest| rest.first_chunk::<4>()) {
         let end = offset + 4 + u32::from_le_bytes(*length) as usize;
         let Some([_, _, _, _, crc @ ..]) = stream.get_mut(offset..end) else { break };

@@ -85,7 +85,8 @@ pub(super) async fn serve(
     let head = TokioRuntime::timeout(READ_TIMEOUT, read_head(&mut stream)).await;
     let head = head.map_err(io::Error::other)??;
     let mut words = head.split(' ');
-    let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let method = words.next().unwrap_or_default();
+    let target = words.next().unwrap_or_default();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let response = match method {
         _ if head.len() >= HEAD_BYTES_MAX => {

@@ -151,7 +151,8 @@ async fn accept_loop(listener: TcpListener, hosts: Arc<AllowedHosts>, node: Weak
             TokioRuntime::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let (node, hosts) = (node.clone(), hosts.clone());
+        let node = node.clone();
+        let hosts = hosts.clone();
         connections.push_back(TokioRuntime::spawn(async move {
             let served =
                 http::serve(stream, async |request| handle_request(&node, &hosts, request).await);

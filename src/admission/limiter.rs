@@ -30,8 +30,11 @@ impl ConcurrencyLimit {
 
     /// Acquires `count` permits if that many are available.
     pub(crate) fn try_acquire(&self, count: usize) -> Option<LimitPermit<'_>> {
-        let add = |in_use: usize| in_use.checked_add(count).filter(|in_use| *in_use <= self.max);
-        self.in_use.fetch_update(SeqCst, SeqCst, add).ok()?;
+        self.in_use
+            .fetch_update(SeqCst, SeqCst, |in_use| {
+                in_use.checked_add(count).filter(|in_use| *in_use <= self.max)
+            })
+            .ok()?;
         Some(LimitPermit { limit: self, count })
     }
 }

@@ -272,8 +272,7 @@ impl SchemaRegistry {
         // If the schema was fetched but is still unknown, it is in a format that only a newer
         // sixbells build can decode. Treat the member as if it had reported no schema.
         if !is_schema_known && already_fetched {
-            let unknown_fingerprint = None;
-            history.record_member_schema(member_id, unknown_fingerprint);
+            history.record_member_schema(member_id, None);
         }
         if history.member_fingerprints().get(&member_id).copied() != before {
             self.update_schemas_differ(&history);

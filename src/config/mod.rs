@@ -306,10 +306,14 @@ impl Config {
     /// Describes the first violated constraint between settings, if any.
     fn conflicting_settings(&self) -> Option<String> {
         let Range { start, end } = self.election_timeout;
-        let (heartbeat, request_timeout, append_timeout) =
-            (self.heartbeat, self.request_timeout, self.append_timeout);
-        let (snapshot_timeout, in_flight_bytes_max) =
-            (self.snapshot_timeout, self.in_flight_bytes_max);
+        let Self {
+            heartbeat,
+            request_timeout,
+            append_timeout,
+            snapshot_timeout,
+            in_flight_bytes_max,
+            ..
+        } = *self;
         let rules = [
             (
                 heartbeat.saturating_mul(3) <= start,

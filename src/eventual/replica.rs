@@ -380,7 +380,8 @@ impl Replica {
         if self.tentative.len() + (operations.len() as u64) < min_commands {
             return None;
         }
-        let (mut version_vector, mut new_operations) = (self.version_vector.clone(), Vec::new());
+        let mut version_vector = self.version_vector.clone();
+        let mut new_operations = Vec::new();
         for operation in operations {
             let last_sequence = version_vector.entry(operation.author).or_default();
             if operation.sequence == *last_sequence + 1 {
@@ -602,7 +603,8 @@ impl Replica {
     /// If more members report another state hash than this node's, returns the peers that disagree
     /// and the operation count at which they do.
     pub(crate) fn find_divergence(&mut self) -> Option<(Vec<u64>, u64)> {
-        let (local_hashes, members) = (self.tentative.hashes().recent(), self.peers.len() + 1);
+        let local_hashes = self.tentative.hashes().recent();
+        let members = self.peers.len() + 1;
         self.peer_hashes.find_divergence(&local_hashes, self.author.node, members)
     }
 
@@ -660,7 +662,7 @@ impl Replica {
         &mut self,
         operation: &Operation,
     ) -> (Outcome, TentativeResponse) {
-        let (timestamp, author) = (operation.timestamp, operation.author);
+        let Operation { timestamp, author, .. } = *operation;
         let outcome =
             self.tentative.outcome(timestamp, author).cloned().unwrap_or(Outcome::NoResult);
         let response = TentativeResponse::from_outcome(&outcome);
@@ -704,9 +706,10 @@ impl Replica {
         let applier = &self.tentative.current().applier;
         // Until an application version is agreed, use the lowest that the members report. Builds
         // that predate version reporting (up to `3820a58`) count as version 0.
-        let lowest_reported = || self.min_app_version(applier.running_app_version()).unwrap_or(0);
         applier.version().map(|version| ClusterVersion {
-            app_version: version.agreed_app_version().unwrap_or_else(lowest_reported),
+            app_version: version.agreed_app_version().unwrap_or_else(|| {
+                self.min_app_version(applier.running_app_version()).unwrap_or(0)
+            }),
             ..version
         })
     }

@@ -169,7 +169,8 @@ impl BlockingWatchdog {
             if user_code_ran && ticks == ticks_before {
                 return !*closing;
             }
-            (started_before, ticks_before) = (started, ticks);
+            started_before = started;
+            ticks_before = ticks;
         }
         false
     }

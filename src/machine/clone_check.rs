@@ -174,8 +174,7 @@ impl CloneCheck {
 
     /// Makes `machine` the canary, and verifies the previous one. This is slow for a large state.
     pub(crate) fn replace_canary(&self, machine: Box<dyn DynStateMachine>) {
-        let no_size_limit = None;
-        let Some(hashes) = fingerprint(&*machine, ListOrder::IgnoredInSets, no_size_limit) else {
+        let Some(hashes) = fingerprint(&*machine, ListOrder::IgnoredInSets, None) else {
             return;
         };
         self.bytes.store(hashes.bytes, Relaxed);
@@ -202,8 +201,7 @@ impl CloneCheck {
 
     /// Records the shared field if `clone` no longer has the `expected` hashes.
     fn record_if_changed(&self, clone: &dyn DynStateMachine, expected: &FieldHashes) {
-        let no_size_limit = None;
-        let actual = fingerprint(clone, ListOrder::IgnoredInSets, no_size_limit);
+        let actual = fingerprint(clone, ListOrder::IgnoredInSets, None);
         if let Some(field) = actual.and_then(|actual| actual.difference(expected)) {
             self.shared_field.get_or_init(|| field);
         }

@@ -293,8 +293,8 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
         query: &[u8],
         should_encode: &dyn Fn(u64) -> bool,
     ) -> Result<(u64, Option<Bytes>), CodecError> {
-        let (query_result, encoding) =
-            (self.0.query(Self::decode_query(query)?), payload::encoding_of(query));
+        let query_result = self.0.query(Self::decode_query(query)?);
+        let encoding = payload::encoding_of(query);
         let unencodable =
             |unencodable: EncodeError| CodecError::Unencodable(unencodable.to_string());
         let hash = payload::hash_value(&query_result, encoding).map_err(unencodable)?;

@@ -138,8 +138,8 @@ impl Status {
     /// one with the higher [`term`](Self::term) is the current leader.
     #[doc(alias = "is_leader")]
     pub fn leads_a_quorum(&self, within: Duration) -> bool {
-        let is_recent = |age| Duration::from_millis(age) < within;
-        self.role == Role::Leader && self.quorum_ack_age_ms.is_some_and(is_recent)
+        self.role == Role::Leader
+            && self.quorum_ack_age_ms.is_some_and(|age| Duration::from_millis(age) < within)
     }
 }
 

@@ -242,7 +242,8 @@ impl fmt::Display for Trace {
             let column = |us: i64| {
                 usize::try_from((us * CHART_WIDTH / end).clamp(0, CHART_WIDTH)).unwrap_or(0)
             };
-            let (from, to) = (column(*from_us).min(column(end) - 1), column(*to_us));
+            let from = column(*from_us).min(column(end) - 1);
+            let to = column(*to_us);
             let bar = format!("{}{}", " ".repeat(from), "#".repeat((to - from.min(to)).max(1)));
             writeln!(
                 f,

@@ -61,7 +61,8 @@ pub(super) fn read<T: DeserializeOwned>(
         .map_err(|e| StartError::io(context(), e))?;
 
     let corrupt = |offset: usize, reason: &str| {
-        let (file, reason) = (disk.path(name), reason.to_owned());
+        let file = disk.path(name);
+        let reason = reason.to_owned();
         StartError::Damaged(Corruption { file, offset: offset as u64, reason })
     };
     let body_len = bytes

@@ -63,7 +63,8 @@ impl Backup {
     /// Returns a [`StartError`] if the backup is incomplete or corrupt, or the directory is not
     /// empty.
     pub fn stage(file: impl AsRef<Path>, data_dir: impl AsRef<Path>) -> Result<Self, StartError> {
-        let (file, dir) = (file.as_ref(), data_dir.as_ref());
+        let file = file.as_ref();
+        let dir = data_dir.as_ref();
         let info = open(file)?.info;
         let write_error = |e| StartError::io(format!("write to {}", dir.display()), e);
         create_private_dir(dir).map_err(write_error)?;
@@ -142,7 +143,8 @@ impl BackupWriter {
         };
         // Use a unique name, because several backups may be written concurrently.
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        let (process, count) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+        let process = std::process::id();
+        let count = COUNT.fetch_add(1, Ordering::Relaxed);
         let mut partial_path = path.as_os_str().to_owned();
         partial_path.push(format!(".{process}-{count}.partial"));
         let partial_path = PathBuf::from(partial_path);

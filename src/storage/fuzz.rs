@@ -92,8 +92,9 @@ pub(crate) fn fuzz_log(bytes: &[u8]) -> bool {
 fn try_scan_segment(bytes: &[u8]) -> bool {
     let path = Path::new("log");
     let Ok(start) = scan::segment_start(path, bytes, None) else { return false };
-    let (mut replay, mut index, mut records) =
-        (WalReplay::default(), WalIndex::default(), Vec::new());
+    let mut replay = WalReplay::default();
+    let mut index = WalIndex::default();
+    let mut records = Vec::new();
     let used_bytes = scan::used_len(bytes);
     let result = scan::scan_segment(path, start, bytes, used_bytes, 0, &mut |scanned, location| {
         replay.apply(scanned)?;

@@ -211,8 +211,9 @@ impl SnapshotStore {
         }
         let this =
             Self { disk, open_files: OpenFiles::default(), superseded_before: Arc::default() };
-        let verify = |name| SnapshotFile::verify(&this, name, ReadPacing::FullSpeed);
-        let current = newest.map(verify).transpose()?;
+        let current = newest
+            .map(|name| SnapshotFile::verify(&this, name, ReadPacing::FullSpeed))
+            .transpose()?;
         Ok((this, current))
     }
 
@@ -268,7 +269,8 @@ impl SnapshotStore {
         let temporary = format!("{TEMP_PREFIX}built");
         let abort = |e| self.abort_write(&temporary, &e);
         let bytes = self.write(&temporary, &meta, &state).map_err(abort)?;
-        let (name, origin) = (temporary.clone(), SnapshotOrigin::Built);
+        let name = temporary.clone();
+        let origin = SnapshotOrigin::Built;
         let file =
             SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes, export_guard: None };
         // Reading back takes memory for a second copy of the state. Skip it for format 1, so that
@@ -303,7 +305,8 @@ impl SnapshotStore {
     /// Returns an empty placeholder, for callers that require a snapshot when none exists.
     pub(crate) fn placeholder(&self) -> SnapshotFile {
         let meta = SnapshotMeta { last: None, membership: Bytes::new() };
-        let (name, origin) = (String::new(), SnapshotOrigin::Built);
+        let name = String::new();
+        let origin = SnapshotOrigin::Built;
         SnapshotFile { snapshots: self.clone(), name, meta, origin, bytes: 0, export_guard: None }
     }
 
@@ -556,7 +559,8 @@ impl SnapshotFile {
     /// missing for any other reason.
     pub(crate) fn reader(&self) -> io::Result<SnapshotReader> {
         let SnapshotStore { disk, open_files, .. } = &self.snapshots;
-        let (path, remaining_bytes) = (disk.path(&self.name), self.bytes);
+        let path = disk.path(&self.name);
+        let remaining_bytes = self.bytes;
         let (file, guard) = open_files.open(&**disk, &self.name).map_err(|error| {
             // A missing file was lost, unless a newer snapshot has superseded it.
             let is_lost = error.kind() == io::ErrorKind::NotFound
@@ -646,7 +650,8 @@ impl SnapshotReader {
     /// Returns [`Corruption`] instead of the last chunk if the file is corrupt. The sender has to
     /// check this, because the receiver could not tell which of the two disks is at fault.
     pub(crate) fn read_chunk(&mut self, bytes_max: usize) -> io::Result<Bytes> {
-        let (chunk_len, mut chunk) = (self.remaining_bytes.min(bytes_max as u64), Vec::new());
+        let chunk_len = self.remaining_bytes.min(bytes_max as u64);
+        let mut chunk = Vec::new();
         chunk.reserve_exact(usize::try_from(chunk_len).unwrap_or(0));
         (&mut self.file).take(chunk_len).read_to_end(&mut chunk)?;
         let body_remaining = usize::try_from(self.remaining_bytes.saturating_sub(TRAILER_BYTES))

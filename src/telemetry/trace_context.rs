@@ -37,8 +37,10 @@ fn parse_traceparent(text: &str) -> Option<(RequestId, bool)> {
         let part = parts.next().filter(|part| part.len() == digits && part.bytes().all(is_hex))?;
         u128::from_str_radix(part, 16).ok()
     };
-    let (version, trace_id, parent_id, flags) =
-        (next_hex_field(2)?, next_hex_field(32)?, next_hex_field(16)?, next_hex_field(2)?);
+    let version = next_hex_field(2)?;
+    let trace_id = next_hex_field(32)?;
+    let parent_id = next_hex_field(16)?;
+    let flags = next_hex_field(2)?;
     let has_valid_length = version != 0 || parts.next().is_none();
     // The standard forbids version 0xff and all-zero IDs. Bit 0 of the flags means "sampled".
     (has_valid_length && version != 0xff && trace_id != 0 && parent_id != 0)

@@ -105,7 +105,8 @@ impl Principal {
 
     /// Logs denied requests, given as `(operation, count)` pairs.
     fn log_denied(&self, counts: impl IntoIterator<Item = (String, u64)>) {
-        let (Self { client, address }, outcome) = (self, "refused: this client lacks the right");
+        let Self { client, address } = self;
+        let outcome = "refused: this client lacks the right";
         for (order, refused) in counts {
             tracing::warn!(target: "sixbells::audit", client, %address, order, outcome, refused, "order");
         }
@@ -125,8 +126,8 @@ impl Principal {
             Ok(Ok(Outcome::Opened(_))) | Err(_) => return,
             Ok(result) => result.and_then(Outcome::into_response).err(),
         };
-        let (request, outcome) =
-            (format_args!("{:032x}", reply.request_id()), outcome(failure.as_ref()));
+        let request = format_args!("{:032x}", reply.request_id());
+        let outcome = outcome(failure.as_ref());
         tracing::debug!(target: "sixbells::audit::writes", client, %address, %request, outcome, "write");
     }
 }

@@ -81,7 +81,8 @@ impl HandshakeInfo {
         if cluster_ids_compatible(self.cluster, other.cluster) {
             return Ok(());
         }
-        let (local_id, peer_id) = (self.cluster, other.cluster);
+        let local_id = self.cluster;
+        let peer_id = other.cluster;
         Err(format!(
             "belongs to another cluster of the same name (cluster ID {local_id:016x}, not \
              {peer_id:016x}). List each node in the peers of one cluster only, and give each \

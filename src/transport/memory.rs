@@ -79,8 +79,7 @@ impl MemoryNetwork {
         addr: impl Into<String>,
         cluster: impl Into<String>,
     ) -> Arc<dyn Transport> {
-        let no_identity = None;
-        self.transport::<R>(addr.into(), cluster.into(), no_identity)
+        self.transport::<R>(addr.into(), cluster.into(), None)
     }
 
     fn transport<R: Runtime>(
@@ -89,7 +88,8 @@ impl MemoryNetwork {
         cluster: String,
         identity: Option<Identity>,
     ) -> Arc<dyn Transport> {
-        let (network, close_signal) = (self.clone(), Arc::new(Semaphore::new(0)));
+        let network = self.clone();
+        let close_signal = Arc::new(Semaphore::new(0));
         Arc::new(MemoryTransport::<R> {
             network,
             addr,

@@ -320,7 +320,8 @@ pub trait Service: Send + Sync + 'static {
     #[doc(alias = "serve_batch")]
     fn serve_together(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
         let served = requests.into_iter().map(|request| {
-            let (message, respond) = (request.message, request.answer);
+            let message = request.message;
+            let respond = request.answer;
             let served = self.serve(message, request.remaining);
             async move { respond(served.await) }
         });

@@ -534,7 +534,8 @@ impl OperationLog {
         }
 
         state.purge_points.drain(..purgeable_count);
-        (state.first_index, state.bytes_since_purge) = (up_to.index + 1, 0);
+        state.first_index = up_to.index + 1;
+        state.bytes_since_purge = 0;
         shrink_if_sparse(&mut state.purge_points);
 
         let incarnation = self.author.incarnation;

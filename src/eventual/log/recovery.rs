@@ -122,7 +122,8 @@ fn replay_entry(
         }
         OperationLogEntry::Outbox(outbox_state) => {
             // Only builds that record peers' responses write this entry.
-            (state.outbox.state, state.records_peer_responses) = (outbox_state, true);
+            state.outbox.state = outbox_state;
+            state.records_peer_responses = true;
         }
         OperationLogEntry::Operation(operation) => recovered.operations.push(operation),
         OperationLogEntry::Ceiling(_)

@@ -112,7 +112,8 @@ impl RevocationOutbox {
         batch: RevocationBatch,
     ) -> (Vec<RevokedResponse>, Vec<RevocationNotice>) {
         self.mark_remote_unknown(&batch.unknown_up_to);
-        let (mut added, mut notices) = (Vec::new(), Vec::new());
+        let mut added = Vec::new();
+        let mut notices = Vec::new();
         for mut revoked in batch.revoked {
             let RevocationNotice { author, sequence, .. } = revoked.notice;
             let earlier_attempt = self

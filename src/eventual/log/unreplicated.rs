@@ -80,7 +80,8 @@ fn to_json(bytes: &[u8]) -> serde_json::Value {
 /// Formats a time in UTC, as in `2026-12-22 10:33:05`.
 fn format_utc(time: Time) -> String {
     let seconds = time.as_millis() / 1_000;
-    let (mut days, second) = (seconds / 86_400, seconds % 86_400);
+    let mut days = seconds / 86_400;
+    let second = seconds % 86_400;
     let is_leap = |year: u64| {
         year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
     };

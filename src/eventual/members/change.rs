@@ -250,8 +250,8 @@ impl<R: Runtime> MembershipService<R> {
     /// Persists and activates a membership, or stops this node if it was removed or lost a split
     /// brain. The caller must hold the membership change lock.
     async fn apply_membership(&self, next: EventualMembership) -> Result<(), Error> {
-        let (node_id, is_new) =
-            (self.context.identity.node, self.store.with_replica(|replica| Ok(replica.is_new()))?);
+        let node_id = self.context.identity.node;
+        let is_new = self.store.with_replica(|replica| Ok(replica.is_new()))?;
         // If a forced recovery removed this node, try to overrule it, because the removed members
         // may still be a running majority. A new node never joined, so it has nothing to contest.
         let next = if is_new { next } else { self.split_brain.contest_recovery(next).await? };
@@ -335,7 +335,8 @@ impl<R: Runtime> MembershipService<R> {
         })?;
         {
             let mut membership = self.context.membership();
-            (membership.members, membership.excluded_since) = (next, None);
+            membership.members = next;
+            membership.excluded_since = None;
         }
 
         // The sender is gone only if the node has stopped.
@@ -353,10 +354,11 @@ impl<R: Runtime> MembershipService<R> {
         loop {
             let result = self.try_admin_op(op.clone()).await;
             // A member that has just shut down counts as running until a request to it fails.
-            let is_leaving = |node: &u64| self.store.replica().is_peer_draining(*node);
             let should_retry =
                 result.as_ref().is_err_and(|error| error.code() == ErrorCode::NotNow)
-                    && nodes_removed_by(&op).iter().any(is_leaving);
+                    && nodes_removed_by(&op)
+                        .iter()
+                        .any(|node| self.store.replica().is_peer_draining(*node));
             if !should_retry || R::Instant::now() >= deadline {
                 return result;
             }

@@ -284,7 +284,6 @@ impl<R: Runtime> HandshakeService<R> {
         let body = codec::encode(&StatusRequest::Schemas).into();
         // The 0 means no request ID, which only clients' requests have.
         let request = Message { kind: Kind::Status, request: 0, body };
-        let no_fingerprints = None;
         // This only affects the result of `record_fingerprints`, which is ignored below.
         let knows_all_schemas = true;
         match rpc::read_reply::<Vec<u8>>(
@@ -294,11 +293,7 @@ impl<R: Runtime> HandshakeService<R> {
                 self.context.schemas.merge_history(self.context.identity.node, node, &schema);
             }
             // An older build cannot report its schema.
-            Err(_) => drop(self.context.schemas.record_fingerprints(
-                node,
-                no_fingerprints,
-                knows_all_schemas,
-            )),
+            Err(_) => drop(self.context.schemas.record_fingerprints(node, None, knows_all_schemas)),
         }
         Ok(())
     }

@@ -17,9 +17,7 @@ use super::{
 use crate::{
     encoding::codec,
     error::Error,
-    eventual::{
-        context::EventualContext, log::OperationLogEntry, replica::Replica, store::ReplicaStore,
-    },
+    eventual::{context::EventualContext, log::OperationLogEntry, store::ReplicaStore},
     runtime::Runtime,
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Kind, Message, Peer, cluster_ids_compatible, rpc},
@@ -67,8 +65,9 @@ impl<R: Runtime> PaxosService<R> {
         let mut next = proposed;
         for _ in 0..2 {
             let votes = self.broadcast_paxos(&request, rivals).await;
-            let (mut agreed, mut prior_values, mut failures) =
-                (BTreeSet::new(), Vec::new(), Vec::new());
+            let mut agreed = BTreeSet::new();
+            let mut prior_values = Vec::new();
+            let mut failures = Vec::new();
             for (node, vote) in votes {
                 match vote {
                     Ok(PaxosResponse::Granted(accepted)) => {
@@ -165,9 +164,10 @@ impl<R: Runtime> PaxosService<R> {
 
         // In the prepare phase, veto the removal of a member that this node can still reach.
         if request.proposed.is_none() {
-            let find_running =
-                |r: &Replica| request.removed.iter().copied().find(|node| r.is_reachable(*node));
-            if let Some(node) = self.store.with_replica(|replica| Ok(find_running(replica)))? {
+            let running = self.store.with_replica(|replica| {
+                Ok(request.removed.iter().copied().find(|node| replica.is_reachable(*node)))
+            })?;
+            if let Some(node) = running {
                 return Ok(PaxosResponse::StillRunning(node));
             }
         }

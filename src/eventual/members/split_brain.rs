@@ -104,8 +104,10 @@ fn contest_outcome(
 
 /// Returns each member's node ID and transport address.
 fn peers(members: &EventualMembership) -> impl Iterator<Item = (u64, Peer)> + '_ {
-    let peer = |node, addr: &String| Peer { addr: addr.clone(), node: Some(node), disk: None };
-    members.nodes.iter().map(move |(node, addr)| (*node, peer(*node, addr)))
+    members
+        .nodes
+        .iter()
+        .map(|(&node, addr)| (node, Peer { addr: addr.clone(), node: Some(node), disk: None }))
 }
 
 /// Contests another node's forced recovery, or surrenders if this node's was overruled.
@@ -313,10 +315,11 @@ impl<R: Runtime> SplitBrainResolver<R> {
                 std::iter::from_fn(|| missing.next_if(&mut fits)).cloned().collect();
 
             let last = operations.last().map(|last| (last.author, last.sequence));
-            let response_of =
-                |o: &Operation| recovered.responses.get(&(o.author, o.sequence)).cloned();
             let ext = SyncRequestExt {
-                responses: operations.iter().map(response_of).collect(),
+                responses: operations
+                    .iter()
+                    .map(|o| recovered.responses.get(&(o.author, o.sequence)).cloned())
+                    .collect(),
                 // Report no acknowledged notices. An acknowledgement covers all earlier operations,
                 // and the merged order may revoke more of those than our order did.
                 acked_notices: VersionVector::new(),

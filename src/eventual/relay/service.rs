@@ -121,7 +121,8 @@ impl<R: Runtime> RelayService<R> {
     }
 
     fn update_route(&self, replicator: &Replicator, relay: Option<Peer>) {
-        let (transport, target) = (&self.context.transport, &replicator.peer);
+        let transport = &self.context.transport;
+        let target = &replicator.peer;
         match relay {
             // Injected bug: never uses a relay.
             Some(relay) if !bug_injected(Bug::NoRelay) => {

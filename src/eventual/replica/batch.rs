@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Replica, digest::contains_op, peer::PeerReplica};
+use super::{Replica, digest::contains_op};
 use crate::{
     eventual::log::Operation,
     status::eventual::{ReplicaId, VersionVector},
@@ -104,8 +104,11 @@ impl Replica {
     /// Returns the members that have sent no direct request since the uptime `since_ms`. This node
     /// can get their operations only from other members.
     pub(in crate::eventual) fn silent_members(&self, since_ms: i64) -> BTreeSet<u64> {
-        let is_silent = |peer: &PeerReplica| peer.last_direct_request_ms < Some(since_ms);
-        self.peers.iter().filter(|(_, peer)| is_silent(peer)).map(|(node, _)| *node).collect()
+        self.peers
+            .iter()
+            .filter(|(_, peer)| peer.last_direct_request_ms < Some(since_ms))
+            .map(|(node, _)| *node)
+            .collect()
     }
 
     /// Records the members whose operations `node` has asked this node to pass on.
@@ -175,9 +178,11 @@ impl Replica {
     /// Returns how many operations at the start of a batch have all their dependencies here, or
     /// `None` if all of them do.
     pub(in crate::eventual) fn ready_count(&self, dependencies: &[Dependency]) -> Option<usize> {
-        let is_missing = |dependency: &&Dependency| {
-            !contains_op(&self.version_vector, dependency.author, dependency.sequence)
-        };
-        dependencies.iter().find(is_missing).map(|dependency| dependency.position)
+        dependencies
+            .iter()
+            .find(|dependency| {
+                !contains_op(&self.version_vector, dependency.author, dependency.sequence)
+            })
+            .map(|dependency| dependency.position)
     }
 }

@@ -74,7 +74,8 @@ impl Replica {
             // No peer has been sampled yet, so use the result of `correct_implausible_clock`.
             return wall_ms.saturating_add_signed(self.clock_correction_ms);
         }
-        let (ahead_ms, max_ms) = (self.ahead_of_median_ms(wall_ms), self.config.clock_skew_max_ms);
+        let ahead_ms = self.ahead_of_median_ms(wall_ms);
+        let max_ms = self.config.clock_skew_max_ms;
         // Injected bug: trusts a local clock that is far ahead or far behind.
         if bug_injected(if ahead_ms > 0 { Bug::ClockTrusted } else { Bug::SlowClockTrusted }) {
             return wall_ms;
@@ -87,7 +88,8 @@ impl Replica {
         let offsets = self.clock_offsets(wall_ms);
         // An even number of clocks has two medians. Use the earlier one, unless it has jumped back
         // and would stall the HLC.
-        let (earlier, later) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
+        let earlier = offsets[(offsets.len() - 1) / 2];
+        let later = offsets[offsets.len() / 2];
         let last_ms = self.clock.last().wall_ms().saturating_sub(self.hlc_offset_ms());
         let is_before = |offset: i64, time_ms| wall_ms.saturating_add_signed(offset) < time_ms;
         let has_gone_back = is_before(earlier.saturating_add(HLC_SLACK_MS), last_ms)
@@ -158,8 +160,8 @@ impl Replica {
     /// form a false majority. A clock that agreed with the majority at an earlier step keeps its
     /// sample.
     fn presume_outliers_fixed(&mut self, wall_ms: u64) {
-        let (median_ms, max_ms) =
-            (-self.ahead_of_median_ms(wall_ms), self.config.clock_skew_max_ms.unsigned_abs());
+        let median_ms = -self.ahead_of_median_ms(wall_ms);
+        let max_ms = self.config.clock_skew_max_ms.unsigned_abs();
         let is_outlier = |offset: &i64| offset.abs_diff(median_ms) > max_ms;
         let offsets = self.clock_offsets(wall_ms);
         // Without a majority near the median, there is no telling which clocks are wrong.
@@ -199,7 +201,8 @@ impl Replica {
 
     /// Returns the HLC offset that this member should propose before its next command, if any.
     pub(crate) fn next_hlc_offset(&mut self, wall_ms: u64) -> Option<u64> {
-        let (corrected_ms, hlc_offset_ms) = (self.corrected_wall_ms(wall_ms), self.hlc_offset_ms());
+        let corrected_ms = self.corrected_wall_ms(wall_ms);
+        let hlc_offset_ms = self.hlc_offset_ms();
         let backoff = &mut self.offset_backoff;
         if hlc_offset_ms > backoff.hlc_offset_ms {
             *backoff = HlcOffsetBackoff {

@@ -192,7 +192,8 @@ impl PeerReplica {
 
     /// Discards the effective and pending closed timestamps.
     pub(in crate::eventual) fn reset_closed_timestamp(&mut self) {
-        (self.closed_timestamp, self.has_sent_request) = (HlcTimestamp(0), false);
+        self.closed_timestamp = HlcTimestamp(0);
+        self.has_sent_request = false;
         self.pending_digests.clear();
     }
 

@@ -123,9 +123,12 @@ impl Replica {
                 peer.members_at_disk_loss = Some(members);
             }
             peer.set_verified_author(author);
-            (peer.handshake_author, peer.disk_id) = (author, disk_id);
-            (peer.app_version, peer.has_cluster_id) = (app_version, has_cluster_id);
-            (peer.handshake_vector, peer.protocol_version) = (version_vector, protocol_version);
+            peer.handshake_author = author;
+            peer.disk_id = disk_id;
+            peer.app_version = app_version;
+            peer.has_cluster_id = has_cluster_id;
+            peer.handshake_vector = version_vector;
+            peer.protocol_version = protocol_version;
         }
         Ok(())
     }
@@ -275,8 +278,10 @@ impl Replica {
 
     /// Returns a reachable peer that has reported no disk ID, because its build has no handshake.
     pub(crate) fn legacy_peer(&self) -> Option<u64> {
-        let is_legacy = |peer: &PeerReplica| peer.is_reachable() && peer.disk_id == 0;
-        self.peers.iter().find(|(_, peer)| is_legacy(peer)).map(|(node, _)| *node)
+        self.peers
+            .iter()
+            .find(|(_, peer)| peer.is_reachable() && peer.disk_id == 0)
+            .map(|(node, _)| *node)
     }
 
     /// Returns a peer's highest closed timestamp, including those announced with operations that
@@ -423,7 +428,9 @@ impl Replica {
     /// Rejects a digest with a different membership, or from a node that is not a peer. Otherwise
     /// one of the two nodes could finalize operations without the consent of the other's members.
     pub(crate) fn check_same_members(&self, digest: &SyncDigest) -> Result<(), Error> {
-        let (node, theirs, ours) = (digest.node_id, &digest.members, self.members());
+        let node = digest.node_id;
+        let theirs = &digest.members;
+        let ours = self.members();
         if *theirs == ours && self.peers.contains_key(&node) {
             return Ok(());
         }

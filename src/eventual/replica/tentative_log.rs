@@ -259,11 +259,8 @@ impl TentativeLog {
         hashes: Arc<StateHashes>,
     ) -> Self {
         let current = base_state.capture();
-        let (entries, checkpoints) = (BTreeMap::new(), BTreeMap::new());
-        let (state_to_hash, stats) = (None, ReplayStats::default());
         let last_final_key = base_prefix.frontier;
         let final_count = base_state.op_count;
-        let (undecodable, commute_misses) = (None, 0);
         Self {
             base_state,
             base_prefix,
@@ -271,14 +268,14 @@ impl TentativeLog {
             final_count,
             final_bytes: 0,
             tentative_bytes: 0,
-            entries,
-            checkpoints,
+            entries: BTreeMap::new(),
+            checkpoints: BTreeMap::new(),
             current,
             hashes,
-            state_to_hash,
-            undecodable,
-            commute_misses,
-            stats,
+            state_to_hash: None,
+            undecodable: None,
+            commute_misses: 0,
+            stats: ReplayStats::default(),
         }
     }
 
@@ -545,8 +542,8 @@ impl TentativeLog {
     /// Finalizes the operations with timestamps up to `up_to`, stopping before the first one that
     /// cannot be decoded.
     pub(crate) fn finalize_up_to(&mut self, up_to: HlcTimestamp) -> Result<(), TentativeLogError> {
-        let (mut scanned_count, from) =
-            (self.final_count, self.last_final_key.map_or(Unbounded, Excluded));
+        let mut scanned_count = self.final_count;
+        let from = self.last_final_key.map_or(Unbounded, Excluded);
         let undecodable = self.undecodable.as_ref().map(|(undecodable, _)| *undecodable);
         let tentative = self.entries.range((from, Unbounded));
         let is_final = |key: &OrderKey| {
@@ -676,8 +673,10 @@ impl TentativeLog {
         }
         self.checkpoints.clear();
         self.current = base_state.capture();
-        (self.last_final_key, self.final_count) = (final_prefix.frontier, base_state.op_count);
-        (self.base_state, self.base_prefix) = (base_state, final_prefix);
+        self.last_final_key = final_prefix.frontier;
+        self.final_count = base_state.op_count;
+        self.base_state = base_state;
+        self.base_prefix = final_prefix;
         self.tentative_bytes = self.entries.values().map(TentativeEntry::bytes).sum();
         self.replay(self.base_prefix.frontier)?;
         Ok(true)

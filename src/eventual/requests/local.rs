@@ -115,10 +115,9 @@ impl<R: Runtime> ReceiptBackend for Eventual<R> {
 
     fn final_outcome(&self, receipt: ReceiptId) -> BoxFuture<'_, Result<ReceiptOutcome, Error>> {
         Box::pin(async move {
-            let no_deadline = None;
             let outcome = self
                 .receipts
-                .poll_on_finality(no_deadline, || self.receipts.receipt_outcome(receipt))
+                .poll_on_finality(None, || self.receipts.receipt_outcome(receipt))
                 .await?;
             // Without a deadline, the poll always returns `Some`.
             Ok(outcome.unwrap_or_default())
@@ -132,11 +131,10 @@ impl<R: Runtime> ReceiptBackend for Eventual<R> {
     ) -> BoxFuture<'a, Result<Vec<RevocationNotice>, Error>> {
         Box::pin(async move {
             self.receipts.acknowledge_notices(after);
-            let no_deadline = None;
             // Fetch one at a time, so that each call acknowledges exactly what was processed.
             let notices = self
                 .receipts
-                .poll_on_finality(no_deadline, || self.receipts.notices_after(after, 1))
+                .poll_on_finality(None, || self.receipts.notices_after(after, 1))
                 .await?;
             Ok(notices.unwrap_or_default())
         })

@@ -133,8 +133,8 @@ impl<R: Runtime> Proposer<R> {
         self.update_hlc_offset(replica, wall_ms)?;
         let node_blocker = replica.write_blocker(wall_ms);
 
-        let (mut ready, mut rejects_reuse_flags) =
-            (Vec::with_capacity(proposals.len()), Vec::with_capacity(proposals.len()));
+        let mut ready = Vec::with_capacity(proposals.len());
+        let mut rejects_reuse_flags = Vec::with_capacity(proposals.len());
         // First, find the proposals that are blocked or rejected. `None` marks one that is ready.
         let classify = |proposal: Result<Proposal, Error>| match proposal {
             Err(blocker) => Some(AcceptResult::Blocked(blocker)),
@@ -159,8 +159,8 @@ impl<R: Runtime> Proposer<R> {
 
         // Then apply the ready ones, and fill in their results in order.
         let mut accepted = replica.accept_all(ready, wall_ms)?.into_iter().zip(rejects_reuse_flags);
-        let (mut operations, mut responses) =
-            (Vec::with_capacity(accepted.len()), Vec::with_capacity(accepted.len()));
+        let mut operations = Vec::with_capacity(accepted.len());
+        let mut responses = Vec::with_capacity(accepted.len());
         let mut next_accepted_result =
             || match accepted.next().expect("invariant: one for each fresh proposal") {
                 (Ok(operation), is_checked) => {

@@ -270,8 +270,8 @@ impl<R: Runtime> SnapshotService<R> {
         };
 
         let Some(snapshots) = self.store.snapshots() else { return Ok(SnapshotReply::Done(())) };
-        let (applier, file_to_load) =
-            (self.store.with_replica(|replica| Ok(replica.empty_applier()))?, file.clone());
+        let applier = self.store.with_replica(|replica| Ok(replica.empty_applier()))?;
+        let file_to_load = file.clone();
         let loaded = R::blocking(move || load(&file_to_load, ReadPacing::Cooperative, applier))
             .await
             .and_then(|loaded| loaded);

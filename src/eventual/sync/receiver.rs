@@ -183,8 +183,7 @@ impl<R: Runtime> SyncReceiver<R> {
 
             let (part, part_ext) = split_off_front(&mut sync_request, &mut ext, count);
             fsyncs.push(if count == 0 {
-                let no_replay = None;
-                self.apply_sync_request(part, part_ext, no_replay)?
+                self.apply_sync_request(part, part_ext, None)?
             } else {
                 self.merge_operations(part, part_ext).await?
             });
@@ -197,7 +196,8 @@ impl<R: Runtime> SyncReceiver<R> {
             self.store.wait_for_fsync(fsync_rx).await?;
         }
 
-        let (sender, clock) = (sync_request.digest.node_id, &self.context.wall_clock);
+        let sender = sync_request.digest.node_id;
+        let clock = &self.context.wall_clock;
         self.store.with_replica(|replica| {
             replica.set_wanted_members(sender, wanted_members);
             if !is_relayed {
@@ -220,9 +220,8 @@ impl<R: Runtime> SyncReceiver<R> {
             Ok(check_sync_request(replica, &sync_request)
                 .map(|()| replica.prepare_replay(&sync_request.operations, min_commands)))
         })??;
-        let no_replay = None;
         let Some(replay) = replay else {
-            return self.apply_sync_request(sync_request, ext, no_replay);
+            return self.apply_sync_request(sync_request, ext, None);
         };
 
         let this = self.clone();
@@ -268,9 +267,9 @@ impl<R: Runtime> SyncReceiver<R> {
                     log.mark_responses_incomplete();
                     logged = None;
                 }
-                logged
-                    .iter()
-                    .for_each(|logged| replica.record_response(&operation, logged.clone()));
+                if let Some(logged) = &logged {
+                    replica.record_response(&operation, logged.clone());
+                }
                 received.push((operation, logged));
             }
 

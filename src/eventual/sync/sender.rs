@@ -33,7 +33,7 @@ use crate::{
     error_code::ErrorCode,
     eventual::{
         context::EventualContext,
-        log::{Operation, OperationLogEntry},
+        log::OperationLogEntry,
         members::{handshake::HandshakeService, membership::Replicator, probe::PeerProber},
         relay::{RELAY_PROTOCOL, RelayService},
         replica::{
@@ -141,7 +141,8 @@ impl<R: Runtime> SyncSender<R> {
                 && !retried_mismatch
                 && result.as_ref().is_err_and(|error| error.code() == ErrorCode::Invalid)
             {
-                (is_connected, retried_mismatch) = (false, true);
+                is_connected = false;
+                retried_mismatch = true;
                 continue;
             }
             // Allow another such retry only after a full exchange has succeeded.
@@ -304,13 +305,10 @@ impl<R: Runtime> SyncSender<R> {
         is_relayed: bool,
     ) -> OutgoingRequest {
         let Batch { operations, dependencies } = batch;
-        let ext = replica.peer_supports(node, SYNC_EXT_PROTOCOL).then(|| {
-            let sent = |o: &Operation| replica.response_of(o).cloned();
-            SyncRequestExt {
-                responses: operations.iter().map(sent).collect(),
-                acked_notices: self.store.log().map(|log| log.acked_notices()).unwrap_or_default(),
-                is_draining: replica.is_draining(),
-            }
+        let ext = replica.peer_supports(node, SYNC_EXT_PROTOCOL).then(|| SyncRequestExt {
+            responses: operations.iter().map(|o| replica.response_of(o).cloned()).collect(),
+            acked_notices: self.store.log().map(|log| log.acked_notices()).unwrap_or_default(),
+            is_draining: replica.is_draining(),
         });
         let send_once = replica.peer_supports(node, RELAY_PROTOCOL).then(|| {
             let silent_since_ms = self.context.wall_clock.uptime_ms() - self.overdue_ms();

@@ -148,12 +148,11 @@ impl CorruptRange {
 
         // Otherwise, rely on the Log Matching property.
         let (lost, anchor) = self.lost_indexes().ok_or(RepairError::Unverified)?;
-        let logs_match = match self.is_single_term(anchor) {
-            true => ids().all(|id| id.term == anchor.term),
-            false => {
-                self.state_before.last.is_none_or(|last| ids().next() == Some(last))
-                    && ids().next_back() == Some(anchor)
-            }
+        let logs_match = if self.is_single_term(anchor) {
+            ids().all(|id| id.term == anchor.term)
+        } else {
+            self.state_before.last.is_none_or(|last| ids().next() == Some(last))
+                && ids().next_back() == Some(anchor)
         };
         let entries = peer_entries.iter().filter(|record| lost.contains(&record.id.index));
         if logs_match {
@@ -252,7 +251,8 @@ impl CorruptRange {
     /// Fills the range with all-zero placeholder entries, if every lost entry has been purged.
     fn encode_placeholders(&self) -> Option<Vec<u8>> {
         let (lost, anchor) = self.lost_indexes()?;
-        let (count, marker_count) = (lost.end - lost.start, self.markers.len() as u64);
+        let count = lost.end - lost.start;
+        let marker_count = self.markers.len() as u64;
         let is_one_entry =
             count == 1 && records::declared_len(&self.bytes) == Some(self.bytes.len());
         let is_purged = count > 0 && lost.end - 1 <= self.purged?.index;

@@ -123,7 +123,8 @@ impl<E: StorageEngine> GroupCommit<E> {
     pub(in crate::storage) fn start(opened: OpenedEngine<E>) -> io::Result<Self> {
         let mut this = Self::without_thread(opened, CACHE_BYTES);
         this.writer_thread = Some(thread::Builder::new().name("sixbells-log".into()).spawn({
-            let (shared, engine) = (this.shared.clone(), this.engine.clone());
+            let shared = this.shared.clone();
+            let engine = this.engine.clone();
             move || shared.writer_loop(&*engine)
         })?);
         Ok(this)
@@ -143,7 +144,8 @@ impl<E: StorageEngine> GroupCommit<E> {
             blocked_callers: 0,
             is_writer_idle: false,
         };
-        let (work_ready, not_full) = (Condvar::new(), Condvar::new());
+        let work_ready = Condvar::new();
+        let not_full = Condvar::new();
         let shared = Arc::new(CommitQueue { state: Mutex::new(queue), work_ready, not_full });
         Self { shared, engine: Arc::new(engine), writer_thread: None }
     }
@@ -216,8 +218,7 @@ impl<E: StorageEngine> LogStore for GroupCommit<E> {
     }
 
     fn save_committed(&self, committed: LogId) {
-        let no_callback = None;
-        self.push(LogOp::SaveCommitted(committed), no_callback);
+        self.push(LogOp::SaveCommitted(committed), None);
     }
 
     fn truncate_after(&self, last: Option<LogId>, done: FlushCallback) {
@@ -334,9 +335,10 @@ impl<E: StorageEngine> Drop for GroupCommit<E> {
         self.shared.lock().is_closing = true;
         self.shared.work_ready.notify_one();
         // A callback may drop the last handle on the writer thread, which cannot join itself.
-        let is_current_thread =
-            |writer: &JoinHandle<()>| writer.thread().id() == thread::current().id();
-        let writer = self.writer_thread.take().filter(|writer| !is_current_thread(writer));
+        let writer = self
+            .writer_thread
+            .take()
+            .filter(|writer| writer.thread().id() != thread::current().id());
         if let Some(Err(_)) = writer.map(JoinHandle::join) {
             tracing::error!("the log's writer thread panicked");
         }

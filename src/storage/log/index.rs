@@ -99,8 +99,10 @@ impl WalIndex {
         range: &Range<u64>,
         bytes_max: u64,
     ) -> Vec<SegmentSpan> {
-        let (from, to) = (self.count_below(range.start), self.count_below(range.end));
-        let (mut spans, mut bytes): (Vec<SegmentSpan>, u64) = (Vec::new(), 0);
+        let from = self.count_below(range.start);
+        let to = self.count_below(range.end);
+        let mut spans: Vec<SegmentSpan> = Vec::new();
+        let mut bytes = 0_u64;
         for location in self.locations.range(from..to.max(from)) {
             bytes = bytes.saturating_add(location.payload_bytes());
             if bytes > bytes_max && !spans.is_empty() {

@@ -58,8 +58,8 @@ impl LogDir {
             // before creating anything in it.
             Self::check_existing_log(&OsFiles, dir, engine)?;
         }
-        let context = |e| StartError::io(format!("open log directory {}", dir.display()), e);
-        create_private_dir(dir).map_err(context)?;
+        create_private_dir(dir)
+            .map_err(|e| StartError::io(format!("open log directory {}", dir.display()), e))?;
         let dir_lock = lock::DirLock::acquire(dir)?;
         Self::open_in(Arc::new(OsFiles), dir, engine, Some(dir_lock))
     }

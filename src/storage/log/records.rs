@@ -156,7 +156,8 @@ impl RecordEncoder<'_> {
         kind: RecordType,
         write_body: impl FnOnce(&mut Vec<u8>),
     ) -> RecordLocation {
-        let (position, start) = (self.position, self.out.len());
+        let position = self.position;
+        let start = self.out.len();
         // Reserve space for the checksum and the length.
         self.out.extend_from_slice(&[0; 8]);
         self.out.extend_from_slice(&self.durable_position.to_le_bytes());
@@ -241,9 +242,10 @@ pub(in crate::storage) fn plausible_record_len(
     position: u64,
     durable_position: u64,
 ) -> Option<usize> {
-    let plausible =
-        |raw: &RawRecord<'_>| (durable_position + 1..=position).contains(&raw.durable_position);
-    RawRecord::parse(bytes).ok().filter(plausible).map(|raw| raw.length())
+    RawRecord::parse(bytes)
+        .ok()
+        .filter(|raw| (durable_position + 1..=position).contains(&raw.durable_position))
+        .map(|raw| raw.length())
 }
 
 /// Returns a segment's start position from its leading checkpoint, without verifying it.
@@ -353,7 +355,10 @@ impl WalReplay {
                 }
                 Some(_) => {}
                 // An empty log that was never purged may start at any index.
-                None => (self.first_index, self.starts_mid_log) = (id.index, false),
+                None => {
+                    self.first_index = id.index;
+                    self.starts_mid_log = false;
+                }
             },
             WalRecord::Change(LogChange::TruncateAfter(last))
                 if !state.may_truncate_after(last) =>
@@ -385,7 +390,8 @@ impl WalReplay {
             Some(_) => self.first_index > self.state.first_index(),
             None => self.starts_mid_log && self.state.last.is_some(),
         };
-        let (from, to) = (self.state.first_index(), self.first_index);
+        let from = self.state.first_index();
+        let to = self.first_index;
         missing.then(|| format!("entries {from}..{to} are missing before this file"))
     }
 }

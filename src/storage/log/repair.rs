@@ -142,7 +142,8 @@ impl WalRepair {
             return Ok(Vec::new()); // The entry was purged.
         }
         let Some(first) = entries.get(&range.start) else { return Ok(Vec::new()) };
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         for intact in range.map_while(|index| entries.get(&index)) {
             bytes += intact.location.payload_bytes();
             if intact.corrupt_ranges_before != first.corrupt_ranges_before || bytes > bytes_max {
@@ -325,7 +326,8 @@ impl RepairScan {
             if self.is_awaiting_anchor
                 && let Some(anchor) = search_result
             {
-                (range.anchor, self.is_awaiting_anchor) = (anchor, false);
+                range.anchor = anchor;
+                self.is_awaiting_anchor = false;
             }
         }
 
@@ -389,7 +391,8 @@ fn correct_bit_flip(bytes: &[u8], position: u64) -> Option<Vec<u8>> {
 fn next_intact_offset(file: &[u8], corrupt_offset: usize, start_position: u64) -> usize {
     let mut budget_bytes = SEARCH_BUDGET_BYTES;
     for offset in corrupt_offset + 1..file.len() {
-        let (bytes, position) = (&file[offset..], start_position + offset as u64);
+        let bytes = &file[offset..];
+        let position = start_position + offset as u64;
         let Some(record_len) = plausible_record_len(bytes, position, 0) else { continue };
         if decode(bytes, position).is_ok() {
             return offset;

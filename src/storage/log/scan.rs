@@ -221,8 +221,8 @@ impl InvalidRecord<'_> {
             position
         };
         for offset in self.offset + 1..self.used_bytes {
-            let (bytes, candidate_position) =
-                (&self.segment_bytes[offset..], self.start_position + offset as u64);
+            let bytes = &self.segment_bytes[offset..];
+            let candidate_position = self.start_position + offset as u64;
             let Some(record_len) =
                 plausible_record_len(bytes, candidate_position, durable_threshold)
             else {

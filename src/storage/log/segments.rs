@@ -118,7 +118,8 @@ impl SegmentAllocator {
         segment_dir: SegmentDir,
         mode: AllocatorMode,
     ) -> io::Result<Self> {
-        let ((jobs, job_rx), (allocated_tx, allocated)) = (channel(), channel());
+        let (jobs, job_rx) = channel();
+        let (allocated_tx, allocated) = channel();
         let removals = RemovalQueue {
             segment_dir,
             paths: VecDeque::new(),
@@ -326,7 +327,8 @@ impl PendingSegment {
         number: u64,
         bytes: u64,
     ) -> io::Result<Self> {
-        let (spare, pending) = (dir.join(SPARE_FILE), dir.join(PENDING_FILE));
+        let spare = dir.join(SPARE_FILE);
+        let pending = dir.join(PENDING_FILE);
         if exists(&**fs, &spare)? {
             // Replace any partly filled file: the spare already has its blocks, so it is usable
             // even on a full disk.
@@ -426,8 +428,8 @@ impl RemovalQueue {
     fn remove_one(&mut self) {
         let Some(oldest) = self.paths.front() else { return };
         let removed = recycle_or_remove(&self.segment_dir, oldest);
-        (self.last_attempt_failed, self.last_attempt) =
-            (removed.is_err(), Some(Stopwatch::start()));
+        self.last_attempt_failed = removed.is_err();
+        self.last_attempt = Some(Stopwatch::start());
         match removed {
             Ok(()) => drop(self.paths.pop_front()),
             Err(error) => {

@@ -115,7 +115,8 @@ pub(in crate::storage) fn open(
         index
     } else {
         let index = catch_engine_panic(|| load_index(&db)).map_err(|e| corrupt(e.to_string()))?;
-        let (found, watermark) = (index.meta.batch_seq, log_dir.watermark());
+        let found = index.meta.batch_seq;
+        let watermark = log_dir.watermark();
         if found < watermark {
             let reason = format!(
                 "acknowledged data is missing. The log was acknowledged up to write batch \
@@ -209,7 +210,8 @@ fn load_index(db: &Db) -> io::Result<SlotIndex> {
     let mut index = SlotIndex { meta: codec::decode_tagged(body)?, slots: BTreeMap::new() };
     let state = index.meta.state();
     let mut checksum_xor = 0;
-    let (mut first_index, mut previous) = (None, None::<LogId>);
+    let mut first_index = None;
+    let mut previous = None::<LogId>;
     for entry in db.scan_prefix([SLOT_PREFIX]) {
         let (key, _) = entry.map_err(io_error)?;
         let (slot_start, chunk_number) = parse_slot_key(&key)
@@ -346,7 +348,8 @@ impl SledBatch {
     fn truncate(mut self, db: &Db, op: &LogOp) -> io::Result<Self> {
         let mut meta = self.index.meta;
         meta.apply(op);
-        let (first_live_index, end_index) = (meta.state().first_index(), meta.state().next_index());
+        let first_live_index = meta.state().first_index();
+        let end_index = meta.state().next_index();
         let straddling = self
             .index
             .slots
@@ -414,7 +417,8 @@ impl SledEngine {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let (stopwatch, batch_seq) = (Stopwatch::start(), self.lock().meta.batch_seq);
+        let stopwatch = Stopwatch::start();
+        let batch_seq = self.lock().meta.batch_seq;
         self.db.flush().map_err(io_error)?;
         self.file.sync_data()?;
         record_sync_metrics(stopwatch);
@@ -444,7 +448,8 @@ impl StorageEngine for SledEngine {
                 .map(|(slot_start, _)| *slot_start)
                 .collect()
         };
-        let (mut records, mut bytes) = (Vec::new(), 0_u64);
+        let mut records = Vec::new();
+        let mut bytes = 0_u64;
         for slot_start in slots {
             let (_, slot) = read_slot(&self.db, slot_start).map_err(|e| match e.kind() {
                 io::ErrorKind::InvalidData => {

@@ -50,8 +50,7 @@ impl SteppedLog {
             }
             _ => {}
         }
-        let no_lock = None;
-        let log_dir = LogDir::open_in(files, dir, LogEngine::Wal, no_lock)?;
+        let log_dir = LogDir::open_in(files, dir, LogEngine::Wal, None)?;
         let opened = wal::open(log_dir, file_bytes, AllocatorMode::Manual)?;
         Ok(Self(GroupCommit::without_thread(opened, CACHE_BYTES)))
     }

@@ -95,7 +95,8 @@ pub(in crate::storage) fn open(
     let context = |e| StartError::io(format!("open log {}", dir.display()), e);
 
     let paths = segments::list(&segment_dir).map_err(context)?;
-    let (mut replay, mut index) = (WalReplay::default(), WalIndex::default());
+    let mut replay = WalReplay::default();
+    let mut index = WalIndex::default();
     let mut scanned = scan(&segment_dir, &paths, log_dir.watermark(), |record, location| {
         replay.apply(record)?;
         index.apply(record, location, &replay.state);
@@ -131,9 +132,10 @@ pub(in crate::storage) fn open(
     }
     index.add_segment(writer.active_segment.clone());
 
-    match log_dir.is_new() {
-        true => log_dir.finish_creation(writer.end_position)?,
-        false => log_dir.set_watermark(writer.end_position).map_err(context)?,
+    if log_dir.is_new() {
+        log_dir.finish_creation(writer.end_position)?;
+    } else {
+        log_dir.set_watermark(writer.end_position).map_err(context)?;
     }
     let state = writer.state;
     let engine = Wal { writer: Mutex::new(writer), index: Mutex::new(index), log_dir };
@@ -355,8 +357,9 @@ impl WalWriter {
         let AllocatedSegment { path, file, bytes, unfilled_from } = next?;
         let readable = self.fs.open(&path, OpenMode::Existing)?;
         self.active_segment = Segment { path, file: readable, start_position: self.end_position };
-        (self.segment_number, self.segment_bytes, self.requested_parts) =
-            (self.segment_number + 1, bytes, 0);
+        self.segment_number += 1;
+        self.segment_bytes = bytes;
+        self.requested_parts = 0;
         self.fill_policy = FillPolicy::new(unfilled_from);
         self.file = file;
         self.buffer.clear();

@@ -207,8 +207,8 @@ impl WriteBuffer {
     /// Evicts the oldest written entries while the cache exceeds its limit.
     fn evict(&mut self) {
         self.drop_cached(|buffer| {
-            let (over_limit, written) =
-                (buffer.cache_bytes > buffer.cache_bytes_max, buffer.written_seq);
+            let over_limit = buffer.cache_bytes > buffer.cache_bytes_max;
+            let written = buffer.written_seq;
             buffer.cache.pop_front_if(|(seq, _)| over_limit && *seq <= written)
         });
     }

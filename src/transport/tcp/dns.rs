@@ -71,7 +71,8 @@ impl Resolver {
         // Spawn outside the lock: a runtime that is shutting down drops the task immediately, and
         // the guard then takes the lock.
         if starts_lookup {
-            let (lookup, addr) = (look_up(addr.to_owned()), addr.to_owned());
+            let lookup = look_up(addr.to_owned());
+            let addr = addr.to_owned();
             let guard = LookupGuard { resolver: self.clone(), addr };
             spawn::<TokioRuntime>(async move { guard.complete(&lookup.await) });
         }

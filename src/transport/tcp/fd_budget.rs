@@ -27,8 +27,8 @@ impl FdBudget {
         // Allow a few connections even under a tiny limit. Members and handshakes each get at most
         // a quarter, which leaves at least half for clients.
         let available = fd_limit.saturating_sub(RESERVED_FDS).max(16);
-        let (members, handshakes) =
-            (MEMBER_CONNECTIONS_MAX.min(available / 4), handshakes.min(available / 4));
+        let members = MEMBER_CONNECTIONS_MAX.min(available / 4);
+        let handshakes = handshakes.min(available / 4);
         Self { clients: clients.min(available - members - handshakes), members, handshakes }
     }
 

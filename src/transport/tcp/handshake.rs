@@ -185,8 +185,7 @@ where
     let frame = match first {
         Ok(Ok(frame)) => frame,
         Ok(Err(error)) => {
-            let no_encryption = None;
-            let reason = error.diagnose(no_encryption);
+            let reason = error.diagnose(None);
             if reason.fact == ErrorCode::OneSidedTls {
                 // A plaintext reply shows the caller that this node has no TLS. Just closing the
                 // connection would not.

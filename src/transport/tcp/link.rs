@@ -82,7 +82,9 @@ impl LinkTarget {
         dial_addr: String,
         lane: Lane,
     ) -> Self {
-        let (to, resolver, encryption) = (to.clone(), Arc::default(), None);
+        let to = to.clone();
+        let resolver = Arc::default();
+        let encryption = None;
         let idle_timeout = IDLE_TIMEOUT;
         Self {
             cluster_name,

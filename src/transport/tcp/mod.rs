@@ -199,7 +199,9 @@ impl TcpTransport {
         *slot = Some(Arc::clone(&queue));
         drop(links);
         let retire = {
-            let (links, to, queue) = (Arc::clone(&self.links), to.clone(), Arc::clone(&queue));
+            let links = Arc::clone(&self.links);
+            let to = to.clone();
+            let queue = Arc::clone(&queue);
             move || links.try_retire(&to, lane, &queue)
         };
         let link = Link {
@@ -220,9 +222,11 @@ impl TcpTransport {
             .and_then(|(options, id)| options.routes.get(&id));
         let dial_addr = route.unwrap_or(&to.addr).clone();
         let from = self.node_options.as_ref().map(|options| options.node);
-        let (cluster, service) = (Arc::clone(&self.cluster_name), Arc::clone(&self.service));
+        let cluster = Arc::clone(&self.cluster_name);
+        let service = Arc::clone(&self.service);
         let target = LinkTarget::new(cluster, from, service, to, dial_addr, lane);
-        let (resolver, encryption) = (self.resolver.clone(), self.encryption.clone());
+        let resolver = self.resolver.clone();
+        let encryption = self.encryption.clone();
         let target = LinkTarget { resolver, encryption, ..target };
         #[cfg(test)]
         let target =
@@ -306,9 +310,9 @@ impl TcpTransport {
             Some(listener) => listener,
             None => self.bind_listener().await?,
         };
-        let bind_error =
-            |source: io::Error| StartError::Bind { addr: options.listen.clone(), source };
-        let addr = listener.local_addr().map_err(bind_error)?;
+        let addr = listener
+            .local_addr()
+            .map_err(|source| StartError::Bind { addr: options.listen.clone(), source })?;
         let weak_service = Arc::downgrade(&service);
         if self.service.set(weak_service).is_err() || self.local_addr.set(addr).is_err() {
             return Err(config_error("already listening"));
@@ -322,7 +326,8 @@ impl TcpTransport {
             connections_max: options.connections_max,
             client_frame_bytes_max: options.client_frame_bytes_max.saturating_add(HEADER_BYTES),
         };
-        let (rejections, encryption) = (self.rejections.clone(), self.encryption.clone());
+        let rejections = self.rejections.clone();
+        let encryption = self.encryption.clone();
         let server =
             TcpServer::new(identity, &limits, service, &self.tasks, rejections, encryption);
         self.tasks.spawn(Arc::new(server).run(listener));

@@ -370,7 +370,8 @@ impl PendingRequests {
         let now = Instant::now();
         let queued = state.queued.iter().map(|(id, call)| (id, call.deadline));
         let sent = state.sent.iter().map(|(id, call)| (id, call.deadline));
-        let (mut expired, mut next_deadline) = (Vec::new(), None::<Instant>);
+        let mut expired = Vec::new();
+        let mut next_deadline = None::<Instant>;
         for (id, deadline) in queued.chain(sent) {
             match deadline <= now {
                 true => expired.push(id),

@@ -150,9 +150,8 @@ impl PendingHandshakes {
                 let is_free = state.shared.0.len() < self.capacity;
                 // Every plaintext peer gets the grace period, as if it had sent data.
                 let has_sent_data = true;
-                let unreserved = None;
                 match if is_free { Ok(()) } else { state.shared.evict_one(PLAINTEXT_GRACE) } {
-                    Ok(()) => return self.insert(&mut state, unreserved, has_sent_data),
+                    Ok(()) => return self.insert(&mut state, None, has_sent_data),
                     Err(delay) => delay,
                 }
             };
@@ -168,7 +167,8 @@ impl PendingHandshakes {
         reserved_for: Option<IpAddr>,
         has_sent_data: bool,
     ) -> HandshakeSlot {
-        let (id, evicted) = (state.next_id, Arc::new(Notify::new()));
+        let id = state.next_id;
+        let evicted = Arc::new(Notify::new());
         state.next_id += 1;
         let slots = match reserved_for {
             Some(address) => state.reserved.entry(address).or_default(),

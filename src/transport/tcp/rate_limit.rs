@@ -79,7 +79,8 @@ impl WindowCounter {
     /// Starts a new window if the current one has ended, and returns the count in the window.
     fn roll_window(&mut self) -> u32 {
         if self.window_start.is_none_or(|since| since.elapsed() >= SECOND) {
-            (self.window_start, self.count) = (Some(Instant::now()), 0);
+            self.window_start = Some(Instant::now());
+            self.count = 0;
         }
         self.count
     }

@@ -304,12 +304,11 @@ impl TcpServer {
 
         let mut reader = FrameReader::new(halves.read, HELLO_BYTES_MAX);
         let mut writer = halves.write;
-        let (identity, service) = (&self.identity, &*self.service);
         let exchange = handshake::accept(
             &mut reader,
             &mut writer,
-            identity,
-            service,
+            &self.identity,
+            &*self.service,
             &peer_identity,
             &self.permits,
         );
@@ -361,8 +360,7 @@ impl TcpServer {
                 if matches!(stream_error, StreamError::Frame(_)) {
                     metric::FRAMES_REFUSED.add(1);
                 }
-                let no_encryption = None;
-                ("handshake", stream_error.diagnose(no_encryption).text)
+                ("handshake", stream_error.diagnose(None).text)
             }
         };
 
@@ -643,7 +641,8 @@ impl RequestBatch {
     ) {
         let Frame { call_id, remaining, message } = frame;
         let replies = Arc::clone(&connection.replies);
-        let (kind, request_id) = (message.kind, message.request);
+        let kind = message.kind;
+        let request_id = message.request;
         let audited = audited.map(|audited| (audited, Arc::clone(&connection.principal)));
         let respond = move |mut message: Message| {
             drop(permit);

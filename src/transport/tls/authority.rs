@@ -140,7 +140,8 @@ pub(super) fn issue_certificate(
 pub(super) fn trust_anchors(role: CaRole, keys: &[CaPublicKey]) -> RootCertStore {
     // The DER encoding of `SET { SEQUENCE { OID 2.5.4.3 (commonName), UTF8String } }`. Every length
     // fits in one byte.
-    let (name, mut subject) = (ca_name(role).as_bytes(), Vec::new());
+    let name = ca_name(role).as_bytes();
+    let mut subject = Vec::new();
     let length = u8::try_from(name.len()).unwrap_or(0);
     subject.extend([0x31, length + 9, 0x30, length + 7, 6, 3, 0x55, 4, 3, 0x0c, length]);
     subject.extend_from_slice(name);

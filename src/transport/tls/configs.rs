@@ -107,16 +107,15 @@ impl TlsConfigs {
         for (_, roots) in &inbound_roots {
             all_inbound_roots.roots.extend(roots.roots.iter().cloned());
         }
-        let server = match inbound_roots.is_empty() {
-            true => None,
-            false => {
-                let mut server = ServerConfig::builder_with_provider(provider())
-                    .with_protocol_versions(&[&TLS13])?
-                    .with_client_cert_verifier(verifier(all_inbound_roots)?)
-                    .with_single_cert(chain, key)?;
-                server.send_tls13_tickets = 0;
-                Some(Arc::new(server))
-            }
+        let server = if inbound_roots.is_empty() {
+            None
+        } else {
+            let mut server = ServerConfig::builder_with_provider(provider())
+                .with_protocol_versions(&[&TLS13])?
+                .with_client_cert_verifier(verifier(all_inbound_roots)?)
+                .with_single_cert(chain, key)?;
+            server.send_tls13_tickets = 0;
+            Some(Arc::new(server))
         };
 
         let client_verifiers = inbound_roots

@@ -88,8 +88,7 @@ pub(super) fn build_configs(files: &[Vec<u8>], names: [&Path; 3]) -> Result<TlsC
 
     let outbound_trust = roots.clone();
     let inbound_roots = vec![(CaRole::External, roots)];
-    let no_server_name = None;
-    let configs = TlsConfigs::new((chain, key), outbound_trust, inbound_roots, no_server_name);
+    let configs = TlsConfigs::new((chain, key), outbound_trust, inbound_roots, None);
     configs.map_err(|reason| match reason {
         TlsConfigError::KeyMismatch => format!("{key_name}: {reason} in {certificate_name}"),
         TlsConfigError::InvalidKey => format!("{key_name}: {reason}"),

@@ -268,8 +268,10 @@ impl Tls {
                 tracing::info!("reloaded {}", self.source);
                 let new_configs = Arc::new(new_configs);
                 let mut state = self.state();
-                (state.configs, state.contents) = (Some(new_configs.clone()), contents);
-                (state.reload_error, state.validity) = (None, validity);
+                state.configs = Some(new_configs.clone());
+                state.contents = contents;
+                state.reload_error = None;
+                state.validity = validity;
                 state.on_certificate_loaded(&self.source);
                 Ok(new_configs)
             }
@@ -288,7 +290,8 @@ impl Tls {
     /// Completes once the peer is no longer trusted: its CA was removed, or its certificate
     /// expired.
     async fn wait_until_untrusted(self, is_trusted: impl Fn(&TlsConfigs) -> bool + Send) {
-        let (mut verified_at, mut verified_configs) = (Instant::now(), None);
+        let mut verified_at = Instant::now();
+        let mut verified_configs = None;
         loop {
             TokioRuntime::sleep(RELOAD_INTERVAL).await;
             let Ok(configs) = self.reload_if_due().await else { return };
@@ -299,7 +302,8 @@ impl Tls {
                 if !is_trusted(&configs) {
                     return;
                 }
-                (verified_at, verified_configs) = (Instant::now(), Some(configs));
+                verified_at = Instant::now();
+                verified_configs = Some(configs);
             }
         }
     }
@@ -366,7 +370,8 @@ impl Encryption for Tls {
         let contents = self.source.read().map_err(config_error)?;
         let configs =
             self.source.build_configs(&contents, member_name.as_deref()).map_err(config_error)?;
-        let (validity, last_reload) = (configs.validity(), Some(Instant::now()));
+        let validity = configs.validity();
+        let last_reload = Some(Instant::now());
         let configs = Some(Arc::new(configs));
         let mut state = TlsState {
             configs,
@@ -412,10 +417,9 @@ impl Encryption for Tls {
             }
 
             let (read, write) = split(stream);
-            let (read, write) = (Box::new(read), Box::new(write));
             let halves = StreamHalves {
-                read: ReadHalf::Encrypted(read),
-                write: WriteHalf::Encrypted(write),
+                read: ReadHalf::Encrypted(Box::new(read)),
+                write: WriteHalf::Encrypted(Box::new(write)),
             };
             let access = self.access.clone();
             let revoked = self.clone().wait_until_untrusted(move |configs| {
@@ -453,10 +457,9 @@ impl Encryption for Tls {
             }
 
             let (read, write) = split(stream);
-            let (read, write) = (Box::new(read), Box::new(write));
             let halves = StreamHalves {
-                read: ReadHalf::Encrypted(read),
-                write: WriteHalf::Encrypted(write),
+                read: ReadHalf::Encrypted(Box::new(read)),
+                write: WriteHalf::Encrypted(Box::new(write)),
             };
             let revoked = self.clone().wait_until_untrusted(move |configs| {
                 configs.verify_server(&peer_chain, &name).is_ok()

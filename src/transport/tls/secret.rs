@@ -80,12 +80,11 @@ impl Secret {
     /// [`StartError::Config`] if the file cannot be read, or holds no valid secret or credential.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, StartError> {
         let path = path.as_ref();
-        let config_error =
-            |reason| StartError::Config(format!("secret {}: {reason}", path.display()));
         let bytes = fs::read(path).map_err(|error| {
             StartError::Config(format!("secret: {}", super::files::read_error(path, &error)))
         })?;
-        parse_lines(&bytes).map_err(config_error)?;
+        parse_lines(&bytes)
+            .map_err(|reason| StartError::Config(format!("secret {}: {reason}", path.display())))?;
         super::files::warn_if_world_accessible(path);
         let text = String::from_utf8_lossy(&bytes).into_owned();
         Ok(Self { text, file: Some(path.to_owned()) })
@@ -212,7 +211,8 @@ fn parse_line(line: &str) -> Result<SecretLine, String> {
                                     128 hexadecimal digits"
                 .to_owned());
         };
-        let (seed, member_ca_key) = (bytes.first_chunk(), bytes.last_chunk());
+        let seed = bytes.first_chunk();
+        let member_ca_key = bytes.last_chunk();
         let missing = "the client credential is incomplete. Generate a new one with `sixbells \
              secret RIGHTS --secret FILE`";
         return Ok(SecretLine::Client(

@@ -21,8 +21,7 @@ pub(crate) struct BackgroundReplay(TentativeLog);
 impl BackgroundReplay {
     /// Runs the replay. Returns `None` if a command cannot be decoded.
     pub(crate) fn run(mut self) -> Option<Self> {
-        let from_start = None;
-        self.0.replay(from_start).ok()?;
+        self.0.replay(None).ok()?;
         self.0.undecodable.is_none().then_some(self)
     }
 }
@@ -41,13 +40,14 @@ impl TentativeLog {
         let last = self.entries.last_key_value().map(|(key, _)| *key);
         // Start from the current state if all incoming operations sort last. Otherwise roll back to
         // a checkpoint. `from` is the key of the last operation in `start_state`.
-        let (from, start_state) = match last < Some(first) {
-            true => (last.or(self.base_prefix.frontier), &self.current),
-            false => self.checkpoint_before(first),
+        let (from, start_state) = if last < Some(first) {
+            (last.or(self.base_prefix.frontier), &self.current)
+        } else {
+            self.checkpoint_before(first)
         };
 
-        let (reapplied_count, incoming_count) =
-            (self.current.op_count.checked_sub(start_state.op_count)?, incoming.len() as u64);
+        let reapplied_count = self.current.op_count.checked_sub(start_state.op_count)?;
+        let incoming_count = incoming.len() as u64;
         // Late operations that commute with the later ones need no replay. Expect that if the last
         // attempt succeeded and there are few enough pairs to test.
         let may_commute = self.commute_misses == 0
@@ -112,7 +112,8 @@ impl TentativeLog {
         {
             rolled_back |= ours.outcome.is_some() && *key > first;
             self.stats.revised += u64::from(ours.outcome.is_some() && ours.outcome != new.outcome);
-            (ours.outcome, ours.was_deduplicated) = (new.outcome.take(), new.was_deduplicated);
+            ours.outcome = new.outcome.take();
+            ours.was_deduplicated = new.was_deduplicated;
         }
 
         self.checkpoints.retain(|key, _| Some(*key) <= from);

@@ -69,7 +69,8 @@ impl TentativeLog {
         up_to: HlcTimestamp,
         responses: &LoggedResponses,
     ) -> RevocationBatch {
-        let (applier, mut batch) = (&self.current.applier, RevocationBatch::default());
+        let applier = &self.current.applier;
+        let mut batch = RevocationBatch::default();
         let entries =
             self.entries.range((self.last_final_key.map_or(Unbounded, Excluded), Unbounded));
         for (&(timestamp, author), entry) in
@@ -130,7 +131,8 @@ impl TentativeLog {
                 }
             };
 
-            let (command, outcome) = (Bytes::copy_from_slice(proposal.command()), outcome.clone());
+            let command = Bytes::copy_from_slice(proposal.command());
+            let outcome = outcome.clone();
             let notice = RevocationNotice {
                 // The feed assigns the number later.
                 number: 0,

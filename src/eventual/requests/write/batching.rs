@@ -58,7 +58,9 @@ impl<R: Runtime> WriteService<R> {
             }
         };
 
-        let (mut accepted, mut outcomes, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
+        let mut accepted = Vec::new();
+        let mut outcomes = Vec::new();
+        let mut waiting = Vec::new();
         for ((caller, result), command) in callers.into_iter().flatten().zip(results).zip(commands)
         {
             match result {
