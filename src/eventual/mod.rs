@@ -2,8 +2,8 @@
 //!
 //! Eventual mode shares the state machine, sessions, transport and client API with strong mode, but
 //! has no leader. A write waits only for the local disk, so it succeeds even during a partition.
-//! [`Eventual`] is the node: it wraps the protocol logic in [`Replica`] with a disk, a network and
-//! background tasks.
+//! [`Eventual`] is the node: it wraps the protocol logic in [`Replica`](replica::Replica) with a
+//! disk, a network and background tasks.
 //!
 //! # The life of a write
 //!
@@ -38,6 +38,7 @@
 //! | `replica` | Acceptance, ordering and finality rules, without I/O | |
 //! | `log/` | Operations, responses and revocation notices on disk | |
 //! | `context` | Configuration, network, signals and stop state | |
+//! | `startup` | The phases of [`Eventual::open`] | |
 //! | `store` | The replica lock and the storage handles | [`ReplicaStore`] |
 //! | `requests/` | Writes, reads and receipts | [`WriteService`], [`Proposer`], [`ReadService`] |
 //! | `sync/` | Replication and finality | [`SyncSender`], [`SyncReceiver`], [`Finalizer`] |
@@ -65,6 +66,7 @@ mod relay;
 pub(crate) mod replica;
 pub(crate) mod requests;
 mod snapshots;
+mod startup;
 mod store;
 mod sync;
 
@@ -73,22 +75,17 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 use self::{
     context::EventualContext,
     health::{HealthReporter, monitor::EventualHealth, wall_clock::SmoothedClock},
-    log::{FinalStateHash, OperationLog},
+    log::OperationLog,
     members::{
         change::MembershipService, drain::Drainer, handshake::HandshakeService,
-        membership::EventualMembership, paxos_rpc::PaxosService, probe::PeerProber,
-        split_brain::SplitBrainResolver, version::VersionNegotiator,
+        paxos_rpc::PaxosService, probe::PeerProber, split_brain::SplitBrainResolver,
+        version::VersionNegotiator,
     },
     relay::{RelayService, RelayTransport},
-    replica::{
-        Replica, ReplicaConfig, ReplicaError,
-        backlog::Volume,
-        tentative_log::{FinalPrefix, ReplicaState},
-    },
     requests::{
         outcomes::ReceiptService, propose::Proposer, read::ReadService, write::WriteService,
     },
-    snapshots::{backup::BackupService, compaction::SnapshotService, file as snapshot},
+    snapshots::{backup::BackupService, compaction::SnapshotService},
     store::ReplicaStore,
     sync::{
         clock::ClockDriver, divergence::DivergenceDetector, finality::Finalizer,
@@ -97,16 +94,14 @@ use self::{
 };
 use crate::{
     admission::{Admission, schema_registry::StartupSchemaCheck},
-    command::{applier::Applier, proposal::Proposal, state_monitor::StateMonitor},
-    compat::legacy_messages::DIVERGED,
+    command::{applier::Applier, state_monitor::StateMonitor},
     config::Config,
-    encoding::payload::Encoding,
     error::StartError,
     error_code::ErrorCode,
     machine::erased::MachineVtable,
     runtime::{self, Runtime},
     storage::{
-        Disk, Identity, LogStore, ReadPacing, SnapshotStore, divergence_marker::DivergenceMarker,
+        Disk, Identity, LogStore, SnapshotStore, divergence_marker::DivergenceMarker,
         ignore_flush_result,
     },
     transfer::snapshot_receiver::SnapshotReceiver,
@@ -131,10 +126,6 @@ pub use self::{
         token::Token,
     },
 };
-
-/// How many earlier application versions to try when replaying a log that does not record which
-/// version wrote it.
-const LEGACY_APP_VERSIONS_TO_TRY: u32 = 16;
 
 /// The interval of the maintenance loop.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -174,151 +165,54 @@ impl<R: Runtime> Eventual<R> {
         (log, disk): (Arc<dyn LogStore>, Arc<dyn Disk>),
         transport: Arc<dyn Transport>,
     ) -> Result<Arc<Self>, StartError> {
-        let replica_config = ReplicaConfig {
-            backlog_max: Volume::backlog_max(&config),
-            clock_skew_max_ms: i64::try_from(config.clock_ahead_max.as_millis())
-                .unwrap_or(i64::MAX),
-            state_hash_entries: config.state_hash_entries,
-        };
         // A new log uses this as its first incarnation. Every restart increases the incarnation, so
         // staying below 2^63 prevents an overflow.
         let incarnation_seed = R::random_below(u64::MAX >> 1);
         let (log, mut recovered) =
             OperationLog::open(log, identity.node, incarnation_seed, machine.app_version)
                 .map_err(|e| StartError::io("read the operation log", e))?;
-        let node_and_disk_id = (identity.node, identity.disk);
-        let members = match recovered.metadata.members.clone() {
-            None => EventualMembership::initial(peers),
-            Some(members) => {
-                if members.nodes != peers {
-                    tracing::info!(members = ?members.nodes, "ignoring `peers`, because the membership has changed since the cluster \
-                         was created");
-                }
-                members
-            }
-        };
+        let members = startup::recover_membership(&recovered, peers);
+        let logged_app_version = recovered.metadata.initial_app_version;
+
         let schema_check = StartupSchemaCheck::read(machine, &*disk)?;
-        if schema_check.needs_log_scan() {
-            // Refuse to start if a schema change would alter the meaning of a logged command.
-            for operation in &recovered.operations {
-                // The replay below reports undecodable operations.
-                if let Ok(proposal) = Proposal::from_bytes(operation.payload.clone()) {
-                    schema_check.check(&*disk, Some(proposal.command()))?;
-                }
-            }
-        }
-        let opened =
-            SnapshotStore::open(disk.clone()).map_err(|e| StartError::io("open the snapshots", e));
-        let (snapshots, snapshot) = opened?;
-        // The 0 is a placeholder for the initial application version. `load_base_state` sets it.
+        startup::check_logged_commands(&schema_check, &*disk, &recovered)?;
+
+        let (snapshots, snapshot) = SnapshotStore::open(disk.clone())
+            .map_err(|e| StartError::io("open the snapshots", e))?;
+        // The 0 is a placeholder for the initial application version, which the replay sets.
         let mut empty_applier =
             schema_check.configure_applier(Applier::new_eventual((machine.create)(), 0));
-        let load_base_state = |mut applier: Applier, initial_app_version| {
-            applier.set_initial_app_version(initial_app_version);
-            applier.start_clone_check();
-            match &snapshot {
-                Some(file) => snapshot::load(file, ReadPacing::FullSpeed, applier),
-                None => Ok((ReplicaState { applier, op_count: 0 }, FinalPrefix::default())),
-            }
-        };
-        let is_new = recovered.is_new() && snapshot.is_none();
-        let (logged_app_version, member_ids) =
-            (recovered.metadata.initial_app_version, members.ids());
-        // Older builds (up to `3820a58`) did not log the application version. Infer it by replaying
-        // with successively older versions until the recorded responses match. If they never do,
-        // return to the current version.
-        let current_app_version = machine.app_version;
-        let mut initial_app_version = logged_app_version.unwrap_or(current_app_version);
-        let mut versions_to_try = Vec::new();
-        if logged_app_version.is_none() && !is_new {
-            let oldest = current_app_version.saturating_sub(LEGACY_APP_VERSIONS_TO_TRY);
-            versions_to_try.push(current_app_version);
-            versions_to_try.extend(oldest..current_app_version);
-        }
-        let diverged = DivergenceMarker::read(&*disk)?;
+
         // A logged state hash is comparable only if the state's schema is unchanged, and the hash
         // is not that of a diverged state. The fingerprint is inverted if the state has sets.
+        let diverged = DivergenceMarker::read(&*disk)?;
         let schema_fingerprint = (machine.app_schema)().state_fingerprint();
-        let is_comparable = |state_hash: &FinalStateHash| {
+        let logged_hash = recovered.metadata.state_hash;
+        recovered.metadata.state_hash = logged_hash.filter(|state_hash| {
             [schema_fingerprint, !schema_fingerprint].contains(&state_hash.schema_fingerprint)
                 && diverged.is_none()
                 && config.state_hash_entries > 0
+        });
+
+        let replay = startup::LogReplay {
+            identity: &identity,
+            config: &config,
+            members: &members,
+            snapshot: snapshot.as_ref(),
+            empty_applier: &mut empty_applier,
+            app_version: machine.app_version,
         };
-        let logged_hash = recovered.metadata.state_hash;
-        recovered.metadata.state_hash = logged_hash.filter(is_comparable);
-        let mut replayed_hash = None;
-        let mut replica = loop {
-            let (base_state, final_prefix) =
-                load_base_state(empty_applier.to_initial_state(), initial_app_version)
-                    .map_err(|e| StartError::io("load the snapshot", e))?;
-            let clone_check = base_state.applier.clone_check().clone();
-            match Replica::open(
-                node_and_disk_id,
-                &member_ids,
-                replica_config,
-                (base_state, final_prefix),
-                recovered.clone(),
-            ) {
-                Ok(replica) if replica.changed_response().is_none() => break replica,
-                Ok(replica) => match versions_to_try.pop() {
-                    Some(app_version) => initial_app_version = app_version,
-                    None => break replica,
-                },
-                // Clones of the state share mutable data, so replay again with deep copies.
-                Err(_) if clone_check.is_tainted() => {
-                    empty_applier.inherit_clone_check(&clone_check);
-                }
-                // Replay again to confirm a hash mismatch. If the same wrong hash appears twice,
-                // startup fails. If the hashes differ, the state may contain a set whose iteration
-                // order varies, so only warn and skip the check.
-                Err(ReplicaError::FinalStateChanged { hash, .. })
-                    if replayed_hash != Some(hash) =>
-                {
-                    if replayed_hash.replace(hash).is_some() {
-                        tracing::warn!(
-                            "replaying the log twice produced different states; {DIVERGED} that \
-                             `apply` iterates over"
-                        );
-                        recovered.metadata.state_hash = None;
-                    }
-                }
-                Err(fault) => {
-                    let fault = std::io::Error::other(fault);
-                    return Err(StartError::io("replay operations", fault));
-                }
-            }
-        };
-        warn_if_response_changed(&replica);
+        let (mut replica, initial_app_version) = replay.run(&mut recovered)?;
         if logged_hash != recovered.metadata.state_hash {
-            // The logged hash is not comparable with this application's, so clear it. An operation
-            // count of 0 means that there is no hash.
-            log.save_metadata(
-                log::OperationLogEntry::StateHash(FinalStateHash {
-                    op_count: 0,
-                    hash: 0,
-                    schema_fingerprint,
-                }),
-                ignore_flush_result(),
-            );
+            startup::clear_state_hash(&log, schema_fingerprint);
         }
         drop(recovered);
         log.migrate_legacy_log(replica.version_vector());
+
         let wall_clock = SmoothedClock::new();
-        if replica.correct_implausible_clock(wall_clock.now_ms()) {
-            tracing::warn!(
-                node = identity.node,
-                "the wall clock may be wrong: it is either earlier than the timestamp of this \
-                 node's last operation, or more than a year later. Until another member responds, \
-                 this node derives the current time from that timestamp instead of the wall clock"
-            );
-        }
-        if replica
-            .cluster_version()
-            .is_some_and(|version| version.encoding == Encoding::MessagePack)
-        {
-            // `None` checks the commands that the snapshot covers, which are no longer available.
-            schema_check.check(&*disk, None)?;
-        }
+        startup::check_wall_clock(&mut replica, wall_clock.now_ms());
+
+        startup::check_compacted_commands(&schema_check, &*disk, &replica)?;
         let weak_disk = Arc::downgrade(&disk);
         let schemas = schema_check.into_registry(disk)?;
         if logged_app_version.is_none() {
@@ -327,6 +221,7 @@ impl<R: Runtime> Eventual<R> {
                 ignore_flush_result(),
             );
         }
+
         let transport = RelayTransport::new(replica.author(), transport);
         let context = Arc::new(EventualContext::new(
             identity, config, machine, transport, schemas, wall_clock, members,
@@ -530,29 +425,6 @@ impl<R: Runtime> Eventual<R> {
     pub(crate) fn reporter(&self) -> &HealthReporter<R> {
         &self.reporter
     }
-}
-
-/// Logs a final response that the replay at startup did not reproduce. Refusing to start would lock
-/// a program out of its own data.
-fn warn_if_response_changed(replica: &Replica) {
-    let Some((author, sequence)) = replica.changed_response() else { return };
-    let applier = &replica.tentative().current().applier;
-    if applier.clone_check().is_shared() {
-        tracing::warn!(
-            "replaying the log changed a final response. The likely cause is that clones of the \
-             state share mutable data; see docs/runbook.md#shared-state"
-        );
-        return;
-    }
-
-    tracing::warn!(
-        node = author.node,
-        "replaying operation {sequence} of {author} changed a response that is already final. If \
-         the response contains a `HashMap` or `HashSet`, use an ordered collection instead. If \
-         `apply` has changed, gate the new behaviour on `at.release()`, and raise `RELEASE` above \
-         {}; see docs/upgrades.md",
-        applier.effective_app_version()
-    );
 }
 
 impl<R: Runtime> fmt::Debug for Eventual<R> {

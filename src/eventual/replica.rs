@@ -35,6 +35,7 @@ pub(super) mod hlc;
 pub(super) mod peer;
 mod peer_tracking;
 mod rebuild;
+mod recovery;
 mod state_hashes;
 pub(super) mod tentative_log;
 #[cfg(test)]
@@ -57,7 +58,7 @@ use self::{
     },
 };
 use super::log::{
-    FinalityRecord, Operation, RecoveredLog,
+    FinalityRecord, Operation,
     response::{LoggedResponse, LoggedResponses, TentativeResponse},
     revocation_outbox::RevocationBatch,
     shrink_if_sparse,
@@ -66,13 +67,11 @@ use crate::{
     command::{
         applier::{Applier, Outcome},
         proposal::Proposal,
-        state_hash::{StateHash, StateHashes},
         version::ClusterVersion,
     },
     encoding::codec::CodecError,
     error::Error,
     status::eventual::{ReplicaId, VersionVector},
-    test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
 /// The error for a write that must wait for a higher timestamp ceiling to become durable. The write
@@ -106,6 +105,14 @@ pub(crate) enum ReplicaError {
     /// must be repeated with deep copies.
     #[error("clones of the state share mutable data")]
     SharedState,
+}
+
+/// Where the operations to insert come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OperationSource {
+    /// This node's log, during recovery.
+    Log,
+    Peer,
 }
 
 /// The settings that a replica needs.
@@ -170,173 +177,6 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Recovers a replica by replaying the log on top of a snapshot's state.
-    ///
-    /// # Errors
-    /// Fails if the log has a gap or an invalid operation, or if the replay changes the final
-    /// state.
-    pub(crate) fn open(
-        (node, disk_id): (u64, u64),
-        members: &BTreeSet<u64>,
-        replica_config: ReplicaConfig,
-        (initial, final_prefix): (ReplicaState, FinalPrefix),
-        recovered: RecoveredLog,
-    ) -> Result<Self, ReplicaError> {
-        let RecoveredLog {
-            incarnation,
-            previous_incarnation: previous,
-            metadata,
-            operations,
-            mut responses,
-            revoked,
-        } = recovered;
-        let has_initial_app_version = metadata.initial_app_version.is_some();
-        let (finality, app_version) = (metadata.finality, initial.applier.running_app_version());
-        let local = ReplicaId { node, incarnation };
-        let others = members.iter().filter(|member| **member != local.node);
-        let mut replica = Self {
-            author: local,
-            disk_id,
-            config: replica_config,
-            clock: HybridClock::new(metadata.ceiling),
-            version_vector: final_prefix.covered.clone(),
-            compacted_vector: final_prefix.covered.clone(),
-            durable_vector: final_prefix.covered.clone(),
-            tentative: TentativeLog::new(
-                initial,
-                final_prefix,
-                StateHashes::new(replica_config.state_hash_entries),
-            ),
-            arrivals: VecDeque::new(),
-            responses: LoggedResponses::new(),
-            compacted_count: 0,
-            durable_count: 0,
-            is_draining: false,
-            write_fence: metadata
-                .replicated_at_exclusion
-                .is_some()
-                .then_some(FenceReason::Excluded),
-            finality: FinalityRecord::default(),
-            peer_hashes: PeerStateHashes::default(),
-            changed_response: None,
-            previous_incarnation: previous,
-            recovered_vector: VersionVector::new(),
-            reported_op_counts: BTreeMap::new(),
-            peers: others.map(|member| (*member, PeerReplica::default())).collect(),
-            clock_sample_count: 0,
-            samples_at_step: None,
-            clock_correction_ms: 0,
-            offset_backoff: HlcOffsetBackoff::default(),
-        };
-        let last = operations.last().map(|last| (last.author, last.sequence));
-        // Operations that are in both the snapshot and the log can still be sent individually. That
-        // spares peers a snapshot, which would hide whether the final order changed (revoked)
-        // their responses. For each author, find the `(first, last)` sequence numbers of its last
-        // gapless run.
-        let mut runs: BTreeMap<ReplicaId, (u64, u64)> = BTreeMap::new();
-        for Operation { author, sequence, .. } in &operations {
-            let (run_start, run_end) = runs.entry(*author).or_insert((*sequence, *sequence));
-            if *sequence != *run_end + 1 {
-                *run_start = *sequence;
-            }
-            *run_end = *sequence;
-        }
-        for (author, compacted) in &mut replica.compacted_vector {
-            // This needs a gapless run of operations that reaches the end of the snapshot.
-            if let Some((first, _)) = runs.get(author).filter(|(_, last)| last >= compacted) {
-                *compacted = (*compacted).min(first - 1);
-            }
-        }
-        let keys: Vec<_> = operations.iter().map(|o| (o.timestamp, o.author, o.sequence)).collect();
-        let is_recovering = true;
-        let no_replay = None;
-        replica.insert_operations(operations, is_recovering, no_replay)?;
-        let current = &replica.tentative.current().applier;
-        current.clone_check().check(current.machine());
-        if replica.needs_rebuild() {
-            return Err(ReplicaError::SharedState);
-        }
-        for (timestamp, author, sequence) in keys {
-            // Injected bug: forgets the logged responses, so their revocation goes unnoticed.
-            if let Some(logged) = responses.remove(&(author, sequence))
-                && !bug_injected(Bug::AnswersForgotten)
-            {
-                let replayed = replica.tentative.outcome(timestamp, author);
-                // A response may differ from its replay only because another application version
-                // has other fields. Record the replayed response in that case, so that it is not
-                // revoked. If only a hash was logged, that case looks like a real change. Assume it
-                // for final responses, which were verified under the version that wrote them.
-                let is_trusted = match logged.app_version {
-                    Some(previous) => previous != app_version,
-                    None => has_initial_app_version,
-                };
-                let is_equivalent = |replayed: &&Outcome| match logged.response.without_key_check()
-                {
-                    TentativeResponse::KeyChecked(_) => false,
-                    TentativeResponse::Hash(_) => is_trusted && timestamp <= finality.final_up_to,
-                    TentativeResponse::Full(_) => {
-                        logged.app_version.is_some_and(|previous| {
-                            match previous.cmp(&app_version) {
-                                std::cmp::Ordering::Less => {
-                                    logged.response.equals_ignoring_added_fields(replayed)
-                                }
-                                // The application was rolled back to an older version.
-                                std::cmp::Ordering::Greater => {
-                                    logged.equals_across_versions(replayed, app_version)
-                                }
-                                std::cmp::Ordering::Equal => false,
-                            }
-                        })
-                    }
-                };
-                let updated =
-                    replayed.filter(is_equivalent).map(|replayed| match logged.response {
-                        TentativeResponse::KeyChecked(_) => TentativeResponse::KeyChecked(
-                            Box::new(TentativeResponse::from_outcome(replayed)),
-                        ),
-                        _ => TentativeResponse::from_outcome(replayed),
-                    });
-                let updated = updated
-                    .map(|response| LoggedResponse { response, app_version: Some(app_version) });
-                replica.responses.insert((author, sequence), updated.unwrap_or(logged));
-            }
-        }
-        replica.changed_response = replica.tentative.find_changed_response(
-            (node, finality.final_up_to),
-            &replica.responses,
-            &revoked,
-        );
-        // Insertion stops at a gap, in which case the last operation is missing.
-        if let Some((author, sequence)) = last
-            && !contains_op(&replica.version_vector, author, sequence)
-        {
-            return Err(ReplicaError::LogGap { author, sequence });
-        }
-        if let Some(logged_hash) = metadata.state_hash
-            && let Some(state) =
-                replica.tentative.state_at(logged_hash.op_count, finality.final_up_to)?
-            && let Ok(StateHash { value: hash, has_sets, .. }) = StateHash::of(&state.applier)
-            // The hashes are comparable only if both or neither ignore the order of sets, which the
-            // log marks by inverting the fingerprint. That changes with the sixbells build, and
-            // with the application's set types.
-            && has_sets
-                == (logged_hash.schema_fingerprint
-                    == !state.applier.machine().app_schema().state_fingerprint())
-            && hash != logged_hash.hash
-        {
-            let app_version = state.applier.effective_app_version();
-            return Err(ReplicaError::FinalStateChanged {
-                count: logged_hash.op_count,
-                hash,
-                release: app_version,
-            });
-        }
-        replica.mark_durable(replica.arrival_count());
-        replica.recovered_vector = replica.version_vector.clone();
-        replica.finalize(finality)?;
-        Ok(replica)
-    }
-
     /// Returns the author and sequence number of the first local operation whose final response
     /// differed in the replay at startup.
     ///
@@ -364,8 +204,7 @@ impl Replica {
         replayed: Option<BackgroundReplay>,
     ) -> Result<Vec<Operation>, ReplicaError> {
         let before = self.arrivals.len();
-        let is_recovering = false;
-        self.insert_operations(operations, is_recovering, replayed)?;
+        self.insert_operations(operations, OperationSource::Peer, replayed)?;
         self.activate_closed_timestamps();
         Ok(self.arrivals.range(before..).cloned().collect())
     }
@@ -395,19 +234,19 @@ impl Replica {
         Some(replay)
     }
 
-    /// Inserts operations, skipping duplicates and stopping at the first gap. During recovery
-    /// (`is_recovering`), operations that the snapshot covers are still queued for peers.
+    /// Inserts operations, skipping duplicates and stopping at the first gap.
     fn insert_operations(
         &mut self,
         operations: Vec<Operation>,
-        is_recovering: bool,
+        source: OperationSource,
         replayed: Option<BackgroundReplay>,
     ) -> Result<(), ReplicaError> {
         let mut new_operations = Vec::new();
         for operation in operations {
             let last_sequence = self.version_vector.get(&operation.author).copied().unwrap_or(0);
             if operation.sequence <= last_sequence {
-                if is_recovering {
+                // Peers may still need a logged operation that the snapshot covers.
+                if source == OperationSource::Log {
                     self.arrivals.push_back(operation);
                 }
                 continue;

@@ -62,7 +62,7 @@ fn restarted_replica(wall_ms: u64) -> Replica {
     };
     let initial = (ReplicaState { applier: applier(), op_count: 0 }, FinalPrefix::default());
     let mut replica =
-        Replica::open((1, 1), &[1, 2, 3].into(), replica_config, initial, recovered).unwrap();
+        Replica::open(1, 1, &[1, 2, 3].into(), replica_config, initial, recovered).unwrap();
     replica.correct_implausible_clock(wall_ms);
     replica.raise_ceiling(HlcTimestamp(u64::MAX));
     replica

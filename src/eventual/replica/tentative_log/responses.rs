@@ -35,7 +35,8 @@ impl TentativeLog {
     /// come from `apply`.
     pub(in crate::eventual::replica) fn find_changed_response(
         &self,
-        (node, up_to): (u64, HlcTimestamp),
+        node: u64,
+        up_to: HlcTimestamp,
         responses: &LoggedResponses,
         corrected_outcomes: &BTreeMap<(ReplicaId, u64), Outcome>,
     ) -> Option<(ReplicaId, u64)> {

@@ -158,7 +158,7 @@ impl ModelCluster {
             ..RecoveredLog::default()
         };
         let mut replica =
-            Replica::open((id, id), &self.members, CONFIG, initial_state(), recovered).unwrap();
+            Replica::open(id, id, &self.members, CONFIG, initial_state(), recovered).unwrap();
         self.members.iter().for_each(|member| replica.record_reachability(*member, true));
         self.nodes.insert(id, ModelNode { replica, disk, skew_ms });
     }
@@ -465,8 +465,7 @@ fn nondeterministic_state_machine_is_detected() {
             ReplicaState { applier: Applier::new(TypedMachine::<Fickle>::boxed()), op_count: 0 };
         let recovered = RecoveredLog { incarnation: 1, ..RecoveredLog::default() };
         let initial = (state, FinalPrefix::default());
-        let mut replica =
-            Replica::open((node, node), &members, CONFIG, initial, recovered).unwrap();
+        let mut replica = Replica::open(node, node, &members, CONFIG, initial, recovered).unwrap();
         replica.record_reachability(3 - node, true);
         replica
     });
@@ -507,7 +506,7 @@ fn compaction_keeps_operations_peer_is_missing() {
     let members: BTreeSet<u64> = [1, 2].into();
     let [mut local, mut remote] = [1, 2].map(|node| {
         let recovered = RecoveredLog { incarnation: 1, ..RecoveredLog::default() };
-        Replica::open((node, node), &members, CONFIG, initial_state(), recovered).unwrap()
+        Replica::open(node, node, &members, CONFIG, initial_state(), recovered).unwrap()
     });
     local.record_clock_sample(2, 1_000, 1_000, 1_000);
     local.on_digest(remote.next_digest(1_000)).unwrap();

@@ -46,7 +46,7 @@ fn new_replica(author: ReplicaId, members: u64, tentative_max: usize) -> Replica
     };
     let (members, initial) = ((1..=members).collect(), (empty_state(), FinalPrefix::default()));
     let mut replica =
-        Replica::open((author.node, author.node), &members, replica_config, initial, recovered)
+        Replica::open(author.node, author.node, &members, replica_config, initial, recovered)
             .unwrap();
     members.iter().for_each(|member| replica.record_reachability(*member, true));
     replica
@@ -490,7 +490,8 @@ fn replay_log_with<S: StateMachine>(
         op_count: 0,
     };
     let opened = Replica::open(
-        (1, 1),
+        1,
+        1,
         &[1].into(),
         replica_config,
         (state, FinalPrefix::default()),
@@ -542,8 +543,7 @@ fn commuting_operations_are_not_replayed() {
             ReplicaState { applier: Applier::new(TypedMachine::<Tally>::boxed()), op_count: 0 };
         let initial = (state, FinalPrefix::default());
         let mut one =
-            Replica::open((node, node), &[1, 2].into(), replica_config, initial, recovered)
-                .unwrap();
+            Replica::open(node, node, &[1, 2].into(), replica_config, initial, recovered).unwrap();
         one.record_reachability(3 - node, true);
         one
     });
@@ -623,7 +623,8 @@ fn rolled_back_disk_reports_lost_operations() {
         state_hash_entries: 0,
     };
     let mut copy = Replica::open(
-        (1, 1),
+        1,
+        1,
         &[1, 2].into(),
         replica_config,
         (empty_state(), FinalPrefix::default()),

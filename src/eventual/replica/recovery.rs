@@ -1,0 +1,239 @@
+//! Recovers a replica from its snapshot and log, and checks the replay against what was final.
+
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, BTreeSet, VecDeque},
+};
+
+use super::{
+    FenceReason, OperationSource, Replica, ReplicaConfig, ReplicaError,
+    clock_skew::HlcOffsetBackoff,
+    digest::contains_op,
+    hlc::{HlcTimestamp, HybridClock},
+    peer::PeerReplica,
+    state_hashes::PeerStateHashes,
+    tentative_log::{FinalPrefix, ReplicaState, TentativeLog},
+};
+use crate::{
+    command::{
+        applier::Outcome,
+        state_hash::{StateHash, StateHashes},
+    },
+    eventual::log::{
+        FinalityRecord, LogMetadata, Operation, RecoveredLog,
+        response::{LoggedResponse, LoggedResponses, TentativeResponse},
+    },
+    status::eventual::{ReplicaId, VersionVector},
+    test_hooks::injected_bugs::{Bug, bug_injected},
+};
+
+impl Replica {
+    /// Recovers a replica by replaying the log on top of a snapshot's state.
+    ///
+    /// # Errors
+    /// Fails if the log has a gap or an invalid operation, or if the replay changes the final
+    /// state.
+    pub(crate) fn open(
+        node: u64,
+        disk_id: u64,
+        members: &BTreeSet<u64>,
+        config: ReplicaConfig,
+        snapshot: (ReplicaState, FinalPrefix),
+        recovered: RecoveredLog,
+    ) -> Result<Self, ReplicaError> {
+        let mut replica = Self::from_snapshot(node, disk_id, members, config, snapshot, &recovered);
+        let RecoveredLog { metadata, operations, responses, revoked, .. } = recovered;
+        let keys: Vec<_> = operations.iter().map(|o| (o.timestamp, o.author, o.sequence)).collect();
+
+        replica.lower_compacted_vector(&operations);
+        replica.replay_log(operations)?;
+
+        replica.restore_responses(&keys, responses, &metadata);
+        replica.changed_response = replica.tentative.find_changed_response(
+            node,
+            metadata.finality.final_up_to,
+            &replica.responses,
+            &revoked,
+        );
+
+        // Insertion stops at a gap, in which case the last operation is missing.
+        if let Some(&(_, author, sequence)) = keys.last()
+            && !contains_op(&replica.version_vector, author, sequence)
+        {
+            return Err(ReplicaError::LogGap { author, sequence });
+        }
+        replica.verify_state_hash(&metadata)?;
+
+        replica.mark_durable(replica.arrival_count());
+        replica.recovered_vector = replica.version_vector.clone();
+        replica.finalize(metadata.finality)?;
+        Ok(replica)
+    }
+
+    /// Creates a replica that has only the snapshot's operations.
+    fn from_snapshot(
+        node: u64,
+        disk_id: u64,
+        members: &BTreeSet<u64>,
+        config: ReplicaConfig,
+        (initial, final_prefix): (ReplicaState, FinalPrefix),
+        recovered: &RecoveredLog,
+    ) -> Self {
+        let metadata = &recovered.metadata;
+        let others = members.iter().filter(|member| **member != node);
+        Self {
+            author: ReplicaId { node, incarnation: recovered.incarnation },
+            disk_id,
+            config,
+            clock: HybridClock::new(metadata.ceiling),
+            version_vector: final_prefix.covered.clone(),
+            compacted_vector: final_prefix.covered.clone(),
+            durable_vector: final_prefix.covered.clone(),
+            tentative: TentativeLog::new(
+                initial,
+                final_prefix,
+                StateHashes::new(config.state_hash_entries),
+            ),
+            arrivals: VecDeque::new(),
+            responses: LoggedResponses::new(),
+            compacted_count: 0,
+            durable_count: 0,
+            is_draining: false,
+            write_fence: metadata
+                .replicated_at_exclusion
+                .is_some()
+                .then_some(FenceReason::Excluded),
+            finality: FinalityRecord::default(),
+            peer_hashes: PeerStateHashes::default(),
+            changed_response: None,
+            previous_incarnation: recovered.previous_incarnation,
+            recovered_vector: VersionVector::new(),
+            reported_op_counts: BTreeMap::new(),
+            peers: others.map(|member| (*member, PeerReplica::default())).collect(),
+            clock_sample_count: 0,
+            samples_at_step: None,
+            clock_correction_ms: 0,
+            offset_backoff: HlcOffsetBackoff::default(),
+        }
+    }
+
+    /// Lets operations that are in both the snapshot and the log be sent individually. That spares
+    /// peers a snapshot, which would hide whether their responses were revoked.
+    fn lower_compacted_vector(&mut self, operations: &[Operation]) {
+        // The first and last sequence numbers of each author's last gapless run.
+        let mut runs: BTreeMap<ReplicaId, (u64, u64)> = BTreeMap::new();
+        for Operation { author, sequence, .. } in operations {
+            let (run_start, run_end) = runs.entry(*author).or_insert((*sequence, *sequence));
+            if *sequence != *run_end + 1 {
+                *run_start = *sequence;
+            }
+            *run_end = *sequence;
+        }
+
+        for (author, compacted) in &mut self.compacted_vector {
+            // This needs a gapless run of operations that reaches the end of the snapshot.
+            if let Some((first, _)) = runs.get(author).filter(|(_, last)| last >= compacted) {
+                *compacted = (*compacted).min(first - 1);
+            }
+        }
+    }
+
+    /// Applies the logged operations. Fails if clones of the state turn out to share mutable data.
+    fn replay_log(&mut self, operations: Vec<Operation>) -> Result<(), ReplicaError> {
+        self.insert_operations(operations, OperationSource::Log, None)?;
+
+        let current = &self.tentative.current().applier;
+        current.clone_check().check(current.machine());
+        if self.needs_rebuild() {
+            return Err(ReplicaError::SharedState);
+        }
+        Ok(())
+    }
+
+    /// Records the logged responses of the replayed operations. If a response differs from its
+    /// replay only because of the application version, records the replayed one, so that it is not
+    /// revoked.
+    fn restore_responses(
+        &mut self,
+        keys: &[(HlcTimestamp, ReplicaId, u64)],
+        mut responses: LoggedResponses,
+        metadata: &LogMetadata,
+    ) {
+        let app_version = self.tentative.current().applier.running_app_version();
+        for &(timestamp, author, sequence) in keys {
+            let Some(mut logged) = responses.remove(&(author, sequence)) else { continue };
+            if bug_injected(Bug::AnswersForgotten) {
+                // Injected bug: forgets the logged responses, so their revocation goes unnoticed.
+                continue;
+            }
+
+            if let Some(replayed) = self.tentative.outcome(timestamp, author)
+                && differs_only_by_version(&logged, replayed, timestamp, app_version, metadata)
+            {
+                let mut response = TentativeResponse::from_outcome(replayed);
+                if matches!(logged.response, TentativeResponse::KeyChecked(_)) {
+                    response = TentativeResponse::KeyChecked(Box::new(response));
+                }
+                logged = LoggedResponse { response, app_version: Some(app_version) };
+            }
+            self.responses.insert((author, sequence), logged);
+        }
+    }
+
+    /// Fails if the replay did not reproduce the logged hash of the final state.
+    fn verify_state_hash(&self, metadata: &LogMetadata) -> Result<(), ReplicaError> {
+        if let Some(logged_hash) = metadata.state_hash
+            && let Some(state) =
+                self.tentative.state_at(logged_hash.op_count, metadata.finality.final_up_to)?
+            && let Ok(StateHash { value: hash, has_sets, .. }) = StateHash::of(&state.applier)
+            // The hashes are comparable only if both or neither ignore the order of sets, which the
+            // log marks by inverting the fingerprint. That changes with the sixbells build, and
+            // with the application's set types.
+            && has_sets
+                == (logged_hash.schema_fingerprint
+                    == !state.applier.machine().app_schema().state_fingerprint())
+            && hash != logged_hash.hash
+        {
+            let app_version = state.applier.effective_app_version();
+            return Err(ReplicaError::FinalStateChanged {
+                count: logged_hash.op_count,
+                hash,
+                release: app_version,
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether another application version logged the response, and it matches its replay
+/// except for fields that only one of the versions has.
+fn differs_only_by_version(
+    logged: &LoggedResponse,
+    replayed: &Outcome,
+    timestamp: HlcTimestamp,
+    app_version: u32,
+    metadata: &LogMetadata,
+) -> bool {
+    match logged.response.without_key_check() {
+        TentativeResponse::KeyChecked(_) => false,
+        // In a hash, other fields look like a real change. Assume the former for final responses,
+        // which were verified under the version that wrote them.
+        TentativeResponse::Hash(_) => {
+            let is_trusted = match logged.app_version {
+                Some(previous) => previous != app_version,
+                None => metadata.initial_app_version.is_some(),
+            };
+            is_trusted && timestamp <= metadata.finality.final_up_to
+        }
+        TentativeResponse::Full(_) => {
+            logged.app_version.is_some_and(|previous| {
+                match previous.cmp(&app_version) {
+                    Ordering::Less => logged.response.equals_ignoring_added_fields(replayed),
+                    // The application was rolled back to an older version.
+                    Ordering::Greater => logged.equals_across_versions(replayed, app_version),
+                    Ordering::Equal => false,
+                }
+            })
+        }
+    }
+}

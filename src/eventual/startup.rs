@@ -1,0 +1,220 @@
+//! The phases in which a node recovers from its data directory.
+
+use std::collections::BTreeMap;
+
+use super::{
+    log::{FinalStateHash, OperationLog, OperationLogEntry, RecoveredLog},
+    members::membership::EventualMembership,
+    replica::{
+        Replica, ReplicaConfig, ReplicaError,
+        backlog::Volume,
+        tentative_log::{FinalPrefix, ReplicaState},
+    },
+    snapshots::file as snapshot,
+};
+use crate::{
+    admission::schema_registry::StartupSchemaCheck,
+    command::{applier::Applier, proposal::Proposal},
+    compat::legacy_messages::DIVERGED,
+    config::Config,
+    encoding::payload::Encoding,
+    error::StartError,
+    storage::{Disk, Identity, ReadPacing, SnapshotFile, ignore_flush_result},
+};
+
+/// How many earlier application versions to try when replaying a log that does not record which
+/// version wrote it.
+const LEGACY_APP_VERSIONS_TO_TRY: u32 = 16;
+
+/// Returns the logged membership, or the configured `peers` if the log has none.
+pub(super) fn recover_membership(
+    recovered: &RecoveredLog,
+    peers: BTreeMap<u64, String>,
+) -> EventualMembership {
+    let Some(members) = recovered.metadata.members.clone() else {
+        return EventualMembership::initial(peers);
+    };
+    if members.nodes != peers {
+        tracing::info!(
+            members = ?members.nodes,
+            "ignoring `peers`, because the membership has changed since the cluster was created"
+        );
+    }
+    members
+}
+
+/// Fails if a schema change would alter the meaning of a logged command.
+pub(super) fn check_logged_commands(
+    schema_check: &StartupSchemaCheck,
+    disk: &dyn Disk,
+    recovered: &RecoveredLog,
+) -> Result<(), StartError> {
+    if !schema_check.needs_log_scan() {
+        return Ok(());
+    }
+    for operation in &recovered.operations {
+        // The replay reports undecodable operations.
+        if let Ok(proposal) = Proposal::from_bytes(operation.payload.clone()) {
+            schema_check.check(disk, Some(proposal.command()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks the schema for the commands that the snapshot covers, which are no longer available.
+pub(super) fn check_compacted_commands(
+    schema_check: &StartupSchemaCheck,
+    disk: &dyn Disk,
+    replica: &Replica,
+) -> Result<(), StartError> {
+    if replica.cluster_version().is_some_and(|version| version.encoding == Encoding::MessagePack) {
+        schema_check.check(disk, None)?;
+    }
+    Ok(())
+}
+
+/// The inputs for replaying the log on top of the snapshot.
+pub(super) struct LogReplay<'a> {
+    pub(super) identity: &'a Identity,
+    pub(super) config: &'a Config,
+    pub(super) members: &'a EventualMembership,
+    pub(super) snapshot: Option<&'a SnapshotFile>,
+    pub(super) empty_applier: &'a mut Applier,
+    /// The running application version.
+    pub(super) app_version: u32,
+}
+
+impl LogReplay<'_> {
+    /// Replays the log, repeatedly if necessary, and returns the replica and its initial
+    /// application version. Removes the state hash from `recovered` if replays disagree on it.
+    pub(super) fn run(self, recovered: &mut RecoveredLog) -> Result<(Replica, u32), StartError> {
+        let mut initial_app_version =
+            recovered.metadata.initial_app_version.unwrap_or(self.app_version);
+        let mut versions_to_try = self.fallback_app_versions(recovered);
+        let mut replayed_hash = None;
+
+        let replica = loop {
+            let (base_state, final_prefix) = self.load_base_state(initial_app_version)?;
+            let clone_check = base_state.applier.clone_check().clone();
+            let opened = Replica::open(
+                self.identity.node,
+                self.identity.disk,
+                &self.members.ids(),
+                replica_config(self.config),
+                (base_state, final_prefix),
+                recovered.clone(),
+            );
+
+            match opened {
+                Ok(replica) if replica.changed_response().is_none() => break replica,
+                Ok(replica) => match versions_to_try.pop() {
+                    Some(app_version) => initial_app_version = app_version,
+                    None => break replica,
+                },
+                // Clones of the state share mutable data, so replay again with deep copies.
+                Err(_) if clone_check.is_tainted() => {
+                    self.empty_applier.inherit_clone_check(&clone_check);
+                }
+                // Replay again to confirm a hash mismatch. If the same wrong hash appears twice,
+                // startup fails. If the hashes differ, the state may contain a set whose iteration
+                // order varies, so only warn and skip the check.
+                Err(ReplicaError::FinalStateChanged { hash, .. })
+                    if replayed_hash != Some(hash) =>
+                {
+                    if replayed_hash.replace(hash).is_some() {
+                        tracing::warn!(
+                            "replaying the log twice produced different states; {DIVERGED} that \
+                             `apply` iterates over"
+                        );
+                        recovered.metadata.state_hash = None;
+                    }
+                }
+                Err(fault) => {
+                    let fault = std::io::Error::other(fault);
+                    return Err(StartError::io("replay operations", fault));
+                }
+            }
+        };
+
+        warn_if_response_changed(&replica);
+        Ok((replica, initial_app_version))
+    }
+
+    /// Returns a stack of the initial application versions to try if a replay changes a response.
+    ///
+    /// Older builds (up to `3820a58`) did not log the version. It is inferred by replaying with
+    /// successively older versions until the recorded responses match. If they never do, the last
+    /// replay returns to the running version.
+    fn fallback_app_versions(&self, recovered: &RecoveredLog) -> Vec<u32> {
+        let is_new = recovered.is_new() && self.snapshot.is_none();
+        if is_new || recovered.metadata.initial_app_version.is_some() {
+            return Vec::new();
+        }
+        let oldest = self.app_version.saturating_sub(LEGACY_APP_VERSIONS_TO_TRY);
+        std::iter::once(self.app_version).chain(oldest..self.app_version).collect()
+    }
+
+    /// Loads the snapshot, or returns the initial state if there is none.
+    fn load_base_state(
+        &self,
+        initial_app_version: u32,
+    ) -> Result<(ReplicaState, FinalPrefix), StartError> {
+        let mut applier = self.empty_applier.to_initial_state();
+        applier.set_initial_app_version(initial_app_version);
+        applier.start_clone_check();
+        match self.snapshot {
+            Some(file) => snapshot::load(file, ReadPacing::FullSpeed, applier)
+                .map_err(|e| StartError::io("load the snapshot", e)),
+            None => Ok((ReplicaState { applier, op_count: 0 }, FinalPrefix::default())),
+        }
+    }
+}
+
+fn replica_config(config: &Config) -> ReplicaConfig {
+    ReplicaConfig {
+        backlog_max: Volume::backlog_max(config),
+        clock_skew_max_ms: i64::try_from(config.clock_ahead_max.as_millis()).unwrap_or(i64::MAX),
+        state_hash_entries: config.state_hash_entries,
+    }
+}
+
+/// Logs a final response that the replay at startup did not reproduce. Refusing to start would lock
+/// a program out of its own data.
+fn warn_if_response_changed(replica: &Replica) {
+    let Some((author, sequence)) = replica.changed_response() else { return };
+    let applier = &replica.tentative().current().applier;
+    if applier.clone_check().is_shared() {
+        tracing::warn!(
+            "replaying the log changed a final response. The likely cause is that clones of the \
+             state share mutable data; see docs/runbook.md#shared-state"
+        );
+        return;
+    }
+
+    tracing::warn!(
+        node = author.node,
+        "replaying operation {sequence} of {author} changed a response that is already final. If \
+         the response contains a `HashMap` or `HashSet`, use an ordered collection instead. If \
+         `apply` has changed, gate the new behaviour on `at.release()`, and raise `RELEASE` above \
+         {}; see docs/upgrades.md",
+        applier.effective_app_version()
+    );
+}
+
+/// Logs that there is no state hash, which an operation count of 0 stands for.
+pub(super) fn clear_state_hash(log: &OperationLog, schema_fingerprint: u64) {
+    let cleared = FinalStateHash { op_count: 0, hash: 0, schema_fingerprint };
+    log.save_metadata(OperationLogEntry::StateHash(cleared), ignore_flush_result());
+}
+
+/// Makes the replica distrust a wall clock that does not fit its last timestamp.
+pub(super) fn check_wall_clock(replica: &mut Replica, wall_ms: u64) {
+    if replica.correct_implausible_clock(wall_ms) {
+        tracing::warn!(
+            node = replica.author().node,
+            "the wall clock may be wrong: it is either earlier than the timestamp of this \
+             node's last operation, or more than a year later. Until another member responds, \
+             this node derives the current time from that timestamp instead of the wall clock"
+        );
+    }
+}
