@@ -135,46 +135,52 @@ impl Admission {
                 return Err(Error::invalid("only members may start a leader task"));
             }
             ProposalKind::Session { .. } | ProposalKind::Keyed { .. } => {
-                // Reject any other encoding. Bincode has no field names, so after a schema change
-                // it could decode as a different command.
-                if encoding_of(proposal.command()) != version.encoding {
-                    return Err(encoding_mismatch("commands", version.encoding));
-                }
-                match validate(proposal.command()) {
-                    Ok(min_app_version) if min_app_version > version.app_version => {
-                        return Err(Error::refused(
-                            ErrorCode::OlderRelease,
-                            format!(
-                                "this command needs release {min_app_version} of the application, \
-                                 but not every member runs that release yet. Finish the rolling \
-                                 upgrade first"
-                            ),
-                        ));
-                    }
-                    Ok(_) => {
-                        // `validate` sets this flag if it skipped an unknown field while decoding.
-                        // Only then is the slower schema check needed.
-                        if let Some(schemas) = &self.schemas
-                            && take_unknown_field_flag()
-                        {
-                            schemas.validate_command(proposal.command())?;
-                        }
-                    }
-                    Err(error) => {
-                        return Err(Error::refused(
-                            ErrorCode::Unreadable,
-                            format!("not a command of this machine: {error}"),
-                        ));
-                    }
-                }
-                if let Some(shard) = &self.shard {
-                    shard.check_command(proposal.command())?;
-                }
+                self.check_command(proposal.command(), validate, version)?;
             }
         }
 
         let permit = self.admit(proposal.command().len())?;
         Ok((proposal, permit))
+    }
+
+    /// Checks that every member can apply `command`, and that it belongs to this shard.
+    fn check_command(
+        &self,
+        command: &[u8],
+        validate: ValidateCommand,
+        version: ClusterVersion,
+    ) -> Result<(), Error> {
+        // Reject any other encoding. Bincode has no field names, so after a schema change
+        // it could decode as a different command.
+        if encoding_of(command) != version.encoding {
+            return Err(encoding_mismatch("commands", version.encoding));
+        }
+
+        let min_app_version = validate(command).map_err(|error| {
+            Error::refused(ErrorCode::Unreadable, format!("not a command of this machine: {error}"))
+        })?;
+        if min_app_version > version.app_version {
+            return Err(Error::refused(
+                ErrorCode::OlderRelease,
+                format!(
+                    "this command needs release {min_app_version} of the application, \
+                     but not every member runs that release yet. Finish the rolling \
+                     upgrade first"
+                ),
+            ));
+        }
+
+        // `validate` sets this flag if it skipped an unknown field while decoding.
+        // Only then is the slower schema check needed.
+        if let Some(schemas) = &self.schemas
+            && take_unknown_field_flag()
+        {
+            schemas.validate_command(command)?;
+        }
+        if let Some(shard) = &self.shard {
+            shard.check_command(command)?;
+        }
+        Ok(())
     }
 
     /// The number of requests in flight.

@@ -118,18 +118,8 @@ impl<R: Runtime> HealthReporter<R> {
             )
         };
 
-        let membership_warnings = {
-            let replica = self.store.replica();
-            let id = self.context.identity.node;
-            let draining_message = || {
-                format!(
-                    "node {id} is rejecting new writes while it replicates its remaining writes \
-                     to the other members. To decommission the node, shut it down and remove it"
-                )
-            };
-            replica.fence_message().or_else(|| replica.is_draining().then(draining_message))
-        };
-        let membership_warnings = membership_warnings
+        let membership_warnings = self
+            .write_rejection_message()
             .filter(|_| status.fault.is_none())
             .map(|reason| ErrorCode::Removed.with_message(reason));
 
@@ -155,5 +145,19 @@ impl<R: Runtime> HealthReporter<R> {
             self.store.log().as_deref(),
             warnings,
         )
+    }
+
+    /// Explains why this node rejects writes, if it is fenced or draining.
+    fn write_rejection_message(&self) -> Option<String> {
+        let replica = self.store.replica();
+        let id = self.context.identity.node;
+        replica.fence_message().or_else(|| {
+            replica.is_draining().then(|| {
+                format!(
+                    "node {id} is rejecting new writes while it replicates its remaining writes \
+                     to the other members. To decommission the node, shut it down and remove it"
+                )
+            })
+        })
     }
 }

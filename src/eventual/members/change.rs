@@ -280,20 +280,7 @@ impl<R: Runtime> MembershipService<R> {
                     "node {node_id} is not a member yet; add it with `sixbells members add`"
                 )));
             }
-            // Wait briefly before stopping: a peer may know a membership that supersedes this one.
-            if self.split_brain.start_or_read_exclusion_timer() < GRACE_PERIOD {
-                return Err(Error::Unavailable(format!(
-                    "node {node_id} is checking with its peers whether it was removed"
-                )));
-            }
-            let unreplicated_writes_note = self.prober.record_exclusion(&next).await;
-            let reason = format!(
-                "node {node_id} was removed. To rejoin, add node {node_id} again and start it on \
-                 an empty directory. Before you delete the old directory, note that \
-                 {unreplicated_writes_note}"
-            );
-            self.context.halt(ErrorCode::Removed.with_message(&reason));
-            return Err(Error::Stopped(reason));
+            return Err(self.stop_as_removed(&next).await);
         }
 
         let (version_vector, drained) = self.store.with_replica(|replica| {
@@ -328,6 +315,32 @@ impl<R: Runtime> MembershipService<R> {
             );
         }
 
+        self.activate_membership(next)
+    }
+
+    /// Stops this node, which `next` omits, once the grace period has passed. Returns the error for
+    /// the membership change.
+    async fn stop_as_removed(&self, next: &EventualMembership) -> Error {
+        let node_id = self.context.identity.node;
+        // Wait briefly before stopping: a peer may know a membership that supersedes this one.
+        if self.split_brain.start_or_read_exclusion_timer() < GRACE_PERIOD {
+            return Error::Unavailable(format!(
+                "node {node_id} is checking with its peers whether it was removed"
+            ));
+        }
+
+        let unreplicated_writes_note = self.prober.record_exclusion(next).await;
+        let reason = format!(
+            "node {node_id} was removed. To rejoin, add node {node_id} again and start it on \
+             an empty directory. Before you delete the old directory, note that \
+             {unreplicated_writes_note}"
+        );
+        self.context.halt(ErrorCode::Removed.with_message(&reason));
+        Error::Stopped(reason)
+    }
+
+    /// Switches the replica and the replication tasks to a membership that is already durable.
+    fn activate_membership(&self, next: EventualMembership) -> Result<(), Error> {
         self.context.schemas.retain_members(|node| next.nodes.contains_key(&node));
         self.store.with_replica(|replica| {
             replica.set_members(&next.ids());

@@ -222,22 +222,8 @@ impl<R: Runtime> HandshakeService<R> {
         // shows which of its writes were replicated.
         self.store.with_replica(|replica| Ok(replica.on_handshake(node, info)))??;
 
-        // Ignore a report that our disk is retired if the peer's membership is outdated, or comes
-        // from a forced recovery (a removal without a vote) that may still be overruled.
-        let local_members = self.context.membership().members.clone();
-        let peer_may_be_outranked = local_members.supersedes(&response.members)
-            || response.members.has_force_removed(self.context.identity.node, &local_members);
-        if response.is_caller_retired && !peer_may_be_outranked {
-            let reason = format!(
-                "this data directory is obsolete, because node {} was removed, or because a newer \
-                 data directory has replaced this one. To rejoin, restart the node on an empty \
-                 directory. If `sixbells members` does not list the node, also run `sixbells \
-                 members add`. Before you delete the old directory, note that {}",
-                self.context.identity.node,
-                self.prober.record_exclusion(&response.members).await
-            );
-            self.context.halt(ErrorCode::Removed.with_message(&reason));
-            return Err(Error::Stopped(reason));
+        if response.is_caller_retired {
+            self.on_reported_retired(&response.members).await?;
         }
 
         self.membership.adopt_membership(response.members).await?;
@@ -248,13 +234,9 @@ impl<R: Runtime> HandshakeService<R> {
 
         // A new node adopts the initial application version of a peer that has data. Between two
         // empty nodes, the lower version wins.
-        let takes_precedence = |initial_app_version: &u32| {
-            peer_has_data
-                || log
-                    .initial_app_version()
-                    .is_none_or(|local_version| *initial_app_version < local_version)
-        };
-        if let Some(initial_app_version) = response.initial_app_version.filter(takes_precedence)
+        if let Some(initial_app_version) = response.initial_app_version
+            && (peer_has_data
+                || log.initial_app_version().is_none_or(|local| initial_app_version < local))
             && log.initial_app_version() != Some(initial_app_version)
             && self.store.with_replica(|replica| Ok(replica.is_new()))?
         {
@@ -277,6 +259,28 @@ impl<R: Runtime> HandshakeService<R> {
             replica.observe_timestamp(response.caller_closed_timestamp);
             Ok(())
         })
+    }
+
+    /// Stops this node because a peer reports that its disk is retired. Ignores the report if the
+    /// peer's membership is outdated, or comes from a forced recovery that may still be overruled.
+    async fn on_reported_retired(&self, peer_members: &EventualMembership) -> Result<(), Error> {
+        let local_members = self.context.membership().members.clone();
+        if local_members.supersedes(peer_members)
+            || peer_members.has_force_removed(self.context.identity.node, &local_members)
+        {
+            return Ok(());
+        }
+
+        let reason = format!(
+            "this data directory is obsolete, because node {} was removed, or because a newer \
+             data directory has replaced this one. To rejoin, restart the node on an empty \
+             directory. If `sixbells members` does not list the node, also run `sixbells \
+             members add`. Before you delete the old directory, note that {}",
+            self.context.identity.node,
+            self.prober.record_exclusion(peer_members).await
+        );
+        self.context.halt(ErrorCode::Removed.with_message(&reason));
+        Err(Error::Stopped(reason))
     }
 
     /// Fetches a peer's application schema, which is valid until the peer restarts.

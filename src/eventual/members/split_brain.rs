@@ -149,16 +149,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
             return Ok(incoming);
         }
 
-        // The recovery time comes from the other side's clock, which may be wrong, so measure its
-        // age with that clock too.
-        let handshakes = peers(&incoming).map(async |(_, peer)| {
-            self.prober.send_handshake(&peer, HANDSHAKE_TIMEOUT).await.ok().flatten()
-        });
-        let rival_wall_ms =
-            join_all(handshakes).await.into_iter().flatten().map(|it| it.wall_ms).max();
-        let rival_wall_ms = rival_wall_ms.unwrap_or_else(|| {
-            self.store.replica().corrected_wall_ms(self.context.wall_clock.now_ms())
-        });
+        let rival_wall_ms = self.rival_wall_ms(&incoming).await;
         let Some(recovery_age_ms) = incoming.recovery_ages_ms(&members, rival_wall_ms).max() else {
             return Ok(incoming);
         };
@@ -211,6 +202,19 @@ impl<R: Runtime> SplitBrainResolver<R> {
             }
             ContestOutcome::Loses => Ok(incoming),
         }
+    }
+
+    /// Reads the clock of the force-recovered side, or ours if that side does not respond. The
+    /// recovery time comes from that clock, which may be wrong, so its age is measured with it too.
+    async fn rival_wall_ms(&self, incoming: &EventualMembership) -> u64 {
+        let handshakes = peers(incoming).map(async |(_, peer)| {
+            self.prober.send_handshake(&peer, HANDSHAKE_TIMEOUT).await.ok().flatten()
+        });
+        let rival_wall_ms =
+            join_all(handshakes).await.into_iter().flatten().map(|it| it.wall_ms).max();
+        rival_wall_ms.unwrap_or_else(|| {
+            self.store.replica().corrected_wall_ms(self.context.wall_clock.now_ms())
+        })
     }
 
     /// Sends this node's log to the winning side, asks to be removed, and stops.

@@ -33,7 +33,7 @@ use crate::{
         sync::state_hash::StateHashLogger,
     },
     runtime::{Instant, Runtime, low_priority, yield_now},
-    storage::{ReadPacing, SnapshotStore},
+    storage::{ReadPacing, SnapshotFile, SnapshotStore},
     transfer::{
         snapshot_receiver::SnapshotReceiver,
         snapshot_sender::{SnapshotReply, SnapshotSendError, SnapshotSenderInfo, SnapshotTransfer},
@@ -269,7 +269,13 @@ impl<R: Runtime> SnapshotService<R> {
             Ok(file) => file,
         };
 
-        let Some(snapshots) = self.store.snapshots() else { return Ok(SnapshotReply::Done(())) };
+        self.install_snapshot(from, file).await?;
+        Ok(SnapshotReply::Done(()))
+    }
+
+    /// Loads a snapshot from node `from`, and installs it unless the replica has no use for it.
+    async fn install_snapshot(&self, from: u64, file: SnapshotFile) -> Result<(), Error> {
+        let Some(snapshots) = self.store.snapshots() else { return Ok(()) };
         let applier = self.store.with_replica(|replica| Ok(replica.empty_applier()))?;
         let file_to_load = file.clone();
         let loaded = R::blocking(move || load(&file_to_load, ReadPacing::Cooperative, applier))
@@ -306,7 +312,7 @@ impl<R: Runtime> SnapshotService<R> {
             self.store.with_replica(|replica| replica.install_snapshot(state, final_prefix))?;
             self.context.finalized.notify_waiters();
         }
-        Ok(SnapshotReply::Done(()))
+        Ok(())
     }
 
     /// Durably marks the responses that a snapshot covers as unknown. This must precede the

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::peer_errors::GRACE_PERIOD;
 use crate::{
+    error::Error,
     eventual::{
         context::EventualContext,
         health::monitor::EventualHealth,
@@ -41,47 +42,7 @@ impl<R: Runtime> ClockDriver<R> {
     /// handles wall-clock steps and advances the closed timestamp.
     pub(in crate::eventual) async fn clock_loop(self: Arc<Self>) {
         let mut was_far_ahead = false;
-        // Updates the clock, and returns a new ceiling if one must be persisted.
-        let mut tick = || {
-            self.store.with_replica(|replica| {
-                if let Some(step_ms) =
-                    replica.accept_clock_step(self.context.wall_clock.pending_step())
-                {
-                    replica.on_clock_step(self.context.wall_clock.now_ms(), step_ms);
-                    self.context.wall_clock.apply_step(step_ms);
-                    replica.correct_implausible_clock(self.context.wall_clock.now_ms());
-                }
-
-                let now_ms = self.context.wall_clock.now_ms();
-                self.proposer.update_hlc_offset(replica, now_ms)?;
-
-                // How far the latest timestamp is ahead of physical time.
-                let lead = replica
-                    .last_timestamp()
-                    .wall_ms()
-                    .saturating_sub(replica.hlc_physical_ms(now_ms));
-                let lead = Duration::from_millis(lead);
-                // Allow some slack, because after each crash the HLC resumes from its ceiling, up
-                // to a second further ahead.
-                let is_far_ahead = lead > self.context.config.clock_ahead_max + 3 * GRACE_PERIOD;
-                if is_far_ahead && !was_far_ahead {
-                    tracing::warn!(
-                        node = self.context.identity.node,
-                        ?lead,
-                        "an operation has a timestamp far in the future because a member's clock \
-                         was wrong. Until this node has compared its clock with those of a \
-                         majority of the members, it orders new operations by their arrival rather \
-                         than by wall-clock time"
-                    );
-                }
-                was_far_ahead = is_far_ahead;
-
-                replica.close_timestamp(now_ms);
-                Ok(replica.next_ceiling(now_ms, CEILING_AHEAD_MS))
-            })
-        };
-
-        while let Ok(next_ceiling) = tick() {
+        while let Ok(next_ceiling) = self.tick(&mut was_far_ahead) {
             self.context.finality_wakeup.notify_one();
             if let Some(ceiling) = next_ceiling {
                 if let Err(error) = self.save_ceiling(ceiling).await {
@@ -91,6 +52,43 @@ impl<R: Runtime> ClockDriver<R> {
             }
             R::sleep(self.context.config.heartbeat).await;
         }
+    }
+
+    /// Updates the clock, and returns a new ceiling if one must be persisted.
+    fn tick(&self, was_far_ahead: &mut bool) -> Result<Option<HlcTimestamp>, Error> {
+        self.store.with_replica(|replica| {
+            if let Some(step_ms) = replica.accept_clock_step(self.context.wall_clock.pending_step())
+            {
+                replica.on_clock_step(self.context.wall_clock.now_ms(), step_ms);
+                self.context.wall_clock.apply_step(step_ms);
+                replica.correct_implausible_clock(self.context.wall_clock.now_ms());
+            }
+
+            let now_ms = self.context.wall_clock.now_ms();
+            self.proposer.update_hlc_offset(replica, now_ms)?;
+
+            // How far the latest timestamp is ahead of physical time.
+            let lead =
+                replica.last_timestamp().wall_ms().saturating_sub(replica.hlc_physical_ms(now_ms));
+            let lead = Duration::from_millis(lead);
+            // Allow some slack, because after each crash the HLC resumes from its ceiling, up
+            // to a second further ahead.
+            let is_far_ahead = lead > self.context.config.clock_ahead_max + 3 * GRACE_PERIOD;
+            if is_far_ahead && !*was_far_ahead {
+                tracing::warn!(
+                    node = self.context.identity.node,
+                    ?lead,
+                    "an operation has a timestamp far in the future because a member's clock \
+                     was wrong. Until this node has compared its clock with those of a \
+                     majority of the members, it orders new operations by their arrival rather \
+                     than by wall-clock time"
+                );
+            }
+            *was_far_ahead = is_far_ahead;
+
+            replica.close_timestamp(now_ms);
+            Ok(replica.next_ceiling(now_ms, CEILING_AHEAD_MS))
+        })
     }
 
     /// Persists a new ceiling, then lets writes use it.

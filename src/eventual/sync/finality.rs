@@ -12,6 +12,7 @@ use crate::{
     error::Error,
     eventual::{
         context::EventualContext,
+        log::{FinalityRecord, revocation_outbox::RevocationBatch},
         store::{ReplicaStore, log_write_error},
     },
     runtime::Runtime,
@@ -36,26 +37,8 @@ impl<R: Runtime> Finalizer<R> {
 
     /// Advances finality until the node stops.
     pub(in crate::eventual) async fn finality_loop(self: Arc<Self>) {
-        // Returns the next frontier, if any, and the revocations that it causes.
-        let prepare_next = || {
-            self.store.with_replica(|replica| {
-                let next = replica.next_finality();
-                if next.is_some() {
-                    // If clones of the state share mutable data, a rollback yields wrong responses,
-                    // which must not become final.
-                    let current = &replica.tentative().current().applier;
-                    current.clone_check().check_if_small(current.machine());
-                    self.store.rebuild_if_needed(replica)?;
-                    if replica.needs_rebuild() {
-                        return Ok(None);
-                    }
-                }
-                Ok(next.map(|next| (replica.revocations_up_to(next.final_up_to), next)))
-            })
-        };
-
         let mut was_synced = false;
-        while let Ok(next) = prepare_next() {
+        while let Ok(next) = self.prepare_next() {
             if self.divergence.stop_if_diverged().await.is_err() {
                 return;
             }
@@ -94,6 +77,24 @@ impl<R: Runtime> Finalizer<R> {
             // Limit the rate, because each record costs an fsync that delays the next write.
             R::sleep(self.context.config.heartbeat).await;
         }
+    }
+
+    /// Returns the next frontier, if any, and the revocations that it causes.
+    fn prepare_next(&self) -> Result<Option<(RevocationBatch, FinalityRecord)>, Error> {
+        self.store.with_replica(|replica| {
+            let next = replica.next_finality();
+            if next.is_some() {
+                // If clones of the state share mutable data, a rollback yields wrong responses,
+                // which must not become final.
+                let current = &replica.tentative().current().applier;
+                current.clone_check().check_if_small(current.machine());
+                self.store.rebuild_if_needed(replica)?;
+                if replica.needs_rebuild() {
+                    return Ok(None);
+                }
+            }
+            Ok(next.map(|next| (replica.revocations_up_to(next.final_up_to), next)))
+        })
     }
 
     /// Delivers the logged notices after their fsync, and wakes everything that waits for finality.

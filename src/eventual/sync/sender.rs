@@ -148,17 +148,7 @@ impl<R: Runtime> SyncSender<R> {
             // Allow another such retry only after a full exchange has succeeded.
             retried_mismatch &= !(is_connected && result.is_ok());
 
-            // After startup, writes wait until this node has tried to contact every peer once.
-            let completed_first_attempts = self.store.with_replica(|replica| {
-                let before = replica.peer_awaiting_first_attempt();
-                replica.record_reachability(node, result.is_ok());
-                Ok(before.is_some() && replica.peer_awaiting_first_attempt().is_none())
-            });
-            if completed_first_attempts == Ok(true) {
-                self.handshakes.detect_disk_rollback();
-                self.context.writes_unblocked.notify_waiters();
-            }
-            self.context.peer_exchanged.notify_waiters();
+            self.record_exchange(node, &result);
 
             match result {
                 Ok(has_more) => {
@@ -191,6 +181,21 @@ impl<R: Runtime> SyncSender<R> {
                 }
             }
         }
+    }
+
+    /// Records whether a peer was reached, and wakes the tasks that wait for an exchange.
+    fn record_exchange<T>(&self, node: u64, result: &Result<T, Error>) {
+        // After startup, writes wait until this node has tried to contact every peer once.
+        let completed_first_attempts = self.store.with_replica(|replica| {
+            let before = replica.peer_awaiting_first_attempt();
+            replica.record_reachability(node, result.is_ok());
+            Ok(before.is_some() && replica.peer_awaiting_first_attempt().is_none())
+        });
+        if completed_first_attempts == Ok(true) {
+            self.handshakes.detect_disk_rollback();
+            self.context.writes_unblocked.notify_waiters();
+        }
+        self.context.peer_exchanged.notify_waiters();
     }
 
     /// Runs one exchange with a peer. If `is_connected` is false, it starts with a handshake and
@@ -274,16 +279,7 @@ impl<R: Runtime> SyncSender<R> {
             replica.record_clock_sample(node, digest.wall_ms, sent_ms, received_ms);
             replica.on_response_digest(digest)?;
 
-            // The peer counts this node as a member, so clear any record that an earlier run was
-            // removed. An `Excluded` entry with an empty vector does that.
-            if replica.clear_exclusion()
-                && let Some(log) = self.store.log()
-            {
-                log.save_metadata(
-                    OperationLogEntry::Excluded { replicated: VersionVector::new() },
-                    ignore_flush_result(),
-                );
-            }
+            self.clear_exclusion(replica);
 
             if is_draining {
                 replica.record_leave_ack(node, is_relayed);
@@ -294,6 +290,19 @@ impl<R: Runtime> SyncSender<R> {
 
         self.context.finality_wakeup.notify_one();
         has_more
+    }
+
+    /// Clears any record that an earlier run was removed, once a peer counts this node as a member.
+    fn clear_exclusion(&self, replica: &mut Replica) {
+        if replica.clear_exclusion()
+            && let Some(log) = self.store.log()
+        {
+            // An empty vector cancels the earlier entry.
+            log.save_metadata(
+                OperationLogEntry::Excluded { replicated: VersionVector::new() },
+                ignore_flush_result(),
+            );
+        }
     }
 
     /// Builds a sync request with the extensions that the peer understands.

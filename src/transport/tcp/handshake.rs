@@ -270,15 +270,29 @@ async fn admit_hello(
         ))
     })?;
 
+    authorize(hello.from, lane, identity, peer_identity)?;
+
+    let admitted = service.admit_explained(caller).await;
+    admitted.map_err(|reason| reason.with_prefix(format!("node {} ", identity.node_id)))?;
+    Ok((hello.from, lane))
+}
+
+/// Authorizes the caller as the node that it claims to be, or as a client if `from` is `None`.
+fn authorize(
+    from: Option<u64>,
+    lane: Lane,
+    identity: &EndpointId,
+    peer_identity: &PeerIdentity,
+) -> Result<(), CodedError> {
     if let Some(name) = &peer_identity.denied_name {
-        let role = if hello.from.is_some() { "member" } else { "client" };
+        let role = if from.is_some() { "member" } else { "client" };
         return Err(ErrorCode::ShutOut.with_message(format!(
             "a name in the certificate is on the deny list, so the {role} {name} \
              {ACCESS_DENIED}"
         )));
     }
-    // Authorize the caller as the node that it claims to be, or as a client (`None`).
-    match hello.from {
+
+    match from {
         Some(node) if !peer_identity.may_act_as(Some(&identity.cluster_name), node) => {
             return Err(ErrorCode::CertificateName.with_message(format!(
                 "node {node} failed to prove its identity. Either node {node} is configured with \
@@ -307,10 +321,7 @@ async fn admit_hello(
         }
         _ => {}
     }
-
-    let admitted = service.admit_explained(caller).await;
-    admitted.map_err(|reason| reason.with_prefix(format!("node {} ", identity.node_id)))?;
-    Ok((hello.from, lane))
+    Ok(())
 }
 
 /// Sends a rejection on a best-effort basis.
