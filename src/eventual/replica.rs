@@ -107,6 +107,14 @@ pub(crate) enum ReplicaError {
     SharedState,
 }
 
+/// How far an operation has progressed on a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OperationStatus {
+    Missing,
+    Tentative,
+    Final,
+}
+
 /// Where the operations to insert come from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OperationSource {
@@ -471,7 +479,7 @@ impl Replica {
     /// Processes a digest without counting its operations as stored by the member.
     fn on_unverified_digest(&mut self, digest: SyncDigest) -> Result<(), ReplicaError> {
         if let Some(state_hash) = digest.state_hash {
-            self.peer_hashes.record((digest.node_id, digest.author()), state_hash);
+            self.peer_hashes.record(digest.node_id, digest.author(), state_hash);
         }
         // Only a node that has never joined the cluster has no ceiling.
         let is_joining = self.clock.ceiling() == HlcTimestamp(0);
@@ -608,15 +616,19 @@ impl Replica {
         self.author
     }
 
-    /// Returns whether an operation is final, or `None` if this replica does not have it.
-    pub(crate) fn is_final(
+    pub(crate) fn operation_status(
         &self,
         author: ReplicaId,
         sequence: u64,
         timestamp: HlcTimestamp,
-    ) -> Option<bool> {
-        contains_op(&self.version_vector, author, sequence)
-            .then(|| self.tentative.is_final(timestamp, author))
+    ) -> OperationStatus {
+        if !contains_op(&self.version_vector, author, sequence) {
+            OperationStatus::Missing
+        } else if self.tentative.is_final(timestamp, author) {
+            OperationStatus::Final
+        } else {
+            OperationStatus::Tentative
+        }
     }
 
     /// Returns the version vector of all operations here, durable or not.

@@ -51,9 +51,14 @@ impl<R: Runtime> EventualHealth<R> {
         }
     }
 
-    /// Records the start (`true`) or end (`false`) of a durable log write.
-    pub(in crate::eventual) fn set_fsync_pending(&self, pending: bool) {
-        *self.fsync_started.lock() = pending.then(R::Instant::now);
+    /// Records the start of a durable log write.
+    pub(in crate::eventual) fn on_fsync_started(&self) {
+        *self.fsync_started.lock() = Some(R::Instant::now());
+    }
+
+    /// Records the end of a durable log write.
+    pub(in crate::eventual) fn on_fsync_finished(&self) {
+        *self.fsync_started.lock() = None;
     }
 
     /// Returns how long the pending log write has taken so far, or zero if there is none.

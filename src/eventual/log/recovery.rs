@@ -58,7 +58,8 @@ pub(super) fn recover(
             replay_entry(
                 entry,
                 ReplicaId { node, incarnation: record.id.term },
-                (&mut state, &mut recovered),
+                &mut state,
+                &mut recovered,
             );
         }
     }
@@ -78,7 +79,8 @@ pub(super) fn recover(
 fn replay_entry(
     entry: OperationLogEntry,
     author: ReplicaId,
-    (state, recovered): (&mut OperationLogState, &mut RecoveredLog),
+    state: &mut OperationLogState,
+    recovered: &mut RecoveredLog,
 ) {
     let mut add_responses =
         |first_sequence: u64, responses: &mut dyn Iterator<Item = LoggedResponse>| {

@@ -120,7 +120,7 @@ impl OperationLog {
         on_durable: FlushCallback,
     ) {
         self.update_outbox_state(|state| {
-            state.outbox.on_membership_change((previous_ids, &next.ids()), version_vector);
+            state.outbox.on_membership_change(previous_ids, &next.ids(), version_vector);
         });
         for removed in previous_ids
             .difference(&next.ids())

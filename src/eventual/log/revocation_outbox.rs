@@ -197,7 +197,8 @@ impl RevocationOutbox {
     /// `version_vector` is this node's version vector.
     pub(super) fn on_membership_change(
         &mut self,
-        (before, after): (&BTreeSet<u64>, &BTreeSet<u64>),
+        before: &BTreeSet<u64>,
+        after: &BTreeSet<u64>,
         version_vector: &VersionVector,
     ) {
         let OutboxState { adopted_nodes: nodes, adopted_authors: authors, claimed_up_to, .. } =

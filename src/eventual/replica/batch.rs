@@ -72,19 +72,22 @@ impl OverdueTimer {
     }
 
     /// Records a response to a request that was sent at the uptime `sent_ms`, when `durable_count`
-    /// operations were durable. With `is_urgent`, all of those are overdue at once.
-    pub(in crate::eventual) fn on_response(
-        &mut self,
-        sent_ms: i64,
-        durable_count: u64,
-        is_urgent: bool,
-    ) {
+    /// operations were durable.
+    pub(in crate::eventual) fn on_response(&mut self, sent_ms: i64, durable_count: u64) {
         self.suspended_until_ms.take_if(|until_ms| *until_ms <= sent_ms);
         let (marked_ms, marked_count) = self.mark;
-        if is_urgent || sent_ms - marked_ms >= self.delay_ms {
-            self.overdue_count = if is_urgent { durable_count } else { marked_count };
+        if sent_ms - marked_ms >= self.delay_ms {
+            self.overdue_count = marked_count;
             self.mark = (sent_ms, durable_count);
         }
+    }
+
+    /// Records the first response after an outage, which makes every operation that was durable at
+    /// `sent_ms` overdue at once.
+    pub(in crate::eventual) fn on_reconnect(&mut self, sent_ms: i64, durable_count: u64) {
+        self.suspended_until_ms.take_if(|until_ms| *until_ms <= sent_ms);
+        self.overdue_count = durable_count;
+        self.mark = (sent_ms, durable_count);
     }
 }
 

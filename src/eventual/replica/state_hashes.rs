@@ -48,7 +48,8 @@ impl PeerStateHashes {
     /// Records a peer's hash, unless it comes from an older build or an ignored incarnation.
     pub(in crate::eventual) fn record(
         &mut self,
-        (node, author): (u64, ReplicaId),
+        node: u64,
+        author: ReplicaId,
         (count, hash): (u64, u64),
     ) {
         let flags = HASH_FORMAT_FLAG | UNORDERED_SETS_FLAG;
@@ -123,7 +124,7 @@ mod tests {
         let mut hashes = PeerStateHashes::default();
         let report = |hashes: &mut PeerStateHashes, node, hash| {
             let hash = StateHash { value: hash, has_sets: node == 3, fields: Vec::new() };
-            hashes.record((node, ReplicaId { node, incarnation: 1 }), tag_state_hash(100, &hash));
+            hashes.record(node, ReplicaId { node, incarnation: 1 }, tag_state_hash(100, &hash));
         };
         report(&mut hashes, 3, 8);
         assert_eq!(

@@ -10,7 +10,8 @@ use crate::{
     error::Error,
     error_code::ErrorCode,
     eventual::{
-        context::EventualContext, log::revocation_feed::RevocationNotice, store::ReplicaStore,
+        context::EventualContext, log::revocation_feed::RevocationNotice, replica::OperationStatus,
+        store::ReplicaStore,
     },
     runtime::Runtime,
     transport::{
@@ -88,12 +89,16 @@ impl<R: Runtime> ReceiptService<R> {
         let refused = |reason: &str| {
             Err(Error::refused(ErrorCode::NoLongerKept, format!("node {node} {reason}")))
         };
-        let (is_final, is_synced) = self.store.with_replica(|replica| {
-            Ok((replica.is_final(id.author, id.sequence, id.stamp), replica.is_synced_with_all()))
+        let (status, is_synced) = self.store.with_replica(|replica| {
+            Ok((
+                replica.operation_status(id.author, id.sequence, id.stamp),
+                replica.is_synced_with_all(),
+            ))
         })?;
-        // `None` means that this node does not have the write.
-        match is_final {
-            _ if is_local && (is_final.is_none() || !log.has_all_responses_of(id.author)) => {
+        match status {
+            _ if is_local
+                && (status == OperationStatus::Missing || !log.has_all_responses_of(id.author)) =>
+            {
                 return refused(
                     "does not know what it answered, because the data directory that recorded its \
                      response to this write was lost. Check the receipt on the member that has the \
@@ -101,17 +106,17 @@ impl<R: Runtime> ReceiptService<R> {
                 );
             }
             // The issuer may be a new member that this node does not know yet.
-            None if !is_removed => return wrong_node(),
+            OperationStatus::Missing if !is_removed => return wrong_node(),
             // The issuer was removed and no peer has the write, so the write is lost.
-            None if is_synced => {
+            OperationStatus::Missing if is_synced => {
                 return refused(&format!(
                     "does not have this write, so the receipt cannot be checked. Node {issuer} \
                      accepted the write, but was removed before the write was replicated"
                 ));
             }
             // The write may still arrive, or is still tentative.
-            None | Some(false) => return Ok(None),
-            Some(true) => {}
+            OperationStatus::Missing | OperationStatus::Tentative => return Ok(None),
+            OperationStatus::Final => {}
         }
 
         // The write is final. Its response is confirmed unless a revocation is on record, or the

@@ -94,10 +94,10 @@ impl<R: Runtime> ClockDriver<R> {
     /// Persists a new ceiling, then lets writes use it.
     async fn save_ceiling(&self, ceiling: HlcTimestamp) -> std::io::Result<()> {
         // This runs twice a second, so it detects a hung disk even when there are no writes.
-        self.health.set_fsync_pending(true);
+        self.health.on_fsync_started();
         let saved =
             self.store.persist(|log, on_durable| log.save_ceiling(ceiling, on_durable)).await;
-        self.health.set_fsync_pending(false);
+        self.health.on_fsync_finished();
         saved?;
         self.store.replica().raise_ceiling(ceiling);
         self.context.writes_unblocked.notify_waiters();

@@ -31,6 +31,12 @@ use crate::{
 /// Timeout for fetching a peer's schema.
 const SCHEMA_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How a peer's software compares with ours, as far as it affects state hashes.
+enum PeerVersion {
+    Same,
+    Different,
+}
+
 /// Compares this node's state hash with those of its peers.
 pub(in crate::eventual) struct DivergenceDetector<R: Runtime> {
     context: Arc<EventualContext<R>>,
@@ -84,13 +90,15 @@ impl<R: Runtime> DivergenceDetector<R> {
         let peer_hashes = self.store.replica().peer_state_hashes(count);
 
         for node in &disagreeing {
-            let is_comparable = match self.peer_runs_same_app(*node).await {
-                Some(true) if local.has_sets => self.peer_ignores_set_order(*node, count).await,
-                is_same_app => is_same_app,
+            let comparison = match self.compare_app(*node).await {
+                Some(PeerVersion::Same) if local.has_sets => {
+                    self.compare_set_hashing(*node, count).await
+                }
+                comparison => comparison,
             };
-            match is_comparable {
-                Some(true) => {}
-                Some(false) => {
+            match comparison {
+                Some(PeerVersion::Same) => {}
+                Some(PeerVersion::Different) => {
                     tracing::info!(
                         node,
                         count,
@@ -127,22 +135,22 @@ impl<R: Runtime> DivergenceDetector<R> {
 
     /// Returns whether a peer's build hashes sets as this one does, or `None` if the peer does not
     /// respond.
-    async fn peer_ignores_set_order(&self, node: u64, count: u64) -> Option<bool> {
+    async fn compare_set_hashing(&self, node: u64, count: u64) -> Option<PeerVersion> {
         let addr = self.context.membership().members.nodes.get(&node)?.clone();
         match fetch_state_hash(&self.context.transport, node, &addr, count).await {
-            Ok(_) => Some(true),
-            Err(Error::Refused(_)) => Some(false),
+            Ok(_) => Some(PeerVersion::Same),
+            Err(Error::Refused(_)) => Some(PeerVersion::Different),
             Err(_) => None,
         }
     }
 
     /// Returns whether a peer has our application version and state schema, or `None` if it does
     /// not respond.
-    async fn peer_runs_same_app(&self, node: u64) -> Option<bool> {
+    async fn compare_app(&self, node: u64) -> Option<PeerVersion> {
         if self.store.with_replica(|replica| Ok(replica.app_version_of(node))).ok()?
             != Some(self.context.machine.app_version)
         {
-            return Some(false);
+            return Some(PeerVersion::Different);
         }
 
         let addr = self.context.membership().members.nodes.get(&node)?.clone();
@@ -158,15 +166,16 @@ impl<R: Runtime> DivergenceDetector<R> {
         if rpc::read_reply::<Vec<u8>>(&fetch(StatusRequest::Schemas).await?)
             .is_ok_and(|schema| self.context.schemas.state_schema_differs(&schema))
         {
-            return Some(false);
+            return Some(PeerVersion::Different);
         }
 
         let reply = fetch(StatusRequest::SchemaSummary).await?;
         match rpc::read_reply::<SchemaSummary>(&reply) {
-            Ok(theirs) => {
-                Some(first_conflict(&self.schema_summary().await.ok()?, &theirs).is_none())
-            }
-            Err(Error::Refused(_)) => Some(false),
+            Ok(theirs) => match first_conflict(&self.schema_summary().await.ok()?, &theirs) {
+                None => Some(PeerVersion::Same),
+                Some(_) => Some(PeerVersion::Different),
+            },
+            Err(Error::Refused(_)) => Some(PeerVersion::Different),
             Err(_) => None,
         }
     }

@@ -266,8 +266,11 @@ impl<R: Runtime> SyncSender<R> {
         if is_incomplete {
             timer.suspend_omission(received_uptime_ms);
         }
-        // After an outage, send everything that the peer is missing.
-        timer.on_response(sent_uptime_ms, durable_count, !is_connected);
+        if is_connected {
+            timer.on_response(sent_uptime_ms, durable_count);
+        } else {
+            timer.on_reconnect(sent_uptime_ms, durable_count);
+        }
 
         let has_more = self.store.with_replica(|replica| {
             if let Err(refused) = replica.check_same_members(&digest) {

@@ -196,8 +196,10 @@ impl FileSystem for OsFiles {
     fn open(&self, file: &Path, mode: OpenMode) -> io::Result<Arc<dyn RandomAccessFile>> {
         let opened = match mode {
             OpenMode::Whole => File::open(file),
-            OpenMode::Existing => open_without_readahead(file, false),
-            OpenMode::Created => open_without_readahead(file, true),
+            OpenMode::Existing => open_without_readahead(file, &mut OpenOptions::new()),
+            OpenMode::Created => {
+                open_without_readahead(file, OpenOptions::new().create(true).truncate(false))
+            }
             OpenMode::Blocks => open_direct(file),
         };
         Ok(Arc::new(OsFile(opened?)))
@@ -245,9 +247,8 @@ pub(in crate::storage) fn sync_dir(dir: &Path) -> io::Result<()> {
 
 /// Opens a file with read-ahead disabled. Readers request everything they need in one call, and an
 /// fsync would queue behind the read-ahead: 128 KiB on most machines, several MiB on some.
-fn open_without_readahead(path: &Path, create: bool) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    let file = options.read(true).write(true).create(create).truncate(false).open(path)?;
+fn open_without_readahead(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
+    let file = options.read(true).write(true).open(path)?;
     // This is only a hint, so failure is harmless.
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);

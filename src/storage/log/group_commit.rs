@@ -41,11 +41,20 @@ use crate::{
     types::ids::LogId,
 };
 
+/// What a [`StorageEngine::write`] guarantees when it returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::storage) enum Durability {
+    /// A crash may still lose the write.
+    Buffered,
+    /// This write and all earlier ones are durable.
+    Synced,
+}
+
 /// A blocking on-disk log. [`GroupCommit`]'s thread is its only writer; reads run concurrently.
 pub(in crate::storage) trait StorageEngine: Send + Sync + 'static {
-    /// Writes `ops` in order, so that a crash preserves a prefix. If `sync` is set, makes all
-    /// writes so far durable. Returns the number of bytes written.
-    fn write(&self, ops: &[LogOp], sync: bool) -> io::Result<u64>;
+    /// Writes `ops` in order, so that a crash preserves a prefix. Returns the number of bytes
+    /// written.
+    fn write(&self, ops: &[LogOp], durability: Durability) -> io::Result<u64>;
 
     /// Reads consecutive entries from the start of `range`, up to `bytes_max` but at least one. A
     /// concurrent truncation or purge may cause missing entries or an error.
@@ -168,9 +177,7 @@ impl<E: StorageEngine> GroupCommit<E> {
         }
 
         queue.buffer.push(op, callback);
-        let force = false;
-        let wake_writer =
-            queue.buffer.is_group_ready(force) && mem::take(&mut queue.is_writer_idle);
+        let wake_writer = queue.buffer.is_group_ready() && mem::take(&mut queue.is_writer_idle);
         drop(queue);
         if wake_writer {
             self.shared.work_ready.notify_one();
@@ -266,7 +273,9 @@ impl CommitQueue {
             // If the metrics recorder panics, fail the log instead of silently losing this thread.
             let written = catch_engine_panic(|| {
                 if !ops.is_empty() || needs_sync {
-                    record_group_metrics(engine.write(&ops, needs_sync)?, callbacks.len());
+                    let durability =
+                        if needs_sync { Durability::Synced } else { Durability::Buffered };
+                    record_group_metrics(engine.write(&ops, durability)?, callbacks.len());
                 }
                 Ok(())
             });
@@ -282,7 +291,9 @@ impl CommitQueue {
         let mut queue = self.lock();
         loop {
             let closing = queue.is_closing;
-            if let Some(group) = queue.buffer.take_group(closing) {
+            let group =
+                if closing { queue.buffer.take_group() } else { queue.buffer.take_ready_group() };
+            if let Some(group) = group {
                 let blocked_callers = queue.blocked_callers;
                 drop(queue);
                 if blocked_callers > 0 {
@@ -301,8 +312,7 @@ impl CommitQueue {
 
     /// Takes all queued writes, if one of them has a callback and no other group is in flight.
     pub(in crate::storage) fn try_take_group(&self) -> Option<WriteGroup> {
-        let force = false;
-        self.lock().buffer.take_group(force)
+        self.lock().buffer.take_ready_group()
     }
 
     /// Completes a group that was written successfully.

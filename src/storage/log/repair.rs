@@ -19,7 +19,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    ops::Range,
+    ops::{ControlFlow, Range},
     path::{Path, PathBuf},
 };
 
@@ -306,25 +306,23 @@ impl RepairScan {
                 range.markers.extend(purged.map(LogChange::Purge));
             }
 
-            // `None` if this record does not end the search for an anchor. Otherwise, the result of
-            // the search, which is `Some(None)` if there can be no anchor.
-            let search_result = match *record {
+            let anchor_search = match *record {
                 WalRecord::Entry(id) => {
                     range.max_later_term = range.max_later_term.max(id.term);
-                    Some(Some(Anchor::Next(id)))
+                    ControlFlow::Break(Some(Anchor::Next(id)))
                 }
-                WalRecord::Checkpoint(state) => Some(state.last.map(Anchor::Last)),
+                WalRecord::Checkpoint(state) => ControlFlow::Break(state.last.map(Anchor::Last)),
                 // These may move the end of the log, so later entries cannot serve as an anchor.
-                WalRecord::Change(LogChange::TruncateAfter(_)) => Some(None),
+                WalRecord::Change(LogChange::TruncateAfter(_)) => ControlFlow::Break(None),
                 WalRecord::Change(LogChange::Purge(upto))
                     if Some(upto) > range.state_before.last =>
                 {
-                    Some(None)
+                    ControlFlow::Break(None)
                 }
-                WalRecord::Change(_) => None,
+                WalRecord::Change(_) => ControlFlow::Continue(()),
             };
             if self.is_awaiting_anchor
-                && let Some(anchor) = search_result
+                && let ControlFlow::Break(anchor) = anchor_search
             {
                 range.anchor = anchor;
                 self.is_awaiting_anchor = false;

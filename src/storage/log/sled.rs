@@ -32,7 +32,9 @@ use sled::{Batch, Config, Db, IVec};
 use super::{
     Record,
     file_system::sync_dir,
-    group_commit::{OpenedEngine, StorageEngine, catch_engine_panic, record_sync_metrics},
+    group_commit::{
+        Durability, OpenedEngine, StorageEngine, catch_engine_panic, record_sync_metrics,
+    },
     log_dir::LogDir,
     sled_format::{self, SledMeta},
     state::LogOp,
@@ -427,9 +429,9 @@ impl SledEngine {
 }
 
 impl StorageEngine for SledEngine {
-    fn write(&self, ops: &[LogOp], sync: bool) -> io::Result<u64> {
+    fn write(&self, ops: &[LogOp], durability: Durability) -> io::Result<u64> {
         let bytes = self.write_ops(ops)?;
-        if sync {
+        if durability == Durability::Synced {
             self.sync()?;
         }
         Ok(bytes)

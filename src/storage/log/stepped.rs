@@ -11,7 +11,7 @@ use std::{fmt, io, ops::Range, path::Path, sync::Arc};
 
 use super::{
     FlushCallback, LogEngine, LogState, LogStore, Record, Vote,
-    group_commit::{GroupCommit, StorageEngine, catch_engine_panic},
+    group_commit::{Durability, GroupCommit, StorageEngine, catch_engine_panic},
     log_dir::LogDir,
     segments::AllocatorMode,
     wal::{self, Wal},
@@ -59,17 +59,16 @@ impl SteppedLog {
     /// another batch is unfinished.
     pub fn begin(&self) -> Option<Batch> {
         let group = self.0.shared.try_take_group()?;
-        let fsync = false;
-        let written = catch_engine_panic(|| self.0.engine.write(&group.ops, fsync));
+        let written = catch_engine_panic(|| self.0.engine.write(&group.ops, Durability::Buffered));
         Some(Batch { group, result: written.map(drop) })
     }
 
     /// Syncs a batch, and returns whether it is durable.
     pub fn sync(&self, batch: &mut Batch) -> bool {
         if batch.result.is_ok() && batch.group.needs_sync {
-            let fsync = true;
-            // An empty write with the sync flag set performs only the fsync.
-            batch.result = catch_engine_panic(|| self.0.engine.write(&[], fsync)).map(drop);
+            // An empty write performs only the fsync.
+            batch.result =
+                catch_engine_panic(|| self.0.engine.write(&[], Durability::Synced)).map(drop);
         }
         batch.result.is_ok()
     }

@@ -24,7 +24,7 @@ use super::{
     aligned_buf::{AlignedBuf, BLOCK_BYTES},
     file_system::{FileSystem, OpenMode, RandomAccessFile},
     fill_policy::FillPolicy,
-    group_commit::{OpenedEngine, StorageEngine, record_sync_metrics},
+    group_commit::{Durability, OpenedEngine, StorageEngine, record_sync_metrics},
     index::{Segment, SegmentSpan, WalIndex},
     log_dir::LogDir,
     records::{self, LogChange, RecordEncoder, RecordLocation, WalRecord, WalReplay},
@@ -376,11 +376,11 @@ impl Wal {
 }
 
 impl StorageEngine for Wal {
-    fn write(&self, ops: &[LogOp], sync: bool) -> io::Result<u64> {
+    fn write(&self, ops: &[LogOp], durability: Durability) -> io::Result<u64> {
         let writer = &mut *self.writer.lock();
         let before = writer.end_position;
         writer.write(ops, &self.index)?;
-        if sync {
+        if durability == Durability::Synced {
             writer.sync()?;
             self.log_dir.set_watermark(writer.durable_position)?;
             let obsolete = self.index.lock().take_obsolete_segments();

@@ -118,15 +118,19 @@ impl WriteBuffer {
     }
 
     /// Returns whether a group should be written now. That requires that no other group is in
-    /// flight and, unless `force` is set, that some queued write has a callback.
-    pub(in crate::storage) fn is_group_ready(&self, force: bool) -> bool {
-        let wanted = force || self.queue.iter().any(|write| write.callback.is_some());
-        !self.group_in_flight && !self.queue.is_empty() && wanted
+    /// flight, and that some queued write has a callback.
+    pub(in crate::storage) fn is_group_ready(&self) -> bool {
+        !self.group_in_flight && self.queue.iter().any(|write| write.callback.is_some())
     }
 
     /// Drains the queue into a group, if one is ready.
-    pub(in crate::storage) fn take_group(&mut self, force: bool) -> Option<WriteGroup> {
-        if !self.is_group_ready(force) {
+    pub(in crate::storage) fn take_ready_group(&mut self) -> Option<WriteGroup> {
+        if self.is_group_ready() { self.take_group() } else { None }
+    }
+
+    /// Drains the queue into a group, even if no write has a callback.
+    pub(in crate::storage) fn take_group(&mut self) -> Option<WriteGroup> {
+        if self.group_in_flight || self.queue.is_empty() {
             return None;
         }
 

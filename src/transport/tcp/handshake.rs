@@ -100,7 +100,8 @@ pub(super) async fn initiate<R, W>(
     writer: &mut W,
     hello: &Hello,
     local_info: HandshakeInfo,
-    (to, peer_identity): (&Peer, &PeerIdentity),
+    to: &Peer,
+    peer_identity: &PeerIdentity,
     explain: &(dyn Fn(&StreamError) -> CodedError + Sync),
 ) -> Result<u64, CodedError>
 where

@@ -242,9 +242,17 @@ async fn dial(
         lane: target.lane.to_byte(),
     };
     let explain = |error: &StreamError| error.diagnose(target.encryption.as_deref());
-    let (local_info, peer) = (target.handshake_info(), (&target.to, &identity));
-    let cluster_id =
-        handshake::initiate(&mut reader, &mut writer, &hello, local_info, peer, &explain).await?;
+    let local_info = target.handshake_info();
+    let cluster_id = handshake::initiate(
+        &mut reader,
+        &mut writer,
+        &hello,
+        local_info,
+        &target.to,
+        &identity,
+        &explain,
+    )
+    .await?;
     reader.frame_bytes_max = FRAME_BYTES_MAX;
     Ok((reader, writer, revoked, cluster_id))
 }

@@ -53,11 +53,18 @@ struct HandshakePoolState {
     next_id: u64,
 }
 
-/// Occupied slots, as `(has sent data, slot ID) -> (arrival time, eviction signal)`.
+/// Whether a peer has sent data, which earns it a grace period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Activity {
+    Silent,
+    SentData,
+}
+
+/// Occupied slots, as `(activity, slot ID) -> (arrival time, eviction signal)`.
 ///
 /// Slot IDs increase, so silent peers sort first, and each group is in arrival order.
 #[derive(Debug, Default)]
-struct OccupiedSlots(BTreeMap<(bool, u64), (Instant, Arc<Notify>)>);
+struct OccupiedSlots(BTreeMap<(Activity, u64), (Instant, Arc<Notify>)>);
 
 /// A slot in the pool, released on drop.
 #[derive(Debug)]
@@ -85,8 +92,8 @@ impl HandshakeSlot {
     /// Records that the peer has sent data, which entitles it to the grace period.
     pub(super) fn on_first_data(&self) {
         self.pool.lock().update(self.reserved_for, |slots| {
-            if let Some(slot) = slots.0.remove(&(false, self.id)) {
-                slots.0.insert((true, self.id), slot);
+            if let Some(slot) = slots.0.remove(&(Activity::Silent, self.id)) {
+                slots.0.insert((Activity::SentData, self.id), slot);
             }
         });
     }
@@ -95,8 +102,8 @@ impl HandshakeSlot {
 impl Drop for HandshakeSlot {
     fn drop(&mut self) {
         self.pool.lock().update(self.reserved_for, |slots| {
-            for has_sent_data in [false, true] {
-                slots.0.remove(&(has_sent_data, self.id));
+            for activity in [Activity::Silent, Activity::SentData] {
+                slots.0.remove(&(activity, self.id));
             }
         });
         self.pool.slot_released.notify_one();
@@ -137,9 +144,7 @@ impl PendingHandshakes {
             }
             Some(address)
         };
-        // The peer has sent nothing yet, so it has no grace period.
-        let has_sent_data = false;
-        Some(self.insert(&mut state, reserved_for, has_sent_data))
+        Some(self.insert(&mut state, reserved_for, Activity::Silent))
     }
 
     /// Waits for a slot for a plaintext handshake.
@@ -149,9 +154,8 @@ impl PendingHandshakes {
                 let mut state = self.lock();
                 let is_free = state.shared.0.len() < self.capacity;
                 // Every plaintext peer gets the grace period, as if it had sent data.
-                let has_sent_data = true;
                 match if is_free { Ok(()) } else { state.shared.evict_one(PLAINTEXT_GRACE) } {
-                    Ok(()) => return self.insert(&mut state, None, has_sent_data),
+                    Ok(()) => return self.insert(&mut state, None, Activity::SentData),
                     Err(delay) => delay,
                 }
             };
@@ -165,7 +169,7 @@ impl PendingHandshakes {
         self: &Arc<Self>,
         state: &mut HandshakePoolState,
         reserved_for: Option<IpAddr>,
-        has_sent_data: bool,
+        activity: Activity,
     ) -> HandshakeSlot {
         let id = state.next_id;
         let evicted = Arc::new(Notify::new());
@@ -174,7 +178,7 @@ impl PendingHandshakes {
             Some(address) => state.reserved.entry(address).or_default(),
             None => &mut state.shared,
         };
-        slots.0.insert((has_sent_data, id), (Instant::now(), evicted.clone()));
+        slots.0.insert((activity, id), (Instant::now(), evicted.clone()));
         HandshakeSlot { pool: self.clone(), reserved_for, id, evicted }
     }
 
@@ -205,10 +209,13 @@ impl OccupiedSlots {
     /// Evicts one connection, or returns the time until one can be evicted.
     fn evict_one(&mut self, grace: Duration) -> Result<(), Duration> {
         // Prefer a peer whose grace period has ended, because a silent one may have just connected.
-        let oldest_with_data =
-            self.0.range((true, 0)..).next().map(|(key, (since, _))| (*key, since.elapsed()));
+        let oldest_with_data = self
+            .0
+            .range((Activity::SentData, 0)..)
+            .next()
+            .map(|(key, (since, _))| (*key, since.elapsed()));
         let oldest_silent =
-            self.0.keys().next().copied().filter(|(has_sent_data, _)| !has_sent_data);
+            self.0.keys().next().copied().filter(|(activity, _)| *activity == Activity::Silent);
         let victim = match oldest_with_data {
             Some((key, waited)) if waited >= grace => key,
             _ => oldest_silent

@@ -40,8 +40,7 @@ fn record(outbox: &mut RevocationOutbox, revoked: Vec<RevokedResponse>) -> Vec<(
 
 fn change_members(outbox: &mut RevocationOutbox, before: &[u64], after: &[u64]) {
     let [before, after] = [before, after].map(|ids| ids.iter().copied().collect());
-    outbox
-        .on_membership_change((&before, &after), &(1..=4).map(|node| (author(node), 9)).collect());
+    outbox.on_membership_change(&before, &after, &(1..=4).map(|node| (author(node), 9)).collect());
 }
 
 #[test]

@@ -24,24 +24,24 @@ fn operation_waits_for_those_that_its_batch_omits() {
 #[test]
 fn operation_is_overdue_only_after_the_whole_delay() {
     let mut timer = OverdueTimer::new(100);
-    let mut overdue_after = |sent_ms, durable_count, is_urgent| {
-        timer.on_response(sent_ms, durable_count, is_urgent);
+    let mut overdue_after = |event: fn(&mut OverdueTimer, i64, u64), sent_ms, durable_count| {
+        event(&mut timer, sent_ms, durable_count);
         timer.overdue_count()
     };
-    assert_eq!(overdue_after(0, 5, true), 5);
-    assert_eq!(overdue_after(100, 7, false), 5);
-    assert_eq!(overdue_after(199, 8, false), 5);
-    assert_eq!(overdue_after(200, 9, false), 7);
-    assert_eq!(overdue_after(201, 10, true), 10);
+    assert_eq!(overdue_after(OverdueTimer::on_reconnect, 0, 5), 5);
+    assert_eq!(overdue_after(OverdueTimer::on_response, 100, 7), 5);
+    assert_eq!(overdue_after(OverdueTimer::on_response, 199, 8), 5);
+    assert_eq!(overdue_after(OverdueTimer::on_response, 200, 9), 7);
+    assert_eq!(overdue_after(OverdueTimer::on_reconnect, 201, 10), 10);
 }
 
 #[test]
 fn omission_resumes_after_a_suspension() {
     let mut timer = OverdueTimer::new(100);
     timer.suspend_omission(0);
-    timer.on_response(1_599, 5, false);
+    timer.on_response(1_599, 5);
     assert_eq!(timer.overdue_count(), u64::MAX);
-    timer.on_response(1_600, 6, false);
+    timer.on_response(1_600, 6);
     assert_eq!(timer.overdue_count(), 0);
 }
 

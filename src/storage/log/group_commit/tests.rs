@@ -57,9 +57,9 @@ impl MockEngine {
 }
 
 impl StorageEngine for Arc<MockEngine> {
-    fn write(&self, ops: &[LogOp], sync: bool) -> io::Result<u64> {
+    fn write(&self, ops: &[LogOp], durability: Durability) -> io::Result<u64> {
         let bytes = self.put(ops)?;
-        if sync {
+        if durability == Durability::Synced {
             self.sync()?;
         }
         Ok(bytes)

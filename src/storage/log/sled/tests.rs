@@ -44,7 +44,7 @@ fn reopen_after(change: impl FnOnce(&Db)) -> Result<LogState, String> {
 fn open_removes_partial_sled_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let opened = reopen(dir.path()).unwrap();
-    opened.engine.write(&[append(1, 0..5)], true).unwrap();
+    opened.engine.write(&[append(1, 0..5)], Durability::Synced).unwrap();
     drop(opened);
     fs::write(dir.path().join("log/snap.00000000FFFFFFFF.generating"), "").unwrap();
     assert_eq!(reopen(dir.path()).unwrap().state.last, Some(LogId { term: 1, index: 4 }));

@@ -21,7 +21,7 @@ fn record(term: u64, index: u64, bytes: usize) -> Record {
 }
 
 fn append(log: &Wal, records: &[Record]) {
-    log.write(&[LogOp::Append(records.to_vec())], true).unwrap();
+    log.write(&[LogOp::Append(records.to_vec())], Durability::Synced).unwrap();
 }
 
 fn segment_paths(dir: &Path) -> Vec<std::path::PathBuf> {
@@ -38,7 +38,7 @@ fn truncate_and_append_in_one_group() {
     append(&log, &old);
     let new: Vec<Record> = (6..8).map(|index| record(2, index, 128)).collect();
     let group = [LogOp::TruncateAfter(Some(old[5].id)), LogOp::Append(new.clone())];
-    log.write(&group, true).unwrap();
+    log.write(&group, Durability::Synced).unwrap();
     let expected = [&old[..6], &new].concat();
     assert_eq!(log.read(0..99, u64::MAX).unwrap(), expected);
     drop(log);
@@ -72,7 +72,8 @@ fn purging_bounds_segment_count() {
     for index in 0..2000 {
         append(&log, &[record(1, index, 1024)]);
         if index >= 100 && index % 20 == 0 {
-            log.write(&[LogOp::Purge(LogId { term: 1, index: index - 100 })], true).unwrap();
+            log.write(&[LogOp::Purge(LogId { term: 1, index: index - 100 })], Durability::Synced)
+                .unwrap();
             let found = log.read(index - 99..u64::MAX, u64::MAX).unwrap();
             assert!(found.iter().map(|record| record.id.index).eq(index - 99..=index));
         }
@@ -92,7 +93,7 @@ fn segment_is_synced_before_rotation() {
     let dir = tempfile::tempdir().unwrap();
     let log = start(dir.path()).engine;
     let records: Vec<Record> = (0..200).map(|index| record(1, index, 1024)).collect();
-    log.write(&[LogOp::Append(records)], false).unwrap();
+    log.write(&[LogOp::Append(records)], Durability::Buffered).unwrap();
     let mut later = 0;
     for path in &segment_paths(dir.path())[1..] {
         let bytes = std::fs::read(path).unwrap();
