@@ -16,6 +16,18 @@
 /// handshake. It gates both versioned responses and new kinds of log entries.
 pub(crate) const PROTOCOL_VERSION: u16 = 13;
 
+/// The first protocol version that supports eventual mode's version operations.
+pub(crate) const CLUSTER_VERSION_PROTOCOL: u16 = 3;
+
+/// The first protocol version that supports HLC offsets.
+pub(crate) const HLC_OFFSET_PROTOCOL: u16 = 11;
+
+/// The first protocol version that supports `SyncRequestExt`.
+pub(crate) const SYNC_EXT_PROTOCOL: u16 = 11;
+
+/// The first protocol version that relays requests, and that accepts batches with omissions.
+pub(crate) const RELAY_PROTOCOL: u16 = 13;
+
 /// Marks a `request` field that carries versions: "formats!" in ASCII.
 const MAGIC: u64 = 0x666f_726d_6174_7321;
 

@@ -33,6 +33,7 @@ use super::{
     probe::PeerProber,
 };
 use crate::{
+    compat::protocol_version::SYNC_EXT_PROTOCOL,
     encoding::codec,
     error::Error,
     error_code::ErrorCode,
@@ -47,7 +48,7 @@ use crate::{
         store::ReplicaStore,
         sync::{
             peer_errors::GRACE_PERIOD,
-            receiver::{SYNC_EXT_PROTOCOL, SyncRequest, SyncRequestExt},
+            receiver::{SyncRequest, SyncRequestExt},
         },
     },
     runtime::{Instant, Runtime},

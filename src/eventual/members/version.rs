@@ -29,7 +29,7 @@ use crate::{
         proposal::{Proposal, ProposalKind},
         version::ClusterVersion,
     },
-    compat::peer_versions::PeerVersions,
+    compat::{peer_versions::PeerVersions, protocol_version::CLUSTER_VERSION_PROTOCOL},
     encoding::payload::Payload,
     error::Error,
     eventual::{
@@ -42,9 +42,6 @@ use crate::{
     transport::Caller,
     types::ids::random_request_id,
 };
-
-/// The first protocol version that supports version operations.
-const CLUSTER_VERSION_PROTOCOL: u16 = 3;
 
 /// How long a new cluster waits for all members to connect, and how often it checks.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

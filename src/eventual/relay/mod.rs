@@ -35,9 +35,6 @@ use crate::{
     transport::{Kind, Message, Peer},
 };
 
-/// The first protocol version that relays requests, and that accepts batches with omissions.
-pub(super) const RELAY_PROTOCOL: u16 = 13;
-
 /// The header word that marks a [`Kind::Sync`] message as a [`RelayRequest`]: "relayed!" in ASCII.
 /// `Kind` is a public, exhaustive enum, so it cannot get a new variant.
 pub(super) const RELAY_HEADER: u128 = 0x7265_6c61_7965_6421 << 64;

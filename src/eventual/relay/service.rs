@@ -11,9 +11,9 @@ use std::{
 
 use futures_util::{StreamExt, future::join, stream::FuturesUnordered};
 
-use super::{RELAY_PROTOCOL, RelayRequest, RelayResponse, RelayedKind};
+use super::{RelayRequest, RelayResponse, RelayedKind};
 use crate::{
-    compat::protocol_version::{self, Versions},
+    compat::protocol_version::{self, RELAY_PROTOCOL, Versions},
     encoding::codec,
     error::Error,
     eventual::{

@@ -24,6 +24,7 @@
 
 use super::{Replica, peer::PeerReplica};
 use crate::{
+    compat::protocol_version::HLC_OFFSET_PROTOCOL,
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::clock_offset::ClockOffset,
 };
@@ -43,9 +44,6 @@ const SAMPLE_TOLERANCE_MS: i64 = 2_000;
 
 /// The maximum HLC offset, about 2,200 years. More would leave too little timestamp range.
 const HLC_OFFSET_MAX_MS: u64 = 1 << 46;
-
-/// The first protocol version that supports HLC offsets.
-const HLC_OFFSET_PROTOCOL: u16 = 11;
 
 /// Tracks increases of the HLC offset since startup, to back off further proposals.
 #[derive(Clone, Copy, Debug, Default)]

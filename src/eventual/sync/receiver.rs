@@ -19,13 +19,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 
 use crate::{
-    compat::protocol_version::{self, Versions},
+    compat::protocol_version::{self, RELAY_PROTOCOL, Versions},
     encoding::codec,
     error::Error,
     eventual::{
         context::EventualContext,
         log::{Operation, response::LoggedResponse},
-        relay::RELAY_PROTOCOL,
         replica::{
             Replica, batch::Dependency, digest::SyncDigest,
             tentative_log::background_replay::BackgroundReplay,
@@ -38,9 +37,6 @@ use crate::{
     test_hooks::buggify::{BuggifyPoint, buggify},
     transport::{Kind, Message},
 };
-
-/// The first protocol version that supports [`SyncRequestExt`].
-pub(in crate::eventual) const SYNC_EXT_PROTOCOL: u16 = 11;
 
 /// The maximum number of parts in which a request is applied. Each part can force a replay.
 const PARTS_MAX: usize = 4;

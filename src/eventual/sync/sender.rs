@@ -26,16 +26,17 @@ use tokio::sync::Notify;
 
 use super::{
     peer_errors::PeerErrorLog,
-    receiver::{SYNC_EXT_PROTOCOL, SendOnceExt, SyncRequest, SyncRequestExt},
+    receiver::{SendOnceExt, SyncRequest, SyncRequestExt},
 };
 use crate::{
+    compat::protocol_version::{RELAY_PROTOCOL, SYNC_EXT_PROTOCOL},
     error::Error,
     error_code::ErrorCode,
     eventual::{
         context::EventualContext,
         log::OperationLogEntry,
         members::{handshake::HandshakeService, membership::Replicator, probe::PeerProber},
-        relay::{RELAY_PROTOCOL, RelayService},
+        relay::RelayService,
         replica::{
             Replica,
             batch::{Batch, OverdueTimer},
