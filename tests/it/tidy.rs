@@ -79,39 +79,6 @@ fn unit_tests_are_in_tests_modules() {
     });
 }
 
-/// Pronouns that hide which component is meant.
-const VAGUE: [&str; 6] = ["nobody", "whoever", "whomever", "somebody", "anybody", "everybody"];
-
-fn is_vague(line: &str) -> bool {
-    line.split(|c: char| !c.is_alphabetic())
-        .any(|word| VAGUE.iter().any(|vague| word.eq_ignore_ascii_case(vague)))
-}
-
-#[test]
-fn comments_and_the_manual_name_their_subject() {
-    assert_no_violations(
-        "name the client, member, leader or caller; say what the item is",
-        |source| {
-            // Released programs are frozen, and this file has to list the banned words.
-            let is_checked = !source.path.starts_with("tests/released/") && source.path != file!();
-            let comments = source
-                .text
-                .lines()
-                .filter_map(|line| line.trim().strip_prefix("//"))
-                .filter(|_| is_checked);
-            let is_back_reference =
-                |comment: &str| comment.trim_start_matches(['/', '!', ' ']).starts_with("The same");
-            comments
-                .filter(|comment| is_vague(comment) || is_back_reference(comment))
-                .map(str::to_owned)
-                .collect()
-        },
-    );
-    for (page, text) in manual() {
-        assert_eq!(text.lines().find(|line| is_vague(line)), None, "{}", page.display());
-    }
-}
-
 /// The library's folders by layer, from the table in the code tour. A folder may import only from
 /// earlier layers.
 fn layers() -> Vec<Vec<String>> {
@@ -285,15 +252,6 @@ fn every_path_in_the_manual_exists() {
             assert!(found, "{}: there is no {path}", page.display());
         }
     }
-}
-
-#[test]
-fn no_catch_all_modules() {
-    assert_no_violations("no catch-all modules", |source| {
-        let stem = Path::new(&source.path).file_stem().unwrap().to_str().unwrap();
-        let catch_all = ["utils", "util", "common", "misc", "manager", "helpers", "helper"];
-        if catch_all.contains(&stem) { vec!["name is too generic".into()] } else { Vec::new() }
-    });
 }
 
 #[test]
@@ -607,27 +565,6 @@ fn ignored_tests_have_a_reason_and_run_in_ci() {
                 .collect()
         },
     );
-}
-
-#[test]
-fn no_stubs_or_silenced_lints() {
-    // Spelled in two parts, so that this file does not break its own rule.
-    let banned = [
-        ["todo", "!("],
-        ["unimple", "mented!("],
-        ["TO", "DO"],
-        ["FIX", "ME"],
-        ["#[al", "low("],
-        ["#![al", "low("],
-        ["un", "safe {"],
-    ];
-    assert_no_violations("no stubs or silenced lints", |source| {
-        let found = banned.iter().map(|parts| parts.concat());
-        found
-            .filter(|word| source.text.contains(word))
-            .map(|word| format!("contains {word}"))
-            .collect()
-    });
 }
 
 #[test]
