@@ -211,7 +211,7 @@ pub(crate) struct Applier {
     skipped_positions: Vec<u64>,
     /// The application version that is in effect until the members agree on one. It is `Some`
     /// exactly in eventual mode, so it also tells the modes apart. See
-    /// `eventual::members::version`.
+    /// `eventual::membership::version`.
     initial_app_version: Option<u32>,
     /// How far the HLC runs ahead of the wall clock in eventual mode. See
     /// `eventual::replica::clock_skew`.

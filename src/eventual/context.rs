@@ -13,7 +13,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::{
     health::wall_clock::SmoothedClock,
-    members::membership::{EventualMembership, EventualMembershipState},
+    membership::state::{EventualMembership, EventualMembershipState},
     relay::RelayTransport,
 };
 use crate::{

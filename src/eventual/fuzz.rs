@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{
     log::{OperationLogEntry, revocation_feed::RevocationNotice},
-    members::handshake::{HandshakeRequest, HandshakeResponse},
+    membership::handshake::{HandshakeRequest, HandshakeResponse},
     relay::{RelayRequest, RelayResponse},
     replica::{digest::SyncDigest, tentative_log::FinalPrefix},
     requests::{

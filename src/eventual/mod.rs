@@ -26,7 +26,7 @@
 //! Reads see tentative operations, except for [`ReadService::read_stable`]. It queries the *final
 //! state*, which includes only final operations.
 //!
-//! [`replica`], [`log`] and [`members`] define the terms of their own areas.
+//! [`replica`], [`log`] and [`membership`] define the terms of their own areas.
 //!
 //! # Components
 //!
@@ -43,7 +43,7 @@
 //! | `requests/` | Writes, reads and receipts | [`WriteService`], [`Proposer`], [`ReadService`] |
 //! | `sync/` | Replication and finality | [`SyncSender`], [`SyncReceiver`], [`Finalizer`] |
 //! | `relay/` | Routes around broken links | [`RelayService`] |
-//! | `members/` | Membership and peer handshakes | [`MembershipService`], [`HandshakeService`] |
+//! | `membership/` | Membership and peer handshakes | [`MembershipService`], [`HandshakeService`] |
 //! | `snapshots/` | Snapshots and backups | [`SnapshotService`], [`BackupService`] |
 //! | `health/` | Status, health checks and the wall clock | [`HealthReporter`] |
 //!
@@ -61,7 +61,7 @@ mod context;
 pub(crate) mod fuzz;
 mod health;
 pub(crate) mod log;
-pub(crate) mod members;
+pub(crate) mod membership;
 mod relay;
 pub(crate) mod replica;
 pub(crate) mod requests;
@@ -76,7 +76,7 @@ use self::{
     context::EventualContext,
     health::{HealthReporter, monitor::EventualHealth, wall_clock::SmoothedClock},
     log::OperationLog,
-    members::{
+    membership::{
         change::MembershipService, drain::Drainer, handshake::HandshakeService,
         paxos_rpc::PaxosService, probe::PeerProber, split_brain::SplitBrainResolver,
         version::VersionNegotiator,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{
     log::{FinalStateHash, OperationLog, OperationLogEntry, RecoveredLog},
-    members::membership::EventualMembership,
+    membership::state::EventualMembership,
     replica::{
         Replica, ReplicaConfig, ReplicaError,
         backlog::Volume,

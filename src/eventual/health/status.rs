@@ -6,7 +6,7 @@ use super::HealthReporter;
 use crate::{
     config::Config,
     error_code::{CodedError, ErrorCode},
-    eventual::{log::OperationLog, members::membership::EventualMembership, replica::Replica},
+    eventual::{log::OperationLog, membership::state::EventualMembership, replica::Replica},
     runtime::Runtime,
     status::eventual::{BlockedOn, EventualStatus},
     storage::Identity,

@@ -40,7 +40,7 @@ use self::{
     revocation_outbox::{OutboxState, RevocationOutbox, RevokedResponse},
 };
 use super::{
-    members::{membership::EventualMembership, paxos::AcceptorState},
+    membership::{paxos::AcceptorState, state::EventualMembership},
     replica::hlc::HlcTimestamp,
 };
 use crate::{

@@ -11,7 +11,7 @@ use super::{
     revocation_outbox::{LostDisk, RevocationBatch, RevocationOutbox},
 };
 use crate::{
-    eventual::{members::membership::EventualMembership, replica::digest::merge_into},
+    eventual::{membership::state::EventualMembership, replica::digest::merge_into},
     status::eventual::VersionVector,
     storage::{FlushCallback, ignore_flush_result},
     telemetry::metric,

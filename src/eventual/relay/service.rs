@@ -18,7 +18,7 @@ use crate::{
     error::Error,
     eventual::{
         context::EventualContext,
-        members::{handshake::HANDSHAKE_TIMEOUT, membership::Replicator},
+        membership::{handshake::HANDSHAKE_TIMEOUT, state::Replicator},
         store::ReplicaStore,
     },
     runtime::{Instant, Runtime, sync::Mutex},

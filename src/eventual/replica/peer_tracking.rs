@@ -18,7 +18,7 @@ use crate::{
     error::Error,
     error_code::ErrorCode,
     eventual::log::revocation_outbox::LostDisk,
-    eventual::{log::Operation, members::paxos::is_quorum},
+    eventual::{log::Operation, membership::paxos::is_quorum},
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::text::format_list,

@@ -19,7 +19,7 @@ use crate::{
     encoding::codec,
     error::Error,
     error_code::{CodedError, ErrorCode},
-    eventual::{Eventual, members::change::nodes_removed_by},
+    eventual::{Eventual, membership::change::nodes_removed_by},
     runtime::{BoxFuture, Instant, Runtime},
     transport::{
         Caller, Kind, Message, Request, RequiredAccess, Service,

@@ -14,7 +14,7 @@ use crate::{
     encoding::codec,
     error::Error,
     eventual::{
-        members::{handshake::HandshakeRequest, paxos::PaxosRequest},
+        membership::{handshake::HandshakeRequest, paxos::PaxosRequest},
         relay::{RELAY_HEADER, RelayRequest},
     },
     transport::{

@@ -35,7 +35,7 @@ use crate::{
     eventual::{
         context::EventualContext,
         log::OperationLogEntry,
-        members::{handshake::HandshakeService, membership::Replicator, probe::PeerProber},
+        membership::{handshake::HandshakeService, probe::PeerProber, state::Replicator},
         relay::RelayService,
         replica::{
             Replica,

@@ -19,7 +19,7 @@ use std::{sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{change::MembershipService, membership::EventualMembership, probe::PeerProber};
+use super::{change::MembershipService, probe::PeerProber, state::EventualMembership};
 use crate::{
     compat::protocol_version::{self, PROTOCOL_VERSION},
     config::mode::Mode,

@@ -21,11 +21,11 @@ use std::{
 };
 
 use super::{
-    membership::EventualMembership,
     paxos::{PaxosRequest, PaxosResponse},
     paxos_rpc::PaxosService,
     probe::PeerProber,
     split_brain::SplitBrainResolver,
+    state::EventualMembership,
 };
 use crate::{
     config::mode::Mode,

@@ -17,7 +17,7 @@ use crate::{
     encoding::payload::Payload,
     error::Error,
     eventual::{
-        context::EventualContext, members::version::VersionNegotiator, store::ReplicaStore,
+        context::EventualContext, membership::version::VersionNegotiator, store::ReplicaStore,
     },
     runtime::{Instant, Runtime},
     transport::{

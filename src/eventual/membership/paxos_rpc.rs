@@ -11,8 +11,8 @@ use futures_util::future::join_all;
 use super::{
     change::{PaxosOutcome, still_running_error, undecided_error},
     handshake::other_cluster_error,
-    membership::EventualMembership,
     paxos::{PaxosRequest, PaxosResponse, is_quorum},
+    state::EventualMembership,
 };
 use crate::{
     encoding::codec,

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 
 use super::{
     handshake::{HANDSHAKE_TIMEOUT, HandshakeRequest, HandshakeResponse},
-    membership::EventualMembership,
+    state::EventualMembership,
 };
 use crate::{
     compat::protocol_version,

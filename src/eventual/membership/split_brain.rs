@@ -27,10 +27,10 @@ use super::{
     change::PaxosOutcome,
     drain::Drainer,
     handshake::{HANDSHAKE_TIMEOUT, HandshakeResponse},
-    membership::EventualMembership,
     paxos::is_quorum,
     paxos_rpc::PaxosService,
     probe::PeerProber,
+    state::EventualMembership,
 };
 use crate::{
     compat::protocol_version::SYNC_EXT_PROTOCOL,
