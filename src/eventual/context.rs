@@ -82,7 +82,7 @@ impl<R: Runtime> EventualContext<R> {
         }
     }
 
-    pub(super) fn check_running(&self) -> Result<(), Error> {
+    pub(super) fn ensure_running(&self) -> Result<(), Error> {
         match self.stop_reason.get() {
             None => Ok(()),
             Some(reason) => Err(Error::Stopped(reason.text.clone())),

@@ -152,7 +152,7 @@ pub(crate) struct Eventual<R: Runtime> {
     finalizer: Arc<Finalizer<R>>,
     reporter: Arc<HealthReporter<R>>,
     store: Arc<ReplicaStore<R>>,
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
 }
 
 impl<R: Runtime> Eventual<R> {
@@ -223,68 +223,64 @@ impl<R: Runtime> Eventual<R> {
         }
 
         let transport = RelayTransport::new(replica.author(), transport);
-        let context = Arc::new(EventualContext::new(
+        let ctx = Arc::new(EventualContext::new(
             identity, config, machine, transport, schemas, wall_clock, members,
         ));
         let snapshot_receiver = SnapshotReceiver::new(snapshots.clone());
-        let store = Arc::new(ReplicaStore::new(context.clone(), replica, log, snapshots, snapshot));
-        let divergence =
-            DivergenceDetector::new(context.clone(), store.clone(), weak_disk, diverged);
-        Ok(Arc::new(Self::assemble(context, store, snapshot_receiver, Arc::new(divergence))))
+        let store = Arc::new(ReplicaStore::new(ctx.clone(), replica, log, snapshots, snapshot));
+        let divergence = DivergenceDetector::new(ctx.clone(), store.clone(), weak_disk, diverged);
+        Ok(Arc::new(Self::assemble(ctx, store, snapshot_receiver, Arc::new(divergence))))
     }
 
     /// Creates the components in dependency order.
     fn assemble(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         snapshot_receiver: SnapshotReceiver,
         divergence: Arc<DivergenceDetector<R>>,
     ) -> Self {
-        let admission =
-            Arc::new(Admission::new(&context.config).with_schemas(context.schemas.clone()));
-        let proposer = Arc::new(Proposer::new(context.clone(), store.clone()));
+        let admission = Arc::new(Admission::new(&ctx.config).with_schemas(ctx.schemas.clone()));
+        let proposer = Arc::new(Proposer::new(ctx.clone(), store.clone()));
         let versions =
-            Arc::new(VersionNegotiator::new(context.clone(), store.clone(), proposer.clone()));
-        let reads = Arc::new(ReadService::new(context.clone(), store.clone(), admission.clone()));
+            Arc::new(VersionNegotiator::new(ctx.clone(), store.clone(), proposer.clone()));
+        let reads = Arc::new(ReadService::new(ctx.clone(), store.clone(), admission.clone()));
         let writes = Arc::new(WriteService::new(
-            context.clone(),
+            ctx.clone(),
             store.clone(),
             admission.clone(),
             proposer.clone(),
             versions.clone(),
             reads.clone(),
         ));
-        let receipts = ReceiptService::new(context.clone(), store.clone());
+        let receipts = ReceiptService::new(ctx.clone(), store.clone());
 
         let health = Arc::new(EventualHealth::new());
-        let reporter =
-            Arc::new(HealthReporter::new(context.clone(), store.clone(), health.clone()));
-        let state_hashes = Arc::new(StateHashLogger::new(context.clone(), store.clone()));
+        let reporter = Arc::new(HealthReporter::new(ctx.clone(), store.clone(), health.clone()));
+        let state_hashes = Arc::new(StateHashLogger::new(ctx.clone(), store.clone()));
         let snapshots = Arc::new(SnapshotService::new(
-            context.clone(),
+            ctx.clone(),
             store.clone(),
             health.clone(),
             state_hashes.clone(),
             snapshot_receiver,
         ));
-        let backups = BackupService::new(context.clone(), store.clone());
+        let backups = BackupService::new(ctx.clone(), store.clone());
 
-        let receiver = Arc::new(SyncReceiver::new(context.clone(), store.clone()));
-        let relay = Arc::new(RelayService::new(context.clone(), store.clone()));
+        let receiver = Arc::new(SyncReceiver::new(ctx.clone(), store.clone()));
+        let relay = Arc::new(RelayService::new(ctx.clone(), store.clone()));
         let clock = Arc::new(ClockDriver::new(
-            context.clone(),
+            ctx.clone(),
             store.clone(),
             health.clone(),
             proposer.clone(),
         ));
-        let finalizer =
-            Arc::new(Finalizer::new(context.clone(), store.clone(), divergence.clone()));
+        let finalizer = Arc::new(Finalizer::new(ctx.clone(), store.clone(), divergence.clone()));
 
-        let prober = Arc::new(PeerProber::new(context.clone(), store.clone()));
-        let paxos = Arc::new(PaxosService::new(context.clone(), store.clone()));
-        let drainer = Arc::new(Drainer::new(context.clone(), store.clone()));
+        let prober = Arc::new(PeerProber::new(ctx.clone(), store.clone()));
+        let paxos = Arc::new(PaxosService::new(ctx.clone(), store.clone()));
+        let drainer = Arc::new(Drainer::new(ctx.clone(), store.clone()));
         let split_brain = Arc::new(SplitBrainResolver::new(
-            context.clone(),
+            ctx.clone(),
             store.clone(),
             prober.clone(),
             paxos.clone(),
@@ -296,7 +292,7 @@ impl<R: Runtime> Eventual<R> {
         let mut services = None;
         let sender = Arc::new_cyclic(|sender| {
             let membership = Arc::new(MembershipService::new(
-                context.clone(),
+                ctx.clone(),
                 store.clone(),
                 prober.clone(),
                 paxos.clone(),
@@ -304,14 +300,14 @@ impl<R: Runtime> Eventual<R> {
                 sender.clone(),
             ));
             let handshakes = Arc::new(HandshakeService::new(
-                context.clone(),
+                ctx.clone(),
                 store.clone(),
                 prober.clone(),
                 membership.clone(),
             ));
             services = Some((membership, handshakes.clone()));
             SyncSender::new(
-                context.clone(),
+                ctx.clone(),
                 store.clone(),
                 prober.clone(),
                 handshakes,
@@ -341,7 +337,7 @@ impl<R: Runtime> Eventual<R> {
             finalizer,
             reporter,
             store,
-            context,
+            ctx,
         }
     }
 
@@ -354,7 +350,7 @@ impl<R: Runtime> Eventual<R> {
     pub(crate) fn start_background_tasks(self: &Arc<Self>, local_addr: String) {
         runtime::spawn::<R>(self.clone().maintenance_loop(local_addr));
         self.sender.reconcile_replicators();
-        let schemas = self.context.schemas.clone();
+        let schemas = self.ctx.schemas.clone();
         runtime::spawn::<R>(async move { schemas.persist_loop::<R>().await });
         runtime::spawn::<R>(self.clock.clone().clock_loop());
         runtime::spawn::<R>(self.finalizer.clone().finality_loop());
@@ -367,11 +363,11 @@ impl<R: Runtime> Eventual<R> {
     /// abandoned backups, and updates the gauges.
     async fn maintenance_loop(self: Arc<Self>, local_addr: String) {
         let mut state_monitor = StateMonitor::new();
-        while self.context.check_running().is_ok() {
+        while self.ctx.ensure_running().is_ok() {
             R::sleep(MAINTENANCE_INTERVAL).await;
             self.reporter.check_state(&mut state_monitor);
             if let Err(error) = self.prober.check_duplicate_node(&local_addr).await {
-                self.context.halt(ErrorCode::Replaced.with_message(error.to_string()));
+                self.ctx.halt(ErrorCode::Replaced.with_message(error.to_string()));
             }
             self.handshakes.contact_removed_members().await;
             self.handshakes.ensure_cluster_id().await;
@@ -388,18 +384,18 @@ impl<R: Runtime> Eventual<R> {
         self.close();
         self.backups.close().await;
         self.snapshots.close().await;
-        self.context.schemas.close().await;
-        self.context.transport.closed().await;
+        self.ctx.schemas.close().await;
+        self.ctx.transport.closed().await;
         self.store.close().await;
     }
 
     /// Stops serving immediately, without draining.
     pub(crate) fn close(&self) {
-        self.context.close();
+        self.ctx.close();
     }
 
     pub(crate) fn context(&self) -> &EventualContext<R> {
-        &self.context
+        &self.ctx
     }
 
     pub(crate) fn reads(&self) -> &ReadService<R> {
@@ -429,6 +425,6 @@ impl<R: Runtime> Eventual<R> {
 
 impl<R: Runtime> fmt::Debug for Eventual<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.context.identity)
+        write!(f, "{}", self.ctx.identity)
     }
 }

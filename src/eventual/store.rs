@@ -62,19 +62,19 @@ pub(super) struct ReplicaStore<R: Runtime> {
     /// Set by `rebuild` and cleared by `allow_rebuild`, so that a failing rebuild is not retried on
     /// every access to the replica.
     is_rebuild_paused: AtomicBool,
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
 }
 
 impl<R: Runtime> ReplicaStore<R> {
     pub(super) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         replica: Replica,
         log: OperationLog,
         snapshots: SnapshotStore,
         snapshot: Option<SnapshotFile>,
     ) -> Self {
         Self {
-            context,
+            ctx,
             durable_count: Arc::new(AtomicU64::new(replica.arrival_count())),
             replica: Mutex::new(replica),
             is_rebuild_paused: AtomicBool::new(false),
@@ -88,7 +88,7 @@ impl<R: Runtime> ReplicaStore<R> {
         &self,
         change: impl FnOnce(&mut Replica) -> Result<T, ReplicaError>,
     ) -> Result<T, Error> {
-        self.context.check_running()?;
+        self.ctx.ensure_running()?;
         let mut replica = self.replica();
         replica.mark_durable(self.durable_count.load(Ordering::Acquire));
 
@@ -109,7 +109,7 @@ impl<R: Runtime> ReplicaStore<R> {
             }
             Ok(Err(fault)) => ErrorCode::Unknown.with_message(fault.to_string()),
             Err(payload) => {
-                self.context.record_panic(&*payload);
+                self.ctx.record_panic(&*payload);
                 let command = payload_command(&*payload).map(|command| format!(" on {command}"));
                 ErrorCode::Panicked.with_message(format!(
                     "{PANICKED}{}. See docs/runbook.md#apply-panicked",
@@ -119,7 +119,7 @@ impl<R: Runtime> ReplicaStore<R> {
         };
 
         drop(replica);
-        self.context.halt(reason.clone());
+        self.ctx.halt(reason.clone());
         Err(Error::Stopped(reason.text))
     }
 
@@ -252,7 +252,7 @@ impl<R: Runtime> ReplicaStore<R> {
         match fsync_rx.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => {
-                self.context.halt(log_write_error(&error));
+                self.ctx.halt(log_write_error(&error));
                 Err(Error::Stopped(error.to_string()))
             }
             Err(_dropped) => Err(Error::Stopped("the log is closed".into())),

@@ -14,14 +14,14 @@ impl<R: Runtime> HealthReporter<R> {
     /// measurement fails, for example on an in-memory disk.
     pub(in crate::eventual) async fn disk_space_loop(self: Arc<Self>) {
         let mut has_measured = false;
-        while self.context.check_running().is_ok()
+        while self.ctx.ensure_running().is_ok()
             && let Some(disk) = self.store.snapshots().map(|snapshots| snapshots.disk())
         {
             match R::blocking(move || disk.upgrade()?.free()).await {
                 Ok(Some(free_bytes)) => {
                     has_measured = true;
                     metric::DISK_FREE.set(free_bytes as f64);
-                    let node = self.context.identity.node;
+                    let node = self.ctx.identity.node;
                     let warning = (free_bytes < LOW_DISK_BYTES).then(|| {
                         format!(
                             "the disk of node {node} is nearly full: {} MiB are free",
@@ -33,7 +33,7 @@ impl<R: Runtime> HealthReporter<R> {
                 _ if !has_measured => return,
                 _ => {}
             }
-            let _ = R::timeout(DISK_SPACE_POLL_INTERVAL, self.context.stopped()).await;
+            let _ = R::timeout(DISK_SPACE_POLL_INTERVAL, self.ctx.stopped()).await;
         }
     }
 }

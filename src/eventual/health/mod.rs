@@ -23,18 +23,18 @@ const UNSUPPORTED_TIMER: &str = "writes are rejected, because the state machine 
 
 /// Produces this node's status, health checks and metrics.
 pub(crate) struct HealthReporter<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     health: Arc<EventualHealth<R>>,
 }
 
 impl<R: Runtime> HealthReporter<R> {
     pub(super) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         health: Arc<EventualHealth<R>>,
     ) -> Self {
-        Self { context, store, health }
+        Self { ctx, store, health }
     }
 
     /// Raises the permanent warning about the node's settings, if there is one.
@@ -48,7 +48,7 @@ impl<R: Runtime> HealthReporter<R> {
         // a stopped node, whose state may be inconsistent.
         let has_timer =
             || self.store.replica().tentative().current().applier.next_timer_at().is_some();
-        let is_blocked = self.context.check_running().is_ok() && catch_panic(has_timer) == Ok(true);
+        let is_blocked = self.ctx.ensure_running().is_ok() && catch_panic(has_timer) == Ok(true);
         self.health
             .warnings
             .set(WarningKind::UnsupportedTimer, is_blocked.then(|| UNSUPPORTED_TIMER.into()));

@@ -30,7 +30,7 @@ impl<R: Runtime> HealthReporter<R> {
 
     /// Checks that the node is running and that no fsync has been pending for longer than `limit`.
     fn check_node_and_disk(&self, limit: Duration) -> Health {
-        let stopped = self.context.check_running().err().map(|error| error.to_string());
+        let stopped = self.ctx.ensure_running().err().map(|error| error.to_string());
         Health::default().with_check(
             "node",
             stopped.or_else(|| disk_stall_message(self.health.pending_fsync_duration(), limit)),

@@ -103,18 +103,17 @@ impl<R: Runtime> HealthReporter<R> {
     pub(crate) fn status(&self) -> EventualStatus {
         self.update_timer_warning();
 
-        let mut relayed =
-            self.context.transport.lasting_routes(self.context.wall_clock.uptime_ms());
+        let mut relayed = self.ctx.transport.lasting_routes(self.ctx.wall_clock.uptime_ms());
         let status = {
             let replica = self.store.replica();
             relayed.retain(|node, _| replica.is_reachable(*node));
             let stall_times = self.health.stall_times(&replica);
             EventualStatus::from_replica(
-                &self.context.identity,
+                &self.ctx.identity,
                 &replica,
-                self.context.wall_clock.now_ms(),
+                self.ctx.wall_clock.now_ms(),
                 &stall_times,
-                self.context.stop_reason(),
+                self.ctx.stop_reason(),
             )
         };
 
@@ -125,7 +124,7 @@ impl<R: Runtime> HealthReporter<R> {
 
         // Report denied connections: they keep a removed node from learning of its removal.
         let denied: Vec<_> = self
-            .context
+            .ctx
             .membership()
             .replicators()
             .filter_map(|replicator| replicator.access_denied_error())
@@ -136,12 +135,12 @@ impl<R: Runtime> HealthReporter<R> {
         let warnings = self
             .health
             .warnings()
-            .chain(self.context.transport.warnings_explained())
+            .chain(self.ctx.transport.warnings_explained())
             .chain(membership_warnings)
             .chain(backlog_warning);
         EventualStatus { relayed, ..status }.with_node_state(
-            &self.context.config,
-            &self.context.membership().members,
+            &self.ctx.config,
+            &self.ctx.membership().members,
             self.store.log().as_deref(),
             warnings,
         )
@@ -150,7 +149,7 @@ impl<R: Runtime> HealthReporter<R> {
     /// Explains why this node rejects writes, if it is fenced or draining.
     fn write_rejection_message(&self) -> Option<String> {
         let replica = self.store.replica();
-        let id = self.context.identity.node;
+        let id = self.ctx.identity.node;
         replica.fence_message().or_else(|| {
             replica.is_draining().then(|| {
                 format!(

@@ -25,16 +25,16 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 impl<R: Runtime> HealthReporter<R> {
     /// Fetches each peer's status, and diagnoses the cluster's problems.
     pub(crate) async fn diagnose(&self) -> Why {
-        if self.context.check_running().is_err() {
+        if self.ctx.ensure_running().is_err() {
             // A stopped node has closed its transport, and would wrongly report its peers as down.
             return Why::from_replicas(
-                self.context.identity.node,
+                self.ctx.identity.node,
                 vec![self.status()],
                 BTreeMap::new(),
             );
         }
 
-        let peers: Vec<_> = self.context.membership().replicators().collect();
+        let peers: Vec<_> = self.ctx.membership().replicators().collect();
         let requests = peers.iter().map(async |replicator| {
             let body = codec::encode(&StatusRequest::EventualStatus).into();
             // Here the `request` field carries our protocol version instead of a request ID.
@@ -42,7 +42,7 @@ impl<R: Runtime> HealthReporter<R> {
                 Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
             // Use the control connection, because the replication connection blocks when the peer's
             // disk does. `call_explained` is an RPC whose failure carries an error code.
-            let call = self.context.transport.call_explained(
+            let call = self.ctx.transport.call_explained(
                 ANY_CLUSTER_ID,
                 &replicator.peer,
                 Lane::Control,
@@ -66,7 +66,7 @@ impl<R: Runtime> HealthReporter<R> {
                 Err(reason) => drop(unreachable.insert(node, UnreachableMember::new(addr, reason))),
             }
         }
-        Why::from_replicas(self.context.identity.node, replicas, unreachable)
+        Why::from_replicas(self.ctx.identity.node, replicas, unreachable)
     }
 
     /// Updates the gauges. Called every second.
@@ -75,11 +75,11 @@ impl<R: Runtime> HealthReporter<R> {
         self.update_timer_warning();
         let fsync_wait_secs = self.health.pending_fsync_duration().as_secs_f64();
         metric::LOG_SYNC_WAITING.set(fsync_wait_secs);
-        let warnings = self.health.warnings().count() + self.context.transport.warnings().len();
+        let warnings = self.health.warnings().count() + self.ctx.transport.warnings().len();
         metric::WARNINGS.set(warnings as f64);
         // `CLOSED_TIMESTAMP_AGE` is how long a peer has made no progress towards finality. Reset it
         // for removed members, which no longer block finality.
-        for node in self.context.membership().members.removed.keys() {
+        for node in self.ctx.membership().members.removed.keys() {
             metric::CLOSED_TIMESTAMP_AGE.set_labelled(&[("peer", &node.to_string())], 0.0);
         }
         let replica = self.store.replica();

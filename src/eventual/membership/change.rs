@@ -45,7 +45,7 @@ use crate::{
 
 /// Runs membership changes, and adopts those that peers have made.
 pub(crate) struct MembershipService<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     prober: Arc<PeerProber<R>>,
     paxos: Arc<PaxosService<R>>,
@@ -58,7 +58,7 @@ pub(crate) struct MembershipService<R: Runtime> {
 
 impl<R: Runtime> MembershipService<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         prober: Arc<PeerProber<R>>,
         paxos: Arc<PaxosService<R>>,
@@ -66,7 +66,7 @@ impl<R: Runtime> MembershipService<R> {
         sender: Weak<SyncSender<R>>,
     ) -> Self {
         Self {
-            context,
+            ctx,
             store,
             prober,
             paxos,
@@ -106,10 +106,10 @@ impl<R: Runtime> MembershipService<R> {
         self.check_removable(lost_id)?;
         self.check_addr_unused(node, &addr)?;
         let changes_addr =
-            self.context.membership().members.nodes.get(&node).is_some_and(|known| *known != addr);
+            self.ctx.membership().members.nodes.get(&node).is_some_and(|known| *known != addr);
         if changes_addr
             && self.store.with_replica(|replica| {
-                Ok(node == self.context.identity.node || replica.is_reachable(node))
+                Ok(node == self.ctx.identity.node || replica.is_reachable(node))
             })?
         {
             return Err(Error::invalid(format!(
@@ -135,27 +135,27 @@ impl<R: Runtime> MembershipService<R> {
     async fn force_recover(&self, lost: &BTreeSet<u64>) -> Result<(), Error> {
         lost.iter().try_for_each(|node| self.check_removable(*node))?;
         let _guard = self.membership_change_lock.lock().await;
-        let members = self.context.membership().members.clone();
+        let members = self.ctx.membership().members.clone();
         if members.ids().is_disjoint(lost) {
             return Ok(());
         }
         tracing::warn!(
-            node = self.context.identity.node,
+            node = self.ctx.identity.node,
             ?lost,
             "forced recovery: removing permanently lost members"
         );
-        let time_ms = self.context.wall_clock.now_ms();
+        let time_ms = self.ctx.wall_clock.now_ms();
         self.apply_membership(members.force_remove(Self::new_membership_id(), time_ms, lost)).await
     }
 
     /// Rejects an address at which another member is running.
     fn check_addr_unused(&self, node: u64, addr: &str) -> Result<(), Error> {
-        let members = self.context.membership().members.clone();
+        let members = self.ctx.membership().members.clone();
         let mut same_addr = members
             .nodes
             .iter()
             .filter(|(other, other_addr)| **other != node && *other_addr == addr);
-        let node_id = self.context.identity.node;
+        let node_id = self.ctx.identity.node;
         match self.store.with_replica(|replica| {
             Ok(same_addr.find(|(other, _)| **other == node_id || replica.is_reachable(**other)))
         })? {
@@ -168,8 +168,8 @@ impl<R: Runtime> MembershipService<R> {
 
     /// Rejects the removal of this node, or of a member that is still reachable.
     fn check_removable(&self, node: u64) -> Result<(), Error> {
-        self.context.check_running()?;
-        if node == self.context.identity.node {
+        self.ctx.ensure_running()?;
+        if node == self.ctx.identity.node {
             return Err(Error::invalid(format!(
                 "node {node} cannot remove itself; send the request to another node, or check that \
                  you specified the right node ID"
@@ -187,7 +187,7 @@ impl<R: Runtime> MembershipService<R> {
         &self,
         change: impl Fn(&EventualMembership) -> Option<EventualMembership>,
     ) -> Result<(), Error> {
-        self.context.check_running()?;
+        self.ctx.ensure_running()?;
         if let Some(node) = self.store.with_replica(|replica| {
             Ok(replica.peer_pending_initial_sync().or(replica.legacy_peer()))
         })? {
@@ -199,11 +199,11 @@ impl<R: Runtime> MembershipService<R> {
 
         // Serialize changes, so that each one builds on the previous result.
         let _guard = self.membership_change_lock.lock().await;
-        let deadline = R::Instant::now() + self.context.config.request_timeout;
+        let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         // Start above the persisted promise, so that no ballot is reused even after a restart.
         let mut round = self.store.log().map_or(1, |log| log.acceptor_state().next_round());
         loop {
-            let members = self.context.membership().members.clone();
+            let members = self.ctx.membership().members.clone();
             let Some(proposed) = change(&members) else { return Ok(()) };
 
             // Rivals are force-recovered nodes to leave out of the vote. A normal change has none.
@@ -216,7 +216,7 @@ impl<R: Runtime> MembershipService<R> {
                     round = higher + 1;
                     // Back off for a random part of a heartbeat, to avoid duelling proposers.
                     R::sleep(
-                        self.context.config.heartbeat.mul_f64(R::random_below(1_000) as f64 / 1e3),
+                        self.ctx.config.heartbeat.mul_f64(R::random_below(1_000) as f64 / 1e3),
                     )
                     .await;
                 }
@@ -237,11 +237,11 @@ impl<R: Runtime> MembershipService<R> {
         // Check before locking too. Two nodes that each run a change hold their own lock while they
         // wait for the other's Paxos response. The request handler calls this method, so it would
         // deadlock if it always took the lock.
-        if !next.supersedes(&self.context.membership().members) {
+        if !next.supersedes(&self.ctx.membership().members) {
             return Ok(());
         }
         let _guard = self.membership_change_lock.lock().await;
-        if !next.supersedes(&self.context.membership().members) {
+        if !next.supersedes(&self.ctx.membership().members) {
             return Ok(());
         }
         self.apply_membership(next).await
@@ -250,14 +250,14 @@ impl<R: Runtime> MembershipService<R> {
     /// Persists and activates a membership, or stops this node if it was removed or lost a split
     /// brain. The caller must hold the membership change lock.
     async fn apply_membership(&self, next: EventualMembership) -> Result<(), Error> {
-        let node_id = self.context.identity.node;
+        let node_id = self.ctx.identity.node;
         let is_new = self.store.with_replica(|replica| Ok(replica.is_new()))?;
         // If a forced recovery removed this node, try to overrule it, because the removed members
         // may still be a running majority. A new node never joined, so it has nothing to contest.
         let next = if is_new { next } else { self.split_brain.contest_recovery(next).await? };
 
         let previous_ids = {
-            let membership = &mut *self.context.membership();
+            let membership = &mut *self.ctx.membership();
             let is_overruled =
                 next.nodes.contains_key(&node_id) && membership.members.is_overruled_by(&next);
             // Our own forced recovery lost to the members that it removed. Start the task that
@@ -296,7 +296,7 @@ impl<R: Runtime> MembershipService<R> {
             .await;
         if let Err(error) = saved {
             let reason = log_write_error(&error);
-            self.context.halt(reason.clone());
+            self.ctx.halt(reason.clone());
             // The outcome is unknown, because the membership may still take effect.
             return Err(Error::Unknown(reason.text));
         }
@@ -321,7 +321,7 @@ impl<R: Runtime> MembershipService<R> {
     /// Stops this node, which `next` omits, once the grace period has passed. Returns the error for
     /// the membership change.
     async fn stop_as_removed(&self, next: &EventualMembership) -> Error {
-        let node_id = self.context.identity.node;
+        let node_id = self.ctx.identity.node;
         // Wait briefly before stopping: a peer may know a membership that supersedes this one.
         if self.split_brain.start_or_read_exclusion_timer() < GRACE_PERIOD {
             return Error::Unavailable(format!(
@@ -335,19 +335,19 @@ impl<R: Runtime> MembershipService<R> {
              an empty directory. Before you delete the old directory, note that \
              {unreplicated_writes_note}"
         );
-        self.context.halt(ErrorCode::Removed.with_message(&reason));
+        self.ctx.halt(ErrorCode::Removed.with_message(&reason));
         Error::Stopped(reason)
     }
 
     /// Switches the replica and the replication tasks to a membership that is already durable.
     fn activate_membership(&self, next: EventualMembership) -> Result<(), Error> {
-        self.context.schemas.retain_members(|node| next.nodes.contains_key(&node));
+        self.ctx.schemas.retain_members(|node| next.nodes.contains_key(&node));
         self.store.with_replica(|replica| {
             replica.set_members(&next.ids());
             Ok(())
         })?;
         {
-            let mut membership = self.context.membership();
+            let mut membership = self.ctx.membership();
             membership.members = next;
             membership.excluded_since = None;
         }
@@ -356,8 +356,8 @@ impl<R: Runtime> MembershipService<R> {
         if let Some(sender) = self.sender.upgrade() {
             sender.reconcile_replicators();
         }
-        self.context.writes_unblocked.notify_waiters();
-        self.context.finality_wakeup.notify_one();
+        self.ctx.writes_unblocked.notify_waiters();
+        self.ctx.finality_wakeup.notify_one();
         Ok(())
     }
 
@@ -375,14 +375,14 @@ impl<R: Runtime> MembershipService<R> {
             if !should_retry || R::Instant::now() >= deadline {
                 return result;
             }
-            R::sleep(self.context.config.heartbeat).await;
+            R::sleep(self.ctx.config.heartbeat).await;
         }
     }
 
     /// Makes one attempt at an admin operation, and rejects those that need strong mode.
     async fn try_admin_op(&self, op: AdminRequest) -> Result<(), Error> {
-        let current_addr_of = |node| self.context.membership().members.nodes.get(&node).cloned();
-        let op = op.with_valid_address(&self.context.transport, current_addr_of)?;
+        let current_addr_of = |node| self.ctx.membership().members.nodes.get(&node).cloned();
+        let op = op.with_valid_address(&self.ctx.transport, current_addr_of)?;
         match op {
             AdminRequest::Add { node, addr } => self.add_member(node, addr).await,
             AdminRequest::Remove { node } => self.remove_member(node).await,

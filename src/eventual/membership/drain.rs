@@ -24,16 +24,16 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
 
 /// Stops accepting writes, and waits until peers have this node's operations.
 pub(crate) struct Drainer<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
 }
 
 impl<R: Runtime> Drainer<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
     ) -> Self {
-        Self { context, store }
+        Self { ctx, store }
     }
 
     /// Drains for up to `timeout`. Returns whether this node can be removed without losing writes.
@@ -58,11 +58,11 @@ impl<R: Runtime> Drainer<R> {
             // Injected bug: shuts down without replicating the remaining writes.
             return;
         }
-        if self.replicate_until(self.context.config.request_timeout, Replica::is_drained).await {
+        if self.replicate_until(self.ctx.config.request_timeout, Replica::is_drained).await {
             self.replicate_until(LEAVE_ACK_TIMEOUT, Replica::is_leave_acked).await;
-        } else if self.context.check_running().is_ok() {
+        } else if self.ctx.ensure_running().is_ok() {
             tracing::warn!(
-                node = self.context.identity.node,
+                node = self.ctx.identity.node,
                 "shutting down before all local writes have been replicated. Keep this node's \
                  data directory, because it may hold the only copy of those writes"
             );
@@ -86,9 +86,9 @@ impl<R: Runtime> Drainer<R> {
     /// Wakes replication and waits up to `timeout` for `is_done`. Returns whether it became true.
     async fn replicate_until(&self, timeout: Duration, is_done: fn(&Replica) -> bool) -> bool {
         let deadline = R::Instant::now() + timeout.min(TIMEOUT_MAX);
-        self.context.wake_replication();
+        self.ctx.wake_replication();
         loop {
-            let exchanged = self.context.peer_exchanged.notified();
+            let exchanged = self.ctx.peer_exchanged.notified();
             match self.store.with_replica(|replica| Ok(is_done(replica))) {
                 // Not done yet: check again after the next exchange, unless the deadline passes.
                 Ok(false) if R::timeout_at(deadline, exchanged).await.is_ok() => {}

@@ -109,7 +109,7 @@ pub(in crate::eventual) fn other_cluster_error(who: &str) -> Error {
 
 /// Validates handshakes in both directions, and applies what they report.
 pub(in crate::eventual) struct HandshakeService<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     prober: Arc<PeerProber<R>>,
     membership: Arc<MembershipService<R>>,
@@ -117,12 +117,12 @@ pub(in crate::eventual) struct HandshakeService<R: Runtime> {
 
 impl<R: Runtime> HandshakeService<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         prober: Arc<PeerProber<R>>,
         membership: Arc<MembershipService<R>>,
     ) -> Self {
-        Self { context, store, prober, membership }
+        Self { ctx, store, prober, membership }
     }
 
     /// Validates a peer's handshake, adopts its membership if that is newer, and describes this
@@ -145,8 +145,7 @@ impl<R: Runtime> HandshakeService<R> {
             .store
             .with_replica(|r| Ok(!r.is_retired(disk_id) && r.runs_on_other_disk(node, disk_id)))?;
         if is_second_process {
-            let addr =
-                self.context.membership().members.nodes.get(&node).cloned().unwrap_or_default();
+            let addr = self.ctx.membership().members.nodes.get(&node).cloned().unwrap_or_default();
             return Err(Error::Unavailable(format!(
                 "the caller claims to be node {node}, but this cluster already has a node {node} \
                  at {addr}, and the caller uses a different data directory than that node. Two \
@@ -156,32 +155,32 @@ impl<R: Runtime> HandshakeService<R> {
         }
 
         self.membership.adopt_membership(members).await?;
-        let members = self.context.membership().members.clone();
+        let members = self.ctx.membership().members.clone();
         self.store.with_replica(|replica| {
             // Injected bug: lets a retired disk rejoin.
             let is_caller_retired =
                 replica.is_retired(disk_id) && !bug_injected(Bug::RetiredReturns);
             Ok(HandshakeResponse {
-                app_version: Some(self.context.machine.app_version),
+                app_version: Some(self.ctx.machine.app_version),
                 initial_app_version: log.initial_app_version(),
                 cluster_id: log.cluster_id(),
                 caller_op_counts: replica.op_counts_of(node),
                 version_vector: replica.version_vector().clone(),
                 protocol_version: PROTOCOL_VERSION,
-                uptime_ms: self.context.wall_clock.uptime_ms().unsigned_abs(),
+                uptime_ms: self.ctx.wall_clock.uptime_ms().unsigned_abs(),
                 author: replica.author(),
-                disk_id: self.context.identity.disk,
+                disk_id: self.ctx.identity.disk,
                 members,
                 is_caller_retired,
                 caller_closed_timestamp: replica.highest_closed_by(node),
-                wall_ms: self.context.wall_clock.now_ms(),
+                wall_ms: self.ctx.wall_clock.now_ms(),
             })
         })
     }
 
     /// Performs the handshake with a peer, validates the response and applies it.
     pub(in crate::eventual) async fn handshake(&self, node: u64, peer: &Peer) -> Result<(), Error> {
-        let sent_uptime_ms = self.context.wall_clock.uptime_ms();
+        let sent_uptime_ms = self.ctx.wall_clock.uptime_ms();
         let Some(response) = self.prober.send_handshake(peer, HANDSHAKE_TIMEOUT).await? else {
             // The peer's build predates handshakes.
             return Ok(());
@@ -253,8 +252,8 @@ impl<R: Runtime> HandshakeService<R> {
             replica.record_clock_sample(
                 node,
                 response.wall_ms,
-                self.context.wall_clock.wall_ms_at(sent_uptime_ms),
-                self.context.wall_clock.now_ms(),
+                self.ctx.wall_clock.wall_ms_at(sent_uptime_ms),
+                self.ctx.wall_clock.now_ms(),
             );
             replica.observe_timestamp(response.caller_closed_timestamp);
             Ok(())
@@ -264,9 +263,9 @@ impl<R: Runtime> HandshakeService<R> {
     /// Stops this node because a peer reports that its disk is retired. Ignores the report if the
     /// peer's membership is outdated, or comes from a forced recovery that may still be overruled.
     async fn on_reported_retired(&self, peer_members: &EventualMembership) -> Result<(), Error> {
-        let local_members = self.context.membership().members.clone();
+        let local_members = self.ctx.membership().members.clone();
         if local_members.supersedes(peer_members)
-            || peer_members.has_force_removed(self.context.identity.node, &local_members)
+            || peer_members.has_force_removed(self.ctx.identity.node, &local_members)
         {
             return Ok(());
         }
@@ -276,10 +275,10 @@ impl<R: Runtime> HandshakeService<R> {
              data directory has replaced this one. To rejoin, restart the node on an empty \
              directory. If `sixbells members` does not list the node, also run `sixbells \
              members add`. Before you delete the old directory, note that {}",
-            self.context.identity.node,
+            self.ctx.identity.node,
             self.prober.record_exclusion(peer_members).await
         );
-        self.context.halt(ErrorCode::Removed.with_message(&reason));
+        self.ctx.halt(ErrorCode::Removed.with_message(&reason));
         Err(Error::Stopped(reason))
     }
 
@@ -291,13 +290,13 @@ impl<R: Runtime> HandshakeService<R> {
         // This only affects the result of `record_fingerprints`, which is ignored below.
         let knows_all_schemas = true;
         match rpc::read_reply::<Vec<u8>>(
-            &self.context.call_peer(peer, request, self.context.config.append_timeout).await?,
+            &self.ctx.call_peer(peer, request, self.ctx.config.append_timeout).await?,
         ) {
             Ok(schema) => {
-                self.context.schemas.merge_history(self.context.identity.node, node, &schema);
+                self.ctx.schemas.merge_history(self.ctx.identity.node, node, &schema);
             }
             // An older build cannot report its schema.
-            Err(_) => drop(self.context.schemas.record_fingerprints(node, None, knows_all_schemas)),
+            Err(_) => drop(self.ctx.schemas.record_fingerprints(node, None, knows_all_schemas)),
         }
         Ok(())
     }
@@ -305,7 +304,7 @@ impl<R: Runtime> HandshakeService<R> {
     /// Exchanges memberships with removed nodes. One that was partitioned may still be running
     /// without knowing of its removal, and may even have force-removed this node.
     pub(in crate::eventual) async fn contact_removed_members(&self) {
-        let removed = self.context.membership().members.removed.clone();
+        let removed = self.ctx.membership().members.removed.clone();
         for (node, addr) in removed {
             let peer = Peer { addr, node: Some(node), disk: None };
             if let Ok(Some(response)) = self.prober.send_handshake(&peer, HANDSHAKE_TIMEOUT).await
@@ -324,7 +323,7 @@ impl<R: Runtime> HandshakeService<R> {
         }
         // Do not generate one after a forced recovery: the removed members may be alive and have
         // one.
-        let may_generate = !self.context.membership().members.is_forced();
+        let may_generate = !self.ctx.membership().members.is_forced();
         if may_generate
             && self.store.with_replica(|replica| Ok(replica.should_generate_cluster_id()))
                 == Ok(true)
@@ -334,7 +333,7 @@ impl<R: Runtime> HandshakeService<R> {
             let _ = self.store.persist_metadata(OperationLogEntry::ClusterId(cluster_id)).await;
             return;
         }
-        let others: Vec<_> = self.context.membership().replicators().collect();
+        let others: Vec<_> = self.ctx.membership().replicators().collect();
         for replicator in others {
             // The next pass retries unreachable members.
             let _ = self.handshake(replicator.node_id, &replicator.peer).await;
@@ -350,7 +349,7 @@ impl<R: Runtime> HandshakeService<R> {
             return;
         };
         tracing::warn!(
-            node = self.context.identity.node,
+            node = self.ctx.identity.node,
             lost,
             "this node's data directory was rolled back to an older copy. The `lost` field counts \
              the operations that this node accepted after the copy was made, and that no \

@@ -28,7 +28,7 @@ const PAXOS_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// Acts as this node's Paxos proposer and acceptor.
 pub(in crate::eventual) struct PaxosService<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     /// Serializes updates to the Paxos acceptor state.
     acceptor_lock: tokio::sync::Mutex<()>,
@@ -36,10 +36,10 @@ pub(in crate::eventual) struct PaxosService<R: Runtime> {
 
 impl<R: Runtime> PaxosService<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
     ) -> Self {
-        Self { context, store, acceptor_lock: tokio::sync::Mutex::default() }
+        Self { ctx, store, acceptor_lock: tokio::sync::Mutex::default() }
     }
 
     /// Runs one Paxos round to choose the membership after `members`. The result may differ from
@@ -54,7 +54,7 @@ impl<R: Runtime> PaxosService<R> {
     ) -> Result<PaxosOutcome, Error> {
         let member_ids = members.ids();
         let mut request = PaxosRequest {
-            ballot: (round, self.context.identity.node),
+            ballot: (round, self.ctx.identity.node),
             current: members.clone(),
             proposed: None,
             removed: member_ids.difference(&proposed.ids()).copied().collect(),
@@ -98,7 +98,7 @@ impl<R: Runtime> PaxosService<R> {
             // Require our own vote, because only its durable promise keeps us from reusing the
             // ballot.
             let has_quorum =
-                is_quorum(&member_ids, &agreed) && agreed.contains(&self.context.identity.node);
+                is_quorum(&member_ids, &agreed) && agreed.contains(&self.ctx.identity.node);
             // Injected bug: proceeds without a quorum, so both sides of a partition can change the
             // membership.
             if !has_quorum && !bug_injected(Bug::OneSidedList) {
@@ -136,13 +136,13 @@ impl<R: Runtime> PaxosService<R> {
         let body = Bytes::from(codec::encode(paxos_request));
         let voters = paxos_request.current.nodes.iter().filter(|(node, _)| !rivals.contains(node));
         let votes = voters.map(async |(node, addr)| {
-            if *node == self.context.identity.node {
+            if *node == self.ctx.identity.node {
                 return (*node, self.vote_locally(paxos_request).await);
             }
             let peer = Peer { addr: addr.clone(), node: Some(*node), disk: None };
             // Paxos reuses strong mode's `Vote` kind. The 0 means no request ID.
             let message = Message { kind: Kind::Vote, request: 0, body: body.clone() };
-            let reply = self.context.call_peer(&peer, message, PAXOS_TIMEOUT).await;
+            let reply = self.ctx.call_peer(&peer, message, PAXOS_TIMEOUT).await;
             let vote = reply.and_then(|reply| rpc::read_reply(&reply));
             (*node, vote)
         });
@@ -155,7 +155,7 @@ impl<R: Runtime> PaxosService<R> {
         request: &PaxosRequest,
     ) -> Result<PaxosResponse, Error> {
         let _guard = self.acceptor_lock.lock().await;
-        let members = self.context.membership().members.clone();
+        let members = self.ctx.membership().members.clone();
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
         if !cluster_ids_compatible(request.cluster_id, log.cluster_id()) {
             let (_, proposer) = request.ballot;

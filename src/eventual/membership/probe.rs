@@ -24,16 +24,16 @@ use crate::{
 
 /// Sends handshake requests, without adopting anything from the responses.
 pub(crate) struct PeerProber<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
 }
 
 impl<R: Runtime> PeerProber<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
     ) -> Self {
-        Self { context, store }
+        Self { ctx, store }
     }
 
     /// Sends a handshake request. Returns `None` if the peer responds with `Error::Refused`, which
@@ -43,15 +43,15 @@ impl<R: Runtime> PeerProber<R> {
         peer: &Peer,
         timeout: Duration,
     ) -> Result<Option<HandshakeResponse>, Error> {
-        let node = self.context.identity.node;
-        let disk_id = self.context.identity.disk;
-        let members = self.context.membership().members.clone();
+        let node = self.ctx.identity.node;
+        let disk_id = self.ctx.identity.disk;
+        let members = self.ctx.membership().members.clone();
         let handshake = HandshakeRequest { mode: Mode::Eventual, node_id: node, disk_id, members };
         let body = codec::encode(&handshake).into();
         // Instead of a request ID, send our protocol version and a short tag of our cluster ID.
         let header = protocol_version::request_header_with_cluster(self.store.cluster_id());
         let request = Message { kind: Kind::Probe, request: header, body };
-        let reply = self.context.call_peer(peer, request, timeout).await?;
+        let reply = self.ctx.call_peer(peer, request, timeout).await?;
         match versioned::read_reply(&reply) {
             Ok(response) => Ok(Some(response)),
             Err(Error::Refused(_)) => Ok(None),
@@ -61,11 +61,8 @@ impl<R: Runtime> PeerProber<R> {
 
     /// Fails if another process with this node's ID responds at `local_addr`, this node's address.
     pub(crate) async fn check_duplicate_node(&self, local_addr: &str) -> Result<(), StartError> {
-        let peer = Peer {
-            addr: local_addr.to_owned(),
-            node: Some(self.context.identity.node),
-            disk: None,
-        };
+        let peer =
+            Peer { addr: local_addr.to_owned(), node: Some(self.ctx.identity.node), disk: None };
         // The call fails if the address is unreachable or has another node ID. Neither is a clone.
         let Ok(Some(response)) = self.send_handshake(&peer, HANDSHAKE_TIMEOUT).await else {
             return Ok(());
@@ -81,7 +78,7 @@ impl<R: Runtime> PeerProber<R> {
 
     /// Builds the message for two processes that run under one node ID.
     pub(in crate::eventual) fn duplicate_node_message(&self, evidence: &str) -> String {
-        let node = self.context.identity.node;
+        let node = self.ctx.identity.node;
         format!(
             "another process runs as node {node} ({evidence}), and this is a copy of it. Only \
              one process may use a node ID. Stop one of the two processes. To keep this process, \

@@ -113,7 +113,7 @@ fn peers(members: &EventualMembership) -> impl Iterator<Item = (u64, Peer)> + '_
 
 /// Contests another node's forced recovery, or surrenders if this node's was overruled.
 pub(in crate::eventual) struct SplitBrainResolver<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     prober: Arc<PeerProber<R>>,
     paxos: Arc<PaxosService<R>>,
@@ -122,13 +122,13 @@ pub(in crate::eventual) struct SplitBrainResolver<R: Runtime> {
 
 impl<R: Runtime> SplitBrainResolver<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         prober: Arc<PeerProber<R>>,
         paxos: Arc<PaxosService<R>>,
         drainer: Arc<Drainer<R>>,
     ) -> Self {
-        Self { context, store, prober, paxos, drainer }
+        Self { ctx, store, prober, paxos, drainer }
     }
 
     /// Tries to overrule `incoming` if it force-removed this node. Returns the membership to adopt:
@@ -140,11 +140,11 @@ impl<R: Runtime> SplitBrainResolver<R> {
         &self,
         incoming: EventualMembership,
     ) -> Result<EventualMembership, Error> {
-        let members = self.context.membership().members.clone();
+        let members = self.ctx.membership().members.clone();
         // The members on the force-recovered side.
         let rivals = incoming.ids();
         // Injected bug: a running majority accepts its removal instead of contesting it.
-        if !incoming.has_force_removed(self.context.identity.node, &members)
+        if !incoming.has_force_removed(self.ctx.identity.node, &members)
             || bug_injected(Bug::MajorityYields)
         {
             return Ok(incoming);
@@ -157,8 +157,8 @@ impl<R: Runtime> SplitBrainResolver<R> {
 
         let removed = peers(&members).filter(|(node, _)| !rivals.contains(node));
         let uptimes = removed.map(async |(node, peer)| {
-            if node == self.context.identity.node {
-                return (node, Some(self.context.wall_clock.uptime_ms().unsigned_abs()));
+            if node == self.ctx.identity.node {
+                return (node, Some(self.ctx.wall_clock.uptime_ms().unsigned_abs()));
             }
             let response = self.prober.send_handshake(&peer, HANDSHAKE_TIMEOUT).await;
             (node, response.ok().flatten().map(|it| it.uptime_ms))
@@ -186,7 +186,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
                     return Err(undecided());
                 };
                 tracing::warn!(
-                    node = self.context.identity.node,
+                    node = self.ctx.identity.node,
                     ?rivals,
                     "the nodes listed in `rivals` were force-recovered while a majority of the \
                      cluster was still running. That majority has overridden the recovery, and \
@@ -213,9 +213,8 @@ impl<R: Runtime> SplitBrainResolver<R> {
         });
         let rival_wall_ms =
             join_all(handshakes).await.into_iter().flatten().map(|it| it.wall_ms).max();
-        rival_wall_ms.unwrap_or_else(|| {
-            self.store.replica().corrected_wall_ms(self.context.wall_clock.now_ms())
-        })
+        rival_wall_ms
+            .unwrap_or_else(|| self.store.replica().corrected_wall_ms(self.ctx.wall_clock.now_ms()))
     }
 
     /// Sends this node's log to the winning side, asks to be removed, and stops.
@@ -224,7 +223,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
         winners: EventualMembership,
     ) {
         self.drainer.start_draining();
-        let node_id = self.context.identity.node;
+        let node_id = self.ctx.identity.node;
         let mut is_removed = false;
         if let Some(recovered) = self.read_flushed_log().await {
             let mut deadline = R::Instant::now() + SURRENDER_TIMEOUT;
@@ -234,15 +233,14 @@ impl<R: Runtime> SplitBrainResolver<R> {
             for (_, peer) in others.iter().cycle() {
                 let mut on_progress = || deadline = R::Instant::now() + SURRENDER_TIMEOUT;
                 match self.surrender_log_to(peer, &recovered, &mut on_progress).await {
-                    Err(_)
-                        if R::Instant::now() < deadline && self.context.check_running().is_ok() => {
+                    Err(_) if R::Instant::now() < deadline && self.ctx.ensure_running().is_ok() => {
                     }
                     done => {
                         is_removed = done == Ok(true);
                         break;
                     }
                 }
-                R::sleep(self.context.config.heartbeat).await;
+                R::sleep(self.ctx.config.heartbeat).await;
             }
         }
 
@@ -254,7 +252,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
              again. Then start it on an empty directory",
             self.prober.record_exclusion(&winners).await
         );
-        self.context.halt(ErrorCode::Removed.with_message(reason));
+        self.ctx.halt(ErrorCode::Removed.with_message(reason));
     }
 
     /// Flushes the log and reads it back.
@@ -273,7 +271,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
         recovered: &RecoveredLog,
         on_progress: &mut (dyn FnMut() + Send),
     ) -> Result<bool, Error> {
-        let node = self.context.identity.node;
+        let node = self.ctx.identity.node;
         let Some(response) = self.prober.send_handshake(peer, HANDSHAKE_TIMEOUT).await? else {
             return Ok(false);
         };
@@ -284,7 +282,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
             protocol_version,
             ..
         } = response;
-        if !members.supersedes(&self.context.membership().members) {
+        if !members.supersedes(&self.ctx.membership().members) {
             return Err(Error::Unavailable(
                 "the peer has not yet learned the result of the membership vote".into(),
             ));
@@ -299,7 +297,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
         let digest = SyncDigest {
             node_id: node,
             members: members.ids(),
-            wall_ms: self.context.wall_clock.now_ms(),
+            wall_ms: self.ctx.wall_clock.now_ms(),
             version_vector: VersionVector::new(),
             closed_timestamp: HlcTimestamp(0),
             last_local_op: (self.store.replica().author(), 0),
@@ -314,7 +312,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
             let mut fits = |operation: &&Operation| {
                 let before = bytes;
                 bytes += operation.wire_size(&recovered.responses) as u64;
-                before <= self.context.config.append_bytes_max
+                before <= self.ctx.config.append_bytes_max
             };
             let operations: Vec<_> =
                 std::iter::from_fn(|| missing.next_if(&mut fits)).cloned().collect();
@@ -336,7 +334,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
                 .to_message(Some(&ext).filter(|_| protocol_version >= SYNC_EXT_PROTOCOL));
 
             let result = rpc::read_reply::<SyncDigest>(
-                &self.context.call_peer(peer, sync_request, SURRENDER_RPC_TIMEOUT).await?,
+                &self.ctx.call_peer(peer, sync_request, SURRENDER_RPC_TIMEOUT).await?,
             );
             match (result, last) {
                 // The peer acknowledged the final, empty request.
@@ -356,7 +354,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
 
         let body = codec::encode(&AdminRequest::Remove { node }).into();
         let reply = self
-            .context
+            .ctx
             .call_peer(peer, Message { kind: Kind::Admin, request: 0, body }, SURRENDER_RPC_TIMEOUT)
             .await?;
         rpc::read_reply::<()>(&reply).map(|()| true)
@@ -366,7 +364,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
     /// first call under the current membership.
     pub(in crate::eventual) fn start_or_read_exclusion_timer(&self) -> Duration {
         let now = R::Instant::now();
-        now - *self.context.membership().excluded_since.get_or_insert(now)
+        now - *self.ctx.membership().excluded_since.get_or_insert(now)
     }
 }
 

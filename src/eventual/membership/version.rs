@@ -49,7 +49,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Proposes the initial cluster version and later upgrades.
 pub(in crate::eventual) struct VersionNegotiator<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     proposer: Arc<Proposer<R>>,
     peer_versions: PeerVersions,
@@ -57,11 +57,11 @@ pub(in crate::eventual) struct VersionNegotiator<R: Runtime> {
 
 impl<R: Runtime> VersionNegotiator<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         proposer: Arc<Proposer<R>>,
     ) -> Self {
-        Self { context, store, proposer, peer_versions: PeerVersions::default() }
+        Self { ctx, store, proposer, peer_versions: PeerVersions::default() }
     }
 
     /// Encodes a command in the cluster's encoding.
@@ -93,8 +93,8 @@ impl<R: Runtime> VersionNegotiator<R> {
     /// build cannot decode the proposal.
     async fn propose_initial_version(&self, deadline: R::Instant) -> Result<ClusterVersion, Error> {
         let connect_deadline = deadline.min(R::Instant::now() + CONNECT_TIMEOUT);
-        let mut others = self.context.membership().members.ids();
-        others.remove(&self.context.identity.node);
+        let mut others = self.ctx.membership().members.ids();
+        others.remove(&self.ctx.identity.node);
         let all_support = loop {
             match self.peer_versions.all_support(others.iter(), CLUSTER_VERSION_PROTOCOL) {
                 Some(all_support) => break all_support,
@@ -108,14 +108,14 @@ impl<R: Runtime> VersionNegotiator<R> {
 
         // Members that have not reported a version may run an older one. In that case, leave the
         // application version unset. `propose_app_version_upgrade` raises it later.
-        let app_version = self.store.with_replica(|replica| {
-            Ok(replica.min_app_version(self.context.machine.app_version))
-        })?;
+        let app_version = self
+            .store
+            .with_replica(|replica| Ok(replica.min_app_version(self.ctx.machine.app_version)))?;
         let version = match app_version {
             Some(app_version) => {
-                ClusterVersion::with_agreed_app_version(self.context.machine.encoding, app_version)
+                ClusterVersion::with_agreed_app_version(self.ctx.machine.encoding, app_version)
             }
-            None => ClusterVersion { encoding: self.context.machine.encoding, app_version: 0 },
+            None => ClusterVersion { encoding: self.ctx.machine.encoding, app_version: 0 },
         };
 
         let proposal =
@@ -133,7 +133,7 @@ impl<R: Runtime> VersionNegotiator<R> {
     /// Proposes a higher application version once all members run it.
     pub(in crate::eventual) async fn propose_app_version_upgrade(&self) {
         let upgrade = self.store.with_replica(|replica| {
-            let release = replica.min_app_version(self.context.machine.app_version);
+            let release = replica.min_app_version(self.ctx.machine.app_version);
             let upgrade = release.filter(|release| !replica.has_agreed_app_version(*release));
             Ok(replica.cluster_version().zip(upgrade))
         });
@@ -141,7 +141,7 @@ impl<R: Runtime> VersionNegotiator<R> {
         let version = ClusterVersion::with_agreed_app_version(version.encoding, release);
         let proposal =
             Proposal::new(random_request_id::<R>(), ProposalKind::SetVersion(version), &[]);
-        let deadline = R::Instant::now() + self.context.config.request_timeout;
+        let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         // On failure, the maintenance loop retries.
         if self.proposer.accept_local(proposal, &mut Token::default(), deadline).await.is_ok() {
             tracing::info!(release, "all members now run this application version");

@@ -34,7 +34,7 @@ const PING_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 
 /// Maintains this node's routes, and relays for other members.
 pub(in crate::eventual) struct RelayService<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     /// The peers whose direct link has failed with a TLS error, and has not worked since.
     tls_failures: Mutex<BTreeSet<Peer>>,
@@ -42,10 +42,10 @@ pub(in crate::eventual) struct RelayService<R: Runtime> {
 
 impl<R: Runtime> RelayService<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
     ) -> Self {
-        Self { context, store, tls_failures: Mutex::default() }
+        Self { ctx, store, tls_failures: Mutex::default() }
     }
 
     /// Passes a request on towards its target, and returns the target's response.
@@ -55,7 +55,7 @@ impl<R: Runtime> RelayService<R> {
         deadline: R::Instant,
     ) -> Result<RelayResponse, Error> {
         let target = request.target();
-        let is_member = self.context.membership().replicators().any(|it| it.peer == target);
+        let is_member = self.ctx.membership().replicators().any(|it| it.peer == target);
         if !is_member {
             return Err(Error::Unavailable(format!("{target} is not one of its peers")));
         }
@@ -73,15 +73,15 @@ impl<R: Runtime> RelayService<R> {
             )));
         }
 
-        let relay = self.context.transport.relay_for(&target);
+        let relay = self.ctx.transport.relay_for(&target);
         let next_hop = relay.as_ref().unwrap_or(&target).node;
         if next_hop.is_some_and(|node| node == sender.node || request.path.contains(&node)) {
             return Err(Error::Unavailable("its route leads back to the sender".into()));
         }
 
-        request.path.push(self.context.identity.node);
+        request.path.push(self.ctx.identity.node);
         let remaining = deadline.saturating_duration_since(R::Instant::now());
-        match self.context.transport.send(request, relay.as_ref(), remaining).await {
+        match self.ctx.transport.send(request, relay.as_ref(), remaining).await {
             Ok(response) => Ok((response.request, response.body)),
             Err(error) => Err(Error::Unavailable(error.reason().text)),
         }
@@ -92,11 +92,11 @@ impl<R: Runtime> RelayService<R> {
     pub(in crate::eventual) async fn maintain_route(&self, replicator: &Replicator) {
         let target = &replicator.peer;
         loop {
-            if self.context.transport.relay_for(target).is_none() {
+            if self.ctx.transport.relay_for(target).is_none() {
                 replicator.exchange_failed.notified().await;
             }
             self.update_route(replicator, self.find_relay(target).await);
-            let heartbeat = self.context.config.heartbeat;
+            let heartbeat = self.ctx.config.heartbeat;
             R::sleep(heartbeat.saturating_mul(SEARCH_INTERVAL_HEARTBEATS)).await;
         }
     }
@@ -106,27 +106,27 @@ impl<R: Runtime> RelayService<R> {
     /// know yet which of them are reachable.
     pub(in crate::eventual) async fn find_initial_route(&self, replicator: &Replicator) -> bool {
         let target = &replicator.peer;
-        let peers = self.context.membership().replicators().map(|it| it.peer.clone()).collect();
+        let peers = self.ctx.membership().replicators().map(|it| it.peer.clone()).collect();
         let (needs_relay, relay) =
             join(self.needs_relay(target), self.first_to_reach(target, peers)).await;
         self.update_route(replicator, relay.filter(|_| needs_relay));
-        self.context.transport.relay_for(target).is_some()
+        self.ctx.transport.relay_for(target).is_some()
     }
 
     /// Forgets an earlier TLS error if the exchange with `target` used the direct link.
     pub(in crate::eventual) fn on_exchange_succeeded(&self, target: &Peer) {
-        if self.context.transport.relay_for(target).is_none() {
+        if self.ctx.transport.relay_for(target).is_none() {
             self.tls_failures.lock().remove(target);
         }
     }
 
     fn update_route(&self, replicator: &Replicator, relay: Option<Peer>) {
-        let transport = &self.context.transport;
+        let transport = &self.ctx.transport;
         let target = &replicator.peer;
         match relay {
             // Injected bug: never uses a relay.
             Some(relay) if !bug_injected(Bug::NoRelay) => {
-                transport.set_route(target, relay, self.context.wall_clock.uptime_ms());
+                transport.set_route(target, relay, self.ctx.wall_clock.uptime_ms());
             }
             _ if transport.relay_for(target).is_some() => {
                 // The address may lead to another process from here than it does from the relay.
@@ -145,7 +145,7 @@ impl<R: Runtime> RelayService<R> {
             return None;
         }
         let started = R::Instant::now();
-        let current = self.context.transport.relay_for(target);
+        let current = self.ctx.transport.relay_for(target);
         let working = self.first_to_reach(target, current.into_iter().collect()).await;
         if working.is_some() && started.elapsed() < PING_TIMEOUT / 4 {
             return working;
@@ -189,8 +189,8 @@ impl<R: Runtime> RelayService<R> {
 
     /// Returns the peers that this node reaches directly, and whose builds can relay.
     fn neighbours(&self) -> Vec<Peer> {
-        let mut peers: Vec<_> = self.context.membership().replicators().collect();
-        peers.retain(|it| self.context.transport.relay_for(&it.peer).is_none());
+        let mut peers: Vec<_> = self.ctx.membership().replicators().collect();
+        peers.retain(|it| self.ctx.transport.relay_for(&it.peer).is_none());
         let replica = self.store.replica();
         let is_usable =
             |node: u64| replica.is_reachable(node) && replica.peer_supports(node, RELAY_PROTOCOL);
@@ -199,7 +199,7 @@ impl<R: Runtime> RelayService<R> {
 
     /// Sends `target` a status request, which every build understands.
     async fn ping(&self, target: &Peer, relay: Option<&Peer>) -> Result<Message, RpcError> {
-        let transport = &self.context.transport;
+        let transport = &self.ctx.transport;
         let body = codec::encode(&StatusRequest::EventualStatus).into();
         let status =
             Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };

@@ -63,7 +63,7 @@ impl<R: Runtime> Service for EventualService<R> {
         let result = self.passport().check_same_cluster(caller.passport);
         if result.is_ok() {
             self.0.versions.on_peer_connected(caller);
-            self.0.context.schemas.on_connected(caller);
+            self.0.ctx.schemas.on_connected(caller);
         }
         Box::pin(ready(result))
     }
@@ -146,7 +146,7 @@ impl<R: Runtime> Eventual<R> {
             EventualRequest::Diagnose => {
                 self_describing_reply(id, &Box::pin(self.reporter.diagnose()).await)
             }
-            EventualRequest::Schemas => rpc::reply(id, &Ok(self.context.schemas.encode_history())),
+            EventualRequest::Schemas => rpc::reply(id, &Ok(self.ctx.schemas.encode_history())),
             EventualRequest::StateHash { count } => {
                 rpc::reply(id, &self.divergence.state_hash(count))
             }
@@ -203,7 +203,7 @@ impl<R: Runtime> Eventual<R> {
     async fn handle_admin_op(&self, op: AdminRequest) -> Result<(), Error> {
         // Catch mistyped node IDs.
         for node in nodes_removed_by(&op) {
-            if !self.context.membership().members.was_ever_member(node) {
+            if !self.ctx.membership().members.was_ever_member(node) {
                 return Err(Error::invalid(format!("node {node} has never been a member")));
             }
         }

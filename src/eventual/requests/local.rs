@@ -36,7 +36,7 @@ impl<R: Runtime> Backend for Eventual<R> {
     }
 
     fn cluster_name(&self) -> &str {
-        &self.context.identity.cluster
+        &self.ctx.identity.cluster
     }
 
     fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
@@ -65,7 +65,7 @@ impl<R: Runtime> Backend for Eventual<R> {
     }
 
     fn annotate_error(&self, error: Error) -> Error {
-        match (&error, self.context.stop_reason()) {
+        match (&error, self.ctx.stop_reason()) {
             (Error::Stopped(_), Some(reason)) => error.or_code(reason.fact),
             _ => error,
         }
@@ -80,7 +80,7 @@ impl<R: Runtime> CausalSessionBackend for Eventual<R> {
     ) -> BoxFuture<'a, Result<(Bytes, Token), Error>> {
         Box::pin(async move {
             require_runtime::<R>()?;
-            let deadline = R::Instant::now() + self.context.config.request_timeout;
+            let deadline = R::Instant::now() + self.ctx.config.request_timeout;
             self.reads.wait_for_token(&token, deadline).await?;
             let request_id = random_request_id::<R>();
             let command = self.versions.encode_command(command, deadline).await?;
@@ -105,7 +105,7 @@ impl<R: Runtime> ReceiptBackend for Eventual<R> {
         command: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<(Bytes, ReceiptId), Error>> {
         Box::pin(async move {
-            let deadline = R::Instant::now() + self.context.config.request_timeout;
+            let deadline = R::Instant::now() + self.ctx.config.request_timeout;
             let command = self.versions.encode_command(command, deadline).await?;
             let request_id = random_request_id::<R>();
             let mut token = Token::default();

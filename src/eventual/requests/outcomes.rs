@@ -23,16 +23,16 @@ use crate::{
 
 /// Resolves receipts and serves the revocation feed.
 pub(in crate::eventual) struct ReceiptService<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
 }
 
 impl<R: Runtime> ReceiptService<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
     ) -> Self {
-        Self { context, store }
+        Self { ctx, store }
     }
 
     /// Calls `poll` now, and again whenever more writes become final, until it returns a value.
@@ -43,7 +43,7 @@ impl<R: Runtime> ReceiptService<R> {
         poll: impl Fn() -> Result<Option<T>, Error>,
     ) -> Result<Option<T>, Error> {
         loop {
-            let finalized = self.context.finalized.notified();
+            let finalized = self.ctx.finalized.notified();
             if let Some(value) = poll()? {
                 return Ok(Some(value));
             }
@@ -63,11 +63,11 @@ impl<R: Runtime> ReceiptService<R> {
         &self,
         id: ReceiptId,
     ) -> Result<Option<ReceiptOutcome>, Error> {
-        let node = self.context.identity.node;
+        let node = self.ctx.identity.node;
         let issuer = id.node();
         let is_local = issuer == node;
         let (is_member, is_removed) = {
-            let members = &self.context.membership().members;
+            let members = &self.ctx.membership().members;
             (members.nodes.contains_key(&issuer), members.removed.contains_key(&issuer))
         };
         let wrong_node = || {
@@ -189,7 +189,7 @@ impl<R: Runtime> ReceiptService<R> {
             Ok(notices) => Ok(Some(notices)),
             Err(reason) => Err(Error::refused(
                 ErrorCode::NoLongerKept,
-                format!("node {} {reason}", self.context.identity.node),
+                format!("node {} {reason}", self.ctx.identity.node),
             )),
         }
     }

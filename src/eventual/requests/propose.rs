@@ -46,16 +46,16 @@ pub(super) fn fsync_timeout_error() -> Error {
 
 /// Turns proposals into durable operations of this node.
 pub(in crate::eventual) struct Proposer<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
 }
 
 impl<R: Runtime> Proposer<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
     ) -> Self {
-        Self { context, store }
+        Self { ctx, store }
     }
 
     /// Timestamps, applies and logs a proposal without admission control, and advances `token` to
@@ -69,7 +69,7 @@ impl<R: Runtime> Proposer<R> {
         // Stop waiting early enough for the definite error to reach the client.
         let wait_deadline = halfway_to::<R>(deadline);
         let (outcome, receipt, synced) = loop {
-            let unblocked = self.context.writes_unblocked.notified();
+            let unblocked = self.ctx.writes_unblocked.notified();
             let (mut results, synced) = self.store.with_replica(|replica| {
                 let accepted = self.apply_and_log(replica, vec![Ok(proposal.clone())])?;
                 if matches!(accepted.0[..], [AcceptResult::Accepted(..)]) {
@@ -84,7 +84,7 @@ impl<R: Runtime> Proposer<R> {
                 AcceptResult::Blocked(blocker) => blocker,
             };
             if R::timeout_at(wait_deadline, unblocked).await.is_err() {
-                return Err(self.context.with_peer_error(blocker));
+                return Err(self.ctx.with_peer_error(blocker));
             }
         };
 
@@ -97,7 +97,7 @@ impl<R: Runtime> Proposer<R> {
             Err(_elapsed) => return Err(fsync_timeout_error()),
         }
 
-        self.context.wake_replication();
+        self.ctx.wake_replication();
         Ok((outcome, receipt))
     }
 
@@ -106,7 +106,7 @@ impl<R: Runtime> Proposer<R> {
     fn ignored_field_error(&self, replica: &Replica, proposal: &Proposal) -> Option<Error> {
         let command = Some(proposal.command()).filter(|command| !command.is_empty())?;
         let (node, field) = self
-            .context
+            .ctx
             .schemas
             .find_ignored_field(command, |node| replica.members().contains(&node))?;
         Some(Error::refused(
@@ -129,7 +129,7 @@ impl<R: Runtime> Proposer<R> {
         replica: &mut Replica,
         proposals: Vec<Result<Proposal, Error>>,
     ) -> Result<(Vec<AcceptResult>, FsyncReceiver), ReplicaError> {
-        let wall_ms = self.context.wall_clock.now_ms();
+        let wall_ms = self.ctx.wall_clock.now_ms();
         self.update_hlc_offset(replica, wall_ms)?;
         let node_blocker = replica.write_blocker(wall_ms);
 
@@ -218,7 +218,7 @@ impl<R: Runtime> Proposer<R> {
             // wrong time.
             if let Some(Ok(operation)) = replica.accept_all(vec![proposal], wall_ms)?.pop() {
                 tracing::warn!(
-                    node = self.context.identity.node,
+                    node = self.ctx.identity.node,
                     lead = ?Duration::from_millis(ms),
                     "an incorrect wall clock pushed timestamps into the future, and timestamps \
                      cannot move back. Members will now subtract an offset from each timestamp, so \

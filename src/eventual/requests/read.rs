@@ -23,18 +23,18 @@ use crate::{
 
 /// Runs queries, and holds requests back until this node has caught up with their tokens.
 pub(crate) struct ReadService<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     admission: Arc<Admission>,
 }
 
 impl<R: Runtime> ReadService<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         admission: Arc<Admission>,
     ) -> Self {
-        Self { context, store, admission }
+        Self { ctx, store, admission }
     }
 
     /// Whether any write or waiting read is in flight.
@@ -45,7 +45,7 @@ impl<R: Runtime> ReadService<R> {
     /// Returns the encoding for local queries.
     pub(crate) fn encoding(&self) -> Result<Encoding, Error> {
         let version = self.store.with_replica(|replica| Ok(replica.cluster_version()))?;
-        Ok(version.map_or(self.context.machine.encoding, |version| version.encoding))
+        Ok(version.map_or(self.ctx.machine.encoding, |version| version.encoding))
     }
 
     pub(in crate::eventual) fn validate_query(&self, query: &[u8]) -> Result<(), Error> {
@@ -87,16 +87,16 @@ impl<R: Runtime> ReadService<R> {
 
     /// Retries `read` after each exchange with a peer, while this node cannot serve reads yet.
     async fn when_ready<T>(&self, read: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
-        let deadline = R::Instant::now() + self.context.config.request_timeout;
+        let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         loop {
-            let exchanged = self.context.peer_exchanged.notified();
+            let exchanged = self.ctx.peer_exchanged.notified();
             let result = read();
             // Retry only an `Unavailable` read, and only if this thread has a runtime to wait on.
             if !matches!(result, Err(Error::Unavailable(_)))
                 || require_runtime::<R>().is_err()
                 || R::timeout_at(deadline, exchanged).await.is_err()
             {
-                return result.map_err(|error| self.context.with_peer_error(error));
+                return result.map_err(|error| self.ctx.with_peer_error(error));
             }
         }
     }
@@ -119,10 +119,10 @@ impl<R: Runtime> ReadService<R> {
         replica: &Replica,
         token: &Token,
     ) -> Option<String> {
-        let ahead_max_ms = self.context.config.clock_ahead_max.as_millis();
+        let ahead_max_ms = self.ctx.config.clock_ahead_max.as_millis();
         token.not_ready_reason(
             replica,
-            replica.hlc_physical_ms(self.context.wall_clock.now_ms()),
+            replica.hlc_physical_ms(self.ctx.wall_clock.now_ms()),
             u64::try_from(ahead_max_ms).unwrap_or(u64::MAX),
         )
     }
@@ -136,7 +136,7 @@ impl<R: Runtime> ReadService<R> {
     ) -> Result<(), Error> {
         let mut permit = None;
         loop {
-            let exchanged = self.context.peer_exchanged.notified();
+            let exchanged = self.ctx.peer_exchanged.notified();
             let missing = self.store.with_replica(|replica| {
                 let missing = self.token_blocker(replica, token);
                 if missing.is_none() {
@@ -195,7 +195,7 @@ impl<R: Runtime> ReadService<R> {
         require_runtime::<R>()?;
         let query = encode_query(query, self.encoding()?)?;
         self.admission.check_size("query", &query)?;
-        let deadline = R::Instant::now() + self.context.config.request_timeout;
+        let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         self.read_causal(token, &query, deadline).await
     }
 }

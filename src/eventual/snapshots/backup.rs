@@ -80,7 +80,7 @@ fn backup_blocker(replica: &Replica) -> Option<Error> {
 
 /// Creates backups and serves them in chunks.
 pub(crate) struct BackupService<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     /// Backups that are being downloaded.
     backup_streams: BackupStreams<R>,
@@ -90,15 +90,10 @@ pub(crate) struct BackupService<R: Runtime> {
 
 impl<R: Runtime> BackupService<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
     ) -> Self {
-        Self {
-            context,
-            store,
-            backup_streams: BackupStreams::default(),
-            backup_lock: Arc::default(),
-        }
+        Self { ctx, store, backup_streams: BackupStreams::default(), backup_lock: Arc::default() }
     }
 
     /// Writes a backup of the current final state.
@@ -129,7 +124,7 @@ impl<R: Runtime> BackupService<R> {
         })??;
         let snapshots =
             self.store.snapshots().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
-        let cluster = self.context.identity.cluster.clone();
+        let cluster = self.ctx.identity.cluster.clone();
         let guard = self.backup_lock.clone().lock_owned().await;
         let built = low_priority::<R, _>(move || {
             let _guard = guard;

@@ -58,7 +58,7 @@ struct SnapshotHistory {
 
 /// Takes, sends and installs snapshots.
 pub(in crate::eventual) struct SnapshotService<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     health: Arc<EventualHealth<R>>,
     state_hashes: Arc<StateHashLogger<R>>,
@@ -67,13 +67,13 @@ pub(in crate::eventual) struct SnapshotService<R: Runtime> {
 
 impl<R: Runtime> SnapshotService<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         health: Arc<EventualHealth<R>>,
         state_hashes: Arc<StateHashLogger<R>>,
         snapshot_receiver: SnapshotReceiver,
     ) -> Self {
-        Self { context, store, health, state_hashes, snapshot_receiver }
+        Self { ctx, store, health, state_hashes, snapshot_receiver }
     }
 
     /// Takes a snapshot whenever enough operations have become final, and compacts the log. Runs
@@ -81,14 +81,14 @@ impl<R: Runtime> SnapshotService<R> {
     pub(in crate::eventual) async fn compaction_loop(self: Arc<Self>) {
         let mut history = SnapshotHistory::default();
         let mut retry_at = R::Instant::now() + RETRY_INTERVAL;
-        while self.context.check_running().is_ok() {
+        while self.ctx.ensure_running().is_ok() {
             if R::Instant::now() >= retry_at {
                 // Forget the last attempt, so that a failed snapshot is due again.
                 history.last_attempt = history.last_success;
             }
             let previous_attempt = history.last_attempt;
             if let Err(error) = self.compact_once(&mut history).await {
-                return self.context.halt(ErrorCode::Unknown.with_message(format!(
+                return self.ctx.halt(ErrorCode::Unknown.with_message(format!(
                     "snapshot failed: {}",
                     error.message_without_outcome()
                 )));
@@ -96,13 +96,13 @@ impl<R: Runtime> SnapshotService<R> {
             if history.last_attempt != previous_attempt {
                 retry_at = R::Instant::now() + RETRY_INTERVAL;
             }
-            R::sleep(self.context.config.heartbeat).await;
+            R::sleep(self.ctx.config.heartbeat).await;
         }
     }
 
     /// Takes a snapshot if enough operations have become final since the last attempt.
     async fn snapshot_if_due(&self, history: &mut SnapshotHistory) -> Result<(), Error> {
-        let config = &self.context.config;
+        let config = &self.ctx.config;
         let mut threshold = Volume { count: config.snapshot_entries, bytes: config.snapshot_bytes };
         let mut start = history.last_attempt;
         if let Some(latest) = self.store.snapshot() {
@@ -144,7 +144,7 @@ impl<R: Runtime> SnapshotService<R> {
 
         let Some(file) = self.store.snapshot() else { return Ok(()) };
         let may_be_overruled =
-            self.context.membership().members.may_be_overruled(self.context.wall_clock.now_ms());
+            self.ctx.membership().members.may_be_overruled(self.ctx.wall_clock.now_ms());
         // The snapshot format comes from strong mode. Eventual mode reuses its `membership` field
         // to describe which operations the snapshot includes; see `snapshot_meta`.
         let final_prefix: FinalPrefix = codec::decode(&file.meta.membership)
@@ -158,7 +158,7 @@ impl<R: Runtime> SnapshotService<R> {
                 // removed members may turn out to be alive and undo the recovery. The log is then
                 // needed to send them this node's writes, or to list the writes that are lost.
                 let must_retain = |log: &OperationLog| {
-                    may_be_overruled && log.bytes_since_purge() < self.context.config.log_keep_bytes
+                    may_be_overruled && log.bytes_since_purge() < self.ctx.config.log_keep_bytes
                 };
                 if let Some(log) = self.store.log().filter(|log| !must_retain(log)) {
                     log.purge(&compacted);
@@ -225,13 +225,12 @@ impl<R: Runtime> SnapshotService<R> {
         let Some(file) = self.store.snapshot() else { return Ok(()) };
         // Only strong mode uses the vote and the cluster ID.
         let from = SnapshotSenderInfo {
-            node_id: self.context.identity.node,
+            node_id: self.ctx.identity.node,
             vote: Bytes::new(),
             cluster_id: 0,
         };
         let transfer =
-            SnapshotTransfer::<R>::start(&self.context.transport, peer, &self.context.config)
-                .await?;
+            SnapshotTransfer::<R>::start(&self.ctx.transport, peer, &self.ctx.config).await?;
         let sent = transfer.send(from, file, |_| {});
         sent.await.map_err(|send_error| match send_error {
             SnapshotSendError::Failed(error) => error,
@@ -310,7 +309,7 @@ impl<R: Runtime> SnapshotService<R> {
             self.clear_snapshot_warnings();
             snapshots.spawn_gc::<R>();
             self.store.with_replica(|replica| replica.install_snapshot(state, final_prefix))?;
-            self.context.finalized.notify_waiters();
+            self.ctx.finalized.notify_waiters();
         }
         Ok(())
     }
@@ -329,7 +328,7 @@ impl<R: Runtime> SnapshotService<R> {
         })?;
         if !covered_tentative.is_empty() {
             tracing::warn!(
-                node = self.context.identity.node,
+                node = self.ctx.identity.node,
                 "this node is catching up from a peer's snapshot, which includes writes that this \
                  node accepted and still held as tentative. The snapshot does not record whether \
                  the responses to those writes were revoked, so no revocation notices will be \

@@ -22,7 +22,7 @@ const CEILING_AHEAD_MS: u64 = 1_000;
 
 /// Advances the HLC ceiling and the closed timestamp as time passes.
 pub(in crate::eventual) struct ClockDriver<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     health: Arc<EventualHealth<R>>,
     proposer: Arc<Proposer<R>>,
@@ -30,12 +30,12 @@ pub(in crate::eventual) struct ClockDriver<R: Runtime> {
 
 impl<R: Runtime> ClockDriver<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         health: Arc<EventualHealth<R>>,
         proposer: Arc<Proposer<R>>,
     ) -> Self {
-        Self { context, store, health, proposer }
+        Self { ctx, store, health, proposer }
     }
 
     /// Keeps the durable ceiling, the upper bound on this node's timestamps, ahead of the HLC. Also
@@ -43,28 +43,27 @@ impl<R: Runtime> ClockDriver<R> {
     pub(in crate::eventual) async fn clock_loop(self: Arc<Self>) {
         let mut was_far_ahead = false;
         while let Ok(next_ceiling) = self.tick(&mut was_far_ahead) {
-            self.context.finality_wakeup.notify_one();
+            self.ctx.finality_wakeup.notify_one();
             if let Some(ceiling) = next_ceiling {
                 if let Err(error) = self.save_ceiling(ceiling).await {
-                    return self.context.halt(log_write_error(&error));
+                    return self.ctx.halt(log_write_error(&error));
                 }
                 continue;
             }
-            R::sleep(self.context.config.heartbeat).await;
+            R::sleep(self.ctx.config.heartbeat).await;
         }
     }
 
     /// Updates the clock, and returns a new ceiling if one must be persisted.
     fn tick(&self, was_far_ahead: &mut bool) -> Result<Option<HlcTimestamp>, Error> {
         self.store.with_replica(|replica| {
-            if let Some(step_ms) = replica.accept_clock_step(self.context.wall_clock.pending_step())
-            {
-                replica.on_clock_step(self.context.wall_clock.now_ms(), step_ms);
-                self.context.wall_clock.apply_step(step_ms);
-                replica.correct_implausible_clock(self.context.wall_clock.now_ms());
+            if let Some(step_ms) = replica.accept_clock_step(self.ctx.wall_clock.pending_step()) {
+                replica.on_clock_step(self.ctx.wall_clock.now_ms(), step_ms);
+                self.ctx.wall_clock.apply_step(step_ms);
+                replica.correct_implausible_clock(self.ctx.wall_clock.now_ms());
             }
 
-            let now_ms = self.context.wall_clock.now_ms();
+            let now_ms = self.ctx.wall_clock.now_ms();
             self.proposer.update_hlc_offset(replica, now_ms)?;
 
             // How far the latest timestamp is ahead of physical time.
@@ -73,10 +72,10 @@ impl<R: Runtime> ClockDriver<R> {
             let lead = Duration::from_millis(lead);
             // Allow some slack, because after each crash the HLC resumes from its ceiling, up
             // to a second further ahead.
-            let is_far_ahead = lead > self.context.config.clock_ahead_max + 3 * GRACE_PERIOD;
+            let is_far_ahead = lead > self.ctx.config.clock_ahead_max + 3 * GRACE_PERIOD;
             if is_far_ahead && !*was_far_ahead {
                 tracing::warn!(
-                    node = self.context.identity.node,
+                    node = self.ctx.identity.node,
                     ?lead,
                     "an operation has a timestamp far in the future because a member's clock \
                      was wrong. Until this node has compared its clock with those of a \
@@ -100,7 +99,7 @@ impl<R: Runtime> ClockDriver<R> {
         self.health.on_fsync_finished();
         saved?;
         self.store.replica().raise_ceiling(ceiling);
-        self.context.writes_unblocked.notify_waiters();
+        self.ctx.writes_unblocked.notify_waiters();
         Ok(())
     }
 }

@@ -39,7 +39,7 @@ enum PeerVersion {
 
 /// Compares this node's state hash with those of its peers.
 pub(in crate::eventual) struct DivergenceDetector<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     /// Weak, so that handles do not keep the data directory open after shutdown.
     disk: Weak<dyn Disk>,
@@ -49,12 +49,12 @@ pub(in crate::eventual) struct DivergenceDetector<R: Runtime> {
 
 impl<R: Runtime> DivergenceDetector<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         disk: Weak<dyn Disk>,
         marker: Option<DivergenceMarker>,
     ) -> Self {
-        Self { context, store, disk, marker }
+        Self { ctx, store, disk, marker }
     }
 
     /// Fails if this node had diverged before its restart, and its state still differs.
@@ -68,9 +68,9 @@ impl<R: Runtime> DivergenceDetector<R> {
             let state = replica.replay_from(store.load_snapshot(&replica)?, count);
             state.map_err(io::Error::other)?.map(|state| state.applier.hash()).transpose()
         };
-        let members = self.context.membership().members.nodes.clone();
-        let voters = Voters { local_id: self.context.identity.node, sets: vec![members] };
-        ensure_resolved::<R>(marker, voters, replay, &self.context.transport, disk).await
+        let members = self.ctx.membership().members.nodes.clone();
+        let voters = Voters { local_id: self.ctx.identity.node, sets: vec![members] };
+        ensure_resolved::<R>(marker, voters, replay, &self.ctx.transport, disk).await
     }
 
     /// Returns the local hash after `count` final operations, if it is still retained.
@@ -118,7 +118,7 @@ impl<R: Runtime> DivergenceDetector<R> {
 
         let wins_ties = false;
         let Some(winner) = outvoted_by(local.value, &peer_hashes, wins_ties) else { return Ok(()) };
-        let mut peers = self.context.membership().members.nodes.clone();
+        let mut peers = self.ctx.membership().members.nodes.clone();
         peers.retain(|node, _| disagreeing.contains(node));
         let divergence = Divergence {
             index: count,
@@ -128,16 +128,16 @@ impl<R: Runtime> DivergenceDetector<R> {
             peers,
         };
 
-        let reason = divergence.record::<R>(&self.context.transport, &self.disk).await;
-        self.context.halt(reason.clone());
+        let reason = divergence.record::<R>(&self.ctx.transport, &self.disk).await;
+        self.ctx.halt(reason.clone());
         Err(Error::Stopped(reason.text))
     }
 
     /// Returns whether a peer's build hashes sets as this one does, or `None` if the peer does not
     /// respond.
     async fn compare_set_hashing(&self, node: u64, count: u64) -> Option<PeerVersion> {
-        let addr = self.context.membership().members.nodes.get(&node)?.clone();
-        match fetch_state_hash(&self.context.transport, node, &addr, count).await {
+        let addr = self.ctx.membership().members.nodes.get(&node)?.clone();
+        match fetch_state_hash(&self.ctx.transport, node, &addr, count).await {
             Ok(_) => Some(PeerVersion::Same),
             Err(Error::Refused(_)) => Some(PeerVersion::Different),
             Err(_) => None,
@@ -148,23 +148,23 @@ impl<R: Runtime> DivergenceDetector<R> {
     /// not respond.
     async fn compare_app(&self, node: u64) -> Option<PeerVersion> {
         if self.store.with_replica(|replica| Ok(replica.app_version_of(node))).ok()?
-            != Some(self.context.machine.app_version)
+            != Some(self.ctx.machine.app_version)
         {
             return Some(PeerVersion::Different);
         }
 
-        let addr = self.context.membership().members.nodes.get(&node)?.clone();
+        let addr = self.ctx.membership().members.nodes.get(&node)?.clone();
         let peer = Peer { addr, node: Some(node), disk: None };
         let fetch = async |query: StatusRequest| {
             // The 0 means no request ID, which only clients' requests have.
             let request =
                 Message { kind: Kind::Status, request: 0, body: codec::encode(&query).into() };
-            self.context.call_peer(&peer, request, SCHEMA_TIMEOUT).await.ok()
+            self.ctx.call_peer(&peer, request, SCHEMA_TIMEOUT).await.ok()
         };
 
         // An older build rejects this request.
         if rpc::read_reply::<Vec<u8>>(&fetch(StatusRequest::Schemas).await?)
-            .is_ok_and(|schema| self.context.schemas.state_schema_differs(&schema))
+            .is_ok_and(|schema| self.ctx.schemas.state_schema_differs(&schema))
         {
             return Some(PeerVersion::Different);
         }

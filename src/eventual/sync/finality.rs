@@ -21,18 +21,18 @@ use crate::{
 
 /// Persists and applies each new finality frontier.
 pub(in crate::eventual) struct Finalizer<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     divergence: Arc<DivergenceDetector<R>>,
 }
 
 impl<R: Runtime> Finalizer<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         divergence: Arc<DivergenceDetector<R>>,
     ) -> Self {
-        Self { context, store, divergence }
+        Self { ctx, store, divergence }
     }
 
     /// Advances finality until the node stops.
@@ -47,7 +47,7 @@ impl<R: Runtime> Finalizer<R> {
             // has synced with every peer, it can tell whether that write was lost.
             let is_synced = self.store.replica().is_synced_with_all();
             if is_synced && !was_synced {
-                self.context.finalized.notify_waiters();
+                self.ctx.finalized.notify_waiters();
             }
             was_synced = is_synced;
             if self.publish_adopted_notices().await.is_err() {
@@ -55,7 +55,7 @@ impl<R: Runtime> Finalizer<R> {
             }
 
             let Some((revocations, finality)) = next else {
-                self.context.finality_wakeup.notified().await;
+                self.ctx.finality_wakeup.notified().await;
                 continue;
             };
             // Injected bug: does not persist finality, so a restart makes final writes tentative.
@@ -67,7 +67,7 @@ impl<R: Runtime> Finalizer<R> {
                     })
                     .await
             {
-                return self.context.halt(log_write_error(&error));
+                return self.ctx.halt(log_write_error(&error));
             }
 
             // An error has already stopped the node, which ends the loop.
@@ -75,7 +75,7 @@ impl<R: Runtime> Finalizer<R> {
             self.release_notices();
 
             // Limit the rate, because each record costs an fsync that delays the next write.
-            R::sleep(self.context.config.heartbeat).await;
+            R::sleep(self.ctx.config.heartbeat).await;
         }
     }
 
@@ -103,7 +103,7 @@ impl<R: Runtime> Finalizer<R> {
         if let Some(log) = self.store.log() {
             log.mark_notices_durable();
         }
-        self.context.finalized.notify_waiters();
+        self.ctx.finalized.notify_waiters();
     }
 
     /// Adds the undelivered revocation notices of removed members to this node's feed. Does nothing

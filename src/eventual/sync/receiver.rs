@@ -138,7 +138,7 @@ fn check_sync_request(replica: &Replica, sync_request: &SyncRequest) -> Result<(
 
 /// Merges the operations that peers send into the replica.
 pub(in crate::eventual) struct SyncReceiver<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     /// Serializes the merging of peers' operations.
     merge_lock: Arc<tokio::sync::Mutex<()>>,
@@ -148,10 +148,10 @@ pub(in crate::eventual) struct SyncReceiver<R: Runtime> {
 
 impl<R: Runtime> SyncReceiver<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
     ) -> Self {
-        Self { context, store, merge_lock: Arc::default(), operations_arrived: Notify::new() }
+        Self { ctx, store, merge_lock: Arc::default(), operations_arrived: Notify::new() }
     }
 
     /// Handles a sync request, and returns our digest once its operations are durable.
@@ -162,7 +162,7 @@ impl<R: Runtime> SyncReceiver<R> {
     ) -> Result<SyncDigest, Error> {
         let (mut sync_request, mut ext, send_once) = decode_sync_request(header, body)?;
         let SendOnceExt { dependencies, wanted_members, is_relayed } = send_once;
-        let config = &self.context.config;
+        let config = &self.ctx.config;
         let deadline = R::Instant::now() + config.heartbeat.min(config.append_timeout / 4);
         let total = sync_request.operations.len();
         let mut fsyncs = Vec::new();
@@ -193,7 +193,7 @@ impl<R: Runtime> SyncReceiver<R> {
         }
 
         let sender = sync_request.digest.node_id;
-        let clock = &self.context.wall_clock;
+        let clock = &self.ctx.wall_clock;
         self.store.with_replica(|replica| {
             replica.set_wanted_members(sender, wanted_members);
             if !is_relayed {
@@ -239,7 +239,7 @@ impl<R: Runtime> SyncReceiver<R> {
         ext: SyncRequestExt,
         replayed: Option<BackgroundReplay>,
     ) -> Result<FsyncReceiver, Error> {
-        let node = self.context.identity.node;
+        let node = self.ctx.identity.node;
         let (fsync_tx, fsync_rx) = oneshot::channel();
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
 
@@ -276,8 +276,8 @@ impl<R: Runtime> SyncReceiver<R> {
         })??;
 
         self.operations_arrived.notify_waiters();
-        self.context.finality_wakeup.notify_one();
-        self.context.peer_exchanged.notify_waiters();
+        self.ctx.finality_wakeup.notify_one();
+        self.ctx.peer_exchanged.notify_waiters();
         Ok(fsync_rx)
     }
 }

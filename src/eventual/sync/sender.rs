@@ -81,7 +81,7 @@ fn overdue_count(replica: &Replica, node: u64, timer: &OverdueTimer) -> u64 {
 
 /// Runs one replication task for each peer.
 pub(in crate::eventual) struct SyncSender<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     prober: Arc<PeerProber<R>>,
     handshakes: Arc<HandshakeService<R>>,
@@ -91,21 +91,21 @@ pub(in crate::eventual) struct SyncSender<R: Runtime> {
 
 impl<R: Runtime> SyncSender<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         prober: Arc<PeerProber<R>>,
         handshakes: Arc<HandshakeService<R>>,
         snapshots: Arc<SnapshotService<R>>,
         relay: Arc<RelayService<R>>,
     ) -> Self {
-        Self { context, store, prober, handshakes, snapshots, relay }
+        Self { ctx, store, prober, handshakes, snapshots, relay }
     }
 
     /// Replicates to one peer, and maintains the route to it for as long.
     async fn serve_peer(self: Arc<Self>, replicator: Arc<Replicator>) {
         let replication = pin!(self.replication_loop(&replicator));
         select(replication, pin!(self.relay.maintain_route(&replicator))).await;
-        self.context.transport.clear_route(&replicator.peer);
+        self.ctx.transport.clear_route(&replicator.peer);
     }
 
     /// Replicates to one peer until it is removed or moves, or this node stops.
@@ -117,11 +117,11 @@ impl<R: Runtime> SyncSender<R> {
         let mut is_connected = false;
         let mut retried_mismatch = false;
         let mut is_first_attempt = self.store.replica().peer_awaiting_first_attempt().is_some();
-        let mut window = SendWindow::new(&self.context.config);
+        let mut window = SendWindow::new(&self.ctx.config);
         let mut timer = OverdueTimer::new(self.overdue_ms());
         let mut errors = PeerErrorLog::<R>::default();
 
-        while self.context.check_running().is_ok() && self.is_current_replicator(replicator) {
+        while self.ctx.ensure_running().is_ok() && self.is_current_replicator(replicator) {
             is_connected &= !replicator.needs_handshake.swap(false, Ordering::Relaxed);
             let result =
                 self.replicate_once(node, peer, is_connected, &mut window, &mut timer).await;
@@ -162,23 +162,23 @@ impl<R: Runtime> SyncSender<R> {
                     }
                     let woken = replicator.wake.notified();
                     // Continue on a wakeup or at the next heartbeat, whichever comes first.
-                    let _ = R::timeout(self.context.config.heartbeat, woken).await;
+                    let _ = R::timeout(self.ctx.config.heartbeat, woken).await;
                 }
                 // The peer has finalized the order past our operations, so they can never be
                 // merged.
                 Err(error) if error.code() == ErrorCode::TooLate => {
-                    return self.context.halt(error.to_coded());
+                    return self.ctx.halt(error.to_coded());
                 }
                 Err(error) => {
                     is_connected = false;
-                    if !errors.record(self.context.identity.node, node, &error) {
+                    if !errors.record(self.ctx.identity.node, node, &error) {
                         let message =
                             self.prober.duplicate_node_message(&format!("reported by node {node}"));
-                        return self.context.halt(ErrorCode::Replaced.with_message(message));
+                        return self.ctx.halt(ErrorCode::Replaced.with_message(message));
                     }
                     replicator.set_last_error(Some(error));
                     replicator.exchange_failed.notify_one();
-                    R::sleep(self.context.config.heartbeat).await;
+                    R::sleep(self.ctx.config.heartbeat).await;
                 }
             }
         }
@@ -194,9 +194,9 @@ impl<R: Runtime> SyncSender<R> {
         });
         if completed_first_attempts == Ok(true) {
             self.handshakes.detect_disk_rollback();
-            self.context.writes_unblocked.notify_waiters();
+            self.ctx.writes_unblocked.notify_waiters();
         }
-        self.context.peer_exchanged.notify_waiters();
+        self.ctx.peer_exchanged.notify_waiters();
     }
 
     /// Runs one exchange with a peer. If `is_connected` is false, it starts with a handshake and
@@ -215,7 +215,7 @@ impl<R: Runtime> SyncSender<R> {
 
         // Send no data until every peer has had the chance to report that our disk is retired.
         let may_send = is_connected && self.store.replica().peer_awaiting_first_attempt().is_none();
-        let has_route = || self.context.transport.relay_for(peer).is_some();
+        let has_route = || self.ctx.transport.relay_for(peer).is_some();
         let was_relayed = has_route();
         if may_send
             && !was_relayed
@@ -225,10 +225,10 @@ impl<R: Runtime> SyncSender<R> {
         }
 
         let is_relayed = was_relayed || has_route();
-        let bytes_max = self.context.config.append_bytes_max.min(window.bytes());
+        let bytes_max = self.ctx.config.append_bytes_max.min(window.bytes());
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let bytes_max = if buggify(BuggifyPoint::SmallBatch) { 1 } else { bytes_max };
-        let sent_uptime_ms = self.context.wall_clock.uptime_ms();
+        let sent_uptime_ms = self.ctx.wall_clock.uptime_ms();
         let (outgoing, durable_count, is_draining) = self.store.with_replica(|replica| {
             let batch = if may_send && !is_relayed {
                 replica.batch_for(node, bytes_max, overdue_count(replica, node, timer))
@@ -251,11 +251,11 @@ impl<R: Runtime> SyncSender<R> {
         let timeout =
             buggify::maybe_shorten::<R>(BuggifyPoint::MemberGivesUp, window.timeout(bytes));
         let sent_at = R::Instant::now();
-        let reply = self.context.call_peer(peer, request, timeout).await;
+        let reply = self.ctx.call_peer(peer, request, timeout).await;
         window.record(bytes, sent_at.elapsed(), reply.is_ok());
         let reply = reply?;
 
-        let received_uptime_ms = self.context.wall_clock.uptime_ms();
+        let received_uptime_ms = self.ctx.wall_clock.uptime_ms();
         let digest: SyncDigest = rpc::read_reply(&reply)?;
         if self.store.with_replica(|replica| Ok(replica.needs_handshake(node, digest.author())))? {
             self.handshakes.handshake(node, peer).await?;
@@ -279,7 +279,7 @@ impl<R: Runtime> SyncSender<R> {
             }
 
             let [sent_ms, received_ms] = [sent_uptime_ms, received_uptime_ms]
-                .map(|uptime| self.context.wall_clock.wall_ms_at(uptime));
+                .map(|uptime| self.ctx.wall_clock.wall_ms_at(uptime));
             replica.record_clock_sample(node, digest.wall_ms, sent_ms, received_ms);
             replica.on_response_digest(digest)?;
 
@@ -292,7 +292,7 @@ impl<R: Runtime> SyncSender<R> {
             Ok(Ok(sent && !replica.batch_for(node, 0, overdue_count).operations.is_empty()))
         })?;
 
-        self.context.finality_wakeup.notify_one();
+        self.ctx.finality_wakeup.notify_one();
         has_more
     }
 
@@ -324,27 +324,24 @@ impl<R: Runtime> SyncSender<R> {
             is_draining: replica.is_draining(),
         });
         let send_once = replica.peer_supports(node, RELAY_PROTOCOL).then(|| {
-            let silent_since_ms = self.context.wall_clock.uptime_ms() - self.overdue_ms();
+            let silent_since_ms = self.ctx.wall_clock.uptime_ms() - self.overdue_ms();
             let wanted_members = replica.silent_members(silent_since_ms);
             SendOnceExt { dependencies, wanted_members, is_relayed }
         });
-        let digest = replica.next_digest(self.context.wall_clock.now_ms());
+        let digest = replica.next_digest(self.ctx.wall_clock.now_ms());
         OutgoingRequest { request: SyncRequest { digest, operations }, ext, send_once }
     }
 
     fn overdue_ms(&self) -> i64 {
-        let delay = self.context.config.heartbeat.saturating_mul(OVERDUE_HEARTBEATS);
+        let delay = self.ctx.config.heartbeat.saturating_mul(OVERDUE_HEARTBEATS);
         i64::try_from(delay.as_millis()).unwrap_or(i64::MAX)
     }
 
     /// Starts a replication task for each new or moved member, and makes obsolete tasks exit.
     pub(in crate::eventual) fn reconcile_replicators(self: &Arc<Self>) {
-        let membership = &mut *self.context.membership();
-        let peers = membership
-            .members
-            .nodes
-            .iter()
-            .filter(|(node, _)| **node != self.context.identity.node);
+        let membership = &mut *self.ctx.membership();
+        let peers =
+            membership.members.nodes.iter().filter(|(node, _)| **node != self.ctx.identity.node);
         let peers: BTreeMap<u64, String> = peers.map(|(node, at)| (*node, at.clone())).collect();
         membership.replicators.retain(|node, replicator| {
             let is_current = peers.get(node) == Some(&replicator.peer.addr);
@@ -371,7 +368,7 @@ impl<R: Runtime> SyncSender<R> {
 
     /// Returns `false` once the peer has been removed or has changed its address.
     fn is_current_replicator(&self, replicator: &Arc<Replicator>) -> bool {
-        self.context
+        self.ctx
             .membership()
             .replicators
             .get(&replicator.node_id)

@@ -24,16 +24,16 @@ const SHUTDOWN_HASH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Writes hashes of the final state to the operation log.
 pub(in crate::eventual) struct StateHashLogger<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
 }
 
 impl<R: Runtime> StateHashLogger<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
     ) -> Self {
-        Self { context, store }
+        Self { ctx, store }
     }
 
     /// Logs a state hash if it is newer than the last logged one.
@@ -45,7 +45,7 @@ impl<R: Runtime> StateHashLogger<R> {
             {
                 // Older builds hash sets in iteration order. Inverting the fingerprint makes them
                 // ignore this hash, as if it belonged to another schema.
-                let fingerprint = self.context.schemas.fingerprints().state;
+                let fingerprint = self.ctx.schemas.fingerprints().state;
                 let state_hash = FinalStateHash {
                     op_count: count,
                     hash: hash.value,
@@ -65,7 +65,7 @@ impl<R: Runtime> StateHashLogger<R> {
     /// Hashes the final state during shutdown, and logs the hash.
     pub(in crate::eventual) async fn hash_on_shutdown(&self) {
         let state = self.store.with_replica(|replica| {
-            if self.context.config.state_hash_entries > 0
+            if self.ctx.config.state_hash_entries > 0
                 && self.is_newer_than_logged_hash(replica.tentative().final_count())
             {
                 Ok(Some(replica.final_state()?.0.capture_guarded()))

@@ -84,11 +84,8 @@ impl<R: Runtime> WriteService<R> {
         version: ClusterVersion,
     ) -> Result<((Token, Proposal), AdmissionPermit<'_>), Error> {
         let (token, proposal) = decode_request(body)?;
-        let (proposal, permit) = self.admission.admit_proposal(
-            proposal,
-            self.context.machine.validate_command,
-            version,
-        )?;
+        let (proposal, permit) =
+            self.admission.admit_proposal(proposal, self.ctx.machine.validate_command, version)?;
         Ok(((token, proposal), permit))
     }
 
@@ -145,7 +142,7 @@ impl<R: Runtime> WriteService<R> {
         else {
             return;
         };
-        self.context.wake_replication();
+        self.ctx.wake_replication();
         for (caller, outcome) in accepted.into_iter().zip(outcomes) {
             // `None` marks a caller that has timed out and already has its response.
             let Some(caller) = caller else { continue };

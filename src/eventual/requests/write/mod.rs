@@ -30,7 +30,7 @@ use crate::{
 /// Runs admission control on the commands of local and remote clients, and passes them to the
 /// [`Proposer`].
 pub(in crate::eventual) struct WriteService<R: Runtime> {
-    context: Arc<EventualContext<R>>,
+    ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     admission: Arc<Admission>,
     proposer: Arc<Proposer<R>>,
@@ -42,22 +42,14 @@ pub(in crate::eventual) struct WriteService<R: Runtime> {
 
 impl<R: Runtime> WriteService<R> {
     pub(in crate::eventual) fn new(
-        context: Arc<EventualContext<R>>,
+        ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         admission: Arc<Admission>,
         proposer: Arc<Proposer<R>>,
         versions: Arc<VersionNegotiator<R>>,
         reads: Arc<ReadService<R>>,
     ) -> Self {
-        Self {
-            context,
-            store,
-            admission,
-            proposer,
-            versions,
-            reads,
-            session: ClientSession::default(),
-        }
+        Self { ctx, store, admission, proposer, versions, reads, session: ClientSession::default() }
     }
 
     /// Executes a command for a handle in this process. Retries are deduplicated by `key`, or else
@@ -68,10 +60,10 @@ impl<R: Runtime> WriteService<R> {
         key: Option<IdempotencyKey>,
         command: &dyn Payload,
     ) -> Result<Bytes, Error> {
-        let deadline = R::Instant::now() + self.context.config.request_timeout;
+        let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let command = self.versions.encode_command(command, deadline).await?;
         if let Some(key) = key {
-            let proposal = key.proposal(request_id, self.context.config.keys_max, &command);
+            let proposal = key.proposal(request_id, self.ctx.config.keys_max, &command);
             let written = self.propose(proposal, &mut Token::default(), deadline).await;
             let response = written.and_then(|(outcome, _)| outcome.into_response());
             audit::log_local_write(request_id, &response);
@@ -110,7 +102,7 @@ impl<R: Runtime> WriteService<R> {
     ) -> Result<SequenceGuard, Error> {
         let open = || {
             let this = self.clone();
-            let sessions_max = self.context.config.sessions_max;
+            let sessions_max = self.ctx.config.sessions_max;
             async move {
                 let open = Proposal::new(
                     random_request_id::<R>(),
@@ -162,11 +154,8 @@ impl<R: Runtime> WriteService<R> {
         deadline: R::Instant,
     ) -> Result<(Outcome, ReceiptId), Error> {
         let version = self.versions.ensure_cluster_version(deadline).await?;
-        let (proposal, _permit) = self.admission.admit_proposal(
-            proposal,
-            self.context.machine.validate_command,
-            version,
-        )?;
+        let (proposal, _permit) =
+            self.admission.admit_proposal(proposal, self.ctx.machine.validate_command, version)?;
         self.proposer.accept_local(proposal, token, deadline).await
     }
 }

@@ -107,7 +107,7 @@ async fn batched_requests_get_individual_results() {
 #[tokio::test(start_paused = true)]
 async fn batch_waits_at_timestamp_ceiling() {
     let eventual = start(Config::default()).await;
-    let ceiling = HlcTimestamp::from_wall_ms(eventual.context.wall_clock.now_ms() + 5_000);
+    let ceiling = HlcTimestamp::from_wall_ms(eventual.ctx.wall_clock.now_ms() + 5_000);
     eventual.store.replica().raise_ceiling(ceiling);
     eventual.store.replica().observe_timestamp(HlcTimestamp(ceiling.0 - 2));
     let keys = [b"a", b"b", b"c"];
