@@ -16,7 +16,7 @@ use crate::encoding::payload::hasher::{DigestError, ListOrder, digest};
 /// A difference between a value and its copy, with the dotted path of the field.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Change {
-    /// The copy is a struct with other fields, and the fields that both have are equal. This is
+    /// The copy is a struct with other fields, and holds no value that the original lacks. This is
     /// what happens if an earlier variant of an `untagged` enum fits.
     Variant(String),
     Value(String),
@@ -108,10 +108,16 @@ impl Outline {
             let has_other_tag = changed.any(|field| field.kind == Kind::Enum(name));
             return has_other_tag.then(|| Change::Value(path.join(".")));
         }
-        Some(match changed.next() {
-            None => Change::Variant(path.join(".")),
-            Some(_) => Change::Value(path.join(".")),
-        })
+
+        // A value in a field that the original lacks may come from a deliberate conversion.
+        let absent = [hash(&None::<()>), Self::default().hash];
+        let has_new_value = copy.fields.iter().any(|(field_name, field)| {
+            !self.fields.contains_key(field_name) && !absent.contains(&field.hash)
+        });
+        if has_new_value || changed.next().is_some() {
+            return Some(Change::Value(path.join(".")));
+        }
+        Some(Change::Variant(path.join(".")))
     }
 
     /// Returns the elements that have no equal counterpart in `other`, sorted by key.

@@ -141,3 +141,26 @@ fn query_is_checked_like_a_command() {
     let error = ALL.encode(Encoding::Bincode).unwrap_err().to_string();
     assert!(error.contains("bincode does not support"), "{error}");
 }
+
+#[test]
+fn converting_an_untagged_variant_is_not_an_accident() {
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Ttl {
+        Old { seconds: u32 },
+        New { millis: u32 },
+    }
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Put {
+        #[serde(deserialize_with = "in_millis")]
+        ttl: Ttl,
+    }
+    fn in_millis<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Ttl, D::Error> {
+        Ok(match Ttl::deserialize(deserializer)? {
+            Ttl::Old { seconds } => Ttl::New { millis: seconds * 1_000 },
+            new => new,
+        })
+    }
+
+    assert_eq!(changes(&Put { ttl: Ttl::Old { seconds: 1 } }), [Change::Value("ttl".into())]);
+}
