@@ -250,6 +250,7 @@ impl<R: Runtime> StateMachineStore<R> {
     /// lost, because the log keeps the entries.
     fn defer_snapshot(
         &self,
+        last_index: Option<u64>,
         kind: WarningKind,
         error: &io::Error,
     ) -> SnapshotOf<TypeConfig<R>, SnapshotFile> {
@@ -266,7 +267,7 @@ impl<R: Runtime> StateMachineStore<R> {
             ),
         };
         self.warnings.raise(kind, text);
-        self.compaction.on_snapshot_failed(error.to_string());
+        self.compaction.on_snapshot_failed(last_index, error.to_string());
         SnapshotOf::<TypeConfig<R>, _> {
             meta: Default::default(),
             snapshot: self.snapshots.placeholder(),
@@ -585,6 +586,7 @@ impl<R: Runtime> StateMachineStore<R> {
         };
         let snapshots = self.snapshots.clone();
         let checkpointer = self.state.checkpointer.clone();
+        let last_index = meta.last.map(|last| last.index);
         let has_tables = frozen_tables.table_count > 0;
         let work = move || {
             let header = CheckpointHeader { meta: meta.clone(), is_received: false };
@@ -618,7 +620,7 @@ impl<R: Runtime> StateMachineStore<R> {
                     // Any other failure, such as a state that cannot be read back.
                     WarningKind::SnapshotFailed
                 };
-                return Ok(self.defer_snapshot(kind, &error));
+                return Ok(self.defer_snapshot(last_index, kind, &error));
             }
         };
         tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot taken");

@@ -62,8 +62,15 @@ struct CompactionCounters {
     /// The time spent in user code since the last snapshot.
     replay_time: Duration,
     snapshot_is_due: bool,
-    /// Why the last snapshot failed.
-    failure: Option<String>,
+    failure: Option<SnapshotFailure>,
+}
+
+/// The last snapshot that failed.
+#[derive(Debug)]
+struct SnapshotFailure {
+    /// The index of the last entry in the state that it captured.
+    last_index: Option<u64>,
+    reason: String,
 }
 
 impl Compaction {
@@ -134,14 +141,17 @@ impl Compaction {
     }
 
     /// Records a failed snapshot. The next attempt is due when the threshold is reached again.
-    pub(in crate::strong) fn on_snapshot_failed(&self, reason: String) {
+    pub(in crate::strong) fn on_snapshot_failed(&self, last_index: Option<u64>, reason: String) {
         let mut counters = self.lock();
-        (counters.applied_bytes, counters.failure) = (0, Some(reason));
+        counters.applied_bytes = 0;
+        counters.failure = Some(SnapshotFailure { last_index, reason });
     }
 
-    /// Takes the reason for the last snapshot failure.
-    pub(in crate::strong) fn take_failure(&self) -> Option<String> {
-        self.lock().failure.take()
+    /// Takes the reason for the last snapshot failure, if that snapshot included `index`. The cause
+    /// of an earlier state's failure, such as an unserializable row, may be gone.
+    pub(in crate::strong) fn take_failure(&self, index: Option<u64>) -> Option<String> {
+        let failure = self.lock().failure.take()?;
+        (failure.last_index >= index).then_some(failure.reason)
     }
 
     /// Wakes the snapshot loop to check for work or for shutdown.
@@ -205,5 +215,14 @@ mod tests {
         // The state has shrunk, and an operator took a snapshot of it.
         compaction.on_snapshot(3);
         assert_eq!([due(99), due(1)], [false, true]);
+    }
+
+    #[test]
+    fn failure_of_an_earlier_state_is_not_reported() {
+        let compaction = Compaction::new(&Config::default(), 0);
+        for (failed_at, expected) in [(4, None), (5, Some("a bad row"))] {
+            compaction.on_snapshot_failed(Some(failed_at), "a bad row".into());
+            assert_eq!(compaction.take_failure(Some(5)).as_deref(), expected);
+        }
     }
 }

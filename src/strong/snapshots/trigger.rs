@@ -57,7 +57,7 @@ impl<R: Runtime> SnapshotService<R> {
         let mut metrics = self.ctx.raft.metrics();
         let mut next_trigger = R::Instant::now();
         self.update_nesting_limit();
-        drop(self.ctx.compaction.take_failure());
+        drop(self.ctx.compaction.take_failure(None));
         if metrics.borrow_watched().snapshot.as_ref().map(types::log_id_from_raft::<R>) >= target {
             let repaired = self.state_machine_store().await?.verify_or_rebuild_snapshot().await;
             repaired
@@ -74,7 +74,7 @@ impl<R: Runtime> SnapshotService<R> {
             if let Ok(changed) = R::timeout_at(next_trigger, metrics.changed()).await {
                 changed.map_err(|_closed| Error::Stopped(errors::SHUT_DOWN.into()))?;
             }
-            if let Some(reason) = self.ctx.compaction.take_failure() {
+            if let Some(reason) = self.ctx.compaction.take_failure(target.map(|last| last.index)) {
                 return Err(overloaded("disk", format!("cannot take a snapshot: {reason}")));
             }
         }
