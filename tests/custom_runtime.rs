@@ -3,7 +3,7 @@
 //! As a deterministic simulation requires, its watch channel wakes waiters in FIFO order and its
 //! random numbers come from a seed. Everything else delegates to tokio.
 //!
-//! A new runtime compiles the whole node again, so only the gate builds this target.
+//! A new runtime compiles the whole node again, so only `.ci/long` builds this target.
 
 #![expect(clippy::unwrap_used, reason = "a test should panic on an unexpected result")]
 

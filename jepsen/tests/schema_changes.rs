@@ -5,7 +5,7 @@
 //! The upgraded node must either read the value intact or reject it with an error that names the
 //! incompatible part. `types::check` must fail for exactly the rejected changes.
 //!
-//! Its dozens of state machine types are slow to compile, so only the gate builds this target.
+//! Its dozens of state machine types are slow to compile, so only `.ci/long` builds this target.
 
 #![expect(clippy::unwrap_used, reason = "a test should panic on an unexpected result")]
 
