@@ -8,9 +8,9 @@
 #![expect(clippy::unwrap_used, reason = "a test should panic on an unexpected result")]
 
 #[expect(dead_code, reason = "shared with tests/it")]
-#[path = "it/cluster.rs"]
+#[path = "it/support/cluster.rs"]
 mod cluster;
-#[path = "it/tokio_delegate.rs"]
+#[path = "it/support/tokio_delegate.rs"]
 mod tokio_delegate;
 
 use std::{

@@ -5,9 +5,9 @@
 
 mod access;
 #[expect(dead_code, reason = "shared with tests/it")]
-#[path = "../it/cluster.rs"]
+#[path = "../it/support/cluster.rs"]
 mod cluster;
 // The feature adds the decoders of certificates and secrets to this test.
-#[path = "../it/fuzz_corpus.rs"]
+#[path = "../it/bad_input/fuzz_corpus.rs"]
 mod fuzz_corpus;
 mod secret;

@@ -3,8 +3,8 @@
 use super::*;
 use crate::{config::mode::Mode, encoding::codec, error::Error, transport::rpc};
 
-/// Released builds search for exactly these phrases. `tests/it/handshake_errors.rs` checks that
-/// real handshakes contain them.
+/// Released builds search for exactly these phrases. `tests/it/bad_input/handshake_errors.rs`
+/// checks that real handshakes contain them.
 #[test]
 fn legacy_phrases_are_stable() {
     let phrases = [

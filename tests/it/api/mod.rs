@@ -1,0 +1,11 @@
+//! Tests the API that applications use: nodes, handles and clients.
+
+mod clients;
+mod embedding;
+mod leader_tasks;
+mod load_balancer;
+mod service_errors;
+mod sessions;
+mod sharding;
+mod stale_reads;
+mod watch;

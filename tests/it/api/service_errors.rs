@@ -1,0 +1,102 @@
+//! Tests the codes and HTTP statuses of the errors that a service meets most often.
+
+use serde::{Deserialize, Serialize};
+use sixbells::{Config, Error, EventualNode, Handle, Node, StateMachine};
+
+use crate::support::{
+    cluster::{Cluster, Command, Ledger, sleep_secs, with_retries},
+    hosts::Hosts,
+};
+
+fn code_and_status(error: &Error) -> (&'static str, u16) {
+    (error.code().name(), error.http_status())
+}
+
+/// Query 0 returns a result that MessagePack cannot represent, and any other query panics.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Buggy;
+
+impl StateMachine for Buggy {
+    type Command = ();
+    type Response = ();
+    type Query = usize;
+    type Answer = Option<()>;
+
+    fn apply(&mut self, (): ()) {}
+
+    fn query(&self, index: usize) -> Option<()> {
+        [Some(())][index]
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn bug_in_a_query_is_a_server_error() {
+    let hosts = Hosts::new(1, Config::default());
+    let strong = hosts.start::<Buggy>(1).await;
+    let eventual = EventualNode::<Buggy>::in_memory().await.unwrap();
+
+    for (query, code) in [(0, "unserializable"), (1, "panicked")] {
+        let mut results = vec![strong.handle().watch(query).next().await];
+        for handle in [strong.handle(), eventual.handle(), Handle::from(hosts.client())] {
+            results.push(handle.read(query).await);
+        }
+        for error in results.into_iter().map(Result::unwrap_err) {
+            assert_eq!(code_and_status(&error), (code, 500), "{error:?}");
+            assert!(matches!(error, Error::Refused(_)) && !error.is_retryable(), "{error:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_leaves_only_a_write_in_doubt() {
+    let strong = Node::<Ledger>::in_memory().await.unwrap();
+    let eventual = EventualNode::<Ledger>::in_memory().await.unwrap();
+    tokio::join!(strong.shutdown(), eventual.shutdown());
+
+    for handle in [strong.handle(), eventual.handle()] {
+        let read = handle.read(1).await.unwrap_err();
+        let write = handle.write(Command::Add(1, 1)).await.unwrap_err();
+        assert_eq!([&read, &write].map(code_and_status), [("shut-down", 503), ("shut-down", 504)]);
+        assert!(matches!((read, write), (Error::Stopped(_), Error::Stopped(_))));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_quorum_loss_and_size_limit_have_codes() {
+    let cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    let handle = cluster.node(leader).handle();
+    handle.write(Command::Add(1, 1)).await.unwrap();
+
+    let error = handle.write_once([0; 1_000], Command::Add(1, 1)).await.unwrap_err();
+    assert_eq!(code_and_status(&error), ("too-large", 413));
+
+    cluster.isolate(leader);
+    let error = handle.write(Command::Add(1, 1)).await.unwrap_err();
+    assert_eq!(code_and_status(&error), ("deadline", 504), "{error:?}");
+    assert!(error.request_id().is_some(), "{error:?}");
+
+    for result in [handle.read(1).await, handle.write(Command::Add(1, 1)).await] {
+        let error = result.unwrap_err();
+        assert_eq!(code_and_status(&error), ("no-leader", 503), "{error:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_reports_a_code_without_a_quorum() {
+    let hosts = Hosts::new(2, Config::default());
+    let nodes = [hosts.start::<Ledger>(1).await, hosts.start(2).await];
+    let client = hosts.client::<Ledger>();
+    with_retries(async || client.write(Command::Add(1, 1)).await).await;
+
+    let follower = nodes.iter().find(|node| node.status().leader != Some(node.status().id));
+    follower.unwrap().shutdown().await;
+    let error = client.write(Command::Add(1, 1)).await.unwrap_err();
+    // The code depends on which node the client tried last.
+    assert!(matches!(code_and_status(&error), ("no-leader" | "deadline", 504)), "{error:?}");
+    assert!(error.request_id().is_some(), "{error:?}");
+
+    sleep_secs(5).await;
+    let error = client.read(1).await.unwrap_err();
+    assert_ne!(error.code().name(), "unknown", "{error:?}");
+}

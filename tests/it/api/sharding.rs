@@ -1,0 +1,221 @@
+//! Tests sharding (`Groups`) and batched writes (`write_many`).
+
+use std::{sync::Arc, time::Duration};
+
+use serde::{Deserialize, Serialize};
+use sixbells::{
+    Builder, Client, ClientConfig, Config, Environment, Error, Grouped, Groups, Node, Refusal,
+    StateMachine,
+    runtime::{AsyncRuntime, TokioRuntime},
+    transport::{Kind, memory::MemoryNetwork},
+};
+
+use crate::support::{
+    cluster::{Cluster, Command, Ledger, NodeStorage, addr},
+    eventual_cluster::EventualCluster,
+    recording_transport::{RecordingTransport, Traffic},
+};
+
+/// Maps each key to a string that commands append to.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Notes(std::collections::BTreeMap<u64, String>);
+
+impl StateMachine for Notes {
+    type Command = (Option<u64>, String);
+    /// The new length of the key's string.
+    type Response = usize;
+    type Query = Option<u64>;
+    /// The length of the key's string, or the number of keys if the query has no key.
+    type Answer = usize;
+
+    fn apply(&mut self, (key, text): Self::Command) -> usize {
+        key.map_or(0, |key| {
+            let notes = self.0.entry(key).or_default();
+            *notes += &text;
+            notes.len()
+        })
+    }
+
+    fn query(&self, key: Option<u64>) -> usize {
+        key.map_or(self.0.len(), |key| self.0.get(&key).map_or(0, String::len))
+    }
+}
+
+impl Grouped for Notes {
+    type Key = u64;
+
+    fn key((key, _): &Self::Command) -> Option<u64> {
+        *key
+    }
+
+    fn asked(key: &Option<u64>) -> Option<u64> {
+        *key
+    }
+}
+
+fn shard_builder(network: &MemoryNetwork, index: u32, count: u32) -> (Builder<Notes>, Environment) {
+    let (network, storage, node_addr) =
+        (network.clone(), NodeStorage::default(), addr(index.into()));
+    let config = Config { command_bytes_max: 1_000, ..Config::default() };
+    let builder = Node::builder(1)
+        .group(index, count)
+        .cluster("notes")
+        .peers([(1, node_addr.clone())])
+        .config(config);
+    let environment = Environment {
+        disk: Arc::new(storage.disk),
+        log: Arc::new(storage.log),
+        transport: Box::new(move |identity| network.node::<TokioRuntime>(&node_addr, identity)),
+    };
+    (builder, environment)
+}
+
+async fn start(network: &MemoryNetwork, index: u32, count: u32) -> Node<Notes> {
+    let (builder, environment) = shard_builder(network, index, count);
+    builder.start_on(environment).await.unwrap()
+}
+
+fn client(network: &MemoryNetwork, index: u32, count: u32) -> Client<Notes> {
+    let config =
+        ClientConfig { cluster: "notes".into(), ..ClientConfig::default() }.group(index, count);
+    let transport = network.client::<TokioRuntime>("client", &config.cluster);
+    Client::with_transport::<TokioRuntime>(transport, [addr(index.into())], config).unwrap()
+}
+
+fn note(key: u64) -> (Option<u64>, String) {
+    (Some(key), "x".into())
+}
+
+/// If the key hash changed, existing deployments would look for keys in the wrong shards.
+#[test]
+fn key_to_shard_mapping_is_stable_and_doubling_splits_each_shard() {
+    let group = |key: u64, count| Notes::group_of(&key, count).unwrap();
+    assert_eq!([0, 1, 2, 300, u64::MAX].map(|key| group(key, 1_000)), [608, 505, 784, 469, 716]);
+    assert!((0..1_000).all(|key| group(key, 16) % 8 == group(key, 8)));
+    let sizes = (0..8).map(|index| (0..8_000).filter(|key| group(8 * key, 8) == index).count());
+    assert!(sizes.into_iter().all(|size| (900..1_100).contains(&size)));
+    assert!(Notes::group_of(&1, 0).is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_route_to_one_shard_and_other_shards_reject_them() {
+    let network = MemoryNetwork::default();
+    let nodes = [start(&network, 0, 2).await, start(&network, 1, 2).await];
+    assert_eq!(nodes[1].status().cluster, "notes-1-of-2");
+    let local = Groups::of(nodes.iter().map(Node::handle)).unwrap();
+    let remote = Groups::of([client(&network, 0, 2), client(&network, 1, 2)]).unwrap();
+    for (round, groups) in [(1, &local), (2, &remote)] {
+        let written = groups.write_many((0..40).map(note).chain([(None, "x".into())])).await;
+        assert!(
+            written[..40].iter().all(|length| *length == Ok(round)) && written[40].is_err(),
+            "{written:?}"
+        );
+        assert_eq!(groups.read(Some(7)).await, Ok(round));
+        let keys = groups.read_all(None).await.unwrap();
+        assert!(keys.iter().sum::<usize>() == 40 && !keys.contains(&0), "{keys:?}");
+        assert!(groups.read(None).await.is_err() && groups.read_all(Some(7)).await.is_err());
+        let other = &groups.all()[1 - Notes::group_of(&7, 2).unwrap() as usize];
+        let rejected = [
+            other.write(note(7)).await,
+            other.read(Some(7)).await,
+            other.read_local(Some(7)).await,
+            other.watch(Some(7)).next().await,
+        ];
+        assert_eq!(
+            rejected.map(|result| result.unwrap_err().refusal()),
+            [Some(Refusal::Misconfigured); 4]
+        );
+        assert_eq!(other.write((None, "for each".into())).await, Ok(0));
+    }
+    for wrong in [&[1, 0][..], &[0], &[0, 0], &[]] {
+        assert!(Groups::of(wrong.iter().map(|index| nodes[*index].handle())).is_err(), "{wrong:?}");
+    }
+    let miscounted = client(&network, 0, 4).write(note(7)).await.unwrap_err();
+    assert!(miscounted.to_string().contains("notes-0-of-2"), "{miscounted}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn oversized_command_does_not_fail_rest_of_batch() {
+    let network = MemoryNetwork::default();
+    let node = start(&network, 0, 1).await;
+    for (key, handle) in [(1, node.handle()), (2, client(&network, 0, 1).into())] {
+        let commands = (0..1_500)
+            .map(|index| if index == 700 { (Some(key), "x".repeat(2_000)) } else { note(key) });
+        let mut written = handle.write_many(commands).await;
+        assert!(matches!(written.remove(700), Err(Error::TooLarge(_))));
+        assert_eq!(written, (1..1_500).map(Ok).collect::<Vec<_>>());
+        assert!(handle.write_many([]).await.is_empty());
+    }
+}
+
+/// The network duplicates every batch, and the leader crashes partway through.
+#[tokio::test(start_paused = true)]
+async fn write_many_applies_commands_once_in_order_using_few_entries() {
+    let (mut cluster, traffic) = (Cluster::new(3, Config::default()), Traffic::default());
+    cluster.wrap_transport = Arc::new(move |_, inner| {
+        Arc::new(RecordingTransport::new(inner, &traffic, Some(Kind::Admin)))
+    });
+    cluster.start_all().await;
+    let leader = cluster.leader().await;
+    let follower = cluster.others(leader)[0];
+    cluster.network.delay(Duration::from_millis(2));
+    let handle: sixbells::Handle<Ledger> = cluster.node(follower).handle();
+    let written = handle.write_many((0..5_000).map(|_| Command::Add(7, 1)));
+    let crash = async {
+        while handle.read_local(7).await == Ok(0) {
+            TokioRuntime::sleep(Duration::from_millis(1)).await;
+        }
+        assert!(handle.read_local(7).await.unwrap() < 5_000);
+        cluster.crash(leader).await;
+    };
+    assert_eq!(tokio::join!(written, crash).0, (1..=5_000).map(Ok).collect::<Vec<_>>());
+    assert_eq!(cluster.converged_value(7).await, 5_000);
+    assert!(cluster.status(follower).last_log_index < Some(50));
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_many_stops_sending_after_unknown_outcome() {
+    let cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    cluster.increment(leader, 7, 1).await.unwrap();
+    cluster.isolate(leader);
+    let written =
+        cluster.node(leader).handle().write_many((0..600).map(|_| Command::Add(7, 1))).await;
+    let definite: Vec<bool> =
+        written.iter().map(|result| result.as_ref().unwrap_err().is_definite()).collect();
+    assert_eq!(definite, [vec![false; 16], vec![true; 584]].concat());
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_many_preserves_order_in_eventual_mode() {
+    let cluster = EventualCluster::start_paused().await;
+    assert_eq!(
+        cluster.nodes[&1].handle().write_many([1, 2, 3]).await,
+        [99, 97, 94].map(|left| Ok(Ok(left)))
+    );
+}
+
+/// A shard drops the keys that it does not own on restore, so swapped backups would lose all data.
+#[tokio::test(start_paused = true)]
+async fn shard_rejects_backup_that_does_not_cover_its_keys() {
+    let (network, folder) = (MemoryNetwork::default(), tempfile::tempdir().unwrap());
+    let (node, backup) = (start(&network, 1, 2).await, folder.path().join("backup"));
+    node.handle().write((None, String::new())).await.unwrap();
+    node.backup(&backup).await.unwrap();
+    for (index, count, fits) in
+        [(0, 2, false), (2, 4, false), (1, 3, false), (1, 2, true), (3, 4, true)]
+    {
+        let (builder, environment) = shard_builder(&MemoryNetwork::default(), index, count);
+        let refusal = builder
+            .restore(&backup)
+            .start_on(environment)
+            .await
+            .err()
+            .map(|error| error.to_string());
+        assert_eq!(
+            refusal.as_ref().map(|text| text.contains("notes-1-of-2")),
+            (!fits).then_some(true),
+            "{index} of {count}: {refusal:?}"
+        );
+    }
+}

@@ -1,0 +1,6 @@
+//! Tests compatibility between versions of the library and of the application.
+
+mod incompatible_data;
+mod released;
+mod schema_evolution;
+mod upgrades;

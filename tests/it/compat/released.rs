@@ -1,0 +1,138 @@
+//! Tests that data written by released builds can still be read in full.
+//!
+//! Each directory in `tests/released` is named after the commit that wrote it. To add fixtures for
+//! a new format, run
+//! `SIXBELLS_KEEP=$PWD/tests/released/<commit> cargo test --test it data_of_this_release`.
+
+use std::{future::pending, path::Path, pin::pin, process::Command as Program};
+
+use futures_util::future::{Either, select};
+use sixbells::{Builder, Handle, LogEngine};
+
+use tokio::sync::Notify;
+
+use crate::support::{
+    cluster::with_retries,
+    fixture_machine::{Command, DATA_DIR_KINDS, EXPECTED, Reply, Shop},
+    real_time,
+};
+
+/// The directory that holds the fixtures of released builds.
+const FIXTURES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released");
+
+/// The environment variable that names a directory in which to save this build's fixtures.
+const SAVE_DIR_VAR: &str = "SIXBELLS_KEEP";
+
+/// Checks that the state is complete, a retry is deduplicated, and new writes succeed.
+async fn check_state(shop: &Handle<Shop>) {
+    assert_eq!(shop.read(()).await, Ok(EXPECTED));
+    shop.write_once("order 299", Command::Take("item 5".into(), 2)).await.unwrap();
+    assert_eq!(shop.read(()).await, Ok(EXPECTED), "the retry was applied again");
+    assert_eq!(shop.write(Command::Note(vec![1])).await, Ok(Reply::Noted(1)));
+}
+
+/// The file name of the backup within a set of fixtures.
+const BACKUP: &str = "shop.backup";
+
+async fn check_fixtures(dir: &Path) {
+    if dir.join(BACKUP).is_file() {
+        println!("{} {BACKUP}", dir.display());
+        let node = builder(dir, "restored", LogEngine::Wal).restore(dir.join(BACKUP));
+        let node = node.start().await.unwrap();
+        with_retries(async || node.handle().read(()).await).await;
+        check_state(&node.handle()).await;
+        node.shutdown().await;
+    }
+    for (kind, is_strong, engine) in
+        DATA_DIR_KINDS.into_iter().filter(|kind| dir.join(kind.0).is_dir())
+    {
+        println!("{} {kind}", dir.display());
+        let node = builder(dir, kind, engine);
+        if is_strong {
+            let node = node.start().await.unwrap();
+            check_state(&node.handle()).await;
+            node.shutdown().await;
+        } else {
+            let node = node.start_eventual().await.unwrap();
+            check_state(&node.handle()).await;
+            node.shutdown().await;
+        }
+    }
+}
+
+fn builder(dir: &Path, kind: &str, engine: LogEngine) -> Builder<Shop> {
+    let node = real_time::builder(1).peers([(1, "127.0.0.1:0")]);
+    node.data_dir(dir.join(kind)).log_engine(engine)
+}
+
+#[tokio::test]
+async fn data_of_every_release_is_readable() {
+    let releases: Vec<_> = std::fs::read_dir(FIXTURES_DIR).unwrap().collect();
+    assert!(!releases.is_empty());
+    for release in releases {
+        let (dir, release) = (tempfile::tempdir().unwrap(), release.unwrap().path());
+        for file in std::fs::read_dir(&release).unwrap() {
+            let file = file.unwrap().path();
+            let name = file.file_name().unwrap().to_str().unwrap();
+            if name == BACKUP {
+                std::fs::copy(&file, dir.path().join(BACKUP)).unwrap();
+            } else if name.ends_with(".tar.gz") {
+                let mut tar = Program::new("tar");
+                let unpacked = tar.arg("xzf").arg(&file).arg("-C").arg(dir.path()).status();
+                assert!(unpacked.unwrap().success(), "{name}");
+            }
+        }
+        let opened = std::fs::read_dir(dir.path()).unwrap().count();
+        assert!(opened > 0, "{}: there is nothing to open", release.display());
+        check_fixtures(dir.path()).await;
+    }
+}
+
+/// Writes the commands that produce [`EXPECTED`].
+async fn run_workload(shop: &Handle<Shop>) {
+    for round in 0..300 {
+        let item = format!("item {}", round % 7);
+        shop.write(Command::Put { item: item.clone(), count: 5 }).await.unwrap();
+        shop.write_once(&format!("order {round}"), Command::Take(item, 2)).await.unwrap();
+        if round % 5 == 0 {
+            shop.write(Command::Note(vec![7; round])).await.unwrap();
+        }
+    }
+}
+
+/// Also generates the fixtures that later builds must be able to read.
+#[tokio::test]
+async fn data_of_this_release_is_readable() {
+    let dir = tempfile::tempdir().unwrap();
+    for (kind, is_strong, engine) in DATA_DIR_KINDS {
+        let node = builder(dir.path(), kind, engine);
+        if is_strong {
+            let node = node.start().await.unwrap();
+            run_workload(&node.handle()).await;
+            // Run a leader task, so that both the log and the snapshot contain a fencing token.
+            let task_started = Notify::new();
+            let leader_task = node.while_leading(async |_| {
+                task_started.notify_one();
+                pending::<()>().await;
+            });
+            assert!(matches!(
+                select(pin!(leader_task), pin!(task_started.notified())).await,
+                Either::Right(_)
+            ));
+            node.snapshot().await.unwrap();
+            node.backup(dir.path().join(BACKUP)).await.unwrap();
+            node.shutdown().await;
+        } else {
+            let node = node.start_eventual().await.unwrap();
+            run_workload(&node.handle()).await;
+            node.shutdown().await;
+        }
+        if let Ok(save_dir) = std::env::var(SAVE_DIR_VAR) {
+            let mut tar = Program::new("tar");
+            let tar = tar.arg("czf").arg(format!("{save_dir}/{kind}.tar.gz"));
+            assert!(tar.arg("-C").arg(dir.path()).arg(kind).status().unwrap().success());
+            std::fs::copy(dir.path().join(BACKUP), Path::new(&save_dir).join(BACKUP)).unwrap();
+        }
+    }
+    check_fixtures(dir.path()).await;
+}

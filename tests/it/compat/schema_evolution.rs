@@ -1,0 +1,328 @@
+//! Tests application versions whose schemas differ even though `RELEASE` was not incremented. No
+//! member may stop, and no value may be lost.
+
+use std::{collections::BTreeMap, marker::PhantomData};
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use sixbells::{Config, Error, Node, Refusal, StartError, StateMachine};
+
+use crate::support::{
+    cluster::{addr, eventually, with_retries},
+    eventual_cluster::PausedRuntime,
+    hosts::Hosts,
+};
+
+/// The command type of one application version. Each command adds an amount to the sum.
+trait VersionedCommand:
+    Clone + std::fmt::Debug + Serialize + DeserializeOwned + Send + Sync + 'static
+{
+    const RELEASE: u32 = 0;
+    fn adds(self) -> u64;
+}
+
+/// A running sum. A query returns what a command would return, without applying it.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(bound = "")]
+struct Till<P> {
+    sum: u64,
+    #[serde(skip)]
+    program: PhantomData<P>,
+}
+
+impl<P> Default for Till<P> {
+    fn default() -> Self {
+        Self { sum: 0, program: PhantomData }
+    }
+}
+
+impl<P: VersionedCommand> StateMachine for Till<P> {
+    const RELEASE: u32 = P::RELEASE;
+    type Command = P;
+    type Response = u64;
+    type Query = P;
+    type Answer = u64;
+
+    fn apply(&mut self, command: P) -> u64 {
+        self.sum += command.adds();
+        self.sum
+    }
+
+    fn query(&self, query: P) -> u64 {
+        self.sum + query.adds()
+    }
+}
+
+macro_rules! programs {
+    ($($name:ident $release:literal { $($variants:tt)* } { $($adds:tt)* })*) => {$(
+        #[derive(Clone, Debug, Serialize, Deserialize)]
+        #[serde(rename = "Command")]
+        enum $name { $($variants)* }
+
+        impl VersionedCommand for $name {
+            const RELEASE: u32 = $release;
+            fn adds(self) -> u64 {
+                match self { $($adds)* }
+            }
+        }
+    )*};
+}
+
+programs! {
+    Old 0 { Pay { amount: u64 }, Tip } { Self::Pay { amount } => amount, Self::Tip => 1 }
+    More 0 { Pay { amount: u64, #[serde(default)] fee: u64 }, Tip, Gift(u64) }
+        { Self::Pay { amount, fee } => amount - fee, Self::Tip => 1, Self::Gift(gift) => gift }
+    Raised 1 { Pay { amount: u64, #[serde(default)] fee: u64 }, Tip } { Self::Pay { amount, fee } => amount - fee, Self::Tip => 1 }
+    Signed 0 { Pay { amount: u64, #[serde(skip_deserializing)] by: u64 }, Tip } { Self::Pay { amount, by } => amount + by, Self::Tip => 1 }
+    Fewer 0 { Pay { amount: u64 } } { Self::Pay { amount } => amount }
+    Bare 0 { Pay {}, Tip } { Self::Pay {} => 100, Self::Tip => 1 }
+    Renamed 0 { Pay { #[serde(default)] cents: u64 }, Tip } { Self::Pay { cents } => cents, Self::Tip => 1 }
+}
+
+const PAY: Old = Old::Pay { amount: 100 };
+
+fn hosts(members: u64) -> Hosts {
+    Hosts::new(members, Config { state_hash_entries: 5, ..Config::default() })
+}
+
+/// Starts three members on the old version and commits one payment. The members then know each
+/// other's schemas.
+async fn start_three_old_nodes(cluster: &Hosts) -> [Node<Till<Old>>; 3] {
+    let nodes = [cluster.start(1).await, cluster.start(2).await, cluster.start(3).await];
+    pay(&nodes[0], "first", PAY).await;
+    nodes
+}
+
+/// Prepares a single stopped node that has applied one payment on the old version.
+async fn with_one_payment() -> Hosts {
+    let cluster = hosts(1);
+    let old = cluster.start(1).await;
+    pay(&old, "first", PAY).await;
+    old.shutdown().await;
+    cluster
+}
+
+async fn pay<P: VersionedCommand>(node: &Node<Till<P>>, key: &str, command: P) -> u64 {
+    with_retries(async || node.handle().write_once(key, command.clone()).await).await
+}
+
+/// Transfers leadership to `node`. The leader rejects the transfer until it can reach `node` and
+/// `node` has caught up, which takes a while after a restart.
+async fn make_leader<S: StateMachine>(node: &Node<S>) {
+    with_retries(async || match node.transfer_leadership(node.status().id).await {
+        Err(error) if error.refusal() == Some(Refusal::NotNow) => {
+            Err(Error::Unavailable(error.to_string()))
+        }
+        result => result,
+    })
+    .await;
+}
+
+fn assert_not_upgraded(error: Result<u64, Error>, expected: &str) {
+    let error = error.unwrap_err();
+    assert_eq!(error.refusal(), Some(Refusal::NotUpgraded), "{error}");
+    assert!(error.to_string().contains(expected), "{error}");
+}
+
+/// Committing a new variant would stop the old members, and they would ignore a new field.
+#[tokio::test(start_paused = true)]
+async fn upgraded_leader_rejects_commands_old_members_cannot_decode() {
+    let cluster = hosts(3);
+    let [node1, node2, node3] = start_three_old_nodes(&cluster).await;
+    node1.shutdown().await;
+    let node1 = cluster.start::<Till<More>>(1).await;
+    make_leader(&node1).await;
+    assert_not_upgraded(node1.handle().write(More::Gift(5)).await, "unknown variant `Gift`");
+    assert_not_upgraded(
+        node1.handle().write(More::Pay { amount: 100, fee: 30 }).await,
+        "`Command::Pay.fee`",
+    );
+    assert_eq!(pay(&node1, "second", More::Pay { amount: 100, fee: 0 }).await, 200);
+
+    make_leader(&node3).await;
+    assert_eq!(pay(&node1, "through the old leader", More::Pay { amount: 0, fee: 0 }).await, 200);
+    make_leader(&node1).await;
+
+    // While the last old member is down, only commands that it might not decode are held back.
+    node2.shutdown().await;
+    let node2 = cluster.start::<Till<More>>(2).await;
+    assert_eq!(node3.status().fault, None);
+    node3.shutdown().await;
+    assert_eq!(pay(&node2, "third", More::Tip).await, 201);
+    let delayed = node1.handle().write(More::Gift(5)).await.unwrap_err();
+    assert!(delayed.is_definite() && delayed.to_string().contains("node 3 last ran"), "{delayed}");
+
+    let node3 = cluster.start::<Till<More>>(3).await;
+    assert_eq!(pay(&node3, "fourth", More::Gift(5)).await, 206);
+}
+
+/// Once such a command is in the log, it would stop every node after the upgrade.
+#[tokio::test(start_paused = true)]
+async fn old_leader_rejects_variant_removed_by_upgraded_member() {
+    let cluster = hosts(3);
+    let [node1, _node2, node3] = start_three_old_nodes(&cluster).await;
+    make_leader(&node3).await;
+    node1.shutdown().await;
+    let node1 = cluster.start::<Till<Fewer>>(1).await;
+    // This no-op membership change makes the leader probe all members and learn the new schema.
+    with_retries(async || node3.add(1, addr(1)).await).await;
+    assert_not_upgraded(
+        cluster.client::<Till<Old>>().write(Old::Tip).await,
+        "unknown variant `Tip`",
+    );
+    assert_eq!(pay(&node1, "second", Fewer::Pay { amount: 1 }).await, 101);
+}
+
+/// A mistyped replacement must not shrink the cluster to two voters. A removed node must report its
+/// removal, not a loss of quorum.
+#[tokio::test(start_paused = true)]
+async fn replace_rejects_existing_voter_and_removed_node_reports_removal() {
+    let cluster = hosts(3);
+    let [node1, _node2, node3] = start_three_old_nodes(&cluster).await;
+    let error = node1.replace(3, 2, addr(2)).await.unwrap_err().to_string();
+    assert!(error.contains("node 2 is already a voter"), "{error}");
+    with_retries(async || node1.remove(3).await).await;
+    node3.stopped().await;
+    let why = node3.why().await;
+    assert_eq!(
+        why.findings.iter().map(|finding| finding.cause).collect::<Vec<_>>(),
+        [sixbells::why::Cause::NotAMember],
+        "{why}"
+    );
+}
+
+/// A renamed field with a default would silently decode every stored value as 0.
+#[tokio::test(start_paused = true)]
+async fn renamed_field_prevents_startup_and_joining() {
+    let cluster = with_one_payment().await;
+    let error = cluster.try_start::<Till<Renamed>>(1).await.unwrap_err().to_string();
+    assert!(
+        error.contains("`amount` of `Command::Pay` is on disk but missing from this"),
+        "{error}"
+    );
+    let error = cluster.try_start::<Till<Renamed>>(1).await.unwrap_err().to_string();
+    assert!(
+        error.contains("renamed to `cents`"),
+        "the first failed start must change nothing: {error}"
+    );
+
+    let old = cluster.start::<Till<Old>>(1).await;
+    assert_eq!(pay(&old, "second", PAY).await, 200);
+    let _new = cluster.start::<Till<Renamed>>(2).await;
+    let error = old.add(2, addr(2)).await.unwrap_err().to_string();
+    assert!(error.contains("`amount` of `Command::Pay`"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn renamed_field_prevents_startup_in_eventual_mode() {
+    async fn start<P: VersionedCommand>(
+        cluster: &Hosts,
+    ) -> Result<sixbells::EventualNode<Till<P>>, StartError> {
+        cluster.builder(1).start_eventual_with::<PausedRuntime>(cluster.environment(1)).await
+    }
+    let cluster = hosts(1);
+    let old = start::<Old>(&cluster).await.unwrap();
+    with_retries(async || old.handle().write_once("first", PAY).await).await;
+    old.shutdown().await;
+    let error = start::<Renamed>(&cluster).await.unwrap_err().to_string();
+    assert!(error.contains("`amount` of `Command::Pay`"), "{error}");
+}
+
+/// Ignoring an unknown field, such as a query's filter, would produce a wrong result.
+#[tokio::test(start_paused = true)]
+async fn unknown_field_is_rejected_unless_it_was_removed() {
+    let cluster = with_one_payment().await;
+    let old = cluster.start::<Till<Old>>(1).await;
+    let client = cluster.client::<Till<More>>();
+    assert_eq!(with_retries(async || client.read(More::Tip).await).await, 101);
+    assert_not_upgraded(
+        client.read(More::Pay { amount: 5, fee: 1 }).await,
+        "`Command::Pay.fee` in this query",
+    );
+    assert_not_upgraded(
+        client.write(More::Pay { amount: 5, fee: 1 }).await,
+        "`Command::Pay.fee` in this command",
+    );
+    old.shutdown().await;
+
+    let _bare = cluster.start::<Till<Bare>>(1).await;
+    let client = cluster.client::<Till<Old>>();
+    assert_eq!(with_retries(async || client.write_once("second", PAY).await).await, 200);
+    assert_eq!(client.read(PAY).await.unwrap(), 300);
+}
+
+#[tokio::test(start_paused = true)]
+async fn field_skipped_on_deserialization_is_accepted() {
+    let cluster = hosts(1);
+    let node = cluster.start::<Till<Signed>>(1).await;
+    assert_eq!(pay(&node, "first", Signed::Pay { amount: 100, by: 7 }).await, 100);
+    assert_eq!(
+        cluster.client::<Till<Signed>>().read(Signed::Pay { amount: 1, by: 7 }).await.unwrap(),
+        101
+    );
+}
+
+/// The old version would ignore the fee when replaying the log, and compute 200 instead of 170.
+#[tokio::test(start_paused = true)]
+async fn rollback_is_rejected_if_log_would_be_misread() {
+    async fn rollback_error<P: VersionedCommand>(with_fee: P) -> String {
+        let cluster = with_one_payment().await;
+        let new = cluster.start::<Till<P>>(1).await;
+        assert_eq!(pay(&new, "second", with_fee).await, 170);
+        new.shutdown().await;
+        match cluster.try_start::<Till<Old>>(1).await {
+            Ok(old) => old.stopped().await,
+            Err(rejected) => rejected.to_string(),
+        }
+    }
+    let rejected = rollback_error(Raised::Pay { amount: 100, fee: 30 }).await;
+    assert!(
+        rejected.contains("`Command::Pay.fee`")
+            || rejected.contains("upgraded to application version 1"),
+        "{rejected}"
+    );
+    let rejected = rollback_error(More::Pay { amount: 100, fee: 30 }).await;
+    assert!(
+        rejected.contains("a command in the log has the field `Command::Pay.fee`"),
+        "{rejected}"
+    );
+}
+
+/// Flattening the state changes its hash, which must not be blamed on a nondeterministic `apply`.
+#[tokio::test(start_paused = true)]
+async fn flattened_state_is_not_reported_as_divergence() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Flat {
+        #[serde(flatten)]
+        all: BTreeMap<String, u64>,
+    }
+    impl StateMachine for Flat {
+        type Command = Old;
+        type Response = u64;
+        type Query = Old;
+        type Answer = u64;
+
+        fn data_name() -> &'static str {
+            "Till"
+        }
+
+        fn apply(&mut self, command: Old) -> u64 {
+            let sum = self.all.entry("sum".into()).or_default();
+            *sum += command.adds();
+            *sum
+        }
+
+        fn query(&self, _: Old) -> u64 {
+            self.all["sum"]
+        }
+    }
+    let cluster = hosts(3);
+    let [node1, node2, _node3] = start_three_old_nodes(&cluster).await;
+    node1.shutdown().await;
+    let node1 = cluster.try_start::<Flat>(1).await.unwrap();
+    for index in 0..20 {
+        pay(&node2, &index.to_string(), PAY).await;
+    }
+    eventually("the old members agree", || node2.status().agreed.is_some()).await;
+    assert_eq!(with_retries(async || node1.handle().read(PAY).await).await, 2_100);
+    assert_eq!(node1.status().fault, None);
+}

@@ -1,0 +1,341 @@
+//! Tests operating a cluster in eventual mode: rolling upgrades, backups, removing lost members,
+//! and mistyped addresses.
+
+use std::{sync::Arc, time::Duration};
+
+use sixbells::{
+    Config, Environment, Error, EventualNode, Node, StateMachine,
+    runtime::{AsyncRuntime, TokioRuntime},
+    transport::memory::MemoryNetwork,
+    unreplicated_writes,
+    why::Cause,
+};
+use tracing::{Level, instrument::WithSubscriber};
+
+use crate::support::{
+    cluster::{NodeStorage, Wait, eventually, free_ports},
+    eventual_cluster::{Account, EventualCluster, PausedRuntime},
+    real_time,
+};
+
+type Peers = Vec<(u64, &'static str)>;
+
+async fn start<S: StateMachine>(
+    network: &MemoryNetwork,
+    id: u64,
+    peers: &Peers,
+    storage: &NodeStorage,
+    restore: Option<&std::path::Path>,
+) -> EventualNode<S> {
+    let (network, addr) = (network.clone(), peers.iter().find(|peer| peer.0 == id).unwrap().1);
+    let environment = Environment {
+        disk: Arc::new(storage.disk.clone()),
+        log: Arc::new(storage.log.clone()),
+        transport: Box::new(move |identity| network.node::<TokioRuntime>(addr, identity)),
+    };
+    let config = Config { state_hash_entries: 5, ..Config::default() };
+    let mut builder = Node::builder(id).peers(peers.clone()).config(config);
+    if let Some(backup) = restore {
+        builder = builder.restore(backup);
+    }
+    builder.start_eventual_with::<PausedRuntime>(environment).await.unwrap()
+}
+
+/// Defines one version of a shop. Version 2 charges a fee and adds the `Gift` command.
+macro_rules! shop {
+    ($release:ident $number:literal { $($field:ident)? } $($gift:ident)?) => {
+        mod $release {
+            use serde::{Deserialize, Serialize};
+            use sixbells::{At, StateMachine};
+
+            #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+            pub(super) struct Shop {
+                pub(super) sum: u64,
+                $(#[serde(default)] $field: u64,)?
+            }
+
+            #[derive(Clone, Debug, Serialize, Deserialize)]
+            pub(super) enum Command {
+                Buy(u64),
+                $($gift(u64),)?
+            }
+
+            impl StateMachine for Shop {
+                const RELEASE: u32 = $number;
+                type Command = Command;
+                type Response = u64;
+                type Query = ();
+                type Answer = u64;
+
+                fn since(command: &Command) -> u32 {
+                    match command {
+                        Command::Buy(_) => 0,
+                        $(Command::$gift(_) => $number,)?
+                    }
+                }
+
+                fn apply(&mut self, command: Command) -> u64 {
+                    self.apply_at(command, &At::default())
+                }
+
+                fn apply_at(&mut self, command: Command, at: &At) -> u64 {
+                    match command {
+                        Command::Buy(price) => self.sum += price + u64::from(at.release() >= 2),
+                        $(Command::$gift(price) => {
+                            self.sum += price;
+                            self.$field += 1;
+                        })?
+                    }
+                    self.sum
+                }
+
+                fn query(&self, (): ()) -> u64 {
+                    self.sum
+                }
+            }
+        }
+    };
+}
+
+shop!(first 1 {});
+shop!(second 2 { gifts } Gift);
+
+/// During a rolling upgrade, a new command must not reach nodes that cannot decode it, and the new
+/// fee must not be charged for earlier purchases.
+#[tokio::test(start_paused = true)]
+async fn upgrade_takes_effect_at_one_point_in_final_order() {
+    let (network, disks) = (MemoryNetwork::default(), [(); 3].map(|()| NodeStorage::default()));
+    let peers: Peers = vec![(1, "a:1"), (2, "b:2"), (3, "c:3")];
+    let start_old = async |index: usize| {
+        start::<first::Shop>(&network, index as u64 + 1, &peers, &disks[index], None).await
+    };
+    let start_new = async |index: usize| {
+        start::<second::Shop>(&network, index as u64 + 1, &peers, &disks[index], None).await
+    };
+    let old_nodes = [start_old(0).await, start_old(1).await, start_old(2).await];
+    for node in &old_nodes {
+        for _ in 0..4 {
+            node.handle().write(first::Command::Buy(10)).await.unwrap();
+        }
+    }
+    eventually("all writes are final", || old_nodes.iter().all(|n| n.status().stable >= 12)).await;
+    let [node1, node2, node3] = old_nodes;
+    node1.shutdown().await;
+    let node1 = start_new(0).await;
+    let error = node1.handle().write(second::Command::Gift(5)).await.unwrap_err();
+    assert!(
+        matches!(error, Error::Refused(_)) && error.to_string().contains("release 2"),
+        "{error}"
+    );
+    node1.handle().write(second::Command::Buy(10)).await.unwrap();
+    node2.handle().write(first::Command::Buy(10)).await.unwrap();
+    node2.shutdown().await;
+    node3.shutdown().await;
+    let (node2, node3) = (start_new(1).await, start_new(2).await);
+    eventually("all nodes run version 2", || node1.status().release == 2).await;
+    node1.handle().write(second::Command::Gift(5)).await.unwrap();
+    node3.handle().write(second::Command::Buy(10)).await.unwrap();
+    let all = [node1, node2, node3];
+    eventually("all writes are final", || {
+        let first = all[0].status().stable;
+        all.iter().all(|n| n.status().tentative == 0 && n.status().stable == first)
+    })
+    .await;
+    for node in &all {
+        assert_eq!(node.read_stable(&()).unwrap(), 140 + 5 + 11, "one fee, and one gift");
+        assert_eq!(node.status().fault, None);
+    }
+}
+
+/// A mistyped address that points into another cluster with the same name must not mix their data.
+#[tokio::test(start_paused = true)]
+async fn clusters_with_same_name_do_not_mix() {
+    let network = MemoryNetwork::default();
+    let clusters: [Peers; 2] = [vec![(1, "a:1"), (2, "b:2")], vec![(1, "c:3"), (2, "d:4")]];
+    let disks = [(); 4].map(|()| NodeStorage::default());
+    let mut nodes = Vec::new();
+    for (index, disk) in disks.iter().enumerate() {
+        nodes.push(
+            start::<Account>(&network, index as u64 % 2 + 1, &clusters[index / 2], disk, None)
+                .await,
+        );
+    }
+    eventually("both clusters have an ID", || nodes.iter().all(|node| node.status().number != 0))
+        .await;
+    nodes[0].handle().write(7).await.unwrap().unwrap();
+    nodes.remove(0).shutdown().await;
+    let mistyped = vec![(1, "a:1"), (2, "d:4")];
+    let misconfigured = start::<Account>(&network, 1, &mistyped, &disks[0], None).await;
+    misconfigured.handle().write(1).await.unwrap().unwrap();
+    let why = misconfigured.why().await;
+    assert_eq!(why.findings[0].cause, Cause::TwoClusters, "{why}");
+    // Leave enough time for replication, in case the clusters wrongly accept each other.
+    TokioRuntime::sleep(Duration::from_millis(300)).await;
+    assert_eq!(nodes[2].handle().read(()).await, Ok(100), "no write leaks into the other cluster");
+}
+
+/// An operator adds a member whose address belongs to another cluster. If that cluster adopted the
+/// new member list, its other nodes would consider themselves removed and stop.
+#[tokio::test(start_paused = true)]
+async fn membership_of_another_cluster_is_not_adopted() {
+    let network = MemoryNetwork::default();
+    let clusters: [Peers; 2] = [vec![(1, "a:1"), (3, "b:2")], vec![(2, "c:3"), (4, "d:4")]];
+    let disks = [(); 4].map(|()| NodeStorage::default());
+    let mut nodes = Vec::new();
+    for (index, (id, disk)) in [1, 3, 2, 4].into_iter().zip(&disks).enumerate() {
+        nodes.push(start::<Account>(&network, id, &clusters[index / 2], disk, None).await);
+    }
+    eventually("both clusters have an ID", || nodes.iter().all(|node| node.status().number != 0))
+        .await;
+    nodes[0].add(2, "c:3").await.unwrap();
+    eventually("the membership change is replicated", || nodes[1].status().members.len() == 3)
+        .await;
+    // Wait for two handshake attempts, which are a second apart.
+    TokioRuntime::sleep(Duration::from_millis(2_500)).await;
+    for node in &nodes[2..] {
+        assert_eq!((node.status().fault, node.status().members.len()), (None, 2));
+    }
+}
+
+/// Concurrent backups must not share a temporary file.
+#[tokio::test(start_paused = true)]
+async fn concurrent_backups_both_succeed() {
+    let (dir, cluster) =
+        (tempfile::tempdir().unwrap(), EventualCluster::start(Config::default()).await);
+    cluster.pay(1, 30).await.unwrap();
+    cluster.converge().await;
+    let backup = |name: &str| cluster.nodes[&1].backup(dir.path().join(name));
+    for _ in 0..20 {
+        let (first, second) = tokio::join!(backup("one"), backup("other"));
+        assert_eq!(first.unwrap(), second.unwrap());
+    }
+}
+
+/// An operator restores a backup but forgets to wipe one node. That node must not silently bring
+/// back the state from before the restore.
+#[tokio::test(start_paused = true)]
+async fn restored_node_rejects_peer_with_old_data_dir() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, network) = (dir.path().join("account.backup"), MemoryNetwork::default());
+    let (peers, disks): (Peers, _) =
+        (vec![(1, "a:1"), (2, "b:2")], [(); 3].map(|()| NodeStorage::default()));
+    let node1 = start::<Account>(&network, 1, &peers, &disks[0], None).await;
+    let node2 = start::<Account>(&network, 2, &peers, &disks[1], None).await;
+    node1.handle().write(1).await.unwrap().unwrap();
+    eventually("all writes are final", || {
+        node1.read_stable(&()) == Ok(99) && node2.status().number != 0
+    })
+    .await;
+    node1.backup(&file).await.unwrap();
+    node2.handle().write(50).await.unwrap().unwrap();
+    node1.shutdown().await;
+    let node1 = start::<Account>(&network, 1, &peers, &disks[2], Some(&file)).await;
+    assert!(node1.handle().write(1).await.unwrap_err().to_string().contains("another cluster"));
+    assert_eq!(node1.handle().read(()).await, Ok(99));
+    assert_eq!(node1.why().await.findings[0].cause, Cause::TwoClusters);
+}
+
+#[tokio::test(start_paused = true)]
+async fn eventual_backup_restores_into_both_modes() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("account.backup");
+    let cluster = EventualCluster::start(Config::default()).await;
+    cluster.pay(1, 30).await.unwrap();
+    cluster.pay(2, 1).await.unwrap();
+    cluster.converge().await;
+    cluster.nodes[&2].backup(&file).await.unwrap();
+    drop(cluster);
+
+    let (network, disks) = (MemoryNetwork::default(), [(); 2].map(|()| NodeStorage::default()));
+    let peers: Peers = vec![(1, "a:1"), (2, "b:2")];
+    let node1 = start::<Account>(&network, 1, &peers, &disks[0], Some(&file)).await;
+    let node2 = start::<Account>(&network, 2, &peers, &disks[1], None).await;
+    assert_eq!(node2.handle().read(()).await, Ok(69), "the read waits for the restored state");
+    node2.handle().write(9).await.unwrap().unwrap();
+    eventually("all writes are final", || node1.read_stable(&()) == Ok(60)).await;
+
+    let (network, disk) = (MemoryNetwork::default(), NodeStorage::default());
+    let environment = Environment {
+        disk: Arc::new(disk.disk.clone()),
+        log: Arc::new(disk.log.clone()),
+        transport: Box::new(move |identity| network.node::<TokioRuntime>("a:1", identity)),
+    };
+    let strong = Node::<Account>::builder(1).peers([(1, "a:1")]).restore(&file);
+    let strong = strong.start_on(environment).await.unwrap();
+    assert_eq!(strong.handle().read(()).await, Ok(69));
+}
+
+/// Operators need to find out which acknowledged writes were lost by removing a node.
+#[tokio::test]
+async fn unreplicated_writes_of_removed_node_are_listed() {
+    let dir = tempfile::tempdir().unwrap();
+    let ports = free_ports(3);
+    let start = async |id: u64| {
+        let builder = real_time::builder::<Account>(id).data_dir(dir.path().join(id.to_string()));
+        builder.peers((1..).zip(ports.clone())).start_eventual().await.unwrap()
+    };
+    let (node1, node2, node3) = (start(1).await, start(2).await, start(3).await);
+    node3.handle().write(1).await.unwrap().unwrap();
+    eventually("the write is final everywhere", || {
+        [&node1, &node2].iter().all(|n| n.status().stable >= 2)
+    })
+    .await;
+    node1.shutdown().await;
+    node2.shutdown().await;
+    node3.handle().write(50).await.unwrap().unwrap();
+    drop(node3);
+    let (node1, node2) = (start(1).await, start(2).await);
+    let mut wait = Wait::new("node 3 is removed");
+    loop {
+        match node1.remove(3).await {
+            // Node 3 was reachable too recently, or node 2 has not responded yet.
+            Err(Error::Refused(_) | Error::Unavailable(_)) => wait.tick().await,
+            removed => break removed.unwrap(),
+        }
+    }
+    node2.handle().write(2).await.unwrap().unwrap();
+    let removed = start(3).await;
+    let reason = removed.stopped().await;
+    assert!(reason.contains("node 3 was removed") && reason.contains("unreplicated"), "{reason}");
+    removed.shutdown().await;
+    let unreplicated = unreplicated_writes(dir.path().join("3")).unwrap();
+    assert_eq!(unreplicated.len(), 1, "{unreplicated:?}");
+    assert_eq!(unreplicated[0].command::<Account>(), Ok(50));
+    assert_eq!(unreplicated[0].response::<Account>(), Ok(Some(Ok(49))));
+    assert!(unreplicated[0].to_string().contains(" 50  response:"), "{}", unreplicated[0]);
+    assert!(unreplicated_writes(dir.path()).is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn requested_shutdown_logs_no_warning() {
+    let mut cluster = EventualCluster::start_paused().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let log = tracing_subscriber::fmt().with_max_level(Level::INFO);
+    let log = log.with_writer(file.reopen().unwrap()).finish();
+    cluster.nodes.remove(&1).unwrap().shutdown().with_subscriber(log).await;
+    let text = std::fs::read_to_string(file.path()).unwrap();
+    assert!(text.contains("shut down") && !text.contains("WARN"), "{text}");
+}
+
+/// The new node has every write, but cannot know which are final while node 1 is down.
+#[tokio::test(start_paused = true)]
+async fn new_node_refuses_to_take_an_empty_backup() {
+    let mut cluster = EventualCluster::start_paused().await;
+    cluster.pay(1, 10).await.unwrap();
+    cluster.converge().await;
+    for id in [1, 3] {
+        cluster.nodes.remove(&id).unwrap().shutdown().await;
+    }
+    cluster.storage.insert(3, NodeStorage::default());
+    cluster.start_node(3).await;
+    assert_eq!(cluster.funds(3).await, 90);
+    let dir = tempfile::TempDir::new().unwrap();
+    let path = dir.path().join("backup");
+    let error = cluster.nodes[&3].backup(&path).await.unwrap_err();
+    assert!(error.to_string().contains("back up another member"), "{error}");
+
+    cluster.start_node(1).await;
+    cluster.converge().await;
+    let backup = cluster.nodes[&3].backup(&path).await.unwrap();
+    assert_eq!(backup.last.index, cluster.final_count(2));
+}

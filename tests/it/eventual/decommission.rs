@@ -1,0 +1,499 @@
+//! Tests decommissioning, forced recovery and application changes in eventual mode. A departing
+//! node's writes must reach its peers, and each revoked response must produce one revocation
+//! notice.
+
+use std::{sync::Arc, time::Duration};
+
+use serde::{Deserialize, Serialize};
+use sixbells::{
+    Config, Environment, Error, EventualNode, Node, Refusal, Settled, StartError, StateMachine,
+    runtime::{AsyncRuntime, TokioRuntime},
+    transport::memory::MemoryNetwork,
+    unreplicated_writes,
+};
+
+use crate::support::{
+    cluster::{NodeStorage, Wait, eventually, free_ports},
+    eventual_cluster::{Account, EventualCluster, PausedRuntime},
+    real_time,
+};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Retries an operation until it is accepted, for example once the node has noticed that a member
+/// is unreachable.
+async fn retry_until_accepted(op: impl AsyncFn() -> Result<(), Error>) {
+    let mut wait = Wait::new("the operation is accepted");
+    loop {
+        match op().await {
+            Err(Error::Refused(_) | Error::Unavailable(_)) => wait.tick().await,
+            result => return result.unwrap(),
+        }
+    }
+}
+
+/// Consumes a node's revocation notices and returns the revoked amounts. The clock is paused, so
+/// the timeout fires only once the nodes are idle.
+async fn drain_revocations(node: &EventualNode<Account>) -> Vec<u64> {
+    let (mut revocations, mut amounts) = (node.revoked_answers(0), Vec::new());
+    while let Ok(notice) = TokioRuntime::timeout(Duration::from_secs(2), revocations.next()).await {
+        amounts.push(notice.unwrap().command);
+    }
+    amounts
+}
+
+/// Starts three nodes, isolates node 3, and then empties the account without node 3 knowing.
+async fn partitioned_with_empty_account() -> EventualCluster {
+    let cluster = EventualCluster::start_paused().await;
+    cluster.pay(3, 0).await.unwrap();
+    cluster.converge().await;
+    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.pay(1, 100).await.unwrap();
+    TokioRuntime::sleep(Duration::from_secs(2)).await;
+    cluster
+}
+
+/// Shutdown must keep trying to replicate while connections back off after earlier failures, or the
+/// node's last writes would be lost.
+#[tokio::test(start_paused = true)]
+async fn shutdown_retries_replication_and_hand_over_reports_outcome() {
+    let mut cluster = partitioned_with_empty_account().await;
+    cluster.pay(3, 7).await.unwrap();
+    let node3 = cluster.nodes.remove(&3).unwrap();
+    assert!(!node3.hand_over(MINUTE).await);
+    assert!(node3.handle().write(1).await.unwrap_err().is_definite());
+    let heal = async {
+        TokioRuntime::sleep(Duration::from_millis(2_500)).await;
+        cluster.network.heal();
+    };
+    tokio::join!(node3.shutdown(), heal);
+    assert!(node3.hand_over(Duration::MAX).await);
+    assert!(cluster.nodes.values().any(|node| node.status().left == [3]));
+    retry_until_accepted(async || cluster.nodes[&2].remove(3).await).await;
+    assert_eq!(drain_revocations(&cluster.nodes[&1]).await, [7]);
+}
+
+/// The outcome of a write must remain available after the node that accepted it is removed. Notices
+/// that the node had already acknowledged are not delivered again.
+#[tokio::test(start_paused = true)]
+async fn remaining_members_settle_receipts_of_removed_node() {
+    let mut cluster = partitioned_with_empty_account().await;
+    let early = cluster.nodes[&3].write_with_receipt(10).await.unwrap().id();
+    cluster.network.heal();
+    cluster.converge().await;
+    assert_eq!(drain_revocations(&cluster.nodes[&3]).await, [10]);
+
+    // Node 2 is unreachable, so node 3 shuts down while this write is still tentative.
+    cluster.network.isolate("b:2", &["a:1", "c:3"]);
+    let late = cluster.nodes[&3].write_with_receipt(0).await.unwrap().id();
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.nodes.remove(&1).unwrap().shutdown().await;
+    cluster.start_node(1).await;
+    cluster.network.heal();
+    assert!(matches!(cluster.nodes[&1].settled(late).await, Err(Error::Unavailable(_))));
+    retry_until_accepted(async || cluster.nodes[&2].remove(3).await).await;
+    eventually("node 1 learns of the removal", || cluster.nodes[&1].status().members.len() == 2)
+        .await;
+    for node in cluster.nodes.values() {
+        let final_response = Some(Err("insufficient funds".into()));
+        assert_eq!(node.settled(early).await, Ok(Settled::Revoked(final_response)));
+        assert_eq!(node.settled(late).await, Ok(Settled::Final));
+        assert_eq!(
+            drain_revocations(node).await,
+            [0_u64; 0],
+            "node 3 had acknowledged its revocation"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_successor_takes_over_revocations_across_restarts() {
+    let mut cluster = partitioned_with_empty_account().await;
+    cluster.pay(3, 10).await.unwrap();
+    cluster.pay(3, 20).await.unwrap();
+    cluster.nodes.remove(&2).unwrap().shutdown().await;
+    cluster.network.heal();
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    for _ in 0..2 {
+        cluster.nodes.remove(&1).unwrap().shutdown().await;
+        cluster.start_node(1).await;
+        if !cluster.nodes.contains_key(&2) {
+            cluster.start_node(2).await;
+        }
+        retry_until_accepted(async || cluster.nodes[&2].remove(3).await).await;
+        assert_eq!(drain_revocations(&cluster.nodes[&1]).await, [10, 20]);
+        assert_eq!(drain_revocations(&cluster.nodes[&2]).await, [0_u64; 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn receipt_fails_for_write_lost_with_its_node() {
+    let mut cluster = partitioned_with_empty_account().await;
+    let receipt = cluster.nodes[&3].write_with_receipt(10).await.unwrap().id();
+    drop(cluster.nodes.remove(&3));
+    assert_eq!(cluster.nodes[&1].status().left, [0_u64; 0]);
+    retry_until_accepted(async || cluster.nodes[&1].remove(3).await).await;
+    let lost = cluster.nodes[&1].settled(receipt).await.unwrap_err();
+    assert!(
+        matches!(&lost, Error::Refused(reason) if reason.contains("does not have this write")),
+        "{lost}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn duplicate_write_produces_one_revocation() {
+    let cluster = partitioned_with_empty_account().await;
+    for _ in 0..2 {
+        cluster.nodes[&3].handle().write_once("order-7", 10).await.unwrap().unwrap();
+    }
+    cluster.network.heal();
+    assert_eq!(drain_revocations(&cluster.nodes[&3]).await, [10]);
+}
+
+/// One node is force-recovered by mistake while the majority is still running. When the partition
+/// heals, that node must hand over its writes and stop, and the majority must lose nothing.
+#[tokio::test(start_paused = true)]
+async fn running_majority_takes_over_writes_of_force_recovered_node() {
+    let config = Config { snapshot_entries: 100, ..Config::default() };
+    let mut cluster = EventualCluster::start(config).await;
+    cluster.pay(3, 0).await.unwrap();
+    cluster.converge().await;
+    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.pay(1, 60).await.unwrap();
+    retry_until_accepted(async || cluster.nodes[&3].recover([1, 2]).await).await;
+    for amount in [30, 20].into_iter().chain([0; 600]) {
+        cluster.pay(3, amount).await.unwrap();
+    }
+    eventually("node 3 finalizes writes alone", || cluster.nodes[&3].status().tentative == 0).await;
+    let write_count: u64 = cluster.nodes[&3].status().have.values().sum();
+    cluster.network.heal();
+    let node3 = cluster.nodes.remove(&3).unwrap();
+    let reason = node3.stopped().await;
+    node3.shutdown().await;
+    assert!(reason.contains("all of this node's writes have been replicated"), "{reason}");
+    cluster.converge().await;
+    assert!(cluster.final_count(2) > write_count && cluster.nodes[&2].status().members.len() == 2);
+    assert_eq!(cluster.nodes[&2].read_stable(&()), Ok(10));
+    let mut notices = cluster.nodes[&1].revoked_answers(0);
+    assert_eq!(notices.next().await.unwrap().command, 30, "the payment of 60 is ordered first");
+
+    // If a supervisor restarts the node, it must not accept writes as the only member again.
+    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.start_node(3).await;
+    let error = cluster.nodes[&3].handle().write(1).await.unwrap_err();
+    assert!(
+        error.to_string().contains("no longer part of the cluster")
+            && !cluster.nodes[&3].ready().is_ok()
+    );
+}
+
+/// Links heal one at a time. A member of the majority that reaches the force-recovered node first
+/// must not stop before the rest of the majority is reachable.
+#[tokio::test(start_paused = true)]
+async fn member_waits_for_its_majority_during_split_brain() {
+    let mut cluster = partitioned_with_empty_account().await;
+    cluster.network.isolate("b:2", &["a:1", "c:3"]);
+    retry_until_accepted(async || cluster.nodes[&3].recover([1, 2]).await).await;
+    cluster.network.heal();
+    cluster.network.isolate("b:2", &["a:1", "c:3"]);
+    TokioRuntime::sleep(MINUTE).await;
+    assert!(cluster.nodes[&1].alive().is_ok() && !cluster.nodes[&1].ready().is_ok());
+    cluster.network.heal();
+    cluster.nodes.remove(&3).unwrap().stopped().await;
+    cluster.pay(1, 0).await.unwrap();
+    cluster.converge().await;
+}
+
+/// Two nodes on the same side of a partition drain at the same time. If each relied on the other's
+/// copy, removing both would lose their writes.
+#[tokio::test(start_paused = true)]
+async fn nodes_draining_together_do_not_rely_on_each_other() {
+    let cluster = partitioned_with_empty_account().await;
+    let both =
+        tokio::join!(cluster.nodes[&1].hand_over(MINUTE), cluster.nodes[&2].hand_over(MINUTE));
+    assert_ne!(both, (true, true));
+    cluster.network.heal();
+    assert!(cluster.nodes[&1].hand_over(MINUTE).await && cluster.nodes[&2].hand_over(MINUTE).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn majority_restarted_after_forced_recovery_stops() {
+    let mut cluster = EventualCluster::start(Config::default()).await;
+    cluster.pay(3, 1).await.unwrap();
+    cluster.converge().await;
+    for id in [1, 2] {
+        cluster.nodes.remove(&id).unwrap().shutdown().await;
+    }
+    retry_until_accepted(async || cluster.nodes[&3].recover([1, 2]).await).await;
+    cluster.pay(3, 1).await.unwrap();
+    for id in [1, 2] {
+        cluster.start_node(id).await;
+    }
+    for id in [1, 2] {
+        let reason = cluster.nodes.remove(&id).unwrap().stopped().await;
+        assert!(reason.contains("was removed"), "{reason}");
+    }
+    cluster.pay(3, 1).await.unwrap();
+    cluster.converge().await;
+    assert_eq!(cluster.nodes[&3].read_stable(&()), Ok(97));
+}
+
+/// Both sides continue without each other. The losing side must still be able to list all its
+/// unreplicated writes, including those that a snapshot would normally purge from the log.
+#[tokio::test]
+async fn all_unreplicated_writes_are_listed_after_forced_recovery() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(3));
+    let start = async |id: u64| {
+        let builder = Node::<Account>::builder(id).data_dir(dir.path().join(id.to_string()));
+        let builder = builder.config(Config { snapshot_entries: 100, ..real_time::config() });
+        builder.peers((1..).zip(ports.clone())).start_eventual().await.unwrap()
+    };
+    let nodes = [start(1).await, start(2).await, start(3).await];
+    nodes[2].handle().write(1).await.unwrap().unwrap();
+    eventually("the write is final everywhere", || {
+        nodes.iter().all(|node| node.status().stable >= 2)
+    })
+    .await;
+    let [node1, node2, node3] = nodes;
+    node1.shutdown().await;
+    node2.shutdown().await;
+    retry_until_accepted(async || node3.recover([1, 2]).await).await;
+    let handle = node3.handle();
+    for _ in 0..10 {
+        futures_util::future::try_join_all((0..100).map(|_| handle.write(0))).await.unwrap();
+        eventually("all writes are final", || node3.status().tentative == 0).await;
+    }
+    node3.shutdown().await;
+    let (node1, _node2) = (start(1).await, start(2).await);
+    retry_until_accepted(async || node1.remove(3).await).await;
+    let node3 = start(3).await;
+    node3.stopped().await;
+    node3.shutdown().await;
+    assert_eq!(unreplicated_writes(dir.path().join("3")).unwrap().len(), 1_000);
+}
+
+/// A state machine that charges `FEE` per command without showing it in any response.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Shop<const FEE: u64> {
+    fees: u64,
+}
+
+impl<const FEE: u64> StateMachine for Shop<FEE> {
+    type Command = ();
+    type Response = ();
+    type Query = ();
+    type Answer = u64;
+
+    fn apply(&mut self, (): ()) {
+        self.fees += FEE;
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.fees
+    }
+}
+
+#[expect(clippy::disallowed_types, reason = "the test needs a nondeterministic iteration order")]
+type Unordered = std::collections::HashSet<u64>;
+
+/// A state that serializes in a different order every time it is rebuilt.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Guests(Unordered);
+
+impl StateMachine for Guests {
+    type Command = ();
+    type Response = ();
+    type Query = ();
+    type Answer = u64;
+
+    fn apply(&mut self, (): ()) {
+        self.0.insert(self.0.len() as u64);
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.0.len() as u64
+    }
+}
+
+/// Starts a single node, writes 30 commands, and shuts down once they are final. Returns the result
+/// of a stable read.
+async fn run_single_node<S>(
+    storage: &NodeStorage,
+    state_hash_entries: u64,
+) -> Result<u64, StartError>
+where
+    S: StateMachine<Command = (), Query = (), Answer = u64>,
+{
+    let environment = Environment {
+        disk: Arc::new(storage.disk.clone()),
+        log: Arc::new(storage.log.clone()),
+        transport: Box::new(|identity| {
+            MemoryNetwork::default().node::<TokioRuntime>("a:1", identity)
+        }),
+    };
+    let config = Config { state_hash_entries, ..Config::default() };
+    let builder = Node::<S>::builder(1).peers([(1, "a:1")]).config(config);
+    let node = builder.start_eventual_with::<PausedRuntime>(environment).await?;
+    for _ in 0..30 {
+        node.handle().write(()).await.unwrap();
+    }
+    eventually("all writes are final", || node.status().tentative == 0).await;
+    let stable_value = node.read_stable(&()).unwrap();
+    node.shutdown().await;
+    Ok(stable_value)
+}
+
+/// Replaying the log with a changed `apply` must not silently change the effect of final writes.
+#[tokio::test(start_paused = true)]
+async fn changed_apply_cannot_rewrite_final_state() {
+    let storage = NodeStorage::default();
+    assert_eq!(run_single_node::<Shop<1>>(&storage, 10_000).await.unwrap(), 30);
+    let error = run_single_node::<Shop<2>>(&storage, 10_000).await.unwrap_err().to_string();
+    assert!(error.contains("changes a state") && error.contains("at.release()"), "{error}");
+    assert_eq!(run_single_node::<Shop<1>>(&storage, 10_000).await.unwrap(), 60);
+    // The override that the error suggests: disable state hashing for one run.
+    assert_eq!(run_single_node::<Shop<2>>(&storage, 0).await.unwrap(), 180);
+    assert_eq!(run_single_node::<Shop<2>>(&storage, 10_000).await.unwrap(), 240);
+}
+
+#[tokio::test(start_paused = true)]
+async fn state_with_unstable_hash_still_restarts() {
+    let storage = NodeStorage::default();
+    for expected in [30, 60] {
+        assert_eq!(run_single_node::<Guests>(&storage, 10_000).await.unwrap(), expected);
+    }
+}
+
+/// Stale information about a peer must not make a membership change fail right after a shutdown or
+/// after another change.
+#[tokio::test(start_paused = true)]
+async fn membership_changes_succeed_immediately_after_shutdown_and_each_other() {
+    let mut cluster = EventualCluster::start_paused().await;
+    cluster.pay(3, 7).await.unwrap();
+    let node3 = cluster.nodes.remove(&3).unwrap();
+    assert!(node3.hand_over(MINUTE).await);
+    assert!(cluster.nodes[&1].why().await.to_string().starts_with("Not every node accepts writes"));
+    node3.shutdown().await;
+    let node1 = &cluster.nodes[&1];
+    node1.remove(3).await.unwrap();
+    for _ in 0..10 {
+        node1.add(4, "d:4").await.unwrap();
+        // Node 2 counts as running even if it has not seen the latest change yet.
+        assert!(node1.recover([2]).await.is_err());
+        node1.remove(4).await.unwrap();
+        TokioRuntime::sleep(Duration::from_millis(3)).await;
+    }
+    assert!(node1.add(4, "b:2").await.is_err(), "the address belongs to node 2");
+}
+
+/// Pending revocation notices must not be lost when a node rejoins under its ID with a new disk.
+#[tokio::test(start_paused = true)]
+async fn lowest_other_member_takes_over_revocations_of_wiped_node() {
+    let mut cluster = partitioned_with_empty_account().await;
+    cluster.pay(3, 7).await.unwrap();
+    cluster.network.heal();
+    cluster.converge().await;
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.storage.insert(3, NodeStorage::default());
+    cluster.start_node(3).await;
+    cluster.converge().await;
+    assert_eq!(drain_revocations(&cluster.nodes[&1]).await, [7]);
+    assert!(
+        drain_revocations(&cluster.nodes[&2]).await.is_empty()
+            && drain_revocations(&cluster.nodes[&3]).await.is_empty()
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn revocations_survive_the_loss_of_the_member_that_took_them_over() {
+    let mut cluster = partitioned_with_empty_account().await;
+    cluster.pay(3, 7).await.unwrap();
+    cluster.network.heal();
+    cluster.converge().await;
+    for id in [3, 1] {
+        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        cluster.storage.insert(id, NodeStorage::default());
+        cluster.start_node(id).await;
+        cluster.pay(id, 0).await.unwrap();
+        cluster.converge().await;
+    }
+    for (id, amounts) in [(1, vec![]), (2, vec![7]), (3, vec![])] {
+        assert_eq!(drain_revocations(&cluster.nodes[&id]).await, amounts, "node {id}");
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Sale {
+    price: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct SaleWithTip {
+    price: u64,
+    #[serde(default)]
+    tip: u64,
+}
+
+/// Defines one version of a cash register. The versions differ in their command type.
+macro_rules! till {
+    ($module:ident, $command:ident, $sum:expr) => {
+        mod $module {
+            use super::*;
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub(super) struct Till(u64);
+
+            impl StateMachine for Till {
+                type Command = $command;
+                type Response = ();
+                type Query = ();
+                type Answer = u64;
+
+                fn apply(&mut self, sale: $command) {
+                    self.0 += ($sum)(sale);
+                }
+
+                fn query(&self, (): ()) -> u64 {
+                    self.0
+                }
+            }
+        }
+    };
+}
+till!(old, Sale, |sale: Sale| sale.price);
+till!(new, SaleWithTip, |sale: SaleWithTip| sale.price + sale.tip);
+
+/// Old members would ignore the new field, and the final states would diverge permanently. The
+/// check must also hold for a node that restarts while its peers are down.
+#[tokio::test(start_paused = true)]
+async fn new_field_is_rejected_until_all_members_can_decode_it() {
+    async fn start<S: StateMachine>(
+        network: &MemoryNetwork,
+        id: u64,
+        storage: &NodeStorage,
+    ) -> EventualNode<S> {
+        let (network, addr) = (network.clone(), if id == 1 { "a:1" } else { "b:2" });
+        let environment = Environment {
+            disk: Arc::new(storage.disk.clone()),
+            log: Arc::new(storage.log.clone()),
+            transport: Box::new(move |identity| network.node::<TokioRuntime>(addr, identity)),
+        };
+        let builder = Node::<S>::builder(id).peers([(1, "a:1"), (2, "b:2")]);
+        builder.start_eventual_with::<PausedRuntime>(environment).await.unwrap()
+    }
+    let (network, storage) =
+        (MemoryNetwork::default(), [NodeStorage::default(), NodeStorage::default()]);
+    let node1 = start::<old::Till>(&network, 1, &storage[0]).await;
+    let node2 = start::<old::Till>(&network, 2, &storage[1]).await;
+    node1.handle().write(Sale { price: 10 }).await.unwrap();
+    TokioRuntime::sleep(Duration::from_secs(2)).await;
+    node2.shutdown().await;
+    node1.shutdown().await;
+    let node1 = start::<new::Till>(&network, 1, &storage[0]).await;
+    let sell = async |tip| node1.handle().write(SaleWithTip { price: 10, tip }).await;
+    assert_eq!(sell(5).await.unwrap_err().refusal(), Some(Refusal::NotUpgraded));
+    sell(0).await.unwrap();
+    let node2 = start::<new::Till>(&network, 2, &storage[1]).await;
+    retry_until_accepted(async || sell(5).await).await;
+    eventually("both have the tip", || node2.read_stable(&()) == Ok(35)).await;
+}

@@ -1,0 +1,367 @@
+//! Tests eventual mode against operator errors, lost disks and faulty applications. A single such
+//! mistake must never lose acknowledged writes or stop the correct nodes.
+
+use std::{sync::Arc, time::Duration};
+
+use serde::{Deserialize, Serialize};
+use sixbells::{
+    Config, Environment, Error, EventualNode, Node, StartError, StateMachine,
+    runtime::TokioRuntime, transport::memory::MemoryNetwork,
+};
+
+use crate::support::{
+    cluster::{NodeStorage, Wait, eventually},
+    eventual_cluster::{ADDRS, Account, EventualCluster, IDS, PausedRuntime},
+};
+
+/// Starts a node at the given address, even if its peer list has a different address for it.
+async fn start<S: StateMachine>(
+    network: &MemoryNetwork,
+    id_and_addr: (u64, &'static str),
+    members: &[u64],
+    storage: &NodeStorage,
+) -> Result<EventualNode<S>, StartError> {
+    let peers = IDS.into_iter().zip(ADDRS).filter(|(id, _)| members.contains(id)).collect();
+    start_with_peers(network, id_and_addr, peers, storage).await
+}
+
+async fn start_with_peers<S: StateMachine>(
+    network: &MemoryNetwork,
+    (id, addr): (u64, &'static str),
+    peers: Vec<(u64, &'static str)>,
+    storage: &NodeStorage,
+) -> Result<EventualNode<S>, StartError> {
+    let network = network.clone();
+    let environment = Environment {
+        disk: Arc::new(storage.disk.clone()),
+        log: Arc::new(storage.log.clone()),
+        transport: Box::new(move |identity| network.node::<TokioRuntime>(addr, identity)),
+    };
+    let config = Config { state_hash_entries: 10, ..Config::default() };
+    let builder = Node::builder(id).peers(peers).config(config);
+    builder.start_eventual_with::<PausedRuntime>(environment).await
+}
+
+/// A node that is rolled back to an older copy must not reuse operation IDs. Its peers would ignore
+/// the new writes as duplicates.
+#[tokio::test(start_paused = true)]
+async fn rolled_back_data_dir_loses_no_writes() {
+    let mut cluster = EventualCluster::start(Config::default()).await;
+    cluster.pay(3, 1).await.unwrap();
+    cluster.converge().await;
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    let older = cluster.storage[&3].copy();
+    cluster.start_node(3).await;
+    for _ in 0..20 {
+        cluster.pay(3, 1).await.unwrap();
+    }
+    cluster.converge().await;
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.storage.insert(3, older);
+    cluster.start_node(3).await;
+    for _ in 0..50 {
+        cluster.pay(3, 1).await.unwrap();
+    }
+    cluster.assert_converges_to(100 - 1 - 20 - 50).await;
+}
+
+/// A node and its clone would write under the same identity, and the replicas would diverge.
+#[tokio::test(start_paused = true)]
+async fn cloned_node_is_detected_and_stops() {
+    let mut cluster = EventualCluster::start(Config::default()).await;
+    cluster.pay(3, 1).await.unwrap();
+    cluster.converge().await;
+    let copy = cluster.storage[&3].copy();
+    let elsewhere = (3, "d:4");
+    let error = start::<Account>(&cluster.network, elsewhere, &IDS, &copy).await.unwrap_err();
+    assert!(error.to_string().contains("responding at c:3"), "{error}");
+
+    // The clone cannot be detected while the original is down. It stops when the original returns.
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    let cloned = start::<Account>(&cluster.network, elsewhere, &IDS, &copy).await.unwrap();
+    cluster.start_node(3).await;
+    let reason = cloned.stopped().await;
+    assert!(reason.contains("this is a copy of it"), "{reason}");
+    for id in IDS {
+        cluster.pay(id, 1).await.unwrap();
+    }
+    cluster.assert_converges_to(96).await;
+}
+
+/// A clone that lists its own address in `peers` cannot find the original there. It must stop when
+/// its peers reject it, instead of acknowledging writes that will never be replicated.
+#[tokio::test(start_paused = true)]
+async fn cloned_node_with_own_peer_address_stops() {
+    let cluster = EventualCluster::start(Config::default()).await;
+    cluster.pay(3, 1).await.unwrap();
+    cluster.converge().await;
+    let peers = vec![(1, "a:1"), (2, "b:2"), (3, "d:4")];
+    let copy = cluster.storage[&3].copy();
+    let cloned =
+        start_with_peers::<Account>(&cluster.network, (3, "d:4"), peers, &copy).await.unwrap();
+    let reason = cloned.stopped().await;
+    assert!(reason.contains("this is a copy of it"), "{reason}");
+    cluster.pay(3, 1).await.unwrap();
+    cluster.assert_converges_to(98).await;
+}
+
+/// Node 1 sees the clone directly, but the real member only through node 2.
+#[tokio::test(start_paused = true)]
+async fn clone_that_reaches_only_a_spoke_stops() {
+    let cluster = EventualCluster::start(Config::default()).await;
+    cluster.network.isolate("a:1", &["c:3"]);
+    cluster.network.isolate("d:4", &["b:2", "c:3"]);
+    cluster.pay(3, 1).await.unwrap();
+    cluster.converge().await;
+    let copy = cluster.storage[&3].copy();
+    let cloned = start::<Account>(&cluster.network, (3, "d:4"), &IDS, &copy).await.unwrap();
+    let reason = cloned.stopped().await;
+    assert!(reason.contains("this is a copy of it"), "{reason}");
+    cluster.pay(3, 1).await.unwrap();
+    cluster.assert_converges_to(98).await;
+}
+
+/// An `Account` that also charges a fee, so a node that runs it diverges from its peers.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Costly(Account);
+
+impl StateMachine for Costly {
+    type Command = u64;
+    type Response = Result<u64, String>;
+    type Query = ();
+    type Answer = u64;
+
+    fn apply(&mut self, amount: u64) -> Result<u64, String> {
+        self.0.apply(amount + 1)
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.0.query(())
+    }
+}
+
+/// A hash mismatch must stop the node in the minority, not the nodes that notice it first.
+#[tokio::test(start_paused = true)]
+async fn only_divergent_node_stops() {
+    assert_only_divergent_node_stops(MemoryNetwork::default()).await;
+}
+
+/// Node 3 is outvoted only if it counts the hash of node 1, which it reaches through node 2.
+#[tokio::test(start_paused = true)]
+async fn divergent_spoke_stops() {
+    let network = MemoryNetwork::default();
+    network.isolate("a:1", &["c:3"]);
+    assert_only_divergent_node_stops(network).await;
+}
+
+async fn assert_only_divergent_node_stops(network: MemoryNetwork) {
+    let disks = IDS.map(|_| NodeStorage::default());
+    let node1 = start::<Account>(&network, (1, "a:1"), &IDS, &disks[0]).await.unwrap();
+    let node2 = start::<Account>(&network, (2, "b:2"), &IDS, &disks[1]).await.unwrap();
+    let divergent = start::<Costly>(&network, (3, "c:3"), &IDS, &disks[2]).await.unwrap();
+    for _ in 0..30 {
+        node1.handle().write(1).await.unwrap().unwrap();
+    }
+    let reason = divergent.stopped().await;
+    assert!(reason.contains("differs from that of node"), "{reason}");
+    for node in [&node1, &node2] {
+        node.handle().write(1).await.unwrap().unwrap();
+        assert_eq!(node.status().fault, None);
+    }
+    eventually("the correct nodes keep replicating", || node1.status().have == node2.status().have)
+        .await;
+    assert_eq!(node1.handle().read(()).await.unwrap(), 68);
+}
+
+/// Node 3 is dropped from `peers` and later returns with its old disk, which holds a write that is
+/// missing from the final order. Node 3 must stop, and its peers must not.
+#[tokio::test(start_paused = true)]
+async fn removed_member_returning_with_old_disk_stops() {
+    let mut cluster = EventualCluster::start(Config::default()).await;
+    cluster.pay(3, 1).await.unwrap();
+    cluster.converge().await;
+    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.pay(3, 10).await.unwrap();
+    for id in IDS {
+        cluster.nodes.remove(&id).unwrap().shutdown().await;
+    }
+    cluster.network.heal();
+    let network = cluster.network.clone();
+    let start_pair = async |members: &[u64]| {
+        let node1 =
+            start::<Account>(&network, (1, "a:1"), members, &cluster.storage[&1]).await.unwrap();
+        let node2 =
+            start::<Account>(&network, (2, "b:2"), members, &cluster.storage[&2]).await.unwrap();
+        (node1, node2)
+    };
+    let (node1, node2) = start_pair(&[1, 2]).await;
+    node1.handle().write(1).await.unwrap().unwrap();
+    let all_final =
+        || node1.status().stable > 3 && node2.status().stable > 3 && node2.status().tentative == 0;
+    eventually("writes become final without node 3", all_final).await;
+    node1.shutdown().await;
+    node2.shutdown().await;
+
+    let (node1, node2) = start_pair(&IDS).await;
+    let old = start::<Account>(&network, (3, "c:3"), &IDS, &cluster.storage[&3]).await.unwrap();
+    let reason = old.stopped().await;
+    assert!(reason.contains("this data directory is obsolete"), "{reason}");
+    let new = start::<Account>(&network, (3, "c:3"), &IDS, &NodeStorage::default()).await.unwrap();
+    new.handle().write(1).await.unwrap().unwrap();
+    let all_final = || [&node1, &node2, &new].iter().all(|node| node.status().tentative == 0);
+    eventually("writes become final after node 3 is wiped", all_final).await;
+    for node in [&node1, &node2, &new] {
+        assert_eq!(node.read_stable(&()).unwrap(), 97);
+    }
+}
+
+/// Stable reads must not go backwards after a restart, even if a member is down and cannot resend
+/// its closed timestamp.
+#[tokio::test(start_paused = true)]
+async fn final_writes_stay_final_after_restart() {
+    let mut cluster = EventualCluster::start(Config::default()).await;
+    for _ in 0..40 {
+        cluster.pay(1, 1).await.unwrap();
+    }
+    cluster.converge().await;
+    assert_eq!(cluster.nodes[&1].read_stable(&()).unwrap(), 60);
+    for id in [1, 3] {
+        cluster.nodes.remove(&id).unwrap().shutdown().await;
+    }
+    let crashed = cluster.storage[&1].crash();
+    cluster.storage.insert(1, crashed);
+    cluster.start_node(1).await;
+    assert_eq!(cluster.nodes[&1].read_stable(&()).unwrap(), 60);
+}
+
+/// Acknowledged writes must not be stranded on a node that shuts down gracefully.
+#[tokio::test(start_paused = true)]
+async fn shutdown_replicates_pending_writes() {
+    let mut cluster = EventualCluster::start(Config {
+        heartbeat: Duration::from_millis(80),
+        ..Config::default()
+    })
+    .await;
+    let funds = cluster.funds(1).await;
+    let handle = cluster.nodes[&3].handle();
+    let writes = (0..50).map(|_| handle.write(1));
+    for written in futures_util::future::join_all(writes).await {
+        written.unwrap().unwrap();
+    }
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    let balances = [cluster.funds(1).await, cluster.funds(2).await];
+    assert!(balances.contains(&(funds - 50)), "{balances:?}");
+    assert!(matches!(handle.write(1).await, Err(Error::Stopped(_))));
+}
+
+/// A wiped node must not serve its empty state as if nothing had ever been written.
+#[tokio::test(start_paused = true)]
+async fn wiped_node_rejects_requests_until_caught_up() {
+    let mut cluster = EventualCluster::start(Config {
+        request_timeout: Duration::from_millis(600),
+        ..Config::default()
+    })
+    .await;
+    cluster.pay(1, 40).await.unwrap();
+    cluster.converge().await;
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.storage.insert(3, NodeStorage::default());
+    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.start_node(3).await;
+    let handle = cluster.nodes[&3].handle();
+    for rejected in [handle.read(()).await.unwrap_err(), handle.write(1).await.unwrap_err()] {
+        assert!(
+            matches!(&rejected, Error::Unavailable(reason) if reason.contains("new")),
+            "{rejected}"
+        );
+    }
+    assert!(cluster.nodes[&3].read_stable(&()).is_err());
+    cluster.network.heal();
+    let mut wait = Wait::new("node 3 catches up");
+    loop {
+        match handle.read(()).await {
+            Ok(funds) => break assert_eq!(funds, 60),
+            Err(rejected) => assert!(rejected.is_definite(), "{rejected}"),
+        }
+        wait.tick().await;
+    }
+}
+
+/// A permanently lost member blocks finality until an operator removes it.
+#[tokio::test(start_paused = true)]
+async fn lost_member_is_replaced_online() {
+    let mut cluster = EventualCluster::start(Config::default()).await;
+    cluster.pay(3, 1).await.unwrap();
+    cluster.converge().await;
+    let running = cluster.nodes[&1].remove(3).await.unwrap_err();
+    assert!(running.to_string().contains("node 3 still runs"), "{running}");
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.pay(1, 1).await.unwrap();
+    eventually("node 1 knows that node 3 is gone", || cluster.nodes[&1].status().tentative > 0)
+        .await;
+    let mut wait = Wait::new("node 3 is removed");
+    loop {
+        match cluster.nodes[&1].remove(3).await {
+            Err(Error::Refused(_)) => wait.tick().await,
+            removed => break removed.unwrap(),
+        }
+    }
+    cluster.converge().await;
+    assert_eq!(cluster.nodes[&2].read_stable(&()).unwrap(), 98);
+
+    let peers = vec![(1, "a:1"), (2, "b:2"), (4, "d:4")];
+    let new =
+        start_with_peers::<Account>(&cluster.network, (4, "d:4"), peers, &NodeStorage::default())
+            .await
+            .unwrap();
+    cluster.nodes[&2].add(4, "d:4").await.unwrap();
+    new.handle().write(10).await.unwrap().unwrap();
+    cluster.nodes.insert(4, new);
+    cluster.converge().await;
+
+    // The change survives the restart of a node whose `peers` setting is outdated.
+    cluster.nodes.remove(&1).unwrap().shutdown().await;
+    cluster.start_node(1).await;
+    cluster.pay(1, 10).await.unwrap();
+    cluster.converge().await;
+    assert_eq!(cluster.nodes[&4].read_stable(&()).unwrap(), 78);
+    let old =
+        start::<Account>(&cluster.network, (3, "c:3"), &IDS, &cluster.storage[&3]).await.unwrap();
+    let reason = old.stopped().await;
+    assert!(reason.contains("node 3 was removed"), "{reason}");
+    cluster.pay(2, 1).await.unwrap();
+    cluster.converge().await;
+}
+
+/// Each side of a partition tries to remove the other. Only the majority succeeds, and it also wins
+/// against a forced recovery of the minority.
+#[tokio::test(start_paused = true)]
+async fn majority_wins_when_partitions_remove_each_other() {
+    let cluster = EventualCluster::start(Config::default()).await;
+    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    let mut wait = Wait::new("each side notices the partition");
+    let error = loop {
+        match cluster.nodes[&3].remove(1).await.unwrap_err() {
+            Error::Refused(_) => wait.tick().await,
+            error => break error.to_string(),
+        }
+    };
+    assert!(error.contains("1 of 3 members agree") && error.contains("recover"), "{error}");
+    cluster.pay(3, 1).await.unwrap();
+    loop {
+        match cluster.nodes[&1].remove(3).await {
+            Err(Error::Refused(_)) => wait.tick().await,
+            removed => break removed.unwrap(),
+        }
+    }
+    // An operator mistakenly believes that nodes 1 and 2 are permanently lost.
+    cluster.nodes[&3].recover([1, 2]).await.unwrap();
+    eventually("node 3 finalizes writes alone", || cluster.nodes[&3].status().tentative == 0).await;
+    cluster.network.heal();
+    let reason = cluster.nodes[&3].stopped().await;
+    assert!(reason.contains("node 3 was removed"), "{reason}");
+    cluster.pay(1, 1).await.unwrap();
+    cluster.pay(2, 1).await.unwrap();
+    let both_final = || [1, 2].iter().all(|id| cluster.nodes[id].status().tentative == 0);
+    eventually("writes become final on nodes 1 and 2", both_final).await;
+}

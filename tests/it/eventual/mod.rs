@@ -1,0 +1,13 @@
+//! Tests eventual mode.
+
+mod admin;
+mod basics;
+mod client;
+mod decommission;
+mod faults;
+mod finality;
+mod notices;
+mod receipts;
+mod relay;
+mod storage;
+mod values;

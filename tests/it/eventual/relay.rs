@@ -1,0 +1,454 @@
+//! Tests that eventual mode sends each operation once, and relays around broken links.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use sixbells::{
+    Error, Settled,
+    runtime::{AsyncRuntime, TokioRuntime},
+    transport::Kind,
+    why::Cause,
+};
+
+use crate::support::{
+    cluster::{NodeStorage, eventually},
+    eventual_cluster::{EventualCluster, IDS},
+    recording_transport::OLDER_PROTOCOL,
+};
+
+/// Starts a cluster in which nodes 1 and 3 can reach only node 2.
+async fn hub_and_spoke() -> EventualCluster {
+    let cluster = EventualCluster::start_paused().await;
+    cluster.network.isolate("a:1", &["c:3"]);
+    cluster
+}
+
+/// Withdraws 1 through every running node, and waits until all writes are final everywhere.
+async fn pay_everywhere(cluster: &EventualCluster) {
+    for id in cluster.nodes.keys() {
+        cluster.pay(*id, 1).await.unwrap();
+    }
+    cluster.converge().await;
+}
+
+/// Writes through all nodes at once. Returns how many times each command was sent to a peer.
+async fn count_copies(cluster: &EventualCluster) -> Vec<usize> {
+    // The amounts are distinctive enough to be found in an encoded request.
+    let amounts = |id: u64| (0..50).map(move |nth| 0xa1b2_c3d4_e5f6_0000 + (id << 8) + nth);
+    pay_everywhere(cluster).await;
+    cluster.network.delay(Duration::from_millis(3));
+    let writers = IDS.map(async |id| {
+        for amount in amounts(id) {
+            cluster.pay(id, amount).await.unwrap_err();
+            TokioRuntime::sleep(Duration::from_millis(5 + 3 * id)).await;
+        }
+    });
+    join_all(writers).await;
+    cluster.converge().await;
+    let requests = cluster.traffic.requests(Kind::Sync);
+    let copies = |amount: u64| {
+        let windows = requests.iter().flat_map(|request| request.body.windows(8));
+        windows.filter(|bytes| *bytes == amount.to_be_bytes()).count()
+    };
+    IDS.into_iter().flat_map(amounts).map(copies).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn healthy_cluster_sends_each_operation_once_to_each_peer() {
+    let cluster = EventualCluster::start_paused().await;
+    assert_eq!(count_copies(&cluster).await, [2; 150]);
+}
+
+/// Node 2 omits the write of node 1, because it does not know yet that the link has failed.
+#[tokio::test(start_paused = true)]
+async fn write_never_arrives_before_one_that_its_author_had_seen() {
+    let cluster = EventualCluster::start_paused().await;
+    pay_everywhere(&cluster).await;
+    cluster.network.isolate("a:1", &["c:3"]);
+    let funds = |id: u64| cluster.funds(id);
+    cluster.pay(1, 10).await.unwrap();
+    while funds(2).await != 87 {
+        TokioRuntime::sleep(Duration::from_millis(1)).await;
+    }
+    cluster.pay(2, 1).await.unwrap();
+    while funds(3).await != 86 {
+        assert_ne!(funds(3).await, 96, "node 3 has only the later write");
+        TokioRuntime::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn spokes_finalize_and_revoke_through_the_hub() {
+    let cluster = hub_and_spoke().await;
+    pay_everywhere(&cluster).await;
+    let receipts = join_all([1, 3].map(|id| cluster.nodes[&id].write_with_receipt(90))).await;
+    cluster.assert_converges_to(7).await;
+    let mut outcomes = Vec::new();
+    for receipt in receipts {
+        outcomes.push(matches!(receipt.unwrap().settled().await.unwrap(), Settled::Final));
+    }
+    outcomes.sort_unstable();
+    assert_eq!(outcomes, [false, true], "exactly one withdrawal is revoked");
+}
+
+#[tokio::test(start_paused = true)]
+async fn why_tells_a_relayed_member_from_a_stopped_one() {
+    let mut cluster = hub_and_spoke().await;
+    for (id, other) in [(1, 3), (3, 1)] {
+        let is_relayed = || cluster.nodes[&id].status().relayed == [(other, 2)].into();
+        eventually("the status names the relay", is_relayed).await;
+    }
+    let causes = async |cluster: &EventualCluster, id: u64| -> Vec<Cause> {
+        cluster.nodes[&id].why().await.findings.iter().map(|finding| finding.cause).collect()
+    };
+    for id in IDS {
+        assert_eq!(causes(&cluster, id).await, [Cause::BrokenLink], "node {id}");
+    }
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    eventually("the relay has ended", || cluster.nodes[&1].status().relayed.is_empty()).await;
+    assert_eq!(causes(&cluster, 1).await, [Cause::MemberDown]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn why_warns_that_a_spoke_may_be_running_behind_a_stopped_hub() {
+    let mut cluster = hub_and_spoke().await;
+    pay_everywhere(&cluster).await;
+    cluster.nodes.remove(&2).unwrap().shutdown().await;
+    let why = cluster.nodes[&1].why().await;
+    let is_warning = |text: &str| text.starts_with("Node 3") && text.contains("still be running");
+    assert!(why.findings.iter().any(|finding| is_warning(&finding.summary)), "{why:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn route_follows_the_working_links() {
+    let mut cluster = EventualCluster::start_paused().await;
+    cluster.nodes[&2].add(4, "d:4").await.unwrap();
+    cluster.start_fourth_node().await;
+    for (unreachable, relay) in [("d:4", 2), ("b:2", 4)] {
+        cluster.network.heal();
+        cluster.network.isolate("c:3", &["a:1", unreachable]);
+        let is_relayed = || cluster.nodes[&1].status().relayed == [(3, relay)].into();
+        eventually("the status names the relay", is_relayed).await;
+        pay_everywhere(&cluster).await;
+    }
+    cluster.network.heal();
+    let is_direct = || cluster.nodes.values().all(|node| node.status().relayed.is_empty());
+    eventually("every node uses its direct links again", is_direct).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_relay_is_replaced_by_a_faster_one() {
+    let mut cluster = EventualCluster::start_paused().await;
+    cluster.nodes[&2].add(4, "d:4").await.unwrap();
+    cluster.start_fourth_node().await;
+    pay_everywhere(&cluster).await;
+    cluster.network.isolate("c:3", &["a:1", "d:4"]);
+    let is_relayed_by = |relay: u64| cluster.nodes[&1].status().relayed == [(3, relay)].into();
+    eventually("node 2 relays", || is_relayed_by(2)).await;
+    cluster.traffic.delays.lock().unwrap().insert((2, 3), Duration::from_millis(200));
+    cluster.network.heal();
+    cluster.network.isolate("c:3", &["a:1"]);
+    eventually("node 4 relays", || is_relayed_by(4)).await;
+}
+
+/// From the spoke, the address may lead to another process than it does from the hub.
+#[tokio::test(start_paused = true)]
+async fn return_to_the_direct_link_repeats_the_handshake() {
+    let cluster = hub_and_spoke().await;
+    let has_relay = |id: u64| !cluster.nodes[&id].status().relayed.is_empty();
+    eventually("the spokes use the hub", || has_relay(1) && has_relay(3)).await;
+    pay_everywhere(&cluster).await;
+    let has_cluster_id = || cluster.nodes.values().all(|node| node.status().number != 0);
+    eventually("no node needs a handshake to learn the cluster ID", has_cluster_id).await;
+    cluster.traffic.handshakes.lock().unwrap().clear();
+    cluster.network.heal();
+    eventually("the spokes use their link", || !has_relay(1) && !has_relay(3)).await;
+    pay_everywhere(&cluster).await;
+    let handshakes = cluster.traffic.handshakes.lock().unwrap();
+    assert!(handshakes.contains(&(1, 3)) && handshakes.contains(&(3, 1)), "{handshakes:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn relay_does_not_bypass_a_rejected_certificate() {
+    let cluster = EventualCluster::start_paused().await;
+    pay_everywhere(&cluster).await;
+    let final_before = cluster.final_count(1);
+    let assert_stays_blocked = async || {
+        // Let the clock pass the last closed timestamp of node 3, which could cover the write.
+        TokioRuntime::sleep(Duration::from_millis(100)).await;
+        cluster.pay(1, 1).await.unwrap();
+        TokioRuntime::sleep(Duration::from_secs(10)).await;
+        assert_eq!(cluster.nodes[&1].status().relayed, [].into());
+        assert_eq!(cluster.final_count(1), final_before);
+    };
+    cluster.traffic.untrusted.lock().unwrap().extend([(1, 3), (3, 1)]);
+    assert_stays_blocked().await;
+
+    // A timeout says nothing about the certificate.
+    cluster.network.isolate("a:1", &["c:3"]);
+    cluster.traffic.untrusted.lock().unwrap().clear();
+    assert_stays_blocked().await;
+}
+
+/// The outages end at different points between two searches for a route.
+#[tokio::test(start_paused = true)]
+async fn relaying_resumes_after_a_certificate_is_accepted_again() {
+    for outage_ms in (1_000..1_250).step_by(25) {
+        let cluster = EventualCluster::start_paused().await;
+        cluster.traffic.untrusted.lock().unwrap().extend([(1, 3), (3, 1)]);
+        TokioRuntime::sleep(Duration::from_millis(outage_ms)).await;
+        cluster.traffic.untrusted.lock().unwrap().clear();
+        TokioRuntime::sleep(Duration::from_secs(1)).await;
+        cluster.network.isolate("a:1", &["c:3"]);
+        let has_relay = |id: u64| !cluster.nodes[&id].status().relayed.is_empty();
+        eventually("the spokes use the hub", || has_relay(1) && has_relay(3)).await;
+    }
+}
+
+/// Each node can open connections only to the next one, as behind a firewall.
+#[tokio::test(start_paused = true)]
+async fn writes_become_final_in_a_one_way_ring() {
+    let mut cluster = EventualCluster::start_paused().await;
+    cluster.traffic.blocked.lock().unwrap().extend([(2, 1), (3, 2), (1, 3)]);
+    pay_everywhere(&cluster).await;
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.storage.insert(3, NodeStorage::default());
+    cluster.start_node(3).await;
+    pay_everywhere(&cluster).await;
+    cluster.assert_converges_to(94).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn spoke_changes_the_membership_but_cannot_remove_a_running_spoke() {
+    let mut cluster = hub_and_spoke().await;
+    pay_everywhere(&cluster).await;
+    for refusal in [cluster.nodes[&1].remove(3).await, cluster.nodes[&1].recover([3]).await] {
+        let error = refusal.unwrap_err();
+        assert!(matches!(error, Error::Refused(_)), "{error}");
+    }
+    cluster.nodes[&1].add(4, "d:4").await.unwrap();
+    cluster.network.isolate("d:4", &["a:1", "c:3"]);
+    cluster.start_fourth_node().await;
+    pay_everywhere(&cluster).await;
+}
+
+/// Node 1 gets the writes of node 4 later than node 3 does, so it is never as far as node 3.
+#[tokio::test(start_paused = true)]
+async fn drain_does_not_wait_for_a_relayed_peer_to_get_other_members_writes() {
+    let mut cluster = hub_and_spoke().await;
+    cluster.network.isolate("d:4", &["a:1", "b:2"]);
+    cluster.nodes[&2].add(4, "d:4").await.unwrap();
+    cluster.start_fourth_node().await;
+    pay_everywhere(&cluster).await;
+    let load = async {
+        loop {
+            cluster.pay(4, 0).await.unwrap();
+            TokioRuntime::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let drain = async {
+        TokioRuntime::sleep(Duration::from_millis(500)).await;
+        let drained = cluster.nodes[&3].hand_over(Duration::from_secs(60));
+        TokioRuntime::timeout(Duration::from_secs(3), drained).await
+    };
+    tokio::select! {
+        () = load => {}
+        drained = drain => assert!(drained.unwrap()),
+    }
+}
+
+/// Each spoke must learn that the other is leaving, or both would rely on the other's copy.
+#[tokio::test(start_paused = true)]
+async fn members_that_drain_behind_a_relay_do_not_rely_on_each_other() {
+    let cluster = hub_and_spoke().await;
+    pay_everywhere(&cluster).await;
+    let drains = IDS.map(|id| cluster.nodes[&id].hand_over(Duration::from_secs(5)));
+    assert_ne!(join_all(drains).await, [true; 3]);
+    for id in [1, 3] {
+        assert!(!cluster.nodes[&id].hand_over(Duration::from_secs(5)).await, "node {id}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn finality_resumes_after_each_node_restarts() {
+    let mut cluster = hub_and_spoke().await;
+    for id in IDS {
+        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        cluster.start_node(id).await;
+        pay_everywhere(&cluster).await;
+    }
+    cluster.assert_converges_to(91).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_cluster_forms_without_a_link_between_the_spokes() {
+    let mut cluster = hub_and_spoke().await;
+    for id in IDS {
+        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        cluster.storage.insert(id, NodeStorage::default());
+    }
+    for id in IDS {
+        cluster.start_node(id).await;
+    }
+    pay_everywhere(&cluster).await;
+    let has_cluster_id = || cluster.nodes.values().all(|node| node.status().number != 0);
+    eventually("every node has the cluster ID", has_cluster_id).await;
+}
+
+/// The new member extends the network to the chain 1, 2, 3, 4.
+#[tokio::test(start_paused = true)]
+async fn new_member_joins_through_one_neighbour() {
+    let mut cluster = hub_and_spoke().await;
+    pay_everywhere(&cluster).await;
+    cluster.network.isolate("d:4", &["a:1", "b:2"]);
+    cluster.nodes[&2].add(4, "d:4").await.unwrap();
+    cluster.start_fourth_node().await;
+    pay_everywhere(&cluster).await;
+    assert_eq!(cluster.nodes[&4].read_stable(&()).unwrap(), 93);
+}
+
+/// A member that has seen a disk only through a relay must still retire it.
+#[tokio::test(start_paused = true)]
+async fn disk_that_was_replaced_behind_the_hub_cannot_return() {
+    let mut cluster = hub_and_spoke().await;
+    pay_everywhere(&cluster).await;
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    let old_disk = cluster.storage.insert(3, NodeStorage::default()).unwrap();
+    cluster.start_node(3).await;
+    pay_everywhere(&cluster).await;
+    for id in [2, 3] {
+        cluster.nodes.remove(&id).unwrap().shutdown().await;
+    }
+    cluster.network.heal();
+    cluster.storage.insert(3, old_disk);
+    cluster.start_node(3).await;
+    eventually("node 3 stops", || cluster.nodes[&3].status().fault.is_some()).await;
+    assert!(cluster.nodes[&3].stopped().await.contains("obsolete"));
+}
+
+/// Only the other spoke knows that the disk is retired, because the hub has a new disk too.
+#[tokio::test(start_paused = true)]
+async fn retired_disk_stops_before_it_accepts_a_write() {
+    let mut cluster = hub_and_spoke().await;
+    pay_everywhere(&cluster).await;
+    let mut old_disks = Vec::new();
+    for id in [3, 2] {
+        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        old_disks.extend(cluster.storage.insert(id, NodeStorage::default()));
+        cluster.start_node(id).await;
+        pay_everywhere(&cluster).await;
+    }
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.storage.insert(3, old_disks.remove(0));
+    cluster.network.delay(Duration::from_millis(10));
+    cluster.start_node(3).await;
+    cluster.nodes[&3].handle().write(1).await.unwrap_err();
+    assert!(cluster.nodes[&3].stopped().await.contains("obsolete"));
+}
+
+/// The hub has a new disk, so it would accept a write that the other spoke must reject for ever.
+#[tokio::test(start_paused = true)]
+async fn retired_disk_that_drains_at_startup_sends_no_writes() {
+    let mut cluster = EventualCluster::start_paused().await;
+    pay_everywhere(&cluster).await;
+    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.pay(3, 10).await.unwrap();
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.network.heal();
+    let retired_disk = cluster.storage.insert(3, NodeStorage::default()).unwrap();
+    cluster.start_node(3).await;
+    pay_everywhere(&cluster).await;
+    for id in [3, 2] {
+        cluster.nodes.remove(&id).unwrap().shutdown().await;
+    }
+    cluster.storage.extend([(2, NodeStorage::default()), (3, retired_disk)]);
+    cluster.start_node(2).await;
+    let have = |cluster: &EventualCluster, id: u64| cluster.nodes[&id].status().have;
+    eventually("the hub has caught up", || have(&cluster, 2) == have(&cluster, 1)).await;
+
+    cluster.traffic.delays.lock().unwrap().insert((3, 1), Duration::from_millis(400));
+    cluster.start_node(3).await;
+    assert!(!cluster.nodes[&3].hand_over(Duration::from_secs(5)).await);
+    assert_eq!(have(&cluster, 2), have(&cluster, 1));
+}
+
+/// The first route is found before the first exchange with the slow hub has ended.
+#[tokio::test(start_paused = true)]
+async fn spoke_keeps_its_first_route_through_a_slow_hub() {
+    let mut cluster = EventualCluster::start_paused().await;
+    pay_everywhere(&cluster).await;
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.traffic.blocked.lock().unwrap().insert((3, 1));
+    cluster.traffic.delays.lock().unwrap().insert((3, 2), Duration::from_millis(200));
+    cluster.start_node(3).await;
+    // The status lists a route once it has lasted for a second.
+    TokioRuntime::sleep(Duration::from_millis(1_400)).await;
+    assert_eq!(cluster.nodes[&3].status().relayed, [(1, 2)].into());
+}
+
+/// After its restart, node 1 cannot tell the clone from the real member, which is partitioned. If
+/// it trusted the clone's closed timestamp, it would finalize past the real member's write.
+#[tokio::test(start_paused = true)]
+async fn hub_does_not_relay_for_a_clone() {
+    let mut cluster = hub_and_spoke().await;
+    pay_everywhere(&cluster).await;
+    let copy = cluster.storage[&3].copy();
+    cluster.network.isolate("c:3", &["b:2", "e:5"]);
+    cluster.network.isolate("e:5", &["a:1"]);
+    cluster.pay(3, 10).await.unwrap();
+    let real = cluster.nodes.remove(&3).unwrap();
+    cluster.nodes.remove(&1).unwrap().shutdown().await;
+    cluster.start_node(1).await;
+    cluster.storage.insert(3, copy);
+    cluster.start_node_at(3, "e:5").await;
+    cluster.pay(1, 1).await.unwrap();
+    TokioRuntime::sleep(Duration::from_secs(5)).await;
+    assert_eq!(IDS.map(|id| cluster.final_count(id)), [real.status().stable; 3]);
+
+    drop(cluster.nodes.insert(3, real));
+    cluster.network.heal();
+    cluster.assert_converges_to(86).await;
+}
+
+/// The members stay the same, so no digest reveals the change to the hub.
+#[tokio::test(start_paused = true)]
+async fn new_address_of_a_spoke_reaches_the_hub() {
+    let mut cluster = hub_and_spoke().await;
+    pay_everywhere(&cluster).await;
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    eventually("the relay has ended", || cluster.nodes[&1].status().relayed.is_empty()).await;
+    cluster.network.isolate("a:1", &["e:5"]);
+    cluster.nodes[&1].add(3, "e:5").await.unwrap();
+    cluster.start_node_at(3, "e:5").await;
+    pay_everywhere(&cluster).await;
+}
+
+/// An older build cannot wait for omitted operations, and neither uses nor acts as a relay.
+#[tokio::test(start_paused = true)]
+async fn older_member_gets_complete_requests_in_its_own_format() {
+    for older in IDS {
+        let mut cluster = EventualCluster::start_paused().await;
+        cluster.nodes.remove(&older).unwrap().shutdown().await;
+        *cluster.traffic.older_build.lock().unwrap() = Some(older);
+        cluster.start_node(older).await;
+        pay_everywhere(&cluster).await;
+        cluster.traffic.sync_versions.lock().unwrap().clear();
+        let copies = count_copies(&cluster).await;
+        assert!(copies.iter().any(|copies| *copies > 2), "older node {older}: {copies:?}");
+
+        // Operations still get around a broken link, and become final once it is repaired.
+        cluster.network.isolate("a:1", &["c:3"]);
+        for id in IDS {
+            cluster.pay(id, 1).await.unwrap();
+        }
+        let have = |id: u64| cluster.nodes[&id].status().have;
+        eventually("the hub has relayed the writes", || have(1) == have(3)).await;
+        TokioRuntime::sleep(Duration::from_secs(5)).await;
+        assert!(cluster.nodes.values().all(|node| node.status().relayed.is_empty()), "{older}");
+        cluster.network.heal();
+        cluster.assert_converges_to(91).await;
+        for (from, to, version) in cluster.traffic.sync_versions.lock().unwrap().iter() {
+            assert_eq!(*version <= OLDER_PROTOCOL, [from, to].contains(&&older), "{from} to {to}");
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! Tests that comparing state hashes detects a nondeterministic state machine in strong mode,
+//! before a failover exposes the divergence to clients.
+
+use std::{sync::Arc, time::Duration};
+
+use serde::{Deserialize, Serialize};
+use sixbells::{
+    Config, Environment, Error, Node, Role, StateMachine,
+    runtime::{AsyncRuntime, TokioRuntime},
+    transport::memory::MemoryNetwork,
+};
+
+use crate::support::{
+    cluster::{Cluster, NodeStorage, addr, eventually, sleep_secs},
+    hosts::Hosts,
+};
+
+/// A running sum. With `CROOKED`, it adds 8 instead of 7. Responses are empty, so only the state
+/// hash reveals the divergence.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Tally<const CROOKED: bool>(u64);
+
+impl<const CROOKED: bool> StateMachine for Tally<CROOKED> {
+    type Command = u64;
+    type Response = ();
+    type Query = ();
+    type Answer = u64;
+
+    fn apply(&mut self, n: u64) {
+        self.0 += n + u64::from(CROOKED && n == 7);
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.0
+    }
+}
+
+async fn start<const CROOKED: bool>(
+    network: &MemoryNetwork,
+    id: u64,
+    state_hash_entries: u64,
+) -> Node<Tally<CROOKED>> {
+    let (network, storage) = (network.clone(), NodeStorage::default());
+    let environment = Environment {
+        disk: Arc::new(storage.disk),
+        log: Arc::new(storage.log),
+        transport: Box::new(move |identity| {
+            network.node::<TokioRuntime>(format!("n{id}"), identity)
+        }),
+    };
+    let peers = (1..=3).map(|id| (id, format!("n{id}")));
+    let config = Config { state_hash_entries, ..Config::default() };
+    let builder = Node::builder(id).peers(peers).config(config);
+    builder.start_on(environment).await.unwrap()
+}
+
+/// A cluster in which nodes 1 and 2 are correct and node 3 diverges.
+struct DivergentCluster {
+    correct: [Node<Tally<false>>; 2],
+    divergent: Node<Tally<true>>,
+}
+
+impl DivergentCluster {
+    async fn start_with_leader(leader: u64) -> Self {
+        let network = MemoryNetwork::default();
+        let correct = [start(&network, 1, 10).await, start(&network, 2, 10).await];
+        let cluster = Self { correct, divergent: start(&network, 3, 10).await };
+        cluster.write(1).await;
+        cluster.divergent.transfer_leadership(leader).await.unwrap();
+        cluster
+    }
+
+    /// Writes until a leader acknowledges the write.
+    async fn write(&self, n: u64) {
+        while self.correct[0].handle().write(n).await.is_err() {}
+    }
+
+    async fn assert_only_divergent_node_stops(&self) {
+        self.write(7).await;
+        for n in 0..30 {
+            self.write(n).await;
+        }
+        let reason = self.divergent.stopped().await;
+        assert!(reason.contains("this node's state differs from that of node"), "{reason}");
+        assert!(reason.contains("`apply` is not deterministic"), "{reason}");
+        let status = self.divergent.status();
+        assert_eq!((status.role, status.fault), (Role::Stopped, Some(reason)));
+        let read = self.divergent.handle().read_local(()).await;
+        assert!(matches!(read, Err(Error::Stopped(_))), "{read:?}");
+        assert!(matches!(self.divergent.handle().write(1).await, Err(Error::Stopped(_))));
+
+        let before = self.correct.each_ref().map(|node| node.status().agreed);
+        for n in 0..20 {
+            self.write(n).await;
+        }
+        let compared = || self.correct.iter().zip(before).all(|(n, b)| n.status().agreed > b);
+        eventually("the correct nodes compare state hashes again", compared).await;
+        for node in &self.correct {
+            assert_eq!(node.status().fault, None);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn divergent_follower_stops() {
+    DivergentCluster::start_with_leader(1).await.assert_only_divergent_node_stops().await;
+}
+
+/// The leader's hash is the one in the log, but the majority decides which state is correct.
+#[tokio::test(start_paused = true)]
+async fn divergent_leader_stops() {
+    DivergentCluster::start_with_leader(3).await.assert_only_divergent_node_stops().await;
+}
+
+/// The leader hashes less often, as a busy member does, so the followers' first comparison is a
+/// tie.
+#[tokio::test(start_paused = true)]
+async fn correct_follower_survives_a_hash_that_the_leader_skips() {
+    let network = MemoryNetwork::default();
+    let correct = [start(&network, 1, 20).await, start(&network, 2, 10).await];
+    let cluster = DivergentCluster { correct, divergent: start(&network, 3, 10).await };
+    cluster.write(7).await;
+    cluster.divergent.transfer_leadership(1).await.unwrap();
+    for n in 0..20 {
+        cluster.write(n).await;
+        // Let each comparison time out before the next one is due.
+        TokioRuntime::sleep(Duration::from_millis(700)).await;
+        assert_eq!(cluster.correct[1].status().fault, None);
+    }
+    eventually("node 3 stops", || cluster.divergent.status().fault.is_some()).await;
+}
+
+/// Reaching a state by log replay or from a snapshot must not change its hash.
+#[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
+async fn deterministic_state_machine_never_reports_divergence() {
+    let config = Config {
+        state_hash_entries: 5,
+        snapshot_entries: 12,
+        log_keep_entries: 2,
+        ..Config::default()
+    };
+    let mut cluster = Cluster::start(3, config).await;
+    for round in 0..6 {
+        let leader = cluster.leader().await;
+        let victim = 1 + round % 3;
+        if round == 3 {
+            cluster.start_empty_node(4).await;
+            cluster.node(leader).add(4, "n4").await.unwrap();
+        }
+        if victim != leader {
+            cluster.crash(victim).await;
+        }
+        for _ in 0..40 {
+            while cluster.increment(leader, 1, 1).await.is_err() {}
+        }
+        if victim != leader {
+            cluster.start_node(victim).await;
+        }
+    }
+    let leader = cluster.leader().await;
+    for _ in 0..20 {
+        cluster.increment(leader, 1, 1).await.unwrap();
+        TokioRuntime::sleep(Duration::from_millis(20)).await;
+    }
+    cluster.converged_value(1).await;
+    let agreed = || cluster.nodes.values().all(|node| node.status().agreed > Some(200));
+    eventually("all have compared their states", agreed).await;
+    assert!(cluster.nodes.values().all(|node| node.status().fault.is_none()));
+}
+
+/// A sum to which each command adds `FEE`, in application version `RELEASE`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Fees<const FEE: u64, const RELEASE: u32>(u64);
+
+impl<const FEE: u64, const RELEASE: u32> StateMachine for Fees<FEE, RELEASE> {
+    type Command = ();
+    type Response = ();
+    type Query = ();
+    type Answer = u64;
+    const RELEASE: u32 = RELEASE;
+
+    fn apply(&mut self, (): ()) {
+        self.0 += FEE;
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.0
+    }
+}
+
+type Correct = Fees<0, 0>;
+
+fn hosts(voters: u64) -> Hosts {
+    Hosts::new(voters, Config { state_hash_entries: 20, ..Config::default() })
+}
+
+async fn start_as<S: StateMachine>(hosts: &Hosts, id: u64) -> Node<Correct> {
+    hosts.start::<S>(id).await.spoken_to_as()
+}
+
+/// Writes up to the first comparison under `leader`, and returns the nodes that it stops.
+async fn stopped_by_comparison(nodes: &[Node<Correct>], leader: u64) -> Vec<u64> {
+    nodes[0].transfer_leadership(leader).await.unwrap();
+    while nodes[0].status().last_log_index < Some(20) {
+        nodes[0].handle().write(()).await.unwrap();
+    }
+
+    // Outlast the comparison's timeout.
+    sleep_secs(10).await;
+    nodes.iter().map(Node::status).filter(|it| it.fault.is_some()).map(|it| it.id).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_learners_do_not_outvote_correct_voters() {
+    let hosts = hosts(3);
+    let nodes = [
+        hosts.start(1).await,
+        hosts.start(2).await,
+        start_as::<Fees<1, 0>>(&hosts, 3).await,
+        start_as::<Fees<1, 0>>(&hosts, 4).await,
+        start_as::<Fees<1, 0>>(&hosts, 5).await,
+    ];
+    nodes[0].add_reader(4, addr(4)).await.unwrap();
+    nodes[0].add_reader(5, addr(5)).await.unwrap();
+    assert_eq!(stopped_by_comparison(&nodes, 1).await, [3, 4, 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn equal_hash_from_another_version_counts() {
+    let hosts = hosts(3);
+    let nodes = [
+        hosts.start(1).await,
+        start_as::<Fees<0, 1>>(&hosts, 2).await,
+        start_as::<Fees<1, 1>>(&hosts, 3).await,
+    ];
+    assert_eq!(stopped_by_comparison(&nodes, 1).await, [3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tie_that_the_leader_cannot_break_is_diagnosed() {
+    let hosts = hosts(3);
+    let nodes = [
+        hosts.start(1).await,
+        start_as::<Fees<1, 1>>(&hosts, 2).await,
+        start_as::<Fees<2, 1>>(&hosts, 3).await,
+    ];
+    assert!(stopped_by_comparison(&nodes, 1).await.is_empty());
+    let why = nodes[0].why().await.to_string();
+    assert!(why.contains("the state of node 2 differs from that of node 3"), "{why}");
+}
+
+/// Node 3 is outvoted by a leader that is wrong too, and that is down during the rollback.
+#[tokio::test(start_paused = true)]
+async fn rollback_to_the_state_of_a_majority_clears_the_marker() {
+    let hosts = hosts(3);
+    let nodes = [
+        hosts.start(1).await,
+        start_as::<Fees<1, 1>>(&hosts, 2).await,
+        start_as::<Fees<2, 1>>(&hosts, 3).await,
+    ];
+    assert_eq!(stopped_by_comparison(&nodes, 2).await, [3]);
+    nodes[1].shutdown().await;
+
+    let error = hosts.try_start::<Fees<2, 1>>(3).await.unwrap_err().to_string();
+    assert!(error.contains("still produces") && !error.contains("replace"), "{error}");
+
+    let rolled_back = hosts.start::<Correct>(3).await;
+    assert_eq!(rolled_back.handle().read(()).await, Ok(0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_member_does_not_readmit_its_twin() {
+    let hosts = hosts(5);
+    let nodes = [
+        hosts.start(1).await,
+        hosts.start(2).await,
+        hosts.start(3).await,
+        start_as::<Fees<1, 1>>(&hosts, 4).await,
+        start_as::<Fees<1, 0>>(&hosts, 5).await,
+    ];
+    assert_eq!(stopped_by_comparison(&nodes, 1).await, [5]);
+
+    let error = hosts.try_start::<Fees<1, 0>>(5).await.unwrap_err().to_string();
+    assert!(error.contains("replace node 5"), "{error}");
+}

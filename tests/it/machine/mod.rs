@@ -1,0 +1,8 @@
+//! Tests how nodes run the application's state machine, and how they catch its mistakes.
+
+mod divergence;
+mod encodings;
+mod skip;
+mod state_types;
+mod tables;
+mod timers;

@@ -1,0 +1,8 @@
+//! Tests how a cluster forms, and how its membership changes.
+
+mod address_change;
+mod bootstrap;
+mod changes;
+mod join;
+mod join_faults;
+mod learners;

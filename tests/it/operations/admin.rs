@@ -1,0 +1,231 @@
+//! Tests the admin HTTP server and `AdminClient`: health checks, metrics, diagnosis and tracing.
+
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+};
+
+use sixbells::{
+    AdminClient, Client, Config, Node, Step, Trace, storage::Backup, why::Cause, within_trace,
+};
+use tempfile::TempDir;
+
+use crate::support::{
+    cluster::{Command, Ledger, Wait, eventually, free_ports, wait_for_why, with_retries},
+    real_time,
+};
+
+/// A node on loopback, with its admin HTTP address and its RPC address.
+pub(crate) struct AdminNode {
+    pub(crate) node: Node<Ledger>,
+    pub(crate) http: String,
+    pub(crate) addr: String,
+}
+
+/// Starts `size` nodes with their admin servers enabled, and waits until all are ready.
+pub(crate) async fn start(dir: &TempDir, size: usize) -> Vec<AdminNode> {
+    start_with(dir, size, &real_time::cluster_config()).await
+}
+
+async fn start_with(dir: &TempDir, size: usize, config: &Config) -> Vec<AdminNode> {
+    let (addrs, http_addrs) = (free_ports(size), free_ports(size));
+    let mut nodes = Vec::new();
+    for (id, http) in (1..).zip(http_addrs) {
+        let builder = real_time::builder(id).peers((1..).zip(addrs.clone())).admin(&http);
+        let builder = builder.admin_name("bank.example").config(config.clone());
+        let node = builder.data_dir(dir.path().join(id.to_string())).start().await.unwrap();
+        let addr = addrs[nodes.len()].clone();
+        nodes.push(AdminNode { node, http, addr });
+    }
+    let all_ready = || nodes.iter().all(|server| server.node.ready().is_ok());
+    eventually("all nodes are ready", all_ready).await;
+    nodes
+}
+
+/// Sends a GET request and returns the status code, headers and body.
+pub(crate) fn get(http: &str, path: &str) -> (u16, String, String) {
+    get_with_host(http, http, path)
+}
+
+/// Like `get`, but sends `host` in the `Host` header.
+fn get_with_host(http: &str, host: &str, path: &str) -> (u16, String, String) {
+    let mut stream = TcpStream::connect(http).unwrap();
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    let status = head.split(' ').nth(1).unwrap().parse().unwrap();
+    (status, head.to_owned(), body.to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn serves_health_checks_metrics_and_status_page() {
+    let dir = TempDir::new().unwrap();
+    let server = start(&dir, 1).await.remove(0);
+    with_retries(async || server.node.handle().write(Command::Add(1, 1)).await).await;
+    for (path, expected) in [
+        ("/livez", "node: ok\nok\n"),
+        ("/readyz", "leader: ok"),
+        ("/metrics", "sixbells_raft_commit_duration_seconds_bucket{le=\"+Inf\"}"),
+        ("/metrics", "\nsixbells_ready 1\n"),
+        ("/status", "\"role\":\"leader\""),
+        ("/why", "No problems found."),
+        ("/why?json", "\"findings\":[]"),
+        ("/", "<html"),
+        ("/page.js", "fetch"),
+    ] {
+        // On a busy machine, the node may be unready or report a slow disk for a while.
+        let mut wait = Wait::new(expected);
+        let (head, body) = loop {
+            match get(&server.http, path) {
+                (200, head, body) if body.contains(expected) => break (head, body),
+                _ => wait.tick().await,
+            }
+        };
+        assert!(head.contains(&format!("Content-Length: {}\r\n", body.len())), "{head}");
+    }
+    // DNS rebinding: an attacker's site points its own host name at this node in order to read the
+    // status through an operator's browser.
+    for (host, path, expected) in [
+        ("evil.example", "/status", 421),
+        ("evil.example:9001", "/", 421),
+        ("evil.example", "/metrics", 200),
+        ("bank.example", "/status", 200),
+        ("LOCALHOST:9001", "/", 200),
+        ("[::1]", "/why", 200),
+    ] {
+        assert_eq!(get_with_host(&server.http, host, path).0, expected, "{host} {path}");
+    }
+    assert_eq!(get(&server.http, "/etc/passwd").0, 404);
+    assert_eq!(get(&server.http, "/trace?none").0, 400);
+    // POSTs and malformed requests are rejected, and do not block the next caller.
+    for (request, expected) in [
+        ("POST / HTTP/1.1\r\n\r\n", "405 Method Not Allowed\r\nAllow: GET, HEAD\r\n"),
+        ("\r\n\r\n", "400"),
+        (&"x".repeat(20_000), "4"),
+    ] {
+        let mut stream = TcpStream::connect(&server.http).unwrap();
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {expected}")), "{response}");
+    }
+    server.node.shutdown().await;
+    assert!(TcpStream::connect(&server.http).is_err(), "shutdown releases the admin port");
+}
+
+/// In eventual mode, the host allow-list includes members that were added after startup.
+#[tokio::test(flavor = "multi_thread")]
+async fn eventual_node_allows_host_name_of_added_member() {
+    let (dir, http) = (TempDir::new().unwrap(), free_ports(1).remove(0));
+    let builder = real_time::builder::<Ledger>(1).peers([(1, "127.0.0.1:0")]).admin(&http);
+    let node = builder.data_dir(dir.path()).start_eventual().await.unwrap();
+    assert_eq!(get_with_host(&http, "bank-2.example", "/status").0, 421);
+    node.add(2, "bank-2.example:7000").await.unwrap();
+    assert_eq!(get_with_host(&http, "bank-2.example", "/status").0, 200);
+    node.shutdown().await;
+}
+
+/// A client's first write also opens a session. If the write is rejected, the trace must not
+/// present the session's log entry as that of the write.
+#[tokio::test(flavor = "multi_thread")]
+async fn trace_of_rejected_write_has_no_log_entry() {
+    let (dir, addr) = (TempDir::new().unwrap(), free_ports(1).remove(0));
+    let config = Config { command_bytes_max: 1, ..real_time::config() };
+    let builder = real_time::builder::<Ledger>(1).peers([(1, &*addr)]).data_dir(dir.path());
+    let node = builder.config(config).start().await.unwrap();
+    eventually("the node is the leader", || node.ready().is_ok()).await;
+    let client = Client::<Ledger>::connect([&addr], real_time::client_config()).await.unwrap();
+    let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+    let rejected = within_trace(traceparent, client.write(Command::Add(1, 1))).await;
+    assert!(rejected.is_err_and(|error| error.is_definite()));
+    assert_eq!(node.status().sessions, 1, "the session opens before the write is rejected");
+    let admin = AdminClient::connect([&addr], "").unwrap();
+    let trace = with_retries(async || admin.trace(traceparent).await).await;
+    assert_eq!(trace.entry, None, "{trace}");
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn admin_client_needs_only_one_address_and_no_application_types() {
+    let dir = TempDir::new().unwrap();
+    let mut nodes = start_with(&dir, 3, &real_time::stable_leader_config()).await;
+    let admin = AdminClient::connect([&nodes[0].addr], "").unwrap();
+    let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+    // Open the session first, so that its log entry is not part of the trace.
+    with_retries(async || nodes[1].node.handle().write(Command::Add(1, 1)).await).await;
+    within_trace(traceparent, nodes[1].node.handle().write(Command::Add(1, 2))).await.unwrap();
+
+    let mut trace = with_retries(async || admin.trace(traceparent).await).await;
+    // Followers learn of the commit slightly later than the leader.
+    let mut wait = Wait::new("all nodes apply the write");
+    let count_rows = |trace: &Trace, step| trace.rows.iter().filter(|row| row.step == step).count();
+    while count_rows(&trace, Step::Applied) < 3 || count_rows(&trace, Step::Disk) < 3 {
+        wait.tick().await;
+        trace = with_retries(async || admin.trace(traceparent).await).await;
+    }
+    let steps = [Step::Disk, Step::Applied, Step::Proposed];
+    assert_eq!(steps.map(|step| count_rows(&trace, step)), [3, 3, 1], "{trace}");
+    assert!(trace.slowest.is_some(), "{trace}");
+
+    let diagnose = async || with_retries(async || admin.why().await).await;
+    let why =
+        wait_for_why(diagnose, |why| why.reports.len() == 3 && real_time::findings(why).is_empty())
+            .await;
+    let target = (1..=3).find(|id| Some(*id) != why.leader()).unwrap();
+    admin.transfer_leadership(target).await.unwrap();
+    assert!(matches!(admin.transfer_leadership(9).await, Err(sixbells::Error::Refused(_))));
+    admin.snapshot().await.unwrap();
+    assert!(nodes[0].node.status().snapshot.is_some());
+
+    let file = dir.path().join("ledger.backup");
+    let backup = admin.backup(&file, |_, _| {}).await.unwrap();
+    let stopped = nodes.remove(2);
+    stopped.node.shutdown().await;
+    drop(stopped);
+    // Reports are cached for up to half a second.
+    wait_for_why(diagnose, |why| {
+        real_time::findings(why).first().is_some_and(|first| {
+            first.cause == Cause::MemberDown && first.summary.contains("Node 3")
+        })
+    })
+    .await;
+
+    // A node that finds a backup in its data directory bootstraps a new cluster from it.
+    let restore_dir = dir.path().join("new");
+    // A partial copy from an interrupted attempt does not block the next one.
+    std::fs::create_dir_all(&restore_dir).unwrap();
+    std::fs::write(restore_dir.join("restore.partial"), "partial").unwrap();
+    assert_eq!(Backup::stage(&file, &restore_dir).unwrap(), backup);
+    assert!(Backup::stage(&file, &restore_dir).is_err(), "the directory is no longer empty");
+    let builder = || {
+        real_time::builder::<Ledger>(7).peers([(7, free_ports(1).remove(0))]).data_dir(&restore_dir)
+    };
+    let node = builder().start().await.unwrap();
+    eventually("the node is the leader", || node.ready().is_ok()).await;
+    assert_eq!(node.handle().read(1).await.unwrap(), 3);
+    node.shutdown().await;
+    drop(node);
+    let node = builder().start().await.unwrap();
+    assert!(
+        !restore_dir.join("restore.backup").exists(),
+        "the backup is deleted after the restore"
+    );
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn admin_operation_waits_for_failover() {
+    let dir = TempDir::new().unwrap();
+    let mut nodes = start(&dir, 3).await;
+    let mut leader = None;
+    eventually("a leader", || {
+        leader = nodes[0].node.status().leader;
+        leader.is_some()
+    })
+    .await;
+    nodes.retain(|server| Some(server.node.status().id) != leader);
+    let admin = AdminClient::connect(nodes.iter().map(|server| &server.addr), "").unwrap();
+    // Node 9 was never a member, so this only has to reach a leader.
+    admin.remove(9).await.unwrap();
+}

@@ -1,0 +1,149 @@
+//! Checks that the alerts and the dashboard in `examples/deploy` refer only to metrics and runbook
+//! sections that exist.
+//!
+//! Otherwise, renaming a metric would silently disable an alert.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use metrics_exporter_prometheus::PrometheusBuilder;
+use sixbells::why::Cause;
+use tempfile::TempDir;
+
+use crate::{
+    operations::admin,
+    support::cluster::{Command, eventually, with_retries},
+};
+
+fn read_repo_file(path: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
+    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+/// Returns the names of all series that a running node exports.
+async fn exported_metrics() -> BTreeSet<String> {
+    let dir = TempDir::new().unwrap();
+    let server = admin::start(&dir, 1).await.remove(0);
+    let (_, _, text) = admin::get(&server.http, "/metrics");
+    server.node.shutdown().await;
+    let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
+    let series = types.flat_map(|(name, kind)| {
+        let parts: &[&str] =
+            if kind == "histogram" { &["", "_bucket", "_sum", "_count"] } else { &[""] };
+        parts.iter().map(move |part| format!("{name}{part}"))
+    });
+    let series: BTreeSet<String> = series.collect();
+    assert!(series.len() > 40, "only {series:?}");
+    series
+}
+
+/// Returns the metric names that occur in `text`.
+fn referenced_metrics(text: &str) -> BTreeSet<String> {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+        .filter(|word| word.starts_with("sixbells_") || word.starts_with("process_"))
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Returns the name and the lines of each alert.
+fn parse_alerts(text: &str) -> Vec<(&str, Vec<&str>)> {
+    let alerts = text.split("- alert: ").skip(1).map(|alert| {
+        let mut lines = alert.lines().map(str::trim);
+        (lines.next().unwrap(), lines.collect())
+    });
+    alerts.collect()
+}
+
+/// Returns the runbook section that an alert links to.
+fn runbook_section<'a>(alert: &str, lines: &[&'a str]) -> &'a str {
+    let section = lines.iter().find_map(|line| line.strip_prefix("runbook: docs/runbook.md#"));
+    section.unwrap_or_else(|| panic!("{alert} names no section of docs/runbook.md"))
+}
+
+/// Returns the Markdown anchor of a heading.
+fn anchor(heading: &str) -> String {
+    let kept = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
+    heading.trim().to_lowercase().chars().filter(kept).collect::<String>().replace(' ', "-")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn alerts_and_dashboard_use_existing_metrics() {
+    let emitted = exported_metrics().await;
+    for path in ["examples/deploy/alerts.yaml", "examples/deploy/dashboard.json"] {
+        let named = referenced_metrics(&read_repo_file(path));
+        assert!(named.len() > 10, "{path} names only {named:?}");
+        let unknown: Vec<_> = named.difference(&emitted).collect();
+        assert!(unknown.is_empty(), "{path} names metrics that no node has: {unknown:?}");
+    }
+}
+
+/// Alerts must also fire for a service that installs its own metrics recorder. Most recorders
+/// export histograms as summaries, and gauges must be updated without any request to the admin
+/// server. `examples/deploy/check.sh` tests each alert with both setups.
+#[tokio::test(flavor = "multi_thread")]
+async fn alerts_work_with_custom_metrics_recorder() {
+    let recorder = PrometheusBuilder::new().install_recorder().unwrap();
+    let dir = TempDir::new().unwrap();
+    let server = admin::start(&dir, 1).await.remove(0);
+    with_retries(async || server.node.handle().write(Command::Add(1, 1)).await).await;
+    // Do not query the node here: it must refresh its gauges on its own, once a second.
+    eventually("the readiness gauge is set", || recorder.render().contains("\nsixbells_ready 1"))
+        .await;
+    let served = recorder.render();
+    server.node.shutdown().await;
+    for gauge in ["sixbells_alive", "sixbells_warnings", "sixbells_start_time_seconds"] {
+        assert!(served.contains(&format!("\n{gauge} ")), "{gauge} is missing: {served}");
+    }
+    let alerts = read_repo_file("examples/deploy/alerts.yaml");
+    let histograms = referenced_metrics(&alerts)
+        .into_iter()
+        .filter_map(|name| name.strip_suffix("_bucket").map(str::to_owned));
+    for name in histograms {
+        let in_alert =
+            alerts.lines().any(|line| line.contains(&name) && line.contains("quantile=\"0.99\""));
+        assert!(in_alert, "the alert for {name} needs a histogram");
+        // A single node has no peer to call.
+        let is_served = served
+            .lines()
+            .any(|line| line.starts_with(&name) && line.contains("quantile=\"0.99\""));
+        assert!(is_served || name == "sixbells_rpc_duration_seconds", "{name}: {served}");
+    }
+}
+
+#[test]
+fn every_dashboard_panel_has_a_query() {
+    let dashboard: serde_json::Value =
+        serde_json::from_str(&read_repo_file("examples/deploy/dashboard.json")).unwrap();
+    for panel in dashboard["panels"].as_array().unwrap() {
+        assert!(panel["targets"][0]["expr"].is_string(), "a panel has no query: {panel}");
+    }
+}
+
+#[test]
+fn every_alert_has_summary_description_and_runbook_link() {
+    let text = read_repo_file("examples/deploy/alerts.yaml");
+    let alerts = parse_alerts(&text);
+    assert!(alerts.len() > 10, "only {} alerts found", alerts.len());
+    for (alert, lines) in alerts {
+        for part in ["summary: ", "description: "] {
+            assert!(lines.iter().any(|line| line.starts_with(part)), "{alert} has no {part}");
+        }
+        let section = runbook_section(alert, &lines);
+        let is_cause = Cause::ALL.iter().any(|cause| cause.to_string() == section);
+        assert!(is_cause, "{alert}: {section} is not a `Cause`");
+    }
+}
+
+#[test]
+fn runbook_covers_every_cause_and_alert() {
+    let runbook = read_repo_file("docs/runbook.md");
+    let headings = runbook.lines().filter(|line| line.starts_with('#'));
+    let anchors: BTreeSet<_> = headings.map(|line| anchor(line.trim_start_matches('#'))).collect();
+    for cause in Cause::ALL {
+        assert!(anchors.contains(&cause.to_string()), "there is no section {cause}");
+    }
+    let alerts_text = read_repo_file("examples/deploy/alerts.yaml");
+    for (alert, lines) in parse_alerts(&alerts_text) {
+        let section = runbook_section(alert, &lines);
+        assert!(anchors.contains(section), "{alert} links to the missing heading {section}");
+    }
+}

@@ -1,0 +1,8 @@
+//! Tests what operators rely on: the admin server, diagnostics, logs and deployment files.
+
+pub(crate) mod admin;
+mod config_docs;
+mod deploy;
+mod deploy_logging;
+mod diagnostics;
+mod log_volume;

@@ -1,0 +1,252 @@
+//! Tests disaster recovery: backup, restore, and forced recovery from a single survivor.
+
+use std::{future::pending, path::Path, process::Command as Program};
+
+use sixbells::{Builder, Client, Config, Encoding, Error, Handle, LogEngine, Node, StartError};
+use tempfile::TempDir;
+
+use crate::support::{
+    cluster::{Command, Ledger, free_ports, with_retries},
+    fixture_machine::{self, EXPECTED, Shop},
+    real_time,
+};
+
+/// Directories and addresses of three members.
+struct ClusterSetup {
+    dir: TempDir,
+    addrs: Vec<String>,
+}
+
+impl ClusterSetup {
+    fn new() -> Self {
+        Self { dir: TempDir::new().unwrap(), addrs: free_ports(3) }
+    }
+
+    fn builder(&self, id: u64) -> Builder<Ledger> {
+        let config = real_time::cluster_config();
+        let peers = (1..).zip(self.addrs.iter().cloned());
+        let dir = self.dir.path().join(id.to_string());
+        real_time::builder(id).peers(peers).data_dir(dir).config(config)
+    }
+
+    async fn start(
+        &self,
+        configure: impl Fn(Builder<Ledger>) -> Builder<Ledger>,
+    ) -> Vec<Node<Ledger>> {
+        let mut nodes = Vec::new();
+        for id in 1..=3 {
+            nodes.push(configure(self.builder(id)).start().await.unwrap());
+        }
+        with_retries(async || nodes[0].handle().read(0).await).await;
+        nodes
+    }
+}
+
+async fn add(ledger: &Handle<Ledger>, key: &str, n: i64) -> i64 {
+    with_retries(async || ledger.write_once(key, Command::Add(7, n)).await).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run by .ci/run"]
+async fn backup_taken_under_load_is_restored_only_once() {
+    let (old, new) = (ClusterSetup::new(), ClusterSetup::new());
+    let file = old.dir.path().join("ledger.backup");
+    let nodes = old.start(|builder| builder).await;
+    let ledger = nodes[1].handle();
+    for n in 1..=50 {
+        assert_eq!(add(&ledger, &format!("payment {n}"), 1).await, n);
+    }
+    let writes = async {
+        for n in 0..200 {
+            ledger.write(Command::Add(8, n)).await.unwrap();
+        }
+    };
+    let (saved, ()) = tokio::join!(nodes[2].backup(&file), writes);
+    let saved = saved.unwrap();
+    assert_eq!((saved.cluster.as_str(), saved.encoding), ("sixbells", Encoding::MessagePack));
+    add(&ledger, "after the backup", 100).await;
+
+    // Only node 2 has the backup, although node 1 would normally bootstrap the cluster.
+    let mut new_nodes = Vec::new();
+    for id in 1..=3 {
+        let builder = new.builder(id);
+        let builder = if id == 2 { builder.restore(&file) } else { builder };
+        new_nodes.push(builder.start().await.unwrap());
+    }
+    let restored = new_nodes[0].handle();
+    assert_eq!(add(&restored, "payment 50", 1).await, 50, "an earlier write is still deduplicated");
+    assert_eq!(add(&restored, "payment 51", 1).await, 51);
+    assert!(new_nodes.iter().all(|node| node.status().voters.len() == 3));
+    for node in new_nodes {
+        node.shutdown().await;
+    }
+    let restarted = new.start(|builder| builder.restore(&file)).await;
+    assert_eq!(
+        restarted[0].handle().read(7).await.unwrap(),
+        51,
+        "a restart does not restore again"
+    );
+
+    // Start a member of the old cluster at the address of a member of the new one.
+    restarted[2].shutdown().await;
+    nodes[2].shutdown().await;
+    let stray = old.builder(3).listen(&new.addrs[2]).start().await.unwrap();
+    assert_eq!(add(&restarted[0].handle(), "payment 52", 1).await, 52);
+    let old = with_retries(async || stray.handle().read(7).await).await;
+    assert_eq!(old, 150, "the stray node stays in its old cluster");
+    assert_eq!(restarted[0].handle().read(7).await.unwrap(), 52);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_downloads_backup_with_progress() {
+    let setup = ClusterSetup::new();
+    let nodes = setup.start(|builder| builder).await;
+    add(&nodes[0].handle(), "payment", 5).await;
+    let client = Client::<Ledger>::connect(&setup.addrs, real_time::client_config()).await.unwrap();
+    let (file, progress) = (setup.dir.path().join("b"), std::sync::Mutex::new(Vec::new()));
+    let saved =
+        client.backup(&file, |done, total| progress.lock().unwrap().push((done, total))).await;
+    let saved = saved.unwrap();
+    assert_eq!(progress.into_inner().unwrap().last(), Some(&(saved.bytes, saved.bytes)));
+    let error = client.backup("/no/such/dir/b", |_, _| {}).await.unwrap_err();
+    assert!(error.is_definite() && error.to_string().contains("/no/such/dir"), "{error}");
+
+    // A node refuses to start from a corrupt backup.
+    let mut bytes = std::fs::read(&file).unwrap();
+    bytes[40] ^= 1;
+    std::fs::write(&file, bytes).unwrap();
+    let error = ClusterSetup::new().builder(1).restore(&file).start().await.unwrap_err();
+    assert!(
+        matches!(&error, StartError::Damaged(corruption) if corruption.file == file),
+        "{error}"
+    );
+}
+
+/// Restoring a backup migrates a bincode cluster to MessagePack, which supports schema evolution.
+/// Sessions and idempotency keys are preserved.
+#[tokio::test]
+async fn restore_migrates_bincode_data_to_message_pack() {
+    let dir = TempDir::new().unwrap();
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/bff0375");
+    let mut tar = Program::new("tar");
+    let tar = tar.arg("xzf").arg(fixtures.join("strong-wal.tar.gz")).arg("-C").arg(dir.path());
+    assert!(tar.status().unwrap().success());
+    let node = |name: &str| {
+        let peers = [(1, "127.0.0.1:0")];
+        real_time::builder::<Shop>(1).peers(peers).data_dir(dir.path().join(name))
+    };
+    let old = node("strong-wal").log_engine(LogEngine::Wal).start().await.unwrap();
+    let file = dir.path().join("shop.backup");
+    assert_eq!(old.backup(&file).await.unwrap().encoding, Encoding::Bincode);
+    let new = node("new").restore(&file).start().await.unwrap();
+    let shop = new.handle();
+    assert_eq!(with_retries(async || shop.read(()).await).await, EXPECTED);
+    let retry =
+        shop.write_once("order 299", fixture_machine::Command::Take("item 5".into(), 2)).await;
+    assert!(matches!(retry, Ok(fixture_machine::Reply::Count(_))));
+    assert_eq!(shop.read(()).await.unwrap(), EXPECTED, "the retry is not applied again");
+    assert_eq!(new.status().encoding, Some(Encoding::MessagePack));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forced_recovery_continues_with_survivor_and_excludes_lost_nodes() {
+    let setup = ClusterSetup::new();
+    let mut nodes = setup.start(|builder| builder).await;
+    assert_eq!(add(&nodes[0].handle(), "payment 1", 1).await, 1);
+    let (lost, second) = (nodes.remove(2), nodes.remove(1));
+    nodes.remove(0).shutdown().await;
+    second.shutdown().await;
+
+    let error = setup.builder(1).recover([2, 3]).start().await.unwrap_err();
+    assert!(error.to_string().contains("node 3 is not lost"), "{error}");
+    lost.shutdown().await;
+    let survivor = setup.builder(1).recover([2, 3]).start().await.unwrap();
+    assert_eq!(
+        add(&survivor.handle(), "payment 1", 1).await,
+        1,
+        "an earlier write is still deduplicated"
+    );
+    assert_eq!(add(&survivor.handle(), "payment 2", 1).await, 2);
+    assert_eq!(survivor.status().voters.into_keys().collect::<Vec<_>>(), [1]);
+    survivor.shutdown().await;
+
+    let survivor = setup.builder(1).recover([2, 3]).start().await.unwrap();
+    assert_eq!(add(&survivor.handle(), "payment 3", 1).await, 3, "forced recovery runs only once");
+    // This write may only fail at its deadline, so keep that short.
+    let returned = setup.builder(3).config(Config::default()).start().await.unwrap();
+    let result = returned.handle().write(Command::Add(7, 100)).await;
+    assert!(!matches!(result, Ok(_) | Err(Error::Unknown(_))), "{result:?}");
+    returned.shutdown().await;
+
+    let fresh = real_time::builder::<Ledger>(4).data_dir(setup.dir.path().join("4"));
+    let fresh = fresh.listen(&setup.addrs[2]).start().await.unwrap();
+    survivor.add(4, setup.addrs[2].clone()).await.unwrap();
+    assert_eq!(add(&fresh.handle(), "payment 4", 1).await, 4);
+}
+
+/// Starts a leader task on `node` and returns its fencing token.
+async fn next_fencing_token(node: &Node<Ledger>) -> u64 {
+    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
+    let task = node.while_leading(|guard| {
+        sender.send(guard.token()).unwrap();
+        pending()
+    });
+    tokio::select! {
+        () = task => panic!("the node has stopped"),
+        token = receiver.recv() => token.unwrap(),
+    }
+}
+
+/// A restored cluster must issue higher fencing tokens than the original, or external services that
+/// have seen the old tokens would reject the new ones.
+#[tokio::test(flavor = "multi_thread")]
+async fn fencing_tokens_keep_increasing_after_restore() {
+    let dir = TempDir::new().unwrap();
+    let file = dir.path().join("ledger.backup");
+    let node = |name: &str| {
+        real_time::builder::<Ledger>(1)
+            .peers([(1, free_ports(1).remove(0))])
+            .data_dir(dir.path().join(name))
+    };
+    let old = node("old").start().await.unwrap();
+    let first = next_fencing_token(&old).await;
+    with_retries(async || old.backup(&file).await).await;
+    let mut last = next_fencing_token(&old).await;
+    assert!(last > first, "{last} after {first}");
+    old.shutdown().await;
+    // The backup is restored twice.
+    for name in ["new", "again"] {
+        let new = node(name).restore(&file).start().await.unwrap();
+        let next = next_fencing_token(&new).await;
+        assert!(next > last, "{next} after {last}");
+        last = next;
+        new.shutdown().await;
+    }
+}
+
+/// After an interrupted restore, starting without the backup must not bootstrap an empty cluster.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_refuses_to_start_without_backup_after_interrupted_restore() {
+    let (old, new) = (ClusterSetup::new(), ClusterSetup::new());
+    let file = old.dir.path().join("ledger.backup");
+    let nodes = old.start(|builder| builder).await;
+    assert_eq!(add(&nodes[0].handle(), "payment", 5).await, 5);
+    nodes[0].backup(&file).await.unwrap();
+
+    // The restore cannot finish, because the other members have not started yet.
+    let first = new.builder(1).restore(&file).start().await.unwrap();
+    assert_eq!(first.status().restoring, Some(0));
+    first.shutdown().await;
+    let error = new.builder(1).start().await.unwrap_err().to_string();
+    assert!(error.contains("ledger.backup") && error.contains("did not finish"), "{error}");
+
+    let mut new_nodes = vec![new.builder(1).restore(&file).start().await.unwrap()];
+    for id in [2, 3] {
+        new_nodes.push(new.builder(id).start().await.unwrap());
+    }
+    assert_eq!(add(&new_nodes[2].handle(), "another", 1).await, 6);
+    assert_eq!(new_nodes[0].status().restoring, None);
+    new_nodes.remove(0).shutdown().await;
+    let restarted = new.builder(1).start().await.unwrap();
+    assert_eq!(with_retries(async || restarted.handle().read(7).await).await, 6);
+}

@@ -1,0 +1,132 @@
+//! Tests a node that restarts under its old ID with an empty disk. It has lost its votes and the
+//! entries that it acknowledged, so it must not count toward any quorum.
+
+use std::{sync::Arc, time::Duration};
+
+use sixbells::{
+    Config, Error, Role, StartError,
+    transport::{BoxFuture, CallError, Lane, Message, Peer, Service, Transport},
+};
+
+use crate::support::cluster::{Cluster, NodeStorage, addr, sleep_secs};
+
+/// An injected bug: a transport that does not verify the peer's disk ID.
+#[derive(Debug)]
+struct IgnoreDiskId(Arc<dyn Transport>);
+
+impl Transport for IgnoreDiskId {
+    fn call<'a>(
+        &'a self,
+        to: &'a Peer,
+        lane: Lane,
+        request: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Message, CallError>> {
+        Box::pin(async move {
+            let to = Peer { disk: None, ..to.clone() };
+            self.0.call(&to, lane, request, timeout).await
+        })
+    }
+
+    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
+        self.0.listen(service)
+    }
+
+    fn close(&self) {
+        self.0.close();
+    }
+}
+
+/// Commits a write on the leader and one follower while the other follower is isolated. Then wipes
+/// the first follower and crashes the leader, so that neither running node has the write.
+///
+/// Returns the cluster, the crashed leader, and the follower that was isolated.
+async fn wipe_follower_and_crash_leader(check_disks: bool) -> (Cluster, u64, u64) {
+    let mut cluster = Cluster::new(3, Config::default());
+    if !check_disks {
+        cluster.wrap_transport = Arc::new(|_, inner| Arc::new(IgnoreDiskId(inner)));
+    }
+    cluster.start_all().await;
+    let leader = cluster.leader().await;
+    let (wiped, behind) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    cluster.increment(leader, 1, 1).await.unwrap();
+    cluster.isolate(behind);
+    assert_eq!(cluster.increment(leader, 1, 100).await, Ok(101), "acknowledged");
+    cluster.crash(wiped).await;
+    cluster.crash(leader).await;
+    cluster.network.heal();
+    cluster.storage.insert(wiped, NodeStorage::default());
+    cluster.start_node(wiped).await;
+    sleep_secs(60).await;
+    (cluster, leader, behind)
+}
+
+/// No leader is elected until the old leader returns, so the write survives.
+#[tokio::test(start_paused = true)]
+async fn wiped_node_cannot_vote() {
+    let (mut cluster, old, behind) = wipe_follower_and_crash_leader(true).await;
+    assert_ne!(cluster.status(behind).role, Role::Leader);
+    assert!(matches!(cluster.increment(behind, 1, 1).await, Err(Error::Unavailable(_))));
+    cluster.start_node(old).await;
+    assert_eq!(cluster.leader().await, old, "only the old leader has the write");
+    assert_eq!(cluster.node(behind).handle().read(1).await, Ok(101));
+    let wiped = cluster.others(old).into_iter().find(|id| *id != behind).unwrap();
+    sleep_secs(10).await;
+    let status = cluster.status(wiped);
+    assert!(
+        status.applied.is_none() && status.voters.is_empty(),
+        "the wiped node rejoined: {status}"
+    );
+}
+
+/// The control for the previous test: without the disk ID check, the scenario does lose the write.
+#[tokio::test(start_paused = true)]
+async fn acknowledged_write_is_lost_without_disk_id_check() {
+    let (cluster, _old, behind) = wipe_follower_and_crash_leader(false).await;
+    assert_eq!(cluster.status(behind).role, Role::Leader);
+    assert_eq!(cluster.node(behind).handle().read(1).await, Ok(1), "101 was acknowledged");
+}
+
+/// The leader and a wiped node do not form a quorum.
+#[tokio::test(start_paused = true)]
+async fn wiped_node_cannot_acknowledge_entries() {
+    let mut cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    let (wiped, dead) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    cluster.increment(leader, 1, 1).await.unwrap();
+    cluster.crash(wiped).await;
+    cluster.crash(dead).await;
+    cluster.storage.insert(wiped, NodeStorage::default());
+    cluster.start_node(wiped).await;
+    let error = cluster.increment(leader, 1, 1).await.unwrap_err();
+    assert_eq!(cluster.status(wiped).last_log_index, None, "after {error}");
+    cluster.start_empty_node(4).await;
+    cluster.start_node(dead).await;
+    let leader = cluster.leader().await;
+    cluster.node(leader).replace(wiped, 4, addr(4)).await.expect("the wiped node can be replaced");
+    cluster.increment(leader, 1, 1).await.unwrap();
+}
+
+/// The initial member with the lowest ID bootstraps the cluster. If it did so again after being
+/// wiped, two clusters would accept writes.
+#[tokio::test(start_paused = true)]
+async fn wiped_first_node_does_not_bootstrap_second_cluster() {
+    let mut cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    cluster.increment(leader, 1, 7).await.unwrap();
+    for id in 1..=3 {
+        cluster.crash(id).await;
+    }
+    cluster.storage.insert(1, NodeStorage::default());
+    cluster.start_node(1).await;
+    sleep_secs(10).await;
+    assert!(cluster.status(1).voters.is_empty(), "node 1 cannot bootstrap without its peers");
+    cluster.start_node(2).await;
+    sleep_secs(10).await;
+    assert!(cluster.status(1).voters.is_empty(), "node 2 already belongs to a cluster");
+    cluster.start_node(3).await;
+    assert_ne!(cluster.leader().await, 1);
+    assert_eq!(cluster.increment(2, 1, 1).await, Ok(8));
+    assert_eq!(cluster.status(1).voters.len(), 0);
+    assert!(matches!(cluster.increment(1, 1, 1).await, Err(Error::Unavailable(_))));
+}

@@ -1,0 +1,10 @@
+//! Tests recovery from crashes, disk faults and the loss of a quorum.
+
+mod backup;
+mod corruption;
+mod crashes;
+mod disk_rollback;
+mod faults;
+mod lost_disk;
+mod repair;
+mod split_brain;

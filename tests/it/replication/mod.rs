@@ -1,0 +1,9 @@
+//! Tests elections, log replication and snapshots in strong mode.
+
+mod lagging_members;
+mod leadership;
+mod raft_safeguards;
+mod real_io;
+mod smoke;
+mod snapshot_transfer;
+mod snapshots;

@@ -1,0 +1,132 @@
+//! Tests the safeguards that sixbells adds to openraft for rare schedules.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use futures_util::FutureExt;
+use sixbells::{
+    Config, Error,
+    runtime::{AsyncRuntime, TokioRuntime},
+    storage::{LogStore, MemoryLog},
+    transport::Kind,
+};
+
+use crate::support::{
+    cluster::{Cluster, eventually, sleep_secs},
+    recording_transport::{RecordingTransport, Traffic},
+};
+
+/// Starts three nodes that purge their logs after each snapshot. Node 2 is the leader.
+async fn start_cluster() -> (Cluster, Traffic) {
+    let config = Config { snapshot_entries: u64::MAX, log_keep_entries: 0, ..Config::default() };
+    let mut cluster = Cluster::new(3, config);
+    let traffic = Traffic::default();
+    let recorded = traffic.clone();
+    cluster.wrap_transport = Arc::new(move |id, inner| {
+        Arc::new(RecordingTransport::new(inner, &recorded, None).with_caller(id))
+    });
+    cluster.start_all().await;
+    cluster.increment(2, 0, 0).await.unwrap();
+    cluster.node(2).transfer_leadership(2).await.unwrap();
+    sleep_secs(3).await;
+    (cluster, traffic)
+}
+
+/// Moves leadership from node 2 to node 1 and back, which takes two terms.
+async fn reelect_leader(cluster: &Cluster) {
+    for id in [1, 2] {
+        cluster.node(id).transfer_leadership(id).await.unwrap();
+        cluster.increment(id, 0, 0).await.unwrap();
+    }
+}
+
+/// Another leader may have left joint consensus in the opposite direction in between.
+#[tokio::test(start_paused = true)]
+async fn membership_change_does_not_continue_in_later_term() {
+    let (cluster, _) = start_cluster().await;
+    let last_index = cluster.status(2).last_log_index;
+    // The caller's future proposes both steps, so stop polling it after the first.
+    let mut removal = pin!(cluster.node(2).remove(3));
+    while cluster.status(2).last_log_index == last_index {
+        assert_eq!(removal.as_mut().now_or_never(), None);
+        TokioRuntime::sleep(Duration::from_millis(1)).await;
+    }
+    reelect_leader(&cluster).await;
+    let result = removal.await;
+    assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
+    assert!(cluster.status(2).voters.contains_key(&3));
+
+    cluster.node(2).remove(3).await.unwrap();
+    eventually("the retry removes node 3", || cluster.status(2).voters.len() == 2).await;
+}
+
+/// The target responds to requests but cannot send any, and the third voter is down. Only the old
+/// leader can win an election.
+#[tokio::test(start_paused = true)]
+async fn leader_resumes_after_failed_transfer() {
+    // Node IDs break ties between candidates, so try both a lower and a higher one.
+    for (target, down) in [(1, 3), (3, 1)] {
+        let (mut cluster, traffic) = start_cluster().await;
+        cluster.crash(down).await;
+        traffic.blocked.lock().unwrap().insert((target, 2));
+        let result = cluster.node(2).transfer_leadership(target).await;
+        assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
+        assert_eq!(cluster.increment(2, 0, 1).await, Ok(1), "transfer to node {target}");
+    }
+}
+
+/// A follower ignores a snapshot of entries that it knows to be committed. If it acknowledged the
+/// snapshot before those entries were durable, a crash would look like a rolled-back disk.
+#[tokio::test(start_paused = true)]
+async fn redundant_snapshot_is_acknowledged_only_when_log_is_durable() {
+    let (mut cluster, traffic) = start_cluster().await;
+    cluster.storage[&3].log.hold();
+    cluster.increment(2, 0, 1).await.unwrap();
+    cluster.node(2).snapshot().await.unwrap();
+    cluster.increment(2, 0, 1).await.unwrap();
+    eventually("the final chunk is sent", || traffic.requests(Kind::Snapshot).len() >= 2).await;
+    sleep_secs(1).await;
+    assert_eq!(cluster.status(3).snapshot, None, "the snapshot was ignored");
+
+    cluster.crash(3).await;
+    cluster.start_node(3).await;
+    eventually("node 3 catches up", || {
+        assert_eq!(cluster.status(3).fault, None);
+        cluster.status(3).applied == cluster.status(2).applied
+    })
+    .await;
+    assert_eq!(cluster.converged_value(0).await, 2);
+}
+
+/// Node 3 crashed after it saved a snapshot, but before it purged its log. That log is shorter than
+/// the snapshot, and ends in an uncommitted entry of a later term.
+#[tokio::test(start_paused = true)]
+async fn node_starts_with_short_log_of_later_term_than_snapshot() {
+    let (mut cluster, _) = start_cluster().await;
+    cluster.crash(3).await;
+    let mut records = cluster.storage[&3].log.read(0..u64::MAX, u64::MAX).unwrap();
+    let last_id = records.last().map(|record| record.id);
+    for _ in 0..20 {
+        cluster.increment(2, 0, 1).await.unwrap();
+    }
+    cluster.node(2).snapshot().await.unwrap();
+    eventually("the log is purged", || cluster.status(2).purged > last_id).await;
+    cluster.start_node(3).await;
+    eventually("node 3 has the snapshot", || cluster.status(3).snapshot.is_some()).await;
+    reelect_leader(&cluster).await;
+    cluster.converged_value(0).await;
+    cluster.power_cut();
+
+    let mut uncommitted = records.last().unwrap().clone();
+    uncommitted.id.term += 1;
+    uncommitted.id.index += 1;
+    records.push(uncommitted);
+    let storage = cluster.storage.get_mut(&3).unwrap();
+    let vote = storage.log.state().vote.unwrap();
+    storage.log = MemoryLog::new();
+    storage.log.save_vote(vote, Box::new(Result::unwrap));
+    storage.log.append(records, Box::new(Result::unwrap));
+
+    cluster.start_all().await;
+    assert_eq!(cluster.increment(1, 0, 1).await, Ok(21));
+    assert_eq!(cluster.converged_value(0).await, 21);
+}

@@ -1,0 +1,178 @@
+//! Tests snapshot transfers over slow or lossy links, and with a corrupt snapshot file.
+
+use std::{
+    io::{Read, Write},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use sixbells::{
+    Config, StartError,
+    runtime::{AsyncRuntime, TokioRuntime},
+    storage::Disk,
+    transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, Service, Transport},
+    why::Cause,
+};
+
+use crate::support::{
+    cluster::{Cluster, eventually, sleep_secs},
+    recording_transport::{RecordingTransport, Traffic},
+};
+
+/// A transport that delays every snapshot chunk, and can drop the first reply to each chunk.
+#[derive(Debug)]
+struct FlakyTransport {
+    inner: Arc<dyn Transport>,
+    chunk_delay: Duration,
+    drop_replies: bool,
+    chunks_sent: AtomicU64,
+}
+
+impl Transport for FlakyTransport {
+    fn call<'a>(
+        &'a self,
+        to: &'a Peer,
+        lane: Lane,
+        request: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Message, CallError>> {
+        Box::pin(async move {
+            if request.kind != Kind::Snapshot {
+                return self.inner.call(to, lane, request, timeout).await;
+            }
+            let lost = || CallError::Lost { to: to.addr.clone(), reason: "on purpose".into() };
+            TokioRuntime::sleep(self.chunk_delay.min(timeout)).await;
+            if self.chunk_delay > timeout {
+                return Err(lost());
+            }
+            let reply = self.inner.call(to, lane, request, timeout).await;
+            let is_first = self.chunks_sent.fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
+            if self.drop_replies && is_first { Err(lost()) } else { reply }
+        })
+    }
+
+    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
+        self.inner.listen(service)
+    }
+
+    fn close(&self) {
+        self.inner.close();
+    }
+}
+
+/// Starts a cluster in which one follower is down and needs entries that were purged. Returns the
+/// cluster, the leader and that follower.
+async fn cluster_with_lagging_follower(
+    chunk_delay: Duration,
+    drop_replies: bool,
+    traffic: &Traffic,
+) -> (Cluster, u64, u64) {
+    let snapshot_timeout = Duration::from_secs(20);
+    let config = Config {
+        snapshot_entries: u64::MAX,
+        log_keep_entries: 10,
+        snapshot_chunk_bytes: 64,
+        snapshot_timeout,
+        ..Config::default()
+    };
+    let (mut cluster, traffic) = (Cluster::new(3, config), traffic.clone());
+    cluster.wrap_transport = Arc::new(move |_, inner| {
+        let flaky =
+            FlakyTransport { inner, chunk_delay, drop_replies, chunks_sent: AtomicU64::new(0) };
+        Arc::new(RecordingTransport::new(Arc::new(flaky), &traffic, None))
+    });
+    cluster.start_all().await;
+    let leader = cluster.leader().await;
+    let lagging = cluster.others(leader)[0];
+    cluster.crash(lagging).await;
+    for key in 0..200 {
+        cluster.increment(leader, key, 1).await.unwrap();
+    }
+    cluster.node(leader).snapshot().await.unwrap();
+    eventually("the log is purged", || {
+        cluster.status(leader).purged.is_some_and(|id| id.index > 100)
+    })
+    .await;
+    (cluster, leader, lagging)
+}
+
+/// Counts the transfers that were started, by looking for the snapshot's magic bytes in the chunks.
+fn transfers_started(traffic: &Traffic) -> usize {
+    let has_start = |chunk: &&Message| chunk.body.windows(4).any(|bytes| bytes == b"6BSN");
+    let mut chunks = traffic.requests(Kind::Snapshot);
+    chunks.dedup();
+    chunks.iter().filter(has_start).count()
+}
+
+/// If a lost reply restarted the transfer, a large snapshot would never arrive over a lossy link.
+#[tokio::test(start_paused = true)]
+async fn interrupted_transfer_resumes() {
+    let traffic = Traffic::default();
+    let (mut cluster, _, lagging) =
+        cluster_with_lagging_follower(Duration::ZERO, true, &traffic).await;
+    sleep_secs(5).await;
+    assert_eq!(transfers_started(&traffic), 0, "nothing is sent to a member that is down");
+    cluster.start_node(lagging).await;
+    assert_eq!(cluster.converged_value(199).await, 1);
+    sleep_secs(5).await;
+    assert_eq!(
+        transfers_started(&traffic),
+        1,
+        "lost replies, even to the last chunk, do not restart the transfer"
+    );
+}
+
+/// Each chunk takes longer than `append_timeout`, and the whole transfer takes longer than
+/// `snapshot_timeout`.
+#[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
+async fn slow_transfer_completes_and_why_reports_progress() {
+    let traffic = Traffic::default();
+    let (mut cluster, leader, lagging) =
+        cluster_with_lagging_follower(Duration::from_secs(3), false, &traffic).await;
+    cluster.start_node(lagging).await;
+    sleep_secs(25).await;
+    let why = cluster.node(leader).why().await;
+    let finding = &why.findings[0];
+    assert!(finding.cause == Cause::MemberBehind && finding.summary.contains("% of"), "{why}");
+    sleep_secs(120).await;
+    assert_eq!((cluster.converged_value(199).await, transfers_started(&traffic)), (1, 1));
+}
+
+fn corrupt_snapshot(cluster: &Cluster, node: u64) {
+    let disk = &cluster.storage[&node].disk;
+    let name = disk.names().unwrap().into_iter().find(|name| name.starts_with("snap")).unwrap();
+    let mut bytes = Vec::new();
+    disk.open(&name).unwrap().read_to_end(&mut bytes).unwrap();
+    bytes[100] ^= 1;
+    disk.create(&name).unwrap().write_all(&bytes).unwrap();
+}
+
+/// The leader must rebuild a corrupt snapshot instead of sending it repeatedly.
+#[tokio::test(start_paused = true)]
+async fn corrupt_snapshot_is_not_sent() {
+    let traffic = Traffic::default();
+    let (mut cluster, leader, lagging) =
+        cluster_with_lagging_follower(Duration::ZERO, false, &traffic).await;
+    corrupt_snapshot(&cluster, leader);
+    cluster.start_node(lagging).await;
+    assert_eq!((cluster.converged_value(199).await, transfers_started(&traffic)), (1, 1));
+}
+
+/// A manual snapshot must not report success because of an up-to-date but corrupt file.
+#[tokio::test(start_paused = true)]
+async fn manual_snapshot_replaces_corrupt_snapshot() {
+    let (mut cluster, leader, _) =
+        cluster_with_lagging_follower(Duration::ZERO, false, &Traffic::default()).await;
+    for _round in 0..2 {
+        corrupt_snapshot(&cluster, leader);
+        cluster.node(leader).snapshot().await.unwrap();
+    }
+    assert!(cluster.status(leader).warnings.iter().any(|text| text.contains("writing a new one")));
+    cluster.crash(leader).await;
+    cluster.start_node(leader).await;
+    assert_eq!(cluster.converged_value(199).await, 1);
+}

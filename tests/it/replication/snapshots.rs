@@ -1,0 +1,265 @@
+//! Tests snapshots and log compaction, including followers that need entries that were purged.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join;
+use sixbells::{
+    Config, Error,
+    runtime::{AsyncRuntime, TokioRuntime},
+    storage::Disk,
+    transport::Kind,
+};
+
+use crate::support::{
+    cluster::{Cluster, eventually, sleep_secs},
+    faulty_disk::{DiskFaults, FaultyDisk},
+    real_time,
+    recording_transport::{RecordingTransport, Traffic},
+};
+
+fn small_log_config() -> Config {
+    Config {
+        snapshot_entries: 50,
+        log_keep_entries: 10,
+        snapshot_chunk_bytes: 256,
+        ..Config::default()
+    }
+}
+
+async fn write_keys(cluster: &Cluster, node: u64, keys: std::ops::Range<u64>) {
+    for key in keys {
+        cluster.increment(node, key, 1).await.unwrap();
+    }
+}
+
+/// Without compaction, the log would fill the disk and make restarts slow.
+#[tokio::test(start_paused = true)]
+async fn entry_count_triggers_snapshot_and_purge() {
+    let mut cluster = Cluster::start(3, small_log_config()).await;
+    let leader = cluster.leader().await;
+    write_keys(&cluster, leader, 0..300).await;
+    for id in 1..=3 {
+        eventually("a recent snapshot exists and the log is purged", || {
+            let status = cluster.status(id);
+            let purged = status.purged.map_or(0, |id| id.index);
+            status.snapshot.is_some_and(|id| id.index > 200) && purged > 150
+        })
+        .await;
+        let files = cluster.storage[&id].disk.names().unwrap();
+        let kept = files.iter().filter(|name| name.starts_with("snapshot-")).count();
+        assert_eq!(kept, 1, "older snapshots are deleted: {files:?}");
+    }
+    cluster.power_cut();
+    cluster.start_all().await;
+    assert_eq!(cluster.increment(2, 0, 1).await, Ok(2));
+    assert_eq!(cluster.increment(2, 299, 1).await, Ok(2));
+    assert_eq!(cluster.converged_value(299).await, 2);
+}
+
+/// One entry can hold a thousand commands. With only an entry limit, the log could reach gigabytes
+/// before the first snapshot, and a restart would have to read all of it.
+#[tokio::test(start_paused = true)]
+async fn applied_bytes_trigger_snapshot() {
+    let config = Config { snapshot_entries: u64::MAX, snapshot_bytes: 4_000, ..small_log_config() };
+    let mut cluster = Cluster::start(3, config).await;
+    let leader = cluster.leader().await;
+    write_keys(&cluster, leader, 0..20).await;
+    assert_eq!(cluster.status(leader).snapshot, None, "under 2,000 bytes");
+    write_keys(&cluster, leader, 20..300).await;
+    for id in 1..=3 {
+        eventually("a snapshot exists and the log is purged", || {
+            let status = cluster.status(id);
+            status.snapshot.is_some_and(|id| id.index > 100) && status.purged.is_some()
+        })
+        .await;
+    }
+    cluster.power_cut();
+    cluster.start_all().await;
+    assert_eq!(cluster.increment(2, 299, 1).await, Ok(2));
+}
+
+/// With large entries, `log_keep_entries` alone could retain gigabytes for every restart to read.
+#[tokio::test(start_paused = true)]
+async fn retained_log_is_limited_by_bytes() {
+    let config = Config { log_keep_entries: 10_000, log_keep_bytes: 2_000, ..small_log_config() };
+    let mut cluster = Cluster::start(3, config).await;
+    let leader = cluster.leader().await;
+    write_keys(&cluster, leader, 0..300).await;
+    for id in 1..=3 {
+        eventually("the log is purged", || {
+            let status = cluster.status(id);
+            status
+                .purged
+                .is_some_and(|purged| purged.index > 100 && Some(purged) <= status.snapshot)
+        })
+        .await;
+    }
+    cluster.power_cut();
+    cluster.start_all().await;
+    assert_eq!(cluster.increment(2, 299, 1).await, Ok(2));
+}
+
+/// A manual snapshot works on any node, even without new entries, and is durable on return.
+#[tokio::test(start_paused = true)]
+async fn manual_snapshot_is_durable() {
+    let mut cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    write_keys(&cluster, leader, 0..20).await;
+    cluster.converged_value(0).await;
+    for id in 1..=3 {
+        for _round in 0..2 {
+            cluster.node(id).snapshot().await.unwrap();
+            assert_eq!(cluster.status(id).snapshot, cluster.status(id).applied);
+        }
+    }
+    cluster.power_cut();
+    cluster.start_all().await;
+    cluster.leader().await;
+    assert!((1..=3).all(|id| cluster.status(id).snapshot.is_some()), "snapshots survive a restart");
+    assert_eq!(cluster.increment(leader, 19, 1).await, Ok(2));
+}
+
+/// A follower that needs purged entries receives the snapshot in chunks and the rest from the log,
+/// and then counts toward the quorum again.
+#[tokio::test(start_paused = true)]
+async fn lagging_follower_catches_up_from_snapshot_and_log() {
+    let traffic = Traffic::default();
+    let shared_traffic = traffic.clone();
+    let mut cluster = Cluster::new(3, small_log_config());
+    cluster.wrap_transport =
+        Arc::new(move |_, inner| Arc::new(RecordingTransport::new(inner, &shared_traffic, None)));
+    cluster.start_all().await;
+    let leader = cluster.leader().await;
+    let (lagging, other) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    write_keys(&cluster, leader, 0..5).await;
+    cluster.isolate(lagging);
+    write_keys(&cluster, leader, 0..220).await;
+    eventually("the entries that the follower needs are purged", || {
+        cluster.status(leader).purged.is_some_and(|id| id.index > 100)
+    })
+    .await;
+    let before = traffic.requests(Kind::Snapshot).len();
+    cluster.network.heal();
+    assert_eq!(cluster.converged_value(219).await, 1);
+    let chunks = traffic.requests(Kind::Snapshot).len() - before;
+    assert!(chunks > 2, "{chunks} chunks");
+    assert!(
+        cluster.status(lagging).applied > cluster.status(lagging).snapshot,
+        "later entries come from the log"
+    );
+    cluster.crash(other).await;
+    assert_eq!(cluster.increment(lagging, 0, 1).await, Ok(3), "the node counts toward the quorum");
+    cluster.crash(lagging).await;
+    cluster.start_node(lagging).await;
+    assert_eq!(cluster.converged_value(0).await, 3);
+}
+
+async fn cluster_with_faulty_disks(config: Config) -> (Cluster, DiskFaults) {
+    let faults = DiskFaults::default();
+    let mut cluster = Cluster::new(3, config);
+    let shared = faults.clone();
+    cluster.wrap_disk = Box::new(move |_, disk| Arc::new(FaultyDisk(disk, shared.clone())));
+    cluster.start_all().await;
+    let leader = cluster.leader().await;
+    cluster.increment(leader, 1, 1).await.unwrap();
+    (cluster, faults)
+}
+
+/// Writing a large snapshot is slow. If it blocked commands, every snapshot would be an outage.
+#[tokio::test]
+async fn writes_continue_while_snapshot_is_built() {
+    let (cluster, faults) = cluster_with_faulty_disks(real_time::stable_leader_config()).await;
+    let leader = cluster.leader().await;
+    faults.stall_syncs();
+    let meanwhile = async {
+        faults.wait_for_blocked_sync().await;
+        for n in 2..50 {
+            assert_eq!(cluster.increment(leader, 1, 1).await, Ok(n));
+        }
+        assert_eq!(cluster.node(leader).handle().read(1).await, Ok(49));
+        faults.resume_syncs();
+    };
+    let (taken, ()) = join(cluster.node(leader).snapshot(), meanwhile).await;
+    taken.unwrap();
+    let status = cluster.status(leader);
+    assert!(status.snapshot.is_some() && status.snapshot < status.applied, "{status}");
+}
+
+/// A request that arrives during a build must trigger a second snapshot instead of waiting forever.
+#[tokio::test]
+async fn snapshot_requested_during_build_is_taken_next() {
+    let (cluster, faults) = cluster_with_faulty_disks(real_time::stable_leader_config()).await;
+    let leader = cluster.leader().await;
+    faults.stall_syncs();
+    let second = async {
+        faults.wait_for_blocked_sync().await;
+        cluster.increment(leader, 1, 1).await.unwrap();
+        let open = async {
+            tokio::task::yield_now().await;
+            faults.resume_syncs();
+        };
+        join(cluster.node(leader).snapshot(), open).await.0
+    };
+    let both = join(cluster.node(leader).snapshot(), second);
+    let (first, second) =
+        TokioRuntime::timeout(Duration::from_secs(60), both).await.expect("both return");
+    first.unwrap();
+    second.unwrap();
+    assert_eq!(cluster.status(leader).snapshot, cluster.status(leader).applied);
+}
+
+/// A snapshot needs far more disk space than the log. Running out of space for it must not stop the
+/// node, which would then fail again after every restart.
+#[tokio::test(start_paused = true)]
+async fn writes_continue_without_disk_space_for_snapshot() {
+    let (cluster, faults) = cluster_with_faulty_disks(small_log_config()).await;
+    let leader = cluster.leader().await;
+    faults.set_full(true);
+    write_keys(&cluster, leader, 0..300).await;
+    for id in 1..=3 {
+        let rejected = cluster.node(id).snapshot().await;
+        assert!(
+            matches!(&rejected, Err(Error::Overloaded(reason)) if reason.contains("temporary-"))
+        );
+        assert_eq!(cluster.status(id).snapshot, None);
+        let names = cluster.storage[&id].disk.names().unwrap();
+        assert!(!names.iter().any(|name| name.contains("temporary")), "{names:?}");
+    }
+    faults.set_full(false);
+    write_keys(&cluster, leader, 300..400).await;
+    for id in 1..=3 {
+        let taken = || cluster.status(id).snapshot.is_some_and(|last| last.index > 300);
+        eventually("a snapshot is taken once there is space", taken).await;
+    }
+}
+
+/// A follower without space for an incoming snapshot must warn, and the transfer must back off
+/// instead of being repeated every few seconds.
+#[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
+async fn snapshot_transfer_backs_off_when_follower_disk_is_full() {
+    let faults = DiskFaults::default();
+    let mut cluster = Cluster::new(3, small_log_config());
+    let small_disk = faults.clone();
+    cluster.wrap_disk = Box::new(move |id, disk| match id {
+        3 => Arc::new(FaultyDisk(disk, small_disk.clone())),
+        _ => Arc::new(disk),
+    });
+    cluster.start_all().await;
+    if cluster.leader().await == 3 {
+        cluster.node(3).transfer_leadership(1).await.unwrap();
+    }
+    cluster.isolate(3);
+    write_keys(&cluster, 1, 0..220).await;
+    faults.set_full(true);
+    cluster.network.heal();
+    let warned = || cluster.status(3).warnings.iter().any(|w| w.contains("temporary-from-"));
+    eventually("the warning names the file", warned).await;
+    sleep_secs(60).await;
+    let tries = faults.rejected_writes();
+    assert!((4..9).contains(&tries), "{tries} tries in a minute");
+    faults.set_full(false);
+    sleep_secs(60).await;
+    assert_eq!(cluster.converged_value(219).await, 1);
+    assert!(cluster.status(3).warnings.is_empty());
+}

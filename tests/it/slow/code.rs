@@ -1,0 +1,301 @@
+//! Tests state machines whose `apply`, `query` or `tick` takes longer than the election timeout.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use sixbells::{At, Client, ClientConfig, Node, StateMachine, Table, Time, why::Cause};
+use tempfile::TempDir;
+use tracing::instrument::WithSubscriber;
+
+use crate::support::{
+    cluster::{eventually, free_ports, with_retries},
+    real_time,
+};
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Slow(u64);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Command {
+    Add,
+    Rebuild { ms: u64 },
+}
+
+/// Simulates CPU-bound work by blocking the thread for `ms` milliseconds.
+#[expect(clippy::disallowed_methods, reason = "simulates blocking application code on a real node")]
+fn block_thread(ms: u64) {
+    thread::sleep(Duration::from_millis(ms));
+}
+
+impl StateMachine for Slow {
+    type Command = Command;
+    type Response = u64;
+    type Query = u64;
+    type Answer = u64;
+
+    fn apply(&mut self, command: Command) -> u64 {
+        if let Command::Rebuild { ms } = command {
+            block_thread(ms);
+        }
+        self.0 += 1;
+        self.0
+    }
+
+    fn query(&self, ms: u64) -> u64 {
+        block_thread(ms);
+        self.0
+    }
+}
+
+/// Heartbeats must not wait for application code, or every slow command would cause an election.
+#[tokio::test]
+async fn slow_command_or_query_causes_no_election() {
+    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(3));
+    let mut nodes = Vec::new();
+    for id in 1..=3 {
+        let peers = (1..).zip(addrs.iter().cloned());
+        let builder =
+            real_time::builder::<Slow>(id).peers(peers).config(real_time::cluster_config());
+        nodes.push(builder.data_dir(dir.path().join(id.to_string())).start().await.unwrap());
+    }
+    nodes[0].handle().write(Command::Add).await.unwrap();
+    let is_leader = |node: &&Node<Slow>| node.status().leads_a_quorum(Duration::from_secs(1));
+    eventually("a leader is elected", || nodes.iter().any(|node| is_leader(&node))).await;
+    let leader = nodes.iter().find(is_leader).unwrap();
+    let (term, handle) = (leader.status().term, leader.handle());
+    // A follower campaigns after at most 4 s: the lease plus the election timeout.
+    handle.write(Command::Rebuild { ms: 5_000 }).await.unwrap();
+    assert_eq!(handle.read(5_000).await, Ok(2));
+    // The node now expects application code to block, and must also cope with concurrent calls.
+    let (write, read) =
+        tokio::join!(handle.write(Command::Rebuild { ms: 4_200 }), handle.read(900));
+    assert!(write.is_ok() && read.is_ok(), "{write:?} {read:?}");
+    for node in &nodes {
+        assert_eq!(node.status().term, term, "no election took place");
+    }
+    let why = leader.why().await;
+    let found = why.findings.iter().find(|found| found.cause == Cause::SlowCode);
+    assert!(found.is_some_and(|found| found.summary.contains("took")), "{why}");
+}
+
+#[tokio::test]
+async fn query_that_waits_for_slow_apply_is_not_reported() {
+    let dir = TempDir::new().unwrap();
+    let builder = real_time::builder::<Slow>(1).peers([(1, "127.0.0.1:0")]);
+    let node = builder.data_dir(dir.path()).start().await.unwrap();
+    let handle = node.handle();
+    with_retries(async || handle.write(Command::Add).await).await;
+    let before = handle.read_local(0).await;
+    let read = async {
+        // The query takes a moment, so that its warning would replace the one about `apply`.
+        while handle.read_local(10).await == before {
+            block_thread(10);
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::join!(handle.write(Command::Rebuild { ms: 500 }), read).0.unwrap();
+    assert!(!node.status().to_string().contains("`query` took"), "{}", node.status());
+}
+
+/// A state machine with slow queries that return how many queries have started.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Scans;
+
+static SCANS: AtomicU64 = AtomicU64::new(0);
+
+impl StateMachine for Scans {
+    type Command = ();
+    type Response = ();
+    type Query = u64;
+    type Answer = u64;
+
+    fn apply(&mut self, (): ()) {}
+
+    fn query(&self, ms: u64) -> u64 {
+        let count = SCANS.fetch_add(1, Ordering::Relaxed) + 1;
+        block_thread(ms);
+        count
+    }
+}
+
+/// A client must not resend a query that is still running, or copies would pile up and none would
+/// return in time.
+#[tokio::test]
+async fn client_does_not_resend_slow_query() {
+    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(2));
+    let mut nodes = Vec::new();
+    for id in 1..=2 {
+        let builder = real_time::builder::<Scans>(id)
+            .config(real_time::stable_leader_config())
+            .peers((1..).zip(addrs.iter().cloned()));
+        nodes.push(builder.data_dir(dir.path().join(id.to_string())).start().await.unwrap());
+    }
+    with_retries(async || nodes[0].handle().write(()).await).await;
+    let config =
+        ClientConfig { attempt_timeout: Duration::from_secs(3), ..real_time::client_config() };
+    // Try both addresses, to cover both the leader and the follower.
+    for (before, addr) in [0, 3].into_iter().zip(addrs) {
+        let client = Client::<Scans>::connect([addr], config.clone()).await.unwrap();
+        assert_eq!(client.read(3_300).await, Ok(before + 1));
+        assert_eq!(client.read_local(3_300).await, Ok(before + 2));
+        assert_eq!(client.read_within(Duration::from_secs(60), 3_300).await, Ok(before + 3));
+    }
+}
+
+/// A state machine with a table, whose query acts as a barrier. It returns true once the given
+/// number of queries and commands have started, or false after a minute.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Meeting(Table<u64, ()>);
+
+static STARTED_CALLS: AtomicU64 = AtomicU64::new(0);
+
+impl StateMachine for Meeting {
+    type Command = u64;
+    type Response = ();
+    type Query = u64;
+    type Answer = bool;
+
+    fn apply(&mut self, key: u64) {
+        self.0.insert(key, ());
+        STARTED_CALLS.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn query(&self, count: u64) -> bool {
+        STARTED_CALLS.fetch_add(1, Ordering::Relaxed);
+        block_thread(300);
+        (0..6_000)
+            .inspect(|_| block_thread(10))
+            .any(|_| STARTED_CALLS.load(Ordering::Relaxed) >= count)
+    }
+}
+
+/// A scan must not block writes, even before the table's first checkpoint. Scans that a client
+/// sends together must run concurrently.
+#[tokio::test]
+async fn scan_blocks_neither_writes_nor_other_scans() {
+    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(1));
+    let builder = real_time::builder::<Meeting>(1).peers([(1, addrs[0].clone())]);
+    let _node = builder.data_dir(dir.path()).start().await.unwrap();
+    let config = real_time::client_config();
+    let client = Client::<Meeting>::connect(addrs, config).await.unwrap();
+    client.write(1).await.unwrap();
+    let write = async {
+        eventually("the scan has started", || STARTED_CALLS.load(Ordering::Relaxed) == 2).await;
+        client.write(2).await
+    };
+    assert_eq!(tokio::join!(client.read(3), write), (Ok(true), Ok(())));
+    assert_eq!(tokio::join!(client.read(5), client.read(5)), (Ok(true), Ok(true)));
+}
+
+/// A state machine that schedules a slow `tick` after every command.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Untidy(bool);
+
+impl StateMachine for Untidy {
+    type Command = Command;
+    type Response = ();
+    type Query = ();
+    type Answer = bool;
+
+    fn apply(&mut self, _command: Command) {
+        self.0 = true;
+    }
+
+    fn due(&self) -> Option<Time> {
+        self.0.then(Time::default)
+    }
+
+    fn tick(&mut self, _at: &At) {
+        block_thread(300);
+        self.0 = false;
+    }
+
+    fn query(&self, (): ()) -> bool {
+        self.0
+    }
+}
+
+/// The warning must not blame `apply` or the command that happens to follow the tick.
+#[tokio::test]
+async fn slow_tick_warning_names_tick() {
+    let dir = TempDir::new().unwrap();
+    let builder = real_time::builder::<Untidy>(1).peers([(1, "127.0.0.1:0")]);
+    let node = builder.data_dir(dir.path()).start().await.unwrap();
+    with_retries(async || node.handle().write(Command::Add).await).await;
+    let slow = || node.status().warnings.into_iter().find(|warning| warning.contains("took"));
+    eventually("the node warns", || slow().is_some()).await;
+    assert!(slow().unwrap().starts_with("`tick` took"), "{}", node.status());
+}
+
+/// A state machine whose `apply` blocks on each node that has run the query `true`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Gated {
+    /// With a table, shutdown waits for the state lock.
+    rows: Table<u64, ()>,
+    #[serde(skip)]
+    is_gated: Arc<AtomicBool>,
+}
+
+static IS_GATE_OPEN: AtomicBool = AtomicBool::new(false);
+
+/// Blocks until the gate is open. Opens it after a minute, so that a failing test ends.
+fn wait_at_gate() {
+    for _ in (0..600).take_while(|_| !IS_GATE_OPEN.load(Ordering::Relaxed)) {
+        block_thread(100);
+    }
+    IS_GATE_OPEN.store(true, Ordering::Relaxed);
+}
+
+impl StateMachine for Gated {
+    type Command = u64;
+    type Response = ();
+    type Query = bool;
+    type Answer = ();
+
+    fn apply(&mut self, key: u64) {
+        if self.is_gated.load(Ordering::Relaxed) {
+            wait_at_gate();
+        }
+        self.rows.insert(key, ());
+    }
+
+    fn query(&self, is_gated: bool) {
+        self.is_gated.store(is_gated, Ordering::Relaxed);
+    }
+}
+
+/// Unlike a simulated cost, a real call holds the state lock and a worker thread.
+#[tokio::test]
+#[ignore = "slow: run by .ci/run"]
+async fn blocked_leader_steps_down_and_shuts_down_despite_blocked_log() {
+    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(3));
+    let mut nodes = Vec::new();
+    for id in 1..=3 {
+        let builder = real_time::builder::<Gated>(id).peers((1..).zip(addrs.iter().cloned()));
+        nodes.push(builder.data_dir(dir.path().join(id.to_string())).start().await.unwrap());
+    }
+    with_retries(async || nodes[0].handle().write(1).await).await;
+    let leader = with_retries(async || {
+        let leader =
+            nodes.iter().position(|node| node.status().leads_a_quorum(Duration::from_secs(1)));
+        leader.ok_or(sixbells::Error::NotLeader { leader: None })
+    })
+    .await;
+    let blocked = nodes.remove(leader);
+    blocked.snapshot().await.unwrap();
+    blocked.handle().read_local(true).await.unwrap();
+    with_retries(async || nodes[0].handle().write(2).await).await;
+    let blocked_log = tracing_subscriber::fmt().with_writer(|| {
+        wait_at_gate();
+        std::io::sink()
+    });
+    blocked.shutdown().with_subscriber(blocked_log.finish()).await;
+    assert!(!IS_GATE_OPEN.swap(true, Ordering::Relaxed), "the write or the shutdown waited");
+}

@@ -1,0 +1,8 @@
+//! Tests clusters in which something is slow but has not failed.
+
+mod apply;
+mod code;
+mod disks;
+mod fairness;
+mod members;
+mod network;

@@ -1,0 +1,131 @@
+//! A disk wrapper that lets a test stall fsyncs or simulate a full disk.
+
+use std::{
+    io::{self, Write},
+    path::PathBuf,
+    sync::{Arc, Condvar, Mutex, MutexGuard},
+};
+
+use sixbells::storage::{Disk, DiskFile, DiskReader, MemoryDisk};
+
+use crate::support::cluster::eventually;
+
+/// Controls the faults of a [`FaultyDisk`] disk. Clones share the same state.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DiskFaults(Arc<(Mutex<FaultState>, Condvar)>);
+
+#[derive(Debug, Default)]
+struct FaultState {
+    stalled: bool,
+    /// The number of fsyncs that are currently blocked.
+    blocked_syncs: u64,
+    full: bool,
+    /// The free space that the disk reports, in bytes.
+    free: Option<u64>,
+    /// The number of writes that failed because the disk was full.
+    rejected_writes: u64,
+}
+
+impl DiskFaults {
+    fn state(&self) -> MutexGuard<'_, FaultState> {
+        self.0.0.lock().unwrap()
+    }
+
+    pub(crate) fn stall_syncs(&self) {
+        self.state().stalled = true;
+    }
+
+    pub(crate) fn resume_syncs(&self) {
+        self.state().stalled = false;
+        self.0.1.notify_all();
+    }
+
+    /// Sets whether writes fail with `StorageFull`.
+    pub(crate) fn set_full(&self, full: bool) {
+        self.state().full = full;
+    }
+
+    pub(crate) fn report_free(&self, bytes: u64) {
+        self.state().free = Some(bytes);
+    }
+
+    pub(crate) fn rejected_writes(&self) -> u64 {
+        self.state().rejected_writes
+    }
+
+    /// Waits until an fsync is blocked. That blocks a real thread, so the test must run on the real
+    /// clock.
+    pub(crate) async fn wait_for_blocked_sync(&self) {
+        eventually("an fsync is blocked", || self.state().blocked_syncs > 0).await;
+    }
+
+    fn block_while_stalled(&self) {
+        let mut state = self.state();
+        state.blocked_syncs += 1;
+        state = self.0.1.wait_while(state, |state| state.stalled).unwrap();
+        state.blocked_syncs -= 1;
+    }
+
+    fn check_space(&self) -> io::Result<()> {
+        let mut state = self.state();
+        state.rejected_writes += u64::from(state.full);
+        if state.full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct FaultyDisk(pub(crate) MemoryDisk, pub(crate) DiskFaults);
+
+struct FaultyFile(Box<dyn DiskFile>, DiskFaults);
+
+impl Write for FaultyFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.1.check_space()?;
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+impl DiskFile for FaultyFile {
+    fn sync(&mut self) -> io::Result<()> {
+        self.1.block_while_stalled();
+        self.0.sync()
+    }
+}
+
+impl Disk for FaultyDisk {
+    fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
+        Ok(Box::new(FaultyFile(self.0.create(name)?, self.1.clone())))
+    }
+
+    fn open(&self, name: &str) -> io::Result<Box<dyn DiskReader>> {
+        self.0.open(name)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.0.remove(name)
+    }
+
+    fn names(&self) -> io::Result<Vec<String>> {
+        self.0.names()
+    }
+
+    fn sync_names(&self) -> io::Result<()> {
+        self.0.sync_names()
+    }
+
+    fn free(&self) -> Option<u64> {
+        self.1.state().free
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path(name)
+    }
+}
