@@ -7,8 +7,7 @@
 //! 2. [`ClientSession`] assigns a sequence number, opening a session if necessary.
 //! 3. [`ClientCore::call_with_retry`] sends the command and retries it.
 //!
-//! The session deduplicates retries, as in section 6.3 of the Raft dissertation. An error is
-//! *definite* if the command was certainly not executed.
+//! The session deduplicates retries, as in section 6.3 of the Raft dissertation.
 //!
 //! Strong mode replicates with Raft. In eventual mode, any node accepts writes, which carry a
 //! causal [`Token`] that orders them; see [`ClientCore::propose_after`].

@@ -9,12 +9,12 @@
 //! which provides read-your-writes, also sends its own token. A plain *session* here is the one
 //! that deduplicates retries.
 //!
-//! Deduplication depends on this order. Each command carries a *floor*, the lowest sequence number
-//! that the client may still retry, and any command ordered after it with a lower sequence number
-//! is dropped. Suppose that one node acknowledges a write, and the client sends its next write to a
-//! node with a slow clock. The second write's floor is above the first write's sequence number. If
-//! the second write got the earlier timestamp, the first would be ordered after it and dropped,
-//! although it was acknowledged.
+//! Deduplication depends on this order. Each command carries its session's
+//! [floor](crate::command::client_session), and any command ordered after it with a lower sequence
+//! number is dropped. Suppose that one node acknowledges a write, and the client sends its next
+//! write to a node with a slow clock. The second write's floor is above the first write's sequence
+//! number. If the second write got the earlier timestamp, the first would be ordered after it and
+//! dropped, although it was acknowledged.
 //!
 //! # Invariants
 //!

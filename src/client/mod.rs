@@ -13,15 +13,13 @@
 //! Requests run in the caller's task. The client spawns tasks only to open a session and to refresh
 //! the membership.
 //!
-//! In eventual mode, a write is *tentative* until all members agree on its position in the order,
-//! and *final* afterwards. Its response is *revoked* if the final order produces a different one.
+//! See [`crate::eventual`] for tentative and final writes, and for revoked responses.
 //!
 //! # Invariants
 //!
 //! - A retry never applies a command twice, because it reuses the first attempt's sequence number
 //!   or idempotency key.
-//! - An [`Error`] is *definite* (the command was not executed) only if that holds for every
-//!   attempt.
+//! - An [`Error`] is [definite](Error::is_definite) only if every attempt's error is.
 //! - Exceeding the limit on in-flight requests, retries or request size fails immediately.
 
 mod admin;

@@ -1,8 +1,7 @@
 //! The client side of [`crate::Receipt`] and of revocation notices.
 //!
-//! In eventual mode, a write's response is *tentative*, because concurrent writes may still be
-//! ordered before it. A *receipt* identifies the write, so that the caller can wait until it is
-//! *settled* (final). If the response changed, the node issues a *revocation notice*.
+//! In [eventual mode](crate::eventual), a receipt lets the caller wait until its write is final
+//! (`settled` in the API). If the response changed, the node issues a [`RevocationNotice`].
 //!
 //! Only the node that accepted a write can report its final outcome. The client stores no receipts,
 //! so it tries the nodes in turn until one recognizes the receipt as its own.

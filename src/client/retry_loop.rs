@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - The error is *definite* (the command was not executed) only if that holds for every attempt.
-//!   If one attempt may have taken effect, so may the request.
+//! - The error is [definite](Error::is_definite) only if every attempt's error is. If one attempt
+//!   may have taken effect, so may the request.
 //! - In eventual mode, `SessionExpired` is returned only if no attempt took effect. Nodes in that
 //!   mode check the session before accepting a command, so the caller may resend it in a new
 //!   session.

@@ -1,7 +1,7 @@
 //! The client side of [`crate::Watch`] and [`crate::Changes`], implemented by long polling.
 //!
-//! A *watch* yields a query's result whenever it changes. A *change feed* yields every applied
-//! command after a position, as long as some node still retains it.
+//! A [change feed](crate::status::watch) can resume from a position as long as some node still
+//! retains the commands after it.
 //!
 //! Every poll carries the watcher's position, so the client keeps no state and any node can serve
 //! the next poll. A node reports "no change" only while it is in contact with a majority, so a

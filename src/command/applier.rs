@@ -5,12 +5,6 @@
 //! retry that the other nodes recognize as a duplicate. Ordering, locking and disk access are the
 //! caller's job.
 //!
-//! A *proposal* is an application command or an internal request, such as opening a session; its
-//! [`ProposalKind`] says which. A *position* is a number that gives a proposal's place in the total
-//! order. *Cluster time* is the clock reading that the leader stores in log entries, so that all
-//! members apply them at the same time value. The *application version* is `StateMachine::RELEASE`,
-//! whereas a *build* is a version of sixbells itself.
-//!
 //! # Invariants
 //!
 //! - Each [`Outcome`] and the resulting state depend only on the proposals so far.

@@ -18,9 +18,6 @@
 //!
 //! All external input goes through [`ProposalBatch::from_bytes`], so a `ProposalBatch` is always
 //! well formed.
-//!
-//! *Cluster time* is the clock reading that the leader stores in log entries, so that all members
-//! apply them at the same time value.
 
 use std::{fmt, ops::Range};
 

@@ -5,8 +5,6 @@
 //! sequence number. Every attempt also carries the *floor*, the lowest sequence number still in
 //! flight, which lets the cluster discard older responses.
 //!
-//! An error is *definite* if the command is known not to have been applied.
-//!
 //! # Invariants
 //!
 //! - A sequence number is never reused within a session.

@@ -1,5 +1,8 @@
 //! Command encoding, deduplication and application, shared by strong (Raft) and eventual mode.
 //!
+//! A proposal's *position* is a number that gives its place in the total order. The application
+//! version and cluster time are defined in [`crate::machine`].
+//!
 //! | Module | Purpose |
 //! |---|---|
 //! | [`proposal`] | A command plus the session or idempotency key that identifies it |

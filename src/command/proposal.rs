@@ -24,9 +24,8 @@
 //! it. The top two bits of the kind byte are the flags [`FLAG_CLIENT_NAME`] and
 //! [`FLAG_REJECT_REUSE`].
 //!
-//! A session's *floor* is the lowest sequence number that its client may still retry. The *leader
-//! task* is application code that runs only on the leader (`Node::while_leading`). HLC is eventual
-//! mode's hybrid logical clock.
+//! See [`client_session`](super::client_session) for a session's floor. HLC is eventual mode's
+//! hybrid logical clock.
 //!
 //! # Invariants
 //!

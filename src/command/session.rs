@@ -5,10 +5,9 @@
 //! follows section 6.3 of Ongaro's dissertation, with a window of sequence numbers so that a client
 //! can have many commands in flight. The client side is in `client_session`.
 //!
-//! A *position* is a number that gives a proposal's place in the total order. The table uses
-//! positions as its logical clock. A session's *floor* is the lowest sequence number that its
-//! client may still retry. A command's *fingerprint* is a hash that reveals when an idempotency key
-//! is reused for a different command.
+//! The table uses positions as its logical clock, and discards the responses below a session's
+//! [floor](super::client_session). A command's *fingerprint* is a hash that reveals when an
+//! idempotency key is reused for a different command.
 //!
 //! # Invariants
 //!

@@ -6,9 +6,9 @@
 //! Sections are tagged and optional. An older build stops after the last section that it knows, and
 //! a state without a schema is loaded unchecked.
 //!
-//! The *data name* (`StateMachine::data_name`) identifies the application's state machine. A
-//! *command fingerprint* is the hash of the command that used an idempotency key. *Table rows* are
-//! the values of a disk-backed `Table`, which may have been written under earlier schemas.
+//! The *data name* (`StateMachine::data_name`) identifies the application's state machine. Command
+//! fingerprints come from the [session table](super::session). The rows of a disk-backed `Table`
+//! may have been written under earlier schemas.
 
 use std::{
     collections::BTreeSet,

@@ -4,9 +4,6 @@
 //! proposed only once all members support it, which each mode determines in its own way. A new
 //! cluster logs its version first. Builds up to commit `bff0375` logged no version, so a cluster
 //! that one of them bootstrapped has none, and uses bincode.
-//!
-//! The *application version* is `StateMachine::RELEASE`, whereas a *build* is a version of sixbells
-//! itself.
 
 use serde::{Deserialize, Serialize};
 

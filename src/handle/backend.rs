@@ -2,9 +2,6 @@
 //!
 //! [`Backend`] is implemented by the nodes of both modes and by the client. The functions here
 //! convert between the application's types and the bytes that a backend works with.
-//!
-//! *Strong mode* is Raft. *Eventual mode* has no leader: it applies writes first and agrees on
-//! their order later. An error is *definite* if the command is known not to have been applied.
 
 use std::{fmt, time::Duration};
 

@@ -3,7 +3,7 @@
 //! [`Groups`] holds exactly one handle per shard, in index order, and forwards each request to the
 //! shard that owns its key. It does not know where shards run, and nothing is atomic across shards.
 //!
-//! The public API calls a shard a *group*.
+//! The public API calls a [shard](crate::machine::shard) a group.
 
 use std::{fmt, sync::Arc, time::Duration};
 

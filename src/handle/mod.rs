@@ -4,9 +4,7 @@
 //! [`Client`](crate::Client)'s connections. The backend chooses the encoding, and handles queueing
 //! and retries. Only this module decodes the results into the application's types.
 //!
-//! A command yields a *response*, and a query yields a *result* (`StateMachine::Answer`). *Strong
-//! mode* is Raft. *Eventual mode* has no leader: it applies writes first and agrees on their order
-//! later.
+//! A command yields a *response*, and a query yields a *result* (`StateMachine::Answer`).
 
 pub(crate) mod backend;
 pub(crate) mod groups;

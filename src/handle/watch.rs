@@ -3,9 +3,6 @@
 //! [`Watch`] and [`Changes`] keep a cursor and poll the backend with it. The node evaluates the
 //! queries and buffers the changes.
 //!
-//! A *watch* yields a query's result whenever it changes, and a *change feed* yields every applied
-//! command. A *position* is a command's place in the total order.
-//!
 //! # Guarantees
 //!
 //! - A watch's results are monotonic, whichever node serves them. If a new cluster replaces the old

@@ -4,9 +4,10 @@
 //! provide type erasure, sharding, and disk-backed tables.
 //!
 //! A state machine runs in *strong mode*, where Raft orders the commands, or in *eventual mode*,
-//! where any node accepts commands and they may be reordered later. In the API, `release` is the
-//! application version, and `Answer` is a query result. *Cluster time* is a replicated clock that
-//! `apply` can read deterministically.
+//! where any node accepts commands and they may be reordered later. The *application version* is
+//! [`StateMachine::RELEASE`] (`release` in the API), and `Answer` is a query result. *Cluster time*
+//! is the clock reading that the leader stores in log entries, so that `apply` reads the same time
+//! on all members.
 
 pub(crate) mod clone_check;
 pub(crate) mod content_hash;

@@ -1,9 +1,5 @@
 //! The schemas of one application version.
 //!
-//! An *application version* is a build of the user's program, numbered by `StateMachine::RELEASE`.
-//! As in Avro, the *writer* is the version that encoded some data, and the *reader* is the version
-//! that decodes it.
-//!
 //! Members exchange an [`AppSchema`], and a [`WriterSchema`] is appended to each saved state. Both
 //! are encoded by field name, so their serialized field names must not change.
 

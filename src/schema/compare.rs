@@ -1,9 +1,6 @@
 //! Compares a reader's schema with a writer's schema.
 //!
-//! As in Avro, the *writer* is the application version that encoded a value, and the *reader* is
-//! the version that decodes it. Both schemas come from the *tracer*, which derives them from the
-//! types' `Deserialize` implementations. A *coarse* schema comes from an older tracer that recorded
-//! less detail, so some checks skip it.
+//! A *coarse* schema comes from an older tracer that recorded less detail, so some checks skip it.
 //!
 //! The result is a [`Difference`] for each path at which a value may fail to decode or may change
 //! silently. The comparison sees only types, so it is conservative: a narrower integer is reported

@@ -4,7 +4,6 @@
 //! every member can decode a command. It does no I/O: a [`StoredSchemaComparison`] tells the caller
 //! what to look for in the log.
 //!
-//! An *application version* is a build of the user's program, numbered by `StateMachine::RELEASE`.
 //! A *fingerprint* is the hash of a schema. Fields are identified by paths such as
 //! `Command::Pay.note`. To *mask* a field is to overwrite its name in an encoded command, so that
 //! decoders ignore it.

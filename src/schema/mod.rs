@@ -4,6 +4,9 @@
 //! values without an error. To prevent that, a *tracer* derives a [`Schema`] from each type, and
 //! nodes compare it with the schemas of their stored data and of their peers.
 //!
+//! As in Avro, the *writer* is the application version that encoded some data, and the *reader* is
+//! the version that decodes it.
+//!
 //! [`Schema`] is public only for the test kit, and is not part of the API.
 //!
 //! | Module | Purpose |

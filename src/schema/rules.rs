@@ -1,8 +1,8 @@
 //! Decides which schema differences make stored data unsafe to open.
 //!
-//! After an upgrade or rollback, the running application's schema is compared with that of the
-//! *writer*, the version that stored the data. The application can accept the loss of a field's
-//! values by listing its path in `StateMachine::MAY_LOSE`.
+//! After an upgrade or rollback, the running application's schema is compared with the writer's.
+//! The application can accept the loss of a field's values by listing its path in
+//! `StateMachine::MAY_LOSE`.
 //!
 //! | Difference | Outcome |
 //! |---|---|

@@ -1,10 +1,7 @@
 //! Derives a type's schema by driving its `Deserialize` implementation.
 //!
 //! [`Schema::of`] visits each struct and enum once, and runs a few [probes](super::probe) on each
-//! field and variant. A probe is one call of `deserialize` that follows a path into the type and
-//! answers one question there, using synthetic values (*samples*) where necessary. A type whose
-//! structure cannot be discovered is *opaque*. The probes are independent, so an opaque field does
-//! not hide its siblings.
+//! field and variant. The probes are independent, so an opaque field does not hide its siblings.
 //!
 //! User code may panic on a synthetic value, and the tracer catches that panic. With
 //! `panic = "abort"`, it passes no synthetic values to user code.

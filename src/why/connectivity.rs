@@ -7,8 +7,6 @@
 //! Each member pings all others to build its [`Report`]. In a report, `ways` has the round-trip
 //! time or error for each peer, `heard` lists the peers whose pings arrived, and `follows` names a
 //! leader that the member receives from but cannot reach.
-//!
-//! A *finding* is one diagnosed problem, with its evidence and the next step for the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,12 +1,8 @@
 //! Diagnostic rules for eventual mode.
 //!
-//! In eventual mode, every node accepts writes independently. A write is *tentative* while an
-//! earlier one may still arrive from another member, and *final* once its place in the order is
-//! fixed. The possible problems are therefore that writes do not become final, or that a node does
-//! not serve requests. An unreachable member is always reported, because it blocks finality for all
-//! the others.
-//!
-//! A *finding* is one diagnosed problem, with its evidence and the next step for the operator.
+//! In [eventual mode](crate::eventual), every node accepts writes independently. The possible
+//! problems are therefore that writes do not become final, or that a node does not serve requests.
+//! An unreachable member is always reported, because it blocks finality for all the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 

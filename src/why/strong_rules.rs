@@ -9,8 +9,6 @@
 //! `ways` its round-trip time to each peer, `copies` its running snapshot transfers and `snapshots`
 //! its failing ones. `log_waits_us` is how long its current log write has been pending. An error's
 //! `fact` is its error code.
-//!
-//! A *finding* is one diagnosed problem, with its evidence and the next step for the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,8 +2,6 @@
 //!
 //! A member counts as alive if any other member can reach it or follows it as the leader, even if
 //! the node that collected the reports could not reach it.
-//!
-//! A *finding* is one diagnosed problem, with its evidence and the next step for the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,9 +4,6 @@
 //! them avoids a rollback, but is correct only if the session table ends up as it would have in the
 //! proper order. This module checks that. The applier separately asks the state machine whether the
 //! commands commute.
-//!
-//! A session's *floor* is the lowest sequence number that its client may still retry. A command is
-//! *tentative* while it can still be reordered.
 
 use super::{DedupResult, SEQUENCE_WINDOW, Session, SessionTable};
 use crate::command::{

@@ -1,11 +1,9 @@
 //! Checkpoints a state that has tables, and tracks which file holds them.
 //!
-//! A [`Table`](super::Table) is a disk-backed map in the application's state. It buffers writes in
-//! a memtable, and all tables share one redb file, the [`TableStore`]. A *checkpoint* is an
-//! incremental snapshot into that file: it writes only the changed rows and the state outside the
-//! tables. A state without tables is written as a full snapshot instead. When a full snapshot is
-//! loaded, its rows stream into a new file, which then replaces the current one. The caller decides
-//! when to checkpoint.
+//! All tables share one redb file, the [`TableStore`]. A checkpoint writes only the changed rows
+//! and the state outside the tables into that file. A state without tables is written as a full
+//! snapshot instead. When a full snapshot is loaded, its rows stream into a new file, which then
+//! replaces the current one. The caller decides when to checkpoint.
 //!
 //! # Invariants
 //!

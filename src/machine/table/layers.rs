@@ -1,6 +1,6 @@
 //! The contents of a table: two memtables on top of the on-disk rows, as in an LSM tree.
 //!
-//! A *checkpoint* clones the application's state, and flushes the clone's tables to disk in the
+//! A checkpoint clones the application's state, and flushes the clone's tables to disk in the
 //! background. Meanwhile, commands keep modifying the original, *live* tables.
 //!
 //! From newest to oldest, [`TableLayers`] consists of:

@@ -1,7 +1,7 @@
 //! A memtable: a table's in-memory writes and range tombstones.
 //!
-//! As in an LSM tree, a [`Table`](super::Table) consists of *levels*: memtables on top of the rows
-//! on disk. A range tombstone records that a range of keys has been deleted.
+//! Memtables are the upper [levels](super::merge) of a table. A range tombstone records that a
+//! range of keys has been deleted.
 //!
 //! # Invariants
 //!

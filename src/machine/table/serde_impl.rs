@@ -3,10 +3,10 @@
 //! The thread-local [`SerdeMode`] selects a table's representation:
 //!
 //! - By default, and in full snapshots, it is a map that encodes exactly like a `BTreeMap`.
-//! - In a checkpoint (an incremental snapshot), it is the ID under which its rows are stored.
+//! - In a checkpoint, it is the ID under which its rows are stored.
 //! - When members compare their states, it is its row count and the sum of its row hashes.
-//! - When a node checks that a clone has not changed, it is a *fingerprint*: a value that changes
-//!   with every write, and can be computed without reading any row.
+//! - When a node checks that a clone has not changed, it is a
+//!   [fingerprint](SerdeMode::Fingerprinting).
 
 use std::{collections::BTreeSet, fmt, marker::PhantomData, mem, sync::Arc};
 

@@ -1,9 +1,9 @@
 //! The thread-local mode that controls how tables are serialized, deserialized and cloned.
 //!
-//! A [`Table`](super::Table) is a disk-backed map somewhere inside the application's state. A full
-//! snapshot needs all of its rows, whereas a *checkpoint* (an incremental snapshot) stores the rows
-//! separately and needs only the table's ID. serde and `Clone` cannot pass such context through the
-//! application's types, so callers set a [`SerdeMode`] for the duration of the operation.
+//! A full snapshot needs all rows of a [`Table`](super::Table), whereas a checkpoint stores the
+//! rows separately and needs only the table's ID. serde and `Clone` cannot pass such context
+//! through the application's types, so callers set a [`SerdeMode`] for the duration of the
+//! operation.
 //!
 //! # Invariants
 //!

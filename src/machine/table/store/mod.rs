@@ -9,9 +9,8 @@
 //! "<ID>"   key -> CRC-32 of the key and the rest | encoding u8 | value
 //! ```
 //!
-//! In the stored state, each [`Table`](crate::Table) is replaced by its ID. A *checkpoint* is an
-//! incremental snapshot, which writes that state and the changed rows. A *scrub* reads all rows in
-//! the background to detect corruption.
+//! In the stored state, each [`Table`](crate::Table) is replaced by its ID. A *scrub* reads all
+//! rows in the background to detect corruption.
 //!
 //! # Invariants
 //!
