@@ -166,6 +166,7 @@ impl AdminClient {
                 error => format!("{addr}: {}", error.message_without_outcome()),
             })
         }));
+
         let (mut responses, mut reasons) = (Vec::new(), Vec::new());
         for (addr, response) in self.addrs.iter().zip(requests.await) {
             match response {
@@ -173,11 +174,13 @@ impl AdminClient {
                 Err(reason) => reasons.push(reason),
             }
         }
+
         let (responses, other_cluster_findings) = select_main_cluster(responses);
         // `Why::and` merges the diagnoses of two members.
         let Some(diagnosis) = responses.into_iter().reduce(Why::and) else {
             return Err(Error::Unavailable(reasons.join("; ")));
         };
+
         // `silent` lists the members that their peers cannot reach. They may still be reachable
         // from this client.
         let unreachable: Vec<String> =
@@ -187,6 +190,7 @@ impl AdminClient {
             join_all(unreachable.map(|addr| async move { self.fetch_diagnosis(&addr).await.ok() }));
         let mut others: Vec<Why> = others.await.into_iter().flatten().collect();
         others.retain(|other| other.cluster_name() == diagnosis.cluster_name());
+
         let mut diagnosis = others.into_iter().fold(diagnosis, Why::and);
         diagnosis.findings.extend(other_cluster_findings);
         Ok(diagnosis)
@@ -232,12 +236,14 @@ impl AdminClient {
                 "{request:?} is not a valid request ID: expected 32 hexadecimal digits"
             ))
         })?;
+
         let traces = join_all(self.addrs.iter().map(async |addr| {
             read_self_describing_reply::<Trace>(
                 &self.query_node(addr, &StatusRequest::TraceAll(id), TRACE_TIMEOUT).await?,
             )
         }));
         let (traces, failed): (Vec<_>, Vec<_>) = traces.await.into_iter().partition(Result::is_ok);
+
         // The node that reached the most members has the most complete trace.
         let longest = traces.into_iter().flatten().max_by_key(|trace| trace.rows.len());
         let no_address = || Error::Unavailable("no address was given".into());
@@ -417,6 +423,7 @@ impl AdminClient {
             let status: Status = versioned::read_reply(&reply)?;
             Ok::<_, Error>((addr, status))
         }));
+
         let (mut responses, mut best_error) = (Vec::new(), None);
         for status in statuses.await {
             match status {
@@ -434,6 +441,7 @@ impl AdminClient {
                 Err(error) => best_error = Some(error),
             }
         }
+
         let reported: Vec<ReportedCluster> =
             responses.iter().map(|(reported, _)| reported.clone()).collect();
         // If the addresses span several clusters, keep only the one with a leader, or fail.
@@ -442,6 +450,7 @@ impl AdminClient {
         responses.retain(|(reported, _)| {
             cluster_ids_compatible(reported.cluster_id, tracker.cluster_id())
         });
+
         // Keyed by `(term, reported by the leader itself)`, so the last entry is the most reliable.
         let mut leader_by_term = BTreeMap::new();
         for (ReportedCluster { addr, .. }, status) in responses {
@@ -454,6 +463,7 @@ impl AdminClient {
             let entry = entry.or_insert(None);
             *entry = leader_addr.or(entry.take());
         }
+
         match leader_by_term.pop_last() {
             Some((_, Some(addr))) => Ok(addr),
             Some((_, None)) => Err(Error::Unavailable("there is no leader".into())),
@@ -471,11 +481,12 @@ impl AdminClient {
         query: &StatusRequest,
         timeout: Duration,
     ) -> Result<Message, Error> {
+        // In place of a request ID, `REQUEST_HEADER` tells the node this build's protocol version.
         let body = codec::encode(query).into();
         let request =
             Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
+
         let (to, started) = (peer_at(addr), Instant::now());
-        // In place of a request ID, `REQUEST_HEADER` tells the node this build's protocol version.
         let call = |timeout| {
             self.transport.call_explained(
                 ANY_CLUSTER_ID,
@@ -485,6 +496,7 @@ impl AdminClient {
                 timeout,
             )
         };
+
         let mut reply = call(timeout).await;
         for _ in 0..QUERY_RETRIES {
             let remaining = timeout.saturating_sub(Instant::now() - started + QUERY_RETRY_DELAY);

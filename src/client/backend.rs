@@ -229,6 +229,7 @@ impl<R: Runtime> ClientCore<R> {
                 Err(_) if switched_cluster() => continue,
                 sequence => sequence?,
             };
+
             let target = RouteTarget::LeaderOf(cluster_id);
             let proposal = || Proposal::new(request_id, sequence.proposal_kind(), command);
             let response =
@@ -256,6 +257,7 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<BatchResults, Error> {
         let encode = |command| self.encode_command(command, deadline);
         let commands = encode_prefix(commands, self.config.command_bytes_max, encode).await?;
+
         loop {
             let cluster_id = self.current_cluster_id();
             let written = async {
@@ -263,6 +265,7 @@ impl<R: Runtime> ClientCore<R> {
                 for _ in &commands {
                     sequences.push(self.reserve_sequence(request_id, deadline).await?);
                 }
+
                 // Batches have no message kind of their own, so they travel as `Kind::Admin`.
                 let body = &|| {
                     let proposals =
@@ -286,6 +289,7 @@ impl<R: Runtime> ClientCore<R> {
                     self.call_with_retry(&request, deadline).await,
                 )
             };
+
             match written.await {
                 // The client switched clusters, and the commands had no effect on the old one.
                 Err(error)
@@ -357,6 +361,7 @@ impl<R: Runtime> ClientCore<R> {
             let (response, ..) = Box::pin(proposed).await?;
             return Ok(response);
         }
+
         let body = &|| proposal().into_bytes();
         let decode = &|reply: &Message| extract(rpc::read_reply(reply)?);
         let timeout_policy = TimeoutPolicy::WhileLeader;
@@ -418,6 +423,7 @@ impl<R: Runtime> ClientCore<R> {
             };
             self.call_with_retry(&request, deadline).await
         };
+
         match self.run_request("read_within", work).await {
             // The nearest node may be too stale, partitioned, or on an older sixbells build.
             Err(_) => self.query("read", Kind::Read, RouteTarget::Leader, query).await,
@@ -441,16 +447,19 @@ impl<R: Runtime> ClientCore<R> {
                 decode,
                 timeout_policy: TimeoutPolicy::WhileAlive,
             };
+
             let started = R::Instant::now();
             let (answer, age) = self.call_with_retry(&request, deadline).await?;
             Ok(Aged { answer, age: age.map(|age| age + (R::Instant::now() - started)) })
         };
+
         if self.config.mode == Mode::Strong {
             match self.run_request("read_with_age", work).await {
                 Err(error) if error.code() == ErrorCode::OlderBuild => {}
                 aged => return aged,
             }
         }
+
         // Eventual mode and older builds cannot bound the staleness.
         Ok(Aged { answer: self.read_local(query).await?, age: None })
     }

@@ -74,6 +74,7 @@ impl<R: Runtime> ClientCore<R> {
         // The node takes a snapshot before it sends the first chunk.
         let timeout = if offset == 0 { FIRST_CHUNK_TIMEOUT } else { CHUNK_TIMEOUT };
         let (deadline, mut attempts) = (R::Instant::now() + RESUME_TIMEOUT, 0);
+
         loop {
             let message = Message { kind: Kind::Admin, request: backup_id, body: body.clone() };
             let (to, cluster_id) = (any_node_at(addr), self.current_cluster_id());
@@ -84,6 +85,7 @@ impl<R: Runtime> ClientCore<R> {
                 Ok(reply) => return rpc::read_reply(&reply),
                 Err(error) => error,
             };
+
             attempts += 1;
             // Keep trying to resume a download in progress. Otherwise retry a few times without
             // delay, and only if the node was reachable.

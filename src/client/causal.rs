@@ -86,6 +86,7 @@ impl<R: Runtime> ClientCore<R> {
             decode: &decode,
             timeout_policy: TimeoutPolicy::Fixed,
         };
+
         let (result, token) = self.call_with_retry(&request, deadline).await?;
         self.causal_clock().merge_timestamp(&token);
         Ok((result, token))

@@ -159,6 +159,7 @@ impl ClusterTracker {
             .filter(|reported| reported.has_leader)
             .map(|reported| (reported.cluster_id, &*reported.addr))
             .collect();
+
         // Stay with the current cluster if it has a leader, or may be about to elect one.
         let may_elect = self.had_leader_recently(now)
             && with_id().any(|reported| reported.cluster_id == self.cluster_id);
@@ -166,6 +167,7 @@ impl ClusterTracker {
             self.is_cluster_chosen = true;
             return Ok(false);
         }
+
         let cluster_ids: BTreeSet<u64> = with_id().map(|reported| reported.cluster_id).collect();
         // Match on the number of clusters with a leader, and on the current cluster ID (0 if none).
         let chosen_id = match (with_leader.len(), self.cluster_id) {
@@ -186,6 +188,7 @@ impl ClusterTracker {
                 ));
             }
         };
+
         self.is_cluster_chosen = true;
         let Some(chosen_id) = chosen_id else { return Ok(false) };
         let previous_id = std::mem::replace(&mut self.cluster_id, chosen_id);

@@ -59,6 +59,7 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Option<(T, String)> {
         let mut untried_addrs = self.selector().all_addrs().into_iter();
         let (mut in_flight, mut pending_addrs) = (FuturesUnordered::new(), BTreeSet::new());
+
         loop {
             let hedge_at = match untried_addrs.next() {
                 Some(addr) => {
@@ -74,6 +75,7 @@ impl<R: Runtime> ClientCore<R> {
                 }
                 None => deadline,
             };
+
             match R::timeout_at(hedge_at, in_flight.next()).await {
                 Ok(Some((addr, Some(response)))) => {
                     pending_addrs.remove(&addr);

@@ -122,6 +122,7 @@ impl<R: Runtime> ClientCore<R> {
             decode: &rpc::read_reply,
             timeout_policy: TimeoutPolicy::Fixed,
         };
+
         match self.call_with_retry(&request, deadline).await {
             // Re-encoding executes nothing, so the command's outcome is not in doubt.
             Err(Error::Unknown(reason)) => Err(Error::Unavailable(reason)),

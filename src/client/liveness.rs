@@ -130,6 +130,7 @@ impl<R: Runtime> ClientCore<R> {
             loop {
                 let round_started = R::Instant::now();
                 let mut cached = slot.lock().await;
+
                 // Reuse a probe that finished while we waited for the lock, or that started
                 // recently.
                 let is_fresh = |cached: &&CachedProbe<_>| {
@@ -201,6 +202,7 @@ impl<R: Runtime> ClientCore<R> {
                 Err(failure @ AttemptFailure::Transport(_)) => failure,
                 result => return result,
             };
+
         let now = R::Instant::now();
         if now < started + timeout || self.transport.reads_from(to) <= reads_before {
             return Err(failure);

@@ -38,6 +38,7 @@ impl<R: Runtime> ClientCore<R> {
             let (outcome, token, receipt): (Outcome, Token, ReceiptId) = rpc::read_reply(reply)?;
             Ok((outcome.into_response()?, token, receipt))
         };
+
         loop {
             let sequence = self.reserve_sequence(id, deadline).await?;
             let body = || {
@@ -53,6 +54,7 @@ impl<R: Runtime> ClientCore<R> {
                 decode: &decode,
                 timeout_policy: TimeoutPolicy::Fixed,
             };
+
             match self.call_with_retry(&request, deadline).await {
                 Err(Error::SessionExpired) => self.abandon_session(&sequence, deadline)?,
                 written => {
@@ -85,6 +87,7 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
             self.require_eventual_mode("a receipt")?;
             let body = || codec::encode(&ReceiptRequest::AwaitOutcome(receipt)).into();
             let decode = |reply: &Message| rpc::read_reply::<Option<ReceiptOutcome>>(reply);
+
             loop {
                 let work = async |id, deadline| {
                     let (kind, target) = (Kind::Admin, RouteTarget::AnyNode);
@@ -115,6 +118,7 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
             self.require_eventual_mode("revoked_answers_of")?;
             let to = any_node_at(normalize_addr(addr.unwrap_or_default()));
             let body = || codec::encode(&ReceiptRequest::ListRevocations { after }).into();
+
             loop {
                 let work = async |id, deadline| {
                     // `attempt` sends to `to` whatever the target is. `Nearest` only keeps this
@@ -133,6 +137,7 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
                         .attempt(&to, ANY_CLUSTER_ID, &request, R::Instant::now(), deadline)
                         .await?)
                 };
+
                 let notices = self.run_without_limit("revoked_answers", work).await?;
                 if !notices.is_empty() {
                     return Ok(notices);

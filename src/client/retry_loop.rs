@@ -143,6 +143,7 @@ impl<R: Runtime> ClientCore<R> {
             if now >= deadline {
                 break;
             }
+
             let (to, cluster_id) = {
                 let mut selector = self.selector();
                 let to = any_node_at(selector.pick(&mut route, self.uptime(now)));
@@ -155,6 +156,7 @@ impl<R: Runtime> ClientCore<R> {
                 Ok(response) => return Ok((response, to.addr)),
                 Err(failure) => failure,
             };
+
             // Failures are rare, so box this path to keep every request's future small.
             let retry_state =
                 retry_state.get_or_insert_with(|| Box::new(self.new_retry_state(request)));
@@ -341,10 +343,12 @@ impl<R: Runtime> ClientCore<R> {
         };
         // The simulator sometimes shortens the timeout, to exercise retries.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::ClientGivesUp, timeout);
+
         let message = request.message(forward);
         // `call_explained` sends the RPC, and adds an error code to any failure.
         let mut call =
             self.transport.call_explained(cluster_id, to, Lane::Client, message, timeout);
+
         let reply = match request.timeout_policy {
             TimeoutPolicy::Fixed => call.await.map_err(AttemptFailure::Transport),
             TimeoutPolicy::WhileReceiving => Box::pin(self.wait_while_receiving(to, call))
@@ -375,6 +379,7 @@ impl<R: Runtime> ClientCore<R> {
                 }
             }
         };
+
         let reply = reply.map_err(|failure| match failure {
             AttemptFailure::Transport(error) if R::Instant::now() >= now + timeout => {
                 AttemptFailure::Transport(self.timeout_error(to, &error, timeout))
@@ -395,6 +400,7 @@ impl<R: Runtime> ClientCore<R> {
             if request.kind == Kind::Read || request.kind.may_carry_command() {
                 selector.elections.on_success(now);
             }
+
             // Only the leader accepts a proposal, and eventual mode stays with the last node that
             // responded, so prefer that node from now on. Any node can serve a read or a long poll,
             // so those responses do not replace an address that is already preferred.
@@ -408,10 +414,12 @@ impl<R: Runtime> ClientCore<R> {
                 }
                 _ => {}
             }
+
             // A status request carries `REQUEST_HEADER` in place of an ID. Its response already
             // lists the members, so it needs no refresh.
             request.id != protocol_version::REQUEST_HEADER && selector.try_start_refresh(now)
         };
+
         if should_refresh && self.config.mode == Mode::Strong {
             self.spawn_refresh(&to.addr);
         }
@@ -430,6 +438,7 @@ impl<R: Runtime> ClientCore<R> {
         if self.selector().has_responded_since(&to.addr, recent_cutoff) {
             return call.await;
         }
+
         // Wait briefly first, because a quick response makes the probe unnecessary.
         if let Ok(reply) = R::timeout(attempt_timeout / 10, &mut call).await {
             return reply;

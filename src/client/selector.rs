@@ -226,6 +226,7 @@ impl EndpointSelector {
             _ => None,
         };
         route.is_retrying_balancer = balancer.is_some();
+
         let chosen = balancer.or_else(|| self.next_untried(route, now).map(str::to_owned));
         let addr = chosen.unwrap_or_else(|| {
             // No address is left in this round, so start the next one.
@@ -236,6 +237,7 @@ impl EndpointSelector {
             let addr = self.next_untried(route, now).or_else(oldest_failure);
             addr.expect("invariant: there is an address").to_owned()
         });
+
         self.unreachable.on_attempt(&addr, now);
         self.unresponsive.on_attempt(&addr, now);
         route.attempt_started = now;
@@ -395,6 +397,7 @@ impl EndpointSelector {
             // The client has switched clusters, but this request is bound to the old one.
             return RetryAction::Stop;
         }
+
         let error = match failure {
             AttemptFailure::Transport(error) => {
                 let action = self.on_no_response(route, addr, error, now);
@@ -413,6 +416,7 @@ impl EndpointSelector {
             }
             AttemptFailure::Response(error) => error,
         };
+
         self.on_response(addr, now);
         match error {
             // An older build cannot forward commands. It takes the request for an admin operation,
@@ -470,6 +474,7 @@ impl EndpointSelector {
     ) -> RetryAction {
         let was_leader = self.preferred_addr.as_deref() == Some(addr);
         self.clear_preferred(addr);
+
         if !error.was_sent() {
             self.unreachable.on_failure(addr, now);
             if was_leader {
@@ -480,6 +485,7 @@ impl EndpointSelector {
                 // be down. Stop treating it as a load balancer, or each retry would time out too.
                 route.suspected_balancer.take_if(|balancer| balancer == addr);
             }
+
             route.saw_other_cluster |= error.fact == ErrorCode::OtherCluster;
             let needs_leader =
                 matches!(route.target, RouteTarget::Leader | RouteTarget::LeaderOf(_));
@@ -487,6 +493,7 @@ impl EndpointSelector {
                 // The leader is at its connection limit, and the others would only redirect to it.
                 return RetryAction::Stop;
             }
+
             if error.fact.is_permanent() {
                 route.permanent_failures.insert(addr.to_owned());
                 // Give up only in the second round, because a load balancer may pick a correctly
@@ -497,6 +504,7 @@ impl EndpointSelector {
                     return RetryAction::Stop;
                 }
             }
+
             return match route.advertised_leader.take() {
                 Some((leader_id, advertised_addr)) if advertised_addr == addr => {
                     RetryAction::ResolveLeader(leader_id, advertised_addr)
@@ -504,6 +512,7 @@ impl EndpointSelector {
                 _ => self.free_failover_or_backoff(route, now),
             };
         }
+
         // The request was sent, so the address is reachable even though no response arrived.
         self.unreachable.on_success(addr);
         if self.last_response_at.contains_key(addr)
@@ -511,6 +520,7 @@ impl EndpointSelector {
         {
             route.suspected_balancer = Some(addr.to_owned());
         }
+
         if self
             .last_response_at
             .get(addr)
@@ -520,6 +530,7 @@ impl EndpointSelector {
             // load to the other nodes would not help.
             return RetryAction::Backoff;
         }
+
         self.unresponsive.on_failure(addr, now);
         match route.advertised_leader.take() {
             // A firewall may be silently dropping traffic to the advertised address.
@@ -594,11 +605,13 @@ impl EndpointSelector {
         if is_mapping_stale {
             self.addr_by_node.remove(&leader_id);
         }
+
         let is_configured = self.configured_addrs.iter().any(|known| known == advertised_addr);
         let addr = match self.addr_by_node.get(&leader_id) {
             Some(known) if !is_configured => known,
             _ => advertised_addr,
         };
+
         let has_failed = route.tried.contains(advertised_addr)
             || !self.unreachable.allows_request(advertised_addr, now);
         // After a stale mapping, the leader may be at another configured address.
@@ -609,6 +622,7 @@ impl EndpointSelector {
             && !may_be_reachable
             && has_failed
             && self.has_only_failed(advertised_addr);
+
         // Injected bug: never fall back to forwarding.
         if is_hidden
             && now >= self.forward_until.max(self.forwarding_disabled_until)
@@ -622,12 +636,14 @@ impl EndpointSelector {
             route.tried.retain(|tried| !self.configured_addrs.contains(tried));
             return true;
         }
+
         if route.redirects == REDIRECTS_MAX
             || addr == from
             || !self.unreachable.allows_request(addr, now)
         {
             return false;
         }
+
         let addr = addr.to_owned();
         if !is_configured && !self.addr_by_node.contains_key(&leader_id) {
             self.tracker.on_redirect(leader_id);

@@ -83,6 +83,7 @@ impl<R: Runtime> ClientCore<R> {
         let (body, decode) = (&|| poll.clone(), &rpc::read_reply::<Option<Vec<AppliedCommand>>>);
         let request =
             ClientRequest { kind, id, target, body, decode, timeout_policy: TimeoutPolicy::Fixed };
+
         let cluster_id = self.current_cluster_id();
         let addrs = self.selector().all_addrs();
         let mut unreachable = Vec::new();
@@ -95,6 +96,7 @@ impl<R: Runtime> ClientCore<R> {
                 Err(_) => unreachable.push(addr),
             }
         }
+
         // Members behind a load balancer are unreachable from here, so have our node query them.
         if !unreachable.is_empty()
             && unreachable.iter().all(|addr| self.selector().may_be_hidden(addr))
@@ -111,6 +113,7 @@ impl<R: Runtime> ClientCore<R> {
                 result => return result,
             }
         }
+
         Err(missing_changes_error(&gap_message, &unreachable, addrs.len()))
     }
 
@@ -135,6 +138,7 @@ impl<R: Runtime> ClientCore<R> {
             )
         };
         let _permit = self.watch_limit.try_acquire(1).ok_or_else(limit_error)?;
+
         loop {
             let work = async |id, _| {
                 let deadline = R::Instant::now() + LONG_POLL_DEADLINE_FACTOR * self.config.deadline;
@@ -154,6 +158,7 @@ impl<R: Runtime> ClientCore<R> {
                 };
                 self.call_with_retry(&request, deadline).await?
             };
+
             let result = self.run_without_limit(op, work).await.map_err(explain_older_build)?;
             check_same_cluster(cluster_id, self.current_cluster_id())?;
             if let Some(result) = result {

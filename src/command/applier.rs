@@ -529,6 +529,7 @@ impl Applier {
         if order.iter().enumerate().any(|(index, (_, late))| *late && !is_independent(index)) {
             return false;
         }
+
         // The application decides whether the commands themselves commute.
         let first_late_index = order.iter().position(|(_, late)| *late).unwrap_or(order.len());
         let order = &order[first_late_index..];
@@ -673,6 +674,7 @@ impl Applier {
             // of the commands that used each key. Discard those hashes.
             self.sessions = std::mem::take(&mut self.sessions).with_fingerprints(&[]);
         }
+
         self.version = Some(version);
         // Some members of the new cluster may not support time-based key retention.
         self.key_expiry = ExpiryIndex::default();
@@ -759,11 +761,13 @@ impl Applier {
         if self.fencing_token != 0 {
             codec::write(&(TOKEN_TAG, self.fencing_token), out)?;
         }
+
         match (self.cluster_time, &self.version) {
             (Some(time), version) => codec::write(&(TIME_TAG, time, version), out)?,
             (None, Some(version)) => codec::write(&(VERSION_TAG, version), out)?,
             (None, None) => {}
         }
+
         if !bug_injected(Bug::SnapshotWithoutSessions) {
             codec::write(&*self.canonical_sessions(), out)
         } else {
@@ -811,6 +815,7 @@ impl Applier {
         if error.kind() != io::ErrorKind::InvalidData || IncompatibleState::is_cause_of(&error) {
             return error;
         }
+
         let mut path = String::new();
         // Keep the original error even if this second pass fails.
         let _ = reread(&mut |input| {
@@ -820,6 +825,7 @@ impl Applier {
             path = self.machine.decode_error_path(version.encoding, input);
             Ok(())
         });
+
         match path.as_str() {
             "" => error,
             path => io::Error::new(
@@ -841,6 +847,7 @@ impl Applier {
             let time = self.cluster_time.unwrap_or_default().as_millis().rotate_left(32);
             return Ok(self.machine.digest()? ^ sessions.map_err(io::Error::other)? ^ time);
         }
+
         // This must match the hash computed by builds that predate cluster versions.
         let mut out = ChecksumWriter::buffered(io::sink());
         self.save(&mut out)?;
@@ -922,6 +929,7 @@ fn load_header(input: &mut dyn io::Read) -> io::Result<StateHeader> {
     let (mut key_expiry, mut fencing_token, mut tag) =
         (ExpiryIndex::default(), 0, codec::read(input)?);
     let (mut learners, mut hlc_offset_ms) = (BTreeSet::new(), 0);
+
     if tag == LEARNERS_TAG {
         (learners, tag) = (codec::read(input)?, codec::read(input)?);
     }
@@ -934,6 +942,7 @@ fn load_header(input: &mut dyn io::Read) -> io::Result<StateHeader> {
     if tag == TOKEN_TAG {
         (fencing_token, tag) = (codec::read(input)?, codec::read(input)?);
     }
+
     let (time, version) = match tag {
         TIME_TAG => (Some(codec::read(input)?), codec::read(input)?),
         VERSION_TAG => (None, Some(codec::read(input)?)),

@@ -102,6 +102,7 @@ impl ProposalBatch {
             // There is no batch header, so the bytes must be one bare proposal.
             return Proposal::validate(&batch.0).map(|()| batch);
         };
+
         let malformed = |reason: &str| CodecError::Malformed {
             expected: "batch of proposals",
             reason: reason.to_owned(),
@@ -109,6 +110,7 @@ impl ProposalBatch {
         if batch.0.len() < header_len {
             return Err(malformed("the data is shorter than its header"));
         }
+
         let (mut offset, mut count) = (header_len, 0);
         while offset < batch.0.len() {
             let range = batch
@@ -118,6 +120,7 @@ impl ProposalBatch {
             count += 1;
             Proposal::validate(&batch.0[range])?;
         }
+
         // Without a time, a single proposal is stored bare, so a batch needs at least two.
         let min_count = if batch.time().is_some() { 0 } else { 2 };
         match (min_count..=PROPOSALS_MAX).contains(&count) {

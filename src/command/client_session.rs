@@ -107,6 +107,7 @@ impl ClientSession {
         if let Some(guard) = self.try_reserve() {
             return Ok(guard);
         }
+
         let (current, generation) = (self.current.clone(), self.generation.clone());
         let initial_generation = generation.load(Ordering::Relaxed);
         let opened = async move {
@@ -119,6 +120,7 @@ impl ClientSession {
                     )));
                 }
             };
+
             let session = Arc::new(ActiveSession { id, sequencer: Mutex::default() });
             let guard = session.try_reserve().expect("invariant: a new session is not full");
             {
@@ -134,6 +136,7 @@ impl ClientSession {
             drop(open_permit);
             Ok(guard)
         };
+
         // Open the session in its own task. Otherwise, a cancelled caller would leave behind a
         // session that the cluster has opened but no client uses.
         let opened: BoxFuture<'static, _> = Box::pin(opened.in_current_span());

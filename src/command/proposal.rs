@@ -138,9 +138,11 @@ impl Proposal {
             ProposalKind::SetHlcOffset { offset_ms: ms } => (KIND_HLC_OFFSET, ms, 0, 0, &[]),
             ProposalKind::MarkLearner { node_id: node } => (KIND_LEARNER, node, 0, 0, &[]),
         };
+
         // Overlong names are already rejected when the client connects.
         let client_field = client.and_then(|name| Some((u8::try_from(name.len()).ok()?, name)));
         let prefix_len = HEADER_BYTES + key.len() + client.map_or(0, |name| 1 + name.len());
+
         let mut bytes = Vec::with_capacity(prefix_len + command.len());
         bytes.extend_from_slice(&[
             FORMAT_VERSION,
@@ -171,6 +173,7 @@ impl Proposal {
             expected: "proposal",
             reason: reason.to_owned(),
         };
+
         match bytes.first() {
             Some(&FORMAT_VERSION) => {}
             Some(&found) => return Err(CodecError::Format { found }),
@@ -179,6 +182,7 @@ impl Proposal {
         if bytes.len() < HEADER_BYTES {
             return Err(malformed("the data is shorter than its header"));
         }
+
         match kind_byte(bytes) {
             kind if kind != KIND_KEYED && Self::has_reject_reuse_flag(bytes) => {
                 return Err(malformed("the check flag is set without an idempotency key"));
@@ -195,6 +199,7 @@ impl Proposal {
             KIND_SET_VERSION if decode_version(bytes).is_some() => {}
             kind => return Err(malformed(&format!("unknown kind {kind}"))),
         }
+
         match client_name(bytes) {
             Some(name) if name.and_then(|name| str::from_utf8(name).ok()).is_none() => {
                 Err(malformed("invalid client name"))

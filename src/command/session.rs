@@ -223,6 +223,7 @@ impl SessionTable {
                     key,
                     KeyEntry { position, response, fingerprint: command_fingerprint(command) },
                 );
+
                 let KeyEviction { retain_from, bytes_max } =
                     eviction.unwrap_or(KeyEviction { retain_from: u64::MAX, bytes_max: u64::MAX });
                 while self.keys.len() as u64 > keys_max.max(1) || self.keys_bytes > bytes_max {
@@ -232,6 +233,7 @@ impl SessionTable {
                     else {
                         break;
                     };
+
                     self.keys_by_age.remove(&inserted_at);
                     let evicted = self.keys.remove(&key);
                     let bytes = evicted.map_or(0, |entry| key_entry_bytes(&key, &entry.response));

@@ -68,9 +68,11 @@ impl StateHash {
             machine.field_hashes(ListOrder::IgnoredInSets, no_size_limit)
         })?;
         state.verify_hashed_copy(&hashes)?;
+
         // Table rows are not visited, so only the schema can tell whether they contain sets.
         let has_sets =
             hashes.has_hash_set || hashes.has_table && machine.app_schema().state.has_set();
+
         let mut fields = hashes.paths();
         // Keep the shortest paths. Sorting also makes all members keep the same fields, whatever
         // the iteration order of their maps.
@@ -154,11 +156,13 @@ impl StateHashes {
         if !index.is_multiple_of(self.interval_entries.saturating_mul(1 << inner.backoff_shift)) {
             return false;
         }
+
         if inner.is_busy {
             (inner.backoff_shift, inner.streak) =
                 ((inner.backoff_shift + 1).min(BACKOFF_SHIFT_MAX), 0);
             return false;
         }
+
         (inner.is_busy, inner.streak) = (true, inner.streak + 1);
         if inner.streak > RECOVERY_STREAK {
             (inner.backoff_shift, inner.streak) = (inner.backoff_shift.saturating_sub(1), 0);

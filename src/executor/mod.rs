@@ -63,6 +63,7 @@ impl NodeRuntime {
         start: impl FnOnce() -> W + Send + 'static,
     ) -> Result<(T, Self), StartError> {
         let runtime = Self::new(workers)?;
+
         // Startup runs on its own thread, which inherits the caller's tracing subscriber and span.
         let dispatch = tracing::dispatcher::get_default(Clone::clone);
         let span = tracing::Span::current();
@@ -82,6 +83,7 @@ impl NodeRuntime {
                 drop(result_tx.send(started.map(|started| (started, runtime))));
             }
         };
+
         let thread = thread::Builder::new().name("sixbells-start".into()).spawn(work);
         thread.map_err(|e| StartError::io("start threads", e))?;
         let panicked =

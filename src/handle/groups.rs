@@ -65,6 +65,7 @@ impl<S: Grouped> Groups<S> {
         let count = u32::try_from(shards.len()).ok().filter(|count| *count > 0);
         let count = count
             .ok_or_else(|| StartError::Config("groups: at least one handle is required".into()))?;
+
         // Each cluster name must be the same service name followed by the shard's suffix.
         let mut service_name = None;
         for (index, handle) in (0..).zip(shards.iter()) {
@@ -170,9 +171,11 @@ impl<S: Grouped> Groups<S> {
             self.command_shard_index(&command).inspect(|index| batches[*index].push(command))
         };
         let indexes: Vec<_> = commands.into_iter().map(route).collect();
+
         let results =
             join_all(self.shards.iter().zip(batches).map(|(shard, batch)| shard.write_many(batch)))
                 .await;
+
         // Restore the input order by taking the next result from each command's shard.
         let mut results: Vec<_> = results.into_iter().map(Vec::into_iter).collect();
         indexes

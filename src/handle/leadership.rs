@@ -216,6 +216,7 @@ impl<S: StateMachine> Lead<S> {
         let run = move || {
             drop(result_tx.send(guard.check().map_err(E::from).and_then(|()| work(&guard))));
         };
+
         let task_failed = |reason: &dyn fmt::Display| {
             Error::Unknown(format!("the blocking task failed: {reason}"))
         };

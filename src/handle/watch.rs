@@ -71,8 +71,10 @@ impl<S: StateMachine> Watch<S> {
                 }
                 event => event.map_err(|error| self.backend.annotate_read_error(error))?,
             };
+
             let next: S::Answer = decode_query_result(&event.query_result)?;
             (self.cursor, self.cluster_id) = (Some(event.cursor), self.backend.cluster_id());
+
             // Compare decoded values, because equal ones may encode differently (`HashSet`).
             if self.last_result.as_ref() != Some(&next) {
                 self.last_result = Some(next.clone());
@@ -178,6 +180,7 @@ impl<S: StateMachine> Changes<S> {
                 }
             }
         };
+
         // `decode_query_result` decodes any payload, so it serves for the command too.
         match (decode_query_result(&command), decode_response(&response)) {
             (Ok(command), Ok(response)) => {

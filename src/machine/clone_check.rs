@@ -234,6 +234,7 @@ impl CloneCheck {
         if small_hashes.is_some() && !self.is_shared() {
             self.verify_canary();
         }
+
         // A state with tables may be slow to deserialize, for example if it rebuilds an index.
         let is_cheap_to_copy = small_hashes.as_ref().is_some_and(|hashes| !hashes.has_table);
         if (is_cheap_to_copy || self.is_shared())
@@ -242,12 +243,14 @@ impl CloneCheck {
             *clone = copy;
             return None;
         }
+
         // Hashing a large state would delay commands, so prefer the canary as its guard.
         if small_hashes.is_none()
             && let Some(canary) = self.canary()
         {
             return Some(CloneGuard::Canary(canary));
         }
+
         // If hashing fails, saving the state fails too, and reports the reason.
         let hashes =
             small_hashes.or_else(|| fingerprint(&**clone, ListOrder::IgnoredInSets, ANY_SIZE))?;

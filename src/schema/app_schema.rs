@@ -168,6 +168,7 @@ impl WriterSchema {
         if state == reader.state {
             return Ok(StateCompatibility { row_schemas, ..StateCompatibility::default() });
         }
+
         let may_lose = |path: &str| {
             [&reader.may_lose, &may_lose, removed_fields].iter().any(|set| set.contains(path))
         };
@@ -175,6 +176,7 @@ impl WriterSchema {
         let earlier_differences =
             row_schemas.iter().flat_map(|earlier| reader.state.differences(earlier));
         differences.extend(earlier_differences.filter(|diff| diff.is_in_row));
+
         // A changed key encoding matters only if the rows stay on disk under their old keys.
         let key_rejection =
             differences.iter().find_map(Difference::refusal_of_keys).filter(|_| keeps_rows);
@@ -183,6 +185,7 @@ impl WriterSchema {
         {
             return Err(rejection);
         }
+
         let row_error = differences.iter().filter(|diff| keeps_rows && diff.is_in_row).find_map(
             |diff| match &diff.harm {
                 Incompatibility::Unreadable(reason) => Some(format!(
@@ -195,9 +198,11 @@ impl WriterSchema {
                 _ => None,
             },
         );
+
         if keeps_rows && !row_schemas.contains(&state) {
             row_schemas.push(state);
         }
+
         // `Gone` is a saved field that the reader lacks, and `place` is that field's path.
         let ignored = differences
             .into_iter()

@@ -94,6 +94,7 @@ impl SchemaComparison<'_> {
         let (reader_schema, writer_schema) = (self.reader, self.writer);
         let (reader, writer) =
             (reader_schema.resolve(reader.0, reader.1), writer_schema.resolve(writer.0, writer.1));
+
         let is_struct_or_enum =
             |side: NamedType<'_>| matches!(side.0, Type::Fields(_) | Type::Variants(_));
         if is_struct_or_enum(reader)
@@ -102,6 +103,7 @@ impl SchemaComparison<'_> {
         {
             return;
         }
+
         // A coarse schema records `Page<A>` and `Page<B>` as one type. If the other schema has a
         // second instance, `Page#2`, it is unknown which one to compare.
         let is_conflated = |coarse: &Schema, fine: &Schema, name: &str| {
@@ -269,6 +271,7 @@ impl SchemaComparison<'_> {
     ) {
         let has_catch_all =
             self.reader.name_indexes.get(reader_name).is_some_and(|names| names.accepts_unknown);
+
         for (name, writer) in writer_variants {
             let (reader_variant, writer_variant) =
                 (format!("{reader_name}::{name}"), format!("{writer_name}::{name}"));
@@ -302,6 +305,7 @@ impl SchemaComparison<'_> {
     ) {
         let (mut matched, mut removed) = (BTreeSet::new(), Vec::new());
         let (reader_schema, writer_schema) = (self.reader, self.writer);
+
         for (name, writer) in writer_fields.iter().filter(|(_, field)| field.alias.is_none()) {
             // The tracer cannot always tell which of a field's names is the serialized one.
             let may_be_written =
@@ -314,6 +318,7 @@ impl SchemaComparison<'_> {
                 removed.push(name);
                 continue;
             };
+
             let canonical = reader.alias.as_ref().unwrap_or(name);
             matched.extend(reader_schema.aliases(reader_name, name).chain([canonical.as_str()]));
             self.compare_unnamed(
@@ -322,10 +327,12 @@ impl SchemaComparison<'_> {
                 &writer.value_type,
             );
         }
+
         let added = reader_fields
             .iter()
             .filter(|(name, field)| field.alias.is_none() && !matched.contains(name.as_str()));
         let added: Vec<(&String, &Field)> = added.collect();
+
         let denies_unknown_fields =
             self.reader.name_indexes.get(reader_name).is_some_and(|names| !names.accepts_unknown);
         for name in removed {
@@ -342,6 +349,7 @@ impl SchemaComparison<'_> {
                 );
             }
         }
+
         for (name, _) in added.iter().filter(|(_, field)| !field.optional) {
             self.record_unreadable(
                 &field_path(reader_name, name),
@@ -388,6 +396,7 @@ impl SchemaComparison<'_> {
                 else {
                     return false;
                 };
+
                 // An enum may gain variants at the end. A struct or tuple must keep its length.
                 let is_len_compatible = match (reader_type, writer_type) {
                     (Type::Variants(_), Type::Variants(_)) => {
@@ -396,6 +405,7 @@ impl SchemaComparison<'_> {
                     (Type::Variants(_), _) | (_, Type::Variants(_)) => false,
                     _ => reader_parts.len() == writer_parts.len(),
                 };
+
                 is_len_compatible
                     && reader_parts.iter().zip(&writer_parts).all(
                         |((reader_name, reader_type), (writer_name, writer_type))| {
@@ -478,6 +488,7 @@ fn compare_primitives(reader: &str, writer: &str) -> Option<Incompatibility> {
             reader == writer || [("text", "letter"), ("bytes", "text")].contains(&(reader, writer));
         return (!fits).then_some(Incompatibility::Unreadable(reason));
     };
+
     let fits = match (reader_kind, writer_kind) {
         ('f', 'f') => {
             return (reader_bits < writer_bits).then_some(Incompatibility::Changed(reason));

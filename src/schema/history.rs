@@ -206,6 +206,7 @@ impl SchemaHistory {
         else {
             return;
         };
+
         self.record_app_version(
             peer_schema.app_version,
             peer_schema.command_fingerprint(),
@@ -214,6 +215,7 @@ impl SchemaHistory {
         self.member_fingerprints.insert(peer_id, peer_schema.command_fingerprint());
         self.retired.removed_fields.extend(retired.removed_fields);
         self.retired.superseded_ids.extend(retired.superseded_ids);
+
         for (node_id, fingerprint) in
             member_fingerprints.into_iter().filter(|(node_id, _)| *node_id != local_id)
         {

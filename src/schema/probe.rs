@@ -335,6 +335,7 @@ impl<'a> TracingDeserializer<'a> {
                 (is_hand_written || is_converted) && kind != SerdeKind::Primitive("bytes");
             return self.state.finish(TypeProbeResult::Kind(kind, visitor, output_type));
         }
+
         // User code may see the sample if the visitor's output is converted to another type, or if
         // a custom type parses a primitive.
         let is_standard = !output_type.contains("::")
@@ -509,6 +510,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
             _ => (fields.iter().filter(is_included).copied().collect(), None),
         };
         remaining.reverse();
+
         let stack_len = self.state.sample_stack.len();
         let result = visitor.visit_map(FieldSupplier {
             state: self.state,
@@ -517,6 +519,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
             path,
             probe: probe.as_ref(),
         });
+
         // A field that is still on the stack is one whose sample failed.
         if self.state.sample_stack.len() > stack_len && probe.is_none() {
             self.state.exclude_failed_part();
@@ -544,6 +547,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
                 });
                 let (part, stack_len) =
                     (part.ok_or(TracerError::Other)?, self.state.sample_stack.len());
+
                 self.state.sample_stack.push(part);
                 let deserializer = TracingDeserializer {
                     state: self.state,
@@ -559,6 +563,7 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
                 return result;
             }
         };
+
         visitor.visit_enum(VariantSupplier {
             deserializer: TracingDeserializer {
                 variant,

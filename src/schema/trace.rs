@@ -138,6 +138,7 @@ impl<'a> SchemaTracer<'a> {
         for _ in 0..PROBE_ATTEMPTS_MAX {
             (self.state.result, self.state.should_retry, self.state.depth) = (None, false, 0);
             self.state.sample_stack.clear();
+
             if catch_unwind(AssertUnwindSafe(|| {
                 (self.deserialize_root)(&mut self.state, &self.path);
             }))
@@ -299,6 +300,7 @@ impl<'a> SchemaTracer<'a> {
             by_index.entry(index).or_default().push(name);
             indexes.insert((*name).to_owned(), index);
         }
+
         let accepts_unknown = !matches!(
             self.run_probe(TypeProbe::Name(UNKNOWN_NAME)),
             Some(TypeProbeResult::Rejected(_))
@@ -324,6 +326,7 @@ impl<'a> SchemaTracer<'a> {
         for names in by_index.into_values() {
             let field_type = self.trace_child(PathStep::Field(names[0]), "");
             let required_name = names.iter().copied().find(|name| required.contains(name));
+
             // `names` holds one field's name and aliases. serde's errors use the canonical name, so
             // take it from the missing-field error, or supply two of the names to provoke a
             // duplicate-field error.
@@ -338,6 +341,7 @@ impl<'a> SchemaTracer<'a> {
                 }
                 _ => required_name,
             };
+
             for name in names {
                 let alias = canonical.filter(|canonical| *canonical != name).map(str::to_owned);
                 fields.insert(

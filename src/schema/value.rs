@@ -123,6 +123,7 @@ impl<'a> ValueChecker<'a> {
         let location = ValueLocation { depth: location.depth + 1, ..location };
         // References and options recurse without consuming input, so allow four calls per level.
         let (token, mut rest) = next_token(bytes).filter(|_| location.depth < 4 * DEPTH_MAX)?;
+
         match (ty, token) {
             (Type::Named(name), _) => {
                 let named = self.schema.types.get(name).unwrap_or(&Type::Any);
@@ -220,6 +221,7 @@ impl<'a> ValueChecker<'a> {
             | (Type::Fields(_), Token::List(_)) => {}
             _ => self.record_error(location, "incompatible types"),
         }
+
         // `rest` starts after the first token, so a collection's elements must still be skipped.
         if matches!(token, Token::List(1..) | Token::Map(1..)) {
             payload::skip_first_value(bytes)
@@ -254,6 +256,7 @@ impl<'a> ValueChecker<'a> {
                 None => self.record_ignored(name, value, location)?,
             };
         }
+
         if required_count
             < fields.values().filter(|field| !field.optional && field.alias.is_none()).count()
         {
@@ -286,6 +289,7 @@ impl<'a> ValueChecker<'a> {
         if name.iter().all(|byte| *byte == MASK_BYTE) {
             return payload::skip_first_value(value);
         }
+
         let name_range = name_end - name.len()..name_end;
         let ignored = &mut self.result.ignored_fields;
         let is_full = ignored.len() >= IGNORED_FIELDS_MAX;

@@ -224,9 +224,11 @@ impl<R: Runtime> BackupStreams<R> {
             }
             None => return Err(interrupted()),
         };
+
         stream.longest_gap = stream.longest_gap.max(stream.idle_time());
         let chunk = stream.chunk_at(offset).await?;
         stream.served_at = R::Instant::now();
+
         // Keep the download even after the last chunk, whose response may be lost.
         streams.insert(download_id, stream);
         Ok(chunk)
@@ -252,16 +254,19 @@ pub(crate) async fn save<R: Runtime>(
             CodedError::from_io(&e).with_prefix("the backup was not written: "),
         )
     };
+
     // Create the file first, so that a bad path fails before a snapshot is taken.
     let (destination, mut written_bytes) = (path.to_owned(), 0);
     let writer =
         R::blocking(move || BackupWriter::create(&destination)).await.and_then(|created| created);
     let mut writer = writer.map_err(write_error)?;
+
     let mut next = fetch(0).await?;
     loop {
         let BackupChunk { meta, bytes } = next;
         written_bytes += bytes.len() as u64;
         progress(written_bytes, meta.bytes);
+
         let is_complete = written_bytes >= meta.bytes;
         let info = meta.clone();
         let step = R::blocking(move || {
@@ -272,6 +277,7 @@ pub(crate) async fn save<R: Runtime>(
             None => return Ok(meta),
             Some(unfinished) => writer = unfinished,
         }
+
         next = fetch(written_bytes).await?;
         if next.meta != meta || next.bytes.is_empty() {
             return Err(interrupted());

@@ -59,6 +59,7 @@ impl Divergence<'_> {
         let hashes = fetch_peer_hashes(transport, &peers, index).await;
         let hashes: BTreeMap<_, _> =
             hashes.into_iter().filter_map(|(node, hash)| Some((node, hash?))).collect();
+
         // Compare with the winner, or else with any peer that responded. If every member has a
         // different state, the winner may have stopped as well.
         let (node, field) = match hashes.get_key_value(&winner).or(hashes.first_key_value()) {
@@ -71,6 +72,7 @@ impl Divergence<'_> {
              that `apply` iterates over",
             in_field(&field)
         );
+
         let marker = DivergenceMarker { index, expected_hash, peers, reason: reason.clone() };
         let disk = disk.clone();
         let write = R::blocking(move || disk.upgrade().map_or(Ok(()), |disk| marker.write(&*disk)));

@@ -74,11 +74,13 @@ impl SendWindow {
         if bytes <= WINDOW_BYTES_MIN || bug_injected(Bug::FixedAppendSize) {
             return;
         }
+
         // How many bytes the link carries in `time`, at this batch's rate.
         let bytes_within = |time: Duration| {
             let scaled = u128::from(bytes) * time.as_micros() / elapsed.as_micros().max(1);
             u64::try_from(scaled).unwrap_or(u64::MAX)
         };
+
         if has_response {
             self.has_timed_out = false;
             if bytes > self.bytes {

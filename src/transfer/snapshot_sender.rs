@@ -177,6 +177,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
         let (total, chunk_bytes_max, source) =
             (file.bytes, self.config.snapshot_chunk_bytes, file.clone());
         let verify_first = self.verify_first;
+
         // Open the file first, because a newer snapshot may replace it during verification.
         let opened = low_priority::<R, _>(move || {
             source.reader().and_then(|reader| {
@@ -240,6 +241,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
         let retry_window =
             (first_attempt - self.started).max(RETRY_WINDOW_MIN).min(snapshot_timeout);
         let mut last_contact = first_attempt;
+
         loop {
             let (sent_at, timeout) =
                 (R::Instant::now(), if is_last { snapshot_timeout } else { self.chunk_timeout });
@@ -255,6 +257,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
                     }
                 }
             };
+
             let now = R::Instant::now();
             match reply {
                 Ok(reply) => {

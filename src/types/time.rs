@@ -47,6 +47,7 @@ impl fmt::Display for Time {
         let seconds = self.0 / 1_000;
         let ms = self.0 % 1_000;
         let (hour, minute, second) = (seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60);
+
         // This is Howard Hinnant's `civil_from_days` algorithm. It counts days from 1 March of year
         // 0, which is 719,468 days before the epoch, so that a leap day is the last day of its
         // year. A 400-year era has 146,097 days.
@@ -61,6 +62,7 @@ impl fmt::Display for Time {
         let day = days - (153 * month + 2) / 5 + 1;
         let year = 400 * era + year + u64::from(month >= 10);
         let month = (month + 2) % 12 + 1;
+
         write!(f, "{year}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
     }
 }

@@ -42,6 +42,7 @@ pub(super) fn tls_mismatch(view: &ClusterView<'_>) -> Vec<Finding> {
             failures.entry(reason.fact).or_default().push(([from, to], evidence));
         }
     }
+
     let findings = failures.into_iter().map(|(code, calls)| {
         let (endpoints, evidence): (Vec<_>, Vec<_>) = calls.into_iter().unzip();
         let summary = format!(
@@ -99,6 +100,7 @@ pub(super) fn outbound_blocked(view: &ClusterView<'_>) -> Vec<Finding> {
         let evidence = unreachable.iter().zip(&reasons);
         let next = advice::for_rpc_errors(reasons.iter().map(|reason| reason.fact));
         let next = next.unwrap_or("Check that node's routing and firewall.");
+
         unreachable.contains(&leader).then(|| {
             finding(
                 Cause::BrokenLink,
@@ -127,6 +129,7 @@ pub(super) fn address_changed(view: &ClusterView<'_>) -> Vec<Finding> {
     if evidence.is_empty() {
         return Vec::new();
     }
+
     let (nodes, have) =
         (format_nodes(&view.moved), if view.moved.len() == 1 { "has" } else { "have" });
     vec![finding(
@@ -147,6 +150,7 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
     if !view.moved.is_empty() || follows_unreachable_leader(view) {
         return Vec::new();
     }
+
     let is_unreachable =
         |node: &u64| view.report(*node).is_none() && view.find_member_reaching(*node).is_none();
     let (tls_failing, missing): (Vec<u64>, Vec<u64>) = view
@@ -159,6 +163,7 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
     if missing.is_empty() || view.live_voter_count() + tls_failing.len() >= view.quorum_size() {
         return Vec::new();
     }
+
     let evidence = missing.iter().filter_map(|node| unreachable_evidence(view, *node));
     let evidence = evidence.chain(recovery_instructions(view)).collect();
     let (all, needed) = (view.voters.len(), view.quorum_size());
@@ -182,6 +187,7 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
              them.",
         ),
     };
+
     // Suggest a restart only if some node's error has no more specific advice.
     let mut next_steps = Vec::new();
     next_steps.extend(
@@ -224,6 +230,7 @@ pub(super) fn broken_links(view: &ClusterView<'_>) -> Vec<Finding> {
     if !view.moved.is_empty() {
         return Vec::new();
     }
+
     let mut codes = BTreeMap::new();
     for (from, to) in view.reports.iter().flat_map(|a| view.reports.iter().map(move |b| (a, b))) {
         codes.extend(
@@ -231,6 +238,7 @@ pub(super) fn broken_links(view: &ClusterView<'_>) -> Vec<Finding> {
         );
     }
     let mut broken: BTreeSet<(u64, u64)> = codes.keys().copied().collect();
+
     // Chooses the advice for the links between two sets of nodes.
     let advice_for = |side_a: &[u64], side_b: &[u64]| {
         let joins = |a: &u64, b: &u64| side_a.contains(a) && side_b.contains(b);
@@ -241,6 +249,7 @@ pub(super) fn broken_links(view: &ClusterView<'_>) -> Vec<Finding> {
         Ok(us) => Some(format!("node {from} to node {to}: {}", format_micros(*us))),
         Err(reason) => Some(format!("node {from} to node {to}: {reason}")),
     };
+
     let ids: Vec<u64> = view.reports.iter().map(|report| report.status.id).collect();
     let mut findings = Vec::new();
     // A node is isolated if each of its links is broken in at least one direction. Report such a
@@ -279,6 +288,7 @@ pub(super) fn broken_links(view: &ClusterView<'_>) -> Vec<Finding> {
         findings.push(finding(Cause::BrokenLink, summary, evidence, advice_for(&[node], &ids)));
         broken.retain(|(from, to)| *from != node && *to != node);
     }
+
     // List a link that is broken in both directions only once.
     let pairs = broken.iter().filter(|(from, to)| from < to || !broken.contains(&(*to, *from)));
     let pairs = pairs.map(|(from, to)| {
@@ -293,6 +303,7 @@ pub(super) fn broken_links(view: &ClusterView<'_>) -> Vec<Finding> {
         finding(Cause::BrokenLink, summary, evidence, advice_for(&[*from], &[*to]))
     });
     let pairs: Vec<Finding> = pairs.collect();
+
     if pairs.len() > 2 {
         let summary = format!("{} links between members are broken.", pairs.len());
         let evidence = pairs
@@ -319,6 +330,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
     if view.live_voter_count() + tls_failing < view.quorum_size() {
         return Vec::new();
     }
+
     let is_explained = |node: u64| {
         // If other members have changed their address, this one may have too.
         let may_have_moved = view.leader_id.is_none() && !view.moved.is_empty();
@@ -328,6 +340,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
             || view.stopped.contains_key(&node)
             || has_tls_failure(view, node)
     };
+
     let down = view
         .unreachable
         .keys()
@@ -337,6 +350,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
         let (code, evidence) =
             (view.unreachable_code(node), unreachable_evidence(view, node).into_iter().collect());
         let observer = view.find_member_reaching(node);
+
         // The fault is probably in the reporting members' own outbound links, which
         // `outbound_blocked` reports.
         if follows_unreachable_leader(view)
@@ -363,6 +377,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
                 ),
             ));
         }
+
         let spare_voters = view.live_voter_count().saturating_sub(view.quorum_size());
         let summary = match spare_voters {
             _ if view.leader_id.is_none() => format!("Node {node} is not responding."),
@@ -381,6 +396,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
             ),
             _ => format!("Node {node} is not responding. The cluster is still available."),
         };
+
         let next_step = match code {
             // A replacement needs a majority.
             ErrorCode::NotListening if view.live_voter_count() < view.quorum_size() => {

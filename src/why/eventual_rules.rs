@@ -94,6 +94,7 @@ fn split_brain(replicas: &[EventualStatus]) -> Vec<Finding> {
             next_step,
         )];
     }
+
     // `number` is the cluster ID, or 0 if the node has none yet.
     let with_id = replicas.iter().filter(|replica| replica.number != 0);
     let cluster_ids: Vec<(u64, u64)> =
@@ -121,6 +122,7 @@ fn node_stopped(replicas: &[EventualStatus]) -> Vec<Finding> {
             replica.fault.as_ref()?,
             legacy_messages::classify_fault,
         );
+
         let (cause, summary, next_step): (_, _, &str) = match fault.fact {
             ErrorCode::Diverged => (
                 Cause::StateDiffers,
@@ -243,6 +245,7 @@ fn member_warnings(replicas: &[EventualStatus]) -> Vec<Finding> {
                 .push(format!("reported by node {}", replica.id));
         }
     }
+
     let findings = by_warning.into_iter().map(|((cause, warning, is_removed), evidence)| {
         finding(
             cause,
@@ -352,6 +355,7 @@ fn finality_blockers(
         count => format!("{count} operations cannot become final without that node."),
     };
     let are_several_down = unreachable.len() > 1;
+
     let down = unreachable.iter().map(|(node, unreachable)| {
         let (UnreachableMember { addr, reason, .. }, code) = (unreachable, unreachable.code());
         let blocked = match replicas.iter().find(|replica| replica.waits_for == Some(*node)) {
@@ -362,6 +366,7 @@ fn finality_blockers(
             None => &blocked,
         };
         let evidence = vec![format!("node {node} at {addr}: {reason}")];
+
         if let Some(listener) = last_listener(replicas, *node).filter(|_| !code.is_tls_error()) {
             return finding(
                 Cause::BrokenLink,
@@ -375,6 +380,7 @@ fn finality_blockers(
                  trip of less than 500 ms.",
             );
         }
+
         let (cause, summary) = match code.is_tls_error() {
             true => (
                 Cause::Certificates,
@@ -389,6 +395,7 @@ fn finality_blockers(
         } else {
             ""
         };
+
         // `left` lists the members that replicated all their writes when they shut down.
         let has_left = replicas.iter().any(|replica| replica.left.contains(node));
         let shutdown_advice = has_left.then_some(
@@ -404,6 +411,7 @@ fn finality_blockers(
         );
         finding(cause, format!("{summary} {blocked}{caveat}"), evidence, next_step)
     });
+
     // A member that responded to us may still be partitioned from the others.
     let partitioned = replicas.iter().filter_map(|replica| {
         // `waits` names the member that blocks finality on this node, and for how long it has.

@@ -87,6 +87,7 @@ impl Why {
     pub fn and(self, other: Self) -> Self {
         let (mut reports, mut unreachable, mut replicas) =
             (self.reports, self.silent, self.replicas);
+
         for replica in other.replicas {
             if replicas.iter().all(|known| known.id != replica.id) {
                 replicas.push(replica);
@@ -98,6 +99,7 @@ impl Why {
                 reports.push(Report { ahead_ms: 0, ..report });
             }
         }
+
         unreachable.extend(other.silent);
         // Drop the members that either node reached. If the cluster is in eventual mode (`replicas`
         // is not empty), a strong-mode report does not count, because that member is unusable.
@@ -105,6 +107,7 @@ impl Why {
             !replicas.is_empty() || reports.iter().all(|report| report.status.id != *node)
         });
         unreachable.retain(|node, _| replicas.iter().all(|replica| replica.id != *node));
+
         match replicas.is_empty() {
             true => Self::from_reports(self.from, reports, unreachable),
             false => Self::from_replicas(self.from, replicas, unreachable),

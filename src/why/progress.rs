@@ -38,6 +38,7 @@ pub(super) fn slow_apply(view: &ClusterView<'_>) -> Vec<Finding> {
         } else {
             return None;
         };
+
         let committed = report.status.committed.map_or(0, |id| id.index);
         let mut evidence = vec![format!(
             "node {id} has applied {} of {committed} committed entries",
@@ -52,6 +53,7 @@ pub(super) fn slow_apply(view: &ClusterView<'_>) -> Vec<Finding> {
         if view.leader_id == Some(id) {
             evidence.push(format!("node {id} is the leader, so all writes wait for it"));
         }
+
         let mut next_step = advice::for_cause(cause).to_owned();
         let live_voters = view.live_voter_count();
         let has_lost_redundancy =

@@ -221,11 +221,13 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
 fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
     // Continue only if there is a leader and some member rejects its disk ID.
     view.leader.filter(|leader| view.lost_disks.contains_key(&leader.status.id))?;
+
     let sees_disk_mismatch = |report: &&Report| {
         report.unreachable_peers().any(|(_, reason)| reason.fact == ErrorCode::OtherDisk)
     };
     let ids: Vec<u64> =
         view.reports.iter().filter(sees_disk_mismatch).map(|r| r.status.id).collect();
+
     (!ids.is_empty() && ids.iter().all(|node| view.is_read_replica(*node))).then(|| {
         // Include the voters' warnings, which report whether their cluster formed on empty disks.
         let warnings = view.reports.iter().flat_map(|report| {
@@ -234,6 +236,7 @@ fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
             split_brain
                 .map(|warning| format!("node {} reports: {}", report.status.id, warning.text))
         });
+
         let learners = format_nodes(&ids);
         let formed = "the voters of the learner's cluster no longer run on their original data \
             directories, and have formed a new cluster";
@@ -288,6 +291,7 @@ fn full_disk(view: &ClusterView<'_>) -> Vec<Finding> {
         if free_bytes >= LOW_DISK_BYTES && disk_warning.is_none() || report.status.fault.is_some() {
             return None;
         }
+
         let mut evidence = vec![format!("{} MiB are free", free_bytes >> 20)];
         evidence.extend(disk_warning.map(|warning| warning.text.clone()));
         Some(finding(
@@ -318,12 +322,14 @@ fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
         report.recent_samples(RECENT_SECONDS).filter_map(|sample| sample.sync_p99_us).max()
     };
     let mut slow: Vec<&Report> = view.reports.iter().filter(slow).collect();
+
     let has_healthy_disk = |voter: &u64| {
         view.report(*voter).is_some() && slow.iter().all(|report| report.status.id != *voter)
     };
     // Suggest a leadership transfer only if some voter has a healthy disk. An election needs
     // several fsyncs, so a transfer between slow disks only stalls writes.
     let transfer_helps = view.voters.iter().any(has_healthy_disk);
+
     // List stalled disks first.
     slow.sort_by_key(|report| report.log_waits_us < STUCK_FSYNC_US);
     let findings = slow.into_iter().map(|report| {
@@ -340,6 +346,7 @@ fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
                 format_micros(worst_fsync_us(report)?)
             ))
         }));
+
         let next_step = if transfer_helps {
             progress::advice_for_slow_node(
                 view,
@@ -377,6 +384,7 @@ fn slow_network(view: &ClusterView<'_>) -> Vec<Finding> {
         .filter(|(from, to, _)| view.voters.contains(from) && view.voters.contains(to))
         .collect();
     let Some((from, to, _)) = slow.iter().max_by_key(|(_, _, us)| *us) else { return Vec::new() };
+
     let links_of = |node: u64| slow.iter().filter(|(a, b, _)| *a == node || *b == node).count();
     let is_one_link = links_of(*from) == slow.len() && links_of(*to) == slow.len();
     let common_node = [*from, *to].into_iter().find(|node| links_of(*node) == slow.len());
@@ -385,6 +393,7 @@ fn slow_network(view: &ClusterView<'_>) -> Vec<Finding> {
         Some(node) => format!("The network to node {node} is slow."),
         None => "The network between the members is slow.".into(),
     };
+
     let limit_us =
         view.reports.iter().map(|report| report.round_trip_max_us).max().unwrap_or_default();
     let mut evidence: Vec<String> = slow
@@ -397,6 +406,7 @@ fn slow_network(view: &ClusterView<'_>) -> Vec<Finding> {
         "the leader needs responses from a majority within {}",
         format_micros(limit_us)
     ));
+
     vec![finding(
         Cause::SlowNetwork,
         summary,
@@ -569,6 +579,7 @@ fn overload(view: &ClusterView<'_>) -> Vec<Finding> {
         let is_nearly_full =
             report.in_flight_max > 0 && report.in_flight * 10 >= report.in_flight_max * 9;
         let has_many_rejections = rejected >= 20 && rejected * 50 >= applied;
+
         (is_nearly_full || has_many_rejections).then(|| {
             let Report { in_flight, in_flight_max, .. } = report;
             finding(
@@ -597,6 +608,7 @@ fn retry_storm(view: &ClusterView<'_>) -> Vec<Finding> {
     };
     let failed: u64 =
         view.reports.iter().map(|report| recent_sum(report, |sample| sample.failed)).sum();
+
     let storm = view.reports.iter().filter_map(|report| {
         // `resent` counts automatic retries, and `repeated` the applied duplicates.
         let (resent, total) =
@@ -610,6 +622,7 @@ fn retry_storm(view: &ClusterView<'_>) -> Vec<Finding> {
             report.status.id,
         ))
     });
+
     // All members apply the same commands, so report only one of them.
     let Some((duplicates, total, node)) = storm.max() else { return Vec::new() };
     vec![finding(
@@ -665,6 +678,7 @@ fn snapshot_progress(leader: &Report, node: u64, progress: &SnapshotProgress) ->
             total.div_ceil(1 << 10)
         ),
     };
+
     finding(
         Cause::MemberBehind,
         format!("Node {node} is catching up from a snapshot: {step}."),
@@ -699,6 +713,7 @@ fn clock_skew(view: &ClusterView<'_>) -> Vec<Finding> {
     if skew_ms < CLOCK_SKEW_MS {
         return Vec::new();
     }
+
     let (behind, ahead) = (most_behind.status.id, most_ahead.status.id);
     let agrees_with_most = |one: &&Report| {
         with_clock().filter(|other| (other.ahead_ms - one.ahead_ms).abs() < CLOCK_SKEW_MS).count()
@@ -717,6 +732,7 @@ fn clock_skew(view: &ClusterView<'_>) -> Vec<Finding> {
             ids(&outliers)
         )
     });
+
     let effect = "clock skew does not affect reads or writes. It affects certificate validation \
          and log timestamps. If most clocks are wrong, it also affects timers";
     vec![finding(
@@ -768,6 +784,7 @@ fn member_warnings(view: &ClusterView<'_>, existing: &[Finding]) -> Vec<Finding>
                 }
                 _ => format!("{}.", capitalize(&warning.text)),
             };
+
             let source = format!("reported by node {id}");
             match findings.iter_mut().find(|finding| finding.cause == warning.cause) {
                 Some(finding) if finding.summary == summary => finding.evidence.push(source),

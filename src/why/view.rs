@@ -52,6 +52,7 @@ impl<'a> ClusterView<'a> {
             Some(newest) => newest.status.voters.keys().copied().collect(),
             None => BTreeSet::new(),
         };
+
         let collection_errors = unreachable
             .iter()
             .map(|(node, member)| (*node, member.code().with_message(&member.reason)));
@@ -60,11 +61,13 @@ impl<'a> ClusterView<'a> {
         // An error's `fact` is its code. `OtherDisk` means that the node has a new disk ID.
         let lost_disks = rpc_errors.filter(|(_, reason)| reason.fact == ErrorCode::OtherDisk);
         let lost_disks = lost_disks.map(|(node, reason)| (node, reason.text)).collect();
+
         let peer_reported = reports.iter().flat_map(Report::stopped_peers);
         let peer_reported = peer_reported.filter(|(node, _)| unreachable.contains_key(node));
         let self_reported =
             reports.iter().filter_map(|report| Some((report.status.id, report.fault()?)));
         let stopped = peer_reported.chain(self_reported).collect();
+
         let with_quorum =
             reports.iter().filter(|report| report.status.leads_a_quorum(QUORUM_ACK_TIMEOUT));
         let leader = with_quorum.max_by_key(|report| report.status.term);
@@ -72,6 +75,7 @@ impl<'a> ClusterView<'a> {
         let followed = reports.iter().filter_map(|report| report.follows);
         let mut followed = followed.filter(|leader| unreachable.contains_key(leader));
         let leader_id = leader.map(|report| report.status.id).or_else(|| followed.next());
+
         let moved = reports.iter().filter(|report| {
             // `ways` holds the result of the member's ping to each peer.
             let cannot_reach_peers =
@@ -84,6 +88,7 @@ impl<'a> ClusterView<'a> {
             }
         });
         let moved = moved.map(|report| report.status.id).collect();
+
         Self {
             reports,
             unreachable,

@@ -196,6 +196,7 @@ impl<R: Runtime> Warnings<R> {
         // A warning may quote an address, a peer's error or the application's data.
         text = printable(&text);
         advice = advice.as_deref().map(printable);
+
         let now = R::Instant::now();
         let mut warnings = self.lock();
         let last = warnings.get(&kind);
@@ -204,6 +205,7 @@ impl<R: Runtime> Warnings<R> {
         // Log the warning again at once if it has advice for the first time.
         let logged_at = last.map(|last| last.logged_at).filter(|_| is_advised == was_advised);
         let logged_at = logged_at.filter(|logged_at| now - *logged_at < WARNING_REPEAT_INTERVAL);
+
         let warning = ActiveWarning {
             cause,
             text,
@@ -214,6 +216,7 @@ impl<R: Runtime> Warnings<R> {
         };
         let message = logged_at.is_none().then(|| warning.full_message());
         warnings.insert(kind, warning);
+
         // The application's log writer may block, and health checks need the lock.
         drop(warnings);
         if let Some(message) = message {

@@ -39,6 +39,7 @@ impl SessionTable {
         let mut others = following.iter().filter(|(_, late)| !late).map(|(other, _)| other.kind());
         let is_full = |keys_max: u64| (self.keys.len() + order.len()) as u64 > keys_max;
         let is_retry = |key| table_before.contains_key(key);
+
         match late.kind() {
             ProposalKind::Session { session_id: session, sequence, retry_floor } => {
                 // An applied command of the same session conflicts if it is a retry of this one, or
@@ -108,6 +109,7 @@ impl SessionTable {
             matches!(other.kind(), ProposalKind::OpenSession { .. })
                 && stable_session_id(other) == session
         };
+
         let preceding = &order[..index];
         let session_command_count = order.iter().filter_map(in_session).count();
         let is_new_in_open_session = match table_before.sessions.get(&session) {
@@ -118,6 +120,7 @@ impl SessionTable {
                     && ((responses.0.len() + session_command_count) as u64) < SEQUENCE_WINDOW
             }
         };
+
         is_new_in_open_session
             && self.contains_session(session)
             && preceding

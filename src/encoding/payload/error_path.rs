@@ -57,8 +57,10 @@ impl<'a> PathTracker<'a> {
                 container.items_started += 1;
             }
         }
+
         self.partial_token.push(byte);
         let Some((token, _)) = next_token(&self.partial_token) else { return };
+
         // A map alternates keys and values, so its first, third, fifth... item is a key.
         if let Some(Container { key: Some(key), items_started: started, .. }) =
             self.containers.last_mut()
@@ -66,6 +68,7 @@ impl<'a> PathTracker<'a> {
         {
             *key = display_key(token);
         }
+
         match token {
             Token::List(len) => {
                 self.containers.push(Container { len, items_started: 0, key: None });

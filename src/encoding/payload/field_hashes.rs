@@ -64,6 +64,7 @@ impl FieldHashes {
         };
         let existing_index =
             (0..count).map(|step| (self.search_hint + step) % count).find(is_match);
+
         let index = existing_index.unwrap_or(count);
         if index == count {
             self.fields.push(FieldHash { name, parent_index: parent, sum: 0 });

@@ -175,6 +175,7 @@ fn write_with_limit<T: Serialize + DeserializeOwned>(
     nesting: NestingLimit,
 ) -> Result<Bytes, EncodeError> {
     let to_error = |reason| EncodeError::new(std::any::type_name::<T>(), encoding, reason);
+
     // Scan first, to catch nesting that would overflow the encoder's stack.
     let risks =
         scan_risks(value, nesting.depth_max(encoding)).map_err(|e| to_error(e.to_string()))?;
@@ -189,6 +190,7 @@ fn write_with_limit<T: Serialize + DeserializeOwned>(
     if !needs_check {
         return Ok(bytes);
     }
+
     let decoded = read_with_limits(&bytes, STACK_BYTES, nesting);
     let decoded: T =
         decoded.map_err(|e| to_error(format!("the serialized value cannot be read back: {e}")))?;
@@ -196,6 +198,7 @@ fn write_with_limit<T: Serialize + DeserializeOwned>(
     if hash(&decoded) == hash(value) {
         return Ok(bytes);
     }
+
     let hash_fields = |value: &T| hasher::field_hashes(value, usize::MAX);
     let hashes = hash_fields(value).ok().zip(hash_fields(&decoded).ok());
     let field = hashes.and_then(|(original, decoded)| original.difference(&decoded));

@@ -115,6 +115,7 @@ pub(super) fn schema_tolerant_hash(bytes: &[u8], depth_left: usize) -> Option<(u
         (hash, rest) = schema_tolerant_hash(rest, depth_left.checked_sub(1)?)?;
         Some(hash)
     };
+
     // The seeds 1 to 4 distinguish lists, maps, map entries and scalars. Hash 0 stands for nil, so
     // `| 1` keeps lists and scalars nonzero.
     let hash = match token {
@@ -147,6 +148,7 @@ fn split_container(value: &[u8]) -> Option<(bool, Vec<&[u8]>)> {
         0xdf | 0xdd => (marker == 0xdf, 5),
         _ => return None,
     };
+
     let (mut rest, mut parts) = (value.get(header_len..)?, Vec::new());
     while !rest.is_empty() {
         let next = skip_first_value(rest)?;
@@ -183,6 +185,7 @@ impl Token<'_> {
 /// Parses the first token and returns the remaining input.
 pub(crate) fn next_token(bytes: &[u8]) -> Option<(Token<'_>, &[u8])> {
     let (&marker, rest) = bytes.split_first()?;
+
     // The size of the big-endian number after the marker, which is a value or a length.
     let width_bytes = match marker {
         0xc4 | 0xcc | 0xd0 | 0xd9 => 1,
@@ -198,6 +201,7 @@ pub(crate) fn next_token(bytes: &[u8]) -> Option<(Token<'_>, &[u8])> {
         0xa0..=0xbf => usize::from(marker & 31),
         _ => usize::try_from(number).unwrap_or(usize::MAX),
     };
+
     let token = match marker {
         0xc0 => Token::Nil,
         0xc2 | 0xc3 => Token::Bool(marker == 0xc3),
@@ -235,6 +239,7 @@ fn skip_value<const LEVELS: usize>(mut bytes: &[u8]) -> Option<&[u8]> {
     let mut remaining = 1;
     let mut outer_remaining = [0; LEVELS];
     let mut level = 0;
+
     loop {
         while remaining == 0 {
             if level == 0 {
@@ -244,6 +249,7 @@ fn skip_value<const LEVELS: usize>(mut bytes: &[u8]) -> Option<&[u8]> {
             remaining = outer_remaining[level];
         }
         remaining -= 1;
+
         let (&marker, rest) = bytes.split_first()?;
         let read_length = |length| {
             Some(rest.get(..length)?.iter().fold(0, |n, byte| n << 8 | usize::from(*byte)))
@@ -269,6 +275,7 @@ fn skip_value<const LEVELS: usize>(mut bytes: &[u8]) -> Option<&[u8]> {
             // The reserved byte and extension types, which serde's data model never produces.
             0xc1 | 0xc7..=0xc9 | 0xd4..=0xd8 => return None,
         };
+
         bytes = rest.get(skip_bytes..)?;
         if child_count > 0 {
             *outer_remaining.get_mut(level)? = remaining;

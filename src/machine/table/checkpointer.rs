@@ -266,6 +266,7 @@ impl Checkpointer {
         if current.as_ref().is_some_and(is_newer) || self.shutting_down.load(Ordering::Relaxed) {
             return Ok(false);
         }
+
         if let Some(old) = &*current {
             // Existing readers keep using the old file, which is deleted after the last one is
             // done.
@@ -273,6 +274,7 @@ impl Checkpointer {
             old.store.rename(&format!("{TEMP_PREFIX}{number}"))?;
         }
         store.rename(TABLES_FILE)?;
+
         let old = current.replace(CurrentStore { store, last_log_id, is_received });
         self.has_tables.store(true, Ordering::Relaxed);
         drop(current);
@@ -295,12 +297,14 @@ impl Checkpointer {
         if frozen.table_count == 0 || self.disk.strong_count() == 0 {
             return Ok(CheckpointOutcome::NeedsFullSnapshot(state));
         }
+
         // Set `has_tables` before reading `shutting_down`. Shutdown sets `shutting_down` before
         // reading `has_tables`, so either this checkpoint stops, or shutdown sees that there is a
         // table file to close.
         let had_tables = self.has_tables.swap(true, Ordering::SeqCst);
         let last_log_id = header.meta.last;
         let current = self.current().clone();
+
         // The frozen state is outdated if its file has been replaced or discarded since the freeze,
         // or if the current file already includes later log entries.
         let is_outdated = match (&frozen.store, &current) {
@@ -314,6 +318,7 @@ impl Checkpointer {
         if is_outdated || self.shutting_down.load(Ordering::SeqCst) {
             return Ok(CheckpointOutcome::Outdated);
         }
+
         // Write into the current file, or create one for the first checkpoint.
         let (store, header) = match current {
             // An unchanged state stays marked as received, because the log may still be missing its
@@ -333,6 +338,7 @@ impl Checkpointer {
                 }
             },
         };
+
         let deep_state = self.allows_deep_state.load(Ordering::Relaxed);
         let nesting = if deep_state { NestingLimit::State } else { NestingLimit::Message };
         match store.checkpoint(frozen.checkpoint_seq, &header, state, nesting) {
@@ -340,6 +346,7 @@ impl Checkpointer {
             Err(CheckpointError::Fatal(error)) => return Ok(CheckpointOutcome::DiskFailed(error)),
             Ok(()) => {}
         }
+
         let mut current = self.current();
         match &mut *current {
             Some(current) if Arc::ptr_eq(&current.store, &store) => {
@@ -348,6 +355,7 @@ impl Checkpointer {
             }
             _ => drop(current),
         }
+
         // The checkpoint went into a file that is not current, normally because it is the first
         // one.
         Ok(match self.install(store, last_log_id, header.is_received) {

@@ -146,6 +146,7 @@ impl TableLayers {
         if !on_disk.exists && !self.frozen.values.contains_key(key) {
             return;
         }
+
         let KeyRange { mut from, mut to } = KeyRange::single(key);
         // Find the nearest rows below and above `key` that are visible in the older levels.
         let [prev, next] = neighbours(&self.frozen, key);
@@ -153,6 +154,7 @@ impl TableLayers {
             prev.into_iter().chain(self.first_visible(on_disk.prev, ScanDirection::Reverse)).max();
         let next =
             next.into_iter().chain(self.first_visible(on_disk.next, ScanDirection::Forward)).min();
+
         // Extend the tombstone to the nearest one on each side, unless that would hide `prev` or
         // `next`.
         if let Some(tombstone) = self.active.prev_tombstone(key)
@@ -203,16 +205,19 @@ impl TableLayers {
             ScanDirection::Forward => ((&mut upper, higher), (&mut *self, lower)),
             ScanDirection::Reverse => ((&mut *self, lower), (&mut upper, higher)),
         };
+
         // Each half hides the other's range with a tombstone. To keep the cost proportional to the
         // smaller half, its values are copied out of the memtable and removed from the larger half.
         smaller.active.values =
             smaller.active.scan(small_range.clone(), ScanDirection::Forward).collect();
         smaller.active.add_tombstone(large_range);
         larger.active.remove_range(small_range);
+
         (smaller.len, smaller.hash) =
             (smaller_digest.count, TableHash::from_sum(smaller_digest.sum));
         (larger.len, larger.hash.delta) =
             (larger.len - smaller_digest.count, larger.hash.delta.wrapping_sub(smaller_digest.sum));
+
         // A split uses little memory. Count it as if its rows had been removed one by one, so that
         // it triggers a checkpoint just as soon.
         DIRTY_BYTES.set(
@@ -245,6 +250,7 @@ impl TableLayers {
         if let Some(rows) = mem::take(&mut self.flushed_rows).get() {
             (self.disk_rows, self.frozen) = (Some(rows.clone()), Memtable::default());
         }
+
         let active = mem::take(&mut self.active);
         // Keep the changes that a failed checkpoint left unwritten.
         self.frozen = mem::take(&mut self.frozen).merge_newer(active);

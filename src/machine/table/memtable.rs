@@ -200,6 +200,7 @@ impl Memtable {
         let (values, mut chunk_len) = (self.values.clone(), 1);
         let mut remaining =
             Some(key_range).filter(|key_range| !key_range.is_empty() && !values.is_empty());
+
         let chunks = iter::from_fn(move || {
             let key_range = remaining.take()?;
             let range = values.range::<_, [u8]>(key_range.bounds());

@@ -118,6 +118,7 @@ impl MergeIter {
             peeked: [None, None, None],
             last_key: None,
         });
+
         for (level, peeked) in peeked.iter_mut().enumerate().filter(|(_, peeked)| peeked.is_none())
         {
             *peeked = levels.next_visible(level, &mut sources[level], range, direction);
@@ -126,11 +127,13 @@ impl MergeIter {
         let key = keys
             .reduce(|one, other| if direction.is_before(other, one) { other } else { one })?
             .clone();
+
         // Stop where the two cursors meet.
         let opposite_key = other.as_ref().and_then(|other| other.last_key.as_ref());
         if opposite_key.is_some_and(|opposite_key| !direction.is_before(&key, opposite_key)) {
             return None;
         }
+
         // Consume the key from every level that has it, and keep only the newest value.
         let mut found = peeked
             .iter_mut()

@@ -453,6 +453,7 @@ where
         let mut halves = halves.map(|(direction, span)| {
             (direction, read_lock(&self.layers).entries(span), MapDigest::default())
         });
+
         // Count and hash both halves in lockstep until one ends, so that the cost depends only on
         // the smaller one. `direction` only labels the half: both are scanned forward.
         loop {
@@ -484,6 +485,7 @@ where
         let (cached, count, is_placeholder) =
             (layers.hash.clone(), layers.len, layers.placeholder_id.is_some());
         drop(layers);
+
         let scan = || {
             let entries = self.iter().enumerate().map(|(nth, (key, value))| {
                 if nth % ROWS_PER_YIELD == ROWS_PER_YIELD - 1 {
@@ -493,6 +495,7 @@ where
             });
             entries.fold(0, u64::wrapping_add)
         };
+
         // The cached sum ignores the order of elements only in sets (`IgnoredInSets`), so a hash
         // that ignores it in every list (`Ignored`) takes a scan. The exception is a placeholder,
         // which has no rows and holds only the sum computed while it was decoded.

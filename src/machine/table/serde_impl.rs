@@ -89,6 +89,7 @@ where
             SerdeMode::Exporting => TableRepr::CheckedMap,
             _ => TableRepr::Map(usize::MAX),
         });
+
         match repr {
             TableRepr::Id(table_id) => serializer.serialize_u64(table_id),
             TableRepr::Hash(order) => self.map_digest(order).serialize(serializer),
@@ -135,6 +136,7 @@ where
                  table. To convert the field, restore a backup with this application version",
             ));
         }
+
         // These rows predate this process's checkpoints, which are numbered from 1.
         let checkpoint_seq = 0;
         let rows = self.store.open_table(table_id, checkpoint_seq).map_err(E::custom)?;

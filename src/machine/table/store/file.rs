@@ -95,6 +95,7 @@ impl StoreFile {
                     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
                 }
             };
+
         let path = self.disk.path(&name);
         match is_gone {
             false => Ok(()),

@@ -157,6 +157,7 @@ impl TableStore {
             shutting_down: shutting_down.clone(),
             file,
         };
+
         let checkpoint = catch_redb_panic(|| store.load_table_ids_and_checkpoint())
             .map_err(|e| store.to_io_error(e))?;
         let checkpoint = checkpoint.map(|bytes| store.decode_checkpoint(&bytes)).transpose()?;
@@ -302,6 +303,7 @@ impl TableStore {
             catch_redb_panic(|| self.insert_batch(table_id, mem::take(&mut batch)))
                 .map_err(|e| self.to_io_error(e))
         });
+
         catch_redb_panic(|| self.insert_batch(table_id, batch)).map_err(|e| self.to_io_error(e))?;
         self.table_versions().insert(table_id, TableVersion::default());
         Ok((fill_result, self.open_table(table_id, NO_CHECKPOINT)?))
@@ -318,6 +320,7 @@ impl TableStore {
         let name = table_id.to_string();
         let mut table =
             transaction.open_table(TableDefinition::<RawBytes, RawBytes>::new(&name))?;
+
         // Append while the rows are sorted, which fills pages completely. From the first row that
         // is out of order, as from a `HashMap`, fall back to ordinary inserts.
         let (mut end_cursor, mut unsorted) =
@@ -330,6 +333,7 @@ impl TableStore {
             }
         }
         end_cursor.close()?;
+
         for (key, row) in unsorted {
             table.insert(&key[..], &row[..])?;
         }
@@ -355,12 +359,14 @@ impl TableStore {
             codec::write(&(FORMAT_VERSION, &header.meta, header.is_received), &mut bytes)?;
             let state_offset = bytes.len();
             state.save(&mut bytes)?;
+
             // Verify that the state decodes again before committing it.
             state.into_read_back_check()?(&mut &bytes[state_offset..])?;
             let crc = crc32fast::hash(&bytes[4..]);
             bytes[..4].copy_from_slice(&crc.to_le_bytes());
             Ok(bytes)
         };
+
         let (written, mode) = with_mode(SerdeMode::Checkpointing(writer), write);
         match (written.map_err(CheckpointError::Recoverable)?, mode) {
             (bytes, SerdeMode::Checkpointing(writer)) => writer.commit(checkpoint_seq, &bytes),

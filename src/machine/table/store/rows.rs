@@ -115,6 +115,7 @@ impl DiskTable {
             let next = if exists { cursor.next()?.map(&mut key_of) } else { first };
             Ok::<_, redb::StorageError>(KeyNeighbours { prev, exists, next })
         });
+
         let KeyNeighbours { prev, next, .. } = &neighbours;
         if !checksums_match {
             fail_corrupt(&self.store, CHECKSUM_MISMATCH);
@@ -172,6 +173,7 @@ impl DiskTable {
             // Called only for its checks, which panic if corruption misleads the seek to `start`.
             self.neighbours(start);
         }
+
         let range = read_or_panic(&self.store, || self.table.range_owned(bounds));
         let remaining_rows = start.is_none().then(|| self.len());
         DiskCursor {

@@ -141,6 +141,7 @@ impl TableStore {
         if rough.required_disk_space(usage, free_pages.reusable_bytes()) <= free {
             return Ok(rough);
         }
+
         let estimate = estimate(Precision::Precise);
         // Counting the free pages is expensive. Skip it if the checkpoint would not fit even with
         // every page free.
@@ -157,6 +158,7 @@ impl TableStore {
                     FreePages { bytes, pending_bytes: 0, checks_until_recount: RECOUNT_INTERVAL };
             }
         }
+
         let needed = estimate.required_disk_space(self.file.usage(), free_pages.reusable_bytes());
         match self.file.free_disk_space().unwrap_or(u64::MAX) {
             free if needed <= free => Ok(estimate),

@@ -93,6 +93,7 @@ impl CheckpointWriter {
         {
             return table_id;
         }
+
         // Update the stored table in place only if it is in this file, is the version that these
         // changes apply to, and has not been claimed by a clone earlier in this checkpoint.
         let base = layers.disk_rows.as_ref().filter(|rows| {
@@ -104,6 +105,7 @@ impl CheckpointWriter {
         let (table_id, needs_full_rewrite) =
             base.map_or((self.next_id, true), |rows| (rows.table_id, false));
         self.next_id += u64::from(needs_full_rewrite);
+
         self.used_ids.insert(table_id);
         self.assigned_ids.insert(identity, table_id);
         self.tables.push(TableWrite {
@@ -208,6 +210,7 @@ fn write_transaction(
         // Injected bug: commit the checkpoint without an fsync.
         transaction.set_durability(Durability::None)?;
     }
+
     for unused_id in table_versions.keys().filter(|table_id| !used_ids.contains(table_id)) {
         let name = unused_id.to_string();
         catch_redb_panic(|| {
@@ -215,12 +218,14 @@ fn write_transaction(
         })?;
     }
     table_versions.retain(|table_id, _| used_ids.contains(table_id));
+
     for table in tables {
         if write_table(store, &transaction, table)? {
             table_versions
                 .insert(table.table_id, table.layers.version_in_checkpoint(checkpoint_seq));
         }
     }
+
     Ok(catch_redb_panic(move || {
         transaction.open_table(STATE_TABLE)?.insert((), state)?;
         Ok::<_, redb::Error>(transaction.commit()?)
@@ -237,6 +242,7 @@ fn write_table(
     if !pending.needs_full_rewrite && changes.is_empty() {
         return Ok(false);
     }
+
     let name = pending.table_id.to_string();
     let definition = TableDefinition::<RawBytes, RawBytes>::new(&name);
     let mut table = catch_redb_panic(|| transaction.open_table(definition))?;
@@ -249,6 +255,7 @@ fn write_table(
             .map_err(|cause| rejected_row::report(&(pending.describe_key)(key), &cause))
             .map_err(TableWriteError::Encode)
     };
+
     if pending.needs_full_rewrite {
         for (row_index, (key, row_value)) in pending.layers.entries(KeyRange::all()).enumerate() {
             let row = match row_value {
@@ -260,6 +267,7 @@ fn write_table(
         }
         return Ok(true);
     }
+
     let mut count = 0;
     for tombstone in changes.tombstones() {
         let mut status = Ok(());
@@ -274,6 +282,7 @@ fn write_table(
         catch_redb_panic(|| table.retain_in(tombstone.bounds(), should_keep))?;
         status?;
     }
+
     for (row_index, (key, entry)) in changes.values.iter().enumerate() {
         let row = encode(key, &*entry.value)?;
         catch_redb_panic(|| table.insert(&key[..], &row[..]).map(drop))?;
