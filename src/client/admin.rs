@@ -109,8 +109,7 @@ impl AdminClient {
         cluster: impl Into<String>,
     ) -> Result<Self, StartError> {
         let addrs: Vec<String> = addrs.into_iter().map(Into::into).collect();
-        let no_encryption = None;
-        Self::new(&addrs, cluster.into(), no_encryption)
+        Self::new(&addrs, cluster.into(), None)
     }
 
     /// Like [`connect`](Self::connect), for a cluster that uses TLS.
@@ -127,8 +126,7 @@ impl AdminClient {
         tls: impl Into<crate::transport::tls::Tls>,
     ) -> Result<Self, StartError> {
         let encryption: Arc<dyn Encryption> = Arc::new(tls.into());
-        let no_member_name = None;
-        encryption.load_credentials(no_member_name)?;
+        encryption.load_credentials(None)?;
         let addrs: Vec<String> = addrs.into_iter().map(Into::into).collect();
         Self::new(&addrs, cluster.into(), Some(encryption))
     }
@@ -167,7 +165,8 @@ impl AdminClient {
             })
         }));
 
-        let (mut responses, mut reasons) = (Vec::new(), Vec::new());
+        let mut responses = Vec::new();
+        let mut reasons = Vec::new();
         for (addr, response) in self.addrs.iter().zip(requests.await) {
             match response {
                 Ok(diagnosis) => responses.push((addr, diagnosis)),
@@ -246,8 +245,12 @@ impl AdminClient {
 
         // The node that reached the most members has the most complete trace.
         let longest = traces.into_iter().flatten().max_by_key(|trace| trace.rows.len());
-        let no_address = || Error::Unavailable("no address was given".into());
-        longest.ok_or_else(|| failed.into_iter().find_map(Result::err).unwrap_or_else(no_address))
+        longest.ok_or_else(|| {
+            failed
+                .into_iter()
+                .find_map(Result::err)
+                .unwrap_or_else(|| Error::Unavailable("no address was given".into()))
+        })
     }
 
     /// Adds a voter, or promotes a learner.
@@ -424,7 +427,8 @@ impl AdminClient {
             Ok::<_, Error>((addr, status))
         }));
 
-        let (mut responses, mut best_error) = (Vec::new(), None);
+        let mut responses = Vec::new();
+        let mut best_error = None;
         for status in statuses.await {
             match status {
                 Ok((addr, status)) => {
@@ -486,7 +490,8 @@ impl AdminClient {
         let request =
             Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
 
-        let (to, started) = (peer_at(addr), Instant::now());
+        let to = peer_at(addr);
+        let started = Instant::now();
         let call = |timeout| {
             self.transport.call_explained(
                 ANY_CLUSTER_ID,

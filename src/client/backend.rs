@@ -516,7 +516,7 @@ impl<R: Runtime> Backend for ClientCore<R> {
     ) -> BoxFuture<'a, Result<Bytes, Error>> {
         Box::pin(async move {
             let op = if key.is_some() { "write_once" } else { "write" };
-            let work = async |id, deadline| {
+            self.run_request(op, async |id, deadline| {
                 let command = self.encode_command(command, deadline).await?;
                 match (&key, self.config.mode) {
                     (Some(key), _) => self.write_once(id, key, &command, deadline).await,
@@ -528,8 +528,8 @@ impl<R: Runtime> Backend for ClientCore<R> {
                         Ok(response)
                     }
                 }
-            };
-            self.run_request(op, work).await
+            })
+            .await
         })
     }
 
@@ -596,11 +596,11 @@ impl<R: Runtime> Backend for ClientCore<R> {
 impl<R: Runtime> ClientBackend for ClientCore<R> {
     fn status(&self, addr: Option<String>) -> BoxFuture<'_, Result<Status, Error>> {
         Box::pin(async move {
-            let work = async |_id, deadline| match &addr {
+            self.run_request("status", async |_id, deadline| match &addr {
                 Some(addr) => self.fetch_status(&normalize_addr(addr), deadline).await,
                 None => self.call_with_retry(&STATUS_REQUEST, deadline).await,
-            };
-            self.run_request("status", work).await
+            })
+            .await
         })
     }
 

@@ -73,11 +73,13 @@ impl<R: Runtime> ClientCore<R> {
         let body = Bytes::from(codec::encode(&AdminRequest::Backup { id: backup_id, offset }));
         // The node takes a snapshot before it sends the first chunk.
         let timeout = if offset == 0 { FIRST_CHUNK_TIMEOUT } else { CHUNK_TIMEOUT };
-        let (deadline, mut attempts) = (R::Instant::now() + RESUME_TIMEOUT, 0);
+        let deadline = R::Instant::now() + RESUME_TIMEOUT;
+        let mut attempts = 0;
 
         loop {
             let message = Message { kind: Kind::Admin, request: backup_id, body: body.clone() };
-            let (to, cluster_id) = (any_node_at(addr), self.current_cluster_id());
+            let to = any_node_at(addr);
+            let cluster_id = self.current_cluster_id();
             // `call_explained` sends the RPC, and adds an error code to any failure.
             let reply =
                 self.transport.call_explained(cluster_id, &to, Lane::Client, message, timeout);

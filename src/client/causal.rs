@@ -137,7 +137,7 @@ impl<R: Runtime> ClientCore<R> {
         &self,
         addr: Option<String>,
     ) -> Result<EventualStatus, Error> {
-        let work = async |_id, deadline| match &addr {
+        self.run_request("status", async |_id, deadline| match &addr {
             Some(addr) => {
                 // `attempt` sends to `addr` whatever the target is. With the target `AnyNode`, a
                 // response would make this node the client's preferred node, so use `Nearest`.
@@ -154,8 +154,8 @@ impl<R: Runtime> ClientCore<R> {
                     .await?)
             }
             None => self.call_with_retry(&EVENTUAL_STATUS_REQUEST, deadline).await,
-        };
-        self.run_request("status", work).await
+        })
+        .await
     }
 
     /// Returns an error unless the client is configured for eventual mode.
@@ -178,11 +178,11 @@ impl<R: Runtime> CausalSessionBackend for ClientCore<R> {
     ) -> BoxFuture<'a, Result<(Bytes, Token), Error>> {
         Box::pin(async move {
             self.require_eventual_mode("a session")?;
-            let work = async |id, deadline| {
+            self.run_request("write_after", async |id, deadline| {
                 let command = self.encode_command(command, deadline).await?;
                 self.write_causal(id, &token, &command, deadline).await
-            };
-            self.run_request("write_after", work).await
+            })
+            .await
         })
     }
 

@@ -73,15 +73,13 @@ impl ReportedCluster {
 
 impl Default for ClusterTracker {
     fn default() -> Self {
-        let (discovered, leader_seen_at) = (BTreeMap::new(), Duration::ZERO);
-        // The first request discovers the members anyway, so no early refresh is needed.
-        let (refresh_at, refresh_interval) = (REFRESH_INTERVAL_MAX, REFRESH_INTERVAL_MIN);
         Self {
             cluster_id: 0,
-            discovered_addrs: discovered,
-            leader_seen_at,
-            refresh_at,
-            refresh_interval,
+            discovered_addrs: BTreeMap::new(),
+            leader_seen_at: Duration::ZERO,
+            // The first request discovers the members anyway, so no early refresh is needed.
+            refresh_at: REFRESH_INTERVAL_MAX,
+            refresh_interval: REFRESH_INTERVAL_MIN,
             is_cluster_chosen: false,
         }
     }

@@ -58,14 +58,16 @@ impl<R: Runtime> ClientCore<R> {
         deadline: R::Instant,
     ) -> Option<(T, String)> {
         let mut untried_addrs = self.selector().all_addrs().into_iter();
-        let (mut in_flight, mut pending_addrs) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut in_flight = FuturesUnordered::new();
+        let mut pending_addrs = BTreeSet::new();
 
         loop {
             let hedge_at = match untried_addrs.next() {
                 Some(addr) => {
                     pending_addrs.insert(addr.clone());
                     in_flight.push(async {
-                        let (to, now) = (any_node_at(addr), R::Instant::now());
+                        let to = any_node_at(addr);
+                        let now = R::Instant::now();
                         // The cluster has not been chosen yet, so accept any (ID 0).
                         let response =
                             self.attempt(&to, ANY_CLUSTER_ID, request, now, deadline).await;

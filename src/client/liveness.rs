@@ -196,7 +196,8 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<T, AttemptFailure> {
         // `reads_from` counts socket reads, so it advances whenever bytes arrive. A probe is
         // harmless in any cluster.
-        let (started, reads_before) = (R::Instant::now(), self.transport.reads_from(to));
+        let started = R::Instant::now();
+        let reads_before = self.transport.reads_from(to);
         let failure =
             match self.attempt(to, ANY_CLUSTER_ID, request, started, started + timeout).await {
                 Err(failure @ AttemptFailure::Transport(_)) => failure,

@@ -177,8 +177,7 @@ impl<S: StateMachine> Client<S> {
         config: ClientConfig,
     ) -> Result<Self, StartError> {
         let addrs: Vec<String> = addrs.into_iter().map(Into::into).collect();
-        let no_encryption = None;
-        Ok(Self::from_backend(tcp_backend(&addrs, config, no_encryption)?))
+        Ok(Self::from_backend(tcp_backend(&addrs, config, None)?))
     }
 
     /// Like [`connect`](Self::connect), for a cluster that uses TLS. Pass a credential derived from
@@ -401,8 +400,7 @@ impl<S: StateMachine> Client<S> {
     /// # Errors
     /// Fails like [`read`](Self::read). Returns [`Error::Refused`] if the node is in strong mode.
     pub async fn eventual_status(&self) -> Result<EventualStatus, Error> {
-        let current_node = None;
-        self.backend.eventual_status(current_node).await
+        self.backend.eventual_status(None).await
     }
 
     /// Like [`status_of`](Self::status_of), for a node in eventual mode.
@@ -422,8 +420,7 @@ impl<S: StateMachine> Client<S> {
     /// # Errors
     /// Fails like [`read`](Self::read). Returns [`Error::Refused`] if the node is in eventual mode.
     pub async fn status(&self) -> Result<Status, Error> {
-        let any_node = None;
-        self.backend.status(any_node).await
+        self.backend.status(None).await
     }
 
     /// Returns the status of the node at `addr`, which need not have been passed to `connect`.
@@ -445,8 +442,7 @@ fn tcp_backend(
     let addrs = request::parse_addrs(addrs)?;
     if let Some(encryption) = &encryption {
         // A client needs no node name in its certificate.
-        let no_member_name = None;
-        encryption.load_credentials(no_member_name)?;
+        encryption.load_credentials(None)?;
     }
     crate::telemetry::metric::describe();
     let transport =

@@ -74,11 +74,11 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
     ) -> BoxFuture<'a, Result<(Bytes, ReceiptId), Error>> {
         Box::pin(async move {
             self.require_eventual_mode("a receipt")?;
-            let work = async |id, deadline| {
+            self.run_request("write_with_receipt", async |id, deadline| {
                 let command = self.encode_command(command, deadline).await?;
                 self.propose_with_receipt(id, &command, deadline).await
-            };
-            self.run_request("write_with_receipt", work).await
+            })
+            .await
         })
     }
 

@@ -65,7 +65,8 @@ pub(super) struct AttemptErrors {
 /// connection failure, a configuration error.
 pub(super) fn is_less_specific(error: &Error, previous: &Error) -> bool {
     let (Error::Unavailable(_), Error::Unavailable(_)) = (error, previous) else { return false };
-    let (code, previous) = (error.code(), previous.code());
+    let code = error.code();
+    let previous = previous.code();
     code == ErrorCode::Deadline || (previous.is_permanent() && !code.is_permanent())
 }
 
@@ -180,11 +181,10 @@ impl<R: Runtime> ClientCore<R> {
     }
 
     fn new_retry_state<T>(&self, request: &ClientRequest<'_, T>) -> RetryState {
-        let (errors, backoff) = (AttemptErrors::default(), Backoff::new(&self.config));
         RetryState {
             id: request.id,
-            errors,
-            backoff,
+            errors: AttemptErrors::default(),
+            backoff: Backoff::new(&self.config),
             is_budget_exempt: request.timeout_policy == TimeoutPolicy::LongPoll,
             may_await_election: matches!(
                 request.target,
@@ -332,8 +332,8 @@ impl<R: Runtime> ClientCore<R> {
         deadline: R::Instant,
     ) -> Result<T, AttemptFailure> {
         let remaining = deadline.saturating_duration_since(now);
-        let (request_timeout, attempt_timeout) =
-            (self.config.deadline, self.config.attempt_timeout);
+        let request_timeout = self.config.deadline;
+        let attempt_timeout = self.config.attempt_timeout;
         let timeout = match request.timeout_policy {
             TimeoutPolicy::LongPoll => remaining.min(request_timeout),
             TimeoutPolicy::WhileLeader
@@ -433,7 +433,8 @@ impl<R: Runtime> ClientCore<R> {
         to: &Peer,
         mut call: BoxFuture<'_, Result<Message, RpcError>>,
     ) -> Result<Message, RpcError> {
-        let (now, attempt_timeout) = (R::Instant::now(), self.config.attempt_timeout);
+        let now = R::Instant::now();
+        let attempt_timeout = self.config.attempt_timeout;
         let recent_cutoff = self.uptime(now).saturating_sub(attempt_timeout);
         if self.selector().has_responded_since(&to.addr, recent_cutoff) {
             return call.await;

@@ -140,18 +140,15 @@ pub(super) enum RetryAction {
 
 impl RouteState {
     pub(super) fn new(target: RouteTarget) -> Self {
-        let (tried, permanent_failures) = (BTreeSet::new(), BTreeSet::new());
-        let (attempt_started, is_first_round, redirects) = (Duration::ZERO, true, 0);
-        let (advertised_leader, saw_other_cluster) = (None, false);
         Self {
             target,
-            tried,
-            attempt_started,
-            is_first_round,
-            redirects,
-            advertised_leader,
-            permanent_failures,
-            saw_other_cluster,
+            tried: BTreeSet::new(),
+            attempt_started: Duration::ZERO,
+            is_first_round: true,
+            redirects: 0,
+            advertised_leader: None,
+            permanent_failures: BTreeSet::new(),
+            saw_other_cluster: false,
             suspected_balancer: None,
             is_retrying_balancer: false,
             is_forwarded: false,
@@ -164,17 +161,14 @@ impl EndpointSelector {
     /// Panics if `addrs` is empty.
     pub(super) fn new(addrs: Vec<String>) -> Self {
         assert!(!addrs.is_empty(), "a client needs an address");
-        let (unreachable, unresponsive) = (CircuitBreakers::default(), CircuitBreakers::default());
-        let (addr_by_node, last_response) = (BTreeMap::new(), BTreeMap::new());
-        let tracker = ClusterTracker::default();
         Self {
             configured_addrs: addrs,
-            addr_by_node,
+            addr_by_node: BTreeMap::new(),
             preferred_addr: None,
-            unreachable,
-            unresponsive,
-            last_response_at: last_response,
-            tracker,
+            unreachable: CircuitBreakers::default(),
+            unresponsive: CircuitBreakers::default(),
+            last_response_at: BTreeMap::new(),
+            tracker: ClusterTracker::default(),
             elections: ElectionTracker::default(),
             forward_until: Duration::ZERO,
             forward_period: Duration::ZERO,
@@ -345,12 +339,15 @@ impl EndpointSelector {
         }
         let members = status.voters.values().chain(status.learners.values());
         let members: Vec<String> = members.map(|member| member.addr.clone()).collect();
-        let is_non_member = |configured: &&String| {
-            *configured != addr
-                && self.has_no_failures(configured)
-                && !contains_addr(&members, configured)
-        };
-        self.configured_addrs.iter().filter(is_non_member).cloned().collect()
+        self.configured_addrs
+            .iter()
+            .filter(|configured| {
+                *configured != addr
+                    && self.has_no_failures(configured)
+                    && !contains_addr(&members, configured)
+            })
+            .cloned()
+            .collect()
     }
 
     /// Updates the membership from status responses, ignoring those of other clusters.
@@ -580,12 +577,9 @@ impl EndpointSelector {
 
     /// Fails over immediately in the first round if a promising address is left, or else backs off.
     fn failover_or_backoff(&self, route: &RouteState, now: Duration) -> RetryAction {
-        let has_alternative =
-            || self.preference_order(route).any(|addr| self.is_candidate(route, addr, now));
-        match route.is_first_round && has_alternative() {
-            true => RetryAction::Failover,
-            false => RetryAction::Backoff,
-        }
+        let can_fail_over = route.is_first_round
+            && self.preference_order(route).any(|addr| self.is_candidate(route, addr, now));
+        if can_fail_over { RetryAction::Failover } else { RetryAction::Backoff }
     }
 
     /// Handles a redirect from the node at `from`, given the leader's ID and advertised address. If

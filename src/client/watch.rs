@@ -131,13 +131,12 @@ impl<R: Runtime> ClientCore<R> {
         let has_position = !matches!(poll, StatusRequest::Watch { seen: None, .. });
         let cluster_id = if has_position { self.current_cluster_id() } else { ANY_CLUSTER_ID };
         let poll = Bytes::from(codec::encode(&poll));
-        let limit_error = || {
+        let _permit = self.watch_limit.try_acquire(1).ok_or_else(|| {
             overloaded(
                 "client",
                 format!("the limit of {WATCHES_MAX} pending watches has been reached"),
             )
-        };
-        let _permit = self.watch_limit.try_acquire(1).ok_or_else(limit_error)?;
+        })?;
 
         loop {
             let work = async |id, _| {

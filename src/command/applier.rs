@@ -235,17 +235,16 @@ impl Applier {
 
     /// Creates an applier for strong mode.
     pub(crate) fn new(machine: Box<dyn DynStateMachine>) -> Self {
-        let (sessions, duplicate_positions) = (SessionTable::default(), Vec::new());
         Self {
             machine,
-            sessions,
+            sessions: SessionTable::default(),
             version: None,
             cluster_time: None,
             fencing_token: 0,
             key_expiry: ExpiryIndex::default(),
             keys_full_until: None,
             duplicate_count: 0,
-            duplicate_positions,
+            duplicate_positions: Vec::new(),
             skipped_positions: Vec::new(),
             initial_app_version: None,
             hlc_offset_ms: 0,
@@ -275,8 +274,7 @@ impl Applier {
         self.cluster_time = Some(now);
         let is_due = self.machine.next_deadline().is_some_and(|due| due <= now);
         if is_due {
-            let no_client = None;
-            let context = self.apply_context(position, no_client);
+            let context = self.apply_context(position, None);
             self.machine.tick(&context);
         }
         is_due
@@ -614,10 +612,9 @@ impl Applier {
 
     /// Returns the initial state, keeping this node's settings and statistics.
     pub(crate) fn to_initial_state(&self) -> Self {
-        let (duplicates, initial_app_version) = (self.duplicate_count, self.initial_app_version);
         Self {
-            duplicate_count: duplicates,
-            initial_app_version,
+            duplicate_count: self.duplicate_count,
+            initial_app_version: self.initial_app_version,
             trailer: self.trailer.without_row_schemas(),
             clones: self.clones.successor(),
             ..Self::new(self.machine.initial_state())
@@ -871,7 +868,8 @@ impl Applier {
             // Nothing has been applied and no encoding has been agreed on. Skip the saved initial
             // state: it is in bincode, which cannot be decoded if the schema has evolved since.
             io::copy(input, &mut io::sink())?;
-            (self.fencing_token, self.learner_ids) = (fencing_token, Arc::new(learners));
+            self.fencing_token = fencing_token;
+            self.learner_ids = Arc::new(learners);
             return Ok(());
         }
 
@@ -891,14 +889,17 @@ impl Applier {
         let (trailer, fingerprints) =
             self.trailer.read(&*machine, sample.as_deref(), encoding, input)?;
 
-        (self.machine, self.trailer) = (machine, trailer);
+        self.machine = machine;
+        self.trailer = trailer;
         self.clones = self.clones.successor();
         self.start_clone_check();
         self.learner_ids = Arc::new(learners);
-        (self.hlc_offset_ms, self.key_expiry, self.fencing_token, self.cluster_time) =
-            (hlc_offset_ms, key_expiry, fencing_token, time);
-        (self.version, self.sessions) =
-            (version, sessions.with_fingerprints(&fingerprints).recount_key_bytes());
+        self.hlc_offset_ms = hlc_offset_ms;
+        self.key_expiry = key_expiry;
+        self.fencing_token = fencing_token;
+        self.cluster_time = time;
+        self.version = version;
+        self.sessions = sessions.with_fingerprints(&fingerprints).recount_key_bytes();
         Ok(())
     }
 
@@ -926,21 +927,27 @@ struct StateHeader {
 /// Reads the output of [`Applier::save_header`]. The optional sections have a fixed order, so `tag`
 /// always holds the next eight bytes to interpret.
 fn load_header(input: &mut dyn io::Read) -> io::Result<StateHeader> {
-    let (mut key_expiry, mut fencing_token, mut tag) =
-        (ExpiryIndex::default(), 0, codec::read(input)?);
-    let (mut learners, mut hlc_offset_ms) = (BTreeSet::new(), 0);
+    let mut learners = BTreeSet::new();
+    let mut hlc_offset_ms = 0;
+    let mut key_expiry = ExpiryIndex::default();
+    let mut fencing_token = 0;
 
+    let mut tag = codec::read(input)?;
     if tag == LEARNERS_TAG {
-        (learners, tag) = (codec::read(input)?, codec::read(input)?);
+        learners = codec::read(input)?;
+        tag = codec::read(input)?;
     }
     if tag == HLC_OFFSET_TAG {
-        (hlc_offset_ms, tag) = (codec::read(input)?, codec::read(input)?);
+        hlc_offset_ms = codec::read(input)?;
+        tag = codec::read(input)?;
     }
     if tag == KEY_EXPIRY_TAG {
-        (key_expiry, tag) = (codec::read(input)?, codec::read(input)?);
+        key_expiry = codec::read(input)?;
+        tag = codec::read(input)?;
     }
     if tag == TOKEN_TAG {
-        (fencing_token, tag) = (codec::read(input)?, codec::read(input)?);
+        fencing_token = codec::read(input)?;
+        tag = codec::read(input)?;
     }
 
     let (time, version) = match tag {

@@ -111,7 +111,8 @@ impl ProposalBatch {
             return Err(malformed("the data is shorter than its header"));
         }
 
-        let (mut offset, mut count) = (header_len, 0);
+        let mut offset = header_len;
+        let mut count = 0;
         while offset < batch.0.len() {
             let range = batch
                 .proposal_range(offset)

@@ -108,7 +108,8 @@ impl ClientSession {
             return Ok(guard);
         }
 
-        let (current, generation) = (self.current.clone(), self.generation.clone());
+        let current = self.current.clone();
+        let generation = self.generation.clone();
         let initial_generation = generation.load(Ordering::Relaxed);
         let opened = async move {
             let id = match open.await? {

@@ -110,8 +110,7 @@ pub(crate) struct Proposal(Bytes);
 
 impl Proposal {
     pub(crate) fn new(request_id: RequestId, kind: ProposalKind<'_>, command: &[u8]) -> Self {
-        let no_client = None;
-        Self::encode(no_client, request_id, kind, command)
+        Self::encode(None, request_id, kind, command)
     }
 
     fn encode(

@@ -299,8 +299,11 @@ impl SessionTable {
         let keys = self.keys.iter().map(|(key, entry)| {
             Ok((key.clone(), KeyEntry { response: rewrite(&entry.response)?, ..*entry }))
         });
-        (self.sessions, self.keys) =
-            (sessions.collect::<Result<_, E>>()?, keys.collect::<Result<_, E>>()?);
+        let sessions = sessions.collect::<Result<_, E>>()?;
+        let keys = keys.collect::<Result<_, E>>()?;
+
+        self.sessions = sessions;
+        self.keys = keys;
         Ok(())
     }
 

@@ -63,10 +63,8 @@ impl StateHash {
     pub(crate) fn of(state: &Applier) -> io::Result<Self> {
         let value = state.hash()?;
         let machine = state.machine();
-        let no_size_limit = None;
-        let hashes = table::with_cached_hashes(|| {
-            machine.field_hashes(ListOrder::IgnoredInSets, no_size_limit)
-        })?;
+        let hashes =
+            table::with_cached_hashes(|| machine.field_hashes(ListOrder::IgnoredInSets, None))?;
         state.verify_hashed_copy(&hashes)?;
 
         // Table rows are not visited, so only the schema can tell whether they contain sets.
@@ -158,14 +156,16 @@ impl StateHashes {
         }
 
         if inner.is_busy {
-            (inner.backoff_shift, inner.streak) =
-                ((inner.backoff_shift + 1).min(BACKOFF_SHIFT_MAX), 0);
+            inner.backoff_shift = (inner.backoff_shift + 1).min(BACKOFF_SHIFT_MAX);
+            inner.streak = 0;
             return false;
         }
 
-        (inner.is_busy, inner.streak) = (true, inner.streak + 1);
+        inner.is_busy = true;
+        inner.streak += 1;
         if inner.streak > RECOVERY_STREAK {
-            (inner.backoff_shift, inner.streak) = (inner.backoff_shift.saturating_sub(1), 0);
+            inner.backoff_shift = inner.backoff_shift.saturating_sub(1);
+            inner.streak = 0;
         }
         true
     }

@@ -297,7 +297,8 @@ impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for BoundedDeserializer<A> {
         self,
         seed: S,
     ) -> Result<(S::Value, Self::Variant), A::Error> {
-        let (seed, stack) = (self.wrap(seed), self.stack);
+        let seed = self.wrap(seed);
+        let stack = self.stack;
         let (value, inner) = self.inner.variant_seed(seed)?;
         Ok((value, BoundedDeserializer { inner, stack }))
     }

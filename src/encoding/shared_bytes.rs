@@ -45,7 +45,8 @@ impl Visitor<'_> for SharedBytesVisitor {
             return Ok(Bytes::copy_from_slice(bytes));
         }
         Ok(INPUT.with_borrow(|input| {
-            let (outer, inner) = (input.as_ptr_range(), bytes.as_ptr_range());
+            let outer = input.as_ptr_range();
+            let inner = bytes.as_ptr_range();
             if outer.start <= inner.start && inner.end <= outer.end {
                 input.slice_ref(bytes)
             } else {

@@ -86,9 +86,9 @@ impl NodeRuntime {
 
         let thread = thread::Builder::new().name("sixbells-start".into()).spawn(work);
         thread.map_err(|e| StartError::io("start threads", e))?;
-        let panicked =
-            |_| StartError::io("start the node", io::Error::other("the startup thread panicked"));
-        started.await.map_err(panicked)?
+        started.await.map_err(|_closed| {
+            StartError::io("start the node", io::Error::other("the startup thread panicked"))
+        })?
     }
 
     /// Spawns `work` on this runtime. The returned future awaits its completion on any executor.

@@ -151,7 +151,8 @@ pub(crate) async fn encode_prefix<'a, F: Future<Output = Result<Bytes, Error>>>(
     bytes_max: usize,
     encode: impl Fn(&'a dyn Payload) -> F,
 ) -> Result<Vec<Bytes>, Error> {
-    let (mut encoded, mut bytes) = (Vec::new(), 0);
+    let mut encoded = Vec::new();
+    let mut bytes = 0;
     for command in commands {
         let next = encode(*command).await;
         bytes += next.as_ref().map_or(0, Bytes::len);

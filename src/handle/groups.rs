@@ -69,7 +69,8 @@ impl<S: Grouped> Groups<S> {
         // Each cluster name must be the same service name followed by the shard's suffix.
         let mut service_name = None;
         for (index, handle) in (0..).zip(shards.iter()) {
-            let (name, suffix) = (handle.backend.cluster_name(), suffix(index, count));
+            let name = handle.backend.cluster_name();
+            let suffix = suffix(index, count);
             let prefix = name.strip_suffix(&suffix);
             if prefix.is_none() || prefix != *service_name.get_or_insert(prefix) {
                 return Err(StartError::Config(format!(
@@ -167,10 +168,12 @@ impl<S: Grouped> Groups<S> {
     ) -> Vec<Result<S::Response, Error>> {
         // Split the commands by shard, and remember each command's shard in `indexes`.
         let mut batches: Vec<Vec<S::Command>> = self.shards.iter().map(|_| Vec::new()).collect();
-        let route = |command| {
-            self.command_shard_index(&command).inspect(|index| batches[*index].push(command))
-        };
-        let indexes: Vec<_> = commands.into_iter().map(route).collect();
+        let indexes: Vec<_> = commands
+            .into_iter()
+            .map(|command| {
+                self.command_shard_index(&command).inspect(|index| batches[*index].push(command))
+            })
+            .collect();
 
         let results =
             join_all(self.shards.iter().zip(batches).map(|(shard, batch)| shard.write_many(batch)))

@@ -212,7 +212,8 @@ impl<S: StateMachine> Lead<S> {
         T: Send + 'static,
         E: From<Error> + Send + 'static,
     {
-        let (guard, (result_tx, result_rx)) = (self.clone(), tokio::sync::oneshot::channel());
+        let guard = self.clone();
+        let (result_tx, result_rx) = tokio::sync::oneshot::channel();
         let run = move || {
             drop(result_tx.send(guard.check().map_err(E::from).and_then(|()| work(&guard))));
         };

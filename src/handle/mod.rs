@@ -110,10 +110,9 @@ impl<S: StateMachine> Handle<S> {
     ) -> impl Future<Output = Result<S::Response, Error>> + Send + use<S> {
         let backend = self.backend.clone();
         async move {
-            let no_key = None;
             decode_response(
                 &backend
-                    .write(no_key, &versioned_command::<S>(&command))
+                    .write(None, &versioned_command::<S>(&command))
                     .await
                     .map_err(|e| backend.annotate_error(e))?,
             )
@@ -136,8 +135,8 @@ impl<S: StateMachine> Handle<S> {
         &self,
         commands: I,
     ) -> impl Future<Output = Vec<Result<S::Response, Error>>> + Send + use<S, I> {
-        let (backend, commands): (_, Vec<_>) =
-            (self.backend.clone(), commands.into_iter().collect());
+        let backend = self.backend.clone();
+        let commands: Vec<_> = commands.into_iter().collect();
         async move {
             let commands: Vec<_> = commands.iter().map(versioned_command::<S>).collect();
             let commands: Vec<_> = commands.iter().map(|command| command as &dyn Payload).collect();

@@ -73,7 +73,8 @@ impl<S: StateMachine> Watch<S> {
             };
 
             let next: S::Answer = decode_query_result(&event.query_result)?;
-            (self.cursor, self.cluster_id) = (Some(event.cursor), self.backend.cluster_id());
+            self.cursor = Some(event.cursor);
+            self.cluster_id = self.backend.cluster_id();
 
             // Compare decoded values, because equal ones may encode differently (`HashSet`).
             if self.last_result.as_ref() != Some(&next) {
@@ -175,8 +176,8 @@ impl<S: StateMachine> Changes<S> {
                     check_same_cluster(self.cluster_id, self.backend.cluster_id())?;
                     let more = self.backend.changes(self.after_position).await;
                     let more = more.map_err(|error| self.backend.annotate_read_error(error))?;
-                    (self.buffered, self.cluster_id) =
-                        (more.into_iter(), self.backend.cluster_id());
+                    self.buffered = more.into_iter();
+                    self.cluster_id = self.backend.cluster_id();
                 }
             }
         };

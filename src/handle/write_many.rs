@@ -55,18 +55,17 @@ fn next_batch_size(count: usize, latency: Duration, target: Duration, bytes: usi
 
 /// Executes `commands` in order, and returns one result for each.
 pub(super) async fn write(backend: &dyn Backend, commands: &[&dyn Payload]) -> BatchResults {
-    let (mut responses, mut size) =
-        (BatchResults::with_capacity(commands.len()), INITIAL_BATCH_SIZE);
+    let mut responses = BatchResults::with_capacity(commands.len());
+    let mut size = INITIAL_BATCH_SIZE;
     // Follows the fastest batch so far.
     let mut target = Duration::MAX;
 
     while let rest @ [first, ..] = &commands[responses.len()..] {
         let batch = &rest[..rest.len().min(size)];
-        let no_key = None;
         let (results, latency) =
             match (batch.len() > 1).then(|| backend.write_batch(batch)).flatten() {
                 // There is only one command, or the backend cannot batch.
-                None => (vec![backend.write(no_key, *first).await], Duration::ZERO),
+                None => (vec![backend.write(None, *first).await], Duration::ZERO),
                 Some(pending) => match pending.results.await {
                     (Ok(results), latency) => {
                         target = target.min(target_latency(latency, pending.timeout));

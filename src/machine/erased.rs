@@ -360,8 +360,8 @@ impl<S: StateMachine> DynStateMachine for TypedMachine<S> {
     }
 
     fn digest(&self) -> io::Result<u64> {
-        let digest = || digest_yielding(&self.0, ListOrder::IgnoredInSets, usize::MAX);
-        table::with_cached_hashes(digest).map_err(io::Error::other)
+        table::with_cached_hashes(|| digest_yielding(&self.0, ListOrder::IgnoredInSets, usize::MAX))
+            .map_err(io::Error::other)
     }
 }
 

@@ -91,9 +91,10 @@ impl SchemaComparison<'_> {
     /// Resolves references to named types, and compares the definitions unless that was already
     /// done.
     fn compare(&mut self, path: &str, reader: NamedType<'_>, writer: NamedType<'_>) {
-        let (reader_schema, writer_schema) = (self.reader, self.writer);
-        let (reader, writer) =
-            (reader_schema.resolve(reader.0, reader.1), writer_schema.resolve(writer.0, writer.1));
+        let reader_schema = self.reader;
+        let writer_schema = self.writer;
+        let reader = reader_schema.resolve(reader.0, reader.1);
+        let writer = writer_schema.resolve(writer.0, writer.1);
 
         let is_struct_or_enum =
             |side: NamedType<'_>| matches!(side.0, Type::Fields(_) | Type::Variants(_));
@@ -273,8 +274,8 @@ impl SchemaComparison<'_> {
             self.reader.name_indexes.get(reader_name).is_some_and(|names| names.accepts_unknown);
 
         for (name, writer) in writer_variants {
-            let (reader_variant, writer_variant) =
-                (format!("{reader_name}::{name}"), format!("{writer_name}::{name}"));
+            let reader_variant = format!("{reader_name}::{name}");
+            let writer_variant = format!("{writer_name}::{name}");
             let path = display_name(&reader_variant);
             match reader_variants.get(name) {
                 Some(reader) => {
@@ -303,8 +304,10 @@ impl SchemaComparison<'_> {
         (reader_fields, reader_name): (&BTreeMap<String, Field>, &str),
         (writer_fields, writer_name): (&BTreeMap<String, Field>, &str),
     ) {
-        let (mut matched, mut removed) = (BTreeSet::new(), Vec::new());
-        let (reader_schema, writer_schema) = (self.reader, self.writer);
+        let mut matched = BTreeSet::new();
+        let mut removed = Vec::new();
+        let reader_schema = self.reader;
+        let writer_schema = self.writer;
 
         for (name, writer) in writer_fields.iter().filter(|(_, field)| field.alias.is_none()) {
             // The tracer cannot always tell which of a field's names is the serialized one.
@@ -361,7 +364,8 @@ impl SchemaComparison<'_> {
     /// Whether the reader encodes every key of the writer to the same bytes. The key encoding
     /// depends on positions and widths, not on names.
     fn has_same_key_encoding(&self, reader: &Type, writer: &Type, depth: usize) -> bool {
-        let (reader, writer) = (self.reader.resolve(reader, ""), self.writer.resolve(writer, ""));
+        let reader = self.reader.resolve(reader, "");
+        let writer = self.writer.resolve(writer, "");
         self.has_same_key_encoding_resolved(reader, writer, depth)
     }
 
@@ -413,10 +417,8 @@ impl SchemaComparison<'_> {
                             let has_moved = reader_name != writer_name
                                 && !writer_name.is_empty()
                                 && reader_parts.iter().any(|(name, _)| name == writer_name);
-                            let (reader_path, writer_path) = (
-                                format!("{}::{reader_name}", reader.1),
-                                format!("{}::{writer_name}", writer.1),
-                            );
+                            let reader_path = format!("{}::{reader_name}", reader.1);
+                            let writer_path = format!("{}::{writer_name}", writer.1);
                             !has_moved
                                 && self.has_same_key_encoding_resolved(
                                     self.reader.resolve(reader_type, &reader_path),

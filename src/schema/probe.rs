@@ -500,8 +500,8 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         visitor: V,
     ) -> Result<V::Value, TracerError> {
         self.on_kind(SerdeKind::Struct(name, fields), visitor_type_names::<V>())?;
-        let (owner, probe) =
-            ((type_name::<V::Value>(), self.variant), self.probe_at_target().cloned());
+        let owner = (type_name::<V::Value>(), self.variant);
+        let probe = self.probe_at_target().cloned();
         let is_included = |name: &&Name| !self.state.excluded.contains(&(owner.0, owner.1, **name));
         let (mut remaining, path) = match (self.path, &probe) {
             (Some([PathStep::Field(name), rest @ ..]), _) => (vec![*name], Some(rest)),
@@ -545,8 +545,8 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
                 let part = parts.find(|part| {
                     !self.state.excluded.contains(part) && !self.state.sample_stack.contains(part)
                 });
-                let (part, stack_len) =
-                    (part.ok_or(TracerError::Other)?, self.state.sample_stack.len());
+                let part = part.ok_or(TracerError::Other)?;
+                let stack_len = self.state.sample_stack.len();
 
                 self.state.sample_stack.push(part);
                 let deserializer = TracingDeserializer {

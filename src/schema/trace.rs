@@ -136,7 +136,9 @@ impl<'a> SchemaTracer<'a> {
     fn run_probe(&mut self, probe: TypeProbe) -> Option<TypeProbeResult> {
         self.state.probe = probe;
         for _ in 0..PROBE_ATTEMPTS_MAX {
-            (self.state.result, self.state.should_retry, self.state.depth) = (None, false, 0);
+            self.state.result = None;
+            self.state.should_retry = false;
+            self.state.depth = 0;
             self.state.sample_stack.clear();
 
             if catch_unwind(AssertUnwindSafe(|| {
@@ -211,7 +213,8 @@ impl<'a> SchemaTracer<'a> {
                 key => Type::Map(key, nth(1)),
             },
             SerdeKind::Table => {
-                let (key, row) = (nth(0), nth(1));
+                let key = nth(0);
+                let row = nth(1);
                 let was_in_key = std::mem::replace(&mut self.state.is_in_stored_key, true);
                 let stored_key = self.trace_child(PathStep::Nth(0), "");
                 self.state.is_in_stored_key = was_in_key;
@@ -291,7 +294,8 @@ impl<'a> SchemaTracer<'a> {
     /// Records the declaration index of each field or variant name of the type `owner`. Returns the
     /// names grouped by index, so that each group holds one name and its aliases.
     fn index_names(&mut self, owner: &str, names: &[Name]) -> BTreeMap<u64, Vec<Name>> {
-        let (mut by_index, mut indexes) = (BTreeMap::<u64, Vec<Name>>::new(), BTreeMap::new());
+        let mut by_index = BTreeMap::<u64, Vec<Name>>::new();
+        let mut indexes = BTreeMap::new();
         for (nth, name) in (0..).zip(names) {
             let index = match self.run_probe(TypeProbe::Name(name)) {
                 Some(TypeProbeResult::Index(Some(index))) => index,
@@ -311,17 +315,16 @@ impl<'a> SchemaTracer<'a> {
 
     fn trace_variants(&mut self, owner: &str, variants: &[Name]) -> Type {
         self.index_names(owner, variants);
-        let content = |name: &Name| {
-            (
-                (*name).to_owned(),
-                self.trace_child(PathStep::Variant(name), &format!("{owner}::{name}")),
-            )
-        };
-        Type::Variants(variants.iter().map(content).collect())
+        let variants = variants.iter().map(|name| {
+            let content = self.trace_child(PathStep::Variant(name), &format!("{owner}::{name}"));
+            ((*name).to_owned(), content)
+        });
+        Type::Variants(variants.collect())
     }
 
     fn trace_fields(&mut self, owner: &str, names: &[Name]) -> Type {
-        let (by_index, required) = (self.index_names(owner, names), self.required_fields(names));
+        let by_index = self.index_names(owner, names);
+        let required = self.required_fields(names);
         let mut fields = BTreeMap::new();
         for names in by_index.into_values() {
             let field_type = self.trace_child(PathStep::Field(names[0]), "");

@@ -318,7 +318,8 @@ fn primitive_accepts(primitive: &str, value: Token<'_>) -> bool {
         | (Some((_, 128, _)), Token::Bytes(_)) => true,
         (Some((kind, bits, allows_zero)), Token::Int(value)) => {
             // Cap the width so that the shift cannot overflow. A token has at most 64 bits.
-            let (bits, is_signed) = (bits.min(100), kind == 'i');
+            let bits = bits.min(100);
+            let is_signed = kind == 'i';
             let end = 1_i128 << (bits - u32::from(is_signed));
             (if is_signed { -end } else { 0 }..end).contains(&value) && (allows_zero || value != 0)
         }

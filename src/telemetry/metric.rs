@@ -293,8 +293,10 @@ impl Metric {
 
     /// Registers the help text with the application's recorders.
     fn describe(&self) {
-        let (name_v24, name_v25) = (self.name.into(), self.name.into());
-        let (help_v24, help_v25) = (self.help.into(), self.help.into());
+        let name_v24 = self.name.into();
+        let name_v25 = self.name.into();
+        let help_v24 = self.help.into();
+        let help_v25 = self.help.into();
         match self.kind {
             MetricKind::Counter => {
                 metrics::with_recorder(|r| r.describe_counter(name_v24, None, help_v24));

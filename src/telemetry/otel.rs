@@ -30,7 +30,8 @@ static TRACES: [AtomicU64; 1 << 16] = [const { AtomicU64::new(0) }; 1 << 16];
 /// Returns a request's slot, and the tag that identifies the request in that slot.
 #[expect(clippy::cast_possible_truncation, reason = "part of the ID is enough for a cache tag")]
 fn cache_slot(request: RequestId) -> (&'static AtomicU64, u64) {
-    let (upper, lower) = ((request >> 64) as u64, request as u64);
+    let upper = (request >> 64) as u64;
+    let lower = request as u64;
     (&TRACES[((upper ^ lower >> 1) as usize) % TRACES.len()], lower & !1)
 }
 

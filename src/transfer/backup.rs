@@ -256,11 +256,12 @@ pub(crate) async fn save<R: Runtime>(
     };
 
     // Create the file first, so that a bad path fails before a snapshot is taken.
-    let (destination, mut written_bytes) = (path.to_owned(), 0);
+    let destination = path.to_owned();
     let writer =
         R::blocking(move || BackupWriter::create(&destination)).await.and_then(|created| created);
     let mut writer = writer.map_err(write_error)?;
 
+    let mut written_bytes = 0;
     let mut next = fetch(0).await?;
     loop {
         let BackupChunk { meta, bytes } = next;

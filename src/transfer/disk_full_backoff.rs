@@ -23,7 +23,8 @@ impl DiskFullBackoff {
     /// Records that a transfer ran out of disk space, and extends the backoff.
     pub(crate) fn on_disk_full(&mut self, reason: String) {
         self.rejections = (2 * self.rejections + 1).min(REJECTIONS_MAX);
-        (self.remaining_rejections, self.reason) = (self.rejections, reason);
+        self.remaining_rejections = self.rejections;
+        self.reason = reason;
     }
 
     /// Counts an attempt, and returns the reason if it must be rejected.

@@ -98,7 +98,8 @@ impl<R: Runtime> RebuildThrottle<R> {
         corruption: &CodedError,
     ) -> bool {
         warn_corrupt_snapshot(warnings, corruption);
-        let (mut last_rebuild, now) = (self.0.lock(), R::Instant::now());
+        let mut last_rebuild = self.0.lock();
+        let now = R::Instant::now();
         let should_rebuild =
             last_rebuild.is_none_or(|last_rebuild| now - last_rebuild >= REBUILD_INTERVAL);
         if should_rebuild {
@@ -174,8 +175,9 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
             ErrorCode::Damaged => SnapshotSendError::Corrupt(CodedError::from_io(&e)),
             _ => overloaded("disk", format!("cannot read the snapshot: {e}")).into(),
         };
-        let (total, chunk_bytes_max, source) =
-            (file.bytes, self.config.snapshot_chunk_bytes, file.clone());
+        let total = file.bytes;
+        let chunk_bytes_max = self.config.snapshot_chunk_bytes;
+        let source = file.clone();
         let verify_first = self.verify_first;
 
         // Open the file first, because a newer snapshot may replace it during verification.
@@ -204,9 +206,9 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
             let end_offset = offset + bytes.len() as u64;
             let chunk =
                 SnapshotChunk { from, vote: vote.clone(), offset, total_bytes: total, bytes };
-            let (kind, body) = (Kind::Snapshot, codec::encode(&chunk).into());
+            let body = codec::encode(&chunk).into();
             // In a snapshot message, the header's `request` field carries the sender's cluster ID.
-            let message = Message { kind, request: cluster_id.into(), body };
+            let message = Message { kind: Kind::Snapshot, request: cluster_id.into(), body };
 
             let sent_at = R::Instant::now();
             let Delivery::Replied(reply) = self.send_chunk(&message, offset == total).await? else {
@@ -243,19 +245,18 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
         let mut last_contact = first_attempt;
 
         loop {
-            let (sent_at, timeout) =
-                (R::Instant::now(), if is_last { snapshot_timeout } else { self.chunk_timeout });
+            let sent_at = R::Instant::now();
+            let timeout = if is_last { snapshot_timeout } else { self.chunk_timeout };
             let call = self.transport.call(self.peer, Lane::Snapshot, chunk.clone(), timeout);
             // The last chunk is acknowledged only after the installation, which may be slow. Probe
             // the peer meanwhile, to notice if it dies.
-            let reply = match is_last {
-                false => call.await,
-                true => {
-                    match R::select2(call, self.wait_until_unreachable(&mut last_contact)).await {
-                        Select2::First(reply) => reply,
-                        Select2::Second(error) => Err(error),
-                    }
+            let reply = if is_last {
+                match R::select2(call, self.wait_until_unreachable(&mut last_contact)).await {
+                    Select2::First(reply) => reply,
+                    Select2::Second(error) => Err(error),
                 }
+            } else {
+                call.await
             };
 
             let now = R::Instant::now();
@@ -275,7 +276,8 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
                         && now - sent_at >= timeout
                         && self.probe().await.is_ok() =>
                 {
-                    (self.chunk_timeout, last_contact) = ((timeout * 2).min(snapshot_timeout), now);
+                    self.chunk_timeout = (timeout * 2).min(snapshot_timeout);
+                    last_contact = now;
                 }
                 Err(error) if now - last_contact >= retry_window => return Err(error),
                 Err(_) => R::sleep(append_timeout.min(RETRY_DELAY_MAX)).await,

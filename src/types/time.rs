@@ -46,7 +46,9 @@ impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = self.0 / 1_000;
         let ms = self.0 % 1_000;
-        let (hour, minute, second) = (seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60);
+        let hour = seconds / 3_600 % 24;
+        let minute = seconds / 60 % 60;
+        let second = seconds % 60;
 
         // This is Howard Hinnant's `civil_from_days` algorithm. It counts days from 1 March of year
         // 0, which is 719,468 days before the epoch, so that a leap day is the last day of its

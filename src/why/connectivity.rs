@@ -94,7 +94,8 @@ pub(super) fn outbound_blocked(view: &ClusterView<'_>) -> Vec<Finding> {
         return Vec::new();
     }
     let findings = view.reports.iter().filter_map(|report| {
-        let (id, leader) = (report.status.id, report.follows?);
+        let id = report.status.id;
+        let leader = report.follows?;
         let failed = report.unreachable_peers().filter(|(_, reason)| !reason.fact.is_tls_error());
         let (unreachable, reasons): (Vec<u64>, Vec<_>) = failed.unzip();
         let evidence = unreachable.iter().zip(&reasons);
@@ -130,8 +131,8 @@ pub(super) fn address_changed(view: &ClusterView<'_>) -> Vec<Finding> {
         return Vec::new();
     }
 
-    let (nodes, have) =
-        (format_nodes(&view.moved), if view.moved.len() == 1 { "has" } else { "have" });
+    let nodes = format_nodes(&view.moved);
+    let have = if view.moved.len() == 1 { "has" } else { "have" };
     vec![finding(
         if view.leader_id.is_some() { Cause::BrokenLink } else { Cause::NoMajority },
         format!(
@@ -166,7 +167,8 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
 
     let evidence = missing.iter().filter_map(|node| unreachable_evidence(view, *node));
     let evidence = evidence.chain(recovery_instructions(view)).collect();
-    let (all, needed) = (view.voters.len(), view.quorum_size());
+    let all = view.voters.len();
+    let needed = view.quorum_size();
     let codes = || missing.iter().map(|node| view.unreachable_code(*node));
     let (summary, restart_advice) = match view.is_formed() {
         true => (
@@ -217,7 +219,8 @@ fn recovery_instructions(view: &ClusterView<'_>) -> Option<String> {
 /// why. A failed ping could mean a lost request or a lost response, so this also checks that `to`
 /// did not receive the ping.
 fn link_failure(view: &ClusterView<'_>, from: &Report, to: &Report) -> Option<ErrorCode> {
-    let (from_id, to_id) = (from.status.id, to.status.id);
+    let from_id = from.status.id;
+    let to_id = to.status.id;
     let (_, reason) = from.unreachable_peers().find(|(node, _)| *node == to_id)?;
     let is_explained = view.lost_disks.contains_key(&from_id)
         || view.lost_disks.contains_key(&to_id)
@@ -347,8 +350,8 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
         .copied()
         .filter(|node| view.is_member(*node) && !is_explained(*node));
     let down = down.filter_map(|node| {
-        let (code, evidence) =
-            (view.unreachable_code(node), unreachable_evidence(view, node).into_iter().collect());
+        let code = view.unreachable_code(node);
+        let evidence = unreachable_evidence(view, node).into_iter().collect();
         let observer = view.find_member_reaching(node);
 
         // The fault is probably in the reporting members' own outbound links, which

@@ -357,7 +357,8 @@ fn finality_blockers(
     let are_several_down = unreachable.len() > 1;
 
     let down = unreachable.iter().map(|(node, unreachable)| {
-        let (UnreachableMember { addr, reason, .. }, code) = (unreachable, unreachable.code());
+        let UnreachableMember { addr, reason, .. } = unreachable;
+        let code = unreachable.code();
         let blocked = match replicas.iter().find(|replica| replica.waits_for == Some(*node)) {
             Some(new) => &format!(
                 "Node {} is new, and rejects writes until it has synced with node {node}.",

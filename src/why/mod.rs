@@ -85,8 +85,9 @@ impl Why {
     /// A member counts as unreachable only if neither node reached it.
     #[doc(alias = "merge")]
     pub fn and(self, other: Self) -> Self {
-        let (mut reports, mut unreachable, mut replicas) =
-            (self.reports, self.silent, self.replicas);
+        let mut reports = self.reports;
+        let mut unreachable = self.silent;
+        let mut replicas = self.replicas;
 
         for replica in other.replicas {
             if replicas.iter().all(|known| known.id != replica.id) {

@@ -286,7 +286,8 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Finds running members that are low on disk space.
 fn full_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     let findings = view.reports.iter().filter_map(|report| {
-        let (id, free_bytes) = (report.status.id, report.disk_free_bytes?);
+        let id = report.status.id;
+        let free_bytes = report.disk_free_bytes?;
         let disk_warning = report.troubles.iter().find(|warning| warning.cause == Cause::FullDisk);
         if free_bytes >= LOW_DISK_BYTES && disk_warning.is_none() || report.status.fault.is_some() {
             return None;
@@ -574,8 +575,8 @@ fn overload(view: &ClusterView<'_>) -> Vec<Finding> {
         let recent_sum = |count: fn(&StatsSample) -> u64| {
             report.recent_samples(RECENT_SECONDS).map(count).sum::<u64>()
         };
-        let (rejected, applied) =
-            (recent_sum(|sample| sample.refused), recent_sum(|sample| sample.commands));
+        let rejected = recent_sum(|sample| sample.refused);
+        let applied = recent_sum(|sample| sample.commands);
         let is_nearly_full =
             report.in_flight_max > 0 && report.in_flight * 10 >= report.in_flight_max * 9;
         let has_many_rejections = rejected >= 20 && rejected * 50 >= applied;
@@ -611,8 +612,8 @@ fn retry_storm(view: &ClusterView<'_>) -> Vec<Finding> {
 
     let storm = view.reports.iter().filter_map(|report| {
         // `resent` counts automatic retries, and `repeated` the applied duplicates.
-        let (resent, total) =
-            (recent_sum(report, |s| s.resent), recent_sum(report, |s| s.commands));
+        let resent = recent_sum(report, |s| s.resent);
+        let total = recent_sum(report, |s| s.commands);
         // Applications may reuse an idempotency key deliberately, so count duplicates only up to
         // the number of resent and failed commands.
         let duplicates = recent_sum(report, |sample| sample.repeated).min(resent + failed);
@@ -714,7 +715,8 @@ fn clock_skew(view: &ClusterView<'_>) -> Vec<Finding> {
         return Vec::new();
     }
 
-    let (behind, ahead) = (most_behind.status.id, most_ahead.status.id);
+    let behind = most_behind.status.id;
+    let ahead = most_ahead.status.id;
     let agrees_with_most = |one: &&Report| {
         with_clock().filter(|other| (other.ahead_ms - one.ahead_ms).abs() < CLOCK_SKEW_MS).count()
             * 2

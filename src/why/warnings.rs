@@ -157,14 +157,12 @@ impl<R: Runtime> Default for Warnings<R> {
 impl<R: Runtime> Warnings<R> {
     /// Raises or refreshes a warning.
     pub(crate) fn raise(&self, kind: WarningKind, text: String) {
-        let no_advice = None;
-        self.upsert(kind, kind.into(), text, no_advice);
+        self.upsert(kind, kind.into(), text, None);
     }
 
     /// Like [`raise`](Self::raise), but overrides the cause that `why` reports.
     pub(crate) fn raise_with_cause(&self, kind: WarningKind, cause: why::Cause, text: String) {
-        let no_advice = None;
-        self.upsert(kind, cause, text, no_advice);
+        self.upsert(kind, cause, text, None);
     }
 
     /// Like [`raise`](Self::raise), with advice that only operators see.
@@ -282,7 +280,8 @@ impl<R: Runtime> Warnings<R> {
 
     /// Locks the warnings and drops the expired ones.
     fn lock_active(&self) -> MutexGuard<'_, BTreeMap<WarningKind, ActiveWarning<R>>> {
-        let (mut warnings, now) = (self.lock(), R::Instant::now());
+        let mut warnings = self.lock();
+        let now = R::Instant::now();
         warnings.retain(|kind, warning| {
             let ttl = match kind {
                 WarningKind::PeerMismatch(_)

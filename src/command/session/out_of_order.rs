@@ -34,7 +34,8 @@ impl SessionTable {
         table_before: &Self,
         tentative_count: u64,
     ) -> bool {
-        let (late, following) = (order[index].0, &order[index + 1..]);
+        let late = order[index].0;
+        let following = &order[index + 1..];
         // The commands that belong after `late`, but have already been applied.
         let mut others = following.iter().filter(|(_, late)| !late).map(|(other, _)| other.kind());
         let is_full = |keys_max: u64| (self.keys.len() + order.len()) as u64 > keys_max;

@@ -58,18 +58,19 @@ impl FieldHashes {
 
     /// Enters a field and returns the index to pass to [`leave`](Self::leave).
     pub(super) fn enter(&mut self, name: &'static str) -> usize {
-        let (count, parent) = (self.fields.len(), self.current_index);
-        let is_match = |index: &usize| {
-            self.fields[*index].parent_index == parent && self.fields[*index].name == name
-        };
+        let count = self.fields.len();
+        let parent = self.current_index;
         let existing_index =
-            (0..count).map(|step| (self.search_hint + step) % count).find(is_match);
+            (0..count).map(|step| (self.search_hint + step) % count).find(|index| {
+                self.fields[*index].parent_index == parent && self.fields[*index].name == name
+            });
 
         let index = existing_index.unwrap_or(count);
         if index == count {
             self.fields.push(FieldHash { name, parent_index: parent, sum: 0 });
         }
-        (self.current_index, self.search_hint) = (Some(index), index + 1);
+        self.current_index = Some(index);
+        self.search_hint = index + 1;
         index
     }
 
@@ -106,10 +107,8 @@ pub(crate) fn differing_field(left: &[(String, u64)], right: &[(String, u64)]) -
     let right_only = right.iter().filter(|field| !left.contains(field));
     let changed: Vec<&String> = left_only.chain(right_only).map(|(path, _)| path).collect();
     // A change also alters every enclosing field, so report the innermost one.
-    let is_innermost = |path: &&&String| {
-        let is_descendant = |other: &&String| other.starts_with(&format!("{path}."));
-        !changed.iter().any(is_descendant)
-    };
+    let is_innermost =
+        |path: &&&String| !changed.iter().any(|other| other.starts_with(&format!("{path}.")));
     changed.iter().find(is_innermost).map(ToString::to_string).unwrap_or_default()
 }
 

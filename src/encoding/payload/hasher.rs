@@ -357,7 +357,8 @@ impl HashingSerializer {
             HashCollector::Schema(schema) => schema.record_kind(ValueKind::Int128),
             HashCollector::HashOnly | HashCollector::Fields(_) => {}
         }
-        let (low, high) = (bits & u128::from(u64::MAX), bits >> 64);
+        let low = bits & u128::from(u64::MAX);
+        let high = bits >> 64;
         let [low, high] = [low, high].map(|half| u64::try_from(half).unwrap_or(u64::MAX));
         self.add_scalar(ValueKind::Int, mix(low, high));
     }
@@ -437,7 +438,8 @@ impl HashingSerializer {
             HashCollector::HashOnly | HashCollector::Risks(_) => self.visit(value),
             HashCollector::Fields(hashes) => {
                 // Start from zero, so that earlier fields do not affect this field's hash.
-                let (field_slot, outer_hash) = (hashes.enter(name), mem::take(&mut self.hash));
+                let field_slot = hashes.enter(name);
+                let outer_hash = mem::take(&mut self.hash);
                 self.visit(value)?;
                 if let HashCollector::Fields(hashes) = &mut self.collector {
                     hashes.leave(field_slot, self.hash);
@@ -508,12 +510,10 @@ impl<'a> CompoundHasher<'a> {
     fn add_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), DigestError> {
         self.count += 1;
         if !self.is_unordered {
-            let no_field_name = None;
-            return self.hasher.visit_child(no_field_name, value);
+            return self.hasher.visit_child(None, value);
         }
         self.hasher.hash = 0;
-        let no_field_name = None;
-        self.hasher.visit_child(no_field_name, value)?;
+        self.hasher.visit_child(None, value)?;
         self.sum = self.sum.wrapping_add(self.hasher.hash);
         Ok(())
     }
@@ -828,13 +828,11 @@ impl ser::SerializeMap for CompoundHasher<'_> {
         self.count += 1;
         // Hash each entry from zero. `serialize_value` adds the result to the sum.
         self.hasher.hash = 0;
-        let no_field_name = None;
-        self.hasher.visit_child(no_field_name, key)
+        self.hasher.visit_child(None, key)
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), DigestError> {
-        let no_field_name = None;
-        self.hasher.visit_child(no_field_name, value)?;
+        self.hasher.visit_child(None, value)?;
         self.sum = self.sum.wrapping_add(self.hasher.hash);
         Ok(())
     }

@@ -222,9 +222,8 @@ pub(crate) fn check_row<T: Serialize + DeserializeOwned>(
 /// Hashes a value. Equal values have equal hashes, unless they contain a `HashSet`. `encoding` only
 /// selects the nesting limit, and does not affect the hash.
 pub(crate) fn hash_value<T: Serialize>(value: &T, encoding: Encoding) -> Result<u64, EncodeError> {
-    let to_error = |reason| EncodeError::new(std::any::type_name::<T>(), encoding, reason);
     digest(value, ListOrder::Significant, NestingLimit::Message.depth_max(encoding))
-        .map_err(|e| to_error(e.to_string()))
+        .map_err(|e| EncodeError::new(std::any::type_name::<T>(), encoding, e.to_string()))
 }
 
 thread_local! {
@@ -443,8 +442,9 @@ pub(crate) fn write_state<T: Serialize>(
             // The serializer's error does not preserve the I/O error, so capture it separately.
             let mut out = ErrorCapturingWriter { out, error: None };
             msgpack::write(state, &mut out).map_err(|e| {
-                let to_error = || io::Error::new(io::ErrorKind::InvalidData, e.to_string());
-                out.error.take().unwrap_or_else(to_error)
+                out.error
+                    .take()
+                    .unwrap_or_else(|| io::Error::new(io::ErrorKind::InvalidData, e.to_string()))
             })
         }
     }
@@ -506,9 +506,8 @@ pub(crate) fn field_hashes_with_limit<T: Serialize>(
     encoding: Encoding,
     nesting: NestingLimit,
 ) -> Result<FieldHashes, EncodeError> {
-    let to_error = |reason| EncodeError::new(std::any::type_name::<T>(), encoding, reason);
     hasher::field_hashes(state, nesting.depth_max(encoding))
-        .map_err(|error| to_error(error.to_string()))
+        .map_err(|e| EncodeError::new(std::any::type_name::<T>(), encoding, e.to_string()))
 }
 
 /// Checks that a decoded state matches the hashes of the original.

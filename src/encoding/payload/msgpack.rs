@@ -124,7 +124,8 @@ pub(super) fn schema_tolerant_hash(bytes: &[u8], depth_left: usize) -> Option<(u
             (0..count).try_fold(1, |hash, _| Some(mix(hash, hash_next()?) | 1))?
         }
         Token::Map(count) => (0..count).try_fold(2_u64, |sum, _| {
-            let (name, value) = (hash_next()?, hash_next()?);
+            let name = hash_next()?;
+            let value = hash_next()?;
             let entry = mix(mix(3, name), value);
             Some(sum.wrapping_add(if value != 0 || count == 1 {
                 mix(entry, entry >> 32)
@@ -149,7 +150,8 @@ fn split_container(value: &[u8]) -> Option<(bool, Vec<&[u8]>)> {
         _ => return None,
     };
 
-    let (mut rest, mut parts) = (value.get(header_len..)?, Vec::new());
+    let mut rest = value.get(header_len..)?;
+    let mut parts = Vec::new();
     while !rest.is_empty() {
         let next = skip_first_value(rest)?;
         parts.push(&rest[..rest.len() - next.len()]);

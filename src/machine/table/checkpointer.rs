@@ -262,8 +262,9 @@ impl Checkpointer {
         is_received: bool,
     ) -> io::Result<bool> {
         let mut current = self.current();
-        let is_newer = |current: &CurrentStore| current.last_log_id > last_log_id;
-        if current.as_ref().is_some_and(is_newer) || self.shutting_down.load(Ordering::Relaxed) {
+        if current.as_ref().is_some_and(|current| current.last_log_id > last_log_id)
+            || self.shutting_down.load(Ordering::Relaxed)
+        {
             return Ok(false);
         }
 
@@ -350,7 +351,8 @@ impl Checkpointer {
         let mut current = self.current();
         match &mut *current {
             Some(current) if Arc::ptr_eq(&current.store, &store) => {
-                (current.last_log_id, current.is_received) = (last_log_id, header.is_received);
+                current.last_log_id = last_log_id;
+                current.is_received = header.is_received;
                 return Ok(CheckpointOutcome::Saved(header.is_received));
             }
             _ => drop(current),

@@ -111,7 +111,8 @@ where
     pub fn or_insert_with_key(self, make: impl FnOnce(&K) -> V) -> ValueMut<'a, K, V> {
         let Self { key, mut guard } = self;
         if guard.value.is_none() {
-            (guard.value, guard.is_dirty) = (Some(make(&key)), true);
+            guard.value = Some(make(&key));
+            guard.is_dirty = true;
         }
         guard
     }

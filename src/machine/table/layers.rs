@@ -213,10 +213,10 @@ impl TableLayers {
         smaller.active.add_tombstone(large_range);
         larger.active.remove_range(small_range);
 
-        (smaller.len, smaller.hash) =
-            (smaller_digest.count, TableHash::from_sum(smaller_digest.sum));
-        (larger.len, larger.hash.delta) =
-            (larger.len - smaller_digest.count, larger.hash.delta.wrapping_sub(smaller_digest.sum));
+        smaller.len = smaller_digest.count;
+        smaller.hash = TableHash::from_sum(smaller_digest.sum);
+        larger.len -= smaller_digest.count;
+        larger.hash.delta = larger.hash.delta.wrapping_sub(smaller_digest.sum);
 
         // A split uses little memory. Count it as if its rows had been removed one by one, so that
         // it triggers a checkpoint just as soon.
@@ -248,13 +248,15 @@ impl TableLayers {
     ) -> Self {
         // If the previous checkpoint has completed, its rows on disk replace the frozen memtable.
         if let Some(rows) = mem::take(&mut self.flushed_rows).get() {
-            (self.disk_rows, self.frozen) = (Some(rows.clone()), Memtable::default());
+            self.disk_rows = Some(rows.clone());
+            self.frozen = Memtable::default();
         }
 
         let active = mem::take(&mut self.active);
         // Keep the changes that a failed checkpoint left unwritten.
         self.frozen = mem::take(&mut self.frozen).merge_newer(active);
-        (self.previous_version, self.version) = (self.version, version);
+        self.previous_version = self.version;
+        self.version = version;
         Self { live_table: Some(live_table), ..self.clone() }
     }
 

@@ -197,7 +197,8 @@ impl Memtable {
         direction: ScanDirection,
     ) -> impl Iterator<Item = (EncodedKey, MemtableEntry)> + use<> {
         // Start with one entry and double the chunk size, because many scans stop early.
-        let (values, mut chunk_len) = (self.values.clone(), 1);
+        let values = self.values.clone();
+        let mut chunk_len = 1;
         let mut remaining =
             Some(key_range).filter(|key_range| !key_range.is_empty() && !values.is_empty());
 

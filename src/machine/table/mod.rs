@@ -278,7 +278,8 @@ where
         let bytes = encode_key(key);
         if cfg!(debug_assertions) {
             let round_trips = key::decode::<K>(&bytes).is_ok_and(|read| read.borrow() == key);
-            let (lookup_type, key_type) = (type_name::<Q>(), type_name::<K>());
+            let lookup_type = type_name::<Q>();
+            let key_type = type_name::<K>();
             assert!(
                 round_trips,
                 "`{lookup_type}` serializes differently from the table's key type `{key_type}`, so the \
@@ -328,8 +329,7 @@ where
         let bytes = Self::encode_lookup_key(key);
         let old = self.get_encoded(&bytes)?;
         let old_hash = Self::row_hash(&bytes, &old);
-        let tombstone = None;
-        self.put(bytes, Some(old_hash), tombstone);
+        self.put(bytes, Some(old_hash), None);
         Some(old)
     }
 
@@ -416,7 +416,8 @@ where
         // The iterator is a snapshot, so it does not see the writes below.
         let entries = read_lock(&self.layers).entries(KeyRange::all());
         for (encoded_key, row_value) in entries {
-            let (key, mut value): (K, V) = (decode_key(&encoded_key), decode_value(&row_value));
+            let key: K = decode_key(&encoded_key);
+            let mut value: V = decode_value(&row_value);
             let old_hash = Self::row_hash(&encoded_key, &value);
             let new = keep(&key, &mut value).then_some(value);
             // Write only if the row was removed or modified.
@@ -482,8 +483,9 @@ where
     /// Returns the row count and the sum of the row hashes, scanning only if that is not cached.
     fn map_digest(&self, order: ListOrder) -> MapDigest {
         let layers = read_lock(&self.layers);
-        let (cached, count, is_placeholder) =
-            (layers.hash.clone(), layers.len, layers.placeholder_id.is_some());
+        let cached = layers.hash.clone();
+        let count = layers.len;
+        let is_placeholder = layers.placeholder_id.is_some();
         drop(layers);
 
         let scan = || {

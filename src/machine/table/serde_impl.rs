@@ -140,8 +140,7 @@ where
         // These rows predate this process's checkpoints, which are numbered from 1.
         let checkpoint_seq = 0;
         let rows = self.store.open_table(table_id, checkpoint_seq).map_err(E::custom)?;
-        let unknown_hash = None;
-        Ok(Table::from_layers(TableLayers::from_rows(rows, unknown_hash)))
+        Ok(Table::from_layers(TableLayers::from_rows(rows, None)))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
@@ -199,7 +198,8 @@ where
             }
             // Hash the rows as they are decoded, and return a table that holds only the result.
             SerdeMode::Hashing(order, _) => {
-                let (mut sum, mut len) = (0_u64, 0);
+                let mut sum = 0_u64;
+                let mut len = 0;
                 let result = deserializer.deserialize_map(RowVisitor(&mut |key: K, value: V| {
                     sum = sum.wrapping_add(hash_and_size(&key, &value, order).0);
                     len += 1;

@@ -86,7 +86,9 @@ impl StoreFile {
     pub(super) fn check_still_linked(&self) -> io::Result<()> {
         // Compare the first sector of the open file with that of the file at its path. Every
         // checkpoint changes redb's header there, so this also detects a stale copy.
-        let (name, mut open_header, mut path_header) = (self.name(), [0; 512], [0; 512]);
+        let name = self.name();
+        let mut open_header = [0; 512];
+        let mut path_header = [0; 512];
         self.handle.read_exact_at(&mut open_header, 0)?;
         let is_gone =
             match self.disk.open(&name).and_then(|mut file| file.read_exact(&mut path_header)) {
@@ -203,10 +205,8 @@ impl RedbBackend {
     }
 
     fn check_no_sync_error(&self) -> io::Result<()> {
-        let to_error = |(kind, text): &(_, _)| {
-            io::Error::new(*kind, format!("an earlier fsync failed: {text}"))
-        };
-        self.sync_error.get().map(to_error).map_or(Ok(()), Err)
+        let Some((kind, text)) = self.sync_error.get() else { return Ok(()) };
+        Err(io::Error::new(*kind, format!("an earlier fsync failed: {text}")))
     }
 }
 

@@ -147,13 +147,11 @@ impl TableStore {
         });
         let file = StoreFile::new(disk, file, name, temp_prefix);
         let database = database.map_err(|e| file.to_io_error(e))?;
-        let (table_versions, fatal_error) = (Mutex::default(), OnceLock::new());
-        let (database, free_pages) = (Some(database), Mutex::default());
         let store = Self {
-            database,
-            table_versions,
-            free_pages,
-            fatal_error,
+            database: Some(database),
+            table_versions: Mutex::default(),
+            free_pages: Mutex::default(),
+            fatal_error: OnceLock::new(),
             shutting_down: shutting_down.clone(),
             file,
         };
@@ -289,7 +287,8 @@ impl TableStore {
         fill: impl FnOnce(&mut dyn FnMut(Vec<u8>, Vec<u8>) -> io::Result<()>) -> T,
     ) -> io::Result<(T, DiskTable)> {
         let table_id = self.table_versions().last_key_value().map_or(0, |(last, _)| last + 1);
-        let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
         let fill_result = fill(&mut |key, row| {
             batch_bytes += key.len() + row.len();
             batch.push((key, row));
@@ -323,8 +322,8 @@ impl TableStore {
 
         // Append while the rows are sorted, which fills pages completely. From the first row that
         // is out of order, as from a `HashMap`, fall back to ordinary inserts.
-        let (mut end_cursor, mut unsorted) =
-            (table.upper_bound_mut(Bound::<&[u8]>::Unbounded)?, Vec::new());
+        let mut end_cursor = table.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
+        let mut unsorted = Vec::new();
         for (key, row) in rows {
             match unsorted.is_empty().then(|| end_cursor.insert_before(&key[..], &row[..])) {
                 Some(Ok(())) => {}

@@ -189,8 +189,8 @@ impl DiskTable {
     /// Checks about `budget_bytes` of rows for corruption, starting at `start_key`, by scanning
     /// them and looking each one up. Returns the last key, or `None` at the end of the table.
     pub(super) fn scrub(&self, start_key: EncodedKey, budget_bytes: usize) -> Option<EncodedKey> {
-        let (mut rows, mut scrubbed_bytes) =
-            (self.range(&KeyRange { from: start_key, to: None }, ScanDirection::Forward), 0);
+        let mut rows = self.range(&KeyRange { from: start_key, to: None }, ScanDirection::Forward);
+        let mut scrubbed_bytes = 0;
         loop {
             let row = rows.next_row()?;
             // Only a lookup detects a corrupt key in a branch page, because scans do not use it.

@@ -135,7 +135,8 @@ impl TableStore {
         &self,
         estimate: impl Fn(Precision) -> SpaceEstimate,
     ) -> io::Result<SpaceEstimate> {
-        let (usage, mut free_pages) = (self.file.usage(), self.free_pages());
+        let usage = self.file.usage();
+        let mut free_pages = self.free_pages();
         let rough = estimate(Precision::Rough);
         let free = self.file.free_disk_space().unwrap_or(u64::MAX);
         if rough.required_disk_space(usage, free_pages.reusable_bytes()) <= free {

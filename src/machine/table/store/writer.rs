@@ -67,13 +67,12 @@ impl CheckpointWriter {
         nesting: NestingLimit,
     ) -> Self {
         let next_id = table_versions.last_key_value().map_or(0, |(last, _)| last + 1);
-        let (assigned_ids, used_ids) = (BTreeMap::new(), BTreeSet::new());
         Self {
             store: store.clone(),
             tables: Vec::new(),
             table_versions,
-            assigned_ids,
-            used_ids,
+            assigned_ids: BTreeMap::new(),
+            used_ids: BTreeSet::new(),
             next_id,
             nesting,
         }
@@ -155,8 +154,8 @@ impl CheckpointWriter {
             estimate.add(&layers.changes(), rows_to_read);
             if *needs_full_rewrite && let Some(rows) = &layers.disk_rows {
                 // Estimate the size of a row as if this table took up its whole file.
-                let (file_bytes, stored_rows) =
-                    (rows.store.file.usage().allocated_bytes, rows.len().max(1));
+                let file_bytes = rows.store.file.usage().allocated_bytes;
+                let stored_rows = rows.len().max(1);
                 estimate.copied_bytes += file_bytes / stored_rows * layers.len.min(stored_rows);
             }
         }
@@ -238,7 +237,8 @@ fn write_table(
     transaction: &WriteTransaction,
     pending: &TableWrite,
 ) -> Result<bool, TableWriteError> {
-    let (encoding, changes) = (pending.encoding, pending.layers.changes());
+    let encoding = pending.encoding;
+    let changes = pending.layers.changes();
     if !pending.needs_full_rewrite && changes.is_empty() {
         return Ok(false);
     }
