@@ -273,16 +273,10 @@ impl<R: Runtime> ClientCore<R> {
                     codec::encode(&AdminRequest::ProposeBatch { proposals, forwarded: false })
                         .into()
                 };
-                let (kind, target, timeout_policy) =
-                    (Kind::Admin, RouteTarget::LeaderOf(cluster_id), TimeoutPolicy::WhileLeader);
-                let request = ClientRequest {
-                    kind,
-                    id: request_id,
-                    target,
-                    body,
-                    decode: &rpc::read_reply,
-                    timeout_policy,
-                };
+                let target = RouteTarget::LeaderOf(cluster_id);
+                let request =
+                    ClientRequest::new(Kind::Admin, request_id, target, body, &rpc::read_reply)
+                        .with_timeout(TimeoutPolicy::WhileLeader);
                 self.session.complete_batch(
                     &sequences,
                     request_id,
@@ -364,15 +358,8 @@ impl<R: Runtime> ClientCore<R> {
 
         let body = &|| proposal().into_bytes();
         let decode = &|reply: &Message| extract(rpc::read_reply(reply)?);
-        let timeout_policy = TimeoutPolicy::WhileLeader;
-        let request = ClientRequest {
-            kind: Kind::Propose,
-            id: request_id,
-            target,
-            body,
-            decode,
-            timeout_policy,
-        };
+        let request = ClientRequest::new(Kind::Propose, request_id, target, body, decode)
+            .with_timeout(TimeoutPolicy::WhileLeader);
         self.call_with_retry(&request, deadline).await
     }
 
@@ -384,7 +371,7 @@ impl<R: Runtime> ClientCore<R> {
         target: RouteTarget,
         query: &dyn Payload,
     ) -> Result<Bytes, Error> {
-        let work = async |id, deadline| {
+        self.run_request(op, async |id, deadline| {
             let query = self.encode_query(query, deadline).await?;
             let body = &|| query.clone();
             let timeout_policy = if kind == Kind::Read {
@@ -392,11 +379,11 @@ impl<R: Runtime> ClientCore<R> {
             } else {
                 TimeoutPolicy::WhileAlive
             };
-            let request =
-                ClientRequest { kind, id, target, body, decode: &rpc::read_reply, timeout_policy };
+            let request = ClientRequest::new(kind, id, target, body, &rpc::read_reply)
+                .with_timeout(timeout_policy);
             self.call_with_retry(&request, deadline).await
-        };
-        self.run_request(op, work).await
+        })
+        .await
     }
 
     /// Tries a bounded-staleness read on the nearest node, and falls back to a linearizable read.
@@ -411,16 +398,10 @@ impl<R: Runtime> ClientCore<R> {
                 query,
                 age: max_staleness,
             }));
-            let (kind, target, body) = (Kind::Status, RouteTarget::Nearest, &|| encoded.clone());
-            let decode = &rpc::read_reply;
-            let request = ClientRequest {
-                kind,
-                id,
-                target,
-                body,
-                decode,
-                timeout_policy: TimeoutPolicy::WhileLeader,
-            };
+            let body = &|| encoded.clone();
+            let request =
+                ClientRequest::new(Kind::Status, id, RouteTarget::Nearest, body, &rpc::read_reply)
+                    .with_timeout(TimeoutPolicy::WhileLeader);
             self.call_with_retry(&request, deadline).await
         };
 
@@ -437,16 +418,10 @@ impl<R: Runtime> ClientCore<R> {
         let work = async |id, deadline| {
             let query = self.encode_query(query, deadline).await?;
             let encoded = Bytes::from(codec::encode(&StatusRequest::ReadWithAge { query }));
-            let (kind, target, body) = (Kind::Status, RouteTarget::Nearest, &|| encoded.clone());
+            let body = &|| encoded.clone();
             let decode = &rpc::read_reply::<(Bytes, Option<Duration>)>;
-            let request = ClientRequest {
-                kind,
-                id,
-                target,
-                body,
-                decode,
-                timeout_policy: TimeoutPolicy::WhileAlive,
-            };
+            let request = ClientRequest::new(Kind::Status, id, RouteTarget::Nearest, body, decode)
+                .with_timeout(TimeoutPolicy::WhileAlive);
 
             let started = R::Instant::now();
             let (answer, age) = self.call_with_retry(&request, deadline).await?;

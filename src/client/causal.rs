@@ -77,15 +77,13 @@ impl<R: Runtime> ClientCore<R> {
             let (outcome, token): (Outcome, Token) = rpc::read_reply(reply)?;
             Ok((extract(outcome)?, token))
         };
-        let (kind, target) = (Kind::ProposeAfter, RouteTarget::AnyNode);
-        let request = ClientRequest {
-            kind,
-            id: request_id,
-            target,
-            body: &body,
-            decode: &decode,
-            timeout_policy: TimeoutPolicy::Fixed,
-        };
+        let request = ClientRequest::new(
+            Kind::ProposeAfter,
+            request_id,
+            RouteTarget::AnyNode,
+            &body,
+            &decode,
+        );
 
         let (result, token) = self.call_with_retry(&request, deadline).await?;
         self.causal_clock().merge_timestamp(&token);
@@ -193,21 +191,19 @@ impl<R: Runtime> CausalSessionBackend for ClientCore<R> {
     ) -> BoxFuture<'a, Result<(Bytes, Token), Error>> {
         Box::pin(async move {
             self.require_eventual_mode("a session")?;
-            let (kind, target) = (Kind::ReadAfter, RouteTarget::AnyNode);
-            let work = async |id, deadline| {
+            self.run_request("read_after", async |id, deadline| {
                 let query = self.encode_query(query, deadline).await?;
                 let body = || codec::encode(&(&token, &query)).into();
-                let request = ClientRequest {
-                    kind,
+                let request = ClientRequest::new(
+                    Kind::ReadAfter,
                     id,
-                    target,
-                    body: &body,
-                    decode: &rpc::read_reply,
-                    timeout_policy: TimeoutPolicy::Fixed,
-                };
+                    RouteTarget::AnyNode,
+                    &body,
+                    &rpc::read_reply,
+                );
                 self.call_with_retry(&request, deadline).await
-            };
-            self.run_request("read_after", work).await
+            })
+            .await
         })
     }
 }

@@ -23,7 +23,7 @@ use futures_util::{
 use super::{
     backend::{ClientCore, STATUS_REQUEST},
     causal::EVENTUAL_STATUS_REQUEST,
-    request::{ClientRequest, RouteTarget, TimeoutPolicy},
+    request::{ClientRequest, RouteTarget},
     retry_loop::TIMEOUT_PREFIX,
 };
 use crate::{
@@ -113,15 +113,10 @@ impl<R: Runtime> ClientCore<R> {
         deadline: R::Instant,
     ) -> Result<DowngradedCommand, Error> {
         let body = Bytes::from(codec::encode(&AdminRequest::Reencode { command, local: false }));
-        let (kind, id, target) = (Kind::Admin, random_request_id::<R>(), RouteTarget::Leader);
-        let request = ClientRequest {
-            kind,
-            id,
-            target,
-            body: &|| body.clone(),
-            decode: &rpc::read_reply,
-            timeout_policy: TimeoutPolicy::Fixed,
-        };
+        let body = &|| body.clone();
+        let id = random_request_id::<R>();
+        let request =
+            ClientRequest::new(Kind::Admin, id, RouteTarget::Leader, body, &rpc::read_reply);
 
         match self.call_with_retry(&request, deadline).await {
             // Re-encoding executes nothing, so the command's outcome is not in doubt.

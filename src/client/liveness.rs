@@ -174,14 +174,10 @@ impl<R: Runtime> ClientCore<R> {
 
     /// Returns the request IDs of the queries that a node reports as running.
     async fn running_queries(&self, to: &Peer, timeout: Duration) -> Vec<RequestId> {
-        let request = ClientRequest {
-            kind: Kind::Status,
-            id: STATUS_REQUEST.id,
-            target: RouteTarget::Nearest,
-            body: &|| codec::encode(&StatusRequest::RunningQueries).into(),
-            decode: &rpc::read_reply,
-            timeout_policy: TimeoutPolicy::Fixed,
-        };
+        let body = &|| codec::encode(&StatusRequest::RunningQueries).into();
+        let id = STATUS_REQUEST.id;
+        let request =
+            ClientRequest::new(Kind::Status, id, RouteTarget::Nearest, body, &rpc::read_reply);
         self.probe(to, &request, timeout).await.unwrap_or_default()
     }
 

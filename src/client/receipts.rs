@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::{
     backend::ClientCore,
-    request::{ClientRequest, RouteTarget, TimeoutPolicy, any_node_at, normalize_addr},
+    request::{ClientRequest, RouteTarget, any_node_at, normalize_addr},
 };
 use crate::{
     command::{applier::Outcome, proposal::Proposal},
@@ -45,15 +45,7 @@ impl<R: Runtime> ClientCore<R> {
                 let proposal = Proposal::new(id, sequence.proposal_kind(), command);
                 codec::encode(&ReceiptRequest::Write(self.causal_clock().clone(), proposal)).into()
             };
-            let (kind, target) = (Kind::Admin, RouteTarget::AnyNode);
-            let request = ClientRequest {
-                kind,
-                id,
-                target,
-                body: &body,
-                decode: &decode,
-                timeout_policy: TimeoutPolicy::Fixed,
-            };
+            let request = ClientRequest::new(Kind::Admin, id, RouteTarget::AnyNode, &body, &decode);
 
             match self.call_with_retry(&request, deadline).await {
                 Err(Error::SessionExpired) => self.abandon_session(&sequence, deadline)?,
@@ -90,15 +82,8 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
 
             loop {
                 let work = async |id, deadline| {
-                    let (kind, target) = (Kind::Admin, RouteTarget::AnyNode);
-                    let request = ClientRequest {
-                        kind,
-                        id,
-                        target,
-                        body: &body,
-                        decode: &decode,
-                        timeout_policy: TimeoutPolicy::Fixed,
-                    };
+                    let request =
+                        ClientRequest::new(Kind::Admin, id, RouteTarget::AnyNode, &body, &decode);
                     self.call_with_retry(&request, deadline).await
                 };
                 // `None` means that the write is still tentative, so poll again.
@@ -123,15 +108,13 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
                 let work = async |id, deadline| {
                     // `attempt` sends to `to` whatever the target is. `Nearest` only keeps this
                     // node from becoming the client's preferred node.
-                    let (kind, target) = (Kind::Admin, RouteTarget::Nearest);
-                    let request = ClientRequest {
-                        kind,
+                    let request = ClientRequest::new(
+                        Kind::Admin,
                         id,
-                        target,
-                        body: &body,
-                        decode: &rpc::read_reply::<Vec<_>>,
-                        timeout_policy: TimeoutPolicy::Fixed,
-                    };
+                        RouteTarget::Nearest,
+                        &body,
+                        &rpc::read_reply::<Vec<_>>,
+                    );
                     // Notices are specific to one node, so do not fail over.
                     Ok(self
                         .attempt(&to, ANY_CLUSTER_ID, &request, R::Instant::now(), deadline)

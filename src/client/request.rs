@@ -74,7 +74,22 @@ pub(super) struct ClientRequest<'a, T> {
     pub(super) timeout_policy: TimeoutPolicy,
 }
 
-impl<T> ClientRequest<'_, T> {
+impl<'a, T> ClientRequest<'a, T> {
+    /// Creates a request with [`TimeoutPolicy::Fixed`].
+    pub(super) fn new(
+        kind: Kind,
+        id: RequestId,
+        target: RouteTarget,
+        body: &'a (dyn Fn() -> Bytes + Send + Sync),
+        decode: &'a (dyn Fn(&Message) -> Result<T, Error> + Send + Sync),
+    ) -> Self {
+        Self { kind, id, target, body, decode, timeout_policy: TimeoutPolicy::Fixed }
+    }
+
+    pub(super) fn with_timeout(self, timeout_policy: TimeoutPolicy) -> Self {
+        Self { timeout_policy, ..self }
+    }
+
     /// Builds the message for the next attempt, optionally wrapping a command so that the node
     /// forwards it to the leader.
     pub(super) fn message(&self, forward: bool) -> Message {

@@ -79,10 +79,10 @@ impl<R: Runtime> ClientCore<R> {
         from: u64,
     ) -> Result<Option<Vec<AppliedCommand>>, Error> {
         let poll = Bytes::from(codec::encode(&StatusRequest::Changes { from }));
-        let (kind, id, target) = (Kind::Status, random_request_id::<R>(), RouteTarget::Nearest);
-        let (body, decode) = (&|| poll.clone(), &rpc::read_reply::<Option<Vec<AppliedCommand>>>);
+        let id = random_request_id::<R>();
+        let body = &|| poll.clone();
         let request =
-            ClientRequest { kind, id, target, body, decode, timeout_policy: TimeoutPolicy::Fixed };
+            ClientRequest::new(Kind::Status, id, RouteTarget::Nearest, body, &rpc::read_reply);
 
         let cluster_id = self.current_cluster_id();
         let addrs = self.selector().all_addrs();
@@ -141,20 +141,15 @@ impl<R: Runtime> ClientCore<R> {
         loop {
             let work = async |id, _| {
                 let deadline = R::Instant::now() + LONG_POLL_DEADLINE_FACTOR * self.config.deadline;
-                let (kind, target, body) = (Kind::Status, RouteTarget::Leader, &|| poll.clone());
+                let body = &|| poll.clone();
                 // Wrap `NotYet` in `Ok`, so that it reaches the caller instead of being retried.
                 let decode = &|reply: &Message| match rpc::read_reply::<Option<T>>(reply) {
                     Err(Error::NotYet(reason)) => Ok(Err(Error::NotYet(reason))),
                     result => result.map(Ok),
                 };
-                let request = ClientRequest {
-                    kind,
-                    id,
-                    target,
-                    body,
-                    decode,
-                    timeout_policy: TimeoutPolicy::LongPoll,
-                };
+                let request =
+                    ClientRequest::new(Kind::Status, id, RouteTarget::Leader, body, decode)
+                        .with_timeout(TimeoutPolicy::LongPoll);
                 self.call_with_retry(&request, deadline).await?
             };
 
