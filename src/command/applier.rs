@@ -19,6 +19,7 @@
 mod copies;
 
 use std::{
+    borrow::Cow,
     collections::BTreeSet,
     io,
     panic::{self, AssertUnwindSafe},
@@ -181,6 +182,17 @@ const HLC_OFFSET_TAG: [u8; 8] = *b"lead!\xff\xff\xff";
 /// Tags the section with the permanent learners.
 const LEARNERS_TAG: [u8; 8] = *b"reads\xff\xff\xff";
 
+/// The consistency mode of an [`Applier`].
+#[derive(Clone, Copy, Debug)]
+enum ApplyMode {
+    Strong,
+    Eventual {
+        /// The application version that is in effect until the members agree on one. See
+        /// `eventual::membership::version`.
+        initial_app_version: u32,
+    },
+}
+
 /// The replicated state: the application's state machine, its sessions, and cluster settings.
 #[derive(Debug)]
 pub(crate) struct Applier {
@@ -203,10 +215,7 @@ pub(crate) struct Applier {
     duplicate_positions: Vec<u64>,
     /// The positions of the commands that an operator skipped. Not saved; see `strong::skip`.
     skipped_positions: Vec<u64>,
-    /// The application version that is in effect until the members agree on one. It is `Some`
-    /// exactly in eventual mode, so it also tells the modes apart. See
-    /// `eventual::membership::version`.
-    initial_app_version: Option<u32>,
+    mode: ApplyMode,
     /// How far the HLC runs ahead of the wall clock in eventual mode. See
     /// `eventual::replica::clock_skew`.
     hlc_offset_ms: u64,
@@ -230,7 +239,7 @@ impl Applier {
         machine: Box<dyn DynStateMachine>,
         initial_app_version: u32,
     ) -> Self {
-        Self { initial_app_version: Some(initial_app_version), ..Self::new(machine) }
+        Self { mode: ApplyMode::Eventual { initial_app_version }, ..Self::new(machine) }
     }
 
     /// Creates an applier for strong mode.
@@ -246,7 +255,7 @@ impl Applier {
             duplicate_count: 0,
             duplicate_positions: Vec::new(),
             skipped_positions: Vec::new(),
-            initial_app_version: None,
+            mode: ApplyMode::Strong,
             hlc_offset_ms: 0,
             learner_ids: Arc::default(),
             trailer: StateTrailer::default(),
@@ -304,7 +313,7 @@ impl Applier {
         At::new(app_version, Some(position >> batch::POSITION_BITS), client, time, position)
     }
 
-    /// Applies the proposal at position `position`.
+    /// Applies the proposal at `position` in strong mode. A new session's ID is that position.
     ///
     /// # Errors
     /// Fails without changing the state machine if this application version cannot decode the
@@ -315,14 +324,12 @@ impl Applier {
         position: u64,
         proposal: &Proposal,
     ) -> Result<Outcome, CodecError> {
-        let duplicates_before = self.duplicate_count;
-        let no_accept_time = None;
-        let new_session_id = position;
-        // If `duplicate_count` grows, the response came from the deduplication cache.
-        Ok(match self.apply_in_order(position, new_session_id, no_accept_time, proposal)? {
+        let dedup = self.deduplicate(position, proposal);
+        let is_retry = matches!(dedup, DedupResult::Duplicate(_));
+
+        Ok(match self.execute(position, position, None, proposal, dedup)? {
             Outcome::Response(original_response)
-                if self.duplicate_count > duplicates_before
-                    && self.sessions.is_key_reused(proposal) =>
+                if is_retry && self.sessions.is_key_reused(proposal) =>
             {
                 Outcome::KeyReused(original_response)
             }
@@ -330,25 +337,18 @@ impl Applier {
         })
     }
 
-    /// Like [`apply`](Self::apply), but also supports eventual mode, where a position can still
-    /// change and so cannot serve as a session ID. If the proposal opens a session, that session
-    /// gets the ID `new_session_id`.
-    ///
-    /// `accepted_at` is when a node accepted the proposal in eventual mode. Strong mode passes
-    /// `None` to use the cluster time.
+    /// Like [`apply`](Self::apply), but for eventual mode, where a position can still change and so
+    /// cannot serve as a session ID. If the proposal opens a session, that session gets the ID
+    /// `new_session_id`.
     pub(crate) fn apply_in_order(
         &mut self,
         position: u64,
         new_session_id: u64,
-        accepted_at: Option<Time>,
+        accepted_at: Time,
         proposal: &Proposal,
     ) -> Result<Outcome, CodecError> {
-        let dedup = match self.sessions.check(position, proposal.kind()) {
-            // Injected bug: applies a retry a second time.
-            DedupResult::Duplicate(_) if bug_injected(Bug::NoDedup) => DedupResult::Apply,
-            dedup => dedup,
-        };
-        self.execute(position, new_session_id, accepted_at, proposal, dedup)
+        let dedup = self.deduplicate(position, proposal);
+        self.execute(position, new_session_id, Some(accepted_at), proposal, dedup)
     }
 
     /// Applies a late proposal out of order. [`commutes`](Self::commutes) must have allowed this.
@@ -363,8 +363,21 @@ impl Applier {
         self.execute(position, new_session_id, Some(accepted_at), proposal, dedup)
     }
 
+    /// Looks up a proposal that arrives in order in the session table.
+    #[inline]
+    fn deduplicate(&mut self, position: u64, proposal: &Proposal) -> DedupResult {
+        match self.sessions.check(position, proposal.kind()) {
+            // Injected bug: applies a retry a second time.
+            DedupResult::Duplicate(_) if bug_injected(Bug::NoDedup) => DedupResult::Apply,
+            dedup => dedup,
+        }
+    }
+
     /// Applies the proposal if `dedup` says that it is new. Otherwise returns the cached response
     /// or the rejection.
+    ///
+    /// `accepted_at` is when a node accepted the proposal in eventual mode. Without it, a command
+    /// runs at the cluster time.
     fn execute(
         &mut self,
         position: u64,
@@ -373,88 +386,104 @@ impl Applier {
         proposal: &Proposal,
         dedup: DedupResult,
     ) -> Result<Outcome, CodecError> {
-        let kind = proposal.kind();
         match dedup {
+            DedupResult::Apply => {}
             DedupResult::Duplicate(response) => {
                 self.duplicate_count += 1;
                 self.duplicate_positions.push(position);
                 metric::DEDUP_HITS.add(1);
-                Ok(Outcome::Response(response))
+                return Ok(Outcome::Response(response));
             }
-            DedupResult::Expired => Ok(Outcome::Expired),
-            DedupResult::WindowFull => Ok(Outcome::WindowFull),
-            DedupResult::Apply => {
-                match kind {
-                    ProposalKind::OpenSession { sessions_max } => {
-                        return Ok(Outcome::Opened(self.sessions.open(
-                            position,
-                            new_session_id,
-                            sessions_max,
-                        )));
-                    }
-                    ProposalKind::SetVersion(version) => {
-                        self.check_app_version(version)?;
-                        // Several members may propose a version, and an older one may arrive last,
-                        // so keep the highest application version. The encoding stays as it was
-                        // first set.
-                        self.version =
-                            Some(self.version.map_or(version, |current| ClusterVersion {
-                                app_version: current.app_version.max(version.app_version),
-                                ..current
-                            }));
-                        return Ok(Outcome::NoResult);
-                    }
-                    ProposalKind::StartLeaderTask { term } => {
-                        let now = self.cluster_time.unwrap_or_default();
-                        self.fencing_token = fencing::next_token(self.fencing_token, term, now);
-                        return Ok(Outcome::Opened(self.fencing_token));
-                    }
-                    ProposalKind::SetHlcOffset { offset_ms: ms } => {
-                        // Several members may propose an offset, so keep the largest.
-                        if ms > self.hlc_offset_ms {
-                            self.hlc_offset_ms = ms;
-                            // Eventual mode derives positions from timestamps. A clock far in the
-                            // future may have pushed them to their maximum, in which case they now
-                            // restart lower. Renumber the stored positions so that new ones sort
-                            // after them.
-                            self.sessions = std::mem::take(&mut self.sessions).renumbered();
-                        }
-                        return Ok(Outcome::NoResult);
-                    }
-                    ProposalKind::MarkLearner { node_id: node } => {
-                        Arc::make_mut(&mut self.learner_ids).insert(node);
-                        return Ok(Outcome::NoResult);
-                    }
-                    ProposalKind::Session { .. } | ProposalKind::Keyed { .. } => {}
-                }
-                let context = match accepted_at {
-                    None => self.apply_context(position, proposal.client()),
-                    // Eventual mode has no log index to pass.
-                    Some(time) => At::new(
-                        self.effective_app_version(),
-                        None,
-                        proposal.client(),
-                        time,
-                        position,
-                    ),
-                };
+            DedupResult::Expired => return Ok(Outcome::Expired),
+            DedupResult::WindowFull => return Ok(Outcome::WindowFull),
+        }
+
+        Ok(match proposal.kind() {
+            kind @ (ProposalKind::Session { .. } | ProposalKind::Keyed { .. }) => {
+                let context = self.command_context(position, accepted_at, proposal.client());
                 let response = self.run_command(position, proposal.command(), &context)?;
-                let eviction = proposal
-                    .key_retention()
-                    .map(|retention| self.advance_key_expiry(position, retention));
-                self.sessions.record(
-                    position,
-                    (kind, proposal.command()),
-                    response.clone(),
-                    eviction,
-                );
-                if let Some(retention) = proposal.key_retention() {
-                    let is_full = self.sessions.keys_bytes() > retention.bytes_max;
-                    let next_expiry = self.key_expiry.next_expiry(retention.period);
-                    self.keys_full_until = next_expiry.filter(|_| is_full);
-                }
-                Ok(Outcome::Response(response))
+                self.cache_response(position, kind, proposal, &response);
+                Outcome::Response(response)
             }
+            ProposalKind::OpenSession { sessions_max } => {
+                Outcome::Opened(self.sessions.open(position, new_session_id, sessions_max))
+            }
+            ProposalKind::StartLeaderTask { term } => {
+                let now = self.cluster_time.unwrap_or_default();
+                self.fencing_token = fencing::next_token(self.fencing_token, term, now);
+                Outcome::Opened(self.fencing_token)
+            }
+            ProposalKind::SetVersion(version) => {
+                self.raise_version(version)?;
+                Outcome::NoResult
+            }
+            ProposalKind::SetHlcOffset { offset_ms } => {
+                self.raise_hlc_offset(offset_ms);
+                Outcome::NoResult
+            }
+            ProposalKind::MarkLearner { node_id } => {
+                Arc::make_mut(&mut self.learner_ids).insert(node_id);
+                Outcome::NoResult
+            }
+        })
+    }
+
+    /// Applies a proposed version. Several members may propose one, and an older one may arrive
+    /// last, so the highest application version wins. The encoding stays as it was first set.
+    fn raise_version(&mut self, version: ClusterVersion) -> Result<(), CodecError> {
+        self.check_app_version(version)?;
+        self.version = Some(self.version.map_or(version, |current| ClusterVersion {
+            app_version: current.app_version.max(version.app_version),
+            ..current
+        }));
+        Ok(())
+    }
+
+    /// Applies a proposed HLC offset. Several members may propose one, so the largest wins.
+    fn raise_hlc_offset(&mut self, offset_ms: u64) {
+        if offset_ms <= self.hlc_offset_ms {
+            return;
+        }
+        self.hlc_offset_ms = offset_ms;
+
+        // Eventual mode derives positions from timestamps. A clock far in the future may have
+        // pushed them to their maximum, in which case they now restart lower. Renumber the stored
+        // positions so that new ones sort after them.
+        self.sessions = std::mem::take(&mut self.sessions).renumbered();
+    }
+
+    /// Builds the [`At`] for a command in either mode.
+    #[inline]
+    fn command_context(
+        &self,
+        position: u64,
+        accepted_at: Option<Time>,
+        client: Option<&str>,
+    ) -> At {
+        match accepted_at {
+            None => self.apply_context(position, client),
+            // Eventual mode has no log index to pass.
+            Some(time) => At::new(self.effective_app_version(), None, client, time, position),
+        }
+    }
+
+    /// Stores a command's response for its retries, and evicts expired idempotency keys.
+    #[inline]
+    fn cache_response(
+        &mut self,
+        position: u64,
+        kind: ProposalKind<'_>,
+        proposal: &Proposal,
+        response: &Bytes,
+    ) {
+        let eviction =
+            proposal.key_retention().map(|retention| self.advance_key_expiry(position, retention));
+        self.sessions.record(position, (kind, proposal.command()), response.clone(), eviction);
+
+        if let Some(retention) = proposal.key_retention() {
+            let is_full = self.sessions.keys_bytes() > retention.bytes_max;
+            let next_expiry = self.key_expiry.next_expiry(retention.period);
+            self.keys_full_until = next_expiry.filter(|_| is_full);
         }
     }
 
@@ -500,13 +529,16 @@ impl Applier {
 
     /// Overrides the initial application version given to [`new_eventual`](Self::new_eventual).
     pub(crate) fn set_initial_app_version(&mut self, app_version: u32) {
-        self.initial_app_version = Some(app_version);
+        self.mode = ApplyMode::Eventual { initial_app_version: app_version };
     }
 
     /// Returns the application version under which eventual mode applies the next command.
     pub(crate) fn effective_app_version(&self) -> u32 {
         let agreed = self.version.and_then(ClusterVersion::agreed_app_version);
-        agreed.or(self.initial_app_version).unwrap_or(self.machine.app_version())
+        agreed.unwrap_or_else(|| match self.mode {
+            ApplyMode::Eventual { initial_app_version } => initial_app_version,
+            ApplyMode::Strong => self.machine.app_version(),
+        })
     }
 
     /// Returns whether the late proposals in `order` can be applied now, after all the others, with
@@ -598,7 +630,7 @@ impl Applier {
             duplicate_count: self.duplicate_count,
             duplicate_positions: Vec::new(),
             skipped_positions: self.skipped_positions.clone(),
-            initial_app_version: self.initial_app_version,
+            mode: self.mode,
             hlc_offset_ms: self.hlc_offset_ms,
             learner_ids: self.learner_ids.clone(),
             trailer: self.trailer.clone(),
@@ -614,7 +646,7 @@ impl Applier {
     pub(crate) fn to_initial_state(&self) -> Self {
         Self {
             duplicate_count: self.duplicate_count,
-            initial_app_version: self.initial_app_version,
+            mode: self.mode,
             trailer: self.trailer.without_row_schemas(),
             clones: self.clones.successor(),
             ..Self::new(self.machine.initial_state())
@@ -699,7 +731,7 @@ impl Applier {
         let app_version = self.effective_app_version();
         let version = self.version.map(|version| ClusterVersion { app_version, ..version });
         let sessions = self.sessions.renumbered();
-        Self { version, sessions, initial_app_version: None, hlc_offset_ms: 0, ..self }
+        Self { version, sessions, mode: ApplyMode::Strong, hlc_offset_ms: 0, ..self }
     }
 
     /// Converts a strong-mode state for a new eventual-mode cluster that uses `encoding`.
@@ -707,7 +739,7 @@ impl Applier {
         let app_version = self.version.unwrap_or(ClusterVersion::LEGACY).app_version;
         self.adopt_version(ClusterVersion::with_agreed_app_version(encoding, app_version))?;
         Ok(Self {
-            initial_app_version: Some(app_version),
+            mode: ApplyMode::Eventual { initial_app_version: app_version },
             cluster_time: None,
             fencing_token: 0,
             ..self
@@ -717,10 +749,10 @@ impl Applier {
     /// Returns the session table in the form that is saved and compared. In eventual mode, members
     /// agree on the order of proposals but not on their position numbers, so the positions are
     /// renumbered from 1.
-    fn canonical_sessions(&self) -> std::borrow::Cow<'_, SessionTable> {
-        match self.initial_app_version {
-            None => std::borrow::Cow::Borrowed(&self.sessions),
-            Some(_) => std::borrow::Cow::Owned(self.sessions.clone().renumbered()),
+    fn canonical_sessions(&self) -> Cow<'_, SessionTable> {
+        match self.mode {
+            ApplyMode::Strong => Cow::Borrowed(&self.sessions),
+            ApplyMode::Eventual { .. } => Cow::Owned(self.sessions.clone().renumbered()),
         }
     }
 

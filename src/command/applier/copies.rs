@@ -8,7 +8,7 @@
 
 use std::{io, sync::Arc};
 
-use super::Applier;
+use super::{Applier, ApplyMode};
 use crate::{
     encoding::payload::{Encoding, field_hashes::FieldHashes},
     machine::{
@@ -28,8 +28,7 @@ impl Applier {
     }
 
     pub(crate) fn is_eventual(&self) -> bool {
-        // Only eventual mode sets this field.
-        self.initial_app_version.is_some()
+        matches!(self.mode, ApplyMode::Eventual { .. })
     }
 
     /// Returns the encoding for deep copies. This is the state machine's default until the cluster

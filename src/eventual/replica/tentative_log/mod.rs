@@ -142,7 +142,7 @@ impl ReplicaState {
     ) -> Result<Outcome, CodecError> {
         let (position, time) = self.position_and_time(key);
         let session_id = stable_session_id(proposal);
-        let outcome = self.applier.apply_in_order(position, session_id, Some(time), proposal)?;
+        let outcome = self.applier.apply_in_order(position, session_id, time, proposal)?;
         self.op_count += 1;
         Ok(outcome)
     }
