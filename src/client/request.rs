@@ -61,6 +61,15 @@ pub(super) enum RouteTarget {
     AnyNode,
 }
 
+/// How an attempt reaches the node that executes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Delivery {
+    /// The contacted node handles the request itself.
+    Direct,
+    /// The contacted node forwards the command to the leader.
+    Forwarded,
+}
+
 /// A request that can be sent any number of times.
 pub(super) struct ClientRequest<'a, T> {
     pub(super) kind: Kind,
@@ -90,14 +99,13 @@ impl<'a, T> ClientRequest<'a, T> {
         Self { timeout_policy, ..self }
     }
 
-    /// Builds the message for the next attempt, optionally wrapping a command so that the node
-    /// forwards it to the leader.
-    pub(super) fn message(&self, forward: bool) -> Message {
-        let (kind, body) = match (forward, (self.body)()) {
-            (true, proposal) => {
+    /// Builds the message for the next attempt.
+    pub(super) fn message(&self, delivery: Delivery) -> Message {
+        let (kind, body) = match (delivery, (self.body)()) {
+            (Delivery::Forwarded, proposal) => {
                 (Kind::Admin, codec::encode(&AdminRequest::Forward { proposal }).into())
             }
-            (false, body) => (self.kind, body),
+            (Delivery::Direct, body) => (self.kind, body),
         };
         Message { kind, request: self.id, body }
     }

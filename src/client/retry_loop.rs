@@ -30,7 +30,7 @@ use super::{
     backend::{ClientCore, STATUS_REQUEST},
     backoff::Backoff,
     election::WithoutBudget,
-    request::{AttemptFailure, ClientRequest, RouteTarget, TimeoutPolicy, any_node_at},
+    request::{AttemptFailure, ClientRequest, Delivery, RouteTarget, TimeoutPolicy, any_node_at},
     selector::{RetryAction, RouteState},
 };
 use crate::{
@@ -108,13 +108,19 @@ impl AttemptErrors {
     }
 }
 
+/// Whether a retry is charged to the retry budget.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RetryCost {
+    Charged,
+    Free,
+}
+
 /// A request's retry state, allocated when its first attempt fails.
 struct RetryState {
     id: RequestId,
     errors: AttemptErrors,
     backoff: Backoff,
-    /// Whether retries bypass the budget. Long polls do, because they add almost no load.
-    is_budget_exempt: bool,
+    cost: RetryCost,
     /// Whether the request still has its uncharged retry after an election.
     may_await_election: bool,
 }
@@ -148,11 +154,13 @@ impl<R: Runtime> ClientCore<R> {
             let (to, cluster_id) = {
                 let mut selector = self.selector();
                 let to = any_node_at(selector.pick(&mut route, self.uptime(now)));
-                route.is_forwarded =
+                let should_forward =
                     request.kind == Kind::Propose && selector.is_forwarding(self.uptime(now));
+                route.delivery =
+                    if should_forward { Delivery::Forwarded } else { Delivery::Direct };
                 (to, selector.cluster_id(request.target))
             };
-            let attempt = self.send(&to, cluster_id, request, route.is_forwarded, now, deadline);
+            let attempt = self.send(&to, cluster_id, request, route.delivery, now, deadline);
             let failure = match attempt.await {
                 Ok(response) => return Ok((response, to.addr)),
                 Err(failure) => failure,
@@ -185,7 +193,11 @@ impl<R: Runtime> ClientCore<R> {
             id: request.id,
             errors: AttemptErrors::default(),
             backoff: Backoff::new(&self.config),
-            is_budget_exempt: request.timeout_policy == TimeoutPolicy::LongPoll,
+            cost: match request.timeout_policy {
+                // Long polls add almost no load.
+                TimeoutPolicy::LongPoll => RetryCost::Free,
+                _ => RetryCost::Charged,
+            },
             may_await_election: matches!(
                 request.target,
                 RouteTarget::Leader | RouteTarget::LeaderOf(_)
@@ -202,8 +214,8 @@ impl<R: Runtime> ClientCore<R> {
         failure: AttemptFailure,
         deadline: R::Instant,
     ) -> bool {
-        let RetryState { id, errors, backoff, is_budget_exempt, may_await_election } = retry_state;
-        let is_budget_exempt = *is_budget_exempt;
+        let RetryState { id, errors, backoff, cost, may_await_election } = retry_state;
+        let cost = *cost;
         tracing::debug!(request = format_args!("{id:032x}"), addr, ?failure, "attempt failed");
         let now = || self.uptime(R::Instant::now());
         let action = self.selector().on_failure(route, addr, &failure, now());
@@ -230,7 +242,7 @@ impl<R: Runtime> ClientCore<R> {
         }
         errors.record(error);
 
-        let is_charged = !is_budget_exempt
+        let is_charged = cost == RetryCost::Charged
             && matches!(
                 action,
                 RetryAction::Failover | RetryAction::Backoff | RetryAction::ResolveLeader(..)
@@ -250,10 +262,10 @@ impl<R: Runtime> ClientCore<R> {
             _ if give_up => false,
             RetryAction::Stop => false,
             RetryAction::Redirect | RetryAction::FreeFailover => true,
-            RetryAction::Failover => is_budget_exempt || self.try_acquire_retry(),
-            RetryAction::Backoff => self.back_off(backoff, deadline, is_budget_exempt).await,
+            RetryAction::Failover => self.try_charge(cost),
+            RetryAction::Backoff => self.back_off(backoff, deadline, cost).await,
             RetryAction::ResolveLeader(leader_id, advertised_addr) => {
-                let may_retry = is_budget_exempt || self.try_acquire_retry();
+                let may_retry = self.try_charge(cost);
                 if may_retry {
                     self.identify_nodes(deadline).await;
                     self.selector().follow_redirect(
@@ -266,15 +278,12 @@ impl<R: Runtime> ClientCore<R> {
                 }
                 may_retry
             }
-            RetryAction::Rediscover if !is_budget_exempt && !self.try_acquire_retry() => false,
+            RetryAction::Rediscover if !self.try_charge(cost) => false,
             RetryAction::Rediscover => match self.rediscover(deadline).await {
                 // The client switched clusters, so retry immediately.
                 Ok(true) => true,
                 // Rediscovery was already charged to the budget, so do not charge this retry again.
-                Ok(false) => {
-                    let is_budget_exempt = true;
-                    self.back_off(backoff, deadline, is_budget_exempt).await
-                }
+                Ok(false) => self.back_off(backoff, deadline, RetryCost::Free).await,
                 Err(error) => {
                     errors.record(error);
                     false
@@ -316,8 +325,7 @@ impl<R: Runtime> ClientCore<R> {
         now: R::Instant,
         deadline: R::Instant,
     ) -> Result<T, AttemptFailure> {
-        let forward = false;
-        self.send(to, cluster_id, request, forward, now, deadline).await
+        self.send(to, cluster_id, request, Delivery::Direct, now, deadline).await
     }
 
     /// Like [`attempt`](Self::attempt), but can ask the node to forward a command to the
@@ -327,7 +335,7 @@ impl<R: Runtime> ClientCore<R> {
         to: &Peer,
         cluster_id: u64,
         request: &ClientRequest<'_, T>,
-        forward: bool,
+        delivery: Delivery,
         now: R::Instant,
         deadline: R::Instant,
     ) -> Result<T, AttemptFailure> {
@@ -344,7 +352,7 @@ impl<R: Runtime> ClientCore<R> {
         // The simulator sometimes shortens the timeout, to exercise retries.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::ClientGivesUp, timeout);
 
-        let message = request.message(forward);
+        let message = request.message(delivery);
         // `call_explained` sends the RPC, and adds an error code to any failure.
         let mut call =
             self.transport.call_explained(cluster_id, to, Lane::Client, message, timeout);
@@ -364,7 +372,7 @@ impl<R: Runtime> ClientCore<R> {
                 // If the client cannot reach the leader, it depends on this node to relay the
                 // request. It then keeps waiting while the node is alive, even if it is not the
                 // leader.
-                let is_leader_unroutable = forward
+                let is_leader_unroutable = delivery == Delivery::Forwarded
                     || (request.kind != Kind::Propose
                         && self.selector().is_forwarding(self.uptime(now)));
                 let policy = if is_leader_unroutable {
@@ -492,20 +500,20 @@ impl<R: Runtime> ClientCore<R> {
 
     /// Sleeps before a retry. Returns `false` without sleeping if the deadline is too close, or if
     /// the retry needs the budget and the budget is exhausted.
-    async fn back_off(
-        &self,
-        backoff: &mut Backoff,
-        deadline: R::Instant,
-        is_budget_exempt: bool,
-    ) -> bool {
+    async fn back_off(&self, backoff: &mut Backoff, deadline: R::Instant, cost: RetryCost) -> bool {
         let delay: Duration = backoff.next_delay(R::random_below);
         // Allow for a late timer, so that a deadline error does not replace the real cause.
         let past_deadline = R::Instant::now() + delay + TIMER_RESOLUTION >= deadline;
-        if past_deadline || !(is_budget_exempt || self.try_acquire_retry()) {
+        if past_deadline || !self.try_charge(cost) {
             return false;
         }
         R::sleep(delay).await;
         true
+    }
+
+    /// Charges a retry to the budget, unless it is free. Returns whether the retry may proceed.
+    fn try_charge(&self, cost: RetryCost) -> bool {
+        cost == RetryCost::Free || self.try_acquire_retry()
     }
 }
 

@@ -35,7 +35,7 @@ use super::{
     breaker::CircuitBreakers,
     cluster_tracker::{ClusterTracker, ReportedCluster, contains_addr},
     election::ElectionTracker,
-    request::{AttemptFailure, RouteTarget},
+    request::{AttemptFailure, Delivery, RouteTarget},
 };
 use crate::{
     error::Error,
@@ -113,8 +113,8 @@ pub(super) struct RouteState {
     suspected_balancer: Option<String>,
     /// Whether the current attempt is a retry of `suspected_balancer`.
     is_retrying_balancer: bool,
-    /// Whether the current attempt asks the node to forward a command to the leader.
-    pub(super) is_forwarded: bool,
+    /// How the current attempt is delivered.
+    pub(super) delivery: Delivery,
 }
 
 /// What a request does after a failed attempt.
@@ -151,7 +151,7 @@ impl RouteState {
             saw_other_cluster: false,
             suspected_balancer: None,
             is_retrying_balancer: false,
-            is_forwarded: false,
+            delivery: Delivery::Direct,
         }
     }
 }
@@ -419,7 +419,7 @@ impl EndpointSelector {
             // An older build cannot forward commands. It takes the request for an admin operation,
             // and rejects it as unknown or forbidden.
             Error::Refused(_)
-                if route.is_forwarded
+                if route.delivery == Delivery::Forwarded
                     && matches!(error.code(), ErrorCode::OlderBuild | ErrorCode::Forbidden) =>
             {
                 self.forward_until = Duration::ZERO;
@@ -800,13 +800,13 @@ mod tests {
     fn older_build_disables_forwarding() {
         for code in [ErrorCode::OlderBuild, ErrorCode::Forbidden] {
             let (mut selector, mut route) = behind_a_balancer();
-            route.is_forwarded = true;
+            route.delivery = Delivery::Forwarded;
             let refused = AttemptFailure::Response(Error::refused(code, ""));
             assert_eq!(
                 selector.on_failure(&mut route, "a", &refused, ms(1)),
                 RetryAction::Redirect
             );
-            route.is_forwarded = false;
+            route.delivery = Delivery::Direct;
             selector.on_failure(&mut route, "a", &redirect(2, "b"), ms(2));
             assert!(!selector.is_forwarding(ms(2)));
             assert_eq!(

@@ -478,7 +478,7 @@ impl Applier {
     ) {
         let eviction =
             proposal.key_retention().map(|retention| self.advance_key_expiry(position, retention));
-        self.sessions.record(position, (kind, proposal.command()), response.clone(), eviction);
+        self.sessions.record(position, kind, proposal.command(), response.clone(), eviction);
 
         if let Some(retention) = proposal.key_retention() {
             let is_full = self.sessions.keys_bytes() > retention.bytes_max;

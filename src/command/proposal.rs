@@ -200,10 +200,9 @@ impl Proposal {
         }
 
         match client_name(bytes) {
-            Some(name) if name.and_then(|name| str::from_utf8(name).ok()).is_none() => {
-                Err(malformed("invalid client name"))
-            }
-            _ => Ok(()),
+            ClientName::Absent => Ok(()),
+            ClientName::Present(name) if str::from_utf8(name).is_ok() => Ok(()),
+            ClientName::Present(_) | ClientName::Truncated => Err(malformed("invalid client name")),
         }
     }
 
@@ -244,7 +243,8 @@ impl Proposal {
     /// Returns the client's authenticated name, if any.
     #[inline]
     pub(crate) fn client(&self) -> Option<&str> {
-        str::from_utf8(client_name(&self.0)??).ok()
+        let ClientName::Present(name) = client_name(&self.0) else { return None };
+        str::from_utf8(name).ok()
     }
 
     /// Replaces the sender's limits with the proposing node's, and clears the key retention. These
@@ -324,7 +324,10 @@ impl Proposal {
 
     #[inline]
     pub(crate) fn command(&self) -> &[u8] {
-        let client_field_len = client_name(&self.0).flatten().map_or(0, |name| 1 + name.len());
+        let client_field_len = match client_name(&self.0) {
+            ClientName::Present(name) => 1 + name.len(),
+            ClientName::Absent | ClientName::Truncated => 0,
+        };
         &self.0[HEADER_BYTES + key_len(&self.0) + client_field_len..]
     }
 }
@@ -334,12 +337,21 @@ fn kind_byte(proposal: &[u8]) -> u8 {
     proposal[1] & !(FLAG_CLIENT_NAME | FLAG_REJECT_REUSE)
 }
 
-/// Returns the client name: `None` if there is none, and `Some(None)` if it is truncated.
-fn client_name(proposal: &[u8]) -> Option<Option<&[u8]>> {
-    (proposal[1] & FLAG_CLIENT_NAME != 0).then(|| {
-        let (length, rest) = proposal[HEADER_BYTES + key_len(proposal)..].split_first()?;
-        rest.get(..usize::from(*length))
-    })
+/// The client name field of an encoded proposal.
+enum ClientName<'a> {
+    Absent,
+    Present(&'a [u8]),
+    Truncated,
+}
+
+fn client_name(proposal: &[u8]) -> ClientName<'_> {
+    if proposal[1] & FLAG_CLIENT_NAME == 0 {
+        return ClientName::Absent;
+    }
+    proposal[HEADER_BYTES + key_len(proposal)..]
+        .split_first()
+        .and_then(|(length, rest)| rest.get(..usize::from(*length)))
+        .map_or(ClientName::Truncated, ClientName::Present)
 }
 
 /// Returns header word `a`, `b` or `c` for `n` = 0, 1 or 2. The words follow the 18 bytes of
@@ -351,7 +363,7 @@ fn header_word(proposal: &[u8], n: usize) -> u64 {
 }
 
 fn decode_version(proposal: &[u8]) -> Option<ClusterVersion> {
-    ClusterVersion::from_words((header_word(proposal, 0), header_word(proposal, 1)))
+    ClusterVersion::from_words(header_word(proposal, 0), header_word(proposal, 1))
 }
 
 /// Returns the length of the idempotency key, or 0 if the proposal has none.

@@ -198,7 +198,8 @@ impl SessionTable {
     pub(crate) fn record(
         &mut self,
         position: u64,
-        (kind, command): (ProposalKind<'_>, &[u8]),
+        kind: ProposalKind<'_>,
+        command: &[u8],
         response: Bytes,
         eviction: Option<KeyEviction>,
     ) {
@@ -439,7 +440,7 @@ mod tests {
         response: &'static str,
     ) {
         assert_eq!(table.check(position, kind), DedupResult::Apply);
-        table.record(position, (kind, b""), response.into(), None);
+        table.record(position, kind, b"", response.into(), None);
     }
 
     /// A response is lost and the command is resent. The retry gets the original response.
@@ -578,7 +579,7 @@ mod tests {
         let [first, other] = [b"pay 5", b"pay 7"].map(|command| Proposal::new(1, kind, command));
         let mut table = SessionTable::default();
         assert!(!table.is_key_reused(&other));
-        table.record(1, (kind, first.command()), "ok".into(), None);
+        table.record(1, kind, first.command(), "ok".into(), None);
         assert!(table.is_key_reused(&other) && !table.is_key_reused(&first));
         let older: SessionTable = codec::decode(&codec::encode(&table)).unwrap();
         assert!(!older.is_key_reused(&other));
@@ -631,7 +632,8 @@ mod tests {
             let eviction = Some(KeyEviction { retain_from, bytes_max });
             table.record(
                 position,
-                (ProposalKind::Keyed { key: &key, keys_max: 2 }, b""),
+                ProposalKind::Keyed { key: &key, keys_max: 2 },
+                b"",
                 "1".into(),
                 eviction,
             );

@@ -46,7 +46,7 @@ impl ClusterVersion {
 
     /// Unpacks the result of [`to_bits`](Self::to_bits). Returns `None` for 0.
     pub(crate) fn from_bits(bits: u64) -> Option<Self> {
-        if bits == 0 { None } else { Self::from_words((bits >> 1 & 1, bits >> 32)) }
+        if bits == 0 { None } else { Self::from_words(bits >> 1 & 1, bits >> 32) }
     }
 
     /// Encodes the version as two words of a proposal's header.
@@ -58,7 +58,7 @@ impl ClusterVersion {
         (encoding, self.app_version.into())
     }
 
-    pub(crate) fn from_words((encoding, app_version): (u64, u64)) -> Option<Self> {
+    pub(crate) fn from_words(encoding: u64, app_version: u64) -> Option<Self> {
         let encoding = match encoding {
             0 => Encoding::Bincode,
             1 => Encoding::MessagePack,

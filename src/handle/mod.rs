@@ -31,6 +31,13 @@ use crate::{
     runtime::{sync::Mutex, yield_now},
 };
 
+/// What a write does if a different command has used its idempotency key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnKeyReuse {
+    ReturnOriginalResponse,
+    Reject,
+}
+
 /// A handle for reading and writing through a node in the same process.
 ///
 /// It works on any member, because followers forward writes to the leader. If no leader is known,
@@ -178,8 +185,7 @@ impl<S: StateMachine> Handle<S> {
         key: K,
         command: S::Command,
     ) -> impl Future<Output = Result<S::Response, Error>> + Send + use<S, K> {
-        let rejects_reuse = false;
-        self.write_with_key(key.as_ref(), rejects_reuse, command)
+        self.write_with_key(key.as_ref(), OnKeyReuse::ReturnOriginalResponse, command)
     }
 
     /// Like [`write_once`](Self::write_once), but rejects a key that was used for a different
@@ -204,19 +210,18 @@ impl<S: StateMachine> Handle<S> {
         key: K,
         command: S::Command,
     ) -> impl Future<Output = Result<S::Response, Error>> + Send + use<S, K> {
-        let rejects_reuse = true;
-        self.write_with_key(key.as_ref(), rejects_reuse, command)
+        self.write_with_key(key.as_ref(), OnKeyReuse::Reject, command)
     }
 
-    /// Submits a command with an idempotency key. If a different command has used the key,
-    /// `rejects_reuse` selects an error instead of that command's response.
+    /// Submits a command with an idempotency key.
     fn write_with_key(
         &self,
         key: &[u8],
-        rejects_reuse: bool,
+        on_reuse: OnKeyReuse,
         command: S::Command,
     ) -> impl Future<Output = Result<S::Response, Error>> + Send + use<S> {
         let backend = self.backend.clone();
+        let rejects_reuse = on_reuse == OnKeyReuse::Reject;
         let key = check_size("key", key.len(), Config::KEY_BYTES_MAX)
             .map(|()| IdempotencyKey { bytes: Bytes::copy_from_slice(key), rejects_reuse });
         async move {

@@ -208,7 +208,7 @@ impl SchemaComparison<'_> {
                 self.compare_unnamed(path, value, writer_value);
             }
             (Type::Fields(readers), Type::Fields(writers)) => {
-                self.compare_fields((readers, reader_name), (writers, writer_name));
+                self.compare_fields(readers, reader_name, writers, writer_name);
             }
             (Type::Fields(_), Type::Map(..)) => {
                 self.record(
@@ -219,7 +219,7 @@ impl SchemaComparison<'_> {
                 );
             }
             (Type::Variants(readers), Type::Variants(writers)) => {
-                self.compare_variants((readers, reader_name), (writers, writer_name));
+                self.compare_variants(readers, reader_name, writers, writer_name);
             }
             (Type::Tagged(tag, readers), Type::Tagged(writer_tag, writers))
                 if tag == writer_tag =>
@@ -267,8 +267,10 @@ impl SchemaComparison<'_> {
     /// Checks that the reader knows every variant of the writer, and compares their contents.
     fn compare_variants(
         &mut self,
-        (reader_variants, reader_name): (&BTreeMap<String, Type>, &str),
-        (writer_variants, writer_name): (&BTreeMap<String, Type>, &str),
+        reader_variants: &BTreeMap<String, Type>,
+        reader_name: &str,
+        writer_variants: &BTreeMap<String, Type>,
+        writer_name: &str,
     ) {
         let has_catch_all =
             self.reader.name_indexes.get(reader_name).is_some_and(|names| names.accepts_unknown);
@@ -301,8 +303,10 @@ impl SchemaComparison<'_> {
     /// that the reader ignores, and required fields that the writer lacks.
     fn compare_fields(
         &mut self,
-        (reader_fields, reader_name): (&BTreeMap<String, Field>, &str),
-        (writer_fields, writer_name): (&BTreeMap<String, Field>, &str),
+        reader_fields: &BTreeMap<String, Field>,
+        reader_name: &str,
+        writer_fields: &BTreeMap<String, Field>,
+        writer_name: &str,
     ) {
         let mut matched = BTreeSet::new();
         let mut removed = Vec::new();
@@ -470,20 +474,28 @@ impl Schema {
     }
 }
 
-/// Parses a numeric type name into its kind (`u`, `i` or `f`), its width in bits, and whether it
-/// allows zero.
-pub(super) fn parse_numeric_type(name: &str) -> Option<(char, u32, bool)> {
+/// An integer or floating-point type.
+pub(super) struct NumericType {
+    /// The first letter of the type's name: `u`, `i` or `f`.
+    pub(super) kind: char,
+    pub(super) bits: u32,
+    pub(super) allows_zero: bool,
+}
+
+/// Parses a type name such as `f64` or `nonzero u8`.
+pub(super) fn parse_numeric_type(name: &str) -> Option<NumericType> {
     let plain = name.trim_start_matches("nonzero ");
-    Some((plain.chars().next()?, plain.get(1..)?.parse().ok()?, plain == name))
+    Some(NumericType {
+        kind: plain.chars().next()?,
+        bits: plain.get(1..)?.parse().ok()?,
+        allows_zero: plain == name,
+    })
 }
 
 /// Checks whether the primitive type `reader` can represent every value of `writer`.
 fn compare_primitives(reader: &str, writer: &str) -> Option<Incompatibility> {
     let reason = format!("not every `{writer}` fits into `{reader}`");
-    let (
-        Some((reader_kind, reader_bits, reader_allows_zero)),
-        Some((writer_kind, writer_bits, writer_allows_zero)),
-    ) = (parse_numeric_type(reader), parse_numeric_type(writer))
+    let (Some(reader), Some(writer)) = (parse_numeric_type(reader), parse_numeric_type(writer))
     else {
         // A `char` ("letter") can be read as a string, and a string as bytes.
         let fits =
@@ -491,19 +503,19 @@ fn compare_primitives(reader: &str, writer: &str) -> Option<Incompatibility> {
         return (!fits).then_some(Incompatibility::Unreadable(reason));
     };
 
-    let fits = match (reader_kind, writer_kind) {
+    let fits = match (reader.kind, writer.kind) {
         ('f', 'f') => {
-            return (reader_bits < writer_bits).then_some(Incompatibility::Changed(reason));
+            return (reader.bits < writer.bits).then_some(Incompatibility::Changed(reason));
         }
         // MessagePack has no 128-bit integers. They are encoded as bytes, which no float can read.
-        ('f', _) if writer_bits < 128 => {
+        ('f', _) if writer.bits < 128 => {
             // A float represents integers of up to half its width exactly.
-            return (reader_bits < 2 * writer_bits).then_some(Incompatibility::Changed(reason));
+            return (reader.bits < 2 * writer.bits).then_some(Incompatibility::Changed(reason));
         }
         ('u', 'i') | (_, 'f') | ('f', _) => false,
-        ('i', 'u') => reader_bits > writer_bits,
-        _ => reader_bits >= writer_bits,
+        ('i', 'u') => reader.bits > writer.bits,
+        _ => reader.bits >= writer.bits,
     };
-    (!fits || writer_allows_zero && !reader_allows_zero)
+    (!fits || writer.allows_zero && !reader.allows_zero)
         .then_some(Incompatibility::Unreadable(reason))
 }

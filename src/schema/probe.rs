@@ -316,15 +316,15 @@ impl<'a> TracingDeserializer<'a> {
         self.path.filter(|path| path.is_empty()).map(|_| &self.state.probe)
     }
 
-    /// Handles the type's request for a value of `kind`. The tuple holds the type names of the
-    /// visitor and its output. Returns an error, which stops the deserialization, in two cases:
+    /// Handles the type's request for a value of `kind`. Returns an error, which stops the
+    /// deserialization, in two cases:
     ///
     /// - This is the target of a `Kind` probe, which now has its result.
     /// - User code could panic on the sample, and a panic would abort the process.
     fn on_kind(
         &mut self,
         kind: SerdeKind,
-        (visitor, output_type): (Name, Name),
+        VisitorTypeNames { visitor, output_type }: VisitorTypeNames,
     ) -> Result<(), TracerError> {
         if matches!(self.probe_at_target(), Some(TypeProbe::Kind)) {
             // serde's derive calls its visitors `__Visitor`.
@@ -364,8 +364,13 @@ fn option_content(rust_type: Name) -> Option<Name> {
     rust_type.strip_prefix("core::option::Option<")?.strip_suffix('>')
 }
 
-fn visitor_type_names<'de, V: Visitor<'de>>() -> (Name, Name) {
-    (type_name::<V>(), type_name::<V::Value>())
+struct VisitorTypeNames {
+    visitor: Name,
+    output_type: Name,
+}
+
+fn visitor_type_names<'de, V: Visitor<'de>>() -> VisitorTypeNames {
+    VisitorTypeNames { visitor: type_name::<V>(), output_type: type_name::<V::Value>() }
 }
 
 /// Implements the `Deserializer` methods for primitives, given each one's name in the schema and
@@ -727,7 +732,8 @@ impl<'de> VariantAccess<'de> for VariantSupplier<'_> {
 
     fn unit_variant(mut self) -> Result<(), TracerError> {
         self.deserializer.rust_type = "()";
-        self.deserializer.on_kind(SerdeKind::Primitive("nothing"), ("()", "()"))
+        let unit = VisitorTypeNames { visitor: "()", output_type: "()" };
+        self.deserializer.on_kind(SerdeKind::Primitive("nothing"), unit)
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(

@@ -57,7 +57,9 @@ impl Schema {
     }
 
     pub(super) fn trace<T: DeserializeOwned>(panic_aborts: bool) -> Self {
-        SchemaTracer::new(&probe_at::<T>, panic_aborts).trace()
+        let mut tracer = SchemaTracer::new(&probe_at::<T>);
+        tracer.state.panic_aborts = panic_aborts;
+        tracer.trace()
     }
 }
 
@@ -74,7 +76,8 @@ pub(crate) enum Transparency {
 
 impl Transparency {
     pub(crate) fn of<T: DeserializeOwned>() -> Self {
-        let mut tracer = SchemaTracer::new(&probe_at::<T>, cfg!(not(panic = "unwind")));
+        let mut tracer = SchemaTracer::new(&probe_at::<T>);
+        tracer.state.panic_aborts = cfg!(not(panic = "unwind"));
         if tracer.trace().has_opaque_type() {
             Self::Opaque
         } else if tracer.state.has_custom_code {
@@ -101,8 +104,7 @@ pub fn samples<T: DeserializeOwned>() -> Vec<T> {
         let value = deserialize_at::<T>(state, path);
         values.borrow_mut().extend(value);
     };
-    let panic_aborts = false;
-    let mut tracer = SchemaTracer::new(&deserialize_root, panic_aborts);
+    let mut tracer = SchemaTracer::new(&deserialize_root);
     match tracer.run_probe(TypeProbe::Kind) {
         Some(TypeProbeResult::Kind(SerdeKind::Enum(_, variants), ..)) => {
             variants.iter().for_each(|name| {
@@ -116,14 +118,15 @@ pub fn samples<T: DeserializeOwned>() -> Vec<T> {
 }
 
 impl<'a> SchemaTracer<'a> {
-    fn new(
-        deserialize_root: &'a dyn Fn(&mut TracerState, &[PathStep]),
-        panic_aborts: bool,
-    ) -> Self {
-        let (path, visitors, schema_names, schema) = Default::default();
-        let mut state = TracerState::default();
-        state.panic_aborts = panic_aborts;
-        Self { deserialize_root, state, path, visitors, schema_names, schema }
+    fn new(deserialize_root: &'a dyn Fn(&mut TracerState, &[PathStep])) -> Self {
+        Self {
+            deserialize_root,
+            state: TracerState::default(),
+            path: Vec::new(),
+            visitors: Vec::new(),
+            schema_names: BTreeMap::new(),
+            schema: Schema::default(),
+        }
     }
 
     fn trace(&mut self) -> Schema {

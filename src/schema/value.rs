@@ -7,7 +7,11 @@
 
 use std::ops::Range;
 
-use super::{Schema, Type, compare::parse_numeric_type, display_name, field_path};
+use super::{
+    Schema, Type,
+    compare::{NumericType, parse_numeric_type},
+    display_name, field_path,
+};
 use crate::encoding::payload::{self, Token, next_token};
 
 /// An upper bound on the nesting depth of an encoded command or query, just above the encoder's
@@ -314,9 +318,9 @@ impl<'a> ValueChecker<'a> {
 fn primitive_accepts(primitive: &str, value: Token<'_>) -> bool {
     match (parse_numeric_type(primitive), value) {
         // Floats accept any number, and 128-bit integers are encoded as bytes.
-        (Some(('f', ..)), Token::Int(_) | Token::Float(_))
-        | (Some((_, 128, _)), Token::Bytes(_)) => true,
-        (Some((kind, bits, allows_zero)), Token::Int(value)) => {
+        (Some(NumericType { kind: 'f', .. }), Token::Int(_) | Token::Float(_))
+        | (Some(NumericType { bits: 128, .. }), Token::Bytes(_)) => true,
+        (Some(NumericType { kind, bits, allows_zero }), Token::Int(value)) => {
             // Cap the width so that the shift cannot overflow. A token has at most 64 bits.
             let bits = bits.min(100);
             let is_signed = kind == 'i';

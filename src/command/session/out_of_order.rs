@@ -60,7 +60,7 @@ impl SessionTable {
                     | ProposalKind::SetHlcOffset { .. }
                     | ProposalKind::MarkLearner { .. } => false,
                 }) && (!has_later_command
-                    || self.would_apply_in_order((session, sequence), order, index, table_before))
+                    || self.would_apply_in_order(session, sequence, order, index, table_before))
             }
             ProposalKind::Keyed { key, keys_max } => {
                 // If the table may evict keys, it must be able to hold those of all tentative
@@ -93,7 +93,8 @@ impl SessionTable {
     /// existed there, and had neither seen nor passed its sequence number.
     fn would_apply_in_order(
         &self,
-        (session, sequence): (u64, u64),
+        session: u64,
+        sequence: u64,
         order: &[(&Proposal, IsLate)],
         index: usize,
         table_before: &Self,
@@ -152,7 +153,7 @@ mod tests {
 
     fn apply(table: &mut SessionTable, position: u64, kind: ProposalKind<'_>) {
         assert_eq!(table.check(position, kind), DedupResult::Apply);
-        table.record(position, (kind, b""), "ok".into(), None);
+        table.record(position, kind, b"", "ok".into(), None);
     }
 
     #[test]

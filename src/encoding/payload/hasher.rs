@@ -430,7 +430,8 @@ impl HashingSerializer {
     /// Visits a named field, given its enclosing type and its index there.
     fn visit_field<T: Serialize + ?Sized>(
         &mut self,
-        (owner, index): (EnclosingType, u32),
+        owner: EnclosingType,
+        index: u32,
         name: &'static str,
         value: &T,
     ) -> Result<(), DigestError> {
@@ -678,7 +679,7 @@ impl<'a> ser::Serializer for &'a mut HashingSerializer {
     ) -> Result<(), DigestError> {
         self.add_variant(name, index, variant);
         self.descend()?;
-        self.visit_field(([name, variant], index), variant, value)?;
+        self.visit_field([name, variant], index, variant, value)?;
         self.depth -= 1;
         Ok(())
     }
@@ -794,7 +795,7 @@ macro_rules! impl_named_fields {
             ) -> Result<(), DigestError> {
                 self.count += 1;
                 self.field_index += 1;
-                self.hasher.visit_field((self.owner, self.field_index), name, value)
+                self.hasher.visit_field(self.owner, self.field_index, name, value)
             }
 
             fn skip_field(&mut self, name: &'static str) -> Result<(), DigestError> {

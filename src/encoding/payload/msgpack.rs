@@ -88,12 +88,14 @@ pub(super) fn only_adds_fields(new: &[u8], old: &[u8]) -> bool {
     }
     match (split_container(new), split_container(old)) {
         // Two maps: every key-value pair of `old` must have a counterpart in `new`.
-        (Some((true, new)), Some((true, old))) => old.chunks_exact(2).all(|field| {
-            let found = new.chunks_exact(2).find(|found| found[0] == field[0]);
-            found.is_some_and(|found| only_adds_fields(found[1], field[1]))
-        }),
+        (Some((ContainerKind::Map, new)), Some((ContainerKind::Map, old))) => {
+            old.chunks_exact(2).all(|field| {
+                let found = new.chunks_exact(2).find(|found| found[0] == field[0]);
+                found.is_some_and(|found| only_adds_fields(found[1], field[1]))
+            })
+        }
         // Two lists: the elements must correspond one to one.
-        (Some((false, new)), Some((false, old))) => {
+        (Some((ContainerKind::List, new)), Some((ContainerKind::List, old))) => {
             new.len() == old.len()
                 && new.iter().zip(old).all(|(new, old)| only_adds_fields(new, old))
         }
@@ -138,15 +140,21 @@ pub(super) fn schema_tolerant_hash(bytes: &[u8], depth_left: usize) -> Option<(u
     Some((hash, rest))
 }
 
-/// Splits a list into elements, or a map into keys and values. The returned `bool` is `true` for a
-/// map.
-fn split_container(value: &[u8]) -> Option<(bool, Vec<&[u8]>)> {
+enum ContainerKind {
+    List,
+    Map,
+}
+
+/// Splits a list or map into its encoded items. A map's keys and values alternate.
+fn split_container(value: &[u8]) -> Option<(ContainerKind, Vec<&[u8]>)> {
     let (&marker, _) = value.split_first()?;
-    let (is_map, header_len) = match marker {
-        0x80..=0x8f => (true, 1),
-        0x90..=0x9f => (false, 1),
-        0xde | 0xdc => (marker == 0xde, 3),
-        0xdf | 0xdd => (marker == 0xdf, 5),
+    let (kind, header_len) = match marker {
+        0x80..=0x8f => (ContainerKind::Map, 1),
+        0xde => (ContainerKind::Map, 3),
+        0xdf => (ContainerKind::Map, 5),
+        0x90..=0x9f => (ContainerKind::List, 1),
+        0xdc => (ContainerKind::List, 3),
+        0xdd => (ContainerKind::List, 5),
         _ => return None,
     };
 
@@ -157,7 +165,7 @@ fn split_container(value: &[u8]) -> Option<(bool, Vec<&[u8]>)> {
         parts.push(&rest[..rest.len() - next.len()]);
         rest = next;
     }
-    Some((is_map, parts))
+    Some((kind, parts))
 }
 
 /// A scalar, or the header of a list or map with its length.

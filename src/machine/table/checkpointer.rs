@@ -146,7 +146,7 @@ impl Checkpointer {
     ) -> io::Result<Option<(Arc<TableStore>, Option<StoredCheckpoint>)>> {
         let Some(disk) = self.disk.upgrade() else { return Ok(None) };
         let file = disk.open_in_place(&name)?;
-        file.map(|file| TableStore::open(&disk, file, (name, TEMP_PREFIX), &self.shutting_down))
+        file.map(|file| TableStore::open(&disk, file, name, TEMP_PREFIX, &self.shutting_down))
             .transpose()
     }
 

@@ -84,6 +84,14 @@ pub(super) struct TableHash {
     pub(super) delta: u64,
 }
 
+/// What the memtables know about a key.
+pub(super) enum MemtableLookup<'a> {
+    Found(&'a Arc<dyn ErasedValue>),
+    Deleted,
+    /// The key may still be on disk.
+    Miss,
+}
+
 impl TableLayers {
     /// Creates an empty in-memory table.
     pub(super) fn new() -> Self {
@@ -106,15 +114,17 @@ impl TableLayers {
         Self { len: digest.count, hash: TableHash::from_sum(digest.sum), ..Self::placeholder(0) }
     }
 
-    /// Looks up `key` in the memtables. `Some(None)` is a tombstone, and `None` means that the
-    /// caller must check the disk.
-    pub(super) fn get_in_memory(&self, key: &[u8]) -> Option<Option<&Arc<dyn ErasedValue>>> {
-        [&self.active, &self.frozen].into_iter().find_map(|memtable| {
-            match memtable.values.get(key) {
-                Some(entry) => Some(Some(&entry.value)),
-                None => memtable.covering_tombstone(key).map(|_| None),
+    /// Looks up `key` in the memtables.
+    pub(super) fn get_in_memory(&self, key: &[u8]) -> MemtableLookup<'_> {
+        for memtable in [&self.active, &self.frozen] {
+            if let Some(entry) = memtable.values.get(key) {
+                return MemtableLookup::Found(&entry.value);
             }
-        })
+            if memtable.covering_tombstone(key).is_some() {
+                return MemtableLookup::Deleted;
+            }
+        }
+        MemtableLookup::Miss
     }
 
     /// Inserts or removes a value, and applies the given deltas to the row count and the hash.
@@ -122,7 +132,8 @@ impl TableLayers {
         &mut self,
         key: EncodedKey,
         new: Option<MemtableEntry>,
-        (len_delta, hash_delta): (i64, u64),
+        len_delta: i64,
+        hash_delta: u64,
     ) {
         let bytes = new.as_ref().map_or(0, |entry| entry.bytes);
         DIRTY_BYTES.set(DIRTY_BYTES.get() + ENTRY_OVERHEAD_BYTES + key.len() as u64 + bytes);
@@ -196,7 +207,8 @@ impl TableLayers {
     pub(super) fn split_off(
         &mut self,
         key: &EncodedKey,
-        (direction, smaller_digest): (ScanDirection, MapDigest),
+        direction: ScanDirection,
+        smaller_digest: MapDigest,
     ) -> Self {
         let lower = KeyRange { from: EncodedKey::default(), to: Some(key.clone()) };
         let higher = KeyRange { from: key.clone(), to: None };

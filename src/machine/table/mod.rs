@@ -47,7 +47,7 @@ use std::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
-    layers::TableLayers,
+    layers::{MemtableLookup, TableLayers},
     memtable::{EncodedKey, ErasedValue, KeyRange, MemtableEntry, ScanDirection},
     merge::RowValue,
     serde_mode::{SerdeMode, with_plain_mode},
@@ -241,9 +241,14 @@ where
     /// Looks up an encoded key in the memtables, and then on disk.
     fn get_encoded(&self, key: &[u8]) -> Option<V> {
         let layers = read_lock(&self.layers);
-        if let Some(change) = layers.get_in_memory(key) {
-            return change.map(|value| decode_value(&RowValue::InMemory(value.clone())));
+        match layers.get_in_memory(key) {
+            MemtableLookup::Found(value) => {
+                return Some(decode_value(&RowValue::InMemory(value.clone())));
+            }
+            MemtableLookup::Deleted => return None,
+            MemtableLookup::Miss => {}
         }
+
         // Release the lock first, so that only this caller waits for the disk.
         let rows = layers.disk_rows.clone();
         drop(layers);
@@ -257,7 +262,7 @@ where
             new.as_ref().map_or((0, 0), |value| Self::row_hash_and_size(&key, value));
         let hash_delta = hash.wrapping_sub(old_hash.unwrap_or_default());
         let entry = new.map(|value| MemtableEntry { value: Arc::new(value), bytes });
-        write_lock(&self.layers).put(key.into(), entry, (len_delta, hash_delta));
+        write_lock(&self.layers).put(key.into(), entry, len_delta, hash_delta);
     }
 
     /// Hashes a row using the decoded key, so that a borrowed form of the key gives the same
@@ -304,9 +309,12 @@ where
     {
         let key = Self::encode_lookup_key(key);
         let layers = read_lock(&self.layers);
-        match (layers.get_in_memory(&key), &layers.disk_rows) {
-            (Some(change), _) => change.is_some(),
-            (None, rows) => rows.as_ref().is_some_and(|rows| rows.get(&key).is_some()),
+        match layers.get_in_memory(&key) {
+            MemtableLookup::Found(_) => true,
+            MemtableLookup::Deleted => false,
+            MemtableLookup::Miss => {
+                layers.disk_rows.as_ref().is_some_and(|rows| rows.get(&key).is_some())
+            }
         }
     }
 
@@ -461,7 +469,7 @@ where
             for (direction, entries, digest) in &mut halves {
                 let Some((bytes, row_value)) = entries.next() else {
                     return Self::from_layers(
-                        write_lock(&self.layers).split_off(&key, (*direction, *digest)),
+                        write_lock(&self.layers).split_off(&key, *direction, *digest),
                     );
                 };
                 digest.sum =

@@ -71,7 +71,7 @@ where
                 let identity = layers.identity(Arc::as_ptr(&self.layers).addr());
                 TableRepr::Id(writer.register_table(identity, &layers, encoding, describe_key::<K>))
             }
-            SerdeMode::Hashing(order, _) => TableRepr::Hash(*order),
+            SerdeMode::Hashing { order, .. } => TableRepr::Hash(*order),
             SerdeMode::Fingerprinting => {
                 let layers = read_lock(&self.layers);
                 TableRepr::Fingerprint(MapDigest { sum: layers.hash.delta, count: layers.len })
@@ -197,7 +197,7 @@ where
                     .map(|table_id| Self::from_layers(TableLayers::placeholder(table_id)))
             }
             // Hash the rows as they are decoded, and return a table that holds only the result.
-            SerdeMode::Hashing(order, _) => {
+            SerdeMode::Hashing { order, .. } => {
                 let mut sum = 0_u64;
                 let mut len = 0;
                 let result = deserializer.deserialize_map(RowVisitor(&mut |key: K, value: V| {
@@ -205,8 +205,8 @@ where
                     len += 1;
                     Ok(())
                 }));
-                // `true` tells `with_tables_hashed` that the state contains a table.
-                serde_mode::access_mode(|mode| *mode = SerdeMode::Hashing(order, true));
+                let restored = SerdeMode::Hashing { order, saw_table: true };
+                serde_mode::access_mode(|mode| *mode = restored);
                 result?;
                 Ok(Self::from_layers(TableLayers::from_digest(MapDigest { sum, count: len })))
             }

@@ -42,9 +42,8 @@ pub(super) enum SerdeMode {
     /// exported snapshot is not read back as a whole.
     Exporting,
     /// A table serializes as its row count and the sum of its row hashes, and deserializes from a
-    /// map into a placeholder that holds only those. The `bool` starts as `false`, and becomes
-    /// `true` once any table has been deserialized.
-    Hashing(ListOrder, bool),
+    /// map into a placeholder that holds only those. Deserializing a table sets `saw_table`.
+    Hashing { order: ListOrder, saw_table: bool },
     /// A table serializes as a *fingerprint*: a value that changes with every write. Unlike the
     /// hash, it never requires reading a row, but is comparable only between clones of one table.
     Fingerprinting,
@@ -114,8 +113,9 @@ pub(crate) fn without_loading_rows<T>(work: impl FnOnce() -> T) -> T {
 
 /// Runs `work` with tables reduced to hashes, and returns whether it deserialized any table.
 pub(crate) fn with_tables_hashed<T>(work: impl FnOnce() -> T) -> (T, bool) {
-    let (result, mode) = with_mode(SerdeMode::Hashing(ListOrder::Ignored, false), work);
-    (result, matches!(mode, SerdeMode::Hashing(_, true)))
+    let (result, mode) =
+        with_mode(SerdeMode::Hashing { order: ListOrder::Ignored, saw_table: false }, work);
+    (result, matches!(mode, SerdeMode::Hashing { saw_table: true, .. }))
 }
 
 /// Runs `work` in the default mode, isolated from any operation in progress on this thread.
@@ -138,7 +138,7 @@ pub(crate) fn nesting_limit() -> NestingLimit {
 
 /// Runs `work`, which hashes a state, with tables as their incrementally maintained hashes.
 pub(crate) fn with_cached_hashes<T>(work: impl FnOnce() -> T) -> T {
-    with_mode(SerdeMode::Hashing(ListOrder::IgnoredInSets, false), work).0
+    with_mode(SerdeMode::Hashing { order: ListOrder::IgnoredInSets, saw_table: false }, work).0
 }
 
 /// Runs `work`, which hashes a state, with tables as fingerprints, so that it reads no rows. The

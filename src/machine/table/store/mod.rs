@@ -138,7 +138,8 @@ impl TableStore {
     pub(super) fn open(
         disk: &Arc<dyn Disk>,
         file: Arc<dyn RandomAccessFile>,
-        (name, temp_prefix): (String, &'static str),
+        name: String,
+        temp_prefix: &'static str,
         shutting_down: &Arc<AtomicBool>,
     ) -> io::Result<(Arc<Self>, Option<StoredCheckpoint>)> {
         let backend = RedbBackend::new(file.clone());

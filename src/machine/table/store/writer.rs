@@ -126,14 +126,21 @@ impl CheckpointWriter {
             self.store.check_disk_space(|precision| self.estimate_space(state.len(), precision));
         let estimate = estimate.map_err(CheckpointError::Recoverable)?;
         let Self { store, tables, mut table_versions, used_ids, .. } = self;
-        write_transaction(&store, &tables, (&mut table_versions, &used_ids), checkpoint_seq, state)
-            .map_err(|error| match error {
-                TableWriteError::ShuttingDown => {
-                    CheckpointError::Recoverable(io::Error::other("the node was shut down"))
-                }
-                TableWriteError::Encode(cause) => CheckpointError::Recoverable(cause),
-                TableWriteError::Disk(error) => CheckpointError::Fatal(store.mark_failed(error)),
-            })?;
+        let written = write_transaction(
+            &store,
+            &tables,
+            &mut table_versions,
+            &used_ids,
+            checkpoint_seq,
+            state,
+        );
+        written.map_err(|error| match error {
+            TableWriteError::ShuttingDown => {
+                CheckpointError::Recoverable(io::Error::other("the node was shut down"))
+            }
+            TableWriteError::Encode(cause) => CheckpointError::Recoverable(cause),
+            TableWriteError::Disk(error) => CheckpointError::Fatal(store.mark_failed(error)),
+        })?;
         store.free_pages().on_checkpoint(estimate);
         *store.table_versions() = table_versions;
         for table in &tables {
@@ -197,7 +204,8 @@ impl<E: Into<redb::Error>> From<E> for TableWriteError {
 fn write_transaction(
     store: &TableStore,
     tables: &[TableWrite],
-    (table_versions, used_ids): (&mut BTreeMap<u64, TableVersion>, &BTreeSet<u64>),
+    table_versions: &mut BTreeMap<u64, TableVersion>,
+    used_ids: &BTreeSet<u64>,
     checkpoint_seq: u64,
     state: &[u8],
 ) -> Result<(), TableWriteError> {
