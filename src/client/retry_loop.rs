@@ -401,6 +401,12 @@ impl<R: Runtime> ClientCore<R> {
             }
             AttemptFailure::Response(error)
         })?;
+        self.on_attempt_succeeded(to, request);
+        Ok(response)
+    }
+
+    /// Updates the routing state after a response, and refreshes the membership if that is due.
+    fn on_attempt_succeeded<T>(&self, to: &Peer, request: &ClientRequest<'_, T>) {
         let now = self.uptime(R::Instant::now());
         let should_refresh = {
             let mut selector = self.selector();
@@ -431,7 +437,6 @@ impl<R: Runtime> ClientCore<R> {
         if should_refresh && self.config.mode == Mode::Strong {
             self.spawn_refresh(&to.addr);
         }
-        Ok(response)
     }
 
     /// Waits for the response to a long poll. An idle node and a dead one look alike here, so the

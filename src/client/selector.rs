@@ -469,46 +469,10 @@ impl EndpointSelector {
         error: &RpcError,
         now: Duration,
     ) -> RetryAction {
-        let was_leader = self.preferred_addr.as_deref() == Some(addr);
-        self.clear_preferred(addr);
-
         if !error.was_sent() {
-            self.unreachable.on_failure(addr, now);
-            if was_leader {
-                self.tracker.request_refresh();
-            }
-            if matches!(error.fact, ErrorCode::Unknown | ErrorCode::Deadline) {
-                // The connection attempt timed out or failed for no known reason, so the host may
-                // be down. Stop treating it as a load balancer, or each retry would time out too.
-                route.suspected_balancer.take_if(|balancer| balancer == addr);
-            }
-
-            route.saw_other_cluster |= error.fact == ErrorCode::OtherCluster;
-            let needs_leader =
-                matches!(route.target, RouteTarget::Leader | RouteTarget::LeaderOf(_));
-            if was_leader && needs_leader && error.fact == ErrorCode::Full {
-                // The leader is at its connection limit, and the others would only redirect to it.
-                return RetryAction::Stop;
-            }
-
-            if error.fact.is_permanent() {
-                route.permanent_failures.insert(addr.to_owned());
-                // Give up only in the second round, because a load balancer may pick a correctly
-                // configured node next time.
-                let all_permanent =
-                    self.known_addrs().all(|known| route.permanent_failures.contains(known));
-                if all_permanent && !route.is_first_round {
-                    return RetryAction::Stop;
-                }
-            }
-
-            return match route.advertised_leader.take() {
-                Some((leader_id, advertised_addr)) if advertised_addr == addr => {
-                    RetryAction::ResolveLeader(leader_id, advertised_addr)
-                }
-                _ => self.free_failover_or_backoff(route, now),
-            };
+            return self.on_not_sent(route, addr, error, now);
         }
+        self.clear_preferred(addr);
 
         // The request was sent, so the address is reachable even though no response arrived.
         self.unreachable.on_success(addr);
@@ -534,6 +498,52 @@ impl EndpointSelector {
             Some((leader_id, advertised_addr))
                 if advertised_addr == addr && self.has_only_failed(addr) =>
             {
+                RetryAction::ResolveLeader(leader_id, advertised_addr)
+            }
+            _ => self.free_failover_or_backoff(route, now),
+        }
+    }
+
+    /// Handles an attempt that failed before its request was sent.
+    fn on_not_sent(
+        &mut self,
+        route: &mut RouteState,
+        addr: &str,
+        error: &RpcError,
+        now: Duration,
+    ) -> RetryAction {
+        let was_leader = self.preferred_addr.as_deref() == Some(addr);
+        self.clear_preferred(addr);
+        self.unreachable.on_failure(addr, now);
+        if was_leader {
+            self.tracker.request_refresh();
+        }
+        if matches!(error.fact, ErrorCode::Unknown | ErrorCode::Deadline) {
+            // The connection attempt timed out or failed for no known reason, so the host may
+            // be down. Stop treating it as a load balancer, or each retry would time out too.
+            route.suspected_balancer.take_if(|balancer| balancer == addr);
+        }
+
+        route.saw_other_cluster |= error.fact == ErrorCode::OtherCluster;
+        let needs_leader = matches!(route.target, RouteTarget::Leader | RouteTarget::LeaderOf(_));
+        if was_leader && needs_leader && error.fact == ErrorCode::Full {
+            // The leader is at its connection limit, and the others would only redirect to it.
+            return RetryAction::Stop;
+        }
+
+        if error.fact.is_permanent() {
+            route.permanent_failures.insert(addr.to_owned());
+            // Give up only in the second round, because a load balancer may pick a correctly
+            // configured node next time.
+            let all_permanent =
+                self.known_addrs().all(|known| route.permanent_failures.contains(known));
+            if all_permanent && !route.is_first_round {
+                return RetryAction::Stop;
+            }
+        }
+
+        match route.advertised_leader.take() {
+            Some((leader_id, advertised_addr)) if advertised_addr == addr => {
                 RetryAction::ResolveLeader(leader_id, advertised_addr)
             }
             _ => self.free_failover_or_backoff(route, now),

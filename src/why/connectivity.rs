@@ -381,24 +381,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
             ));
         }
 
-        let spare_voters = view.live_voter_count().saturating_sub(view.quorum_size());
-        let summary = match spare_voters {
-            _ if view.leader_id.is_none() => format!("Node {node} is not responding."),
-            _ if !view.voters.contains(&node) => {
-                format!(
-                    "Node {node} is not responding. It is a learner, so writes are not \
-                     affected."
-                )
-            }
-            _ if progress::writes_are_waiting(view) => {
-                format!("Node {node} is not responding. The cluster has a leader, but writes are waiting.")
-            }
-            0 => format!(
-                "Node {node} is not responding. The cluster is available, but cannot \
-                 tolerate another failure."
-            ),
-            _ => format!("Node {node} is not responding. The cluster is still available."),
-        };
+        let summary = member_down_summary(view, node);
 
         let next_step = match code {
             // A replacement needs a majority.
@@ -409,11 +392,11 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
                 "Start node {node} again. If its disk is lost, remove it with `sixbells members \
                  remove`."
             ),
-ErrorCode::NotListening => &format!(
+            ErrorCode::NotListening => &format!(
                 "Start node {node} again. If its disk is lost, replace it with `sixbells members \
                  replace`."
             ),
-code => advice::for_rpc_error(code).unwrap_or(
+            code => advice::for_rpc_error(code).unwrap_or(
                 "Check that the machine is up and reachable. If the process is still starting, \
                  wait for it. If the process is hung or paused, resume or restart it.",
             ),
@@ -421,4 +404,28 @@ code => advice::for_rpc_error(code).unwrap_or(
         Some(finding(Cause::MemberDown, summary, evidence, next_step))
     });
     down.collect()
+}
+
+/// Describes a member that is down, and what that means for the cluster's availability.
+fn member_down_summary(view: &ClusterView<'_>, node: u64) -> String {
+    let spare_voters = view.live_voter_count().saturating_sub(view.quorum_size());
+    match spare_voters {
+        _ if view.leader_id.is_none() => format!("Node {node} is not responding."),
+        _ if !view.voters.contains(&node) => {
+            format!(
+                "Node {node} is not responding. It is a learner, so writes are not \
+                 affected."
+            )
+        }
+        _ if progress::writes_are_waiting(view) => {
+            format!(
+                "Node {node} is not responding. The cluster has a leader, but writes are waiting."
+            )
+        }
+        0 => format!(
+            "Node {node} is not responding. The cluster is available, but cannot \
+             tolerate another failure."
+        ),
+        _ => format!("Node {node} is not responding. The cluster is still available."),
+    }
 }

@@ -413,22 +413,29 @@ fn finality_blockers(
         finding(cause, format!("{summary} {blocked}{caveat}"), evidence, next_step)
     });
 
-    // A member that responded to us may still be partitioned from the others.
-    let partitioned = replicas.iter().filter_map(|replica| {
+    down.chain(partitioned_members(replicas, unreachable)).collect()
+}
+
+/// Reports the members that responded to the queried node, but are partitioned from another one.
+fn partitioned_members(
+    replicas: &[EventualStatus],
+    unreachable: &BTreeMap<u64, UnreachableMember>,
+) -> impl Iterator<Item = Finding> {
+    replicas.iter().filter_map(|replica| {
         // `waits` names the member that blocks finality on this node, and for how long it has.
         let blocked = replica.waits.filter(|blocked| !unreachable.contains_key(&blocked.node))?;
         let other = replicas.iter().find(|other| other.id == blocked.node)?;
+
         let disk_stalled =
             |status: &EventualStatus| status.warning_facts.contains(&ErrorCode::DiskHangs);
         let is_explained = other.fault.is_some()
             || other.warning_facts.contains(&ErrorCode::Removed)
             || other.members.keys().ne(replica.members.keys())
             || disk_stalled(other)
-            || disk_stalled(replica);
-        let is_explained = is_explained || replica.warning_facts.contains(&ErrorCode::ShutOut);
+            || disk_stalled(replica)
+            || replica.warning_facts.contains(&ErrorCode::ShutOut);
         (!is_explained && blocked.ms > STALLED_MS).then(|| stalled_link(replica, other, blocked.ms))
-    });
-    down.chain(partitioned).collect()
+    })
 }
 
 /// Describes why `waiting` has waited `ms` milliseconds for `blocker`, which is running.

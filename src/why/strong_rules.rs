@@ -308,21 +308,11 @@ fn full_disk(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Finds members with a current or recent log write that took at least `STUCK_FSYNC_US`, or with
 /// slow fsyncs in at least three recent samples.
 fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
-    let slow = |report: &&Report| {
-        let count_at_least = |threshold: u64| {
-            let syncs =
-                report.recent_samples(RECENT_SECONDS).filter_map(|sample| sample.sync_p99_us);
-            syncs.filter(|us| *us >= threshold).count()
-        };
-        // One very slow write is enough, because such a disk produces few samples.
-        report.log_waits_us >= STUCK_FSYNC_US
-            || count_at_least(STUCK_FSYNC_US) > 0
-            || count_at_least(SLOW_FSYNC_US) >= 3
-    };
     let worst_fsync_us = |report: &Report| {
         report.recent_samples(RECENT_SECONDS).filter_map(|sample| sample.sync_p99_us).max()
     };
-    let mut slow: Vec<&Report> = view.reports.iter().filter(slow).collect();
+    let mut slow: Vec<&Report> =
+        view.reports.iter().filter(|report| has_slow_disk(report)).collect();
 
     let has_healthy_disk = |voter: &u64| {
         view.report(*voter).is_some() && slow.iter().all(|report| report.status.id != *voter)
@@ -369,6 +359,17 @@ fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
         )
     });
     findings.collect()
+}
+
+fn has_slow_disk(report: &Report) -> bool {
+    let count_at_least = |threshold: u64| {
+        let syncs = report.recent_samples(RECENT_SECONDS).filter_map(|sample| sample.sync_p99_us);
+        syncs.filter(|us| *us >= threshold).count()
+    };
+    // One very slow write is enough, because such a disk produces few samples.
+    report.log_waits_us >= STUCK_FSYNC_US
+        || count_at_least(STUCK_FSYNC_US) > 0
+        || count_at_least(SLOW_FSYNC_US) >= 3
 }
 
 /// Finds links between voters whose round trip takes more than half of what the election timeout
@@ -478,6 +479,24 @@ fn snapshot_stuck(view: &ClusterView<'_>) -> Vec<Finding> {
                 "The snapshot is intact when sent, but corrupt on the receiving node's disk. Check \
                  that disk, and replace node {node} if the disk is failing."
             );
+            let code =
+                failure.fact.unwrap_or_else(|| legacy_messages::classify_fault(&failure.reason));
+            let next_step = match code {
+                ErrorCode::DiskFull => {
+                    "Free disk space on the receiving node: it needs twice the size of the \
+                     state."
+                }
+                ErrorCode::Deadline => {
+                    "A snapshot chunk timed out. Check the receiving node's network and disk."
+                }
+                ErrorCode::Unreadable => advice::for_cause(Cause::ReleasesDiffer),
+                ErrorCode::Damaged => &check_disk,
+                _ => {
+                    "Check that the receiving node has free disk space for twice the size of \
+                     the state, and check the network between the two nodes."
+                }
+            };
+
             finding(
                 Cause::SnapshotStuck,
                 format!("Snapshot transfers to node {node} keep failing, so it cannot catch up."),
@@ -488,24 +507,7 @@ fn snapshot_stuck(view: &ClusterView<'_>) -> Vec<Finding> {
                     failure.for_ms / 1_000,
                     failure.reason
                 )],
-                match failure
-                    .fact
-                    .unwrap_or_else(|| legacy_messages::classify_fault(&failure.reason))
-                {
-                    ErrorCode::DiskFull => {
-                        "Free disk space on the receiving node: it needs twice the size of the \
-                         state."
-                    }
-                    ErrorCode::Deadline => {
-                        "A snapshot chunk timed out. Check the receiving node's network and disk."
-                    }
-                    ErrorCode::Unreadable => advice::for_cause(Cause::ReleasesDiffer),
-                    ErrorCode::Damaged => &check_disk,
-                    _ => {
-                        "Check that the receiving node has free disk space for twice the size of \
-                          the state, and check the network between the two nodes."
-                    }
-                },
+                next_step,
             )
         })
     });
@@ -680,6 +682,16 @@ fn snapshot_progress(leader: &Report, node: u64, progress: &SnapshotProgress) ->
         ),
     };
 
+    let next_step = if progress.is_log_kept {
+        "Wait, then check again. The leader retains its log until the lagging node has caught up."
+    } else {
+        &format!(
+            "Free disk space on node {id}, the leader. The leader ran low on space and \
+             discarded log entries that the lagging node still needs. The lagging node will \
+             therefore need another snapshot after this transfer."
+        )
+    };
+
     finding(
         Cause::MemberBehind,
         format!("Node {node} is catching up from a snapshot: {step}."),
@@ -687,16 +699,7 @@ fn snapshot_progress(leader: &Report, node: u64, progress: &SnapshotProgress) ->
             "the leader, node {id}, started the transfer {} s ago",
             progress.for_ms / 1_000
         )],
-        &match progress.is_log_kept {
-            true => "Wait, then check again. The leader retains its log until the lagging node \
-                 has caught up."
-                .to_owned(),
-            false => format!(
-                "Free disk space on node {id}, the leader. The leader ran low on space and \
-                 discarded log entries that the lagging node still needs. The lagging node will \
-                 therefore need another snapshot after this transfer."
-            ),
-        },
+        next_step,
     )
 }
 
@@ -751,29 +754,13 @@ fn clock_skew(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Turns the members' own warnings into findings, unless `existing` already covers or explains
 /// them.
 fn member_warnings(view: &ClusterView<'_>, existing: &[Finding]) -> Vec<Finding> {
-    let is_explained = |cause: Cause| match cause {
-        // The rules detect these from all reports. One member's warning is a fallback for when
-        // there is no leader and no rule has found anything.
-        Cause::NoMajority | Cause::MemberDown | Cause::SlowNetwork | Cause::NoLeader => {
-            !existing.is_empty() || view.leader_id.is_some()
-        }
-        // A node that lost its disk looks like one that is waiting to bootstrap.
-        Cause::PeersDiffer | Cause::NotAMember if !view.lost_disks.is_empty() => true,
-        Cause::BrokenLink => existing
-            .iter()
-            .any(|finding| matches!(finding.cause, Cause::BrokenLink | Cause::Certificates)),
-        Cause::SlowReplication => existing.iter().any(|finding| finding.cause == Cause::SlowDisk),
-        // A join is expected to wait while the node catches up.
-        Cause::ChangeWaiting => existing
-            .iter()
-            .any(|finding| matches!(finding.cause, Cause::ChangeWaiting | Cause::MemberBehind)),
-        // An expiring certificate is a separate problem from a rejected one.
-        Cause::Certificates => false,
-        cause => existing.iter().any(|finding| finding.cause == cause),
-    };
     let mut findings: Vec<Finding> = Vec::new();
     for report in view.reports {
-        for warning in report.troubles.iter().filter(|warning| !is_explained(warning.cause)) {
+        for warning in &report.troubles {
+            if is_warning_explained(view, existing, warning.cause) {
+                continue;
+            }
+
             let id = report.status.id;
             let summary = match warning.cause {
                 // These warnings do not name their node.
@@ -803,6 +790,30 @@ fn member_warnings(view: &ClusterView<'_>, existing: &[Finding]) -> Vec<Finding>
         }
     }
     findings
+}
+
+/// Returns whether a member's warning with this cause adds nothing to the `existing` findings.
+fn is_warning_explained(view: &ClusterView<'_>, existing: &[Finding], cause: Cause) -> bool {
+    match cause {
+        // The rules detect these from all reports. One member's warning is a fallback for when
+        // there is no leader and no rule has found anything.
+        Cause::NoMajority | Cause::MemberDown | Cause::SlowNetwork | Cause::NoLeader => {
+            !existing.is_empty() || view.leader_id.is_some()
+        }
+        // A node that lost its disk looks like one that is waiting to bootstrap.
+        Cause::PeersDiffer | Cause::NotAMember if !view.lost_disks.is_empty() => true,
+        Cause::BrokenLink => existing
+            .iter()
+            .any(|finding| matches!(finding.cause, Cause::BrokenLink | Cause::Certificates)),
+        Cause::SlowReplication => existing.iter().any(|finding| finding.cause == Cause::SlowDisk),
+        // A join is expected to wait while the node catches up.
+        Cause::ChangeWaiting => existing
+            .iter()
+            .any(|finding| matches!(finding.cause, Cause::ChangeWaiting | Cause::MemberBehind)),
+        // An expiring certificate is a separate problem from a rejected one.
+        Cause::Certificates => false,
+        cause => existing.iter().any(|finding| finding.cause == cause),
+    }
 }
 
 /// Returns the advice for a warning that node `id` has raised.
