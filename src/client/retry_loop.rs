@@ -497,9 +497,10 @@ impl<R: Runtime> ClientCore<R> {
         let is_full_attempt = timeout == self.config.attempt_timeout;
         let setting = if is_full_attempt { "attempt_timeout" } else { "deadline" };
         let reason = format!("{TIMEOUT_PREFIX}{setting}");
-        match error.was_sent() {
-            true => RpcError::lost(to, reason),
-            false => RpcError::not_sent(to, ErrorCode::Deadline.with_message(reason)),
+        if error.was_sent() {
+            RpcError::lost(to, reason)
+        } else {
+            RpcError::not_sent(to, ErrorCode::Deadline.with_message(reason))
         }
     }
 

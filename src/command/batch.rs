@@ -124,11 +124,12 @@ impl ProposalBatch {
 
         // Without a time, a single proposal is stored bare, so a batch needs at least two.
         let min_count = if batch.time().is_some() { 0 } else { 2 };
-        match (min_count..=PROPOSALS_MAX).contains(&count) {
-            true => Ok(batch),
-            false => Err(malformed(&format!(
+        if (min_count..=PROPOSALS_MAX).contains(&count) {
+            Ok(batch)
+        } else {
+            Err(malformed(&format!(
                 "the batch contains {count} proposals, which is not a valid count"
-            ))),
+            )))
         }
     }
 

@@ -233,10 +233,11 @@ impl Proposal {
 
     /// Sets or clears the client name, overriding any name that the sender supplied.
     pub(crate) fn with_client(self, client: Option<&str>) -> Self {
-        match client == self.client() {
-            true => self,
-            false => Self::encode(client, self.request_id(), self.kind(), self.command())
-                .with_reject_reuse(self.rejects_reuse()),
+        if client == self.client() {
+            self
+        } else {
+            Self::encode(client, self.request_id(), self.kind(), self.command())
+                .with_reject_reuse(self.rejects_reuse())
         }
     }
 

@@ -171,9 +171,10 @@ impl<S: StateMachine> Lead<S> {
     /// take over at any moment. The guard is then permanently invalid. If the node turns out to
     /// still be the leader, the task restarts with a new guard.
     pub fn check(&self) -> Result<(), Error> {
-        match self.node.check_leadership(&self.term_guard) {
-            true => Ok(()),
-            false => Err(Error::NotLeader { leader: None }),
+        if self.node.check_leadership(&self.term_guard) {
+            Ok(())
+        } else {
+            Err(Error::NotLeader { leader: None })
         }
     }
 

@@ -212,13 +212,14 @@ impl<S> fmt::Debug for Changes<S> {
 /// Fails if the cluster that issued a position is not the current one. Both arguments are cluster
 /// IDs. An `issuer` of 0 means unknown, and is accepted.
 pub(crate) fn check_same_cluster(issuer: u64, current: u64) -> Result<(), Error> {
-    match issuer == 0 || issuer == current {
-        true => Ok(()),
-        false => Err(Error::refused(
+    if issuer == 0 || issuer == current {
+        Ok(())
+    } else {
+        Err(Error::refused(
             ErrorCode::NoLongerKept,
             "this position comes from a cluster that has since been replaced by a new cluster. To \
              continue, read the current state and resume from the position of that read",
-        )),
+        ))
     }
 }
 

@@ -230,11 +230,10 @@ impl TracerState {
         path: Option<&[PathStep]>,
     ) -> Result<S::Value, TracerError> {
         self.depth += 1;
-        let result = match self.depth > SAMPLE_DEPTH_MAX && path.is_none() {
-            true => Err(TracerError::Other),
-            false => {
-                seed.deserialize(TracingDeserializer::new(self, path, type_name::<S::Value>()))
-            }
+        let result = if self.depth > SAMPLE_DEPTH_MAX && path.is_none() {
+            Err(TracerError::Other)
+        } else {
+            seed.deserialize(TracingDeserializer::new(self, path, type_name::<S::Value>()))
         };
         self.depth -= 1;
         result
@@ -282,9 +281,10 @@ impl Hasher for DiscriminantHasher {
     #[inline]
     fn write(&mut self, bytes: &[u8]) {
         let add = |number: u64, byte: &u8| number << 8 | u64::from(*byte);
-        self.0 = match cfg!(target_endian = "big") {
-            true => bytes.iter().fold(0, add),
-            false => bytes.iter().rev().fold(0, add),
+        self.0 = if cfg!(target_endian = "big") {
+            bytes.iter().fold(0, add)
+        } else {
+            bytes.iter().rev().fold(0, add)
         };
     }
 }
@@ -342,9 +342,10 @@ impl<'a> TracingDeserializer<'a> {
             || ["alloc::", "core::", "std::"].iter().any(|prefix| output_type.starts_with(prefix));
         let cannot_panic = output_type == self.rust_type
             && (is_standard || !matches!(kind, SerdeKind::Primitive(_)));
-        match self.path.is_none() && self.state.panic_aborts && !cannot_panic {
-            true => Err(TracerError::Other),
-            false => Ok(()),
+        if self.path.is_none() && self.state.panic_aborts && !cannot_panic {
+            Err(TracerError::Other)
+        } else {
+            Ok(())
         }
     }
 

@@ -170,8 +170,8 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
     let all = view.voters.len();
     let needed = view.quorum_size();
     let codes = || missing.iter().map(|node| view.unreachable_code(*node));
-    let (summary, restart_advice) = match view.is_formed() {
-        true => (
+    let (summary, restart_advice) = if view.is_formed() {
+        (
             format!(
                 "Quorum lost: {} of {all} voters are not responding ({}). Reads and writes \
                  require {needed} voters.",
@@ -179,15 +179,16 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
                 format_nodes(&missing)
             ),
             "Restart those nodes, or restore network connectivity to them.",
-        ),
-        false => (
+        )
+    } else {
+        (
             format!(
                 "The cluster has not formed yet, because {} did not respond.",
                 format_nodes(&missing)
             ),
             "Start all initial members with the same `peers`; bootstrap requires every one of \
              them.",
-        ),
+        )
     };
 
     // Suggest a restart only if some node's error has no more specific advice.
@@ -295,11 +296,10 @@ pub(super) fn broken_links(view: &ClusterView<'_>) -> Vec<Finding> {
     // List a link that is broken in both directions only once.
     let pairs = broken.iter().filter(|(from, to)| from < to || !broken.contains(&(*to, *from)));
     let pairs = pairs.map(|(from, to)| {
-        let summary = match broken.contains(&(*to, *from)) {
-            true => format!("Nodes {from} and {to} cannot reach each other."),
-            false => {
-                format!("Messages from node {from} do not reach node {to} (one-way partition).")
-            }
+        let summary = if broken.contains(&(*to, *from)) {
+            format!("Nodes {from} and {to} cannot reach each other.")
+        } else {
+            format!("Messages from node {from} do not reach node {to} (one-way partition).")
         };
         let evidence: Vec<String> =
             [describe_link(*from, *to), describe_link(*to, *from)].into_iter().flatten().collect();

@@ -382,12 +382,13 @@ fn finality_blockers(
             );
         }
 
-        let (cause, summary) = match code.is_tls_error() {
-            true => (
+        let (cause, summary) = if code.is_tls_error() {
+            (
                 Cause::Certificates,
                 format!("Node {node} and the queried node {}.", advice::describe_tls_failure(code)),
-            ),
-            false => (Cause::MemberDown, format!("Node {node} is not responding.")),
+            )
+        } else {
+            (Cause::MemberDown, format!("Node {node} is not responding."))
         };
         // A hub that is down takes its spokes out of reach, and they must not be removed for that.
         let caveat = if cause == Cause::MemberDown && are_several_down {

@@ -109,9 +109,10 @@ impl Why {
         });
         unreachable.retain(|node, _| replicas.iter().all(|replica| replica.id != *node));
 
-        match replicas.is_empty() {
-            true => Self::from_reports(self.from, reports, unreachable),
-            false => Self::from_replicas(self.from, replicas, unreachable),
+        if replicas.is_empty() {
+            Self::from_reports(self.from, reports, unreachable)
+        } else {
+            Self::from_replicas(self.from, replicas, unreachable)
         }
     }
 

@@ -350,9 +350,10 @@ fn slow_disk(view: &ClusterView<'_>) -> Vec<Finding> {
         };
         finding(
             Cause::SlowDisk,
-            match u128::from(report.log_waits_us) >= DISK_STALL_TIMEOUT.as_micros() {
-                true => format!("The disk of node {id} is stalled."),
-                false => format!("The disk of node {id} is slow."),
+            if u128::from(report.log_waits_us) >= DISK_STALL_TIMEOUT.as_micros() {
+                format!("The disk of node {id} is stalled.")
+            } else {
+                format!("The disk of node {id} is slow.")
             },
             evidence,
             &next_step,
@@ -458,9 +459,10 @@ fn no_leader(view: &ClusterView<'_>) -> Finding {
             ),
         );
     }
-    let next_step = match view.reports.iter().any(|report| report.status.restoring.is_some()) {
-        true => "A backup is being restored. The cluster will form when the restore finishes.",
-        false => "An election is probably in progress. Check again in a few seconds.",
+    let next_step = if view.reports.iter().any(|report| report.status.restoring.is_some()) {
+        "A backup is being restored. The cluster will form when the restore finishes."
+    } else {
+        "An election is probably in progress. Check again in a few seconds."
     };
     finding(
         Cause::NoLeader,

@@ -26,16 +26,17 @@ impl DowngradedCommand {
     /// Returns the bytes to submit in place of `command`. Fails if the downgrade lost information.
     pub(crate) fn into_replacement_for(self, command: &dyn Payload) -> Result<Bytes, Error> {
         let Self { command: downgraded, node_id: node, app_version: release } = self;
-        match command.matches_encoded(&downgraded) {
-            true => Ok(downgraded),
-            false => Err(Error::refused(
+        if command.matches_encoded(&downgraded) {
+            Ok(downgraded)
+        } else {
+            Err(Error::refused(
                 ErrorCode::OlderRelease,
                 format!(
                     "this command needs release {} of the application, but node {node} runs \
                      release {release} and would ignore part of the command",
                     command.app_version()
                 ),
-            )),
+            ))
         }
     }
 }

@@ -398,12 +398,13 @@ impl HashingSerializer {
     fn descend(&mut self) -> Result<(), DigestError> {
         self.check_stack()?;
         self.depth += 1;
-        match self.depth <= self.depth_max {
-            true => Ok(()),
-            false => Err(DigestError(format!(
+        if self.depth <= self.depth_max {
+            Ok(())
+        } else {
+            Err(DigestError(format!(
                 "the value is nested more than {} levels deep",
                 self.depth_max
-            ))),
+            )))
         }
     }
 

@@ -265,9 +265,10 @@ fn to_msgpack<T: Serialize>(value: &T) -> Result<Bytes, String> {
         out.clear();
         out.extend_from_slice(&MSGPACK_PREFIX);
         let written = msgpack::write(value, &mut out).map_err(|e| e.to_string());
-        let bytes = match out[..] == ENCODED_UNIT {
-            true => Bytes::from_static(&ENCODED_UNIT),
-            false => Bytes::copy_from_slice(&out),
+        let bytes = if out[..] == ENCODED_UNIT {
+            Bytes::from_static(&ENCODED_UNIT)
+        } else {
+            Bytes::copy_from_slice(&out)
         };
         if out.capacity() <= SCRATCH_BYTES_MAX {
             scratch.replace(out);

@@ -482,10 +482,7 @@ where
     /// Moves all entries from `other` into this table. Unless this table is empty, they are held in
     /// memory until the next flush.
     pub fn append(&mut self, other: &mut Self) {
-        match self.is_empty() {
-            true => *self = mem::take(other),
-            false => self.extend(mem::take(other)),
-        }
+        if self.is_empty() { *self = mem::take(other) } else { self.extend(mem::take(other)) }
     }
 
     /// Returns the row count and the sum of the row hashes, scanning only if that is not cached.

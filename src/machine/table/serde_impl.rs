@@ -182,10 +182,10 @@ where
                     types: PhantomData,
                 };
                 // MessagePack is self-describing, so it can tell an ID from a map. bincode cannot.
-                let table = match deserializer.is_human_readable() {
-                    true => deserializer.deserialize_any(visitor),
-                    false => u64::deserialize(deserializer)
-                        .and_then(|table_id| visitor.visit_u64(table_id)),
+                let table = if deserializer.is_human_readable() {
+                    deserializer.deserialize_any(visitor)
+                } else {
+                    u64::deserialize(deserializer).and_then(|table_id| visitor.visit_u64(table_id))
                 };
                 serde_mode::access_mode(|mode| *mode = SerdeMode::Opening(store, seen_ids));
                 table

@@ -99,13 +99,14 @@ impl StoreFile {
             };
 
         let path = self.disk.path(&name);
-        match is_gone {
-            false => Ok(()),
-            true => Err(io::Error::other(format!(
+        if is_gone {
+            Err(io::Error::other(format!(
                 "{} was removed or replaced while the node was running. Do not restart the node: \
                  take a backup, then replace this member",
                 path.display()
-            ))),
+            )))
+        } else {
+            Ok(())
         }
     }
 
