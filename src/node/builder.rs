@@ -15,7 +15,7 @@ use std::{
 use super::{
     Node,
     eventual::EventualNode,
-    setup::{Environment, ForceRecovery, NodeSetup},
+    setup::{Environment, NodeSetup},
 };
 use crate::{
     config::{Config, mode::Mode, shard_name::suffix},
@@ -27,6 +27,7 @@ use crate::{
     },
     runtime::Runtime,
     storage::LogEngine,
+    strong::ForceRecovery,
 };
 
 /// Configures and starts a node. Created by [`Node::builder`].

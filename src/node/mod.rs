@@ -13,7 +13,6 @@ pub(crate) mod eventual;
 pub(crate) mod if_members;
 mod in_memory;
 mod join;
-mod recovery;
 pub(crate) mod running;
 mod settings_warning;
 pub(crate) mod setup;

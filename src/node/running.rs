@@ -20,9 +20,9 @@ use crate::{
     error_code::CodedError,
     executor::NodeRuntime,
     handle::backend::Backend,
-    runtime::{BoxFuture, Instant, Runtime, Stopwatch, TokioRuntime, sync::Mutex},
+    runtime::{BoxFuture, Runtime, Stopwatch, TokioRuntime},
     status::health::DISK_STALL_TIMEOUT,
-    storage::{Backup, Disk, LogStore},
+    storage::Backup,
     transfer::backup::Progress,
     transport::{audit, rpc::AdminRequest},
 };
@@ -38,43 +38,6 @@ const SHUTDOWN_POLLS_MAX: u32 = 850;
 
 /// 50 polls give the requests in flight about a second to finish before a shutdown.
 const DRAIN_POLLS_MAX: u32 = 50;
-
-/// The last references to the log and disk. Dropping them unlocks the data directory.
-///
-/// Shutdown drops them itself so that it can wait for the log to close. Watching weak references
-/// would not work, because the strong count reaches zero before closing has finished.
-pub(crate) struct StorageHandles(Mutex<Option<LogAndDisk>>);
-
-type LogAndDisk = (Arc<dyn LogStore>, Arc<dyn Disk>);
-
-impl StorageHandles {
-    pub(crate) fn new(log: Arc<dyn LogStore>, disk: Arc<dyn Disk>) -> Self {
-        Self(Mutex::new(Some((log, disk))))
-    }
-
-    /// Waits up to 5 s until no other task holds the log and the disk, and closes them.
-    pub(crate) async fn release<R: Runtime>(&self) {
-        let Some((log, disk)) = self.0.lock().take() else {
-            return;
-        };
-        // openraft's tasks drop their references shortly after it has stopped. The last two
-        // references are ours.
-        let deadline = R::Instant::now() + Duration::from_secs(5);
-        while Arc::strong_count(&log) + Arc::strong_count(&disk) > 2 && R::Instant::now() < deadline
-        {
-            R::sleep(Duration::from_millis(1)).await;
-        }
-        if Arc::strong_count(&log) + Arc::strong_count(&disk) > 2 {
-            tracing::warn!(
-                "the data directory is still in use by a background task, and stays locked until \
-                 that task finishes"
-            );
-        }
-        if R::blocking(move || drop((log, disk))).await.is_err() {
-            tracing::warn!("failed to close the log cleanly");
-        }
-    }
-}
 
 /// Node operations common to both modes, with the runtime type erased.
 pub(crate) trait NodeControl: Backend + AdminSource {

@@ -1,14 +1,5 @@
 //! Assembles and starts a node.
 //!
-//! [`NodeSetup::start_strong`] connects storage, transport, Raft and the state machine as follows:
-//!
-//! ```text
-//!   Handle ---> Strong ---> openraft ---> RaftLog -----------> LogStore (wal, sled, memory)
-//!   clients -->   |            |  \-----> RaftClientFactory -> Transport (tcp, simulated)
-//!                 \-- reads    \--------> StateMachineStore -> Applier (state and sessions)
-//!                       \-> SharedState <--------/    \-> SnapshotStore -> Disk
-//! ```
-//!
 //! A node that fails to start has served no requests, and releases its port and data directory.
 //!
 //! Nothing here is generic over the application's types. The node and openraft are therefore
@@ -18,57 +9,33 @@
 //! their order later. A *forced recovery* turns one survivor of quorum loss into a new cluster. A
 //! *staged backup* is one that `sixbells restore` has placed in the data directory.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc};
 
 use futures_util::future::LocalBoxFuture;
 
 use super::{
-    eventual::RunningEventual,
-    join::join_or_shut_down,
-    recovery::{self, Recovered},
-    running::StorageHandles,
-    settings_warning::warn_if_panics_abort,
+    eventual::RunningEventual, join::join_or_shut_down, settings_warning::warn_if_panics_abort,
     strong::RunningStrong,
 };
 use crate::{
     admin::{self, AdminListener, AllowedHosts},
-    command::applier::Applier,
     config::{Config, address},
     error::{Corruption, StartError},
-    error_code::ErrorCode,
     eventual::{self, Eventual},
     executor::NodeRuntime,
     machine::erased::MachineVtable,
     runtime::{BoxFuture, Runtime, TokioRuntime, low_priority},
     storage::{
-        ClusterMeta, Disk, Identity, LogEngine, LogStore, OsDisk, backup::STAGED_BACKUP,
-        divergence_marker::DivergenceMarker, markers, open_log,
+        ClusterMeta, Disk, Identity, LogEngine, LogStore, OsDisk, backup::STAGED_BACKUP, data_dir,
+        markers, open_log,
     },
-    strong::{
-        PendingRestore, Raft, RaftClientFactory, RaftLog, RedirectingTransport, SharedState,
-        SnapshotFetcher, StateMachineStore, Strong, StrongService, announce_replay, describe_fatal,
-        forced_recovery::{
-            Survivor, finish_forced_recovery, force_new_cluster, is_already_recovered,
-            replay_state_hash, stored_voters,
-        },
-        raft_config,
-        repair::Repair,
-        skip::{self, SkipStartup},
-    },
+    strong::{ForceRecovery, SnapshotFetcher, Startup, repair::Repair, skip},
     telemetry::{metric, process},
-    transfer::divergence,
     transport::{
         Transport,
         encryption::{Encryption, member_name},
         tcp::{NodeOptions, TcpTransport},
     },
-    types::{ids::LogId, text::format_optional},
-    why::warnings::WarningKind,
 };
 
 /// A factory that creates a node's transport from its identity.
@@ -143,61 +110,14 @@ pub(crate) struct NodeSetup {
     pub(crate) has_custom_environment: bool,
 }
 
-/// A request for forced recovery after the permanent loss of `lost_node_ids`.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ForceRecovery {
-    pub(crate) lost_node_ids: BTreeSet<u64>,
-    /// Lost members whose address now belongs to an unrelated process. The operator confirms this
-    /// by appending `!` to the ID.
-    address_reused: BTreeSet<u64>,
-    /// The entry at which the survivor's log must end for the request to apply.
-    last_log_id: Option<LogId>,
-}
-
-impl ForceRecovery {
-    /// Parses a value of [`RECOVER_ENV`] such as `2,3@5.160`: the lost node IDs, then the term and
-    /// index of this node's last log entry. The request applies only while the log ends at that
-    /// entry, so it is harmless to leave the variable set after the recovery.
-    fn parse(text: &str) -> Result<Self, StartError> {
-        let parsed = || {
-            let (nodes, last_log_id) = text.trim().split_once('@')?;
-            let (term, index) = last_log_id.split_once('.')?;
-            let address_reused = nodes.split(',').filter_map(|node| node.trim().strip_suffix('!'));
-            let address_reused =
-                address_reused.map(|node| node.trim().parse().ok()).collect::<Option<_>>()?;
-            let nodes =
-                nodes.split(',').map(|node| node.trim().trim_end_matches('!').trim().parse().ok());
-            let last_log_id =
-                LogId { term: term.trim().parse().ok()?, index: index.trim().parse().ok()? };
-            Some(Self {
-                lost_node_ids: nodes.collect::<Option<_>>()?,
-                address_reused,
-                last_log_id: Some(last_log_id),
-            })
-        };
-        parsed().ok_or_else(|| {
-            StartError::Config(format!(
-                "invalid {RECOVER_ENV}={text}: expected the IDs of the lost nodes and this node's \
-                 last log entry, as in 2,3@5.160 (nodes 2 and 3 are lost, and the last entry has \
-                 term 5 and index 160)"
-            ))
-        })
-    }
-}
-
-/// The environment variable that forces recovery without rebuilding the application.
-const RECOVER_ENV: &str = "SIXBELLS_RECOVER";
-
 impl NodeSetup {
     /// Starts a strong-mode node on its own threads, with the real disk and TCP. If the data is
     /// corrupt, repairs it and retries once. If the node has seeds, also joins their cluster.
     pub(crate) fn spawn_strong(mut self, machine: MachineVtable) -> StartFuture<RunningStrong> {
         Box::pin(async move {
             metric::on_node_start();
-            if let Some(value) =
-                std::env::var(RECOVER_ENV).ok().filter(|value| !value.trim().is_empty())
-            {
-                self.force_recovery = ForceRecovery::parse(&value)?;
+            if let Some(request) = ForceRecovery::from_env()? {
+                self.force_recovery = request;
             }
             self.config.check()?;
             let join_client = (!self.seed_peers()?.is_empty()).then(|| {
@@ -249,7 +169,7 @@ impl NodeSetup {
         let (expected, path) = (self.new_identity::<TokioRuntime>(engine.to_string()), dir.clone());
         let opened = TokioRuntime::blocking(move || {
             let disk: Arc<dyn Disk> = Arc::new(OsDisk::open(&path).ok()?);
-            recovery::require_log(&path.join(engine.to_string())).ok()?;
+            data_dir::require_log(&path.join(engine.to_string())).ok()?;
             Some((Identity::read_checked(&*disk, &expected).ok()??, disk))
         });
         let Ok(Some((identity, disk))) = opened.await else { return Err(corruption.into()) };
@@ -301,261 +221,24 @@ impl NodeSetup {
         warn_if_panics_abort();
         let settings_warning = self.settings_warning();
         let Environment { disk, log, transport } = environment;
-        // Load the data directory, and check that it fits the requested restore or recovery.
-        let (recovered, mut skip) = {
-            let requested = skip::requested_command(self.skip_command.take())?;
-            let expected = self.new_identity::<R>(self.strong_engine().to_string());
-            let (disk, log) = (disk.clone(), log.clone());
-            let recovered = R::blocking(move || {
-                let recover = || recovery::recover::<R>(machine, expected.clone(), &disk, &*log);
-                let mut recovered = recover()?;
-                // Check whether a command that panics has to be skipped; see `strong::skip`. This
-                // may replay commands, in which case the state is loaded again.
-                let skip = SkipStartup::inspect(
-                    requested,
-                    (machine.data_name)(),
-                    &recovered.state,
-                    &disk,
-                    &*log,
-                )?;
-                if skip.may_have_changed_state() {
-                    drop(recovered);
-                    recovered = recover()?;
-                }
-                Ok::<_, StartError>((recovered, skip))
-            });
-            recovered.await.map_err(|e| StartError::io("recover", e))??
-        };
-        let Recovered { identity, is_new, snapshots, mut snapshot, mut state, schema_check } =
-            recovered;
-        let is_empty = log.state().last.is_none() && snapshot.is_none();
-        if is_empty && self.restore_from.is_some() && !self.peers.contains_key(&self.id) {
-            let reason = "restore: `peers` must list the new members, including this node";
-            return Err(StartError::Config(reason.into()));
-        }
-        // `Builder::recover` on an empty directory is an error. A request from `RECOVER_ENV` has a
-        // `last_log_id`, and is ignored with a warning below.
-        if is_empty
-            && self.force_recovery.last_log_id.is_none()
-            && !self.force_recovery.lost_node_ids.is_empty()
-        {
-            return Err(StartError::Config(
-                "recover: there is no data in `data_dir`. A forced recovery needs the \
-                 data directory of a surviving member"
-                    .into(),
-            ));
-        }
-        if self.restore_from.is_some() && !is_empty {
-            tracing::info!(
-                "skipping the restore, because the data directory already has data; starting \
-                 from the existing data"
-            );
-            remove_staged_backup::<R>(self.restore_from.as_deref(), &disk).await;
-        }
-        // Read the markers left by an interrupted restore, or by a stop due to a diverged state.
-        let (interrupted_restore, diverged) = {
-            let disk = disk.clone();
-            let pending_restore = move |disk: &dyn Disk| match markers::pending_restore(disk)? {
-                // The restore finished, but its marker was not removed.
-                Some(_) if !is_empty => {
-                    let removed = markers::end_restore(disk);
-                    removed.map(|()| None).map_err(|e| StartError::io("finish the restore", e))
-                }
-                found => Ok(found),
-            };
-            let found = R::blocking(move || {
-                Ok::<_, StartError>((pending_restore(&*disk)?, DivergenceMarker::read(&*disk)?))
-            });
-            found.await.map_err(|e| StartError::io("check for a pending restore", e))??
-        };
-        if let (Some(backup), None) = (interrupted_restore, &self.restore_from) {
-            return Err(unfinished_restore_error(&backup));
-        }
-        // Restore a backup only into an empty directory.
-        let restore_from = self.restore_from.take().filter(|_| is_empty);
-        let pending_restore = match restore_from.clone() {
-            Some(path) => {
-                let read = low_priority::<R, _>(move || PendingRestore::open(machine, path));
-                Some(read.await.map_err(|e| StartError::io("read the backup", e))??)
-            }
-            None => None,
-        };
-        let last_included = snapshot.as_ref().and_then(|file| file.meta.last);
-        tracing::info!(
-            %identity,
-            last_entry = %format_optional(log.state().last),
-            snapshot = %format_optional(last_included),
-            "starting in strong mode"
-        );
-        self.check_initial_state(machine, is_new)?;
-        let transport = RedirectingTransport::new(transport(&identity));
-        // A node that stopped because its state diverged may restart only if the hashes now agree.
-        if let Some(marker) = diverged {
-            let stored = R::blocking({
-                let state = state.clone();
-                let log = log.clone();
-                move || stored_voters(&state, &*log)
-            });
-            let sets = stored.await.flatten().map_err(|e| StartError::io("read the log", e))?;
-            let voters = divergence::Voters { local_id: self.id, sets };
 
-            let (state, log) = (state.clone(), log.clone());
-            let replay = move |index| replay_state_hash(&state, &*log, index);
-            divergence::ensure_resolved::<R>(marker, voters, replay, &*transport, disk.clone())
-                .await?;
-        }
-        // Claim the listen address and the data directory.
-        let backup_name = restore_from.map(|path| path.display().to_string());
-        let name = (machine.data_name)();
-        recovery::bind_and_init_dir::<R>(&identity, is_new, name, backup_name, &disk, &*transport)
-            .await?;
-        let (empty_applier, schema_disk) =
-            (schema_check.configure_applier(Applier::new((machine.create)())), disk.clone());
-        let schemas = R::blocking(move || schema_check.into_registry(schema_disk)).await;
-        let schemas = schemas.map_err(|e| StartError::io("save the schema", e))??;
-        if let Some(snapshot_last) = last_included {
-            let truncated = recovery::truncate_conflicting_entries::<R>(&log, snapshot_last).await;
-            truncated.map_err(|e| StartError::io("truncate the log", e))?;
-            let purged = recovery::purge_superseded_log(&*log, snapshot_last).await;
-            purged.map_err(|e| StartError::io("purge the log", e))?;
-        }
-        let (addr, config) = (self.advertised_addr(), Arc::new(self.config));
-        let cluster_meta = Arc::new(ClusterMeta::open::<R>(disk.clone(), self.peers, addr).await?);
-        // If a command has to be skipped, agree on that with the other members. Doing so starts
-        // listening early, and `listener` hands over to the regular service at the end.
-        let listener =
-            skip.agree(&identity, &cluster_meta, &state, &disk, transport.clone()).await?;
-        // Perform the forced recovery, if one is requested and still applies.
-        let lost = self.force_recovery.lost_node_ids;
-        let address_reused = self.force_recovery.address_reused;
-        let last = log.state().last;
-        if is_already_recovered(self.force_recovery.last_log_id, last) {
-            tracing::info!(
-                "the forced recovery has already been performed; {RECOVER_ENV} can be unset"
-            );
-        } else if self
-            .force_recovery
-            .last_log_id
-            .is_some_and(|expected_last| Some(expected_last) != last)
-        {
-            let format_log_id =
-                |id: Option<LogId>| id.map_or("nowhere".into(), |id| id.to_string());
-            tracing::warn!(
-                "{RECOVER_ENV} is ignored, because it specifies {} as the last log entry, but \
-                 the log ends at {}. If you still want to force a recovery, specify the actual \
-                 last entry",
-                format_log_id(self.force_recovery.last_log_id),
-                format_log_id(last)
-            );
-        } else if !lost.is_empty() {
-            let survivor = Survivor {
-                identity: &identity,
-                cluster_meta: &cluster_meta,
-                state: &state,
-                snapshots: &snapshots,
-                log: &log,
-                transport: &*transport,
-            };
-            if let Some(recovery_snapshot) =
-                force_new_cluster::<R>(survivor, &lost, &address_reused).await?
-            {
-                let checkpointer = state.checkpointer.clone();
-                let opened = SharedState::from_snapshot(
-                    checkpointer,
-                    empty_applier,
-                    Some(&recovery_snapshot),
-                );
-                state = Arc::new(opened.map_err(|e| StartError::io("load the snapshot", e))?);
-                snapshot = Some(recovery_snapshot);
-            }
-        }
-        // Complete or abort a pending forced recovery, including one that a crash interrupted.
-        finish_forced_recovery::<R>(&identity, &cluster_meta, &state).await?;
-        // Start Raft on the recovered state.
-        let store = StateMachineStore::new(state, snapshots, snapshot, log.clone(), &config);
-        let (node, fetch_transport) = (identity.node, transport.clone());
-        // Before the restart, this node may have promised its leader not to vote for another node
-        // for a while (the leader lease). openraft forgets that promise, so restore it.
-        store.pre_vote_guard.on_startup(node, log.state().vote, config.election_timeout.end);
-        let store = store.with_peer_fetcher(SnapshotFetcher {
-            node_id: node,
-            app_version: machine.app_version,
-            transport: fetch_transport,
-            config: config.clone(),
-        });
-        store.warnings.set(WarningKind::Settings, settings_warning);
-        let store = store.with_panic_journal(skip.journal.clone());
-        // Replace any entry with a skipped command by a snapshot, before Raft can replicate it.
-        skip.finish(&store, &disk).await.map_err(|error| {
-            let error = match ErrorCode::from_io(&error) {
-                ErrorCode::Panicked => {
-                    std::io::Error::other(store.state.panic.append_to(error.to_string()))
-                }
-                _ => error,
-            };
-            StartError::io("replay the log", error)
-        })?;
-        if let Some(corruption) = &self.repaired_corruption {
-            let text =
-                format!("corrupt data was repaired at startup. The node had found {corruption}");
-            store.warnings.raise(WarningKind::Corruption, text);
-        }
-        let client_factory = RaftClientFactory::new(
-            node,
-            transport.clone(),
-            config.clone(),
-            cluster_meta.clone(),
-            &store,
-        );
-        let raft_log = RaftLog::new(log.clone(), config.append_bytes_max, store.stats.clone());
-        let (raft_log, slow_disk_election) = raft_log.with_network(&client_factory);
-        let raft = Raft::<R>::new(
-            node,
-            Arc::new(raft_config(&identity, &config)?),
-            client_factory,
-            raft_log,
-            store.clone(),
-        );
-        let storage = StorageHandles::new(log, disk);
-        // Starting Raft replays the log. Report the progress to the other members meanwhile.
-        let replay_notices = announce_replay(node, &store, transport.clone());
-        let raft = match raft.await {
-            Ok(raft) => raft,
-            Err(fatal) => {
-                let error =
-                    std::io::Error::other(store.state.panic.append_to(describe_fatal(&fatal)));
-                schemas.close().await;
-                storage.release::<R>().await;
-                return Err(StartError::io("start Raft", error));
-            }
+        let startup = Startup {
+            skip_command: skip::requested_command(self.skip_command.take())?,
+            new_identity: self.new_identity::<R>(self.strong_engine().to_string()),
+            addr: self.advertised_addr(),
+            machine,
+            config: Arc::new(self.config),
+            peers: self.peers,
+            seeds,
+            restore_from: self.restore_from,
+            force_recovery: self.force_recovery,
+            preferred_leader: self.preferred_leader,
+            settings_warning,
+            repaired_corruption: self.repaired_corruption,
+            log,
+            disk,
         };
-        drop(replay_notices);
-        // The slow-disk election handler needs Raft's metrics, which did not exist until now.
-        slow_disk_election.upgrade().inspect(|election| election.set_metrics(raft.metrics()));
-        // Assemble the node, and start serving.
-        let strong = Strong::new(
-            identity,
-            cluster_meta,
-            config,
-            raft,
-            store,
-            transport.clone(),
-            (machine, schemas),
-        );
-        strong.ctx.seeds.get_or_init(|| seeds);
-        strong.bootstrap.set_pending_restore(pending_restore);
-        if let Some(node) = self.preferred_leader {
-            strong.leadership.set_preferred_leader(node);
-        }
-        let service = Arc::new(StrongService(strong.clone()));
-        if let Some(listener) = listener {
-            listener.switch_to(service);
-        } else if let Err(error) = transport.listen(service).await {
-            strong.stop().await;
-            storage.release::<R>().await;
-            return Err(error);
-        }
-        strong.start_tasks();
+        let (strong, storage) = startup.run::<R>(transport).await?;
         Ok(RunningStrong::new(strong, Arc::new(storage)))
     }
 
@@ -596,16 +279,6 @@ impl NodeSetup {
         self.restore_from = self.restore_from.take().or(staged.filter(|staged| staged.exists()));
     }
 
-    /// Checks that a snapshot of the initial state could be read back. Does nothing unless the node
-    /// may bootstrap a cluster, that is, it is new and has `peers`.
-    fn check_initial_state(&self, machine: MachineVtable, is_new: bool) -> Result<(), StartError> {
-        if !is_new || self.peers.is_empty() {
-            return Ok(());
-        }
-        (machine.check_initial_state)()
-            .map_err(|e| StartError::Config(format!("invalid `Default` state: {e}")))
-    }
-
     /// Starts an eventual-mode node in `environment`, on the caller's tokio runtime.
     pub(crate) fn start_eventual_on_tokio(
         self,
@@ -639,19 +312,19 @@ impl NodeSetup {
             let (disk, log) = (disk.clone(), log.clone());
             R::blocking(move || {
                 let found =
-                    recovery::load_identity(expected, (machine.data_name)(), &*disk, &*log)?;
+                    data_dir::load_identity(expected, (machine.data_name)(), &*disk, &*log)?;
                 Ok::<_, StartError>((found, markers::pending_restore(&*disk)?))
             })
         };
         let found = found.await.map_err(|e| StartError::io("recover", e))??;
         let ((identity, is_new), interrupted_restore) = found;
         if !is_new && interrupted_restore.is_none() {
-            remove_staged_backup::<R>(self.restore_from.as_deref(), &disk).await;
+            data_dir::remove_staged_backup::<R>(self.restore_from.as_deref(), &disk).await;
         }
         // Restore a backup only into a new directory, or to repeat an interrupted restore.
         let restore_from = self.restore_from.filter(|_| is_new || interrupted_restore.is_some());
         if let (Some(backup), None) = (interrupted_restore, &restore_from) {
-            return Err(unfinished_restore_error(&backup));
+            return Err(data_dir::unfinished_restore_error(&backup));
         }
         if is_new && !self.peers.is_empty() {
             (machine.check_initial_state)()
@@ -659,9 +332,8 @@ impl NodeSetup {
         }
         let transport = transport(&identity);
         let name = (machine.data_name)();
-        let backup_name = restore_from.as_ref().map(|path| path.display().to_string());
-        recovery::bind_and_init_dir::<R>(&identity, is_new, name, backup_name, &disk, &*transport)
-            .await?;
+        transport.bind().await?;
+        data_dir::claim::<R>(&identity, is_new, name, restore_from.as_deref(), &disk).await?;
         if let Some(path) = restore_from {
             let disk = disk.clone();
             let restored = low_priority::<R, _>(move || {
@@ -801,28 +473,12 @@ async fn open_disk(
         let (_, is_new) = Identity::load_or_new(&*disk, expected)?;
         if !is_new {
             // The identity is written only after the log has been created, so a log must exist.
-            recovery::require_log(&path.join(engine.to_string()))?;
+            data_dir::require_log(&path.join(engine.to_string()))?;
         }
         let log = open_log(engine, &path)?;
         Ok::<_, StartError>((disk as Arc<dyn Disk>, log))
     });
     opened.await.map_err(|e| StartError::io(format!("open {}", dir.display()), e))?
-}
-
-/// Removes a backup staged by `sixbells restore` once it is no longer needed. Failure is harmless.
-async fn remove_staged_backup<R: Runtime>(backup: Option<&Path>, disk: &Arc<dyn Disk>) {
-    if backup.is_some_and(|backup| backup.ends_with(STAGED_BACKUP)) {
-        let disk = disk.clone();
-        let _ = R::blocking(move || disk.remove(STAGED_BACKUP)).await;
-    }
-}
-
-/// Builds the error for a directory whose restore was interrupted and is no longer configured.
-fn unfinished_restore_error(backup: &str) -> StartError {
-    StartError::Config(format!(
-        "the restore of {backup} did not finish, so the data directory has no usable data. Start \
-         the node with `restore` again, or start it on an empty directory"
-    ))
 }
 
 fn config_error(message: &str) -> StartError {

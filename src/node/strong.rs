@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use super::running::{NodeControl, RunningNode, StorageHandles};
+use super::running::{NodeControl, RunningNode};
 use crate::{
     admin::{self, AdminSource},
     error::Error,
@@ -10,7 +10,7 @@ use crate::{
     handle::leadership::LeadershipBackend,
     runtime::{BoxFuture, Instant, Runtime},
     status::{health::Health, strong::Status, trace::Trace},
-    storage::Backup,
+    storage::{Backup, data_dir::StorageHandles},
     strong::{Strong, ignore_never_member, metrics},
     transfer::backup::Progress,
     transport::{Transport, rpc::AdminRequest},

@@ -135,7 +135,7 @@ mod tests {
             config: Config::default(),
             log_engine: None,
             restore_from: None,
-            force_recovery: crate::node::setup::ForceRecovery::default(),
+            force_recovery: crate::strong::ForceRecovery::default(),
             skip_command: None,
             encryption: None,
             admin_addr: None,

@@ -20,7 +20,12 @@
 //! | `health/` | [`HealthMonitor`], [`Lifecycle`] | Status, diagnostics, fail-stop |
 //! | `repair` | [`repair::Repair`] | Repair of corrupt data from peers at startup |
 //! | `skip/` | [`skip::SkipStartup`] | Skipping a command that panics in `apply` |
-//! | `raft/` | [`RaftLog`], [`StateMachineStore`] | Storage and network adapters for openraft |
+//! | `raft/` | [`StateMachineStore`] | Storage and network adapters for openraft |
+//! | `shared/` | [`SharedHandles`] | Bookkeeping that the adapters and the services share |
+//! | `startup`, `recovery` | [`Startup`] | Loading the data directory and starting Raft |
+//!
+//! `shared/` is the lowest layer, followed by `raft/` and `context/`. The other folders hold the
+//! services, which these three never import.
 //!
 //! # Invariants
 //!
@@ -45,11 +50,14 @@ mod leader;
 mod membership;
 mod probe;
 mod raft;
+mod recovery;
 pub(crate) mod repair;
 mod requests;
+mod shared;
 pub(crate) mod skip;
 mod snapshots;
 mod split_brain;
+mod startup;
 mod tasks;
 mod upgrade;
 
@@ -62,17 +70,18 @@ use openraft::errors::ForwardToLeader;
 
 use self::{
     bootstrap::Bootstrap,
-    context::NodeContext,
+    context::{NodeContext, liveness::LeaderLiveness, redirect::RedirectingTransport},
     health::{HealthMonitor, consistency_check::ConsistencyChecker, fail_stop::Lifecycle},
-    leader::{LeaderService, clock_sync::ClockSync, liveness::LeaderLiveness},
+    leader::{LeaderService, clock_sync::ClockSync},
     membership::{MembershipService, address_change::AddressTracker},
     probe::Prober,
-    raft::types::TypeConfig,
+    raft::{pre_vote::PreVoteGuard, state_machine::StateMachineStore, types::TypeConfig},
     requests::{
-        change_feed::ChangeFeedService, proposal_queue::ProposalQueue, propose::Proposer,
-        raft_rpc::RaftRpcHandler, read::ReadService, read_barrier::ReadBarrier,
-        watch::WatchService, watch_registry::WatchRegistry, write::WriteService,
+        change_feed::ChangeFeedService, propose::Proposer, raft_rpc::RaftRpcHandler,
+        read::ReadService, read_barrier::ReadBarrier, watch::WatchService,
+        watch_registry::WatchRegistry, write::WriteService,
     },
+    shared::{SharedHandles, proposal_queue::ProposalQueue},
     snapshots::SnapshotService,
     split_brain::{detector::SplitBrainDetector, fence::SplitBrainFence, guard::SplitBrainGuard},
     upgrade::{VersionGate, schemas::SchemaChecker},
@@ -90,20 +99,11 @@ use crate::{
 };
 
 pub(crate) use self::{
-    bootstrap::restore::PendingRestore,
-    health::{metrics, replay::announce_replay},
-    membership::{admin::ignore_never_member, redirect::RedirectingTransport},
-    raft::{
-        config::raft_config,
-        errors::describe_fatal,
-        log::{RaftLog, wait_durable},
-        network::RaftClientFactory,
-        state::SharedState,
-        state_machine::StateMachineStore,
-        types::{record_content, record_proposals},
-    },
-    requests::dispatch::StrongService,
-    snapshots::{forced_recovery, peer_fetch::SnapshotFetcher},
+    health::metrics,
+    membership::admin::ignore_never_member,
+    raft::{peer_fetch::SnapshotFetcher, types::record_content},
+    snapshots::recovery_request::ForceRecovery,
+    startup::Startup,
 };
 
 /// The openraft handle, instantiated with our types.
@@ -139,30 +139,35 @@ pub(crate) struct Strong<R: Runtime> {
     state_hashes: Arc<StateHashes>,
 }
 
+/// What startup has prepared by the time that Raft starts.
+struct NodeParts<R: Runtime> {
+    store: StateMachineStore<R>,
+    shared: Arc<SharedHandles<R>>,
+    pre_vote_guard: Arc<PreVoteGuard<R>>,
+    cluster_meta: Arc<ClusterMeta>,
+    config: Arc<Config>,
+    schemas: Arc<SchemaRegistry>,
+    transport: Arc<RedirectingTransport>,
+    identity: Identity,
+    machine: MachineVtable,
+}
+
 impl<R: Runtime> Strong<R> {
     /// Wires the components together. Each one depends only on those created before it.
-    pub(crate) fn new(
-        identity: Identity,
-        cluster_meta: Arc<ClusterMeta>,
-        config: Arc<Config>,
-        raft: Raft<R>,
-        store: StateMachineStore<R>,
-        transport: Arc<RedirectingTransport>,
-        (machine, schemas): (MachineVtable, Arc<SchemaRegistry>),
-    ) -> Arc<Self> {
-        let (log, disk) = (Arc::downgrade(&store.log), store.snapshots.disk());
-        let StateMachineStore {
-            state,
-            snapshots,
-            state_hashes,
-            compaction,
+    fn new(parts: NodeParts<R>, raft: Raft<R>) -> Arc<Self> {
+        let NodeParts {
+            store,
+            shared,
             pre_vote_guard,
-            warnings,
-            stats,
-            clock,
-            change_buffer,
-            ..
-        } = store;
+            cluster_meta,
+            config,
+            schemas,
+            transport,
+            identity,
+            machine,
+        } = parts;
+        let state_hashes = shared.state_hashes.clone();
+
         // Limits the proposals and queries that this node executes concurrently.
         let admission = Arc::new(
             Admission::new(&config).with_schemas(schemas.clone()).with_shard(machine.shard),
@@ -177,19 +182,19 @@ impl<R: Runtime> Strong<R> {
             seeds: OnceLock::new(),
             config,
             raft,
-            state,
+            state: store.state,
             transport,
             machine,
-            compaction,
+            compaction: shared.compaction.clone(),
             liveness,
-            warnings,
-            stats,
-            clock,
+            warnings: shared.warnings.clone(),
+            stats: shared.stats.clone(),
+            clock: shared.clock.clone(),
             peer_versions: PeerVersions::default(),
             schemas,
             membership_change_lock: tokio::sync::Mutex::default(),
-            disk,
-            log,
+            disk: store.snapshots.disk(),
+            log: Arc::downgrade(&store.log),
             closing: AtomicBool::default(),
         });
 
@@ -211,7 +216,8 @@ impl<R: Runtime> Strong<R> {
         let writes = WriteService::new(&ctx, &version_gate, &proposer, &admission, &fence);
         let reads = ReadService::new(&ctx, &barrier, &admission, &fence);
         let watch_service = WatchService::new(&ctx, &reads, &admission, &watches);
-        let change_feed = ChangeFeedService::new(&ctx, &watch_service, &watches, &change_buffer);
+        let change_feed =
+            ChangeFeedService::new(&ctx, &watch_service, &watches, &shared.change_buffer);
         let lifecycle = Lifecycle::new(&ctx, &prober, &fence, &proposals, &watches, &state_hashes);
         let addresses = AddressTracker::new(&ctx, &barrier, &prober);
         let split_brain_detector = SplitBrainDetector::new(
@@ -241,7 +247,7 @@ impl<R: Runtime> Strong<R> {
             &leadership,
             &proposals,
         );
-        let snapshots = SnapshotService::new(&ctx, &barrier, snapshots);
+        let snapshots = SnapshotService::new(&ctx, &barrier, store.snapshots);
         let bootstrap = Bootstrap::new(&ctx, &prober, &addresses, &snapshots, &fence);
         let health = HealthMonitor::new(
             &ctx,

@@ -11,8 +11,10 @@ use tokio::sync::oneshot;
 
 use super::{
     Strong,
-    health::{connectivity::OneWayLink, metrics, replication::ReplicationMonitor, stats},
-    leader::{clock_sync::SkewTrend, liveness::leader_timeout, preference::LeaderPreference},
+    context::liveness::leader_timeout,
+    health::{connectivity::OneWayLink, metrics, replication::ReplicationMonitor},
+    leader::{clock_sync::SkewTrend, preference::LeaderPreference},
+    shared::stats,
 };
 use crate::{
     command::state_monitor::StateMonitor,

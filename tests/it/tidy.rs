@@ -169,6 +169,7 @@ const NODE_FILES: &[(&str, &str, &[&str])] = &[
         "Strong",
         &[
             "mod.rs",
+            "startup.rs",
             "tasks.rs",
             "requests/backend.rs",
             "requests/batch_dispatch.rs",
@@ -289,7 +290,7 @@ const TEXT_PARSERS: [(&str, &str); 16] = [
     ("src/telemetry/process.rs", "/proc"),
     ("src/client/backend.rs", "labels of metrics"),
     ("src/config/address.rs", "addresses"),
-    ("src/node/setup.rs", "names of files"),
+    ("src/storage/data_dir.rs", "names of files"),
     ("src/encoding/payload/mod.rs", "names of types"),
     ("src/storage/log/page_cache.rs", "/proc"),
     ("src/storage/log/file_system.rs", "/proc"),

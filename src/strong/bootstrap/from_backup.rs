@@ -33,13 +33,13 @@ use crate::{
     status::strong::Member,
     storage::markers,
     strong::{
-        leader::clock::wall_clock_ms,
         raft::{
             errors,
             state::ReplicatedState,
             state_machine::to_snapshot,
             types::{TypeConfig, log_id_to_raft},
         },
+        shared::clock::wall_clock_ms,
         snapshots::index_bump::first_log_id_after_restore,
     },
 };

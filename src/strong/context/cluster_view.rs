@@ -10,12 +10,12 @@ use openraft::{
     async_runtime::{Instant, watch::WatchReceiver},
 };
 
-use super::NodeContext;
+use super::{NodeContext, liveness::leader_timeout};
 use crate::{
     error::Error,
     runtime::Runtime,
     status::strong::Member,
-    strong::{leader::liveness::leader_timeout, raft::types::TypeConfig},
+    strong::raft::types::TypeConfig,
     why::{LAG_THRESHOLD_ENTRIES, warnings::WarningKind},
 };
 

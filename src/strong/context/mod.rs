@@ -4,7 +4,9 @@
 //! cycle.
 
 pub(super) mod cluster_view;
+pub(super) mod liveness;
 mod peer_calls;
+pub(super) mod redirect;
 
 use std::{
     pin::pin,
@@ -19,17 +21,19 @@ use futures_util::future::{Either, select};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::oneshot;
 
+use self::{liveness::LeaderLiveness, redirect::RedirectingTransport};
 use super::{
     Raft,
-    health::{
-        apply_progress::{ApplyLag, LogIndexes},
-        stats::NodeStats,
-    },
-    leader::{clock::ClusterClock, liveness::LeaderLiveness},
-    membership::redirect::RedirectingTransport,
     raft::{errors, state::SharedState},
-    requests::proposal_queue::WriteResult,
-    snapshots::compaction::Compaction,
+    shared::{
+        clock::ClusterClock,
+        compaction::Compaction,
+        proposal_queue::WriteResult,
+        stats::{
+            NodeStats,
+            apply_progress::{ApplyLag, LogIndexes},
+        },
+    },
 };
 use crate::{
     admission::schema_registry::SchemaRegistry,

@@ -9,14 +9,14 @@ use futures_util::future::{Either, select};
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 use serde::de::DeserializeOwned;
 
-use super::NodeContext;
+use super::{NodeContext, liveness::round_trip_max};
 use crate::{
     compat::protocol_version,
     error::Error,
     error_code::CodedError,
     runtime::{BoxFuture, Runtime},
     status::strong::{Member, Status},
-    strong::{leader::liveness::round_trip_max, raft::types::to_peer},
+    strong::raft::types::to_peer,
     transport::{ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError, Transport, rpc, versioned},
 };
 

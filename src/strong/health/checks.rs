@@ -7,16 +7,14 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::{
-    HealthMonitor,
-    stats::{SAMPLE_POLL_INTERVAL, SampleInputs},
-};
+use super::HealthMonitor;
 use crate::{
     runtime::Runtime,
     status::health::{
         APPLY_BACKLOG_AFTER, APPLY_BLOCKED_AFTER, DISK_LIVENESS_TIMEOUT, DISK_STALL_TIMEOUT,
         Health, disk_stall_message,
     },
+    strong::shared::stats::{SAMPLE_POLL_INTERVAL, SampleInputs},
     telemetry::{metric, process},
     why::warnings::WarningKind,
 };

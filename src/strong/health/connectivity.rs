@@ -21,7 +21,8 @@ use crate::{
     runtime::Runtime,
     status::report::Recovery,
     strong::{
-        context::cluster_view::Leader, leader::liveness::round_trip_max, raft::types::to_peer,
+        context::{cluster_view::Leader, liveness::round_trip_max},
+        raft::types::to_peer,
     },
     transport::{Peer, RpcError},
     why::warnings::WarningKind,

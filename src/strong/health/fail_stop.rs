@@ -34,11 +34,11 @@ use crate::{
     error_code::{CodedError, ErrorCode},
     runtime::{self, Runtime},
     strong::{
-        context::NodeContext,
-        leader::liveness::leader_timeout,
+        context::{NodeContext, liveness::leader_timeout},
         probe::Prober,
         raft::{errors, types::TypeConfig},
-        requests::{proposal_queue::ProposalQueue, watch_registry::WatchRegistry},
+        requests::watch_registry::WatchRegistry,
+        shared::proposal_queue::ProposalQueue,
         split_brain::{
             fence::SplitBrainFence,
             rules::{self, RemovalClaim, RemovalVerdict},

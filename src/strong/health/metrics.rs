@@ -18,7 +18,7 @@ use crate::{
     executor::watchdog::run_user_code,
     runtime::Runtime,
     strong::{
-        leader::liveness::{LeaderLiveness, last_quorum_ack},
+        context::liveness::{LeaderLiveness, last_quorum_ack},
         raft::{errors, types::TypeConfig},
     },
     telemetry::metric,

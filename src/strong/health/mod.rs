@@ -3,23 +3,17 @@
 //!
 //! These modules collect the data. The `why` module turns it into a diagnosis.
 
-pub(super) mod apply_progress;
 mod checks;
 pub(super) mod connectivity;
 pub(super) mod consistency_check;
 pub(super) mod fail_stop;
-pub(super) mod flight_recorder;
 mod hash_vote;
-mod index_ages;
-mod lag;
 pub(crate) mod metrics;
 // Announces the log replay at startup to the peers. openraft performs the replay itself.
 pub(super) mod replay;
 pub(super) mod replication;
 pub(crate) mod report;
 pub(super) mod report_cache;
-pub(super) mod slow_code;
-pub(super) mod stats;
 mod status;
 mod trace;
 

@@ -3,42 +3,22 @@
 //! A node accepts no connections until it has applied the entries that it knows to be committed. To
 //! its peers, that looks like a hung process, but a restart would only start the replay again.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{join, join_all};
 
 use crate::{
     compat::protocol_version::REQUEST_HEADER,
     encoding::codec,
-    runtime::{Runtime, sync::Mutex},
+    runtime::Runtime,
     strong::{
-        StateMachineStore,
+        raft::state_machine::StateMachineStore,
         tasks::{TaskGuard, spawn_scoped},
     },
     transport::{Kind, Lane, Message, Peer, Transport, rpc::StatusRequest},
 };
 
 const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long a notice stays valid, in microseconds.
-const NOTICE_TTL_US: u64 = 4_000_000;
-
-/// Each peer's last notice: the entries left, and this node's uptime when the notice arrived.
-#[derive(Debug, Default)]
-pub(in crate::strong) struct ReplayingPeers(Mutex<BTreeMap<u64, (u64, u64)>>);
-
-impl ReplayingPeers {
-    pub(in crate::strong) fn record(&self, node_id: u64, entries_left: u64, now_us: u64) {
-        self.0.lock().insert(node_id, (entries_left, now_us));
-    }
-
-    /// Returns the number of entries left for each peer that is still replaying.
-    pub(super) fn current(&self, now_us: u64) -> BTreeMap<u64, u64> {
-        let mut notices = self.0.lock();
-        notices.retain(|_, (_, at_us)| now_us.saturating_sub(*at_us) < NOTICE_TTL_US);
-        notices.iter().map(|(node, (entries_left, _))| (*node, *entries_left)).collect()
-    }
-}
 
 /// Reports the replay's progress to the other members, until the guard is dropped.
 pub(crate) fn announce_replay<R: Runtime>(

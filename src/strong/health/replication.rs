@@ -15,7 +15,7 @@ use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
 use crate::{
     runtime::Runtime,
-    strong::{context::NodeContext, leader::liveness::leader_timeout},
+    strong::context::{NodeContext, liveness::leader_timeout},
     why::warnings::WarningKind,
 };
 

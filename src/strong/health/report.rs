@@ -24,9 +24,9 @@ use crate::{
         strong::Status,
     },
     strong::{
-        context::cluster_view::Leader,
-        leader::{clock::wall_clock_ms, liveness::round_trip_max},
+        context::{cluster_view::Leader, liveness::round_trip_max},
         raft::types::to_peer,
+        shared::clock::wall_clock_ms,
     },
     transport::{
         ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError, Transport,

@@ -14,8 +14,7 @@ use crate::{
     runtime::Runtime,
     status::strong::{Role, Status},
     strong::{
-        context::cluster_view::Leader,
-        leader::liveness::last_quorum_ack,
+        context::{cluster_view::Leader, liveness::last_quorum_ack},
         raft::{
             errors,
             types::{TypeConfig, log_id_from_raft},

@@ -12,17 +12,16 @@ use std::{
 use futures_util::future::{join, join_all};
 use openraft::EntryPayload;
 
-use super::{
-    HealthMonitor,
-    flight_recorder::{self, EntrySpan},
-    report::REPORT_TIMEOUT,
-};
+use super::{HealthMonitor, report::REPORT_TIMEOUT};
 use crate::{
     command::proposal::{Proposal, ProposalKind},
     runtime::Runtime,
     status::trace::{NodeTrace, Step, TimedStep, Trace},
     storage::LogStore,
-    strong::raft::types::to_entry,
+    strong::{
+        raft::types::to_entry,
+        shared::stats::flight_recorder::{self, EntrySpan},
+    },
     transport::{
         Peer,
         rpc::{StatusRequest, read_self_describing_reply},

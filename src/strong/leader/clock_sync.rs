@@ -1,4 +1,4 @@
-//! Polls the members' wall clocks for [`ClusterClock`](super::clock::ClusterClock), and enables
+//! Polls the members' wall clocks for the [cluster clock](crate::strong::shared::clock), and enables
 //! cluster time.
 //!
 //! Older builds cannot decode timestamped entries, so entries get timestamps only once every member
@@ -11,10 +11,13 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 
-use super::clock::wall_clock_ms;
 use crate::{
     runtime::Runtime,
-    strong::{context::NodeContext, probe::Prober, requests::proposal_queue::ProposalQueue},
+    strong::{
+        context::NodeContext,
+        probe::Prober,
+        shared::{clock::wall_clock_ms, proposal_queue::ProposalQueue},
+    },
     types::time::Time,
     why::warnings::WarningKind,
 };

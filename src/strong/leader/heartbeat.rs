@@ -1,5 +1,5 @@
 //! The heartbeat loop, which also feeds the failure detector,
-//! [`LeaderLiveness`](super::liveness::LeaderLiveness).
+//! [`LeaderLiveness`](crate::strong::context::liveness::LeaderLiveness).
 //!
 //! openraft sends heartbeats too, but it waits for a response only until the next one is due. If
 //! its interval were `Config::heartbeat`, any longer round trip would time out every response, and
@@ -20,8 +20,8 @@ use openraft::{
     errors::{ForwardReason, LinearizableReadError, RaftError},
 };
 
-use super::{LeaderService, liveness::last_quorum_ack, transfer_timeout::ObservedTransfer};
-use crate::runtime::Runtime;
+use super::{LeaderService, transfer_timeout::ObservedTransfer};
+use crate::{runtime::Runtime, strong::context::liveness::last_quorum_ack};
 
 impl<R: Runtime> LeaderService<R> {
     /// Sends heartbeats while this node is the leader, and monitors the leader otherwise.

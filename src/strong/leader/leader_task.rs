@@ -21,7 +21,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
-use super::{LeaderService, liveness::last_quorum_ack, task_gate::PendingLeaderTransfer};
+use super::{LeaderService, task_gate::PendingLeaderTransfer};
 use crate::{
     command::{
         applier::Outcome,
@@ -31,6 +31,7 @@ use crate::{
     error::Error,
     handle::leadership::{LeaderTaskRun, Leadership},
     runtime::Runtime,
+    strong::context::liveness::last_quorum_ack,
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::random_request_id,
 };

@@ -5,12 +5,10 @@
 //! *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
 //! *fencing token* is higher than those of earlier tasks, so other systems can reject a stale task.
 
-pub(super) mod clock;
 pub(super) mod clock_sync;
 mod fast_failover;
 pub(super) mod heartbeat;
 pub(super) mod leader_task;
-pub(super) mod liveness;
 pub(in crate::strong) mod preference;
 mod stalled_apply;
 mod task_gate;
@@ -23,10 +21,8 @@ use std::sync::{Arc, OnceLock};
 
 use self::{clock_sync::ClockSync, task_gate::LeaderTaskGate};
 use super::{
-    context::NodeContext,
-    membership::address_change::AddressTracker,
-    probe::Prober,
-    requests::{proposal_queue::ProposalQueue, read_barrier::ReadBarrier},
+    context::NodeContext, membership::address_change::AddressTracker, probe::Prober,
+    requests::read_barrier::ReadBarrier, shared::proposal_queue::ProposalQueue,
     upgrade::VersionGate,
 };
 use crate::runtime::Runtime;

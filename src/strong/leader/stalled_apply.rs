@@ -17,7 +17,7 @@ use crate::{
     error::Error,
     executor::watchdog::run_user_code,
     runtime::{Instant, Runtime, spawn},
-    strong::{context::cluster_view::Leader, health::apply_progress::ApplyLag},
+    strong::{context::cluster_view::Leader, shared::stats::apply_progress::ApplyLag},
     test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
@@ -141,7 +141,7 @@ impl<R: Runtime> LeaderService<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::strong::health::apply_progress::PeerLag;
+    use crate::strong::shared::stats::apply_progress::PeerLag;
 
     /// Each peer is its ID, which is also its applied index, and the seconds that it has been
     /// ahead.

@@ -11,11 +11,11 @@ use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
 use super::{
     LeaderService,
-    liveness::leader_timeout,
     preference::{LeaderPreference, TransferTarget, describe_misconfiguration},
 };
 use crate::{
     runtime::Runtime,
+    strong::context::liveness::leader_timeout,
     transport::rpc::NodeInfo,
     why::{STALLED_MEMBERSHIP_CHANGE_MS, warnings::WarningKind},
 };

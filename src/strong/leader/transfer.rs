@@ -9,13 +9,13 @@ use std::{cmp::Reverse, pin::pin, time::Duration};
 use futures_util::future::{Either, select};
 use openraft::async_runtime::{Instant, watch::WatchReceiver};
 
-use super::{LeaderService, liveness::leader_timeout};
+use super::LeaderService;
 use crate::{
     error::Error,
     error_code::ErrorCode,
     runtime::Runtime,
     strong::{
-        context::cluster_view::Leader,
+        context::{cluster_view::Leader, liveness::leader_timeout},
         raft::{errors, types::to_peer},
     },
     test_hooks::injected_bugs::{Bug, bug_injected},

@@ -10,10 +10,13 @@
 
 use openraft::{alias::VoteOf, async_runtime::Instant, raft::VoteRequest};
 
-use super::{LeaderService, liveness::leader_timeout};
+use super::LeaderService;
 use crate::{
     runtime::Runtime,
-    strong::raft::types::{TypeConfig, log_id_to_raft},
+    strong::{
+        context::liveness::leader_timeout,
+        raft::types::{TypeConfig, log_id_to_raft},
+    },
     types::ids::LogId,
 };
 

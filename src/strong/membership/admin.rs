@@ -36,8 +36,7 @@ use crate::{
     status::strong::Member,
     strong::{
         bootstrap::POLL_INTERVAL,
-        context::cluster_view::Leader,
-        leader::liveness::leader_timeout,
+        context::{cluster_view::Leader, liveness::leader_timeout},
         raft::{errors, types::TypeConfig},
     },
     test_hooks::{

@@ -6,7 +6,6 @@ mod join;
 pub(super) mod learner;
 mod precondition;
 mod read_replicas;
-pub(super) mod redirect;
 mod seeds;
 
 use std::sync::Arc;
@@ -16,7 +15,8 @@ use super::{
     context::NodeContext,
     leader::LeaderService,
     probe::Prober,
-    requests::{proposal_queue::ProposalQueue, read_barrier::ReadBarrier},
+    requests::read_barrier::ReadBarrier,
+    shared::proposal_queue::ProposalQueue,
     upgrade::{VersionGate, schemas::SchemaChecker},
 };
 use crate::runtime::Runtime;

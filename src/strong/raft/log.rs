@@ -24,14 +24,19 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
-use super::types::{
-    TypeConfig, log_id_from_raft, log_id_to_raft, to_entry, to_record, vote_from_raft, vote_to_raft,
+use super::{
+    log_tail::LogTail,
+    network::RaftClientFactory,
+    slow_vote::SlowDiskElection,
+    types::{
+        TypeConfig, log_id_from_raft, log_id_to_raft, to_entry, to_record, vote_from_raft,
+        vote_to_raft,
+    },
 };
-use super::{log_tail::LogTail, network::RaftClientFactory, slow_vote::SlowDiskElection};
 use crate::{
     runtime::{Instant, Runtime},
     storage::{FlushCallback, LogStore, Record},
-    strong::health::stats::NodeStats,
+    strong::shared::stats::NodeStats,
     test_hooks::{
         buggify::{BuggifyPoint, buggify},
         injected_bugs::{Bug, bug_injected},

@@ -27,6 +27,7 @@ use super::{
     match_index::MatchIndexGuard,
     peer_client::{RaftNetworkContext, RaftPeerClient},
     pipeline::ReplicationPipeline,
+    pre_vote::PreVoteGuard,
     slow_vote::SlowDiskElection,
     state_machine::StateMachineStore,
     tail_probe::TailProbe,
@@ -55,11 +56,10 @@ impl<R: Runtime> RaftClientFactory<R> {
         transport: Arc<dyn Transport>,
         config: Arc<Config>,
         cluster_meta: Arc<ClusterMeta>,
+        pre_vote_guard: Arc<PreVoteGuard<R>>,
         store: &StateMachineStore<R>,
     ) -> Self {
-        let match_guard = MatchIndexGuard::new(store.warnings.clone());
-        let (compaction, pre_vote_guard) = (store.compaction.clone(), store.pre_vote_guard.clone());
-        let stats = store.stats.clone();
+        let match_guard = MatchIndexGuard::new(store.shared.warnings.clone());
         Self(Arc::new(RaftNetworkContext {
             node_id,
             transport,
@@ -67,9 +67,9 @@ impl<R: Runtime> RaftClientFactory<R> {
             cluster_meta,
             match_guard,
             log_tail: Arc::default(),
-            compaction,
+            compaction: store.shared.compaction.clone(),
             pre_vote_guard,
-            stats,
+            stats: store.shared.stats.clone(),
             store: store.clone(),
         }))
     }

@@ -30,9 +30,9 @@ use crate::{
     error::Error,
     runtime::{Instant, Runtime, sync::Mutex},
     storage::ClusterMeta,
-    strong::{
-        health::{flight_recorder::EntryStep, stats::NodeStats},
-        snapshots::compaction::Compaction,
+    strong::shared::{
+        compaction::Compaction,
+        stats::{NodeStats, flight_recorder::EntryStep},
     },
     test_hooks::{
         buggify::{self, BuggifyPoint},

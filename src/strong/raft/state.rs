@@ -70,10 +70,9 @@ use crate::{
         ReadBackCheck, ReadPacing, SnapshotFile, SnapshotLayout, SnapshotMeta, SnapshotOrigin,
         SnapshotState,
     },
-    strong::{
-        health::{apply_progress::RunningCall, slow_code::ApplyTiming},
-        leader::clock::wall_clock_ms,
-        requests::change_buffer::end_position,
+    strong::shared::{
+        change_buffer::end_position, clock::wall_clock_ms, slow_code::ApplyTiming,
+        stats::apply_progress::RunningCall,
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::{ids::LogId, time::Time},

@@ -19,11 +19,7 @@ use openraft::{
     async_runtime::{Instant, watch::WatchReceiver},
 };
 
-use super::{
-    change_buffer::{ChangeBuffer, end_position},
-    watch::WatchService,
-    watch_registry::WatchRegistry,
-};
+use super::{watch::WatchService, watch_registry::WatchRegistry};
 use crate::{
     command::batch::PROPOSALS_MAX,
     encoding::codec,
@@ -35,7 +31,11 @@ use crate::{
         strong::Member,
         watch::{AppliedCommand, ChangeBackfill},
     },
-    strong::{context::NodeContext, raft::errors},
+    strong::{
+        context::NodeContext,
+        raft::errors,
+        shared::change_buffer::{ChangeBuffer, end_position},
+    },
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
         Kind, Message,

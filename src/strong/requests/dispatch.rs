@@ -31,7 +31,7 @@ use crate::{
     error::Error,
     error_code::{CodedError, ErrorCode},
     runtime::{BoxFuture, Runtime},
-    strong::{Strong, leader::clock::wall_clock_ms, repair, skip::service::handle_skip_poll},
+    strong::{Strong, repair, shared::clock::wall_clock_ms, skip::service::handle_skip_poll},
     transport::{
         Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Turn,
         rpc::{self, NodeInfo, ProbeRequest, self_describing_reply},

@@ -16,11 +16,11 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use super::proposal_queue::WriteResult;
 use crate::{
     command::applier::Outcome,
     error::Error,
     runtime::sync::{Mutex, MutexGuard},
+    strong::shared::proposal_queue::WriteResult,
     types::ids::RequestId,
 };
 

@@ -7,13 +7,11 @@
 
 mod backend;
 pub(super) mod batch_dispatch;
-pub(super) mod change_buffer;
 pub(super) mod change_feed;
 pub(super) mod dispatch;
 mod hedge;
 mod incoming;
 pub(crate) mod inflight_dedup;
-pub(super) mod proposal_queue;
 pub(super) mod propose;
 pub(super) mod raft_rpc;
 pub(super) mod read;

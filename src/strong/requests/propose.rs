@@ -42,11 +42,7 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
-use super::{
-    dispatch::decode_error,
-    inflight_dedup::InflightDedup,
-    proposal_queue::{ProposalQueue, WriteResult},
-};
+use super::{dispatch::decode_error, inflight_dedup::InflightDedup};
 use crate::{
     admission::{
         Admission, AdmissionPermit,
@@ -66,12 +62,15 @@ use crate::{
     runtime::{Runtime, spawn},
     strong::{
         context::NodeContext,
-        health::flight_recorder::EntryStep,
         leader::clock_sync::ClockSync,
         not_leader,
         raft::{
             errors,
             types::{self, TypeConfig},
+        },
+        shared::{
+            proposal_queue::{ProposalQueue, WriteResult},
+            stats::flight_recorder::EntryStep,
         },
         upgrade::{VersionGate, schemas::SchemaChecker},
     },

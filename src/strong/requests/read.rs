@@ -44,7 +44,7 @@ use crate::{
     handle::backend::{Aged, encode_query},
     machine::erased::StateReader,
     runtime::{Runtime, spawn, yield_now},
-    strong::{context::NodeContext, health::slow_code, split_brain::fence::SplitBrainFence},
+    strong::{context::NodeContext, shared::slow_code, split_brain::fence::SplitBrainFence},
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Message, Request, rpc},
     types::ids::RequestId,

@@ -29,7 +29,6 @@ use openraft::async_runtime::{Instant, Select2};
 use tokio::sync::oneshot;
 
 use super::{
-    change_buffer::end_position,
     read::ReadService,
     watch_registry::{WatchRegistry, Watcher},
 };
@@ -40,7 +39,9 @@ use crate::{
     executor::require_runtime,
     runtime::Runtime,
     status::watch::{WatchCursor, WatchEvent},
-    strong::{context::NodeContext, raft::state::StateSummary},
+    strong::{
+        context::NodeContext, raft::state::StateSummary, shared::change_buffer::end_position,
+    },
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::rpc,
     types::ids::RequestId,

@@ -10,7 +10,6 @@ use std::{io, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 
 use super::{
-    RUNBOOK,
     rules::{self, Stance, Stances, Step},
     service::{SkipResponder, StartupListener},
     skip_error,
@@ -25,6 +24,7 @@ use crate::{
         ClusterMeta, Disk, Identity, markers,
         skip_files::{self, CommandId},
     },
+    strong::raft::panic_journal::RUNBOOK,
     transport::{
         ANY_CLUSTER_ID, HandshakeInfo, Kind, Lane, Message, Peer, Transport, audit,
         rpc::{self, Members, StatusRequest},

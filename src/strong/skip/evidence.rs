@@ -18,7 +18,7 @@ use crate::{
         LogStore, Record,
         skip_files::{CommandId, PanicRecord},
     },
-    strong::{SharedState, raft::types::to_entry},
+    strong::raft::{state::SharedState, types::to_entry},
     transport::rpc::Members,
 };
 

@@ -16,7 +16,7 @@
 //!
 //! - **A member applied the command and restarted.** The applied index is not durable, and a panic
 //!   during replay proves nothing, because the code may have changed. So a member counts as having
-//!   applied every entry up to its saved commit index, unless its panic record ([`journal`]) says
+//!   applied every entry up to its saved commit index, unless its [panic record](PanicJournal) says
 //!   otherwise. A crash can lose the latest commit index, so two more checks apply. First, only a
 //!   leader acknowledges writes, and only those that it appended. Every leader that appended the
 //!   command or a later one, such as a retry, must therefore have a panic record for that term.
@@ -42,7 +42,6 @@
 
 mod agreement;
 mod evidence;
-pub(super) mod journal;
 mod rules;
 pub(crate) mod service;
 
@@ -51,11 +50,13 @@ use std::{io, sync::Arc};
 use futures_util::stream;
 use openraft::{RaftSnapshotBuilder, storage::RaftStateMachine};
 
-use self::{agreement::Agreement, journal::PanicJournal, rules::Stance, service::StartupListener};
-use super::{
-    SharedState, StateMachineStore,
-    raft::{state::StateSummary, types::to_entry},
-    wait_durable,
+use self::{agreement::Agreement, rules::Stance, service::StartupListener};
+use super::raft::{
+    log::wait_durable,
+    panic_journal::{PanicJournal, RUNBOOK, SKIP_ENV},
+    state::{SharedState, StateSummary},
+    state_machine::StateMachineStore,
+    types::to_entry,
 };
 use crate::{
     command::batch::position,
@@ -68,11 +69,6 @@ use crate::{
     transport::{Transport, rpc::Members},
     types::ids::LogId,
 };
-
-/// The environment variable that names the command to skip.
-const SKIP_ENV: &str = "SIXBELLS_SKIP";
-
-const RUNBOOK: &str = "docs/runbook.md#apply-panicked";
 
 /// How much of the log to read at a time.
 const LOG_READ_BYTES: u64 = 1 << 20;

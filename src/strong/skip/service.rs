@@ -16,7 +16,7 @@ use crate::{
     runtime::{BoxFuture, Runtime, sync::Mutex},
     status::strong::Status,
     storage::skip_files::{self, CommandId},
-    strong::{context::NodeContext, requests::dispatch::decode, wait_durable},
+    strong::{context::NodeContext, raft::log::wait_durable, requests::dispatch::decode},
     transport::{
         Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Transport, Turn,
         rpc::{self, Members, StatusRequest},

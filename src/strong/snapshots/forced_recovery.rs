@@ -37,12 +37,12 @@ use crate::{
         ClusterMeta, Identity, LogStore, Peers, PreviousCluster, SnapshotFile, SnapshotStore,
     },
     strong::{
-        leader::clock::wall_clock_ms,
         raft::{
             log::wait_durable,
             state::{ReplicatedState, SharedState},
             types::{TypeConfig, log_id_to_raft, to_entry},
         },
+        shared::clock::wall_clock_ms,
         split_brain::rules::{LostMemberProbe, liveness_evidence},
     },
     test_hooks::injected_bugs::{Bug, bug_injected},

@@ -1,17 +1,12 @@
 //! Snapshots and what builds on them: log compaction, backups and forced recovery.
 
-mod backpressure;
 pub(crate) mod backup;
-pub(super) mod compaction;
 pub(crate) mod forced_recovery;
 pub(super) mod index_bump;
 pub(super) mod install;
-pub(crate) mod peer_fetch;
-pub(super) mod retention;
+pub(super) mod recovery_request;
 mod scrub;
 mod trigger;
-mod unapplied_log;
-pub(in crate::strong) mod write_throttle;
 
 use std::{sync::Arc, time::Duration};
 

@@ -14,17 +14,17 @@ use openraft::{
     errors::Fatal,
 };
 
-use super::{
-    SnapshotService,
-    retention::{PurgeContext, has_spare_space},
-};
+use super::SnapshotService;
 use crate::{
     error::{Error, overloaded},
     runtime::Runtime,
-    strong::raft::{
-        errors,
-        state::StateSummary,
-        types::{self, TypeConfig},
+    strong::{
+        raft::{
+            errors,
+            state::StateSummary,
+            types::{self, TypeConfig},
+        },
+        shared::compaction::retention::{PurgeContext, has_spare_space},
     },
 };
 

@@ -21,8 +21,10 @@ use crate::{
     runtime::Runtime,
     status::strong::{Member, QUORUM_ACK_TIMEOUT, Role, Status},
     strong::{
-        context::NodeContext, health::fail_stop::Lifecycle, leader::liveness::leader_timeout,
-        membership::address_change::AddressTracker, probe::Prober,
+        context::{NodeContext, liveness::leader_timeout},
+        health::fail_stop::Lifecycle,
+        membership::address_change::AddressTracker,
+        probe::Prober,
         requests::read_barrier::ReadBarrier,
     },
     test_hooks::injected_bugs::{Bug, bug_injected},

@@ -11,10 +11,8 @@ use std::sync::Arc;
 
 use self::schemas::SchemaChecker;
 use super::{
-    context::NodeContext,
-    probe::Prober,
-    requests::{proposal_queue::ProposalQueue, read_barrier::ReadBarrier},
-    split_brain::fence::SplitBrainFence,
+    context::NodeContext, probe::Prober, requests::read_barrier::ReadBarrier,
+    shared::proposal_queue::ProposalQueue, split_brain::fence::SplitBrainFence,
 };
 use crate::runtime::Runtime;
 

@@ -114,8 +114,14 @@ async fn peer_client(transport: &Arc<ManualTransport>) -> RaftPeerClient<TokioRu
         ClusterMeta::open::<TokioRuntime>(Arc::new(MemoryDisk::default()), Peers::new(), None);
     let (config, cluster_meta) = (Arc::<Config>::default(), Arc::new(cluster_meta.await.unwrap()));
     let store = empty_store(Arc::new(MemoryLog::new()));
-    let mut factory =
-        RaftClientFactory::<TokioRuntime>::new(1, transport.clone(), config, cluster_meta, &store);
+    let mut factory = RaftClientFactory::<TokioRuntime>::new(
+        1,
+        transport.clone(),
+        config,
+        cluster_meta,
+        Arc::default(),
+        &store,
+    );
     let member = Member { addr: "n2".into(), disk: 2 };
     factory.new_client(2, &member).await
 }

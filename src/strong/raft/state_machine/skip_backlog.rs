@@ -6,56 +6,15 @@
 //! rest, as it does for a [`PendingPeerSnapshot`]. This is safe even if openraft then rejects the
 //! sender, because a snapshot contains only committed entries.
 
-use std::{io, time::Duration};
-
-use tokio::sync::oneshot;
+use std::io;
 
 use super::{PendingPeerSnapshot, StateMachineStore};
-use crate::{
-    runtime::{Runtime, sync::Mutex},
-    storage::SnapshotFile,
-    types::ids::LogId,
-};
-
-/// How often to check whether the backlog has ended before the offer was taken.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// A received snapshot that is already decoded (*staged*) and is waiting for the apply loop, and
-/// the channel that returns its file.
-#[derive(Debug, Default)]
-pub(in crate::strong) struct SnapshotOffer(
-    Mutex<Option<(SnapshotFile, oneshot::Sender<SnapshotFile>)>>,
-);
-
-impl SnapshotOffer {
-    /// Offers a staged snapshot while `has_backlog` holds. Returns the file, which has its final
-    /// name if the apply loop loaded it.
-    pub(in crate::strong) async fn offer<R: Runtime>(
-        &self,
-        file: SnapshotFile,
-        has_backlog: impl Fn() -> bool,
-    ) -> SnapshotFile {
-        if !has_backlog() {
-            return file;
-        }
-        let (sender, mut receiver) = oneshot::channel();
-        *self.0.lock() = Some((file.clone(), sender));
-        loop {
-            if let Ok(published) = R::timeout(POLL_INTERVAL, &mut receiver).await {
-                return published.unwrap_or(file);
-            }
-            if !has_backlog() {
-                // This closes the channel, unless the apply loop is already loading the snapshot.
-                *self.0.lock() = None;
-            }
-        }
-    }
-}
+use crate::{runtime::Runtime, storage::SnapshotFile, types::ids::LogId};
 
 impl<R: Runtime> StateMachineStore<R> {
     /// Loads the offered snapshot, if there is one and it is ahead of the entry just `applied`.
     pub(super) async fn load_offered_snapshot(&self, applied: LogId) -> io::Result<()> {
-        let Some((file, sender)) = self.compaction.snapshot_offer.0.lock().take() else {
+        let Some((file, sender)) = self.shared.compaction.snapshot_offer.take() else {
             return Ok(());
         };
         let last_index = file.meta.last.map_or(0, |last| last.index);
@@ -75,7 +34,7 @@ impl<R: Runtime> StateMachineStore<R> {
             io::Result::Ok((file, new_state))
         });
         let (file, new_state) =
-            published.await?.map_err(|error| self.stats.record_disk_error(error))?;
+            published.await?.map_err(|error| self.shared.stats.record_disk_error(error))?;
         let membership = self.state.with_state(|state| state.stored_membership().clone());
         let membership = membership.map_err(io::Error::other)?;
         self.replace_state(&file, new_state, last_index)?;

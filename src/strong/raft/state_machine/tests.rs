@@ -24,7 +24,7 @@ use crate::{
     },
     runtime::{AsyncRuntime, TokioRuntime},
     storage::{Disk, MemoryDisk, MemoryLog, OsDisk, SnapshotMeta},
-    strong::raft::tests::storage_suite::Nothing,
+    strong::{raft::tests::storage_suite::Nothing, shared::SharedHandles},
 };
 
 type R = TokioRuntime;
@@ -107,8 +107,13 @@ async fn reads_do_not_wait_for_replaced_state_to_drop() {
     let file = snapshots.build(other.meta(), other).unwrap();
     let state = Arc::new(SharedState::<R>::open(large(WATCHED), None).unwrap());
     let log = Arc::new(MemoryLog::new());
-    let mut store =
-        StateMachineStore::<R>::new(state.clone(), snapshots, None, log, &Config::default());
+    let mut store = StateMachineStore::<R>::new(
+        state.clone(),
+        snapshots,
+        None,
+        log,
+        SharedHandles::new(&Config::default(), None),
+    );
 
     FREED.store(false, SeqCst);
     *BLOCK_DROP.lock() = true;
@@ -155,8 +160,13 @@ async fn replaced_snapshots_are_deleted() {
     let shared =
         || Arc::new(SharedState::<R>::open(TypedMachine::<Nothing>::boxed(), None).unwrap());
     let log = Arc::new(MemoryLog::new());
-    let mut store =
-        StateMachineStore::<R>::new(shared(), snapshots.clone(), None, log, &Config::default());
+    let mut store = StateMachineStore::<R>::new(
+        shared(),
+        snapshots.clone(),
+        None,
+        log,
+        SharedHandles::new(&Config::default(), None),
+    );
 
     replace(1);
     store.build_snapshot().await.unwrap();
@@ -204,14 +214,19 @@ async fn apply_forces_checkpoint_at_dirty_limit() {
     )
     .unwrap();
     let log = Arc::new(MemoryLog::new());
-    let store =
-        StateMachineStore::<R>::new(Arc::new(state), snapshots, None, log, &Config::default());
+    let store = StateMachineStore::<R>::new(
+        Arc::new(state),
+        snapshots,
+        None,
+        log,
+        SharedHandles::new(&Config::default(), None),
+    );
     let has_checkpoint = || disk.names().unwrap().iter().any(|name| name == "tables");
     store.checkpoint_if_over_dirty_limit().await.unwrap();
     assert!(!has_checkpoint(), "no checkpoint below the limit");
-    store.compaction.throttle.add_dirty(1 << 30, 0);
+    store.shared.compaction.throttle.add_dirty(1 << 30, 0);
     store.checkpoint_if_over_dirty_limit().await.unwrap();
-    assert!(has_checkpoint() && !store.compaction.throttle.is_at_dirty_limit());
+    assert!(has_checkpoint() && !store.shared.compaction.throttle.is_at_dirty_limit());
 }
 
 /// Without a code, `StopReason::restart_helps` would mistake the panic for a disk fault.

@@ -14,8 +14,11 @@ use crate::{
     machine::{StateMachine, erased::TypedMachine},
     runtime::TokioRuntime,
     storage::{LogEngine, LogStore, MemoryDisk, MemoryLog, SnapshotStore, open_log},
-    strong::raft::{
-        log::RaftLog, state::SharedState, state_machine::StateMachineStore, types::TypeConfig,
+    strong::{
+        raft::{
+            log::RaftLog, state::SharedState, state_machine::StateMachineStore, types::TypeConfig,
+        },
+        shared::SharedHandles,
     },
 };
 
@@ -37,7 +40,13 @@ impl StateMachine for Nothing {
 pub(in crate::strong) fn empty_store(log: Arc<dyn LogStore>) -> StateMachineStore<TokioRuntime> {
     let state = Arc::new(SharedState::open(TypedMachine::<Nothing>::boxed(), None).unwrap());
     let (snapshots, _) = SnapshotStore::open(Arc::new(MemoryDisk::default())).unwrap();
-    StateMachineStore::new(state, snapshots, None, log, &Config::default())
+    StateMachineStore::new(
+        state,
+        snapshots,
+        None,
+        log,
+        SharedHandles::new(&Config::default(), None),
+    )
 }
 
 /// Builds the stores for each test case in a fresh directory.
@@ -57,7 +66,7 @@ where
         let dir = TempDir::new().unwrap();
         let log = (self.0)(dir.path());
         let store = empty_store(log.clone());
-        Ok((dir, RaftLog::new(log, u64::MAX, store.stats.clone()), store))
+        Ok((dir, RaftLog::new(log, u64::MAX, store.shared.stats.clone()), store))
     }
 }
 

@@ -69,7 +69,7 @@ impl ClusterClock {
     }
 
     /// How far cluster time is ahead of a majority of wall clocks.
-    pub(super) fn ahead_of_quorum(&self, now_us: u64) -> Duration {
+    pub(in crate::strong) fn ahead_of_quorum(&self, now_us: u64) -> Duration {
         let inner = self.lock();
         let ahead = |bounds: QuorumTimeBounds| {
             inner.time_us(now_us).saturating_sub(now_us + bounds.upper_us)
@@ -103,12 +103,17 @@ impl ClusterClock {
     }
 
     /// Excludes a member's clock until it is sampled again.
-    pub(super) fn mark_unreachable(&self, node_id: u64) {
+    pub(in crate::strong) fn mark_unreachable(&self, node_id: u64) {
         self.lock().unreachable.insert(node_id);
     }
 
     /// Recomputes the majority bounds. Returns whether a majority has ever been sampled.
-    pub(super) fn update_bounds(&self, local_id: u64, voters: &[u64], now_us: u64) -> bool {
+    pub(in crate::strong) fn update_bounds(
+        &self,
+        local_id: u64,
+        voters: &[u64],
+        now_us: u64,
+    ) -> bool {
         let mut inner = self.lock();
         // If the clock has been running slow, store its current value. Otherwise wider bounds would
         // recompute that period at full speed, and time would jump.
@@ -145,7 +150,7 @@ impl ClusterClock {
     }
 
     /// Whether a majority of wall clocks has been sampled since startup.
-    pub(super) fn is_synced(&self) -> bool {
+    pub(in crate::strong) fn is_synced(&self) -> bool {
         self.lock().bounds.is_some()
     }
 

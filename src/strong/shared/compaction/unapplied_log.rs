@@ -49,7 +49,7 @@ pub(in crate::strong) struct LogMark {
 }
 
 impl UnappliedLog {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(in crate::strong) fn new(config: &Config) -> Self {
         Self {
             entries_max: config.snapshot_entries.max(config.log_keep_entries),
             bytes_max: config.snapshot_bytes.max(config.log_keep_bytes),

@@ -1,6 +1,6 @@
 //! An always-on flight recorder of how long recent log entries spent in each step.
 //!
-//! [`trace`](super::trace) assembles a request's timeline from these [`EntrySpan`]s on demand.
+//! `health::trace` assembles a request's timeline from these [`EntrySpan`]s on demand.
 //! Spans identify entries only by index; the log maps requests to entries.
 //!
 //! A span covers a whole batch rather than one command, which makes its cost negligible. Slow spans
@@ -40,8 +40,8 @@ pub(in crate::strong) struct EntrySpan {
     pub(in crate::strong) step: EntryStep,
     pub(in crate::strong) first_index: u64,
     pub(in crate::strong) last_index: u64,
-    pub(super) start_us: u64,
-    pub(super) end_us: u64,
+    pub(in crate::strong) start_us: u64,
+    pub(in crate::strong) end_us: u64,
 }
 
 /// The most recent spans, in memory of bounded size.

@@ -44,7 +44,7 @@ pub(in crate::strong) type WriteResult = Result<(LogId, Vec<Outcome>), Error>;
 pub(crate) struct ProposalQueue {
     queue: Mutex<ProposalQueueInner>,
     /// Notified when a submission arrives, a batch completes or the queue closes.
-    pub(super) changed: Notify,
+    pub(in crate::strong) changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -78,7 +78,7 @@ struct Submission {
 
 /// A batch that is waiting for its result. If it is dropped without one, openraft has stopped and
 /// the batch may or may not have been logged.
-pub(super) struct InflightBatch {
+pub(in crate::strong) struct InflightBatch {
     queue: Arc<ProposalQueue>,
     submissions: Vec<Submission>,
 }
@@ -125,7 +125,7 @@ impl ProposalQueue {
 
     /// Queues a submission. Returns its number, for [`was_dequeued`](Self::was_dequeued), and the
     /// receiver for its result. `term_guard` is set if the submission comes from a leader task.
-    pub(super) fn enqueue(
+    pub(in crate::strong) fn enqueue(
         &self,
         proposals: Vec<Proposal>,
         force_timestamp: bool,
@@ -162,7 +162,7 @@ impl ProposalQueue {
     }
 
     /// Whether a submission has left the queue.
-    pub(super) fn was_dequeued(&self, submission: u64) -> bool {
+    pub(in crate::strong) fn was_dequeued(&self, submission: u64) -> bool {
         let queue = self.lock();
         // The queue is FIFO, so the waiting submissions have the highest numbers.
         submission + queue.waiting.len() as u64 <= queue.submission_count
@@ -170,7 +170,7 @@ impl ProposalQueue {
 
     /// Dequeues the next batch if it is ready. With `flush`, it does not wait for in-flight
     /// batches.
-    pub(super) fn next_batch(self: &Arc<Self>, flush: bool) -> Option<InflightBatch> {
+    pub(in crate::strong) fn next_batch(self: &Arc<Self>, flush: bool) -> Option<InflightBatch> {
         let mut queue = self.lock();
         if queue.batches_in_flight > 0
             && queue.waiting_bytes < BATCH_BYTES
@@ -218,7 +218,7 @@ impl ProposalQueue {
     }
 
     /// Whether any submission is waiting, or `None` if the queue is closed.
-    pub(super) fn has_waiting(&self) -> Option<bool> {
+    pub(in crate::strong) fn has_waiting(&self) -> Option<bool> {
         let queue = self.lock();
         (!queue.closed).then_some(!queue.waiting.is_empty())
     }
@@ -230,27 +230,27 @@ impl ProposalQueue {
 
 impl InflightBatch {
     /// The arrival time of the oldest submission.
-    pub(super) fn arrived_us(&self) -> u64 {
+    pub(in crate::strong) fn arrived_us(&self) -> u64 {
         self.submissions.iter().map(|submission| submission.arrived_us).min().unwrap_or(0)
     }
 
     /// The term that the batch is restricted to, if any. All its submissions share it.
-    pub(super) fn required_term(&self) -> Option<u64> {
+    pub(in crate::strong) fn required_term(&self) -> Option<u64> {
         self.submissions.first().and_then(|submission| submission.required_term)
     }
 
-    pub(super) fn forces_timestamp(&self) -> bool {
+    pub(in crate::strong) fn forces_timestamp(&self) -> bool {
         self.submissions.iter().any(|submission| submission.force_timestamp)
     }
 
     /// Encodes the proposals as the payload of one log entry, with an optional timestamp.
-    pub(super) fn encode(&self, time: Option<Time>) -> ProposalBatch {
+    pub(in crate::strong) fn encode(&self, time: Option<Time>) -> ProposalBatch {
         let proposals = self.submissions.iter().flat_map(|submission| &submission.proposals);
         ProposalBatch::new(&proposals.collect::<Vec<_>>(), time)
     }
 
     /// Sends each submission its share of the batch's result.
-    pub(super) fn complete(mut self, result: WriteResult) {
+    pub(in crate::strong) fn complete(mut self, result: WriteResult) {
         let mut result = result.map(|(id, outcomes)| (id, outcomes.into_iter()));
         for Submission { proposals, responder, .. } in mem::take(&mut self.submissions) {
             let share = match &mut result {

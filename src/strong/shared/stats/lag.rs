@@ -33,7 +33,7 @@ pub(in crate::strong) struct LagTracker {
 
 /// Why a member has not caught up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum NotCaughtUp {
+pub(in crate::strong) enum NotCaughtUp {
     #[error("this node has not heard from a leader since it started")]
     NoLeaderContact,
     #[error("this node is {0} log entries behind")]
@@ -49,7 +49,7 @@ impl LagTracker {
     }
 
     /// Records this node's own commit index while it is the leader.
-    pub(super) fn on_local_commit(&self, commit_index: u64) {
+    pub(in crate::strong) fn on_local_commit(&self, commit_index: u64) {
         // A node that starts out as the leader has no initial index to catch up to.
         self.first_commit_index.get_or_init(|| 0);
         self.commit_index.fetch_max(commit_index, Relaxed);
@@ -67,7 +67,7 @@ impl LagTracker {
 
     /// Returns why the node has not caught up, if it has not. Must be called regularly to detect a
     /// stuck node.
-    pub(super) fn check(&self, applied_index: u64, now_us: u64) -> Option<NotCaughtUp> {
+    pub(in crate::strong) fn check(&self, applied_index: u64, now_us: u64) -> Option<NotCaughtUp> {
         let Some(first_commit_index) = self.first_commit_index.get() else {
             return Some(NotCaughtUp::NoLeaderContact);
         };

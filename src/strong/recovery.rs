@@ -10,8 +10,9 @@
 //! The *identity* file binds the directory to one cluster and node ID. A *table checkpoint* is a
 //! durable state of the application's disk-backed `Table`s, and can stand in for a snapshot.
 
-use std::{io, path::Path, sync::Arc};
+use std::{io, sync::Arc};
 
+use super::raft::{log::wait_durable, state::SharedState, types::record_proposals};
 use crate::{
     admission::schema_registry::StartupSchemaCheck,
     command::{applier::Applier, proposal::ProposalKind, trailer::IncompatibleState},
@@ -20,12 +21,9 @@ use crate::{
     machine::{erased::MachineVtable, table::Checkpointer},
     runtime::Runtime,
     storage::{
-        Disk, Identity, LOG_FORMAT_FILE, LogState, LogStore, SnapshotFile, SnapshotOrigin,
-        SnapshotStore, markers,
+        Disk, Identity, LogState, LogStore, SnapshotFile, SnapshotOrigin, SnapshotStore, data_dir,
     },
-    strong::{self, SharedState},
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::Transport,
     types::{ids::LogId, text::format_optional},
 };
 
@@ -33,25 +31,26 @@ use crate::{
 const READ_BATCH_BYTES: u64 = 1 << 20;
 
 /// The state that [`recover`] loaded from disk.
-pub(crate) struct Recovered<R: Runtime> {
-    pub(crate) identity: Identity,
+pub(super) struct Recovered<R: Runtime> {
+    pub(super) identity: Identity,
     /// Whether the directory belongs to no node yet.
-    pub(crate) is_new: bool,
-    pub(crate) snapshots: SnapshotStore,
-    pub(crate) snapshot: Option<SnapshotFile>,
-    pub(crate) state: Arc<SharedState<R>>,
-    pub(crate) schema_check: StartupSchemaCheck,
+    pub(super) is_new: bool,
+    pub(super) snapshots: SnapshotStore,
+    pub(super) snapshot: Option<SnapshotFile>,
+    pub(super) state: Arc<SharedState<R>>,
+    pub(super) schema_check: StartupSchemaCheck,
 }
 
 /// Loads the node's identity and state, and fails if any data is missing. A new directory is not
-/// initialized until [`bind_and_init_dir`].
-pub(crate) fn recover<R: Runtime>(
+/// initialized until [`data_dir::claim`].
+pub(super) fn recover<R: Runtime>(
     machine: MachineVtable,
     expected: Identity,
     disk: &Arc<dyn Disk>,
     log: &dyn LogStore,
 ) -> Result<Recovered<R>, StartError> {
-    let (identity, is_new) = load_identity(expected, (machine.data_name)(), &**disk, log)?;
+    let (identity, is_new) =
+        data_dir::load_identity(expected, (machine.data_name)(), &**disk, log)?;
     let log_state = log.state();
     let (snapshots, snapshot) =
         SnapshotStore::open(disk.clone()).map_err(|e| StartError::io("open the snapshots", e))?;
@@ -130,7 +129,7 @@ fn check_log_is_replayable<R: Runtime>(
         let records = log.read(next_index..end_index, READ_BATCH_BYTES).map_err(read_error)?;
         next_index = records.last().map_or(end_index, |record| record.id.index + 1);
         for record in records {
-            for proposal in strong::record_proposals::<R>(record).map_err(read_error)? {
+            for proposal in record_proposals::<R>(record).map_err(read_error)? {
                 if let ProposalKind::SetVersion(version) = proposal.kind() {
                     schema_check.check_app_version(disk, version.app_version)?;
                 }
@@ -139,55 +138,6 @@ fn check_log_is_replayable<R: Runtime>(
         }
     }
     Ok(())
-}
-
-/// Returns the directory's identity, and whether the directory is new. A new directory gets the
-/// identity `expected`, which is not persisted yet. Fails if the directory belongs to a state
-/// machine whose name is not `data_name`.
-pub(crate) fn load_identity(
-    expected: Identity,
-    data_name: &str,
-    disk: &dyn Disk,
-    log: &dyn LogStore,
-) -> Result<(Identity, bool), StartError> {
-    let (identity, is_new) = Identity::load_or_new(disk, expected)?;
-    markers::check_data_name(disk, data_name)?;
-    if is_new && log.state() != LogState::default() {
-        // `Foreign` means that another application or version wrote the directory.
-        return Err(StartError::Foreign {
-            file: disk.path("identity"),
-            reason: "the data directory has a log but no identity file".into(),
-        });
-    }
-    Ok((identity, is_new))
-}
-
-/// Binds the listen address, then permanently assigns a new directory to this node.
-///
-/// Binding comes first so that a failed start, perhaps with the wrong directory or ID, changes
-/// nothing. `restore_from` is the path of the backup to restore, if any.
-pub(crate) async fn bind_and_init_dir<R: Runtime>(
-    identity: &Identity,
-    is_new: bool,
-    data_name: &'static str,
-    restore_from: Option<String>,
-    disk: &Arc<dyn Disk>,
-    transport: &dyn Transport,
-) -> Result<(), StartError> {
-    transport.bind().await?;
-    let (identity, disk) = (identity.clone(), disk.clone());
-    let written = R::blocking(move || {
-        // Write the restore marker first. After a crash, a directory without it would bootstrap an
-        // empty cluster.
-        if let Some(backup) = restore_from {
-            markers::begin_restore(&*disk, &backup)?;
-        }
-        if is_new {
-            identity.write(&*disk)?;
-        }
-        markers::write_data_name(&*disk, data_name)
-    });
-    written.await.map_err(|e| StartError::io("write the identity file", e))?
 }
 
 /// Checks that the log and snapshot have lost no entries. There must be no gap between them, the
@@ -233,7 +183,7 @@ fn check_log(
 
 /// Truncates the log if it conflicts with a snapshot that ends at `snapshot_last`. The conflicting
 /// entries were never committed.
-pub(crate) async fn truncate_conflicting_entries<R: Runtime>(
+pub(super) async fn truncate_conflicting_entries<R: Runtime>(
     log: &Arc<dyn LogStore>,
     snapshot_last: LogId,
 ) -> io::Result<()> {
@@ -251,34 +201,23 @@ pub(crate) async fn truncate_conflicting_entries<R: Runtime>(
     };
     tracing::warn!(kept = %snapshot_last, before = %format_optional(before), "truncating the log, because it conflicts with a received snapshot");
     // Do not block the thread: in simulation, the log runs on it too.
-    strong::wait_durable(|done| log.truncate_after(before, done)).await
+    wait_durable(|done| log.truncate_after(before, done)).await
 }
 
 /// Purges a log whose last entry has a lower index than the snapshot's, but a later term.
 ///
 /// At startup, openraft purges a log that is behind the snapshot. It compares terms first, so it
 /// would consider this log to be ahead and keep it. The next append would then leave a gap.
-pub(crate) async fn purge_superseded_log(
+pub(super) async fn purge_superseded_log(
     log: &dyn LogStore,
     snapshot_last: LogId,
 ) -> io::Result<()> {
     let is_superseded =
         |last: LogId| last.index < snapshot_last.index && last.term > snapshot_last.term;
     if log.state().last.is_some_and(is_superseded) {
-        strong::wait_durable(|done| log.purge(snapshot_last, done)).await?;
+        wait_durable(|done| log.purge(snapshot_last, done)).await?;
     }
     Ok(())
-}
-
-/// Checks that an initialized data directory still has its log in `log_dir`. The log's format file
-/// is durable before the identity is written, so if it is missing, the log and vote were deleted.
-pub(crate) fn require_log(log_dir: &Path) -> Result<(), StartError> {
-    if log_dir.join(LOG_FORMAT_FILE).is_file() {
-        return Ok(());
-    }
-    let reason =
-        "this node was started before, but its log is missing from the data directory".to_owned();
-    Err(StartError::Damaged(Corruption { file: log_dir.to_owned(), offset: 0, reason }))
 }
 
 #[cfg(test)]

@@ -113,7 +113,7 @@ impl<R: Runtime> LeaderLiveness<R> {
     }
 
     /// Records the last contact with the leader and, on the leader, the heartbeat round-trip time.
-    pub(super) fn observe(
+    pub(in crate::strong) fn observe(
         &self,
         leader_id: u64,
         term: u64,

@@ -17,7 +17,6 @@ use std::{
     },
 };
 
-use super::{RUNBOOK, SKIP_ENV};
 use crate::{
     command::batch::position,
     error::panic::{PANICKED, PanickedCommand},
@@ -29,6 +28,11 @@ use crate::{
     },
     types::ids::LogId,
 };
+
+/// The environment variable that names the command to skip.
+pub(in crate::strong) const SKIP_ENV: &str = "SIXBELLS_SKIP";
+
+pub(in crate::strong) const RUNBOOK: &str = "docs/runbook.md#apply-panicked";
 
 /// How many entries a record's `unapplied_from` may advance before the record is removed. Each one
 /// costs a file update. The count restarts with the process.
@@ -57,7 +61,7 @@ impl PanicJournal {
     /// raising the limit, which voids the record, because that build may have applied the entries.
     ///
     /// `boot_count` does not include this boot yet.
-    pub(super) fn open(disk: &Arc<dyn Disk>, log: LogState, boot_count: u32) -> Self {
+    pub(in crate::strong) fn open(disk: &Arc<dyn Disk>, log: LogState, boot_count: u32) -> Self {
         // If the record cannot be read or extended, this boot voids it.
         let mut record = skip_files::read_panic(&**disk).ok().flatten();
         record.take_if(|record| boot_count > record.boot_count_max);
@@ -82,7 +86,7 @@ impl PanicJournal {
         }
     }
 
-    pub(super) fn record(&self) -> Option<PanicRecord> {
+    pub(in crate::strong) fn record(&self) -> Option<PanicRecord> {
         self.record.lock().clone()
     }
 

@@ -18,18 +18,23 @@
 //! *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
 //! their changes, and serves as an incremental snapshot.
 
+pub(in crate::strong) mod backpressure;
+pub(in crate::strong) mod retention;
+mod snapshot_offer;
+mod unapplied_log;
+pub(in crate::strong) mod write_throttle;
+
 use std::{sync::Arc, time::Duration};
 
 use tokio::sync::Notify;
 
-use super::{
-    backpressure::Backpressure, retention::LogRetention, unapplied_log::UnappliedLog,
-    write_throttle::WriteThrottle,
+use self::{
+    backpressure::Backpressure, retention::LogRetention, snapshot_offer::SnapshotOffer,
+    unapplied_log::UnappliedLog, write_throttle::WriteThrottle,
 };
 use crate::{
     config::Config,
     runtime::sync::{Mutex, MutexGuard},
-    strong::raft::state_machine::skip_backlog::SnapshotOffer,
 };
 
 /// A snapshot is due once replaying the log would take this much longer than writing the snapshot.
@@ -48,7 +53,7 @@ pub(crate) struct Compaction {
     pub(in crate::strong) snapshot_offer: SnapshotOffer,
     counters: Mutex<CompactionCounters>,
     /// Notified when a snapshot or a purge may be due.
-    pub(super) changed: Notify,
+    pub(in crate::strong) changed: Notify,
 }
 
 #[derive(Debug)]
@@ -136,7 +141,7 @@ impl Compaction {
     }
 
     /// The size of the last snapshot, as an estimate for the next.
-    pub(super) fn last_snapshot_bytes(&self) -> u64 {
+    pub(in crate::strong) fn last_snapshot_bytes(&self) -> u64 {
         self.lock().last_snapshot_bytes
     }
 
@@ -160,7 +165,7 @@ impl Compaction {
     }
 
     /// Returns whether a snapshot is due, and resets that state.
-    pub(super) fn take_snapshot_due(&self) -> bool {
+    pub(in crate::strong) fn take_snapshot_due(&self) -> bool {
         std::mem::take(&mut self.lock().snapshot_is_due)
     }
 

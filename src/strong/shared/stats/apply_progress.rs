@@ -89,7 +89,7 @@ impl ApplyLag {
     /// Returns a reason to restart the node if one call to `apply` has run for at least a minute,
     /// and a peer applied that entry in at most half the time. A restart would not speed up a call
     /// that is slow everywhere.
-    pub(super) fn liveness_problem(&self) -> Option<String> {
+    pub(in crate::strong) fn liveness_problem(&self) -> Option<String> {
         if self.running_for < LIVENESS_TIMEOUT {
             return None;
         }

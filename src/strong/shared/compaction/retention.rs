@@ -37,7 +37,7 @@ const STALL_TIMEOUT_US: u64 = 60_000_000;
 const SPARE_BYTES: u64 = 1 << 30;
 
 /// Whether there is enough free disk space to pin the log without limit.
-pub(super) fn has_spare_space(free_bytes: Option<u64>, snapshot_bytes: u64) -> bool {
+pub(in crate::strong) fn has_spare_space(free_bytes: Option<u64>, snapshot_bytes: u64) -> bool {
     free_bytes.is_some_and(|free_bytes| free_bytes > SPARE_BYTES + 2 * snapshot_bytes)
 }
 
@@ -141,10 +141,10 @@ impl Drop for LogPin<'_> {
 
 /// The node's current conditions that affect purging.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PurgeContext {
-    pub(super) now_us: u64,
-    pub(super) is_leader: bool,
-    pub(super) has_spare_space: bool,
+pub(in crate::strong) struct PurgeContext {
+    pub(in crate::strong) now_us: u64,
+    pub(in crate::strong) is_leader: bool,
+    pub(in crate::strong) has_spare_space: bool,
 }
 
 /// A sampled point in the log.
@@ -207,7 +207,7 @@ impl LogRetention {
     /// Advances the purge index, at most to `snapshot_index`, the last entry of the latest
     /// snapshot, after releasing the pins that have expired. Returns the purge index, and whether
     /// further entries could be purged once a snapshot covers them or a pin is released.
-    pub(super) fn advance_purge_index(
+    pub(in crate::strong) fn advance_purge_index(
         &self,
         snapshot_index: u64,
         context: PurgeContext,

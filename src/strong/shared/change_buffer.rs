@@ -44,7 +44,7 @@ const PAGE_BYTES: usize = 1 << 18;
 pub(crate) struct ChangeBuffer {
     inner: Mutex<ChangeBufferInner>,
     /// Notified when the buffer is reset and needs a backfill.
-    pub(super) needs_backfill: Notify,
+    pub(in crate::strong) needs_backfill: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -186,7 +186,7 @@ impl ChangeBuffer {
 
     /// Returns the page of commands that ends at `last_position`, or `None` if they have been
     /// evicted. This node must have applied `last_position`.
-    pub(super) fn page_before(&self, last_position: u64) -> Option<ChangeBackfill> {
+    pub(in crate::strong) fn page_before(&self, last_position: u64) -> Option<ChangeBackfill> {
         let inner = self.lock();
         let entries = inner.entries.range(
             ..inner.entries.partition_point(|entry| position(entry.index, 0) <= last_position),
@@ -207,7 +207,7 @@ impl ChangeBuffer {
 
     /// Returns the position up to which commands should be fetched from peers. `None` if none are
     /// missing, or the buffer has no room for another page.
-    pub(super) fn backfill_position(&self) -> Option<u64> {
+    pub(in crate::strong) fn backfill_position(&self) -> Option<u64> {
         let inner = self.lock();
         (inner.start_after_position > 0 && inner.bytes + PAGE_BYTES <= CAPACITY_BYTES)
             .then_some(inner.start_after_position)
@@ -215,7 +215,7 @@ impl ChangeBuffer {
 
     /// Prepends a backfilled page that ends at `last_position`, unless the buffer no longer starts
     /// there.
-    pub(super) fn prepend(
+    pub(in crate::strong) fn prepend(
         &self,
         last_position: u64,
         ChangeBackfill { after, commands }: ChangeBackfill,

@@ -1,7 +1,7 @@
 //! A transport wrapper that redirects RPCs to members whose address has changed.
 //!
 //! [`RedirectingTransport`] records each member's latest incarnation and its new address, once
-//! [`address_change`](super::address_change) has verified it. Nothing is persisted here; the leader
+//! `membership::address_change` has verified it. Nothing is persisted here; the leader
 //! commits new addresses to the membership.
 //!
 //! Only RPCs that specify the member's disk ID are redirected. A probe that asks which node is at
@@ -60,12 +60,12 @@ impl RedirectingTransport {
     }
 
     /// The member's latest known incarnation, or 0 if none is known.
-    pub(super) fn latest_incarnation(&self, node_id: u64) -> u64 {
+    pub(in crate::strong) fn latest_incarnation(&self, node_id: u64) -> u64 {
         self.members().get(&node_id).map_or(0, |member| member.incarnation)
     }
 
     /// Records an incarnation of a member.
-    pub(super) fn record_incarnation(&self, node_id: u64, incarnation: u64) {
+    pub(in crate::strong) fn record_incarnation(&self, node_id: u64, incarnation: u64) {
         let mut members = self.members();
         let member = members.entry(node_id).or_default();
         member.incarnation = member.incarnation.max(incarnation);
@@ -82,14 +82,14 @@ impl RedirectingTransport {
         self.members().entry(node_id).or_default().clones.insert(incarnation);
     }
 
-    pub(super) fn is_clone(&self, node_id: u64, incarnation: u64) -> bool {
+    pub(in crate::strong) fn is_clone(&self, node_id: u64, incarnation: u64) -> bool {
         self.members().get(&node_id).is_some_and(|member| member.clones.contains(&incarnation))
     }
 
     /// Whether this incarnation, found at a new address, can be the member itself. It must not be
     /// stale, a known clone, or already confirmed at the old address. Incarnation 0 means unknown
     /// and is accepted.
-    pub(super) fn can_redirect(&self, node_id: u64, incarnation: u64) -> bool {
+    pub(in crate::strong) fn can_redirect(&self, node_id: u64, incarnation: u64) -> bool {
         let members = self.members();
         let is_newer = |member: &MemberLocation| {
             incarnation >= member.incarnation
@@ -100,7 +100,7 @@ impl RedirectingTransport {
     }
 
     /// Redirects a member's RPCs to a new address.
-    pub(super) fn record_move(&self, node_id: u64, from: &str, to: &str) {
+    pub(in crate::strong) fn record_move(&self, node_id: u64, from: &str, to: &str) {
         let mut members = self.members();
         let member = members.entry(node_id).or_default();
         member.old_addrs.retain(|old| old != to);

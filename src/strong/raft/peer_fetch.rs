@@ -23,6 +23,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use openraft::Membership;
 
+use super::types::to_peer;
 use crate::{
     compat::protocol_version,
     config::Config,
@@ -31,7 +32,6 @@ use crate::{
     runtime::{Instant, Runtime},
     status::strong::Member,
     storage::{SnapshotFile, SnapshotStore},
-    strong::raft::types::to_peer,
     transfer::backup::BackupChunk,
     transport::{
         ANY_CLUSTER_ID, Kind, Lane, Message, Peer, Transport,

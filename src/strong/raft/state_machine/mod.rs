@@ -21,7 +21,7 @@
 //! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
 //!   sixbells *build*, the version of this library.
 
-pub(in crate::strong) mod skip_backlog;
+mod skip_backlog;
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -34,7 +34,8 @@ use openraft::{
 
 use super::{
     log::wait_durable,
-    pre_vote::PreVoteGuard,
+    panic_journal::PanicJournal,
+    peer_fetch::SnapshotFetcher,
     state::{ReplicatedState, SharedState, StateSummary, UndecodableEntry},
     types::{TypeConfig, decode_membership, log_id_from_raft, log_id_to_raft},
 };
@@ -43,9 +44,7 @@ use crate::{
         applier::Outcome,
         batch::{ProposalBatch, position},
         proposal::{Proposal, ProposalKind},
-        state_hash::StateHashes,
     },
-    config::Config,
     error::is_disk_full,
     error_code::{CodedError, ErrorCode},
     machine::table::{CheckpointHeader, CheckpointOutcome, WithTableRows, take_dirty_bytes},
@@ -56,13 +55,7 @@ use crate::{
     },
     status::strong::Member,
     storage::{LogStore, SnapshotFile, SnapshotStore},
-    strong::{
-        health::{slow_code, stats::NodeStats},
-        leader::clock::ClusterClock,
-        requests::change_buffer::ChangeBuffer,
-        skip::journal::PanicJournal,
-        snapshots::{compaction::Compaction, peer_fetch::SnapshotFetcher},
-    },
+    strong::shared::{SharedHandles, slow_code},
     telemetry::metric,
     test_hooks::{
         buggify::{self, BuggifyPoint, buggify},
@@ -70,7 +63,7 @@ use crate::{
     },
     transfer::snapshot_sender::{RebuildThrottle, warn_corrupt_snapshot},
     types::{ids::LogId, text::format_optional},
-    why::warnings::{WarningKind, Warnings},
+    why::warnings::WarningKind,
 };
 
 /// openraft's state machine and snapshot builder. Clones share the state.
@@ -80,15 +73,7 @@ pub(crate) struct StateMachineStore<R: Runtime> {
     /// The latest snapshot, if there is one.
     current_snapshot: Arc<Mutex<Option<SnapshotFile>>>,
     pub(in crate::strong) log: Arc<dyn LogStore>,
-    /// Recent hashes of the state, which members compare to detect divergence.
-    pub(in crate::strong) state_hashes: Arc<StateHashes>,
-    pub(crate) compaction: Arc<Compaction>,
-    pub(crate) pre_vote_guard: Arc<PreVoteGuard<R>>,
-    pub(crate) warnings: Arc<Warnings<R>>,
-    pub(crate) stats: Arc<NodeStats<R>>,
-    pub(crate) clock: Arc<ClusterClock>,
-    /// Recently applied commands, for the change feed.
-    pub(crate) change_buffer: Arc<ChangeBuffer>,
+    pub(super) shared: Arc<SharedHandles<R>>,
     /// Fetches a peer's snapshot when an entry cannot be decoded.
     fetcher: Option<Arc<SnapshotFetcher>>,
     /// Records a panic in `apply` on disk, so that an operator can skip the command.
@@ -124,7 +109,7 @@ struct CheckpointGuard<'a, R: Runtime> {
 
 impl<'a, R: Runtime> CheckpointGuard<'a, R> {
     fn begin(store: &'a StateMachineStore<R>) -> Self {
-        store.compaction.throttle.on_checkpoint_start(store.stats.now_us());
+        store.shared.compaction.throttle.on_checkpoint_start(store.shared.stats.now_us());
         Self { store, is_durable: false }
     }
 }
@@ -132,9 +117,13 @@ impl<'a, R: Runtime> CheckpointGuard<'a, R> {
 impl<R: Runtime> Drop for CheckpointGuard<'_, R> {
     fn drop(&mut self) {
         let Self { store, is_durable } = self;
-        store.compaction.throttle.on_checkpoint_end(store.stats.now_us(), *is_durable);
+        store
+            .shared
+            .compaction
+            .throttle
+            .on_checkpoint_end(store.shared.stats.now_us(), *is_durable);
         // The next checkpoint may already be due.
-        store.compaction.wake();
+        store.shared.compaction.wake();
     }
 }
 
@@ -160,13 +149,7 @@ impl<R: Runtime> Clone for StateMachineStore<R> {
             snapshots: self.snapshots.clone(),
             current_snapshot: self.current_snapshot.clone(),
             log: self.log.clone(),
-            state_hashes: self.state_hashes.clone(),
-            compaction: self.compaction.clone(),
-            pre_vote_guard: self.pre_vote_guard.clone(),
-            warnings: self.warnings.clone(),
-            stats: self.stats.clone(),
-            clock: self.clock.clone(),
-            change_buffer: self.change_buffer.clone(),
+            shared: self.shared.clone(),
             fetcher: self.fetcher.clone(),
             panic_journal: self.panic_journal.clone(),
             pending_peer_snapshot: self.pending_peer_snapshot.clone(),
@@ -178,35 +161,19 @@ impl<R: Runtime> Clone for StateMachineStore<R> {
 }
 
 impl<R: Runtime> StateMachineStore<R> {
-    pub(crate) fn new(
+    pub(in crate::strong) fn new(
         state: Arc<SharedState<R>>,
         snapshots: SnapshotStore,
         current: Option<SnapshotFile>,
         log: Arc<dyn LogStore>,
-        config: &Config,
+        shared: Arc<SharedHandles<R>>,
     ) -> Self {
-        let snapshot_last = current.as_ref().and_then(|file| file.meta.last);
-        let compaction = Compaction::new(config, snapshot_last.map_or(0, |last| last.index));
-        let warnings = Arc::default();
-        let state_hashes = StateHashes::new(config.state_hash_entries);
-        compaction.on_snapshot(current.as_ref().map_or(0, |file| file.bytes));
-        let current = Arc::new(Mutex::new(current));
-        let (pre_vote_guard, stats, clock) =
-            (Arc::default(), Arc::new(NodeStats::new()), Arc::default());
-        let change_buffer = Arc::new(ChangeBuffer::default());
-        change_buffer.reset(snapshot_last.map(|last| last.index));
         Self {
             state,
             snapshots,
-            current_snapshot: current,
+            current_snapshot: Arc::new(Mutex::new(current)),
             log,
-            state_hashes,
-            compaction,
-            pre_vote_guard,
-            warnings,
-            stats,
-            clock,
-            change_buffer,
+            shared,
             fetcher: None,
             panic_journal: None,
             pending_peer_snapshot: Arc::default(),
@@ -266,8 +233,8 @@ impl<R: Runtime> StateMachineStore<R> {
                  succeeds. Cause: {error}"
             ),
         };
-        self.warnings.raise(kind, text);
-        self.compaction.on_snapshot_failed(last_index, error.to_string());
+        self.shared.warnings.raise(kind, text);
+        self.shared.compaction.on_snapshot_failed(last_index, error.to_string());
         SnapshotOf::<TypeConfig<R>, _> {
             meta: Default::default(),
             snapshot: self.snapshots.placeholder(),
@@ -290,7 +257,7 @@ impl<R: Runtime> StateMachineStore<R> {
             "{error}. {writer}. To skip the entry, this node is requesting a snapshot from the \
              other members"
         );
-        self.warnings.raise(WarningKind::Undecodable, text);
+        self.shared.warnings.raise(WarningKind::Undecodable, text);
         let stop = |failure: &str, cause: String| {
             let reason = ErrorCode::Unreadable.with_message(format!(
                 "{error}. {writer}. To recover, {}. (Automatic recovery failed because {failure}: \
@@ -314,7 +281,7 @@ impl<R: Runtime> StateMachineStore<R> {
             io::ErrorKind::InvalidData if ErrorCode::from_io(&error) != ErrorCode::Damaged => {
                 stop("another member's snapshot cannot be read either", error.to_string())
             }
-            _ => self.stats.record_disk_error(error),
+            _ => self.shared.stats.record_disk_error(error),
         })?;
         let last = new_state.applied().map_or(id.index, |last| last.index);
         tracing::info!(last, "skipped an undecodable entry by installing a peer's snapshot");
@@ -407,9 +374,9 @@ impl<R: Runtime> StateMachineStore<R> {
         skip_through_index: u64,
     ) -> io::Result<()> {
         let old = self.state.replace(new_state, skip_through_index)?;
-        self.change_buffer.reset(file.meta.last.map(|last| last.index));
+        self.shared.change_buffer.reset(file.meta.last.map(|last| last.index));
         spawn::<R>(async move { drop(low_priority::<R, _>(move || drop(old)).await) });
-        self.warnings.clear(WarningKind::Undecodable);
+        self.shared.warnings.clear(WarningKind::Undecodable);
         self.snapshots.spawn_gc::<R>();
         Ok(())
     }
@@ -417,9 +384,9 @@ impl<R: Runtime> StateMachineStore<R> {
     /// Records a new snapshot. It becomes the current one unless a newer one was installed
     /// meanwhile.
     fn on_new_snapshot(&self, file: &SnapshotFile) {
-        self.compaction.on_snapshot(file.bytes);
-        self.warnings.clear(WarningKind::DiskFull);
-        self.warnings.clear(WarningKind::SnapshotFailed);
+        self.shared.compaction.on_snapshot(file.bytes);
+        self.shared.warnings.clear(WarningKind::DiskFull);
+        self.shared.warnings.clear(WarningKind::SnapshotFailed);
         self.replace_current_snapshot(file);
     }
 
@@ -463,12 +430,12 @@ impl<R: Runtime> StateMachineStore<R> {
     /// Takes a checkpoint if too much table data is unflushed. During catch-up or startup,
     /// openraft's snapshot command may be queued behind more entries than fit in memory.
     async fn checkpoint_if_over_dirty_limit(&self) -> io::Result<()> {
-        if !self.compaction.throttle.is_at_dirty_limit() {
+        if !self.shared.compaction.throttle.is_at_dirty_limit() {
             return Ok(());
         }
         // Wait for any checkpoint in progress, which may free enough memory.
         let _guard = self.snapshot_lock.lock().await;
-        if self.compaction.throttle.is_at_dirty_limit() {
+        if self.shared.compaction.throttle.is_at_dirty_limit() {
             self.take_snapshot().await.map(drop)
         } else {
             Ok(())
@@ -497,12 +464,12 @@ impl<R: Runtime> StateMachineStore<R> {
             self.state.running_call.begin(position(id.index, nth));
             timing.apply += simulate_call::<R>(apply_cost, node_id).await;
         }
-        slow_code::check_apply(&self.warnings, batch, timing);
+        slow_code::check_apply(&self.shared.warnings, batch, timing);
     }
 
     /// Rebuilds a corrupt snapshot in the background from the state, which is intact.
     pub(in crate::strong) fn spawn_snapshot_rebuild(&self, corruption: &CodedError) {
-        if !self.rebuild_throttle.try_start_rebuild(&self.warnings, corruption) {
+        if !self.rebuild_throttle.try_start_rebuild(&self.shared.warnings, corruption) {
             return;
         }
         let store = self.clone();
@@ -529,7 +496,7 @@ impl<R: Runtime> StateMachineStore<R> {
                     .await?
                 {
                     Err(error) if ErrorCode::from_io(&error) == ErrorCode::Damaged => {
-                        warn_corrupt_snapshot(&self.warnings, &CodedError::from_io(&error));
+                        warn_corrupt_snapshot(&self.shared.warnings, &CodedError::from_io(&error));
                         let _guard = self.snapshot_lock.lock().await;
                         self.rebuild_snapshot().await
                     }
@@ -575,7 +542,7 @@ impl<R: Runtime> StateMachineStore<R> {
         // Injected bug `SaveAheadOfLog`: checkpoint the tables without flushing the log.
         if frozen_tables.table_count == 0 || !bug_injected(Bug::SaveAheadOfLog) {
             let synced = wait_durable(|done| self.log.append(Vec::new(), done)).await;
-            synced.map_err(|error| self.stats.record_disk_error(error))?;
+            synced.map_err(|error| self.shared.stats.record_disk_error(error))?;
         }
         // Injected bug `SnapshotWithoutLastEntry`: claim entries that were applied after the
         // capture.
@@ -663,7 +630,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         // cannot steal the task that a worker woke last. It would wait until the entries are
         // applied.
         yield_now().await;
-        let start_us = self.stats.now_us();
+        let start_us = self.shared.stats.now_us();
         // The first and the last index that this call has applied.
         let mut applied_range = None;
         let mut commands = 0;
@@ -692,8 +659,11 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 }
                 // If a state hash is due at this index, clone the state to hash it in the
                 // background.
-                let state_to_hash =
-                    self.state_hashes.try_claim(id.index).then(|| applier.capture().guarded());
+                let state_to_hash = self
+                    .shared
+                    .state_hashes
+                    .try_claim(id.index)
+                    .then(|| applier.capture().guarded());
                 Ok((applier.take_duplicate_positions(), state_to_hash, take_dirty_bytes(), timing))
             });
             let applied = match applied {
@@ -714,7 +684,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 self.state.on_table_write();
             }
             if let Some(state) = state_to_hash {
-                self.state_hashes.spawn_hash::<R>(id.index, state);
+                self.shared.state_hashes.spawn_hash::<R>(id.index, state);
             }
             commands += outcomes.len() as u64;
             applied_range = Some((applied_range.map_or(id.index, |(first, _)| first), id.index));
@@ -727,21 +697,25 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 None => outcomes,
             };
             if let Some(batch) = batch {
-                slow_code::check_apply(&self.warnings, &batch, timing);
-                self.compaction.add_replay_time(timing.tick + timing.apply);
+                slow_code::check_apply(&self.shared.warnings, &batch, timing);
+                self.shared.compaction.add_replay_time(timing.tick + timing.apply);
                 if !duplicates.is_empty() {
-                    self.stats.record_retries(count_session_retries(id, &batch, &duplicates));
+                    self.shared.stats.record_retries(count_session_retries(
+                        id,
+                        &batch,
+                        &duplicates,
+                    ));
                 }
-                self.compaction.on_applied(
+                self.shared.compaction.on_applied(
                     id.index,
                     batch.bytes().len(),
                     dirty_bytes,
-                    self.stats.now_us(),
+                    self.shared.stats.now_us(),
                 );
                 let time = self.state.cluster_time().unwrap_or_default();
-                self.change_buffer.push(id.index, time, batch, outcomes, duplicates);
+                self.shared.change_buffer.push(id.index, time, batch, outcomes, duplicates);
                 // With a long backlog, jump ahead to a snapshot from the leader if one is waiting.
-                if self.compaction.unapplied.is_full() {
+                if self.shared.compaction.unapplied.is_full() {
                     Box::pin(self.load_offered_snapshot(id)).await?;
                 }
                 if R::Instant::now() - slice_start >= TIME_SLICE {
@@ -751,9 +725,9 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
             }
         }
         if let Some((first, last)) = applied_range {
-            self.stats.record_applied(commands, first..=last, start_us);
+            self.shared.stats.record_applied(commands, first..=last, start_us);
             if let Some(time) = self.state.cluster_time() {
-                self.clock.observe(time, start_us);
+                self.shared.clock.observe(time, start_us);
             }
         }
         Ok(())
@@ -794,7 +768,8 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
             }
             io::Result::Ok((file, new_state))
         });
-        let (file, new_state) = read.await?.map_err(|error| self.stats.record_disk_error(error))?;
+        let (file, new_state) =
+            read.await?.map_err(|error| self.shared.stats.record_disk_error(error))?;
         tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot installed");
         if let Some(new_state) = new_state {
             self.replace_state(&file, new_state, 0)?;

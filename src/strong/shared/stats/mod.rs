@@ -8,6 +8,12 @@
 //! The cluster diagnosis, [`why`](crate::why), interprets these statistics. Exported metrics are
 //! separate; see [`metric`](crate::telemetry::metric).
 
+pub(in crate::strong) mod apply_progress;
+pub(in crate::strong) mod flight_recorder;
+mod index_ages;
+pub(in crate::strong) mod lag;
+mod replaying_peers;
+
 use std::{
     collections::{BTreeMap, VecDeque},
     io,
@@ -22,11 +28,11 @@ use std::{
     time::Duration,
 };
 
-use super::{
+use self::{
     apply_progress::ApplyProgress,
     flight_recorder::{EntrySpan, EntryStep, FlightRecorder},
     lag::LagTracker,
-    replay::ReplayingPeers,
+    replaying_peers::ReplayingPeers,
 };
 use crate::{
     error_code::{CodedError, ErrorCode},
@@ -223,7 +229,7 @@ impl<R: Runtime> NodeStats<R> {
         error
     }
 
-    pub(super) fn disk_fault(&self) -> Option<ErrorCode> {
+    pub(in crate::strong) fn disk_fault(&self) -> Option<ErrorCode> {
         self.disk_fault.get().copied()
     }
 
@@ -261,7 +267,7 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// The peers that pinged this node recently.
-    pub(super) fn recently_pinged_by(&self) -> Vec<u64> {
+    pub(in crate::strong) fn recently_pinged_by(&self) -> Vec<u64> {
         let now = self.now_us();
         let mut pings = self.lock_pings();
         pings.retain(|_, at| now.saturating_sub(*at) < PING_TTL_US);
@@ -305,7 +311,7 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Returns the failing snapshot transfers, after dropping those that are no longer `needed`.
-    pub(super) fn failing_snapshots(
+    pub(in crate::strong) fn failing_snapshots(
         &self,
         needed: impl Fn(u64) -> bool,
     ) -> BTreeMap<u64, SnapshotSendFailure> {
@@ -341,7 +347,7 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Records the free disk space.
-    pub(super) fn set_disk_free(&self, bytes: u64) {
+    pub(in crate::strong) fn set_disk_free(&self, bytes: u64) {
         self.disk_free_bytes.store(bytes, Relaxed);
     }
 
@@ -382,7 +388,7 @@ impl<R: Runtime> NodeStats<R> {
         window.history.push_back(sample);
     }
 
-    pub(super) fn samples(&self) -> Vec<StatsSample> {
+    pub(in crate::strong) fn samples(&self) -> Vec<StatsSample> {
         self.lock_samples().history.iter().cloned().collect()
     }
 

@@ -1,0 +1,52 @@
+//! The bookkeeping that the openraft adapters and the services share.
+//!
+//! This is the lowest layer of strong mode. Nothing here imports another part of it.
+
+pub(super) mod change_buffer;
+pub(super) mod clock;
+pub(super) mod compaction;
+pub(super) mod proposal_queue;
+pub(super) mod slow_code;
+pub(super) mod stats;
+
+use std::sync::Arc;
+
+use self::{
+    change_buffer::ChangeBuffer, clock::ClusterClock, compaction::Compaction, stats::NodeStats,
+};
+use crate::{
+    command::state_hash::StateHashes, config::Config, runtime::Runtime, storage::SnapshotFile,
+    why::warnings::Warnings,
+};
+
+/// The objects that both the apply loop and the services use. They are created before Raft starts,
+/// because starting it replays the log.
+pub(super) struct SharedHandles<R: Runtime> {
+    /// Recent hashes of the state, which members compare to detect divergence.
+    pub(super) state_hashes: Arc<StateHashes>,
+    pub(super) compaction: Arc<Compaction>,
+    pub(super) warnings: Arc<Warnings<R>>,
+    pub(super) stats: Arc<NodeStats<R>>,
+    pub(super) clock: Arc<ClusterClock>,
+    /// Recently applied commands, for the change feed.
+    pub(super) change_buffer: Arc<ChangeBuffer>,
+}
+
+impl<R: Runtime> SharedHandles<R> {
+    /// Creates the objects for a node that starts from `snapshot`.
+    pub(super) fn new(config: &Config, snapshot: Option<&SnapshotFile>) -> Arc<Self> {
+        let snapshot_index = snapshot.and_then(|file| file.meta.last).map(|last| last.index);
+        let shared = Self {
+            compaction: Compaction::new(config, snapshot_index.unwrap_or(0)),
+            warnings: Arc::default(),
+            state_hashes: StateHashes::new(config.state_hash_entries),
+            stats: Arc::new(NodeStats::new()),
+            clock: Arc::default(),
+            change_buffer: Arc::default(),
+        };
+
+        shared.compaction.on_snapshot(snapshot.map_or(0, |file| file.bytes));
+        shared.change_buffer.reset(snapshot_index);
+        Arc::new(shared)
+    }
+}

@@ -1,0 +1,436 @@
+//! The phases that take a node from its data directory to serving requests.
+//!
+//! [`Startup::run`] connects storage, transport, Raft and the state machine as follows:
+//!
+//! ```text
+//!   Handle ---> Strong ---> openraft ---> RaftLog -----------> LogStore (wal, sled, memory)
+//!   clients -->   |            |  \-----> RaftClientFactory -> Transport (tcp, simulated)
+//!                 \-- reads    \--------> StateMachineStore -> Applier (state and sessions)
+//!                       \-> SharedState <--------/    \-> SnapshotStore -> Disk
+//! ```
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use super::{
+    ForceRecovery, NodeParts, Raft, SnapshotFetcher, Strong,
+    bootstrap::restore::PendingRestore,
+    context::redirect::RedirectingTransport,
+    health::replay::announce_replay,
+    raft::{
+        config::raft_config, errors::describe_fatal, log::RaftLog, network::RaftClientFactory,
+        pre_vote::PreVoteGuard, state::SharedState, state_machine::StateMachineStore,
+    },
+    recovery::{self, Recovered},
+    requests::dispatch::StrongService,
+    shared::SharedHandles,
+    skip::{SkipStartup, service::StartupListener},
+    snapshots::forced_recovery::{
+        Survivor, finish_forced_recovery, force_new_cluster, replay_state_hash, stored_voters,
+    },
+};
+use crate::{
+    admission::schema_registry::{SchemaRegistry, StartupSchemaCheck},
+    command::applier::Applier,
+    config::Config,
+    error::{Corruption, StartError},
+    error_code::ErrorCode,
+    machine::erased::MachineVtable,
+    runtime::{Runtime, low_priority},
+    storage::{
+        ClusterMeta, Disk, Identity, LogStore, SnapshotFile,
+        data_dir::{self, StorageHandles},
+        divergence_marker::DivergenceMarker,
+        markers,
+        skip_files::CommandId,
+    },
+    transfer::divergence,
+    transport::{Peer, Transport},
+    types::{ids::LogId, text::format_optional},
+    why::warnings::WarningKind,
+};
+
+/// The settings and the storage that a node starts with.
+pub(crate) struct Startup {
+    pub(crate) machine: MachineVtable,
+    /// The identity for a new data directory. An existing one may differ only in its disk ID.
+    pub(crate) new_identity: Identity,
+    pub(crate) config: Arc<Config>,
+    pub(crate) peers: BTreeMap<u64, String>,
+    /// The address at which peers can reach this node, if known.
+    pub(crate) addr: Option<String>,
+    pub(crate) seeds: Vec<Peer>,
+    pub(crate) restore_from: Option<PathBuf>,
+    pub(crate) force_recovery: ForceRecovery,
+    pub(crate) skip_command: Option<CommandId>,
+    pub(crate) preferred_leader: Option<u64>,
+    pub(crate) settings_warning: Option<String>,
+    /// Corruption that an earlier attempt to start found, and that has been repaired since.
+    pub(crate) repaired_corruption: Option<Corruption>,
+    pub(crate) log: Arc<dyn LogStore>,
+    pub(crate) disk: Arc<dyn Disk>,
+}
+
+impl Startup {
+    /// Starts the node. Returns it with the handles that keep its data directory locked.
+    pub(crate) async fn run<R: Runtime>(
+        self,
+        make_transport: impl FnOnce(&Identity) -> Arc<dyn Transport>,
+    ) -> Result<(Arc<Strong<R>>, StorageHandles), StartError> {
+        let machine = self.machine;
+        let (recovered, mut skip) = self.load::<R>().await?;
+        let Recovered { identity, is_new, snapshots, mut snapshot, mut state, schema_check } =
+            recovered;
+        let snapshot_last = snapshot.as_ref().and_then(|file| file.meta.last);
+
+        // Check that the node may start on this data.
+        let contents = match (self.log.state().last, &snapshot) {
+            (None, None) => Contents::Empty,
+            _ => Contents::HasData,
+        };
+        let backup = self.check_restore_and_recovery::<R>(contents).await?;
+        let diverged = self.check_markers::<R>(contents).await?;
+        let pending_restore = self.open_backup::<R>(backup).await?;
+        tracing::info!(
+            %identity,
+            last_entry = %format_optional(self.log.state().last),
+            snapshot = %format_optional(snapshot_last),
+            "starting in strong mode"
+        );
+        if is_new {
+            self.check_initial_state()?;
+        }
+        let transport = RedirectingTransport::new(make_transport(&identity));
+        if let Some(marker) = diverged {
+            self.ensure_not_diverged(marker, &state, &*transport).await?;
+        }
+
+        // Claim the listen address and the data directory.
+        transport.bind().await?;
+        data_dir::claim::<R>(&identity, is_new, (machine.data_name)(), backup, &self.disk).await?;
+        let empty_applier = schema_check.configure_applier(Applier::new((machine.create)()));
+        let schemas = self.save_schemas::<R>(schema_check).await?;
+        if let Some(snapshot_last) = snapshot_last {
+            self.align_log::<R>(snapshot_last).await?;
+        }
+        let opened =
+            ClusterMeta::open::<R>(self.disk.clone(), self.peers.clone(), self.addr.clone());
+        let cluster_meta = Arc::new(opened.await?);
+
+        // If a command has to be skipped, agree on that with the other members. Doing so starts
+        // listening early, and `listener` hands over to the regular service at the end.
+        let listener =
+            skip.agree(&identity, &cluster_meta, &state, &self.disk, transport.clone()).await?;
+
+        let survivor = Survivor {
+            identity: &identity,
+            cluster_meta: &cluster_meta,
+            state: &state,
+            snapshots: &snapshots,
+            log: &self.log,
+            transport: &*transport,
+        };
+        if let Some(file) = self.force_recovery_if_requested(survivor).await? {
+            let opened =
+                SharedState::from_snapshot(state.checkpointer.clone(), empty_applier, Some(&file));
+            state = Arc::new(opened.map_err(|e| StartError::io("load the snapshot", e))?);
+            snapshot = Some(file);
+        }
+        // Complete or abort a pending forced recovery, including one that a crash interrupted.
+        finish_forced_recovery::<R>(&identity, &cluster_meta, &state).await?;
+
+        let shared = SharedHandles::new(&self.config, snapshot.as_ref());
+        let pre_vote_guard = self.restore_leader_lease(identity.node);
+        let store =
+            StateMachineStore::new(state, snapshots, snapshot, self.log.clone(), shared.clone())
+                .with_peer_fetcher(SnapshotFetcher {
+                    node_id: identity.node,
+                    app_version: machine.app_version,
+                    transport: transport.clone(),
+                    config: self.config.clone(),
+                })
+                .with_panic_journal(skip.journal.clone());
+        shared.warnings.set(WarningKind::Settings, self.settings_warning.clone());
+        self.finish_skip(skip, &store).await?;
+        if let Some(corruption) = &self.repaired_corruption {
+            let text =
+                format!("corrupt data was repaired at startup. The node had found {corruption}");
+            shared.warnings.raise(WarningKind::Corruption, text);
+        }
+
+        let parts = NodeParts {
+            store,
+            shared,
+            pre_vote_guard,
+            cluster_meta,
+            config: self.config.clone(),
+            schemas,
+            transport,
+            identity,
+            machine,
+        };
+        self.serve(parts, pending_restore, listener).await
+    }
+
+    /// Loads the data directory, and checks whether a command that panics has to be skipped.
+    async fn load<R: Runtime>(&self) -> Result<(Recovered<R>, SkipStartup), StartError> {
+        let machine = self.machine;
+        let requested = self.skip_command;
+        let expected = self.new_identity.clone();
+        let disk = self.disk.clone();
+        let log = self.log.clone();
+
+        let recovered = R::blocking(move || {
+            let recover = || recovery::recover::<R>(machine, expected.clone(), &disk, &*log);
+            let mut recovered = recover()?;
+            let skip = SkipStartup::inspect(
+                requested,
+                (machine.data_name)(),
+                &recovered.state,
+                &disk,
+                &*log,
+            )?;
+            if skip.may_have_changed_state() {
+                drop(recovered);
+                recovered = recover()?;
+            }
+            Ok::<_, StartError>((recovered, skip))
+        });
+        recovered.await.map_err(|e| StartError::io("recover", e))?
+    }
+
+    /// Checks that the directory suits the requested restore or forced recovery. Returns the backup
+    /// to restore, which only an empty directory has.
+    async fn check_restore_and_recovery<R: Runtime>(
+        &self,
+        contents: Contents,
+    ) -> Result<Option<&Path>, StartError> {
+        let backup = self.restore_from.as_deref();
+        if contents == Contents::HasData {
+            if backup.is_some() {
+                tracing::info!(
+                    "skipping the restore, because the data directory already has data; starting \
+                     from the existing data"
+                );
+                data_dir::remove_staged_backup::<R>(backup, &self.disk).await;
+            }
+            return Ok(None);
+        }
+
+        if backup.is_some() && !self.peers.contains_key(&self.new_identity.node) {
+            let reason = "restore: `peers` must list the new members, including this node";
+            return Err(StartError::Config(reason.into()));
+        }
+        // A conditional request is ignored later, with a warning.
+        if self.force_recovery.is_unconditional() {
+            return Err(StartError::Config(
+                "recover: there is no data in `data_dir`. A forced recovery needs the \
+                 data directory of a surviving member"
+                    .into(),
+            ));
+        }
+        Ok(backup)
+    }
+
+    /// Fails if a restore was interrupted and is no longer requested. Returns the marker that the
+    /// node left if it stopped because its state had diverged.
+    async fn check_markers<R: Runtime>(
+        &self,
+        contents: Contents,
+    ) -> Result<Option<DivergenceMarker>, StartError> {
+        let disk = self.disk.clone();
+        let found = R::blocking(move || {
+            let mut interrupted_restore = markers::pending_restore(&*disk)?;
+            if interrupted_restore.is_some() && contents == Contents::HasData {
+                // The restore finished, but its marker was not removed.
+                markers::end_restore(&*disk)
+                    .map_err(|e| StartError::io("finish the restore", e))?;
+                interrupted_restore = None;
+            }
+            Ok::<_, StartError>((interrupted_restore, DivergenceMarker::read(&*disk)?))
+        });
+        let (interrupted_restore, diverged) =
+            found.await.map_err(|e| StartError::io("check for a pending restore", e))??;
+
+        if let (Some(backup), None) = (interrupted_restore, &self.restore_from) {
+            return Err(data_dir::unfinished_restore_error(&backup));
+        }
+        Ok(diverged)
+    }
+
+    async fn open_backup<R: Runtime>(
+        &self,
+        backup: Option<&Path>,
+    ) -> Result<Option<PendingRestore>, StartError> {
+        let Some(path) = backup.map(Path::to_owned) else { return Ok(None) };
+        let machine = self.machine;
+        let read = low_priority::<R, _>(move || PendingRestore::open(machine, path));
+        read.await.map_err(|e| StartError::io("read the backup", e))?.map(Some)
+    }
+
+    /// Checks that a snapshot of the initial state could be read back. Only a node with `peers` can
+    /// bootstrap a cluster from that state.
+    fn check_initial_state(&self) -> Result<(), StartError> {
+        if self.peers.is_empty() {
+            return Ok(());
+        }
+        (self.machine.check_initial_state)()
+            .map_err(|e| StartError::Config(format!("invalid `Default` state: {e}")))
+    }
+
+    /// Lets a node whose state had diverged restart only if the hashes now agree.
+    async fn ensure_not_diverged<R: Runtime>(
+        &self,
+        marker: DivergenceMarker,
+        state: &Arc<SharedState<R>>,
+        transport: &dyn Transport,
+    ) -> Result<(), StartError> {
+        let stored = R::blocking({
+            let state = state.clone();
+            let log = self.log.clone();
+            move || stored_voters(&state, &*log)
+        });
+        let sets = stored.await.flatten().map_err(|e| StartError::io("read the log", e))?;
+        let voters = divergence::Voters { local_id: self.new_identity.node, sets };
+
+        let state = state.clone();
+        let log = self.log.clone();
+        let replay = move |index| replay_state_hash(&state, &*log, index);
+        divergence::ensure_resolved::<R>(marker, voters, replay, transport, self.disk.clone()).await
+    }
+
+    async fn save_schemas<R: Runtime>(
+        &self,
+        check: StartupSchemaCheck,
+    ) -> Result<Arc<SchemaRegistry>, StartError> {
+        let disk = self.disk.clone();
+        let saved = R::blocking(move || check.into_registry(disk)).await;
+        saved.map_err(|e| StartError::io("save the schema", e))?
+    }
+
+    /// Removes the log entries that a received snapshot contradicts or supersedes.
+    async fn align_log<R: Runtime>(&self, snapshot_last: LogId) -> Result<(), StartError> {
+        recovery::truncate_conflicting_entries::<R>(&self.log, snapshot_last)
+            .await
+            .map_err(|e| StartError::io("truncate the log", e))?;
+        recovery::purge_superseded_log(&*self.log, snapshot_last)
+            .await
+            .map_err(|e| StartError::io("purge the log", e))
+    }
+
+    /// Returns the snapshot that the new cluster starts from, if a recovery was performed.
+    async fn force_recovery_if_requested<R: Runtime>(
+        &self,
+        survivor: Survivor<'_, R>,
+    ) -> Result<Option<SnapshotFile>, StartError> {
+        let request = &self.force_recovery;
+        if !request.applies_to(self.log.state().last) {
+            return Ok(None);
+        }
+        force_new_cluster::<R>(survivor, &request.lost_node_ids, &request.address_reused).await
+    }
+
+    /// Restores the promise not to vote for another node for a while, which this node may have made
+    /// to its leader before the restart. openraft forgets it.
+    fn restore_leader_lease<R: Runtime>(&self, node_id: u64) -> Arc<PreVoteGuard<R>> {
+        let guard = Arc::new(PreVoteGuard::default());
+        guard.on_startup(node_id, self.log.state().vote, self.config.election_timeout.end);
+        guard
+    }
+
+    /// Replaces any entry with a skipped command by a snapshot, before Raft can replicate it.
+    async fn finish_skip<R: Runtime>(
+        &self,
+        skip: SkipStartup,
+        store: &StateMachineStore<R>,
+    ) -> Result<(), StartError> {
+        skip.finish(store, &self.disk).await.map_err(|error| {
+            let error = match ErrorCode::from_io(&error) {
+                ErrorCode::Panicked => {
+                    io::Error::other(store.state.panic.append_to(error.to_string()))
+                }
+                _ => error,
+            };
+            StartError::io("replay the log", error)
+        })
+    }
+
+    /// Starts Raft, assembles the node, and begins to accept requests.
+    async fn serve<R: Runtime>(
+        self,
+        parts: NodeParts<R>,
+        pending_restore: Option<PendingRestore>,
+        listener: Option<StartupListener>,
+    ) -> Result<(Arc<Strong<R>>, StorageHandles), StartError> {
+        let storage = StorageHandles::new(self.log, self.disk);
+        let raft = start_raft(&parts, &storage).await?;
+
+        let strong = Strong::new(parts, raft);
+        strong.ctx.seeds.get_or_init(|| self.seeds);
+        strong.bootstrap.set_pending_restore(pending_restore);
+        if let Some(node) = self.preferred_leader {
+            strong.leadership.set_preferred_leader(node);
+        }
+
+        let service = Arc::new(StrongService(strong.clone()));
+        if let Some(listener) = listener {
+            listener.switch_to(service);
+        } else if let Err(error) = strong.ctx.transport.listen(service).await {
+            strong.stop().await;
+            storage.release::<R>().await;
+            return Err(error);
+        }
+
+        strong.start_tasks();
+        Ok((strong, storage))
+    }
+}
+
+/// Whether a data directory holds any log entry or snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Contents {
+    Empty,
+    HasData,
+}
+
+/// Starts openraft, which replays the committed log. Releases `storage` if the replay fails.
+async fn start_raft<R: Runtime>(
+    parts: &NodeParts<R>,
+    storage: &StorageHandles,
+) -> Result<Raft<R>, StartError> {
+    let NodeParts { store, config, schemas, transport, identity, .. } = parts;
+    let node = identity.node;
+    let client_factory = RaftClientFactory::new(
+        node,
+        transport.clone(),
+        config.clone(),
+        parts.cluster_meta.clone(),
+        parts.pre_vote_guard.clone(),
+        store,
+    );
+    let raft_log =
+        RaftLog::new(store.log.clone(), config.append_bytes_max, parts.shared.stats.clone());
+    let (raft_log, slow_disk_election) = raft_log.with_network(&client_factory);
+    let raft_config = Arc::new(raft_config(identity, config)?);
+    let raft = Raft::<R>::new(node, raft_config, client_factory, raft_log, store.clone());
+
+    let replay_notices = announce_replay(node, store, transport.clone());
+    let raft = match raft.await {
+        Ok(raft) => raft,
+        Err(fatal) => {
+            let error = io::Error::other(store.state.panic.append_to(describe_fatal(&fatal)));
+            schemas.close().await;
+            storage.release::<R>().await;
+            return Err(StartError::io("start Raft", error));
+        }
+    };
+    drop(replay_notices);
+
+    // The slow-disk election handler needs Raft's metrics, which did not exist until now.
+    slow_disk_election.upgrade().inspect(|election| election.set_metrics(raft.metrics()));
+    Ok(raft)
+}
