@@ -143,6 +143,7 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
             Some(threads) => threads.spawn(work),
             None => work,
         };
+
         let started = Stopwatch::start();
         let timeout = SHUTDOWN_POLL_INTERVAL * SHUTDOWN_POLLS_MAX;
         for _ in 0..SHUTDOWN_POLLS_MAX {
@@ -160,6 +161,7 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
                 break;
             }
         }
+
         self.control.close();
         match &self.threads {
             // Warn from another thread, because the `tracing` subscriber may be what is blocked.

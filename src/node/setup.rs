@@ -125,6 +125,7 @@ impl NodeSetup {
             });
             let admin = self.bind_admin()?;
             self.use_staged_backup();
+
             let started = NodeRuntime::launch(self.config.threads, async move || {
                 let start = async |setup: Self| {
                     let engine = setup.strong_engine();
@@ -142,6 +143,7 @@ impl NodeSetup {
                 start(self).await
             });
             let ((running, has_log), threads) = started.await?;
+
             let node = Arc::downgrade(&running.control);
             let running = running
                 .with_threads_and_admin_server(threads, admin.map(|listener| (listener, node as _)))
@@ -163,20 +165,27 @@ impl NodeSetup {
         machine: MachineVtable,
         corruption: Corruption,
     ) -> Result<(), StartError> {
-        let (engine, Some(dir)) = (self.strong_engine(), self.data_dir.clone()) else {
+        let engine = self.strong_engine();
+        let Some(dir) = self.data_dir.clone() else {
             return Err(corruption.into());
         };
-        let (expected, path) = (self.new_identity::<TokioRuntime>(engine.to_string()), dir.clone());
+
+        let expected = self.new_identity::<TokioRuntime>(engine.to_string());
+        let path = dir.clone();
         let opened = TokioRuntime::blocking(move || {
             let disk: Arc<dyn Disk> = Arc::new(OsDisk::open(&path).ok()?);
             data_dir::require_log(&path.join(engine.to_string())).ok()?;
             Some((Identity::read_checked(&*disk, &expected).ok()??, disk))
         });
         let Ok(Some((identity, disk))) = opened.await else { return Err(corruption.into()) };
-        let (peers, local_addr) = (self.peers.clone(), self.advertised_addr());
+
+        let peers = self.peers.clone();
+        let local_addr = self.advertised_addr();
         let cluster_meta =
             ClusterMeta::open::<TokioRuntime>(disk.clone(), peers, local_addr).await?;
-        let (transport, config) = (self.tcp_factory()?(&identity), Arc::new(self.config.clone()));
+
+        let transport = self.tcp_factory()?(&identity);
+        let config = Arc::new(self.config.clone());
         let fetcher = SnapshotFetcher {
             node_id: self.id,
             app_version: machine.app_version,
@@ -301,15 +310,18 @@ impl NodeSetup {
                  a running node";
             return Err(StartError::Config(reason.into()));
         }
+
         warn_if_panics_abort();
         let settings_warning = self.settings_warning();
         let Environment { disk, log, transport } = environment;
+
         // With a custom log store, the engine is only a label in the identity file. Keep sled as
         // the default, because existing directories have that label.
         let engine = self.log_engine.unwrap_or(LogEngine::Sled);
         let expected = self.new_identity::<R>(eventual_engine_name(engine));
         let found = {
-            let (disk, log) = (disk.clone(), log.clone());
+            let disk = disk.clone();
+            let log = log.clone();
             R::blocking(move || {
                 let found =
                     data_dir::load_identity(expected, (machine.data_name)(), &*disk, &*log)?;
@@ -318,6 +330,7 @@ impl NodeSetup {
         };
         let found = found.await.map_err(|e| StartError::io("recover", e))??;
         let ((identity, is_new), interrupted_restore) = found;
+
         if !is_new && interrupted_restore.is_none() {
             data_dir::remove_staged_backup::<R>(self.restore_from.as_deref(), &disk).await;
         }
@@ -330,10 +343,12 @@ impl NodeSetup {
             (machine.check_initial_state)()
                 .map_err(|e| StartError::Config(format!("invalid `Default` state: {e}")))?;
         }
+
         let transport = transport(&identity);
         let name = (machine.data_name)();
         transport.bind().await?;
         data_dir::claim::<R>(&identity, is_new, name, restore_from.as_deref(), &disk).await?;
+
         if let Some(path) = restore_from {
             let disk = disk.clone();
             let restored = low_priority::<R, _>(move || {
@@ -342,12 +357,16 @@ impl NodeSetup {
             });
             restored.await.map_err(|e| StartError::io("read the backup", e))??;
         }
+
         let local_addr = self.peers.get(&self.id).cloned().unwrap_or_default();
-        let (config, peers, network) = (Arc::new(self.config), self.peers, transport.clone());
+        let config = Arc::new(self.config);
+        let peers = self.peers;
+        let network = transport.clone();
         let opened = R::blocking(move || {
             Eventual::<R>::open(machine, identity, config, peers, (log, disk), network)
         });
         let eventual = opened.await.map_err(|e| StartError::io("recover", e))??;
+
         if let Err(error) = eventual.ensure_not_diverged().await {
             eventual.close();
             eventual.stop().await;
@@ -365,6 +384,7 @@ impl NodeSetup {
             eventual.stop().await;
             return Err(duplicate_error);
         }
+
         tracing::info!(eventual.identity = %eventual.context().identity, "starting in eventual mode");
         eventual.reporter().set_settings_warning(settings_warning);
         eventual.start_background_tasks(local_addr);
@@ -420,6 +440,7 @@ impl NodeSetup {
                  `peers`, or set `listen`"
             ))
         })?;
+
         match &self.encryption {
             Some(encryption) => {
                 encryption.load_credentials(Some(member_name(&self.cluster, self.id)))?;
@@ -434,7 +455,9 @@ impl NodeSetup {
             ),
             None => {}
         }
-        let (config, routes) = (self.config.clone(), self.routes.clone());
+
+        let config = self.config.clone();
+        let routes = self.routes.clone();
         let encryption = self.encryption.clone();
         Ok(Box::new(move |identity: &Identity| {
             let options = NodeOptions {

@@ -55,7 +55,9 @@ impl NodeSetup {
                 address.map_err(|reason| format!("{setting}: the address {addr:?} {reason}"))?;
             Ok(address::port(addr).unwrap_or(0))
         };
-        let (node_id, is_single_node) = (self.id, self.peers.keys().all(|peer| *peer == self.id));
+
+        let node_id = self.id;
+        let is_single_node = self.peers.keys().all(|peer| *peer == self.id);
         let port_zero_error = "has port 0, which selects any free port; use a fixed port so that the other members \
              can connect";
         for (peer, addr) in &mut self.peers {
@@ -64,6 +66,7 @@ impl NodeSetup {
                 return Err(format!("peers: node {peer}: the address {addr:?} {port_zero_error}"));
             }
         }
+
         if let Some(addr) = &mut self.admin_addr {
             normalize("admin", addr)?;
         }
@@ -73,6 +76,7 @@ impl NodeSetup {
         {
             return Err(format!("listen: the address {addr:?} {port_zero_error}"));
         }
+
         for addr in self.seeds.iter_mut().flatten() {
             normalize("join", addr)?;
         }
@@ -86,6 +90,7 @@ impl NodeSetup {
                 ));
             }
         }
+
         self.check_unique_addresses()
     }
 

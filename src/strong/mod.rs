@@ -176,6 +176,7 @@ impl<R: Runtime> Strong<R> {
         let watches = Arc::new(WatchRegistry::default());
         let liveness = Arc::new(LeaderLiveness::new(&config));
         let fence = Arc::new(SplitBrainFence::new(cluster_meta.previous_cluster().is_some()));
+
         let ctx = Arc::new(NodeContext {
             identity,
             cluster_meta,
@@ -205,6 +206,7 @@ impl<R: Runtime> Strong<R> {
         let clock_sync = ClockSync::new(&ctx, &prober, &proposals);
         let version_gate =
             VersionGate::new(&ctx, &barrier, &schema_checker, &prober, &fence, &proposals);
+
         let proposer = Proposer::new(
             &ctx,
             &schema_checker,
@@ -218,6 +220,7 @@ impl<R: Runtime> Strong<R> {
         let watch_service = WatchService::new(&ctx, &reads, &admission, &watches);
         let change_feed =
             ChangeFeedService::new(&ctx, &watch_service, &watches, &shared.change_buffer);
+
         let lifecycle = Lifecycle::new(&ctx, &prober, &fence, &proposals, &watches, &state_hashes);
         let addresses = AddressTracker::new(&ctx, &barrier, &prober);
         let split_brain_detector = SplitBrainDetector::new(
@@ -229,6 +232,7 @@ impl<R: Runtime> Strong<R> {
             &addresses,
             &fence,
         );
+
         let leadership = LeaderService::new(
             &ctx,
             &barrier,
@@ -249,6 +253,7 @@ impl<R: Runtime> Strong<R> {
         );
         let snapshots = SnapshotService::new(&ctx, &barrier, store.snapshots);
         let bootstrap = Bootstrap::new(&ctx, &prober, &addresses, &snapshots, &fence);
+
         let health = HealthMonitor::new(
             &ctx,
             &lifecycle,

@@ -56,6 +56,7 @@ pub(super) fn recover<R: Runtime>(
         SnapshotStore::open(disk.clone()).map_err(|e| StartError::io("open the snapshots", e))?;
     let (checkpointer, checkpoint) =
         Checkpointer::from_disk(disk).map_err(|e| StartError::io("open the tables", e))?;
+
     // Ignore a table checkpoint that is older than the snapshot. That happens if the snapshot came
     // from a peer, or if the state no longer has tables.
     let snapshot_last = snapshot.as_ref().and_then(|file| file.meta.last);
@@ -63,6 +64,7 @@ pub(super) fn recover<R: Runtime>(
         // Injected bug: loads a checkpoint that is older than the snapshot.
         checkpoint.header.meta.last >= snapshot_last || bug_injected(Bug::TablesTooOld)
     });
+
     // A checkpoint without a matching snapshot file serves as the snapshot.
     let snapshot = match &checkpoint {
         Some(checkpoint) if checkpoint.header.meta.last != snapshot_last || snapshot.is_none() => {
@@ -72,6 +74,7 @@ pub(super) fn recover<R: Runtime>(
         _ => snapshot,
     };
     check_log(&**disk, &identity, &log_state, snapshot.as_ref())?;
+
     let schema_check = StartupSchemaCheck::read(machine, &**disk)?;
     let applier = schema_check.configure_applier(Applier::new((machine.create)()));
     let checkpointer = Arc::new(checkpointer);
@@ -95,6 +98,7 @@ pub(super) fn recover<R: Runtime>(
         None => SharedState::from_snapshot(checkpointer, applier, snapshot.as_ref())
             .map_err(|e| StartError::io("load the snapshot", e)),
     }?;
+
     if schema_check.needs_log_scan() {
         check_log_is_replayable(
             &schema_check,
@@ -104,6 +108,7 @@ pub(super) fn recover<R: Runtime>(
             snapshot.as_ref().and_then(|file| file.meta.last),
         )?;
     }
+
     Ok(Recovered { identity, is_new, snapshots, snapshot, state: Arc::new(state), schema_check })
 }
 
@@ -122,9 +127,11 @@ fn check_log_is_replayable<R: Runtime>(
         // if no command follows it. Passing `None` checks only the schemas.
         schema_check.check(disk, None)?;
     }
+
     let read_error = |error| StartError::io("read the log", error);
     let index_after = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
-    let (mut next_index, end_index) = (index_after(snapshot_last), index_after(log.state().last));
+    let mut next_index = index_after(snapshot_last);
+    let end_index = index_after(log.state().last);
     while next_index < end_index {
         let records = log.read(next_index..end_index, READ_BATCH_BYTES).map_err(read_error)?;
         next_index = records.last().map_or(end_index, |record| record.id.index + 1);
@@ -154,6 +161,7 @@ fn check_log(
     };
     let format_log_id = |id: &Option<LogId>| id.map_or("nothing".into(), |id| id.to_string());
     let snapshot_last = snapshot.and_then(|file| file.meta.last);
+
     if log.purged > snapshot_last {
         return Err(corrupt(format!(
             "the log begins after entry {}, but the latest snapshot covers {}, so the entries in \
@@ -162,6 +170,7 @@ fn check_log(
             format_log_id(&snapshot_last)
         )));
     }
+
     let is_locally_built = snapshot.is_some_and(|file| file.origin == SnapshotOrigin::Built);
     if is_locally_built && log.last < snapshot_last {
         return Err(corrupt(format!(
@@ -171,6 +180,7 @@ fn check_log(
             format_log_id(&snapshot_last)
         )));
     }
+
     if log.committed > log.last.max(snapshot_last) {
         return Err(corrupt(format!(
             "the log ends at {}, but entry {} was committed, so committed entries are missing",
@@ -212,9 +222,9 @@ pub(super) async fn purge_superseded_log(
     log: &dyn LogStore,
     snapshot_last: LogId,
 ) -> io::Result<()> {
-    let is_superseded =
-        |last: LogId| last.index < snapshot_last.index && last.term > snapshot_last.term;
-    if log.state().last.is_some_and(is_superseded) {
+    if log.state().last.is_some_and(|last: LogId| {
+        last.index < snapshot_last.index && last.term > snapshot_last.term
+    }) {
         wait_durable(|done| log.purge(snapshot_last, done)).await?;
     }
     Ok(())

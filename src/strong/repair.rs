@@ -196,6 +196,7 @@ impl Repair {
         inspection: &DirInspection,
     ) -> Result<(), String> {
         inspection.member_addrs.lock().extend(self.cluster_meta.peers.clone());
+
         let mut is_listening = false;
         // Start serving peers only when this node first needs their data.
         let mut listen = async || {
@@ -216,6 +217,7 @@ impl Repair {
             }
             Ok(())
         };
+
         let unrepairable = || {
             format!(
                 "the log cannot be repaired, because the corruption is not limited to log entries, \
@@ -223,6 +225,7 @@ impl Repair {
                  {REPLACE_ADVICE}"
             )
         };
+
         while let Some(log) = &inspection.log {
             if log.lock().is_beyond_repair() {
                 return Err(unrepairable());
@@ -239,10 +242,12 @@ impl Repair {
                     self.try_peers::<R, _>(inspection, fetch_patch).await?
                 }
             };
+
             let log = log.clone();
             let patched = R::blocking(move || log.lock().patch(&bytes)).await;
             patched.and_then(|patched| patched).map_err(|e| e.to_string())?;
         }
+
         let file = match inspection.snapshot_repair() {
             SnapshotRepair::NotNeeded => return Ok(()),
             SnapshotRepair::Replay => None,
@@ -261,6 +266,7 @@ impl Repair {
                 Some(self.try_peers::<R, _>(inspection, fetch).await?)
             }
         };
+
         let snapshots = inspection.snapshots.clone();
         let corrupt = inspection.newest_snapshot.clone().filter(|snapshot| snapshot.is_corrupt);
         let replaced = R::blocking(move || snapshots.replace_corrupt(corrupt.as_ref(), file)).await;
@@ -290,7 +296,8 @@ impl Repair {
         let timeout = self.fetcher.config.request_timeout * TIMEOUT_FACTOR;
         let deadline = R::Instant::now() + timeout;
         loop {
-            let (mut reasons, mut advice) = (Vec::new(), REPLACE_ADVICE);
+            let mut reasons = Vec::new();
+            let mut advice = REPLACE_ADVICE;
             for peer in self.peers(inspection) {
                 match fetch(&peer).await {
                     Ok(data) => return Ok(data),
@@ -303,6 +310,7 @@ impl Repair {
                     }
                 }
             }
+
             if R::Instant::now() >= deadline {
                 let reasons = reasons.join("; ");
                 return Err(format!(

@@ -73,16 +73,19 @@ impl<R: Runtime> Strong<R> {
         // holds.
         let node = self.clone();
         let _watches = spawn_scoped::<R>(async move { node.watch_service.watch_loop().await });
+
         // Stall detection gets its own task, so that it keeps running even if another loop is
         // blocked in the application's `tracing` subscriber.
         let node = self.clone();
         let _stalled_apply =
             spawn_scoped::<R>(async move { node.leadership.stalled_apply_loop().await });
+
         // The warning about a stalled `apply` gets its own task too. If `apply` is blocked in the
         // subscriber, logging the warning blocks as well, and must not hold up the other loops.
         let node = self.clone();
         let _apply_warnings =
             spawn_scoped::<R>(async move { node.health.apply_warning_loop().await });
+
         // Separate from the heartbeat loop, which blocks whenever openraft waits for the disk.
         let stats_loop = async {
             let mut replication = ReplicationMonitor::default();
@@ -94,6 +97,7 @@ impl<R: Runtime> Strong<R> {
                 R::sleep(stats::SAMPLE_POLL_INTERVAL).await;
             }
         };
+
         let loops = join5(
             self.leadership.heartbeat_loop(),
             self.tick_loop(),
@@ -131,26 +135,32 @@ impl<R: Runtime> Strong<R> {
         let mut skew_trend = SkewTrend::default();
         let mut preference = LeaderPreference::default();
         let mut state_monitor = StateMonitor::new();
+
         while !self.lifecycle.stop_if_tables_failed() {
             self.ctx.state.with_idle_applier(|applier, index| {
                 state_monitor.poll(applier, index, &self.ctx.warnings);
             });
+
             // Check before the first sleep: a member that was removed while it was down must not
             // vote.
             let just_started = R::Instant::now() < startup_end;
             if self.ctx.ensure_running().is_ok() {
                 self.lifecycle.stop_if_removed(just_started).await;
             }
+
             let appends_before = self.ctx.stats.lag.append_count();
             R::sleep(leader_timeout(&self.ctx.config)).await;
+
             self.snapshots.expire_transfers().await;
             self.schema_checker.prune_schemas();
             self.watch_service.prune_watches();
             self.bootstrap.update_lone_founder_warning();
+
             let majority_only = false;
             // Whether every member's build supports timestamped log entries (cluster time).
             let all_support_time = self.clock_sync.sync_clocks(majority_only).await;
             self.clock_sync.update_time_ahead_warning(&mut skew_trend);
+
             self.health.check_leader_link(appends_before, &mut one_way_link).await;
             match self.ctx.live_leader() {
                 None => {

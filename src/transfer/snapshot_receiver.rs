@@ -114,8 +114,9 @@ impl SnapshotReceiver {
         {
             return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
         }
-        let (sender_id, snapshots, transfers) =
-            (chunk.from, state.snapshots.clone(), &mut state.transfers);
+        let sender_id = chunk.from;
+        let snapshots = state.snapshots.clone();
+        let transfers = &mut state.transfers;
         let transfer = transfers.remove(&sender_id);
         if transfers.len() >= TRANSFERS_MAX {
             transfers.pop_first();

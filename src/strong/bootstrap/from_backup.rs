@@ -67,6 +67,7 @@ impl<R: Runtime> Bootstrap<R> {
             let restore = restore.as_mut().ok_or_else(stopped)?;
             (restore.path.clone(), restore.loaded.take(), restore.progress.clone())
         };
+
         let machine = self.ctx.machine;
         let file = path.clone();
         // Decode the backup on a background thread.
@@ -77,6 +78,7 @@ impl<R: Runtime> Bootstrap<R> {
         let loaded = loaded.await.and_then(|loaded| loaded.map_err(io::Error::other));
         let loaded = loaded.map_err(|e| Error::Unavailable(e.to_string()))?;
         let LoadedBackup { mut applier, last_log_id: backup_last, copy_verbatim, .. } = loaded;
+
         // Only builds that support cluster time report their wall clock, so a sample from every
         // member shows that all of them can decode timestamps.
         if members
@@ -85,18 +87,21 @@ impl<R: Runtime> Bootstrap<R> {
         {
             applier.enable_time();
         }
+
         // Place the snapshot far beyond the backup's last entry, so that no index of the old
         // cluster is reused.
         let last = first_log_id_after_restore(backup_last, applier.time(), wall_clock_ms::<R>());
         if all_support_fencing {
             applier.raise_fencing_token(last.index);
         }
+
         let io_error = |e: io::Error| Error::Unavailable(e.to_string());
         let voters = vec![members.keys().copied().collect::<BTreeSet<u64>>()];
         let membership = Membership::new(voters, members).map_err(Error::invalid)?;
         let membership =
             StoredMembershipOf::<TypeConfig<R>>::new(Some(log_id_to_raft::<R>(last)), membership);
         let state = ReplicatedState::<R>::from_backup(applier, last, membership);
+
         let snapshots = self.snapshots.storage().await.ok_or_else(stopped)?;
         progress.reset();
         let built = low_priority::<R, _>(move || {
@@ -109,6 +114,7 @@ impl<R: Runtime> Bootstrap<R> {
             )
         });
         let file = built.await.and_then(|built| built).map_err(io_error)?;
+
         // Install the snapshot as if a fictitious leader with ID `u64::MAX` had sent it and then
         // died. The members then elect a real leader.
         let vote = VoteOf::<TypeConfig<R>>::new_committed(last.term + 1, u64::MAX);
@@ -120,13 +126,15 @@ impl<R: Runtime> Bootstrap<R> {
                 "another member became leader during the restore".into(),
             ));
         }
+
         tracing::info!(%last, "bootstrapped a new cluster from a backup");
         Ok(())
     }
 
     /// Drops the pending restore and its marker file, now that the cluster exists.
     pub(super) async fn finish_restore(&self) {
-        let (restore, disk) = (self.pending_restore().take(), self.ctx.disk.upgrade());
+        let restore = self.pending_restore().take();
+        let disk = self.ctx.disk.upgrade();
         if let (Some(_), Some(disk)) = (restore, disk) {
             let result = R::blocking(move || markers::end_restore(&*disk)).await;
             if let Err(error) = result.and_then(|result| result) {

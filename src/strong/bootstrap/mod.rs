@@ -111,6 +111,7 @@ impl<R: Runtime> Bootstrap<R> {
         if !peers.contains_key(&node_id) {
             return Ok(());
         }
+
         let since = R::Instant::now();
         let mut interval = FIRST_POLL_INTERVAL;
         let mut progress = BootstrapProgress {
@@ -120,6 +121,7 @@ impl<R: Runtime> Bootstrap<R> {
             cluster_exists: false,
             all_support_fencing: false,
         };
+
         while !self.ctx.is_closed() && !self.is_initialized().await? {
             progress.cluster_exists = false;
             self.poll_initial_members(&mut progress).await;
@@ -127,6 +129,7 @@ impl<R: Runtime> Bootstrap<R> {
                 R::sleep(IDLE_POLL_INTERVAL).await;
                 continue;
             }
+
             if progress.matching_members.len() + 1 == peers.len() {
                 if self.is_restoring() {
                     progress.members_with_backup.insert(node_id);
@@ -135,10 +138,12 @@ impl<R: Runtime> Bootstrap<R> {
                 let coordinator = progress.members_with_backup.first().or(peers.keys().next());
                 if coordinator != Some(&node_id) {
                     // Poll all peers again, because one may restart with or without a backup.
-                    (progress.matching_members, progress.members_with_backup) = Default::default();
+                    progress.matching_members.clear();
+                    progress.members_with_backup.clear();
                     R::sleep(IDLE_POLL_INTERVAL).await;
                     continue;
                 }
+
                 if let Some(members) = self.collect_commitments(&mut progress).await {
                     if self.is_restoring() {
                         match self
@@ -160,13 +165,16 @@ impl<R: Runtime> Bootstrap<R> {
                         R::sleep(IDLE_POLL_INTERVAL).await;
                         continue;
                     }
+
                     let result = self.ctx.raft.initialize(members).await;
                     return result.map_err(|e| errors::bootstrap_failed(&e));
                 }
             }
+
             R::sleep(interval).await;
             interval = POLL_INTERVAL.min(interval * 2);
         }
+
         if !self.ctx.is_closed() {
             // The cluster now exists, from this node's backup or from another member's.
             self.finish_restore().await;
@@ -251,6 +259,7 @@ impl<R: Runtime> Bootstrap<R> {
     ) -> Option<BTreeMap<u64, Member>> {
         let node_id = self.ctx.identity.node;
         let peers = &self.ctx.cluster_meta.peers;
+
         // ID 0 means that this node has not committed to a cluster yet, so a new ID is non-zero.
         let cluster_id = match self.ctx.cluster_meta.cluster_id() {
             0 => 1 + R::random_below(u64::MAX - 1),
@@ -263,6 +272,7 @@ impl<R: Runtime> Bootstrap<R> {
             return None;
         }
         self.fence.record_bootstrap(self.ctx.stats.now_us());
+
         progress.all_support_fencing = true;
         let mut members = BTreeMap::from([(node_id, self.local_member(peers[&node_id].clone()))]);
         for (node, addr) in peers.iter().filter(|(node, _)| **node != node_id) {
@@ -284,10 +294,12 @@ impl<R: Runtime> Bootstrap<R> {
                 Ok(_) => "has already agreed to form another cluster".into(),
                 Err(error) => failure_reason(&error),
             };
+
             progress.matching_members.remove(node);
             self.warn_bootstrap_blocked(*node, &reason);
             return None;
         }
+
         Some(members)
     }
 
@@ -343,6 +355,7 @@ impl<R: Runtime> Bootstrap<R> {
             }
             return Ok(());
         }
+
         let peers_match = self.check_peer_list(node, &peers);
         // The caller asks for no commitment (ID 0), or this node has already made it.
         if cluster == 0 || self.ctx.cluster_meta.cluster_id() == cluster {
@@ -351,6 +364,7 @@ impl<R: Runtime> Bootstrap<R> {
         if !peers_match {
             return Err(Error::invalid("has a different `peers` list"));
         }
+
         // Two clusters that use the same node IDs may both list this node. If the two `peers` lists
         // disagree on the caller's address, probe the locally listed address to verify that the
         // caller is the node that runs there.
@@ -372,6 +386,7 @@ impl<R: Runtime> Bootstrap<R> {
                 )));
             }
         }
+
         self.fence.record_bootstrap(self.ctx.stats.now_us());
         self.ctx.cluster_meta.commit_to_bootstrap::<R>(cluster, peers).await
     }

@@ -75,7 +75,9 @@ impl LoadedBackup {
                 .check_backup(&opened.info.cluster)
                 .map_err(|reason| StartError::Config(format!("restore: {reason}")))?;
         }
-        let (last, mut state_bytes) = (opened.info.last, 0);
+
+        let last = opened.info.last;
+        let mut state_bytes = 0;
         tracing::info!(path = %path.display(), backup = %opened.info, "restoring");
         let mut applier = Applier::new((machine.create)());
         let mut load = |opened: backup::VerifiedBackup, applier: &mut Applier| {
@@ -89,6 +91,7 @@ impl LoadedBackup {
                 loaded
             })
         };
+
         // Validate the tables without keeping their rows in memory.
         let (loaded, has_tables) = table::with_tables_hashed(|| load(opened, &mut applier));
         let context = || {
@@ -102,6 +105,7 @@ impl LoadedBackup {
         let loaded =
             loaded.map_err(|e| applier.with_field_path(e, |read| backup::reload(path, read)));
         loaded.map_err(|e| StartError::io(context(), e))?;
+
         let MachineVtable { encoding, app_version, .. } = machine;
         let copy_verbatim = applier.version().is_some_and(|version| version.encoding == encoding);
         if copy_verbatim {
@@ -110,6 +114,7 @@ impl LoadedBackup {
             // Re-encoding needs the table rows, so load the backup again with them.
             load(backup::open(path)?, &mut applier).map_err(|e| StartError::io(context(), e))?;
         }
+
         let version = ClusterVersion { encoding, app_version };
         applier.adopt_version(version).map_err(|e| StartError::io(context(), e.into()))?;
         Ok(Self { applier, last_log_id: last, copy_verbatim, state_bytes })

@@ -100,6 +100,7 @@ impl<R: Runtime> HealthMonitor<R> {
             // This node is waiting to be added.
             return;
         }
+
         let rtts = join_all(members.iter().map(|(node, peer)| async move {
             (
                 *node,
@@ -114,6 +115,7 @@ impl<R: Runtime> HealthMonitor<R> {
         if self.ctx.live_leader().is_some() {
             return self.ctx.warnings.clear(WarningKind::NoLeader);
         }
+
         let quorum_rtts: Vec<_> =
             voter_sets.iter().map(|voters| quorum_rtt(voters, &rtts)).collect();
         let longest = quorum_rtts.iter().flatten().max().copied();
@@ -123,6 +125,7 @@ impl<R: Runtime> HealthMonitor<R> {
         if quorum_rtts.iter().all(Option::is_some) {
             return self.ctx.warnings.clear(WarningKind::NoLeader);
         }
+
         let missing = rtts.iter().filter_map(|(node, rtt)| {
             Some(format!("node {node} at {}: {}", members[node].addr, rtt.as_ref().err()?))
         });
@@ -133,6 +136,7 @@ impl<R: Runtime> HealthMonitor<R> {
             rtts.len(),
             missing.join("; ")
         );
+
         let last = self.ctx.log.upgrade().and_then(|log| log.state().last);
         let has_moved = self.ctx.changed_address().is_some() || self.has_stale_address().await;
         let recovery = presumed_lost(&rtts, has_moved).zip(last);
@@ -147,6 +151,7 @@ impl<R: Runtime> HealthMonitor<R> {
             )),
             (None, None) => None,
         };
+
         self.report_cache.set_suggested_recovery(recovery);
         self.ctx.warnings.raise_with_advice(WarningKind::NoLeader, text, advice);
     }

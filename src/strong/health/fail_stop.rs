@@ -151,6 +151,7 @@ impl<R: Runtime> Lifecycle<R> {
             // A node that has had a leader since startup ignores a fork's claim that it is removed.
             self.fence.record_leader_seen(self.ctx.stats.now_us());
         }
+
         if !removed && (just_started || !has_leader) {
             let membership = self.ctx.membership();
             let peers = membership.nodes().filter(|(node, _)| **node != node_id);
@@ -163,6 +164,7 @@ impl<R: Runtime> Lifecycle<R> {
                 Some((*node, RemovalClaim { cluster_id: info.cluster_id, removed: info.removed }))
             });
             let claims = join_all(probes).await.into_iter().flatten().collect();
+
             let voters = membership.get_joint_config();
             let cluster_id = self.ctx.cluster_meta.cluster_id();
             removed = match rules::removal_verdict(node_id, cluster_id, voters, has_leader, &claims)
@@ -174,6 +176,7 @@ impl<R: Runtime> Lifecycle<R> {
                 RemovalVerdict::ByFork => self.fence.accept_removal_claim(self.ctx.stats.now_us()),
             };
         }
+
         if removed {
             self.fail_stop(ErrorCode::Removed.with_message(format!(
                 "node {node_id} {REMOVED}. You can delete its data directory. If a forced \

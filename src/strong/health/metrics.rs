@@ -57,7 +57,8 @@ pub(crate) async fn metrics_loop<R: Runtime>(
     mut metrics: RaftMetricsReceiver<R>,
     liveness: Arc<LeaderLiveness<R>>,
 ) {
-    let (mut previous, mut followers) = (None, BTreeSet::new());
+    let mut previous = None;
+    let mut followers = BTreeSet::new();
     loop {
         let current = {
             let metrics = metrics.borrow_watched();
@@ -69,6 +70,7 @@ pub(crate) async fn metrics_loop<R: Runtime>(
             run_user_code(|| log_state_change(node_id, previous.as_ref(), &current));
             previous = Some(current);
         }
+
         let is_running = R::timeout(UPDATE_INTERVAL_MAX, wait_for_change::<R>(&mut metrics)).await;
         if matches!(is_running, Ok(false)) {
             return;

@@ -33,17 +33,20 @@ pub(crate) fn announce_replay<R: Runtime>(
         let state = state.upgrade()?;
         state.with_cached_summary(|summary| (summary.applied(), summary.membership().clone())).ok()
     };
+
     spawn_scoped::<R>(async move {
         R::sleep(NOTICE_INTERVAL).await;
         tracing::info!(
             committed,
             "replaying the log; the node will serve requests once the replay has finished"
         );
+
         while let Some((applied, membership)) = progress() {
             let entries_left = committed.saturating_sub(applied.map_or(0, |id| id.index));
             let body = codec::encode(&StatusRequest::Replaying { node, entries_left }).into();
             // The notice has no request ID. `request` carries our protocol version instead.
             let notice = Message { kind: Kind::Status, request: REQUEST_HEADER, body };
+
             // Connections are keyed by `Peer`, and Raft always sets `disk`. Leaving it out keeps
             // Raft from reusing a connection that was made before startup ended.
             let peers: Vec<Peer> = membership
@@ -51,6 +54,7 @@ pub(crate) fn announce_replay<R: Runtime>(
                 .filter(|(id, _)| **id != node)
                 .map(|(id, member)| Peer { addr: member.addr.clone(), node: Some(*id), disk: None })
                 .collect();
+
             // Older builds reject the notice, which is harmless.
             let calls = join_all(
                 peers

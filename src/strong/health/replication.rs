@@ -96,6 +96,7 @@ impl ReplicationMonitor {
         // A member is keeping up if it has every entry that is older than `KEEPING_UP_WITHIN`.
         let due_index = self.last_index_older_than(now, KEEPING_UP_WITHIN);
         let keeping_up = responsive(timeout).filter(|member| member.match_index >= due_index);
+
         let voter_sets = ctx
             .raft
             .metrics()
@@ -104,6 +105,7 @@ impl ReplicationMonitor {
             .membership()
             .get_joint_config()
             .clone();
+
         let backpressure = &ctx.compaction.backpressure;
         // `update` forgets long-silent members, and returns those with too many unapplied entries.
         let backlogged = backpressure.update(
@@ -111,6 +113,7 @@ impl ReplicationMonitor {
             keeping_up.map(|member| member.node_id).collect(),
             |node| responsive(4 * timeout).any(|member| member.node_id == *node),
         );
+
         let warnings = backlogged.into_iter().map(|node| {
             let text = if backpressure.is_paused(node) {
                 format!(

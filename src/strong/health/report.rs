@@ -80,10 +80,12 @@ impl<R: Runtime> HealthMonitor<R> {
         let (rtts, has_stale_address) = join(join_all(rtts), has_stale_address).await;
         let rtts: BTreeMap<_, _> = rtts.into_iter().collect();
         let one_way_leader = self.detect_one_way_leader(&rtts).await;
+
         let is_leader = matches!(self.ctx.leader(), Leader::Local);
         let members = self.ctx.membership();
         // A failed snapshot transfer matters only while this node leads and the peer is a member.
         let is_relevant = |node| is_leader && members.get_node(&node).is_some();
+
         // `warnings_explained` includes each warning's error code (`fact`).
         let transport_warnings = self.ctx.transport.warnings_explained().into_iter();
         let transport_warnings = transport_warnings
@@ -92,6 +94,7 @@ impl<R: Runtime> HealthMonitor<R> {
             self.ctx.warnings.messages_with_causes().into_iter().chain(transport_warnings);
         let is_leaderless =
             self.ctx.warnings.message(crate::why::warnings::WarningKind::NoLeader).is_some();
+
         let status = self.status();
         let apply_lag = self.ctx.apply_lag();
         let report = Report {
@@ -220,7 +223,9 @@ impl<R: Runtime> HealthMonitor<R> {
             )
         });
         let (local, remote) = join(self.report(), join_all(remote)).await;
-        let (mut reports, mut unreachable) = (vec![local], BTreeMap::new());
+
+        let mut reports = vec![local];
+        let mut unreachable = BTreeMap::new();
         for (node, peer, report) in remote {
             match report {
                 Ok(report) => reports.push(report),

@@ -46,6 +46,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let warnings = warnings.collect();
         let read_replicas = self.ctx.read_replica_ids();
         let apply_lag = self.members_apply_lag();
+
         let metrics = self.ctx.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -53,17 +54,20 @@ impl<R: Runtime> HealthMonitor<R> {
             .nodes()
             .map(|(node, member)| (*node, member.clone()))
             .partition(|(node, _)| membership.voter_ids().any(|voter| voter == *node));
+
         let log_id = |id: &Option<openraft::alias::LogIdOf<TypeConfig<R>>>| {
             id.as_ref().map(log_id_from_raft::<R>)
         };
         let last = metrics.last_log_index;
         let lag = |matched: u64| last.map_or(0, |last| last.saturating_sub(matched));
         let replication = metrics.replication.iter().flatten();
+
         // The summary is unavailable once the state machine has failed.
         let poisoned = summary.as_ref().err().map(ToString::to_string);
         let (applied, sessions, idempotency_keys) = summary.unwrap_or_default();
         let stopped = metrics.running_state.as_ref().err().map(errors::describe_fatal);
         let fault = self.ctx.state.fault().or(stopped).or(poisoned);
+
         Status {
             cluster: self.ctx.identity.cluster.clone(),
             id: self.ctx.identity.node,

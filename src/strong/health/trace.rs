@@ -52,9 +52,11 @@ impl<R: Runtime> HealthMonitor<R> {
             drop(alive);
             found
         };
+
         let found = R::timeout(SEARCH_TIMEOUT, search).await.ok().flatten();
         // If the entry was purged, its number of commands is unknown and reported as 0.
         let (entry, commands) = found.or(entry.map(|entry| (entry, 0)))?;
+
         let steps = self.ctx.stats.flight_recorder.spans_for(entry.index);
         let steps = steps.into_iter().map(
             |EntrySpan { step, start_us: from_us, end_us: to_us, .. }| {
@@ -68,6 +70,7 @@ impl<R: Runtime> HealthMonitor<R> {
                 TimedStep { step, from_us, to_us }
             },
         );
+
         let majority = self.ctx.membership().voter_ids().count() as u64 / 2 + 1;
         let node = self.ctx.identity.node;
         let steps = steps.collect();
@@ -87,17 +90,18 @@ impl<R: Runtime> HealthMonitor<R> {
             let found: Option<NodeTrace> = read_self_describing_reply(&reply.ok()?).ok()?;
             Some((peer, found))
         };
+
         let remote = self.peers().into_iter().map(|(_, peer)| fetch(peer, None));
-        let unknown_entry = None;
-        let (local, remote) =
-            join(self.local_trace(request_id, unknown_entry), join_all(remote)).await;
-        let (mut found, mut not_found) = (Vec::from_iter(local), Vec::new());
+        let (local, remote) = join(self.local_trace(request_id, None), join_all(remote)).await;
+        let mut found = Vec::from_iter(local);
+        let mut not_found = Vec::new();
         for (peer, node_trace) in remote.into_iter().flatten() {
             match node_trace {
                 Some(node_trace) => found.push(node_trace),
                 None => not_found.push(peer),
             }
         }
+
         // A member that has purged the entry cannot find the request, but may still have the
         // entry's timings, so ask it again by log ID. If the request is in several entries, use
         // the latest.
@@ -109,6 +113,7 @@ impl<R: Runtime> HealthMonitor<R> {
                 found.extend(self.local_trace(request_id, Some(entry)).await);
             }
         }
+
         Trace::assemble(request_id, found)
     }
 }
@@ -133,10 +138,10 @@ fn search_log<R: Runtime>(
     let mut end_index = state.last?.index + 1;
     if let Some(entry) = entry {
         let known = log.upgrade()?.read(entry.index..entry.index + 1, u64::MAX).ok()?.pop()?;
-        let any_request_id = None;
-        let count = count_commands::<R>(known, any_request_id)?;
+        let count = count_commands::<R>(known, None)?;
         return Some((entry, count));
     }
+
     while end_index > first_index && caller_alive.strong_count() > 0 {
         let start_index = end_index.saturating_sub(SEARCH_BATCH_ENTRIES).max(first_index);
         // Hold the log only briefly, so that a search does not keep a stopped node's files open.

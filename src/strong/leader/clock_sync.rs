@@ -98,6 +98,7 @@ impl<R: Runtime> ClockSync<R> {
         let voters: Vec<u64> = membership.voter_ids().collect();
         let now_us = self.ctx.stats.now_us();
         self.ctx.clock.record_sample(node_id, wall_clock_ms::<R>(), now_us, now_us);
+
         let timeout = self.ctx.config.election_timeout.start;
         let peers = membership.nodes().filter(|(node, _)| **node != node_id);
         let read_replicas = self.ctx.read_replica_ids();
@@ -112,6 +113,7 @@ impl<R: Runtime> ClockSync<R> {
                 supports_time || read_replicas.contains(node)
             })
             .collect();
+
         let update_bounds =
             || self.ctx.clock.update_bounds(node_id, &voters, self.ctx.stats.now_us());
         let mut all_support_time = true;
@@ -121,6 +123,7 @@ impl<R: Runtime> ClockSync<R> {
         {
             all_support_time &= supports_time;
         }
+
         update_bounds();
         all_support_time
     }
@@ -148,12 +151,14 @@ impl<R: Runtime> ClockSync<R> {
         {
             return;
         }
+
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
         let majority_only = false;
         if !self.sync_clocks(majority_only).await {
             return;
         }
+
         let result = self.proposals.submit_timestamped(Vec::new(), self.ctx.stats.now_us());
         if matches!(R::timeout(self.ctx.config.request_timeout, result).await, Ok(Ok(Ok(_)))) {
             tracing::info!("all members support cluster time, so timers are now enabled");

@@ -29,6 +29,7 @@ impl<R: Runtime> LeaderService<R> {
         if now < earliest || now > latest {
             return;
         }
+
         // This blocks the heartbeat loop, and a powered-off host never responds, so use a timeout.
         let leader_peer = to_peer(leader_id, &member);
         if !matches!(
@@ -37,6 +38,7 @@ impl<R: Runtime> LeaderService<R> {
         ) {
             return;
         }
+
         R::sleep_until(last_contact + self.ctx.config.election_timeout.end).await;
         // Campaign only if the leader has stayed silent. openraft refreshes the vote's timestamp on
         // each message from the leader.
@@ -45,8 +47,8 @@ impl<R: Runtime> LeaderService<R> {
             self.ctx.raft.metrics().borrow_watched().current_leader == Some(leader_id);
         if same_leader && contact.is_ok_and(|contact| contact == Some(last_contact)) {
             // If the lease has not expired on the other voters yet, the next tick retries.
-            let pre_vote = true;
-            drop(self.ctx.raft.trigger().elect(pre_vote).await);
+            // `true` asks for a pre-vote first.
+            drop(self.ctx.raft.trigger().elect(true).await);
         }
     }
 

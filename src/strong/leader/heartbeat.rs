@@ -52,8 +52,7 @@ impl<R: Runtime> LeaderService<R> {
             let last_contact =
                 self.ctx.raft.with_raft_state(|state| state.vote_last_modified()).await;
             let last_contact = last_contact.ok().flatten();
-            let no_round_trip = None;
-            self.ctx.liveness.observe(leader, term, last_contact, no_round_trip);
+            self.ctx.liveness.observe(leader, term, last_contact, None);
             if let Some(last_contact) = last_contact {
                 self.campaign_after_lease(leader, last_contact).await;
             }

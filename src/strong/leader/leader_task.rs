@@ -86,6 +86,7 @@ impl<R: Runtime> LeaderService<R> {
         // Fail if writes are fenced because of a split brain. Otherwise make sure that the cluster
         // version is committed, because it must precede all other proposals.
         self.version_gate.check_fence_and_ensure_version(deadline).await?;
+
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
         // A committed start entry proves that all members can decode one.
@@ -99,6 +100,7 @@ impl<R: Runtime> LeaderService<R> {
                     .into(),
             ));
         }
+
         let can_log_start = tokens_enabled || all_support == Some(true);
         // Injected bug `TokenRepeated`: skip the start entry, so that a task reuses a fencing
         // token.
@@ -106,6 +108,7 @@ impl<R: Runtime> LeaderService<R> {
             // `LeaderTaskRun::new` has set the token to the term.
             return Ok(run);
         }
+
         let proposal =
             Proposal::new(random_request_id::<R>(), ProposalKind::StartLeaderTask { term }, &[]);
         let result = self.proposals.submit_leader_task_start(
@@ -114,6 +117,7 @@ impl<R: Runtime> LeaderService<R> {
             self.ctx.stats.now_us(),
         );
         let (_log_id, mut outcomes) = self.ctx.result_or_stopped(result.await)?;
+
         // The start entry has one outcome. `Opened` carries the number that an entry was assigned:
         // the ID of a new session or, as here, the fencing token of a new leader task.
         match outcomes.pop() {

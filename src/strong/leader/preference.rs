@@ -71,17 +71,20 @@ impl LeaderPreference {
             self.stable_since = None;
             return false;
         };
+
         // A new term or a restart of the target starts a new stable period.
         let since = match self.stable_since {
             Some((since, observed)) if observed == term_and_incarnation => since,
             _ => now,
         };
         self.stable_since = Some((since, term_and_incarnation));
+
         // The backoff resets if the last transfer was long ago.
         let recent_transfer =
             self.last_transfer.filter(|(at, _)| since.saturating_sub(*at) < STABLE_PERIOD_MAX);
         let required_period =
             recent_transfer.map_or(STABLE_PERIOD_MIN, |(_, required_period)| required_period);
+
         let should_transfer = now.saturating_sub(since) >= required_period;
         if should_transfer {
             self.stable_since = None;

@@ -43,6 +43,7 @@ impl<R: Runtime> LeaderService<R> {
         else {
             return;
         };
+
         let probe = match self.ctx.voter(node) {
             Some(member) => R::timeout(
                 self.ctx.config.election_timeout.start,
@@ -52,6 +53,7 @@ impl<R: Runtime> LeaderService<R> {
             .ok(),
             None => None,
         };
+
         // The guard is held until the transfer ends, so no admin operation can start meanwhile.
         let admin_guard = self.admin_op_lock.try_write();
         let is_stable = admin_guard.is_ok() && !self.ctx.in_joint_consensus();
@@ -59,6 +61,7 @@ impl<R: Runtime> LeaderService<R> {
         let target = probe.map(|NodeInfo { incarnation, is_ready, preferred_leader, .. }| {
             TransferTarget { node_id: node, incarnation, is_ready, preferred_leader }
         });
+
         // Leave the warning unchanged while the target is unreachable or an admin operation runs.
         if is_stable && (target.is_some() || !self.ctx.is_voter(node)) {
             self.ctx.warnings.set(
@@ -66,6 +69,7 @@ impl<R: Runtime> LeaderService<R> {
                 describe_misconfiguration(node, self.ctx.is_voter(node), target),
             );
         }
+
         let term = self.ctx.raft.metrics().borrow_watched().current_term;
         let is_leader = self.ctx.live_leader() == Some(self.ctx.identity.node);
         if preference.tick(
@@ -98,13 +102,18 @@ impl<R: Runtime> LeaderService<R> {
             let metrics = metrics.borrow_watched();
             let Some(acks) = metrics.heartbeat.as_ref() else { return };
             let now = R::Instant::now();
-            let age = |at: &R::Instant| now.saturating_duration_since(*at);
             let peers = acks.iter().filter(|(node, _)| **node != self.ctx.identity.node);
-            peers.map(|(node, at)| (*node, at.as_ref().map(|at| age(at)))).collect()
+            peers
+                .map(|(node, at)| {
+                    (*node, at.as_ref().map(|at| now.saturating_duration_since(**at)))
+                })
+                .collect()
         };
+
         let change_is_stuck =
             self.ctx.track_membership_change().is_some_and(|ms| ms >= STALLED_MEMBERSHIP_CHANGE_MS);
         let unpromoted = if change_is_stuck { self.ctx.unpromoted_learners() } else { Vec::new() };
+
         for (node, age) in ack_ages {
             // A member that has never responded to this leader may have responded to the previous
             // one, so count its silence only from the election.

@@ -28,12 +28,14 @@ impl<R: Runtime> LeaderService<R> {
                 changed.await;
                 continue;
             };
+
             let is_leader = matches!(self.ctx.leader(), Leader::Local);
             if is_leader && !self.ctx.clock.is_synced() {
                 let majority_only = true;
                 // Without this, the duration of a full outage would not count towards the timer.
                 self.clock_sync.sync_clocks(majority_only).await;
             }
+
             let remaining = fires_at - self.ctx.clock.peek(self.ctx.stats.now_us());
             if !remaining.is_zero() {
                 drop(R::timeout(remaining.min(SLEEP_MAX), changed).await);

@@ -75,6 +75,7 @@ impl<R: Runtime> LeaderService<R> {
             self.ctx.raft.trigger().transfer_leader(to).await.map_err(|e| errors::stopped(&e))?;
             transfer.mark_started();
         }
+
         let observed_locally = async {
             let mut metrics = self.ctx.raft.metrics();
             loop {
@@ -93,6 +94,7 @@ impl<R: Runtime> LeaderService<R> {
                     .map_err(|_closed| Error::Stopped(errors::SHUT_DOWN.into()))?;
             }
         };
+
         match R::timeout_at(
             deadline,
             select(pin!(observed_locally), pin!(self.poll_until_leader(to))),
@@ -127,6 +129,7 @@ impl<R: Runtime> LeaderService<R> {
         let Some(member) = self.ctx.voter(node) else {
             return Err(Error::invalid(format!("node {node} is not a voter")));
         };
+
         let deadline = R::Instant::now() + self.ctx.config.election_timeout.start;
         let rtt = R::timeout_at(deadline, self.ctx.measure_rtt(&to_peer(node, &member))).await;
         let rtt =
@@ -138,6 +141,7 @@ impl<R: Runtime> LeaderService<R> {
                 format!("cannot reach node {node} at {addr}: {reason}"),
             ));
         }
+
         let mut metrics = self.ctx.raft.metrics();
         let committed = metrics.borrow_watched().local_committed;
         loop {
@@ -149,6 +153,7 @@ impl<R: Runtime> LeaderService<R> {
             if matched >= committed {
                 return Ok(());
             }
+
             if !matches!(R::timeout_at(deadline, metrics.changed()).await, Ok(Ok(()))) {
                 let next_index = |index: Option<u64>| index.map_or(0, |index| index + 1);
                 let lag =
@@ -171,6 +176,7 @@ impl<R: Runtime> LeaderService<R> {
     /// A voter with an apply backlog is the last choice, but is still better than no leader.
     pub(crate) async fn transfer_leader_before_shutdown(&self) {
         let deadline = R::Instant::now() + self.ctx.config.election_timeout.end;
+
         // The best target goes last, because targets are popped from the end.
         let mut targets: Vec<u64> = {
             let metrics = self.ctx.raft.metrics();
@@ -182,6 +188,7 @@ impl<R: Runtime> LeaderService<R> {
             voters
         };
         targets.retain(|node| *node != self.ctx.identity.node);
+
         // Injected bug `IgnoreApplyBacklog`: choose by the log alone.
         if !bug_injected(Bug::IgnoreApplyBacklog) {
             let peers = self.ctx.apply_lag().peers;
@@ -190,6 +197,7 @@ impl<R: Runtime> LeaderService<R> {
                 Reverse(peers.get(node).map_or(Duration::ZERO, |peer| peer.delay))
             });
         }
+
         while let (Leader::Local, Some(to)) = (self.ctx.leader(), targets.pop()) {
             let transfer = async {
                 self.check_transfer_target(to).await?;

@@ -83,7 +83,8 @@ impl<R: Runtime> AddressTracker<R> {
     ///
     /// The responses carry the peers' incarnations, which saves a probe when they connect later.
     pub(in crate::strong) async fn announce_address_loop(&self) {
-        let (mut notified, mut interval) = (BTreeSet::new(), ANNOUNCE_INTERVAL_MIN);
+        let mut notified = BTreeSet::new();
+        let mut interval = ANNOUNCE_INTERVAL_MIN;
         while !self.announce_address(&mut notified).await {
             R::sleep(interval).await;
             // Do not back off without a leader: the members may still be finding each other.
@@ -113,6 +114,7 @@ impl<R: Runtime> AddressTracker<R> {
             // Record the move locally too, because this node may be the leader that commits it.
             self.verify_and_redirect(node_id, self.ctx.identity.disk, new_addr).await;
         }
+
         let peers =
             membership.nodes().filter(|(node, _)| **node != node_id && !notified.contains(*node));
         let calls = peers.map(|(node, member)| async {
@@ -130,10 +132,15 @@ impl<R: Runtime> AddressTracker<R> {
                 _ => (*node, known_moves),
             }
         });
+
         let responses = join_all(calls).await;
-        let responder = |(node, moves): &(u64, Option<Peers>)| moves.as_ref().map(|_| *node);
-        notified.extend(responses.iter().filter_map(responder));
+        notified.extend(
+            responses
+                .iter()
+                .filter_map(|(node, moves): &(u64, Option<Peers>)| moves.as_ref().map(|_| *node)),
+        );
         let all_responded = responses.iter().all(|(_, known_moves)| known_moves.is_some());
+
         // Two members that moved at the same time find each other through a third.
         let reported_moves =
             responses.into_iter().filter_map(|(_, known_moves)| known_moves).flatten();
@@ -145,6 +152,7 @@ impl<R: Runtime> AddressTracker<R> {
                 self.verify_and_redirect(node, member.disk, &addr).await;
             }
         }
+
         changed_addr.is_none() && all_responded
     }
 
@@ -232,6 +240,7 @@ impl<R: Runtime> AddressTracker<R> {
         else {
             return AddressCheck::Unverified;
         };
+
         match self.prober.probe_node(node, &old_addr).await.ok().filter(same_disk) {
             // One process is reachable at both addresses.
             Some(old_addr_info) if old_addr_info.incarnation == new_addr_info.incarnation => {
@@ -277,6 +286,7 @@ impl<R: Runtime> AddressTracker<R> {
         if incarnation == latest || incarnation == 0 {
             return Ok(());
         }
+
         let Some(member) = self.ctx.membership().get_node(&node).cloned() else { return Ok(()) };
         if self.ctx.transport.is_clone(node, incarnation) {
             return Err(ErrorCode::Replaced.with_message(format!(
@@ -292,6 +302,7 @@ impl<R: Runtime> AddressTracker<R> {
             );
             return Err(ErrorCode::Replaced.with_message(text));
         }
+
         // This incarnation is new. It is a clone if another process still responds at the member's
         // known address.
         let addr = self.ctx.transport.resolve(node, &member.addr);
@@ -302,6 +313,7 @@ impl<R: Runtime> AddressTracker<R> {
             self.ctx.transport.record_clone(node, incarnation);
             return Err(self.warn_of_clone(node, &format!("is also running at {addr}")));
         }
+
         self.ctx.transport.record_incarnation(node, incarnation);
         Ok(())
     }
@@ -326,6 +338,7 @@ impl<R: Runtime> AddressTracker<R> {
             else {
                 continue;
             };
+
             let responds_at = async |addr: &str| {
                 self.prober.probe_node(node, addr).await.is_ok_and(|info| info.disk_id == disk)
             };
@@ -336,6 +349,7 @@ impl<R: Runtime> AddressTracker<R> {
                 }
                 continue;
             }
+
             let deadline = R::Instant::now() + self.ctx.config.request_timeout;
             // `same_term` is a precondition that fails the change if the term has moved on.
             let Ok(same_term) = self.barrier.wait_for_commit_in_term(deadline).await else {

@@ -82,6 +82,7 @@ impl<R: Runtime> MembershipService<R> {
                 }
                 Leader::Remote(..) | Leader::Unknown => Err(Error::NotLeader { leader: None }),
             };
+
             match result {
                 Err(Error::NotLeader { .. }) if self.ctx.back_off(retry_deadline).await => {}
                 Err(Error::NotLeader { .. }) => {
@@ -110,6 +111,7 @@ impl<R: Runtime> MembershipService<R> {
         if !matches!(self.ctx.leader(), Leader::Local) {
             return Err(Error::NotLeader { leader: None });
         }
+
         let step_deadline = self.ctx.request_deadline(deadline);
         // Injected bug `IgnoreApplyBacklog`: make a transfer wait for `apply` too.
         if is_transfer(&op) && !bug_injected(Bug::IgnoreApplyBacklog) {
@@ -122,6 +124,7 @@ impl<R: Runtime> MembershipService<R> {
             // know that it was replaced.
             self.barrier.read_barrier(random_request_id::<R>(), step_deadline).await?;
         }
+
         tracing::info!(order = ?op, "executing admin operation");
         let (precondition, op) = MembershipPrecondition::split(op);
         let registered_addr =
@@ -129,6 +132,7 @@ impl<R: Runtime> MembershipService<R> {
         let op = op.with_valid_address(&*self.ctx.transport, registered_addr)?;
         let precondition = &precondition;
         precondition.check(self.ctx.membership().nodes().map(|(node, _)| *node))?;
+
         match op {
             AdminRequest::Add { node, addr } => {
                 let needs_promotion = self
@@ -157,6 +161,7 @@ impl<R: Runtime> MembershipService<R> {
                 if membership.get_node(&node).is_none() {
                     return self.check_was_member(node, &membership);
                 }
+
                 let voters: Vec<u64> = membership.voter_ids().collect();
                 match voters.contains(&node) {
                     true if voters.len() == 1 => Err(Error::invalid(format!(
@@ -191,11 +196,13 @@ impl<R: Runtime> MembershipService<R> {
                         "node {node} cannot replace itself; start the new node with a new ID"
                     )));
                 }
+
                 // A retry of a completed replacement succeeds.
                 let already_replaced = self.ctx.is_voter(node) && self.ctx.was_removed(lost)?;
                 if self.ctx.membership().get_node(&lost).is_none() && !already_replaced {
                     return Err(Error::invalid(format!("node {lost} is not a member")));
                 }
+
                 if self.ctx.is_voter(node)
                     && self.ctx.is_voter(lost)
                     && !self.ctx.in_joint_consensus()
@@ -206,13 +213,16 @@ impl<R: Runtime> MembershipService<R> {
                          a smaller cluster, remove node {lost}"
                     )));
                 }
+
                 if self.ctx.read_replica_ids().contains(&lost) {
                     return Err(Error::invalid(format!(
                         "node {lost} is a learner (`reader`), but its replacement would become a \
                          voter. Instead, add a new learner, then remove node {lost}"
                     )));
                 }
+
                 self.add_learner((node, &addr), JoinRole::Voter, precondition, deadline).await?;
+
                 // Look up the role again, because it may have changed during the catch-up.
                 let remove = if self.ctx.is_voter(lost) {
                     ChangeMembers::RemoveVoters([lost].into())
@@ -342,6 +352,7 @@ impl<R: Runtime> MembershipService<R> {
         if buggify(BuggifyPoint::OrderWaits) {
             buggify::random_delay::<R>().await;
         }
+
         loop {
             let attempt = async {
                 let _guard = self.ctx.membership_change_lock.lock().await;
@@ -385,6 +396,7 @@ impl<R: Runtime> MembershipService<R> {
                         .map(drop),
                 )
             };
+
             // Return errors from the checks. Keep the timeout and openraft's result for the match.
             let result = match R::timeout_at(deadline, attempt).await {
                 Ok(result) => Ok(result?),

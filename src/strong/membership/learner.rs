@@ -86,6 +86,7 @@ impl<R: Runtime> MembershipService<R> {
                 if role == JoinRole::ReadReplica {
                     self.mark_read_replica(node, deadline).await?;
                 }
+
                 let learner = ChangeMembers::AddNodes([(node, member)].into());
                 let retain_as_learner = true;
                 let is_needed = |latest: &Membership<u64, Member>| {
@@ -99,6 +100,7 @@ impl<R: Runtime> MembershipService<R> {
                     deadline,
                 )
                 .await?;
+
                 // The cluster may have enabled a new feature or version since the first check. If
                 // the node no longer qualifies, remove it again.
                 if let Err(error) = self.check_joiner_version(node, role, &probe) {
@@ -114,6 +116,7 @@ impl<R: Runtime> MembershipService<R> {
                 }
             }
         }
+
         self.wait_for_catch_up(node, addr, deadline).await.map(|()| true)
     }
 
@@ -181,6 +184,7 @@ impl<R: Runtime> MembershipService<R> {
         let has_read_replicas = role == JoinRole::ReadReplica
             || self.ctx.state.with_cached_summary(|summary| !summary.read_replicas.is_empty())?;
         let cluster_release = self.ctx.state.version().map_or(0, |version| version.app_version);
+
         // Reject a build that cannot decode something that is already in the log. Older builds omit
         // newer probe fields, so each field shows support for the features that shipped with it:
         // - `app_version`: the entry that sets the cluster version.
@@ -204,6 +208,7 @@ impl<R: Runtime> MembershipService<R> {
             }
             _ => return Ok(()),
         };
+
         Err(Error::refused(
             ErrorCode::OlderRelease,
             format!("node {node} runs {outdated}; upgrade it first"),
@@ -226,10 +231,12 @@ impl<R: Runtime> MembershipService<R> {
                 .transfer_progress(self.ctx.stats.now_us())
                 .contains_key(&node)
         };
+
         let mut round_start = R::Instant::now();
         let mut target_log_id = applied()?;
         let mut response_deadline = self.ctx.request_deadline(deadline);
         let mut is_first_probe = true;
+
         let reason = loop {
             match self.prober.probe_node(node, addr).await {
                 Ok(probe) if probe.applied >= target_log_id => {
@@ -259,6 +266,7 @@ impl<R: Runtime> MembershipService<R> {
                 Err(_) => {}
             }
             is_first_probe = false;
+
             if self.ctx.was_removed(node)? {
                 return Err(Error::invalid(format!(
                     "node {node} was removed before it had caught up; stop its process"
@@ -269,6 +277,7 @@ impl<R: Runtime> MembershipService<R> {
             }
             R::sleep(POLL_INTERVAL).await;
         };
+
         Err(Error::Unknown(format!(
             "node {node} was added as a learner, but {reason}. To finish adding the node, retry \
              the membership change"

@@ -33,6 +33,7 @@ impl<R: Runtime> MembershipService<R> {
         // application version), so commit that first if necessary. This also fails if writes are
         // fenced because of a split brain.
         self.version_gate.check_fence_and_ensure_version(deadline).await?;
+
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
         let replica_ids =
@@ -41,10 +42,12 @@ impl<R: Runtime> MembershipService<R> {
         if replica_ids.contains(&node_id) || bug_injected(Bug::ReaderUnnoted) {
             return Ok(());
         }
+
         // An earlier marker already proves that all members can decode one.
         if replica_ids.is_empty() {
             self.check_read_replica_support().await?;
         }
+
         let marker =
             Proposal::new(random_request_id::<R>(), ProposalKind::MarkLearner { node_id }, &[]);
         match R::timeout_at(deadline, self.proposals.submit(vec![marker], self.ctx.stats.now_us()))

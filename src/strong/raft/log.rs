@@ -220,7 +220,8 @@ impl<R: Runtime> RaftLogStorage<TypeConfig<R>> for RaftLog<R> {
         }
 
         let index = |record: Option<&Record>| record.map_or(0, |record| record.id.index);
-        let (first, last) = (index(records.first()), index(records.last()));
+        let first = index(records.first());
+        let last = index(records.last());
         let stats = self.stats.clone();
         let start_us = self.stats.start_log_write();
         let on_flushed = move |result: io::Result<()>| {

@@ -198,17 +198,20 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
             );
             return Err(StreamingError::Network(NetworkError::new(&outdated)));
         }
+
         let sender_info = snapshot_sender::SnapshotSenderInfo {
             node_id: shared.node_id,
             vote: codec::encode(&vote).into(),
             cluster_id: shared.cluster_meta.cluster_id(),
         };
-        let (transport, file) = (&*shared.transport, snapshot.snapshot);
+        let transport = &*shared.transport;
+        let file = snapshot.snapshot;
         let index = |file: &SnapshotFile| file.meta.last.map_or(0, |last| last.index);
         // Pin the log, so that the entries after the snapshot are not purged during the transfer.
         // Dropping this future releases the pin, even if openraft cancels the transfer.
         let log_pin =
             shared.compaction.retention.start_transfer(self.target_id, shared.stats.now_us());
+
         let sent = async {
             let transfer =
                 SnapshotTransfer::<R>::start(transport, &self.peer, &shared.config).await?;
@@ -216,11 +219,13 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
             // verify the whole file before sending it.
             let transfer =
                 transfer.skip_verification_if(shared.stats.peer_disk_was_full(self.target_id));
+
             log_pin.pin_after(index(&file));
             // If the snapshot is only a checkpoint of on-disk tables, write it out as a file.
             let file = shared.store.materialize_snapshot(file).await;
             let file =
                 file.map_err(|e| overloaded("disk", format!("cannot write a snapshot: {e}")))?;
+
             let total_bytes = file.bytes;
             let sent = transfer
                 .send(sender_info, file, |bytes| log_pin.record_progress(bytes, total_bytes));
@@ -232,6 +237,7 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
                 }
             })
         };
+
         let sent = R::select2(cancel, sent).await;
         match &sent {
             Select2::First(_) => {}
@@ -256,6 +262,7 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
                 }
             }
         }
+
         match sent {
             Select2::First(closed) => Err(StreamingError::Closed(closed)),
             Select2::Second(Ok(peer_vote)) => {

@@ -128,6 +128,7 @@ impl PanicJournal {
                  `tick`. Deploy a fix. See {RUNBOOK}"
             ));
         };
+
         // The command's offset within its entry, which holds a batch of commands.
         let offset = usize::try_from(command.position - position(entry.index, 0)).unwrap_or(0);
         let remedy = if entry.index < self.unapplied_from {
@@ -147,6 +148,7 @@ impl PanicJournal {
                 ),
             }
         };
+
         ErrorCode::Panicked.with_message(format!(
             "{PANICKED} on {command} at log entry {entry}, offset {offset}. {remedy}. See {RUNBOOK}"
         ))

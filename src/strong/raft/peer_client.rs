@@ -173,10 +173,12 @@ impl<R: Runtime> RaftPeerClient<R> {
         let RaftNetworkContext { match_guard, stats, .. } = &*self.shared;
         let acked_prev = match_guard.acked_prev(self.target_id, request);
         // The index range and send time of the entries, if there are any, for request tracing.
-        let (first, last) = (request.entries.first(), request.entries.last());
+        let first = request.entries.first();
+        let last = request.entries.last();
         let sent = first
             .zip(last)
             .map(|(first, last)| (first.log_id.index..=last.log_id.index, stats.now_us()));
+
         match self
             .call_with_ack_flag(
                 acked_prev.is_some(),
@@ -249,6 +251,7 @@ impl<R: Runtime> RaftPeerClient<R> {
         let request = Message { kind, request: header.into(), body: codec::encode(request).into() };
         // In simulation, sometimes time out early.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::MemberGivesUp, timeout);
+
         match self.shared.transport.call(&self.peer, lane, request, timeout).await {
             Ok(reply) => {
                 if kind == Kind::Append {

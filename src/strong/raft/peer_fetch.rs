@@ -190,7 +190,9 @@ impl SnapshotFetcher {
             Error::Unavailable(format!("cannot write the received snapshot: {e}"))
         };
         let download_id = random_request_id::<R>();
-        let (mut receiver, mut supports_fetch) = (None, true);
+        let mut receiver = None;
+        let mut supports_fetch = true;
+
         loop {
             let offset =
                 receiver.as_ref().map_or(0, crate::storage::PartialSnapshot::received_bytes);
@@ -199,10 +201,11 @@ impl SnapshotFetcher {
             } else {
                 AdminRequest::Backup { id: download_id, offset }
             };
-            let (kind, body) = (Kind::Admin, codec::encode(&op).into());
+            let body = codec::encode(&op).into();
             let timeout =
                 if offset == 0 { FIRST_CHUNK_TIMEOUT } else { self.config.request_timeout };
-            let request = Message { kind, request: 0, body };
+            let request = Message { kind: Kind::Admin, request: 0, body };
+
             let call =
                 self.transport.call_explained(cluster_id, peer, Lane::Client, request, timeout);
             let reply = call
@@ -217,6 +220,7 @@ impl SnapshotFetcher {
                 }
                 chunk => chunk?,
             };
+
             let snapshots = snapshots.clone();
             let node_id = self.node_id;
             let step = R::blocking(move || {
@@ -225,6 +229,7 @@ impl SnapshotFetcher {
                 Ok(receiver)
             });
             let received = step.await.and_then(|step| step).map_err(write_error)?;
+
             if received.received_bytes() >= info.bytes {
                 let file = R::blocking(move || received.finish()).await.and_then(|file| file);
                 return file.map_err(write_error);

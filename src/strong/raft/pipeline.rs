@@ -167,6 +167,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
             }
             return self.send(request, is_paused);
         }
+
         if let Some((last, next_is_empty)) = self.in_flight_meta.back_mut() {
             *next_is_empty = true;
             // The previous request's reply will now be suppressed. It might have committed an
@@ -176,6 +177,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
                 return self.send(request, wait_out_pause);
             }
         }
+
         // Keep the earlier deadline, so that a series of empty requests cannot delay the update
         // forever.
         let deadline = superseded.map(|deferred| deferred.deadline);
@@ -265,7 +267,8 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
 
     /// Ends the stream, and abandons the requests that are deferred or in flight.
     fn close(&mut self) {
-        (self.input, self.deferred) = (None, None);
+        self.input = None;
+        self.deferred = None;
         self.in_flight.clear();
         self.in_flight_meta.clear();
     }
@@ -344,6 +347,7 @@ where
                     None => continue,
                 }
             }
+
             if this.has_capacity()
                 && this.poll_may_take_request(cx).is_ready()
                 && let Some(input) = &mut this.input
@@ -358,6 +362,7 @@ where
                 }
                 continue;
             }
+
             match this.deferred {
                 Some(DeferredAppend { deadline, .. }) => ready!(this.poll_deadline(deadline, cx)),
                 None if this.input.is_none() && this.in_flight.is_empty() => {

@@ -122,20 +122,21 @@ impl<R: Runtime> SlowDiskElection<R> {
         let members = metrics.borrow_watched().membership_config.membership().clone();
         let last_log_id = self.shared.store.log.state().last.map(log_id_to_raft::<R>);
         let request = &VoteRequest::<TypeConfig<R>>::new(*vote, last_log_id);
+
         let peers = members.voter_ids().filter(|voter| *voter != self.shared.node_id);
         let peers =
             peers.filter_map(|voter| Some((voter, to_peer(voter, members.get_node(&voter)?))));
         let mut responses: FuturesUnordered<_> = peers
             .map(async |(target, peer)| {
-                let append_lane = Lane::Control;
                 let shared = self.shared.clone();
-                let voter = RaftPeerClient::new(target, peer, append_lane, shared);
+                let voter = RaftPeerClient::new(target, peer, Lane::Control, shared);
                 let response = voter.call(Lane::Control, Kind::Vote, request, timeout).await;
                 response
                     .is_ok_and(|response: VoteResponse<TypeConfig<R>>| response.vote_granted)
                     .then_some(target)
             })
             .collect();
+
         let mut granted = vec![self.shared.node_id];
         loop {
             // A joint configuration needs a majority in both of its voter sets.

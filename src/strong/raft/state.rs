@@ -141,7 +141,8 @@ impl<R: Runtime> StateSummary<R> {
             self.removed_node_ids = Arc::new(state.removed_node_ids.clone());
         }
         let sessions = state.applier.sessions();
-        (self.session_count, self.idempotency_key_count) = (sessions.len(), sessions.key_count());
+        self.session_count = sessions.len();
+        self.idempotency_key_count = sessions.key_count();
         self.fencing_token = state.applier.fencing_token();
         self.has_key_retention = state.applier.has_key_retention();
         if self.read_replicas.len() != state.applier.learners().len() {
@@ -272,9 +273,10 @@ impl<R: Runtime> SharedState<R> {
     fn new(checkpointer: Arc<Checkpointer>, state: ReplicatedState<R>) -> io::Result<Self> {
         // Start checking that the application's `Clone` shares no mutable data with the original.
         state.applier.start_clone_check();
+
         let version = AtomicU64::new(state.applier.version().map_or(0, ClusterVersion::to_bits));
-        let (time, next_timer_ms) =
-            (time_to_bits(state.applier.time()), time_to_bits(state.applier.next_timer_at()));
+        let time = time_to_bits(state.applier.time());
+        let next_timer_ms = time_to_bits(state.applier.next_timer_at());
         let mut summary = StateSummary {
             applied: None,
             membership: Arc::default(),
@@ -288,6 +290,7 @@ impl<R: Runtime> SharedState<R> {
             has_cluster_version: false,
         };
         summary.refresh(&state);
+
         Ok(Self {
             state: RwLock::new(state),
             summary: Mutex::new(summary),

@@ -87,6 +87,7 @@ impl<R: Runtime> ChangeFeedService<R> {
             // `NotYet` means that the local buffer lacks these changes, although a peer may have
             // them.
             let Err(Error::NotYet(message)) = changes else { return changes };
+
             let retry_until = *retry_deadline.get_or_insert_with(new_deadline);
             // Use the applied membership: right after startup, openraft's metrics may still be
             // empty.
@@ -210,6 +211,7 @@ impl<R: Runtime> ChangeFeedService<R> {
         else {
             return true;
         };
+
         let mut all_responded = true;
         for (node, member) in members.nodes().filter(|(node, _)| **node != self.ctx.identity.node) {
             while let Some(last_position) = self.change_buffer.backfill_position() {
@@ -217,6 +219,7 @@ impl<R: Runtime> ChangeFeedService<R> {
                     codec::encode(&StatusRequest::ChangeBackfill { upto: last_position }).into();
                 let request = Message { kind: Kind::Status, request: 0, body };
                 let deadline = R::Instant::now() + self.ctx.config.append_timeout;
+
                 match self
                     .ctx
                     .call_member::<Option<ChangeBackfill>>(*node, member, request, deadline)

@@ -160,6 +160,7 @@ impl<R: Runtime> Strong<R> {
             Ok(request) => request,
             Err(error) => return rpc::reject(&message, error),
         };
+
         let id = message.request_id();
         match request {
             StrongRequest::Propose => {
@@ -275,11 +276,7 @@ impl<R: Runtime> Strong<R> {
     ) -> Message {
         match request {
             OperatorRpc::Backup { download_id, offset } => {
-                let no_entry_to_cover = None;
-                rpc::reply(
-                    id,
-                    &self.snapshots.backup_chunk(download_id, offset, no_entry_to_cover).await,
-                )
+                rpc::reply(id, &self.snapshots.backup_chunk(download_id, offset, None).await)
             }
             OperatorRpc::Snapshot => {
                 rpc::reply(id, &self.snapshots.snapshot().await.map_err(rpc::stopped_as_unknown))
@@ -343,6 +340,7 @@ impl<R: Runtime> Strong<R> {
                 self.bootstrap.handle_announcement(request).await?;
             }
         }
+
         let is_ready = self.health.ready().is_ok();
         Ok(NodeInfo {
             disk_id: self.ctx.identity.disk,
@@ -374,6 +372,7 @@ impl<R: Runtime> Strong<R> {
     async fn admit_connection(&self, caller: Caller) -> Result<(), CodedError> {
         let reject =
             |error: &Error| ErrorCode::Refused.with_message(error.message_without_outcome());
+
         // `passport` is the metadata from the caller's handshake.
         let caller_cluster_id = caller.passport.cluster;
         // A caller that knows this node's disk ID has it in its membership. Cluster ID 0 means that
@@ -394,6 +393,7 @@ impl<R: Runtime> Strong<R> {
         }
         HandshakeInfo::from_cluster_meta(&self.ctx.cluster_meta)
             .check_same_cluster(caller.passport)?;
+
         if let Some(node) = caller.node
             && caller.knows_disk
             && self.ctx.was_removed(node).is_ok_and(|removed| removed)
@@ -402,10 +402,12 @@ impl<R: Runtime> Strong<R> {
                 ErrorCode::Removed.with_message(format!("rejects node {node}, which was removed"))
             );
         }
+
         if caller.knows_disk {
             // Reject a clone of a member, or an earlier run of it.
             self.addresses.check_incarnation(caller).await?;
         }
+
         let max_protocol_version = caller.passport.reads;
         self.ctx.peer_versions.on_connected(caller.node, max_protocol_version);
         self.ctx.schemas.on_connected(caller);

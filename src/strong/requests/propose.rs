@@ -132,6 +132,7 @@ impl<R: Runtime> Proposer<R> {
                     time => time,
                 };
                 let batch = inflight.encode(time);
+
                 // A leader task's writes may be appended only in the term of that task.
                 let term = inflight.required_term();
                 let stats = self.ctx.stats.clone();
@@ -156,6 +157,7 @@ impl<R: Runtime> Proposer<R> {
                     inflight.complete(write_result);
                 };
                 let callback = types::WriteCallback(Box::new(on_complete));
+
                 // In simulation, delay the batch to expose races.
                 if buggify(BuggifyPoint::BatchWaits) {
                     buggify::random_delay::<R>().await;
@@ -169,12 +171,14 @@ impl<R: Runtime> Proposer<R> {
                         self.ctx.raft.write(batch).responder(callback).with_leader(leader).await
                     }
                 };
+
                 let delay = self.ctx.compaction.throttle.batch_delay(self.ctx.stats.now_us());
                 if !delay.is_zero() {
                     R::sleep(delay).await;
                 }
                 flush_at = R::Instant::now() + BATCH_DELAY_MAX;
             }
+
             let changed = self.proposals.changed.notified();
             match self.proposals.has_waiting() {
                 // Proposals are queued: try again when the queue changes or the delay elapses.
@@ -202,6 +206,7 @@ impl<R: Runtime> Proposer<R> {
         let version = self.version_gate.check_fence_and_ensure_version(deadline).await?;
         let (proposal, _permit) = self.admit_proposal(proposal, version)?;
         let request = proposal.request_id();
+
         if self.schema_checker.has_mixed_versions() && !proposal.command().is_empty() {
             let command = Bytes::copy_from_slice(proposal.command());
             // Boxed, because this only runs during a rolling upgrade.
@@ -211,6 +216,7 @@ impl<R: Runtime> Proposer<R> {
         if started >= deadline {
             return Err(timeout_not_proposed());
         }
+
         // If an earlier attempt of this request is still in flight, wait for that one.
         if let Some(earlier_result) = self.inflight_dedup.join(request) {
             match R::timeout_at(deadline, earlier_result).await {
@@ -224,6 +230,7 @@ impl<R: Runtime> Proposer<R> {
                 Err(_elapsed) => return Err(timeout_outcome_unknown()),
             }
         }
+
         let mut result = None;
         let caller = AdmittedRequest { request_id: request, deadline, responder: (), _permit };
         self.submit_and_wait(
@@ -258,6 +265,7 @@ impl<R: Runtime> Proposer<R> {
             term_guard,
             self.ctx.stats.to_uptime_us(started),
         );
+
         let mut timed_out = Vec::new();
         let on_timeout = |caller_index, caller: AdmittedRequest<'a, _, A>| {
             self.record_failed_proposal(&timeout_outcome_unknown());
@@ -271,6 +279,7 @@ impl<R: Runtime> Proposer<R> {
         let elapsed = R::Instant::now() - started;
         metric::COMMIT_DURATION.record(elapsed.as_secs_f64());
         self.ctx.stats.record_commit_latency(elapsed);
+
         let Some(received) = received else {
             return self.track_abandoned(timed_out, (submission, receiver));
         };
@@ -278,6 +287,7 @@ impl<R: Runtime> Proposer<R> {
         if !timed_out.is_empty() {
             self.inflight_dedup.complete(&timed_out, Some(&result));
         }
+
         match result {
             Ok((LogId { term, index }, outcomes)) => {
                 for (caller, outcome) in callers.iter_mut().zip(outcomes) {
@@ -342,6 +352,7 @@ impl<R: Runtime> Proposer<R> {
             ProposalKind::Keyed { key, .. } if self.ctx.state.cluster_time().is_some() => key,
             _ => return Ok(proposal),
         };
+
         let (retention_enabled, full_until) = self
             .ctx
             .state
@@ -363,6 +374,7 @@ impl<R: Runtime> Proposer<R> {
                 ),
             ));
         }
+
         if !retention_enabled && self.ctx.peers_support(KEY_RETENTION_PROTOCOL) != Some(true) {
             return Ok(proposal);
         }
@@ -390,8 +402,7 @@ impl<R: Runtime> Proposer<R> {
         let (submission, result) = submitted;
         let reached_raft = self.proposals.was_dequeued(submission);
         let Some(proposer) = self.weak_self.upgrade().filter(|_| reached_raft) else {
-            let no_result = None;
-            return self.inflight_dedup.complete(&timed_out, no_result);
+            return self.inflight_dedup.complete(&timed_out, None);
         };
         spawn::<R>(async move {
             let result = proposer.ctx.result_or_stopped(result.await);
@@ -411,8 +422,7 @@ impl<R: Runtime> Proposer<R> {
         deadline: R::Instant,
     ) -> Result<Outcome, Error> {
         self.ctx.ensure_running().map_err(rpc::stopped_as_not_leader)?;
-        let no_term_guard = None;
-        self.propose(no_term_guard, proposal, deadline).await.map_err(rpc::stopped_as_unknown)
+        self.propose(None, proposal, deadline).await.map_err(rpc::stopped_as_unknown)
     }
 
     /// Handles independent proposals that arrived together. They share a log entry, but each has
@@ -425,29 +435,24 @@ impl<R: Runtime> Proposer<R> {
         let version =
             self.version_gate.check_fence_and_ensure_version(started + longest_timeout).await;
         let version = running.and(version.map_err(rpc::stopped_as_not_leader));
+
         let (mut callers, proposals) = pending::admit_batch::<R, _>(requests, |body, remaining| {
             let version = version.clone()?;
             let proposal = Proposal::from_bytes(body).map_err(|e| decode_error(&e))?;
             let admitted = self.admit_proposal(proposal, version)?;
             if remaining.is_zero() { Err(timeout_not_proposed()) } else { Ok(admitted) }
         });
+
         if !proposals.is_empty() {
-            let no_term_guard = None;
-            self.submit_and_wait(
-                no_term_guard,
-                &mut callers,
-                proposals,
-                started,
-                |caller, outcome| {
-                    // Proposals that set this flag are never batched.
-                    let rejects_reuse = false;
-                    caller.reply(
-                        &outcome
-                            .and_then(|outcome| outcome.for_caller(rejects_reuse))
-                            .map_err(rpc::stopped_as_unknown),
-                    );
-                },
-            )
+            self.submit_and_wait(None, &mut callers, proposals, started, |caller, outcome| {
+                // Proposals that set this flag are never batched.
+                let rejects_reuse = false;
+                caller.reply(
+                    &outcome
+                        .and_then(|outcome| outcome.for_caller(rejects_reuse))
+                        .map_err(rpc::stopped_as_unknown),
+                );
+            })
             .await;
         }
     }
@@ -465,6 +470,7 @@ impl<R: Runtime> Proposer<R> {
                 "a batch must contain 1 to {PROPOSALS_MAX} commands"
             )));
         }
+
         let version = self.version_gate.check_fence_and_ensure_version(deadline).await?;
         // Each proposal's own permit is released at once. One permit below covers the whole batch.
         let admit = |encoded| {
@@ -476,6 +482,7 @@ impl<R: Runtime> Proposer<R> {
         let commands =
             || proposals.iter().map(Proposal::command).filter(|command| !command.is_empty());
         let _permit = self.admission.admit(commands().map(<[u8]>::len).sum())?;
+
         if self.schema_checker.has_mixed_versions() {
             let commands: Vec<Bytes> = commands().map(Bytes::copy_from_slice).collect();
             try_join_all(
@@ -488,6 +495,7 @@ impl<R: Runtime> Proposer<R> {
         if R::Instant::now() >= deadline {
             return Err(timeout_not_proposed());
         }
+
         let mut outcomes = self
             .submit_many_and_wait(proposals, deadline)
             .await?

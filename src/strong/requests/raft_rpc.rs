@@ -90,6 +90,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
         {
             return rpc::reply::<()>(0, &Err(error));
         }
+
         match kind {
             Kind::Append => {
                 let group_commits = turn.is_some();
@@ -145,9 +146,11 @@ impl<R: Runtime> RaftRpcHandler<R> {
             let local_vote = self.ctx.raft.metrics().borrow_watched().vote;
             return Ok(VoteResponse::new(local_vote, None, false));
         }
+
         if kind == Kind::Vote {
             return self.ctx.raft.vote(request).await.map_err(|e| self.lifecycle.raft_stopped(e));
         }
+
         let mut response = self
             .ctx
             .raft
@@ -176,7 +179,8 @@ impl<R: Runtime> RaftRpcHandler<R> {
         let last_log_id = request.entries.last().map(|entry| log_id_from_raft::<R>(&entry.log_id));
         let commit_index = request.leader_commit.as_ref().map_or(0, |id| id.index);
         // The leader's vote, in openraft's type and in ours.
-        let (vote, leader_vote) = (request.vote, vote_from_raft::<R>(&request.vote));
+        let vote = request.vote;
+        let leader_vote = vote_from_raft::<R>(&request.vote);
 
         // Appends can finish out of order, so count their bytes in the order of arrival.
         let unapplied = &self.ctx.compaction.unapplied;

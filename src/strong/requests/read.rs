@@ -397,6 +397,7 @@ impl<R: Runtime> ReadService<R> {
             let permit = self.admission.admit(query.len())?;
             Ok((query, permit))
         });
+
         let first_id =
             callers.iter().flatten().map(|caller| caller.request_id).next().unwrap_or_default();
         let barrier = self.wait_until_readable(first_id, started + longest_timeout);
@@ -413,6 +414,7 @@ impl<R: Runtime> ReadService<R> {
             Ok(query_permit) => (query_permit, Ok(())),
             Err(error) => (None, Err(error)),
         };
+
         let mut slice_start = R::Instant::now();
         let mut now = slice_start;
         let mut is_slow = self.is_user_code_slow();
@@ -423,6 +425,7 @@ impl<R: Runtime> ReadService<R> {
                 self.spawn_query(caller, query);
                 continue;
             }
+
             let can_run =
                 if now < caller.deadline { barrier_result.clone() } else { Err(query_expired()) };
             let result;
@@ -435,10 +438,12 @@ impl<R: Runtime> ReadService<R> {
                 Err(error) => (Err(error), R::Instant::now()),
             };
             caller.reply(&result);
+
             if now - slice_start >= TIME_SLICE {
                 yield_now().await;
                 slice_start = R::Instant::now();
-                (now, is_slow) = (slice_start, self.is_user_code_slow());
+                now = slice_start;
+                is_slow = self.is_user_code_slow();
             }
         }
     }

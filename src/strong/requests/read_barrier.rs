@@ -73,6 +73,7 @@ impl<R: Runtime> ReadBarrier<R> {
             }
             Leader::Unknown => return Err(Error::NotLeader { leader: None }),
         };
+
         // Injected bug `ReadPointSkipped`: do not wait for the read index to be applied.
         if bug_injected(Bug::ReadPointSkipped) {
             return Ok(());
@@ -81,6 +82,7 @@ impl<R: Runtime> ReadBarrier<R> {
         if buggify(BuggifyPoint::ReadWaits) {
             buggify::random_delay::<R>().await;
         }
+
         let mut applied = self.ctx.raft.watch_apply_progress();
         while self.ctx.state.with_cached_summary(|state| state.applied() < Some(read_index))? {
             match R::timeout_at(deadline, applied.changed()).await {

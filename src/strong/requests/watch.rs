@@ -264,6 +264,7 @@ impl<R: Runtime> WatchService<R> {
         // The queries that had no open long poll when their turn came.
         let mut missed = BTreeSet::new();
         let mut retry_missed_at = MISSED_TURN_INTERVAL;
+
         while !groups.is_empty() {
             if slept >= retry_missed_at {
                 retry_missed_at = slept + MISSED_TURN_INTERVAL;
@@ -273,6 +274,7 @@ impl<R: Runtime> WatchService<R> {
             if slept >= SLOW_ROUND {
                 self.warn_of_slow_round(query_count);
             }
+
             let started = R::Instant::now();
             while R::Instant::now() < started + TIME_SLICE
                 && let Some((query, mut group)) = groups.pop_first()
@@ -286,6 +288,7 @@ impl<R: Runtime> WatchService<R> {
                     self.evaluate_watch(query, group.watchers);
                 }
             }
+
             let elapsed = R::Instant::now() - started;
             let sleep = (elapsed * SLEEP_RATIO).clamp(SLEEP_MIN, SLEEP_MAX);
             slept += sleep;
@@ -310,6 +313,7 @@ impl<R: Runtime> WatchService<R> {
         if watchers.is_empty() {
             return;
         }
+
         let any_outdated =
             |current| watchers.iter().any(|watcher| watcher.cursor.is_superseded_by(current));
         let (current, query_result) = match self.ctx.state.query_for_watch(&query, &any_outdated) {
@@ -320,6 +324,7 @@ impl<R: Runtime> WatchService<R> {
                 return;
             }
         };
+
         if let Some(query_result) = query_result {
             for watcher in
                 watchers.extract_if(.., |watcher| watcher.cursor.is_superseded_by(current))
@@ -332,6 +337,7 @@ impl<R: Runtime> WatchService<R> {
                 );
             }
         }
+
         if !watchers.is_empty() {
             self.watches.park(query, current, watchers);
         }

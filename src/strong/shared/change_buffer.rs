@@ -113,7 +113,8 @@ fn size_bytes(applied: &AppliedCommand) -> usize {
 
 /// Takes one page of commands. Also returns the position of the first that did not fit.
 fn take_page(commands: impl Iterator<Item = AppliedCommand>) -> (Vec<AppliedCommand>, Option<u64>) {
-    let (mut page, mut bytes) = (Vec::new(), 0);
+    let mut page = Vec::new();
+    let mut bytes = 0;
     for applied in commands {
         bytes += size_bytes(&applied);
         if bytes > PAGE_BYTES && !page.is_empty() {

@@ -58,8 +58,8 @@ impl ClusterClock {
     /// Assigns the timestamp for the next entry.
     pub(in crate::strong) fn next_timestamp(&self, now_us: u64) -> Time {
         let mut inner = self.lock();
-        (inner.last_time_us, inner.last_uptime_us) =
-            (inner.time_us(now_us), now_us.max(inner.last_uptime_us));
+        inner.last_time_us = inner.time_us(now_us);
+        inner.last_uptime_us = now_us.max(inner.last_uptime_us);
         Time::from_millis(inner.last_time_us / 1_000)
     }
 
@@ -79,9 +79,11 @@ impl ClusterClock {
 
     /// Advances the clock to the timestamp of an applied entry.
     pub(in crate::strong) fn observe(&self, time: Time, now_us: u64) {
-        let (mut inner, time_us) = (self.lock(), time.as_millis() * 1_000);
+        let mut inner = self.lock();
+        let time_us = time.as_millis() * 1_000;
         if time_us > inner.last_time_us + now_us.saturating_sub(inner.last_uptime_us) {
-            (inner.last_time_us, inner.last_uptime_us) = (time_us, now_us);
+            inner.last_time_us = time_us;
+            inner.last_uptime_us = now_us;
         }
     }
 
@@ -119,13 +121,16 @@ impl ClusterClock {
         // recompute that period at full speed, and time would jump.
         let time_us = inner.time_us(now_us);
         if time_us < inner.last_time_us + now_us.saturating_sub(inner.last_uptime_us) {
-            (inner.last_time_us, inner.last_uptime_us) = (time_us, now_us);
+            inner.last_time_us = time_us;
+            inner.last_uptime_us = now_us;
         }
+
         let reachable = voters.iter().filter(|node| !inner.unreachable.contains(node));
         let offsets =
             reachable.filter_map(|node| inner.offsets.get(node).map(ClockOffset::lower_bound_ms));
         let mut offsets: Vec<i64> = offsets.collect();
         offsets.sort_unstable();
+
         // Injected bug `ClockTrusted`: follow the local clock instead of the majority.
         let bounds = if bug_injected(Bug::ClockTrusted) {
             let local = inner.offsets.get(&local_id).map(ClockOffset::lower_bound_ms);
@@ -136,6 +141,7 @@ impl ClusterClock {
             let half = voters.len() / 2;
             offsets.iter().nth_back(half).copied().zip(offsets.get(half).copied())
         };
+
         if let Some((lower_ms, upper_ms)) = bounds {
             let us = |ms| u64::try_from(ms).unwrap_or(0) * 1_000;
             inner.bounds =

@@ -90,6 +90,7 @@ impl Agreement<'_> {
         let data_name = self.data_name;
         let deadline = R::Instant::now() + TIMEOUT;
         let mut logged_reason = String::new();
+
         loop {
             let disk = self.disk.clone();
             match rules::next_step(self.identity.node, &self.poll_all(responder).await) {
@@ -106,34 +107,34 @@ impl Agreement<'_> {
                     // directory. An earlier skip may still need it, in which case startup removes
                     // it later.
                     let is_first_skip = responder.skipped.is_empty();
-                    let withdraw = move || {
+                    R::blocking(move || {
                         skip_files::set_pledge(&*disk, None)?;
                         if is_first_skip {
                             markers::set_skip_in_progress(&*disk, data_name, false)
                         } else {
                             Ok(())
                         }
-                    };
-                    R::blocking(withdraw).await??;
+                    })
+                    .await??;
                     return Ok(Err(reason));
                 }
                 Step::Pledge => {
-                    let pledge = move || {
+                    R::blocking(move || {
                         markers::set_skip_in_progress(&*disk, data_name, true)?;
                         skip_files::set_pledge(&*disk, Some(&command))
-                    };
-                    R::blocking(pledge).await??;
+                    })
+                    .await??;
                     if let Stance::Undecided(evidence) = &mut *responder.stance.lock() {
                         evidence.is_pledged = true;
                     }
                 }
                 Step::Decide => {
                     let skipped = [&responder.skipped[..], &[command]].concat();
-                    let decide = move || {
+                    R::blocking(move || {
                         skip_files::write_skipped(&*disk, &skipped)?;
                         skip_files::set_pledge(&*disk, None)
-                    };
-                    R::blocking(decide).await??;
+                    })
+                    .await??;
                     *responder.stance.lock() = Stance::Skipped;
                     tracing::warn!("all members have agreed to skip command {command}");
                     return Ok(Ok(()));
@@ -181,6 +182,7 @@ impl Agreement<'_> {
                 request.clone(),
                 POLL_TIMEOUT,
             );
+
             let reply = call.await.map_err(|error| error.reason())?;
             let (disk_id, stance): (u64, Stance) =
                 rpc::read_reply(&reply).map_err(|error| error.to_coded())?;
@@ -189,6 +191,7 @@ impl Agreement<'_> {
             }
             Ok(stance)
         };
+
         match (poll_at(&member.addr).await, self.cluster_meta.peers.get(&node)) {
             (Err(_), Some(configured)) if *configured != member.addr => poll_at(configured).await,
             (stance, _) => stance,

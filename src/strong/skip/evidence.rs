@@ -37,6 +37,7 @@ pub(super) fn gather<R: Runtime>(
     let mut members = state
         .with_cached_summary(|state| members_of(state.membership()))
         .map_err(io::Error::other)?;
+
     let mut has_entry = false;
     for_each_record(log, next_index(state)?, u64::MAX, |record| {
         let id = record.id;
@@ -56,6 +57,7 @@ pub(super) fn gather<R: Runtime>(
     if has_entry {
         evidence.members = members.clone();
     }
+
     match record {
         // The panic record proves that this node has never applied the entry.
         Some(record) if record.unapplied_from <= index => {

@@ -113,6 +113,7 @@ impl SkipStartup {
         let skipped = skip_files::read_skipped(&**disk)?;
         let pledged = skip_files::read_pledge(&**disk)?.filter(|id| !skipped.contains(id));
         let mut startup = Self { journal, data_name, skipped, undecided: None };
+
         let next_index = next_index(state).map_err(skip_error)?;
         let requested = requested.filter(|command| {
             let reason = if startup.skipped.contains(command) {
@@ -127,6 +128,7 @@ impl SkipStartup {
             tracing::warn!("ignoring {SKIP_ENV}={command}, because {reason}");
             false
         });
+
         if let Some(command) = pledged.or(requested) {
             startup.mark_skipped(state).map_err(skip_error)?;
             let record = startup.journal.record();
@@ -216,11 +218,13 @@ async fn compact_through<R: Runtime>(
     if read_from(entry.index).await?.first().is_none_or(|record| record.id != entry) {
         return Ok(());
     }
+
     while next_index(&store.state)? <= entry.index {
         let records = read_from(next_index(&store.state)?).await?;
         let entries = records.into_iter().map(|record| Ok((to_entry::<R>(record)?, None)));
         store.apply(stream::iter(entries)).await?;
     }
+
     let snapshot = store.get_current_snapshot().await?;
     let mut is_covered = snapshot.is_some_and(|current| current.snapshot.meta.last >= Some(entry));
     // Try twice, because a snapshot is discarded if it reveals that the application's `Clone`
@@ -234,6 +238,7 @@ async fn compact_through<R: Runtime>(
              log, then restart the node",
         ));
     }
+
     wait_durable(|done| log.purge(entry, done)).await
 }
 

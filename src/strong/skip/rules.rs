@@ -103,6 +103,7 @@ fn complete_evidence(local: u64, stances: &Stances) -> Result<BTreeMap<u64, &Evi
                 .into(),
         ));
     }
+
     required.insert(local);
     let evidence = required.into_iter().map(|node| match stances.get(&node) {
         Some(Ok(Stance::Undecided(evidence))) => Ok((node, evidence)),

@@ -31,10 +31,8 @@ impl<R: Runtime> SnapshotService<R> {
         progress: Progress<'_>,
     ) -> Result<Backup, Error> {
         let download_id = random_request_id::<R>();
-        let no_entry_to_cover = None;
-        let read_chunk = |offset| -> BoxFuture<'_, _> {
-            Box::pin(self.backup_chunk(download_id, offset, no_entry_to_cover))
-        };
+        let read_chunk =
+            |offset| -> BoxFuture<'_, _> { Box::pin(self.backup_chunk(download_id, offset, None)) };
         let info = save::<R>(&path, progress, &read_chunk).await?;
         tracing::info!(path = %path.display(), backup = %info, "backup written");
         Ok(info)
@@ -70,6 +68,7 @@ impl<R: Runtime> SnapshotService<R> {
             }
         };
         let chunk = self.backup_streams.read_chunk(download_id, offset, open).await;
+
         // If the snapshot file is corrupt, rebuild it so that a later attempt can succeed.
         if let Err(error) = &chunk
             && error.code() == ErrorCode::Damaged
@@ -102,6 +101,7 @@ impl<R: Runtime> SnapshotService<R> {
                 "the node has not yet applied the log entry that the backup must include".into(),
             ));
         }
+
         loop {
             // Injected bug `BackupAtOnce`: take a backup without the read barrier.
             if must_cover.is_some() || bug_injected(Bug::BackupAtOnce) {
@@ -116,6 +116,7 @@ impl<R: Runtime> SnapshotService<R> {
                 ready => break ready?,
             }
         }
+
         loop {
             // An existing snapshot is enough if it covers the requested entry.
             if must_cover.is_none()
@@ -131,6 +132,7 @@ impl<R: Runtime> SnapshotService<R> {
             {
                 self.snapshot().await?;
             }
+
             let Some(file) = self.current_snapshot_file().await? else { continue };
             let SnapshotFile { meta, bytes, .. } = &file;
             let info = Backup {

@@ -79,6 +79,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
 ) -> Result<Option<SnapshotFile>, StartError> {
     let Survivor { identity, cluster_meta, state, snapshots, log, transport } = survivor;
     let io_error = |e| StartError::io("recover without the lost members", e);
+
     // Replay the log on a deep copy, because the node runs on `state` if the recovery is skipped,
     // and a clone may share mutable data with it. Use a clone only if no deep copy can be made.
     let captured = match state.capture().map_err(io_error)?.into_deep_copy() {
@@ -90,6 +91,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
         .await
         .map_err(io_error)?
         .map_err(io_error)?;
+
     let members: BTreeMap<u64, Member> =
         replayed.membership().nodes().map(|(node, member)| (*node, member.clone())).collect();
     let lost_members: Vec<_> = members.iter().filter(|(node, _)| lost.contains(node)).collect();
@@ -97,6 +99,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
         tracing::info!(?lost, "skipping forced recovery: the nodes listed as lost are not members");
         return Ok(None);
     }
+
     for voters in replayed.membership().get_joint_config() {
         let remaining: Vec<_> = voters.difference(lost).collect();
         if remaining.len() * 2 > voters.len() {
@@ -109,12 +112,14 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
             )));
         }
     }
+
     if lost.contains(&identity.node) {
         return Err(StartError::Config(format!(
             "recover: node {} is this node; list only the lost members",
             identity.node
         )));
     }
+
     let probes = lost_members.into_iter().map(async |(node, member)| {
         // Also try the address in the configured `peers`, which may be newer.
         let configured =
@@ -134,6 +139,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
              the lost node's ID, as in `2!`"
         )));
     }
+
     let local = members.get(&identity.node).cloned().unwrap_or_default();
     let local = Member { disk: identity.disk, ..local };
     // The old cluster's log ends at `ended`. The new cluster's log continues from `last`, which is
@@ -147,6 +153,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
     })?;
     let membership =
         StoredMembershipOf::<TypeConfig<R>>::new(Some(log_id_to_raft::<R>(last)), membership);
+
     let original = PreviousCluster { cluster: cluster_meta.cluster_id(), members: members.clone() };
     let others = members.into_keys().filter(|node| *node != identity.node);
     let recovered = replayed.into_recovered(last, membership, others);
@@ -156,10 +163,12 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
         .set_previous_cluster::<R>(original)
         .await
         .map_err(|e| StartError::Config(e.message_without_outcome()))?;
+
     let written =
         R::blocking(move || store.publish(store.build_unpublished(recovered.meta(), recovered)?));
     let file = written.await.map_err(io_error)?.map_err(io_error)?;
     wait_durable(|done| log.purge(last, done)).await.map_err(io_error)?;
+
     tracing::warn!(%ended, ?lost, "forced recovery complete. This node is the only member of a \
          new cluster. Add other nodes with empty data directories");
     Ok(Some(file))
@@ -207,6 +216,7 @@ async fn probe_lost_member<R: Runtime>(
             request: protocol_version::REQUEST_HEADER,
             body: Bytes::new(),
         };
+
         match transport
             .call_explained(ANY_CLUSTER_ID, &peer, Lane::Control, probe, PROBE_TIMEOUT)
             .await
@@ -219,6 +229,7 @@ async fn probe_lost_member<R: Runtime>(
             },
             Err(error) => code = error.fact,
         }
+
         // Retry inconclusive failures: DNS may have failed briefly, or a proxy may have responded.
         if !matches!(code, ErrorCode::Unknown | ErrorCode::NameNotFound | ErrorCode::NotANode) {
             break;

@@ -70,7 +70,8 @@ impl<R: Runtime> SnapshotService<R> {
         &self,
         chunk: SnapshotChunk,
     ) -> Result<SnapshotReply<VoteOf<TypeConfig<R>>>, Error> {
-        let (vote, from) = (decode(&chunk.vote)?, chunk.from);
+        let vote = decode(&chunk.vote)?;
+        let from = chunk.from;
         let received = self.snapshot_receiver.receive_chunk::<R>(chunk).await;
         let reject = |error: io::Error| {
             if is_disk_full(&error) {
@@ -85,6 +86,7 @@ impl<R: Runtime> SnapshotService<R> {
                 CodedError::from_io(&error).with_prefix("failed to receive the snapshot: "),
             )
         };
+
         match received.map_err(reject)? {
             // This `Err` is not a failure. The snapshot is incomplete, so tell the sender where to
             // continue.
@@ -97,12 +99,14 @@ impl<R: Runtime> SnapshotService<R> {
                 // openraft applies all queued entries before it installs a snapshot. If there are
                 // many, let the apply loop load the snapshot now and skip them.
                 let file = compaction.snapshot_offer.offer::<R>(file, has_backlog).await;
+
                 let snapshot = to_snapshot::<R>(file.clone()).map_err(stopped)?;
                 // In simulation, delay the install to expose races.
                 if buggify(BuggifyPoint::InstallWaits) {
                     buggify::random_delay::<R>().await;
                 }
                 let installed = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
+
                 // If openraft ignored the snapshot or its sender as stale, the state that
                 // `prepare_install` decoded would leak.
                 drop(self.ctx.state.lock_staged_state().take());
@@ -110,6 +114,7 @@ impl<R: Runtime> SnapshotService<R> {
                 let discarded = R::blocking(move || file.discard()).await;
                 discarded.and_then(|discarded| discarded).map_err(stopped)?;
                 let response = installed.map_err(|e| errors::stopped(&e))?;
+
                 // openraft ignores a snapshot of entries that it knows to be committed, and
                 // responds even if those entries have not been fsynced.
                 self.flush_log().await?;
@@ -151,6 +156,7 @@ impl<R: Runtime> SnapshotService<R> {
             self.ctx.warnings.raise(WarningKind::Undecodable, text);
             return Err(io::Error::other(ErrorCode::Unreadable.with_message(error.to_string())));
         }
+
         let (Some(last), Some(log)) = (file.meta.last, self.ctx.log.upgrade()) else {
             return Ok(file);
         };
@@ -158,6 +164,7 @@ impl<R: Runtime> SnapshotService<R> {
         if bug_injected(Bug::CutBeforeKept) {
             return Ok(file);
         }
+
         let snapshots = self.snapshot_receiver.snapshots().await;
         let persisted = R::blocking(move || {
             let local = log.read(last.index..last.index.saturating_add(1), u64::MAX)?;

@@ -121,12 +121,14 @@ impl<R: Runtime> SnapshotService<R> {
         if self.ctx.compaction.take_snapshot_due() || checkpoint_now {
             self.ctx.raft.trigger().snapshot().await?;
         }
+
         let (snapshot_index, purged_index, is_leader) = {
             let metrics = self.ctx.raft.metrics();
             let metrics = metrics.borrow_watched();
             let index = |id: &Option<LogIdOf<TypeConfig<R>>>| id.as_ref().map_or(0, |id| id.index);
             (index(&metrics.snapshot), index(&metrics.purged), metrics.state.is_leader())
         };
+
         let is_space_ample = has_spare_space(
             self.ctx.stats.disk_free_bytes(),
             self.ctx.compaction.last_snapshot_bytes(),
@@ -141,6 +143,7 @@ impl<R: Runtime> SnapshotService<R> {
         if purge_index > purged_index {
             self.ctx.raft.trigger().purge_log(purge_index).await?;
         }
+
         // Wake up for the next purge poll or the next checkpoint, whichever comes first.
         let recheck_in =
             is_purge_pending.then_some(PURGE_POLL_INTERVAL).into_iter().chain(checkpoint_in).min();

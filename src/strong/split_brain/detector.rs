@@ -99,6 +99,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
         if bug_injected(Bug::SchismUnnoticed) {
             return;
         }
+
         // If this cluster is a fork, find out whether the original is still serving.
         if let Some(original) = self.ctx.cluster_meta.previous_cluster() {
             let polled = self.poll_foreign_nodes(&original.members).await;
@@ -111,6 +112,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
                     self.addresses.announce_address_to(*node, &original.members[node], addr).await;
                 }
             }
+
             let responders = format_list(polled.keys());
             let voters = self.ctx.membership().voter_ids().count();
             let reports = polled.into_iter().map(|(node, polled)| (node, polled.report)).collect();
@@ -136,10 +138,12 @@ impl<R: Runtime> SplitBrainDetector<R> {
                 }
             }
         }
+
         // This cluster may also be the original of other forks.
         for (node, (disk, polled)) in self.poll_forks().await {
             keep_warning |= self.handle_fork(node, disk, polled).await;
         }
+
         if self.fence.try_unfence_writes(self.ctx.stats.now_us()) && !keep_warning {
             self.ctx.warnings.clear(WarningKind::SplitBrain);
         }
@@ -148,7 +152,8 @@ impl<R: Runtime> SplitBrainDetector<R> {
     /// Polls the forks of this cluster. Maps each recovered member to its disk ID and its response
     /// or, if it is unreachable, the response of another voter in its fork.
     async fn poll_forks(&self) -> BTreeMap<u64, (u64, ForeignNode)> {
-        let (forked, members) = (self.fence.forked_members().clone(), self.ctx.membership());
+        let forked = self.fence.forked_members().clone();
+        let members = self.ctx.membership();
         let members =
             forked.iter().filter_map(|node| Some((*node, members.get_node(node)?.clone())));
         let polled = self.poll_foreign_nodes(&members.collect()).await.into_iter();
@@ -156,6 +161,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
             .filter(|(_, polled)| polled.report.cluster_id != self.ctx.cluster_meta.cluster_id());
         let mut forks: BTreeMap<_, _> =
             polled.map(|(node, polled)| (node, (polled.report.disk_id, polled))).collect();
+
         for (member, fork) in self.fence.recent_forks(self.ctx.stats.now_us()) {
             if !forks.contains_key(&member) {
                 let mut voters = self.poll_foreign_nodes(&fork.voters).await.into_values();
@@ -166,6 +172,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
                 );
             }
         }
+
         for (member, (disk, ForeignNode { report, status, .. })) in &forks {
             let voters = status.voters.clone();
             let last_seen_us = self.ctx.stats.now_us();
@@ -184,12 +191,14 @@ impl<R: Runtime> SplitBrainDetector<R> {
         if self.notify_fork(node, disk_id, &fork_node).await {
             self.fence.record_fork_fenced(node, sent_us);
         }
+
         let voters = fork_node.status.voters.len();
         let now_us = self.ctx.stats.now_us();
         let fork = self.fence.assess_fork(node, fork_node.report.has_leader && voters > 1, now_us);
         let evidence = format!(
             "node {node} was force-recovered and is now in a separate cluster of {voters} voters"
         );
+
         match (fork.original_may_write(), self.fence.had_leader()) {
             (true, _) if fork.has_leader_and_added_voters => {
                 let text = format!(
@@ -231,6 +240,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
         if self.barrier.read_barrier(0, R::Instant::now() + timeout).await.is_err() {
             return false;
         }
+
         let notice = StatusRequest::SplitBrain {
             cluster: self.ctx.cluster_meta.cluster_id(),
             member: member_id,
@@ -265,6 +275,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
                 };
                 let recovered_from = recovered_from.map(|recovered_from| recovered_from.cluster);
                 let Some(status) = self.fetch_foreign_status(*node, addr).await else { continue };
+
                 // A follower may still name a dead leader, so ask that leader whether it has a
                 // quorum.
                 let remote_leader = if status.role == Role::Leader { None } else { status.leader };
@@ -277,6 +288,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
                         None => false,
                     },
                 };
+
                 return Some((
                     *node,
                     ForeignNode {

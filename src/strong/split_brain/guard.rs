@@ -83,6 +83,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
             self.fence.set_read_write_fence(None);
             return false;
         };
+
         let bootstrap = AccidentalBootstrap {
             // Only a restore or a forced recovery makes the log index jump this far.
             is_restored: self.ctx.raft.metrics().borrow_watched().last_log_index
@@ -95,6 +96,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
             is_in_use: !self.ctx.cluster_meta.is_founding_member()
                 || self.ctx.state.version().is_some() && !self.fence.is_new_cluster(now_us),
         };
+
         let evidence = format!(
             "node {from} belongs to a second cluster with the same name, in which node {to} has a \
              different data directory"
@@ -124,6 +126,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
                 )
             }
         };
+
         self.fence.set_read_write_fence(bootstrap.must_fence().then(|| text.clone()));
         self.ctx.warnings.raise(WarningKind::SplitBrain, text);
         true
@@ -173,6 +176,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     /// them here.
     pub(in crate::strong) async fn update_split_brain_evidence(&self, node: u64, probe: &NodeInfo) {
         let cluster_id = self.ctx.cluster_meta.cluster_id();
+
         // Members that joined after the recovery learn about the original cluster here.
         if let Some(original) = &probe.recovered_from
             && probe.cluster_id == cluster_id
@@ -185,6 +189,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
                 "failed to record the members from before the forced recovery"
             );
         }
+
         // A peer in this cluster was contacted by an older cluster. Record that as indirect
         // evidence.
         if let Some(from) = probe.disk_mismatch_from
@@ -198,6 +203,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
             );
             self.update_bootstrap_fence();
         }
+
         // Trust a peer's report: the leader may be the one member that cannot reach the original.
         // Injected bug `RivalKeptQuiet`: ignore the peer's report that the original (the rival) is
         // serving.
@@ -208,6 +214,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
                  cluster is still serving"
             ));
         }
+
         let is_member = self
             .ctx
             .membership()
@@ -216,6 +223,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         if is_member && probe.cluster_id == cluster_id {
             self.fence.record_member_seen(node);
         }
+
         // A member that was force-recovered and now reports another cluster ID belongs to a fork.
         // Its `recovered_from` need not name this cluster, because it may have been recovered
         // several times.

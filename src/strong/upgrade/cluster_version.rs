@@ -83,16 +83,19 @@ impl<R: Runtime> VersionGate<R> {
         if let Some(version) = self.ctx.state.version() {
             return Ok(version);
         }
+
         let app_version = self.lowest_app_version().await;
         // `lowest_app_version` has probed the members, which may have revealed that this cluster
         // was bootstrapped by accident while the real one exists, which raises the fence.
         self.fence.check_write()?;
         let Some(app_version) = app_version else { return Ok(ClusterVersion::LEGACY) };
+
         let version = ClusterVersion { encoding: self.ctx.machine.encoding, app_version };
         let proposal =
             Proposal::new(random_request_id::<R>(), ProposalKind::SetVersion(version), &[]);
         let proposals = vec![proposal];
         let now_us = self.ctx.stats.now_us();
+
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
         let mut peers = membership.nodes().map(|(node, _)| *node).filter(|node| *node != node_id);
@@ -107,6 +110,7 @@ impl<R: Runtime> VersionGate<R> {
         result.map_or(Err(Error::NotLeader { leader: None }), |result| {
             self.ctx.result_or_stopped(result)
         })?;
+
         tracing::info!(
             encoding = %version.encoding,
             "the members have agreed on the encoding of the application's data"

@@ -122,6 +122,7 @@ impl<R: Runtime> VersionGate<R> {
         if self.ctx.machine.app_version == cluster_release || bug_injected(Bug::CommandUnread) {
             return self.reencode_locally(&command);
         }
+
         // Try a member that last reported the cluster's version before polling them all.
         let peer_on_cluster_version = self.schema_checker.find_peer_on_app_version(cluster_release);
         if let Some(node) = peer_on_cluster_version {
@@ -131,12 +132,14 @@ impl<R: Runtime> VersionGate<R> {
                 Ok(_) | Err(_) => {}
             }
         }
+
         let app_versions = self.poll_app_versions().await;
         if let Some((node, _)) =
             app_versions.iter().find(|(_, app_version)| **app_version == Some(cluster_release))
         {
             return self.schema_checker.reencode_on_peer(*node, command, deadline).await;
         }
+
         // No reachable member runs the cluster's version, so rely on the recorded schemas.
         let decodes_with = |fingerprint: Option<u64>| {
             fingerprint.is_some_and(|fingerprint| {
@@ -154,6 +157,7 @@ impl<R: Runtime> VersionGate<R> {
                  remove it from the cluster"
             )));
         }
+
         // Until the next version is in the log, a member may roll back and replay this command, so
         // the current version must support it. The exception is a cluster without cluster time,
         // where the version never advances and waiting would block the command forever.
@@ -162,6 +166,7 @@ impl<R: Runtime> VersionGate<R> {
         {
             return self.reencode_locally(&command);
         }
+
         // The command needs the next version, so accept it only once the cluster has switched.
         if matches!(self.ctx.leader(), Leader::Local) {
             self.advance_cluster_app_version().await;

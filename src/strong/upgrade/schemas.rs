@@ -159,6 +159,7 @@ impl<R: Runtime> SchemaChecker<R> {
         let mut app_versions = self.peer_app_versions.lock();
         app_versions.retain(|node, _| members.get_node(node).is_some());
         self.update_mixed_app_versions(&app_versions);
+
         let mut groups = BTreeMap::<PeerApp, Vec<_>>::new();
         for (node, _) in members.nodes().filter(|(node, _)| **node != self.ctx.identity.node) {
             let app_version = app_versions.get(node).copied();
@@ -166,6 +167,7 @@ impl<R: Runtime> SchemaChecker<R> {
             let fingerprint = self.ctx.schemas.member_fingerprint(*node).filter(|fingerprint| {
                 self.ctx.schemas.schemas_differ() && !self.ctx.schemas.is_local_schema(*fingerprint)
             });
+
             // The cluster version advanced while this read replica was down, so its old application
             // will never apply another command.
             let is_obsolete = |fingerprint: &u64| {
@@ -174,6 +176,7 @@ impl<R: Runtime> SchemaChecker<R> {
                     && self.ctx.schemas.predates_app_version(*fingerprint, cluster_app_version)
             };
             let fingerprint = fingerprint.filter(|fingerprint| !is_obsolete(fingerprint));
+
             let newer_version = app_version.flatten().filter(|app_version| {
                 *app_version > cluster_app_version && *app_version != self.ctx.machine.app_version
             });
@@ -204,11 +207,13 @@ impl<R: Runtime> SchemaChecker<R> {
         if bug_injected(Bug::CommandUnread) {
             return Ok(());
         }
+
         for (app, nodes) in self.group_peers_by_app() {
             let PeerApp::Schema(fingerprint) = app else {
                 self.reencode_on_any(&nodes, command, deadline).await?;
                 continue;
             };
+
             // If the recorded schema predicts that the command decodes, one member's response
             // stands for the group. Otherwise ask every member: one that decodes it anyway may just
             // have been upgraded, which says nothing about the others.
@@ -253,6 +258,7 @@ impl<R: Runtime> SchemaChecker<R> {
             (Readability::Unreadable(reason), None) => reason,
             (Readability::Unknown, None) => "its schema is not known yet".to_owned(),
         };
+
         Err(Error::Unavailable(format!(
             "node {node} last ran a different application version, which might not support this \
              command ({detail}). Start that node with the new version, or remove it from the \

@@ -250,6 +250,7 @@ impl<R: Runtime> StateMachineStore<R> {
         let Some(fetcher) = &self.fetcher else { return Err(error) };
         let members = self.state.with_cached_summary(|state| state.membership().clone());
         let members = members.map_err(io::Error::other)?;
+
         let cluster_app_version = self.state.version().map_or(0, |version| version.app_version);
         // A guess at which application version wrote the entry, for the operator.
         let writer = fetcher.infer_writer_version(&members, cluster_app_version).await;
@@ -258,6 +259,7 @@ impl<R: Runtime> StateMachineStore<R> {
              other members"
         );
         self.shared.warnings.raise(WarningKind::Undecodable, text);
+
         let stop = |failure: &str, cause: String| {
             let reason = ErrorCode::Unreadable.with_message(format!(
                 "{error}. {writer}. To recover, {}. (Automatic recovery failed because {failure}: \
@@ -269,6 +271,7 @@ impl<R: Runtime> StateMachineStore<R> {
         };
         let fetched = fetcher.fetch_from_any::<R>(&self.snapshots, &members, id).await;
         let file = fetched.map_err(|reason| stop("no member provided a snapshot", reason))?;
+
         let state = self.state.clone();
         let snapshots = self.snapshots.clone();
         let read = R::blocking(move || {
@@ -285,6 +288,7 @@ impl<R: Runtime> StateMachineStore<R> {
         })?;
         let last = new_state.applied().map_or(id.index, |last| last.index);
         tracing::info!(last, "skipped an undecodable entry by installing a peer's snapshot");
+
         let stored = self.state.with_state(|state| state.stored_membership().clone());
         let membership = stored.map_err(io::Error::other)?;
         // openraft considers this entry applied once this returns, so only later ones need
@@ -310,12 +314,14 @@ impl<R: Runtime> StateMachineStore<R> {
         if file.has_file() {
             return Ok(file);
         }
+
         let _guard = self.materialize_lock.lock().await;
-        let is_usable =
-            |current: &SnapshotFile| current.has_file() && current.meta.last >= file.meta.last;
-        if let Some(current) = self.current_snapshot().filter(is_usable) {
+        if let Some(current) = self.current_snapshot().filter(|current: &SnapshotFile| {
+            current.has_file() && current.meta.last >= file.meta.last
+        }) {
             return Ok(current);
         }
+
         let captured = self.state.capture_for_snapshot()?;
         let captured = captured.ok_or_else(|| io::Error::other("the state is being replaced"))?;
         let snapshots = self.snapshots.clone();
@@ -327,6 +333,7 @@ impl<R: Runtime> StateMachineStore<R> {
         let file = written.await.and_then(|written| written)?;
         tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot written for transfer");
         self.replace_current_snapshot(&file);
+
         let current = Arc::downgrade(&self.current_snapshot);
         let last = file.meta.last;
         // The next checkpoint deletes the file, but an idle node takes none. So after a while, make
@@ -353,7 +360,8 @@ impl<R: Runtime> StateMachineStore<R> {
         if let Some(pending) = &mut *pending {
             pending.last_delivered = id;
             if let EntryPayload::Membership(membership) = payload {
-                let (id, membership) = (Some(log_id_to_raft::<R>(id)), membership.clone());
+                let id = Some(log_id_to_raft::<R>(id));
+                let membership = membership.clone();
                 pending.membership = StoredMembershipOf::<TypeConfig<R>>::new(id, membership);
             }
         }
@@ -537,6 +545,7 @@ impl<R: Runtime> StateMachineStore<R> {
             return empty_snapshot();
         };
         let mut checkpoint = CheckpointGuard::begin(self);
+
         // Flush the log first: a leader can apply entries that only its followers have fsynced. If
         // a built snapshot could be ahead of the log, startup could not detect a truncated log.
         // Injected bug `SaveAheadOfLog`: checkpoint the tables without flushing the log.
@@ -544,6 +553,7 @@ impl<R: Runtime> StateMachineStore<R> {
             let synced = wait_durable(|done| self.log.append(Vec::new(), done)).await;
             synced.map_err(|error| self.shared.stats.record_disk_error(error))?;
         }
+
         // Injected bug `SnapshotWithoutLastEntry`: claim entries that were applied after the
         // capture.
         let meta = if !bug_injected(Bug::SnapshotWithoutLastEntry) {
@@ -551,6 +561,7 @@ impl<R: Runtime> StateMachineStore<R> {
         } else {
             self.state.capture()?.meta()
         };
+
         let snapshots = self.snapshots.clone();
         let checkpointer = self.state.checkpointer.clone();
         let last_index = meta.last.map(|last| last.index);
@@ -571,6 +582,7 @@ impl<R: Runtime> StateMachineStore<R> {
         // A slow checkpoint throttles writes, so it does not run at background priority.
         let built =
             if has_tables { R::blocking(work).await } else { low_priority::<R, _>(work).await };
+
         let file = match built.and_then(|built| built) {
             Ok(SnapshotAttempt::Taken(file)) => file,
             Ok(SnapshotAttempt::Outdated) => return empty_snapshot(),
@@ -590,6 +602,7 @@ impl<R: Runtime> StateMachineStore<R> {
                 return Ok(self.defer_snapshot(last_index, kind, &error));
             }
         };
+
         tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot taken");
         let elapsed = R::Instant::now() - started;
         checkpoint.is_durable = true;
@@ -630,11 +643,13 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         // cannot steal the task that a worker woke last. It would wait until the entries are
         // applied.
         yield_now().await;
+
         let start_us = self.shared.stats.now_us();
         // The first and the last index that this call has applied.
         let mut applied_range = None;
         let mut commands = 0;
         let mut slice_start = R::Instant::now();
+
         while let Some((entry, responder)) = entries.try_next().await? {
             let id = log_id_from_raft::<R>(&entry.log_id);
             let batch = match &entry.payload {
@@ -646,6 +661,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 respond_unknown(responder, batch.as_ref());
                 continue;
             }
+
             // In simulation, delay the entry to expose races.
             if buggify(BuggifyPoint::ApplyWaits) {
                 buggify::random_delay::<R>().await;
@@ -653,6 +669,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
             self.checkpoint_if_over_dirty_limit().await?;
             #[cfg(any(test, feature = "plant"))]
             self.simulate_apply_cost(id, batch.as_ref()).await;
+
             let applied = self.state.apply(id, entry.payload, |applier, timing| {
                 if let Some(journal) = &self.panic_journal {
                     journal.on_applied(id.index)?;
@@ -680,6 +697,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                     continue;
                 }
             };
+
             if dirty_bytes > 0 {
                 self.state.on_table_write();
             }
@@ -688,6 +706,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
             }
             commands += outcomes.len() as u64;
             applied_range = Some((applied_range.map_or(id.index, |(first, _)| first), id.index));
+
             let outcomes = match responder {
                 Some(responder) => {
                     let copy = outcomes.clone();
@@ -696,6 +715,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 }
                 None => outcomes,
             };
+
             if let Some(batch) = batch {
                 slow_code::check_apply(&self.shared.warnings, &batch, timing);
                 self.shared.compaction.add_replay_time(timing.tick + timing.apply);
@@ -706,6 +726,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                         &duplicates,
                     ));
                 }
+
                 self.shared.compaction.on_applied(
                     id.index,
                     batch.bytes().len(),
@@ -714,6 +735,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 );
                 let time = self.state.cluster_time().unwrap_or_default();
                 self.shared.change_buffer.push(id.index, time, batch, outcomes, duplicates);
+
                 // With a long backlog, jump ahead to a snapshot from the leader if one is waiting.
                 if self.shared.compaction.unapplied.is_full() {
                     Box::pin(self.load_offered_snapshot(id)).await?;
@@ -724,6 +746,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 }
             }
         }
+
         if let Some((first, last)) = applied_range {
             self.shared.stats.record_applied(commands, first..=last, start_us);
             if let Some(time) = self.state.cluster_time() {
@@ -759,6 +782,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 None => Some(state.decode_snapshot(&file)?),
                 staged => staged,
             };
+
             // Publishing gives the file its final name and retires older snapshots. It must follow
             // decoding, so that the old snapshot survives if this one is unreadable. It must be
             // durable before we return, because openraft purges the log next.
@@ -771,6 +795,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         let (file, new_state) =
             read.await?.map_err(|error| self.shared.stats.record_disk_error(error))?;
         tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot installed");
+
         if let Some(new_state) = new_state {
             self.replace_state(&file, new_state, 0)?;
         }

@@ -26,6 +26,7 @@ impl<R: Runtime> StateMachineStore<R> {
         let staged =
             self.state.lock_staged_state().take_if(|state| state.applied() == file.meta.last);
         let Some(mut new_state) = staged else { return Ok(()) };
+
         let state = self.state.clone();
         let snapshots = self.snapshots.clone();
         let published = R::blocking(move || {
@@ -35,11 +36,13 @@ impl<R: Runtime> StateMachineStore<R> {
         });
         let (file, new_state) =
             published.await?.map_err(|error| self.shared.stats.record_disk_error(error))?;
+
         let membership = self.state.with_state(|state| state.stored_membership().clone());
         let membership = membership.map_err(io::Error::other)?;
         self.replace_state(&file, new_state, last_index)?;
         *self.pending_peer_snapshot() =
             Some(PendingPeerSnapshot { file: file.clone(), last_delivered: applied, membership });
+
         tracing::info!(last_index, "skipped the apply backlog by loading the leader's snapshot");
         drop(sender.send(file));
         Ok(())

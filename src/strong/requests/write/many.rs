@@ -37,11 +37,13 @@ impl<R: Runtime> WriteService<R> {
             let commands =
                 encode_prefix(commands, self.ctx.config.command_bytes_max, encode).await?;
             let _permit = self.local_admission.admit(commands.iter().map(Bytes::len).sum())?;
+
             let mut sequences = Vec::with_capacity(commands.len());
             for command in &commands {
                 self.admission.check_size("command", command)?;
                 sequences.push(self.reserve_sequence(request_id, deadline).await?);
             }
+
             let attempt = || {
                 self.propose_or_forward_many(
                     SequenceGuard::encode_proposals(&sequences, request_id, &commands),
@@ -55,6 +57,7 @@ impl<R: Runtime> WriteService<R> {
             )
         };
         let result = result.await;
+
         // The audit log gets one record per batch, with the first command's result.
         audit::log_local_write(
             request_id,

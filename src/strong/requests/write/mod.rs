@@ -191,6 +191,7 @@ impl<R: Runtime> WriteService<R> {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
+
             let retryable = match &error {
                 Error::NotLeader { .. } => true,
                 Error::Unknown(_) => !error.is_applied_without_response(),
@@ -201,6 +202,7 @@ impl<R: Runtime> WriteService<R> {
                     first_indefinite.or_else(|| (!error.is_definite()).then_some(error));
                 continue;
             }
+
             // `Skipped` means that the command panicked in `apply` and an operator had it skipped.
             // The session caches that error as the response to all attempts, so no earlier attempt
             // was applied either.
@@ -222,9 +224,8 @@ impl<R: Runtime> WriteService<R> {
         deadline: R::Instant,
     ) -> Result<Outcome, Error> {
         self.ctx.ensure_running()?;
-        let no_term_guard = None;
         match self.ctx.leader() {
-            Leader::Local => self.proposer.propose(no_term_guard, proposal, deadline).await,
+            Leader::Local => self.proposer.propose(None, proposal, deadline).await,
             Leader::Remote(leader_id, member) => {
                 let request = Message {
                     kind: Kind::Propose,
@@ -322,9 +323,11 @@ impl<R: Runtime> WriteService<R> {
         let _permit = self.local_admission.admit(0)?;
         // Subscribe outside the loop, because a new receiver always reports a change.
         let mut applied = self.ctx.raft.watch_apply_progress();
+
         loop {
             self.ctx.ensure_running()?;
             self.fence.check_write()?;
+
             let result = match self.ctx.leader() {
                 Leader::Local => self.version_gate.negotiate_version(deadline).await.map(Some),
                 // Opening a session makes the leader negotiate the version.
@@ -339,6 +342,7 @@ impl<R: Runtime> WriteService<R> {
                 Err(error @ (Error::Stopped(_) | Error::Refused(_))) => return Err(error),
                 Ok(None) | Err(_) => {}
             }
+
             if let Some(version) = self.ctx.state.version() {
                 return Ok(version);
             }

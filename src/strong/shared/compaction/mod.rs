@@ -127,7 +127,8 @@ impl Compaction {
             >= REPLAY_TIME_MAX
                 + Duration::from_secs(counters.last_snapshot_bytes / SNAPSHOT_BYTES_PER_SEC)
         {
-            (counters.replay_time, counters.snapshot_is_due) = (Duration::ZERO, true);
+            counters.replay_time = Duration::ZERO;
+            counters.snapshot_is_due = true;
             self.changed.notify_one();
         }
     }
@@ -136,8 +137,9 @@ impl Compaction {
     pub(in crate::strong) fn on_snapshot(&self, bytes: u64) {
         let mut counters = self.lock();
         counters.threshold_bytes = bytes.max(counters.threshold_bytes_min);
-        (counters.applied_bytes, counters.last_snapshot_bytes, counters.replay_time) =
-            (0, bytes, Duration::ZERO);
+        counters.applied_bytes = 0;
+        counters.last_snapshot_bytes = bytes;
+        counters.replay_time = Duration::ZERO;
     }
 
     /// The size of the last snapshot, as an estimate for the next.

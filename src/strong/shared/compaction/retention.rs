@@ -192,12 +192,15 @@ impl LogRetention {
         if last_mark.is_some_and(|mark| !inner.is_older_than(mark, 1, MARKS_PER_WINDOW)) {
             return false;
         }
-        let (last, previous_cutoff) = (inner.last_applied, inner.normal_cutoff_index);
+
+        let last = inner.last_applied;
+        let previous_cutoff = inner.normal_cutoff_index;
         inner.marks.push_back(last);
         // Keep only one mark beyond the extended retention.
         while inner.marks.get(1).is_some_and(|mark| inner.is_older_than(*mark, LAGGING_FACTOR, 1)) {
             inner.marks.pop_front();
         }
+
         inner.normal_cutoff_index = inner.last_index_outside(1).max(inner.normal_cutoff_index);
         inner.extended_cutoff_index =
             inner.last_index_outside(LAGGING_FACTOR).max(inner.extended_cutoff_index);
@@ -276,7 +279,8 @@ impl LogRetention {
             Some(_) if index >= normal_cutoff_index => drop(inner.transfers.remove(&member_id)),
             // The follower has made progress, so advance its pin.
             Some(transfer) if transfer.pinned_after_index < Some(index) => {
-                (transfer.pinned_after_index, transfer.stalled_since_us) = (Some(index), None);
+                transfer.pinned_after_index = Some(index);
+                transfer.stalled_since_us = None;
             }
             _ => {}
         }

@@ -119,7 +119,8 @@ impl WriteThrottle {
     pub(in crate::strong) fn on_checkpoint_start(&self, now_us: u64) {
         let mut inner = self.lock();
         inner.flushing_bytes += std::mem::take(&mut inner.dirty_bytes);
-        (inner.started_us, inner.next_batch_us) = (now_us, now_us);
+        inner.started_us = now_us;
+        inner.next_batch_us = now_us;
     }
 
     /// Records that the checkpoint has succeeded or failed.
@@ -130,7 +131,8 @@ impl WriteThrottle {
             inner.bytes_per_sec = inner.rate_if_finished(now_us);
         }
         inner.duration_us = now_us.saturating_sub(inner.started_us);
-        (inner.flushing_bytes, inner.ended_us) = (0, now_us);
+        inner.flushing_bytes = 0;
+        inner.ended_us = now_us;
     }
 
     /// How long the leader should wait before proposing the next batch.

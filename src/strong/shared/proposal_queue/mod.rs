@@ -92,8 +92,7 @@ impl ProposalQueue {
         arrived_us: u64,
     ) -> oneshot::Receiver<WriteResult> {
         let force_timestamp = false;
-        let no_term_guard = None;
-        let (_, receiver) = self.enqueue(proposals, force_timestamp, no_term_guard, arrived_us);
+        let (_, receiver) = self.enqueue(proposals, force_timestamp, None, arrived_us);
         receiver
     }
 
@@ -105,8 +104,7 @@ impl ProposalQueue {
         arrived_us: u64,
     ) -> oneshot::Receiver<WriteResult> {
         let force_timestamp = true;
-        let no_term_guard = None;
-        let (_, receiver) = self.enqueue(proposals, force_timestamp, no_term_guard, arrived_us);
+        let (_, receiver) = self.enqueue(proposals, force_timestamp, None, arrived_us);
         receiver
     }
 
@@ -134,6 +132,7 @@ impl ProposalQueue {
     ) -> (u64, oneshot::Receiver<WriteResult>) {
         let bytes = proposals.iter().map(|proposal| proposal.bytes().len()).sum();
         let (responder, receiver) = oneshot::channel();
+
         let mut queue = self.lock();
         // Reject a write from a leader task that has ended. The next task's start entry is queued
         // only after that, so checking under the lock ensures that no stale write can follow it.
@@ -142,6 +141,7 @@ impl ProposalQueue {
             // Submissions are numbered from 1, so number 0 is never in the queue.
             return (0, receiver);
         }
+
         queue.submission_count += 1;
         let submission_number = queue.submission_count;
         // If the queue is closed, the sender is dropped, which the caller sees as a shutdown.
@@ -179,8 +179,10 @@ impl ProposalQueue {
         {
             return None;
         }
+
         queue.split_by_term = false;
-        let (mut submissions, mut bytes) = (Vec::new(), 0);
+        let mut submissions = Vec::new();
+        let mut bytes = 0;
         while let Some(next) = queue.waiting.front() {
             if let Some(first) = submissions.first() {
                 let first: &Submission = first;
@@ -190,6 +192,7 @@ impl ProposalQueue {
                     break;
                 }
             }
+
             queue.waiting_bytes -= next.bytes;
             let next = queue.waiting.pop_front().expect("invariant: the queue is non-empty");
             // A caller that timed out was told that the outcome is unknown, so it is safe to drop
@@ -199,6 +202,7 @@ impl ProposalQueue {
                 submissions.push(next);
             }
         }
+
         if submissions.is_empty() {
             return None;
         }

@@ -321,7 +321,8 @@ impl<R: Runtime> NodeStats<R> {
         let reports = by_peer.iter().map(|(node, failing)| {
             let SnapshotFailures { since_us, failures, reason } = failing;
             let elapsed_ms = now.saturating_sub(*since_us) / 1_000;
-            let (reason, code) = (reason.text.clone(), Some(reason.fact));
+            let code = Some(reason.fact);
+            let reason = reason.text.clone();
             (
                 *node,
                 SnapshotSendFailure { for_ms: elapsed_ms, failures: *failures, reason, fact: code },
@@ -362,6 +363,7 @@ impl<R: Runtime> NodeStats<R> {
         if now < self.lock_samples().next_sample_at {
             return;
         }
+
         let SampleInputs { term, leader, duplicates, rejected } = inputs();
         let commits = self.commit_latency.take();
         let fsyncs = self.fsync_latency.take();
@@ -380,8 +382,10 @@ impl<R: Runtime> NodeStats<R> {
             commit_p99_us: quantile(&commits, 0.99),
             sync_p99_us: quantile(&fsyncs, 0.99),
         };
+
         window.next_sample_at = now + SECOND;
-        (window.duplicates, window.rejected) = (duplicates, rejected);
+        window.duplicates = duplicates;
+        window.rejected = rejected;
         if window.history.len() == SAMPLES_MAX {
             window.history.pop_front();
         }
@@ -448,7 +452,8 @@ fn bucket_index(us: u64) -> usize {
 
 /// Returns the largest duration in a bucket.
 fn bucket_max_us(bucket: usize) -> u64 {
-    let (exponent, quarter) = (bucket / 4, bucket % 4);
+    let exponent = bucket / 4;
+    let quarter = bucket % 4;
     // The bucket starts at `(4 + quarter) << exponent`, and ends just before the next one.
     ((quarter as u64 + 5) << exponent) - 1
 }
