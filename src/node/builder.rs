@@ -2,9 +2,6 @@
 //!
 //! The builder erases the state machine's type and passes the settings to `setup`, which assembles
 //! the node.
-//!
-//! *Strong mode* is Raft. *Eventual mode* has no leader: it applies writes first and agrees on
-//! their order later.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -4,10 +4,6 @@
 //!
 //! Nothing here is generic over the application's types. The node and openraft are therefore
 //! compiled once for tokio, in this crate, rather than in every application.
-//!
-//! *Strong mode* is Raft. *Eventual mode* has no leader: it applies writes first and agrees on
-//! their order later. A *forced recovery* turns one survivor of quorum loss into a new cluster. A
-//! *staged backup* is one that `sixbells restore` has placed in the data directory.
 
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc};
 

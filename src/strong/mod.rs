@@ -37,8 +37,17 @@
 //!
 //! # Terms
 //!
-//! - *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
 //! - A *forced recovery* turns one survivor into a new cluster after quorum loss.
+//! - A *read replica* is a learner that is not awaiting promotion. The public API calls it a
+//!   reader.
+//! - A *read barrier* (Raft's `ReadIndex`) waits until this node has applied every write that was
+//!   committed before the barrier started.
+//! - A *probe* is an RPC that asks a node for its identity, versions and progress.
+//!
+//! The lower layers define the other terms: [`machine`](crate::machine) has cluster time, tables
+//! and checkpoints, [`command`](crate::command) has proposals, positions and fencing tokens,
+//! [`handle`](crate::handle) has leader tasks, and [`storage`](crate::storage) has disk IDs and
+//! incarnations.
 
 mod bootstrap;
 mod context;

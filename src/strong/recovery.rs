@@ -6,9 +6,6 @@
 //! A locally built snapshot is never ahead of the log, so a shorter log means that entries were
 //! lost. A received snapshot may be ahead. It may also conflict with the log, if the node crashed
 //! before truncating. The snapshot wins, because it contains only committed entries.
-//!
-//! The *identity* file binds the directory to one cluster and node ID. A *table checkpoint* is a
-//! durable state of the application's disk-backed `Table`s, and can stand in for a snapshot.
 
 use std::{io, sync::Arc};
 

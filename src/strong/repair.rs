@@ -14,12 +14,6 @@
 //!   different place.
 //! - Data is accepted only from the node's own cluster. The new snapshot and the log together cover
 //!   at least what the corrupt snapshot covered.
-//!
-//! # Terms
-//!
-//! - *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
-//!   their changes, and serves as an incremental snapshot.
-//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
 
 use std::{
     collections::BTreeSet,

@@ -3,15 +3,6 @@
 //! A restored cluster keeps the backup's sessions and idempotency keys, so retries of earlier
 //! requests are still deduplicated. It gets a new cluster ID, so it rejects members of the old
 //! cluster.
-//!
-//! # Terms
-//!
-//! - The *applier* wraps the application's state machine together with the client sessions and
-//!   idempotency keys.
-//! - *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
-//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
-//!   *fencing token* is higher than those of earlier tasks, so other systems can reject a stale
-//!   task.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

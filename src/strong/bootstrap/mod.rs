@@ -14,14 +14,6 @@
 //! - Bootstrap does not proceed while the `peers` lists differ. Each node that notices raises a
 //!   warning.
 //! - A node takes part in at most one bootstrap.
-//!
-//! # Terms
-//!
-//! - A *probe* is an RPC that asks a node for its identity, versions and progress.
-//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
-//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
-//!   *fencing token* is higher than those of earlier tasks, so other systems can reject a stale
-//!   task.
 
 mod from_backup;
 pub(super) mod restore;

@@ -1,14 +1,6 @@
 //! Loads a backup for a restore, and tracks the restore's progress.
 //!
 //! The state can be large, so at most one copy of it is in memory at a time.
-//!
-//! # Terms
-//!
-//! - The *applier* wraps the application's state machine together with the client sessions and
-//!   idempotency keys.
-//! - The *cluster version* is the command encoding and application version that the members have
-//!   agreed on through the log.
-//! - *Tables* are the parts of the application's state that live on disk.
 
 use std::{
     collections::BTreeSet,

@@ -1,7 +1,4 @@
 //! This node's view of the leader and the membership, read from memory without any RPC.
-//!
-//! A *read replica* is a learner that is not awaiting promotion. The public API calls it a reader.
-//! A *disk ID* identifies a data directory, so a node that was wiped has a new one.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 

@@ -1,6 +1,4 @@
 //! RPCs to other members, and the deadlines and backoff for retrying them.
-//!
-//! A *lane* is a class of traffic to a peer that does not queue behind the other classes.
 
 use std::{pin::pin, time::Duration};
 

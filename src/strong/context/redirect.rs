@@ -1,14 +1,11 @@
 //! A transport wrapper that redirects RPCs to members whose address has changed.
 //!
 //! [`RedirectingTransport`] records each member's latest incarnation and its new address, once
-//! `membership::address_change` has verified it. Nothing is persisted here; the leader
-//! commits new addresses to the membership.
+//! `membership::address_change` has verified it. Nothing is persisted here; the leader commits new
+//! addresses to the membership.
 //!
 //! Only RPCs that specify the member's disk ID are redirected. A probe that asks which node is at
 //! an address must go to that address.
-//!
-//! An *incarnation* identifies one run of a node's process, and increases with each restart. A
-//! *disk ID* identifies a data directory, so a node that was wiped has a new one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

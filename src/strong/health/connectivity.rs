@@ -5,8 +5,7 @@
 //! warning names the affected members and the reason, or the setting to change. The checks do not
 //! influence elections.
 //!
-//! A *forced recovery* turns one survivor into a new cluster after quorum loss. It is suggested
-//! only if there is no sign that the unreachable members are alive.
+//! A forced recovery is suggested only if there is no sign that the unreachable members are alive.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

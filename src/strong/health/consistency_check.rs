@@ -15,14 +15,6 @@
 //!   stops neither.
 //! - A node that has diverged rejects all requests, including local reads. It stays stopped after a
 //!   restart; see [`divergence`](crate::transfer::divergence).
-//!
-//! # Terms
-//!
-//! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
-//!   sixbells *build*, the version of this library.
-//! - An *incarnation* identifies one run of a node's process, and increases with each restart.
-//! - A *schema* describes the fields and variants of the application's types, and a *fingerprint*
-//!   is a hash of a schema.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

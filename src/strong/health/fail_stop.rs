@@ -9,14 +9,6 @@
 //! - The reason is logged, shown in `Status::fault` and returned by `Node::stopped`.
 //! - `Node::stopped` returns only after the peers have had time to learn the reason, so that `why`
 //!   can report it once the process is gone.
-//!
-//! # Terms
-//!
-//! - `why` is the cluster diagnosis (`sixbells why`), which turns the members' reports into likely
-//!   causes and advice.
-//! - A *fork* is a cluster that an operator created from one survivor by forced recovery.
-//! - *Tables* are the parts of the application's state that live on disk. The *checkpointer*
-//!   flushes them, and records their fatal errors.
 
 use std::{
     fmt,

@@ -1,11 +1,8 @@
-//! Polls the members' wall clocks for the [cluster clock](crate::strong::shared::clock), and enables
-//! cluster time.
+//! Polls the members' wall clocks for the [cluster clock](crate::strong::shared::clock), and
+//! enables cluster time.
 //!
 //! Older builds cannot decode timestamped entries, so entries get timestamps only once every member
 //! supports them.
-//!
-//! *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries. A
-//! *read replica* is a learner that is not awaiting promotion. The public API calls it a reader.
 
 use std::{sync::Arc, time::Duration};
 

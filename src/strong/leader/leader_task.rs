@@ -1,8 +1,8 @@
 //! Leader tasks: application work that must run on one member at a time.
 //!
 //! `Node::while_leading` runs the task. This module decides when it starts and ends, and rejects
-//! its writes once it has ended. Each run of a task is a [`LeaderTaskRun`]: a term and a *fencing
-//! token*, an increasing number with which other systems can reject a stale task.
+//! its writes once it has ended. Each run of a task is a [`LeaderTaskRun`]: a term and a fencing
+//! token.
 //!
 //! # Invariants
 //!

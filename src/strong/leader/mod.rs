@@ -1,9 +1,5 @@
 //! Leader liveness, and the work that only the leader does: heartbeats, cluster time, timers and
 //! the application's leader tasks.
-//!
-//! *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries. A
-//! *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
-//! *fencing token* is higher than those of earlier tasks, so other systems can reject a stale task.
 
 pub(super) mod clock_sync;
 mod fast_failover;

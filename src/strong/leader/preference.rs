@@ -6,8 +6,6 @@
 //! - The target must not prefer another node, or leadership would go round in circles.
 //! - Each transfer doubles the wait before the next, so a node that cannot keep leadership does not
 //!   disrupt the cluster repeatedly.
-//!
-//! An *incarnation* identifies one run of a node's process, and increases with each restart.
 
 use std::time::Duration;
 

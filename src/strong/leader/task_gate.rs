@@ -1,8 +1,7 @@
 //! Keeps leader tasks from running during a leadership transfer.
 //!
-//! A *leader task* is application work that runs only on the leader (`Node::while_leading`). No
-//! such task runs in a term in which a transfer has started. If every transfer is abandoned before
-//! it reaches Raft, tasks may start again.
+//! No leader task runs in a term in which a transfer has started. If every transfer is abandoned
+//! before it reaches Raft, tasks may start again.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 

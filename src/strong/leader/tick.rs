@@ -2,8 +2,6 @@
 //!
 //! [`LeaderService::leader_tick`] runs on a live leader about once every two election timeouts.
 //! Every step is idempotent, so a new leader can safely repeat it.
-//!
-//! *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
 
 use std::time::Duration;
 

@@ -3,8 +3,6 @@
 //! Timers fire in `Applier::advance_time` while an entry is applied, so every member fires them at
 //! the same log position. If a timer is due and no other entry has come along, the leader appends
 //! one that carries only a timestamp. A state machine without timers causes no entries.
-//!
-//! *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
 
 use std::time::Duration;
 

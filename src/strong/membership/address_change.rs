@@ -2,7 +2,7 @@
 //!
 //! A member announces its address at startup. A member that has moved looks like a *clone*, a
 //! process running on a copy of its data directory: both have the member's node ID and disk ID.
-//! They are told apart by their *incarnation*, a number that increases with each restart (see
+//! They are told apart by their incarnation (see
 //! [`HandshakeInfo::start`](crate::transport::HandshakeInfo::start)). A clone cannot be detected
 //! while the real member is down.
 //!
@@ -16,11 +16,6 @@
 //!   report the reason.
 //! - The leader commits new addresses to the membership, so that they survive restarts and reach
 //!   clients.
-//!
-//! # Terms
-//!
-//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
-//! - A *probe* is an RPC that asks a node for its identity, versions and progress.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -9,14 +9,6 @@
 //!   step is checked and appended atomically.
 //! - An operation finishes within `Config::request_timeout`, unless a new member is still catching
 //!   up. The error names any unreachable members.
-//!
-//! # Terms
-//!
-//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
-//! - A *read replica* is a learner that is not awaiting promotion. The public API calls it a
-//!   reader.
-//! - A *read barrier* (Raft's `ReadIndex`) waits until this node has applied every write that was
-//!   committed before the barrier started.
 
 use std::{collections::BTreeSet, pin::pin};
 

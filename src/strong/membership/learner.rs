@@ -4,14 +4,6 @@
 //! Catch-up proceeds in rounds: in each, the learner must apply what the leader had applied when
 //! the round started. Once a round takes less than an election timeout, the learner can keep up
 //! even under load (Ongaro's dissertation, section 4.2.1). The caller then promotes it.
-//!
-//! # Terms
-//!
-//! - A *read replica* is a learner that is not awaiting promotion. The public API calls it a
-//!   reader.
-//! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
-//!   sixbells *build*, the version of this library.
-//! - A *probe* is an RPC that asks a node for its identity, versions and progress.
 
 use openraft::{ChangeMembers, Membership, async_runtime::Instant};
 

@@ -4,9 +4,6 @@
 //! The precondition also accepts the memberships that the operation itself produces, so a retry
 //! succeeds even if the operation is partly or fully done. The caller must make the check atomic
 //! with the change.
-//!
-//! An error is *definite* if it guarantees that the request had no effect, and *indefinite*
-//! otherwise. `Error::Unknown` is indefinite.
 
 use std::collections::BTreeSet;
 

@@ -6,9 +6,6 @@
 //! An early acknowledgement only repeats what this process has already acknowledged to the same
 //! leader, so both the vote and the entry are durable. The caller must still check that the node
 //! follows that leader.
-//!
-//! In openraft, a *vote* is a term with the node voted for. A leader sends its own vote with each
-//! request, so that vote identifies the leader and its term.
 
 use crate::{
     runtime::sync::{Mutex, MutexGuard},

@@ -9,9 +9,6 @@
 //!
 //! A conflict is compared only with what the follower had acknowledged before the request was sent,
 //! in the same term. A new leader starts with no such record.
-//!
-//! In openraft, a *vote* is a term with the node voted for. A leader sends its own vote with each
-//! request, so that vote identifies the leader and its term.
 
 use std::{collections::BTreeMap, sync::Arc};
 

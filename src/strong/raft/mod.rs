@@ -1,5 +1,9 @@
 //! The openraft integration: type configuration, settings, and the log, state machine and network
 //! adapters.
+//!
+//! In openraft, a *vote* is a term with the node voted for. It is *committed* once that node has
+//! won the election. A leader sends its own vote with each request, so that vote identifies the
+//! leader and its term.
 
 pub(super) mod config;
 pub(super) mod errors;

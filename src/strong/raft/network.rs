@@ -3,8 +3,6 @@
 //! This module chooses the lane and timeout for each RPC. Votes and heartbeats use their own lane,
 //! so they never queue behind entries or snapshots. Appends use our timeout rather than openraft's,
 //! which is one heartbeat interval: a slow fsync would exceed it and cause endless resends.
-//!
-//! A *lane* is a class of traffic to a peer that does not queue behind the other classes.
 
 use std::{future::Future, sync::Arc};
 

@@ -2,8 +2,6 @@
 //!
 //! A request that could not be sent becomes `Unreachable`, which makes openraft back off. A request
 //! that was lost becomes a network error, which makes it resend.
-//!
-//! A *lane* is a class of traffic to a peer that does not queue behind the other classes.
 
 use std::{
     sync::{

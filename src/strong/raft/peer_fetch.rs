@@ -11,11 +11,6 @@
 //! - No leader is needed, since two upgraded members of three may both depend on the third. The
 //!   exception is a peer whose build predates `AdminRequest::FetchSnapshot`: it can only send a
 //!   backup, which requires a leader.
-//!
-//! # Terms
-//!
-//! The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
-//! sixbells *build*, the version of this library.
 
 use std::{fmt, sync::Arc, time::Duration};
 

@@ -15,9 +15,6 @@
 //!
 //! **During an election on slow disks.** A node whose vote was slow to fsync neither requests nor
 //! grants pre-votes until that election has had time to finish. See `SlowDiskElection`.
-//!
-//! In openraft, a *vote* is a term with the node voted for. It is *committed* once that node has
-//! won the election, and then identifies the leader.
 
 use std::{
     cmp::Ordering,

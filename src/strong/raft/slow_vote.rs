@@ -11,9 +11,6 @@
 //!
 //! Only the responses to openraft's requests count. Voters see those as duplicates of the earlier
 //! ones, so safety is unaffected. Elections on fast disks are not delayed.
-//!
-//! In openraft, a *vote* is a term with the node voted for. It is *committed* once that node has
-//! won the election, and then identifies the leader.
 
 use std::{
     sync::{Arc, OnceLock},

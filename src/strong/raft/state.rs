@@ -11,19 +11,6 @@
 //! - A *captured* state, a clone taken for a snapshot or a query, always lies between two entries.
 //! - After a panic while applying, the state may be inconsistent and is never read again.
 //! - An entry that cannot be decoded is never ignored. See [`UndecodableEntry`].
-//!
-//! # Terms
-//!
-//! - The *applier* wraps the application's state machine together with the client sessions and
-//!   idempotency keys.
-//! - *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
-//!   their changes, and serves as an incremental snapshot.
-//! - The *cluster version* is the command encoding and application version that the members have
-//!   agreed on through the log.
-//! - *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
-//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`). Its
-//!   *fencing token* is higher than those of earlier tasks, so other systems can reject a stale
-//!   task.
 
 use std::{
     collections::BTreeSet,

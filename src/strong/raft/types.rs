@@ -2,8 +2,6 @@
 //!
 //! The runtime is the only type parameter, because user types are encoded before they get here. We
 //! use standard Raft with one leader per term, so a term and an index identify an entry.
-//!
-//! A *disk ID* identifies a data directory, so a node that was wiped has a new one.
 
 use std::{cmp::Ordering, fmt, io, marker::PhantomData};
 

@@ -2,8 +2,6 @@
 //!
 //! This is the entry point for requests from this process. It assigns each request its ID and
 //! tracing span.
-//!
-//! A *leader task* is application work that runs only on the leader (`Node::while_leading`).
 
 use std::{io, time::Duration};
 

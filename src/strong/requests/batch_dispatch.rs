@@ -9,11 +9,6 @@
 //! - The shared read barrier starts after the last read has arrived, so every read is linearizable.
 //! - A query is not started after its deadline. While user code is slow, queries run in separate
 //!   tasks so that they do not wait for each other.
-//!
-//! # Terms
-//!
-//! A *read barrier* (Raft's `ReadIndex`) waits until this node has applied every write that was
-//! committed before the barrier started.
 
 use openraft::async_runtime::Instant;
 

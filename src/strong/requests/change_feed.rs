@@ -6,9 +6,6 @@
 //!
 //! The buffer is empty after a restart or a snapshot install, so the node backfills it from its
 //! peers. This lets recent changes survive a rolling restart.
-//!
-//! A *position* locates a command in the log. It combines the entry's index with the command's
-//! offset in that entry.
 
 use std::sync::Arc;
 

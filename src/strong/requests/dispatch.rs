@@ -9,11 +9,6 @@
 //! - Every request gets a `Result` within its deadline. Bodies are untrusted, and one that does not
 //!   decode is rejected.
 //! - Raft RPCs bypass admission control, so that overload does not cause elections.
-//!
-//! # Terms
-//!
-//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
-//! - A *probe* is an RPC that asks a node for its identity, versions and progress.
 
 use std::{sync::Arc, time::Duration};
 

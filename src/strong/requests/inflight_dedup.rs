@@ -6,8 +6,6 @@
 //!
 //! Only proposals whose callers timed out are tracked, and only until they complete. After that,
 //! the session table deduplicates retries.
-//!
-//! A *submission* is a group of proposals that were queued together and share one log entry.
 
 use std::{
     collections::BTreeMap,

@@ -16,18 +16,6 @@
 //! - An outcome is returned only after this node has committed and applied the entry.
 //! - A caller that times out after its proposal was queued gets `Unknown`, because the proposal may
 //!   still commit.
-//!
-//! # Terms
-//!
-//! - A *proposal* is an encoded command or internal operation. Its `ProposalKind` gives its type
-//!   and, for a command, the session or idempotency key that deduplicates retries.
-//! - *Admission* limits the requests in flight. An admitted request holds a permit until it
-//!   completes.
-//! - An error is *definite* if it guarantees that the request had no effect, and *indefinite*
-//!   otherwise. `Error::Unknown` is indefinite.
-//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`).
-//! - *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
-//!   their changes, and serves as an incremental snapshot.
 
 use std::{
     sync::{Arc, Weak},

@@ -11,9 +11,6 @@
 //! - An append ends its [`Turn`] once openraft has queued it, so that the following appends can
 //!   share an fsync. Each is still acknowledged only when it is durable.
 //! - The node stops if an append shows that it has lost an entry that it had acknowledged.
-//!
-//! In openraft, a *vote* is a term with the node voted for. A leader sends its own vote with each
-//! request, so that vote identifies the leader and its term.
 
 use std::{pin::pin, sync::Arc};
 

@@ -6,15 +6,12 @@
 //! 2. The node that serves the read waits until it has applied that index.
 //! 3. The node runs the query on its local state.
 //!
-//! The first two steps form the *read barrier*. After it, the state includes every write that was
-//! acknowledged before the read started. This guarantee does not depend on clocks.
+//! The first two steps form the [read barrier](super::read_barrier). After it, the state includes
+//! every write that was acknowledged before the read started. This guarantee does not depend on
+//! clocks.
 //!
 //! A bounded-staleness read does use clocks: it skips the barrier if one completed recently enough.
 //! A local read always skips it. No read writes anything, so a failed read is safe to retry.
-//!
-//! *Admission* limits the requests in flight. An admitted request holds a permit until it
-//! completes. The *split-brain fence* rejects linearizable and bounded-staleness reads if this
-//! cluster was bootstrapped by accident while the real one exists.
 
 use std::{
     any::Any,

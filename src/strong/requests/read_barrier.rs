@@ -4,8 +4,8 @@
 //! This node then waits until it has applied that index. Linearizable reads, backups and membership
 //! changes all start with a barrier.
 //!
-//! The barrier fails if the leader's *split-brain fence* covers reads, which it does if this
-//! cluster was bootstrapped by accident while the real one exists.
+//! The barrier fails if the leader's split-brain fence covers reads, which it does if this cluster
+//! was bootstrapped by accident while the real one exists.
 
 use std::{pin::pin, sync::Arc};
 

@@ -14,13 +14,6 @@
 //! - A query keeps its turn in a round of evaluations when its watchers renew their long polls.
 //! - Evaluation runs in short time slices with proportional sleeps, which limits watches to a small
 //!   share of the CPU.
-//!
-//! # Terms
-//!
-//! - A *position* locates a command in the log. It combines the entry's index with the command's
-//!   offset in that entry.
-//! - A *read barrier* (Raft's `ReadIndex`) waits until this node has applied every write that was
-//!   committed before the barrier started.
 
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 

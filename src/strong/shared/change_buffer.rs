@@ -8,11 +8,6 @@
 //! - A consumer never skips a command. Reading from an evicted position is an error.
 //! - A command that was retried is delivered once.
 //! - The buffer holds at most [`CAPACITY_BYTES`], unless a single entry is larger.
-//!
-//! # Terms
-//!
-//! A *position* locates a command in the log. It combines the entry's index with the command's
-//! offset in that entry.
 
 use std::collections::VecDeque;
 

@@ -1,9 +1,6 @@
 //! Runs the agreement on a skip: polls the members, and performs the steps that the rules choose.
 //!
-//! A *skip* makes all members pass over a committed command that panics in `apply`. It is a
-//! two-phase commit: each member *pledges* not to apply the command, and *decides* once all have
-//! pledged. A member's *stance* is its response to a poll. A pledge or a decision is durable before
-//! any other member can see it.
+//! A pledge or a decision is durable before any other member can see it.
 
 use std::{io, sync::Arc, time::Duration};
 

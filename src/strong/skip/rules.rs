@@ -1,6 +1,4 @@
-//! Decides from the members' stances whether a command may be skipped. There is no I/O here. A skip
-//! is a two-phase commit: each member durably *pledges* not to apply the command, and *decides* to
-//! skip it once all have pledged.
+//! Decides from the members' stances whether a command may be skipped. There is no I/O here.
 
 use std::collections::{BTreeMap, BTreeSet};
 

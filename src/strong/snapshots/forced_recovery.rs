@@ -11,10 +11,6 @@
 //! - Recovery is idempotent: afterwards, the lost nodes are not members and there is nothing to do.
 //! - The new cluster has a new ID and marks all other members as removed, so an old disk that
 //!   reappears is rejected.
-//!
-//! # Terms
-//!
-//! A *disk ID* identifies a data directory, so a node that was wiped has a new one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

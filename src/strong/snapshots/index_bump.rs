@@ -8,9 +8,6 @@
 //! millisecond, which is faster than any log grows. With correct clocks, a later restore starts
 //! beyond everything that an earlier one has logged. With a wrong clock, the index still jumps by
 //! at least [`INDEX_BUMP`].
-//!
-//! *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries. A
-//! *forced recovery* turns one survivor into a new cluster after quorum loss.
 
 use crate::{
     test_hooks::injected_bugs::{Bug, bug_injected},

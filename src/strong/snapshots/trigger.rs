@@ -2,9 +2,6 @@
 //!
 //! The compaction and retention policies decide what is due. This module passes that on to
 //! openraft, which calls `build_snapshot` on the state machine store.
-//!
-//! *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
-//! their changes, and serves as an incremental snapshot.
 
 use std::time::Duration;
 

@@ -16,14 +16,6 @@
 //! `SplitBrainGuard`, from incoming messages, and by `SplitBrainDetector`, from polls. Evidence
 //! expires, so the fence lifts once the other cluster is gone. All times are in microseconds of
 //! uptime.
-//!
-//! # Terms
-//!
-//! - A *fork* is a cluster that an operator created from one survivor by forced recovery. The
-//!   *original* is the cluster that the survivor belonged to.
-//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
-//! - An error is *definite* if it guarantees that the request had no effect, and *indefinite*
-//!   otherwise. `Error::Unknown` is indefinite.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

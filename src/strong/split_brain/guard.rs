@@ -3,15 +3,6 @@
 //! The guard is the passive half of split-brain detection, and sends no RPCs. It inspects
 //! handshakes, probe responses and notices from the original cluster. Polling the other cluster is
 //! the job of [`SplitBrainDetector`](super::detector::SplitBrainDetector).
-//!
-//! # Terms
-//!
-//! - A *fork* is a cluster that an operator created from one survivor by forced recovery. The
-//!   *original* is the cluster that the survivor belonged to.
-//! - The *split-brain fence* makes this node reject writes while a conflicting cluster may be
-//!   serving. After an accidental bootstrap, it also rejects all reads except local ones.
-//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
-//! - A *probe* is an RPC that asks a node for its identity, versions and progress.
 
 use std::sync::Arc;
 

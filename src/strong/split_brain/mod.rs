@@ -31,13 +31,6 @@
 //!   split brain, and then been restarted.
 //! - What one member detects spreads to the others in its probe responses.
 //! - The fence lifts once the other cluster is gone.
-//!
-//! # Terms
-//!
-//! - A *disk ID* identifies a data directory, so a node that was wiped has a new one.
-//! - A *probe* is an RPC that asks a node for its identity, versions and progress.
-//! - An error is *definite* if it guarantees that the request had no effect, and *indefinite*
-//!   otherwise. `Error::Unknown` is indefinite.
 
 pub(super) mod detector;
 pub(super) mod fence;

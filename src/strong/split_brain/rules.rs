@@ -1,8 +1,8 @@
 //! The decision rules for split brain, without any I/O.
 //!
 //! An operator forces a recovery when a majority appears to be lost. If that majority was only
-//! unreachable, two clusters now exist: the *original* and the recovered one, its *fork*. The fork
-//! remembers the original's ID and members in [`PreviousCluster`].
+//! unreachable, two clusters now exist: the original and its fork. The fork remembers the
+//! original's ID and members in [`PreviousCluster`].
 //!
 //! # Rules
 //!
@@ -18,10 +18,6 @@
 //! - If a member of an older cluster contacts a cluster that was bootstrapped on empty disks, the
 //!   bootstrap was probably an accident. While that contact lasts, the new cluster rejects writes
 //!   and non-local reads, unless it is a multi-node cluster that is already in use.
-//!
-//! # Terms
-//!
-//! A *disk ID* identifies a data directory, so a node that was wiped has a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,13 +10,6 @@
 //! - A version is proposed only if every member can decode the entry. For an unreachable member,
 //!   the version that it reported during the bootstrap counts.
 //! - A cluster whose first command was logged without a version stays unversioned.
-//!
-//! # Terms
-//!
-//! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
-//!   sixbells *build*, the version of this library.
-//! - The *split-brain fence* makes this node reject writes while a conflicting cluster may be
-//!   serving.
 
 use bytes::Bytes;
 

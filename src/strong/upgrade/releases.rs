@@ -13,14 +13,6 @@
 //! - Only a node that knows the membership downgrades commands.
 //! - A command that needs a new version is accepted only once that version is in the log, after
 //!   which no member can roll back.
-//!
-//! # Terms
-//!
-//! - *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
-//! - A *read replica* is a learner that is not awaiting promotion. The public API calls it a
-//!   reader.
-//! - A *schema* describes the fields and variants of the application's types, and a *fingerprint*
-//!   is a hash of a schema.
 
 use std::collections::BTreeMap;
 

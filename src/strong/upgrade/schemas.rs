@@ -11,15 +11,6 @@
 //!   regardless of the declared application versions.
 //! - An unreachable member blocks only the commands that its schema cannot fully decode.
 //! - A node is not added if its schema would drop data from the log.
-//!
-//! # Terms
-//!
-//! - A *schema* describes the fields and variants of the application's types, and a *fingerprint*
-//!   is a hash of a schema.
-//! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
-//!   version of this library.
-//! - A *read replica* is a learner that is not awaiting promotion. The public API calls it a
-//!   reader.
 
 use std::{
     collections::BTreeMap,

@@ -11,15 +11,6 @@
 //! - A locally built snapshot covers only entries that are durable in the local log.
 //! - An undecodable entry does not stop the node if a peer can supply a snapshot that covers it.
 //!   See [`SnapshotFetcher`].
-//!
-//! # Terms
-//!
-//! - *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
-//!   their changes, and serves as an incremental snapshot.
-//! - The *applier* wraps the application's state machine together with the client sessions and
-//!   idempotency keys.
-//! - The *application version* is the user's `StateMachine::RELEASE`. It is independent of the
-//!   sixbells *build*, the version of this library.
 
 mod skip_backlog;
 

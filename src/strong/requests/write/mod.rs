@@ -11,16 +11,6 @@
 //!   attempt failed definitely.
 //! - No retry is sent while the leader may still respond. A slow leader therefore sees one attempt
 //!   per command, and no retry budget is needed, unlike in the client.
-//!
-//! # Terms
-//!
-//! - A *proposal* is an encoded command or internal operation. Its `ProposalKind` gives its type
-//!   and, for a command, the session or idempotency key that deduplicates retries.
-//! - The *cluster version* is the command encoding and application version that the members have
-//!   agreed on through the log.
-//! - *Admission* limits the requests in flight. An admitted request holds a permit until it
-//!   completes.
-//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`).
 
 mod many;
 

@@ -14,9 +14,6 @@
 //!
 //! The counters reset when a snapshot completes, so entries applied during it do not count towards
 //! the next.
-//!
-//! *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
-//! their changes, and serves as an incremental snapshot.
 
 pub(in crate::strong) mod backpressure;
 pub(in crate::strong) mod retention;

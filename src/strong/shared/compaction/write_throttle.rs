@@ -10,11 +10,6 @@
 //! - No batch is delayed if the state has no tables or the write rate is low.
 //! - A follower never slows the cluster down. If its checkpoints are too slow, it lags in applying.
 //! - Failed checkpoints do not block writes. The data stays in memory, as it does without tables.
-//!
-//! # Terms
-//!
-//! *Tables* are the parts of the application's state that live on disk. A *checkpoint* flushes
-//! their changes, and serves as an incremental snapshot.
 
 use std::time::Duration;
 

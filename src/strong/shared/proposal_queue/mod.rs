@@ -13,13 +13,6 @@
 //! - Proposals are logged in submission order, and a submission is never split.
 //! - A submission is proposed once, or it fails. If it may have been logged, the error is
 //!   indefinite.
-//!
-//! # Terms
-//!
-//! - An error is *definite* if it guarantees that the request had no effect, and *indefinite*
-//!   otherwise. `Error::Unknown` is indefinite.
-//! - A *leader task* is application work that runs only on the leader (`Node::while_leading`).
-//! - *Cluster time* is the replicated clock: the timestamps that the leader assigns to log entries.
 
 use std::{collections::VecDeque, mem, sync::Arc};
 
