@@ -14,9 +14,6 @@
 
 use crate::types::time::Time;
 
-/// The first protocol version that supports the entry that starts a leader task.
-pub(crate) const FENCING_TOKEN_PROTOCOL: u16 = 5;
-
 /// Returns the token for a leader task that starts in `term` at time `now`.
 pub(crate) fn next_token(last_token: u64, term: u64, now: Time) -> u64 {
     (last_token.max(term) + 1).max(now.as_millis())

@@ -16,9 +16,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::time::Time;
 
-/// The first protocol version that supports time-based key retention.
-pub(crate) const KEY_RETENTION_PROTOCOL: u16 = 5;
-
 /// The number of samples per retention period. A key may be retained for up to one sampling
 /// interval longer than its period.
 const SAMPLES_PER_PERIOD: u32 = 64;

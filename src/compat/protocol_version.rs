@@ -19,11 +19,24 @@ pub(crate) const PROTOCOL_VERSION: u16 = 13;
 /// The first protocol version that supports eventual mode's version operations.
 pub(crate) const CLUSTER_VERSION_PROTOCOL: u16 = 3;
 
+/// The first protocol version that supports the entry that starts a leader task.
+pub(crate) const FENCING_TOKEN_PROTOCOL: u16 = 5;
+
+/// The first protocol version that supports time-based key retention.
+pub(crate) const KEY_RETENTION_PROTOCOL: u16 = 5;
+
+/// The first protocol version that supports read replicas.
+pub(crate) const READ_REPLICA_PROTOCOL: u16 = 11;
+
 /// The first protocol version that supports HLC offsets.
 pub(crate) const HLC_OFFSET_PROTOCOL: u16 = 11;
 
 /// The first protocol version that supports `SyncRequestExt`.
 pub(crate) const SYNC_EXT_PROTOCOL: u16 = 11;
+
+/// The first protocol version in which a state with tables may be nested more deeply than a
+/// command.
+pub(crate) const DEEP_STATE_PROTOCOL: u16 = 12;
 
 /// The first protocol version that relays requests, and that accepts batches with omissions.
 pub(crate) const RELAY_PROTOCOL: u16 = 13;

@@ -25,9 +25,9 @@ use super::{LeaderService, task_gate::PendingLeaderTransfer};
 use crate::{
     command::{
         applier::Outcome,
-        fencing::FENCING_TOKEN_PROTOCOL,
         proposal::{Proposal, ProposalKind},
     },
+    compat::protocol_version::FENCING_TOKEN_PROTOCOL,
     error::Error,
     handle::leadership::{LeaderTaskRun, Leadership},
     runtime::Runtime,

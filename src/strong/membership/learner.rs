@@ -9,11 +9,11 @@ use openraft::{ChangeMembers, Membership, async_runtime::Instant};
 
 use super::{
     MembershipService, address_change::AddressCheck, precondition::MembershipPrecondition,
-    read_replicas::READ_REPLICA_PROTOCOL,
 };
 use crate::{
-    error::Error, error_code::ErrorCode, runtime::Runtime, status::strong::Member,
-    strong::bootstrap::POLL_INTERVAL, transport::rpc::NodeInfo,
+    compat::protocol_version::READ_REPLICA_PROTOCOL, error::Error, error_code::ErrorCode,
+    runtime::Runtime, status::strong::Member, strong::bootstrap::POLL_INTERVAL,
+    transport::rpc::NodeInfo,
 };
 
 /// The final role of a new member.

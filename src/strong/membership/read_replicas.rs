@@ -11,15 +11,13 @@ use futures_util::future::join_all;
 use super::MembershipService;
 use crate::{
     command::proposal::{Proposal, ProposalKind},
+    compat::protocol_version::READ_REPLICA_PROTOCOL,
     error::Error,
     error_code::ErrorCode,
     runtime::Runtime,
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::random_request_id,
 };
-
-/// The first protocol version that supports read replicas.
-pub(super) const READ_REPLICA_PROTOCOL: u16 = 11;
 
 impl<R: Runtime> MembershipService<R> {
     /// Commits the entry that marks `node_id` as a read replica.

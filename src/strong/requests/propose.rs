@@ -39,10 +39,11 @@ use crate::{
     command::{
         applier::Outcome,
         batch::PROPOSALS_MAX,
-        key_expiry::{KEY_RETENTION_PROTOCOL, KeyRetention},
+        key_expiry::KeyRetention,
         proposal::{Proposal, ProposalKind},
         version::ClusterVersion,
     },
+    compat::protocol_version::KEY_RETENTION_PROTOCOL,
     config::Config,
     error::{Error, expired, overloaded},
     error_code::ErrorCode,

@@ -13,6 +13,7 @@ use openraft::{
 
 use super::SnapshotService;
 use crate::{
+    compat::protocol_version::DEEP_STATE_PROTOCOL,
     error::{Error, overloaded},
     runtime::Runtime,
     strong::{
@@ -24,10 +25,6 @@ use crate::{
         shared::compaction::retention::{PurgeContext, has_spare_space},
     },
 };
-
-/// The first protocol version in which a state with tables may be nested more deeply than a
-/// command.
-const DEEP_STATE_PROTOCOL: u16 = 12;
 
 impl<R: Runtime> SnapshotService<R> {
     /// Allows a deeply nested state with tables while every member is known to accept one.
