@@ -162,7 +162,8 @@ impl<R: Runtime> Eventual<R> {
         identity: Identity,
         config: Arc<Config>,
         peers: BTreeMap<u64, String>,
-        (log, disk): (Arc<dyn LogStore>, Arc<dyn Disk>),
+        log: Arc<dyn LogStore>,
+        disk: Arc<dyn Disk>,
         transport: Arc<dyn Transport>,
     ) -> Result<Arc<Self>, StartError> {
         // A new log uses this as its first incarnation. Every restart increases the incarnation, so
@@ -347,7 +348,7 @@ impl<R: Runtime> Eventual<R> {
     }
 
     /// Starts replication and the other background tasks. `local_addr` is this node's address.
-    pub(crate) fn start_background_tasks(self: &Arc<Self>, local_addr: String) {
+    pub(crate) fn start_tasks(self: &Arc<Self>, local_addr: String) {
         runtime::spawn::<R>(self.clone().maintenance_loop(local_addr));
         self.sender.reconcile_replicators();
         let schemas = self.ctx.schemas.clone();

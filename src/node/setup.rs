@@ -359,7 +359,7 @@ impl NodeSetup {
         let peers = self.peers;
         let network = transport.clone();
         let opened = R::blocking(move || {
-            Eventual::<R>::open(machine, identity, config, peers, (log, disk), network)
+            Eventual::<R>::open(machine, identity, config, peers, log, disk, network)
         });
         let eventual = opened.await.map_err(|e| StartError::io("recover", e))??;
 
@@ -383,7 +383,7 @@ impl NodeSetup {
 
         tracing::info!(eventual.identity = %eventual.context().identity, "starting in eventual mode");
         eventual.reporter().set_settings_warning(settings_warning);
-        eventual.start_background_tasks(local_addr);
+        eventual.start_tasks(local_addr);
         Ok(RunningEventual::new(eventual, ()))
     }
 

@@ -248,8 +248,11 @@ impl Repair {
             SnapshotRepair::Fetch(last) => {
                 listen().await?;
                 let fetch = async |peer: &Peer| {
-                    let from = (self.cluster_meta.cluster_id(), peer);
-                    let file = self.fetcher.fetch::<R>(&inspection.snapshots, from, last).await;
+                    let cluster_id = self.cluster_meta.cluster_id();
+                    let file = self
+                        .fetcher
+                        .fetch::<R>(&inspection.snapshots, cluster_id, peer, last)
+                        .await;
                     let file =
                         file.map_err(|error| PeerRepairError::Unavailable(error.to_coded().text))?;
                     if file.meta.last < Some(last) {
@@ -375,7 +378,8 @@ fn inspect_dir<R: Runtime>(
 
 /// Reads log entries for a peer, provided that it belongs to this cluster.
 async fn read_entries_for_peer<R: Runtime>(
-    (local_cluster, peer_cluster): (u64, u64),
+    local_cluster: u64,
+    peer_cluster: u64,
     read: impl FnOnce() -> io::Result<Vec<Record>> + Send + 'static,
 ) -> Result<RawEntries, Error> {
     if local_cluster != peer_cluster {
@@ -399,7 +403,7 @@ pub(super) async fn handle_fetch_entries<R: Runtime>(
     let log = ctx.log.clone();
     let read =
         move || log.upgrade().map_or(Ok(Vec::new()), |log| log.read(range, ENTRIES_BYTES_MAX));
-    read_entries_for_peer::<R>((ctx.cluster_meta.cluster_id(), cluster_id), read).await
+    read_entries_for_peer::<R>(ctx.cluster_meta.cluster_id(), cluster_id, read).await
 }
 
 /// The RPC service that listens at the node's address during a repair.
@@ -432,13 +436,13 @@ impl<R: Runtime> Service for RepairService<R> {
         if let (Kind::Status, Ok(StatusRequest::Entries { cluster, range })) = (kind, decode(&body))
         {
             let log = self.log.clone();
-            let clusters = (self.handshake.cluster, cluster);
+            let local_cluster = self.handshake.cluster;
             let read = move || {
                 log.upgrade()
                     .map_or(Ok(Vec::new()), |log| log.lock().entries(range, ENTRIES_BYTES_MAX))
             };
             return Box::pin(async move {
-                rpc::reply(id, &read_entries_for_peer::<R>(clusters, read).await)
+                rpc::reply(id, &read_entries_for_peer::<R>(local_cluster, cluster, read).await)
             });
         }
         // A member is announcing its address. The address need not be verified, because all data

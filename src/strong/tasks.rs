@@ -13,7 +13,10 @@ use super::{
     Strong,
     context::liveness::leader_timeout,
     health::{connectivity::OneWayLink, metrics, replication::ReplicationMonitor},
-    leader::{clock_sync::SkewTrend, preference::LeaderPreference},
+    leader::{
+        clock_sync::{SkewTrend, WaitFor},
+        preference::LeaderPreference,
+    },
     shared::stats,
 };
 use crate::{
@@ -156,9 +159,8 @@ impl<R: Runtime> Strong<R> {
             self.watch_service.prune_watches();
             self.bootstrap.update_lone_founder_warning();
 
-            let majority_only = false;
             // Whether every member's build supports timestamped log entries (cluster time).
-            let all_support_time = self.clock_sync.sync_clocks(majority_only).await;
+            let all_support_time = self.clock_sync.sync_clocks(WaitFor::All).await;
             self.clock_sync.update_time_ahead_warning(&mut skew_trend);
 
             self.health.check_leader_link(appends_before, &mut one_way_link).await;
@@ -169,13 +171,11 @@ impl<R: Runtime> Strong<R> {
                 }
                 Some(leader) if leader != self.ctx.identity.node => {
                     leading_since = None;
-                    let is_leader = false;
-                    self.health.on_leader_alive(is_leader);
+                    self.health.on_leader_alive(leader);
                     self.ctx.warnings.clear_leader_warnings();
                 }
-                Some(_) => {
-                    let is_leader = true;
-                    self.health.on_leader_alive(is_leader);
+                Some(leader) => {
+                    self.health.on_leader_alive(leader);
                     let since = *leading_since.get_or_insert_with(R::Instant::now);
                     self.leadership
                         .leader_tick(R::Instant::now() - since, all_support_time, &mut preference)

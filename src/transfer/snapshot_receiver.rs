@@ -99,14 +99,10 @@ impl SnapshotReceiver {
     }
 
     /// Stores a chunk.
-    ///
-    /// Only the outer result reports failures. The inner one says whether the transfer is complete:
-    /// it is `Ok(file)` with the verified snapshot after the last chunk, and `Err(offset)` with the
-    /// next expected offset after any other chunk.
     pub(crate) async fn receive_chunk<R: Runtime>(
         &self,
         chunk: SnapshotChunk,
-    ) -> io::Result<Result<SnapshotFile, u64>> {
+    ) -> io::Result<ChunkOutcome> {
         let mut state = self.state.lock().await;
         let state = state.as_mut().ok_or_else(|| io::Error::other("the node is stopping"))?;
         if chunk.offset == 0
@@ -114,6 +110,7 @@ impl SnapshotReceiver {
         {
             return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
         }
+
         let sender_id = chunk.from;
         let snapshots = state.snapshots.clone();
         let transfers = &mut state.transfers;
@@ -121,6 +118,7 @@ impl SnapshotReceiver {
         if transfers.len() >= TRANSFERS_MAX {
             transfers.pop_first();
         }
+
         let unused_file_id = || {
             (state.next_file_id..)
                 .find(|file_id| transfers.values().all(|other| other.file_id != *file_id))
@@ -132,6 +130,7 @@ impl SnapshotReceiver {
             .map(|transfer| transfer.file_id)
             .or_else(unused_file_id)
             .unwrap_or(sender_id);
+
         let next_offset = chunk.offset.saturating_add(chunk.bytes.len() as u64);
         let step = R::blocking(move || {
             let mut writer = match transfer {
@@ -159,6 +158,7 @@ impl SnapshotReceiver {
                     ));
                 }
             };
+
             // An empty chunk at the end of the file completes the transfer.
             if chunk.bytes.is_empty() && chunk.offset == chunk.total_bytes {
                 return writer.finish().map(ReceiveStep::Complete);
@@ -167,6 +167,7 @@ impl SnapshotReceiver {
             Ok(ReceiveStep::Partial(writer))
         })
         .await?;
+
         if let Err(error) = &step
             && is_disk_full(error)
         {
@@ -176,17 +177,26 @@ impl SnapshotReceiver {
             ReceiveStep::Complete(file) => {
                 state.next_file_id = state.next_file_id.max(file_id + 1);
                 state.backoff = DiskFullBackoff::default();
-                Ok(file)
+                ChunkOutcome::Complete(file)
             }
             ReceiveStep::Partial(writer) => {
                 state.transfers.insert(
                     sender_id,
                     IncomingTransfer { file_id, writer, idle: Stopwatch::start() },
                 );
-                Err(next_offset)
+                ChunkOutcome::Incomplete { next_offset }
             }
         })
     }
+}
+
+/// The result of storing a chunk.
+pub(crate) enum ChunkOutcome {
+    /// The whole snapshot has arrived, and has been verified.
+    Complete(SnapshotFile),
+    Incomplete {
+        next_offset: u64,
+    },
 }
 
 /// The state of a transfer after one chunk.

@@ -35,7 +35,7 @@ use crate::{
     runtime::{Instant, Runtime, low_priority, yield_now},
     storage::{ReadPacing, SnapshotFile, SnapshotStore},
     transfer::{
-        snapshot_receiver::SnapshotReceiver,
+        snapshot_receiver::{ChunkOutcome, SnapshotReceiver},
         snapshot_sender::{SnapshotReply, SnapshotSendError, SnapshotSenderInfo, SnapshotTransfer},
     },
     transport::{Peer, rpc::SnapshotChunk},
@@ -263,9 +263,10 @@ impl<R: Runtime> SnapshotService<R> {
             )
         };
         let file = match received.map_err(to_rejection)? {
-            // This `Err` is not a failure. The snapshot is incomplete, so ask for the next offset.
-            Err(next_offset) => return Ok(SnapshotReply::Next(next_offset)),
-            Ok(file) => file,
+            ChunkOutcome::Incomplete { next_offset } => {
+                return Ok(SnapshotReply::Next(next_offset));
+            }
+            ChunkOutcome::Complete(file) => file,
         };
 
         self.install_snapshot(from, file).await?;

@@ -81,7 +81,8 @@ impl OneWayLink {
 impl<R: Runtime> HealthMonitor<R> {
     /// Clears the warnings that a live leader disproves. On the leader, also warns about slow round
     /// trips.
-    pub(in crate::strong) fn on_leader_alive(&self, is_leader: bool) {
+    pub(in crate::strong) fn on_leader_alive(&self, leader_id: u64) {
+        let is_leader = leader_id == self.ctx.identity.node;
         self.ctx.warnings.clear(WarningKind::NoLeader);
         let membership = self.ctx.membership();
         self.ctx

@@ -49,6 +49,13 @@ impl SkewTrend {
     }
 }
 
+/// How many members' clocks a poll waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::strong) enum WaitFor {
+    Majority,
+    All,
+}
+
 /// Keeps cluster time in step with the members' wall clocks.
 pub(in crate::strong) struct ClockSync<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
@@ -81,15 +88,13 @@ impl<R: Runtime> ClockSync<R> {
         // After a full outage, the clock resumes from the last entry's timestamp. Sync it first, or
         // this entry would get that stale time, and the clock would jump right afterwards.
         if !self.ctx.clock.is_synced() {
-            let majority_only = true;
-            self.sync_clocks(majority_only).await;
+            self.sync_clocks(WaitFor::Majority).await;
         }
         Some(self.ctx.clock.next_timestamp(self.ctx.stats.now_us()))
     }
 
     /// Samples the members' wall clocks, and returns whether all those polled support cluster time.
-    /// If `majority_only` is set, returns as soon as a majority has been sampled.
-    pub(in crate::strong) async fn sync_clocks(&self, majority_only: bool) -> bool {
+    pub(in crate::strong) async fn sync_clocks(&self, wait_for: WaitFor) -> bool {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
         let voters: Vec<u64> = membership.voter_ids().collect();
@@ -115,7 +120,7 @@ impl<R: Runtime> ClockSync<R> {
             || self.ctx.clock.update_bounds(node_id, &voters, self.ctx.stats.now_us());
         let mut all_support_time = true;
         // `update_bounds` returns whether a majority has been sampled.
-        while !(majority_only && update_bounds())
+        while !(wait_for == WaitFor::Majority && update_bounds())
             && let Some(supports_time) = probes.next().await
         {
             all_support_time &= supports_time;
@@ -151,8 +156,7 @@ impl<R: Runtime> ClockSync<R> {
 
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
-        let majority_only = false;
-        if !self.sync_clocks(majority_only).await {
+        if !self.sync_clocks(WaitFor::All).await {
             return;
         }
 

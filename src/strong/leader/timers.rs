@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::Instant;
 
-use super::LeaderService;
+use super::{LeaderService, clock_sync::WaitFor};
 use crate::{runtime::Runtime, strong::context::cluster_view::Leader};
 
 /// The minimum interval between timer entries.
@@ -29,9 +29,8 @@ impl<R: Runtime> LeaderService<R> {
 
             let is_leader = matches!(self.ctx.leader(), Leader::Local);
             if is_leader && !self.ctx.clock.is_synced() {
-                let majority_only = true;
                 // Without this, the duration of a full outage would not count towards the timer.
-                self.clock_sync.sync_clocks(majority_only).await;
+                self.clock_sync.sync_clocks(WaitFor::Majority).await;
             }
 
             let remaining = fires_at - self.ctx.clock.peek(self.ctx.stats.now_us());

@@ -351,8 +351,7 @@ impl<R: Runtime> AddressTracker<R> {
                 return;
             };
             let nodes = ChangeMembers::SetNodes([(node, Member { addr, disk })].into());
-            let retain_as_learner = true;
-            let change = self.ctx.raft.change_membership_if(nodes, retain_as_learner, [same_term]);
+            let change = self.ctx.raft.change_membership_if(nodes, true, [same_term]);
             match R::timeout(self.ctx.config.request_timeout, change).await {
                 Ok(Ok(_)) => {}
                 // The next tick retries.

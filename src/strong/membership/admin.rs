@@ -18,7 +18,11 @@ use openraft::{
     errors::{ChangeMembershipError, ClientWriteError, PreconditionFailed, RaftError},
 };
 
-use super::{MembershipService, learner::JoinRole, precondition::MembershipPrecondition};
+use super::{
+    MembershipService,
+    learner::{JoinRole, LearnerOutcome},
+    precondition::MembershipPrecondition,
+};
 use crate::{
     compat::legacy_messages::NOT_A_MEMBER,
     encoding::codec,
@@ -41,6 +45,15 @@ use crate::{
 
 /// Decides from the latest membership whether to make a change, to skip it, or to reject it.
 type IsNeeded<'a> = &'a (dyn Fn(&openraft::Membership<u64, Member>) -> Result<bool, Error> + Sync);
+
+/// What becomes of the voters that a membership change removes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RemovedVoters {
+    /// They stay in the cluster as learners.
+    Demote,
+    /// They leave the cluster.
+    Evict,
+}
 
 /// Treats the removal of a node that was never a member as a success.
 pub(crate) fn ignore_never_member(result: Result<(), Error>) -> Result<(), Error> {
@@ -127,13 +140,11 @@ impl<R: Runtime> MembershipService<R> {
 
         match op {
             AdminRequest::Add { node, addr } => {
-                let needs_promotion = self
-                    .add_learner((node, &addr), JoinRole::Voter, precondition, deadline)
-                    .await?;
-                if needs_promotion {
+                let outcome =
+                    self.add_learner(node, &addr, JoinRole::Voter, precondition, deadline).await?;
+                if outcome == LearnerOutcome::CaughtUp {
                     let voters = ChangeMembers::AddVoterIds([node].into());
-                    let retain_as_learner = true;
-                    self.change_membership(voters, retain_as_learner, precondition, deadline)
+                    self.change_membership(voters, RemovedVoters::Demote, precondition, deadline)
                         .await
                         .map_err(|e| {
                             precondition.promotion_error(e, node, self.ctx.is_voter(node))
@@ -145,7 +156,7 @@ impl<R: Runtime> MembershipService<R> {
                 self.handle_join(node, addr, precondition, deadline).await
             }
             AdminRequest::AddLearner { node, addr } => self
-                .add_learner((node, &addr), JoinRole::ReadReplica, precondition, deadline)
+                .add_learner(node, &addr, JoinRole::ReadReplica, precondition, deadline)
                 .await
                 .map(drop),
             AdminRequest::Remove { node } => {
@@ -161,20 +172,18 @@ impl<R: Runtime> MembershipService<R> {
                     ))),
                     true => {
                         self.check_quorum_without(node).await?;
-                        let retain_as_learner = false;
                         self.change_membership(
                             ChangeMembers::RemoveVoters([node].into()),
-                            retain_as_learner,
+                            RemovedVoters::Evict,
                             precondition,
                             step_deadline,
                         )
                         .await
                     }
                     false => {
-                        let retain_as_learner = false;
                         self.change_membership(
                             ChangeMembers::RemoveNodes([node].into()),
-                            retain_as_learner,
+                            RemovedVoters::Evict,
                             precondition,
                             step_deadline,
                         )
@@ -213,7 +222,7 @@ impl<R: Runtime> MembershipService<R> {
                     )));
                 }
 
-                self.add_learner((node, &addr), JoinRole::Voter, precondition, deadline).await?;
+                self.add_learner(node, &addr, JoinRole::Voter, precondition, deadline).await?;
 
                 // Look up the role again, because it may have changed during the catch-up.
                 let remove = if self.ctx.is_voter(lost) {
@@ -222,10 +231,9 @@ impl<R: Runtime> MembershipService<R> {
                     ChangeMembers::RemoveNodes([lost].into())
                 };
                 let promote = ChangeMembers::AddVoterIds([node].into());
-                let retain_as_learner = false;
                 self.change_membership(
                     ChangeMembers::Batch(vec![promote, remove]),
-                    retain_as_learner,
+                    RemovedVoters::Evict,
                     precondition,
                     deadline,
                 )
@@ -312,20 +320,18 @@ impl<R: Runtime> MembershipService<R> {
         (responsive.len(), missing)
     }
 
-    /// Commits a membership change, through joint consensus if the voters change. If
-    /// `retain_as_learner` is set, a voter that the change removes stays in the cluster as a
-    /// learner.
+    /// Commits a membership change, through joint consensus if the voters change.
     ///
     /// openraft's errors do not show which step failed, so after one, the change may be partly or
     /// fully applied.
     pub(super) async fn change_membership(
         &self,
         change: ChangeMembers<u64, Member>,
-        retain_as_learner: bool,
+        removed_voters: RemovedVoters,
         precondition: &MembershipPrecondition,
         deadline: R::Instant,
     ) -> Result<(), Error> {
-        self.change_membership_if(change, retain_as_learner, precondition, &|_| Ok(true), deadline)
+        self.change_membership_if(change, removed_voters, precondition, &|_| Ok(true), deadline)
             .await
     }
 
@@ -334,7 +340,7 @@ impl<R: Runtime> MembershipService<R> {
     pub(super) async fn change_membership_if(
         &self,
         change: ChangeMembers<u64, Member>,
-        retain_as_learner: bool,
+        removed_voters: RemovedVoters,
         precondition: &MembershipPrecondition,
         is_needed: IsNeeded<'_>,
         deadline: R::Instant,
@@ -380,6 +386,7 @@ impl<R: Runtime> MembershipService<R> {
                     Precondition::LastMembershipLogId { last_membership_log_id: *current.log_id() };
                 let unchanged = (!precondition.is_unconditional()).then_some(unchanged);
                 let conditions = [same_term].into_iter().chain(unchanged);
+                let retain_as_learner = removed_voters == RemovedVoters::Demote;
                 Ok::<_, Error>(
                     self.ctx
                         .raft

@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, time::Duration};
 use openraft::{ChangeMembers, Membership, async_runtime::Instant};
 
 use super::{
-    MembershipService, address_change::AddressCheck, learner::JoinRole,
+    MembershipService, address_change::AddressCheck, admin::RemovedVoters, learner::JoinRole,
     precondition::MembershipPrecondition, seeds::Survey,
 };
 use crate::{
@@ -215,13 +215,20 @@ impl<R: Runtime> MembershipService<R> {
         } else {
             JoinRole::Voter
         };
-        self.add_learner((node, &addr), role, precondition, deadline).await?;
+        self.add_learner(node, &addr, role, precondition, deadline).await?;
 
         let promote = ChangeMembers::AddVoterIds([node].into());
         let is_needed = |membership: &Membership<u64, Member>| {
             Ok(!has_joined(node, membership, &*read_replicas()?))
         };
-        self.change_membership_if(promote, true, precondition, &is_needed, deadline).await
+        self.change_membership_if(
+            promote,
+            RemovedVoters::Demote,
+            precondition,
+            &is_needed,
+            deadline,
+        )
+        .await
     }
 }
 

@@ -8,7 +8,8 @@
 use openraft::{ChangeMembers, Membership, async_runtime::Instant};
 
 use super::{
-    MembershipService, address_change::AddressCheck, precondition::MembershipPrecondition,
+    MembershipService, address_change::AddressCheck, admin::RemovedVoters,
+    precondition::MembershipPrecondition,
 };
 use crate::{
     compat::protocol_version::READ_REPLICA_PROTOCOL, error::Error, error_code::ErrorCode,
@@ -23,16 +24,23 @@ pub(super) enum JoinRole {
     ReadReplica,
 }
 
+/// The result of adding a node as a learner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LearnerOutcome {
+    CaughtUp,
+    AlreadyVoter,
+}
+
 impl<R: Runtime> MembershipService<R> {
-    /// Adds a node as a learner and waits until it has caught up. Returns `true` once it has, or
-    /// `false` without waiting if the node is already a voter.
+    /// Adds a node as a learner and waits until it has caught up, unless it is already a voter.
     pub(super) async fn add_learner(
         &self,
-        (node, addr): (u64, &str),
+        node: u64,
+        addr: &str,
         role: JoinRole,
         precondition: &MembershipPrecondition,
         deadline: R::Instant,
-    ) -> Result<bool, Error> {
+    ) -> Result<LearnerOutcome, Error> {
         self.check_not_removed(node, &self.ctx.membership())?;
         let probe = self.prober.probe_node(node, addr).await?;
         self.check_joiner_version(node, role, &probe)?;
@@ -61,7 +69,7 @@ impl<R: Runtime> MembershipService<R> {
                 )));
             }
             Some(_) if self.ctx.is_voter(node) && !self.ctx.in_joint_consensus() => {
-                return Ok(false);
+                return Ok(LearnerOutcome::AlreadyVoter);
             }
             Some(_) if role == JoinRole::ReadReplica => {
                 self.mark_read_replica(node, deadline).await?;
@@ -80,13 +88,12 @@ impl<R: Runtime> MembershipService<R> {
                 }
 
                 let learner = ChangeMembers::AddNodes([(node, member)].into());
-                let retain_as_learner = true;
                 let is_needed = |latest: &Membership<u64, Member>| {
                     self.check_not_removed(node, latest).map(|()| true)
                 };
                 self.change_membership_if(
                     learner,
-                    retain_as_learner,
+                    RemovedVoters::Demote,
                     precondition,
                     &is_needed,
                     deadline,
@@ -99,7 +106,7 @@ impl<R: Runtime> MembershipService<R> {
                     let remove = ChangeMembers::RemoveNodes([node].into());
                     self.change_membership(
                         remove,
-                        retain_as_learner,
+                        RemovedVoters::Demote,
                         &MembershipPrecondition::default(),
                         deadline,
                     )
@@ -109,7 +116,8 @@ impl<R: Runtime> MembershipService<R> {
             }
         }
 
-        self.wait_for_catch_up(node, addr, deadline).await.map(|()| true)
+        self.wait_for_catch_up(node, addr, deadline).await?;
+        Ok(LearnerOutcome::CaughtUp)
     }
 
     /// Rejects the ID of a removed member, even if the removal has only reached `latest`, the last

@@ -6,6 +6,7 @@
 //! leader and its term.
 
 pub(super) mod config;
+mod covered_entries;
 pub(super) mod errors;
 pub(super) mod heartbeat_fast_path;
 pub(super) mod log;

@@ -177,15 +177,11 @@ impl<R: Runtime> RaftPeerClient<R> {
             .zip(last)
             .map(|(first, last)| (first.log_id.index..=last.log_id.index, stats.now_us()));
 
-        match self
-            .call_with_ack_flag(
-                acked_prev.is_some(),
-                self.append_lane,
-                Kind::Append,
-                request,
-                timeout,
-            )
-            .await
+        let header = RaftHeader {
+            cluster_id: self.shared.cluster_meta.cluster_id(),
+            prev_acked: acked_prev.is_some(),
+        };
+        match self.call_with_header(header, self.append_lane, Kind::Append, request, timeout).await
         {
             Ok(reply) => match match_guard.on_reply(self.target_id, request, acked_prev, &reply) {
                 // The follower is so far behind that the log is no longer retained for it.
@@ -230,21 +226,20 @@ impl<R: Runtime> RaftPeerClient<R> {
         request: &Q,
         timeout: Duration,
     ) -> Result<A, RPCError<TypeConfig<R>>> {
-        let prev_acked = false;
-        self.call_with_ack_flag(prev_acked, lane, kind, request, timeout).await
+        let header =
+            RaftHeader { cluster_id: self.shared.cluster_meta.cluster_id(), prev_acked: false };
+        self.call_with_header(header, lane, kind, request, timeout).await
     }
 
-    /// Like [`call`](Self::call), but also sends `prev_acked`: whether the peer has acknowledged
-    /// the preceding entry. See [`RaftHeader`].
-    async fn call_with_ack_flag<Q: Serialize, A: DeserializeOwned>(
+    /// Like [`call`](Self::call), but with the given header.
+    async fn call_with_header<Q: Serialize, A: DeserializeOwned>(
         &self,
-        prev_acked: bool,
+        header: RaftHeader,
         lane: Lane,
         kind: Kind,
         request: &Q,
         timeout: Duration,
     ) -> Result<A, RPCError<TypeConfig<R>>> {
-        let header = RaftHeader { cluster_id: self.shared.cluster_meta.cluster_id(), prev_acked };
         // A Raft RPC has no request ID, so the `request` field carries the header instead.
         let request = Message { kind, request: header.into(), body: codec::encode(request).into() };
         // In simulation, sometimes time out early.

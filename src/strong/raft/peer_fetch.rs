@@ -158,7 +158,7 @@ impl SnapshotFetcher {
             let mut reason = String::new();
             for (node, member) in members.nodes().filter(|(node, _)| **node != self.node_id) {
                 match self
-                    .fetch::<R>(snapshots, (ANY_CLUSTER_ID, &to_peer(*node, member)), must_cover)
+                    .fetch::<R>(snapshots, ANY_CLUSTER_ID, &to_peer(*node, member), must_cover)
                     .await
                 {
                     Ok(file) => return Ok(file),
@@ -178,7 +178,8 @@ impl SnapshotFetcher {
     pub(in crate::strong) async fn fetch<R: Runtime>(
         &self,
         snapshots: &SnapshotStore,
-        (cluster_id, peer): (u64, &Peer),
+        cluster_id: u64,
+        peer: &Peer,
         must_cover: LogId,
     ) -> Result<SnapshotFile, Error> {
         let write_error = |e: std::io::Error| {

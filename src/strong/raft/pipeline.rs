@@ -89,6 +89,13 @@ struct Delivery {
     elapsed: Duration,
 }
 
+/// When a queued request goes out to the follower.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Departure {
+    Now,
+    AfterPause,
+}
+
 /// An empty request that is sent at its deadline unless a later request supersedes it.
 struct DeferredAppend<R: Runtime> {
     request: Request<R>,
@@ -160,12 +167,12 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         if !request.entries.is_empty() {
             let is_paused = self.client.is_paused();
             if is_paused && let Some(deferred) = superseded {
-                let wait_out_pause = false;
                 // Send the deferred request ahead of the pause. If the previous reply was
                 // suppressed, openraft learns of that progress only from this request's reply.
-                self.send(deferred.request, wait_out_pause);
+                self.send(deferred.request, Departure::Now);
             }
-            return self.send(request, is_paused);
+            let departure = if is_paused { Departure::AfterPause } else { Departure::Now };
+            return self.send(request, departure);
         }
 
         if let Some((last, next_is_empty)) = self.in_flight_meta.back_mut() {
@@ -173,8 +180,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
             // The previous request's reply will now be suppressed. It might have committed an
             // entry, so send this request at once: its reply reports the same progress.
             if *last > request.leader_commit {
-                let wait_out_pause = false;
-                return self.send(request, wait_out_pause);
+                return self.send(request, Departure::Now);
             }
         }
 
@@ -185,8 +191,9 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         self.deferred = Some(DeferredAppend { request, deadline });
     }
 
-    /// Queues a request. With `wait_out_pause`, it is held back until the follower's pause ends.
-    fn send(&mut self, mut request: Request<R>, wait_out_pause: bool) {
+    /// Queues a request.
+    fn send(&mut self, mut request: Request<R>, departure: Departure) {
+        let wait_out_pause = departure == Departure::AfterPause;
         let client = self.client;
         let mut bytes: u64 = request.entries.iter().map(payload_bytes::<R>).sum();
         let is_large = bytes > 0 && self.bytes_in_flight + bytes > WINDOW_BYTES_MIN;
@@ -246,8 +253,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
     /// Sends the deferred request, if any.
     fn send_deferred(&mut self) {
         if let Some(DeferredAppend { request, .. }) = self.deferred.take() {
-            let wait_out_pause = false;
-            self.send(request, wait_out_pause);
+            self.send(request, Departure::Now);
         }
     }
 

@@ -26,7 +26,10 @@ use bytes::Bytes;
 use openraft::{EntryPayload, Membership, alias::StoredMembershipOf};
 use tokio::sync::{Notify, futures::Notified};
 
-use super::types::{TypeConfig, decode_membership, encode_membership, log_id_to_raft};
+use super::{
+    covered_entries::CoveredEntries,
+    types::{TypeConfig, decode_membership, encode_membership, log_id_to_raft},
+};
 use crate::{
     command::{
         applier::{Applier, Outcome},
@@ -169,11 +172,7 @@ pub(crate) struct SharedState<R: Runtime> {
     /// When the state machine's next timer is due, or [`UNSET`] if no timer is pending.
     next_timer_ms: AtomicU64,
     next_timer_changed: Notify,
-    /// The last index of a peer's snapshot that is ahead of openraft's applied index. Entries up to
-    /// it are already in the state, and are not applied again. It is normally 0. After an
-    /// undecodable entry, it is [`UNSET`] until a peer's snapshot has replaced the state. That
-    /// keeps the partly applied state from being snapshotted.
-    skip_through_index: AtomicU64,
+    covered: CoveredEntries,
     /// The decoded state of a received snapshot that openraft has yet to install.
     staged_state: Mutex<Option<ReplicatedState<R>>>,
     pub(crate) checkpointer: Arc<Checkpointer>,
@@ -193,7 +192,7 @@ pub(crate) struct SharedState<R: Runtime> {
 /// Queries run on a clone of the state only if cloning takes at most this long.
 const CLONE_US_MAX: u64 = 100;
 
-/// Encodes an absent time or index in an atomic.
+/// Encodes an absent time in an atomic.
 const UNSET: u64 = u64::MAX;
 
 /// Encodes an optional time for storage in an atomic.
@@ -289,7 +288,7 @@ impl<R: Runtime> SharedState<R> {
             cluster_time_ms: AtomicU64::new(time),
             next_timer_ms: AtomicU64::new(next_timer_ms),
             next_timer_changed: Notify::new(),
-            skip_through_index: AtomicU64::new(0),
+            covered: CoveredEntries::default(),
             staged_state: Mutex::default(),
             checkpointer,
             has_written_to_tables: AtomicBool::new(false),
@@ -552,7 +551,7 @@ impl<R: Runtime> SharedState<R> {
     pub(super) fn capture_for_snapshot(&self) -> io::Result<Option<ReplicatedState<R>>> {
         // `guarded` makes saving fail if later commands leak into the clone through shared data.
         let captured = self.capture_with(Applier::guarded)?;
-        Ok((self.skip_through_index.load(Ordering::Relaxed) == 0).then_some(captured))
+        Ok(self.covered.is_empty().then_some(captured))
     }
 
     /// Like [`capture_for_snapshot`](Self::capture_for_snapshot), but also freezes the tables for a
@@ -589,14 +588,14 @@ impl<R: Runtime> SharedState<R> {
                     return Err(error);
                 }
                 // The entry may be partly applied, so take no snapshot until the state is replaced.
-                self.skip_through_index.store(UNSET, Ordering::Relaxed);
+                self.covered.cover_all();
                 Ok(Err(UndecodableEntry(error)))
             }
         })
     }
 
     /// Makes the command at `position` fail instead of reaching the state machine, because an
-    /// operator has had it skipped. This is unrelated to `skip_through_index`.
+    /// operator has had it skipped.
     pub(in crate::strong) fn skip_command(&self, position: u64) -> io::Result<()> {
         self.mutate(|state| {
             state.applier.skip_command(position);
@@ -605,30 +604,22 @@ impl<R: Runtime> SharedState<R> {
     }
 
     /// Returns whether to skip an entry because a peer's snapshot already covers it. Must be called
-    /// for each entry in order, because it resets `skip_through_index` on reaching that index.
+    /// for each entry in order.
     pub(super) fn skip_if_covered(&self, id: LogId) -> bool {
-        let skip_through_index = self.skip_through_index.load(Ordering::Relaxed);
-        if skip_through_index == 0 {
-            return false;
-        }
-        if id.index >= skip_through_index {
-            self.skip_through_index.store(0, Ordering::Relaxed);
-        }
-        id.index <= skip_through_index
+        self.covered.advance_to(id.index)
     }
 
     /// Replaces the state. Returns the old one, which may be large, so that the caller can drop it
     /// without blocking reads or applies.
     ///
-    /// `skip_through_index` is the new state's last index if that is ahead of openraft, and
-    /// otherwise 0.
+    /// `skip_through_index` is the new state's last index if that is ahead of openraft.
     pub(super) fn replace(
         &self,
         new_state: ReplicatedState<R>,
-        skip_through_index: u64,
+        skip_through_index: Option<u64>,
     ) -> io::Result<ReplicatedState<R>> {
         self.mutate(|state| {
-            self.skip_through_index.store(skip_through_index, Ordering::Relaxed);
+            self.covered.set(skip_through_index);
             Ok(mem::replace(state, new_state))
         })
     }

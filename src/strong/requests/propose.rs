@@ -58,7 +58,7 @@ use crate::{
             types::{self, TypeConfig},
         },
         shared::{
-            proposal_queue::{ProposalQueue, WriteResult},
+            proposal_queue::{ProposalQueue, QueueState, Timestamp, WriteResult},
             stats::flight_recorder::EntryStep,
         },
         upgrade::{VersionGate, schemas::SchemaChecker},
@@ -169,12 +169,10 @@ impl<R: Runtime> Proposer<R> {
             }
 
             let changed = self.proposals.changed.notified();
-            match self.proposals.has_waiting() {
-                // Proposals are queued: try again when the queue changes or the delay elapses.
-                Some(true) => drop(R::timeout_at(flush_at, changed).await),
-                Some(false) => changed.await,
-                // The queue is closed.
-                None => return,
+            match self.proposals.state() {
+                QueueState::Waiting => drop(R::timeout_at(flush_at, changed).await),
+                QueueState::Empty => changed.await,
+                QueueState::Closed => return,
             }
         }
     }
@@ -247,10 +245,9 @@ impl<R: Runtime> Proposer<R> {
         mut respond: impl FnMut(AdmittedRequest<'a, R::Instant, A>, Result<Outcome, Error>) + Send,
     ) {
         metric::PROPOSALS.add(proposals.len() as u64);
-        let force_timestamp = false;
         let (submission, mut receiver) = self.proposals.enqueue(
             proposals,
-            force_timestamp,
+            Timestamp::IfEnabled,
             term_guard,
             self.ctx.stats.to_uptime_us(started),
         );
@@ -270,7 +267,7 @@ impl<R: Runtime> Proposer<R> {
         self.ctx.stats.record_commit_latency(elapsed);
 
         let Some(received) = received else {
-            return self.track_abandoned(timed_out, (submission, receiver));
+            return self.track_abandoned(timed_out, submission, receiver);
         };
         let result = self.ctx.result_or_stopped(received);
         if !timed_out.is_empty() {
@@ -386,9 +383,9 @@ impl<R: Runtime> Proposer<R> {
     fn track_abandoned(
         &self,
         timed_out: Vec<(usize, RequestId)>,
-        submitted: (u64, oneshot::Receiver<WriteResult>),
+        submission: u64,
+        result: oneshot::Receiver<WriteResult>,
     ) {
-        let (submission, result) = submitted;
         let reached_raft = self.proposals.was_dequeued(submission);
         let Some(proposer) = self.weak_self.upgrade().filter(|_| reached_raft) else {
             return self.inflight_dedup.complete(&timed_out, None);

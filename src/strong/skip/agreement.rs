@@ -37,6 +37,11 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// the other members still need this node's stance.
 const LINGER: Duration = Duration::from_secs(3);
 
+/// The members did not agree to skip the command.
+struct NotSkipped {
+    reason: String,
+}
+
 /// This node's part in the agreement on one command.
 pub(super) struct Agreement<'a> {
     pub(super) command: CommandId,
@@ -68,21 +73,20 @@ impl Agreement<'_> {
         });
         let listener = StartupListener::start(self.transport.clone(), responder.clone()).await?;
         let outcome = self.poll_until_decided::<R>(&responder).await.map_err(skip_error)?;
-        let audited = outcome.as_ref().map_err(Error::invalid);
+        let audited = outcome.as_ref().map_err(|failure| Error::invalid(&failure.reason));
         audit::log_local_op(&format!("skip command {command}"), &audited);
         if responder.members.lock().keys().any(|node| *node != self.identity.node) {
             R::sleep(LINGER).await;
         }
-        outcome.map(|()| listener).map_err(|reason| {
+        outcome.map(|()| listener).map_err(|NotSkipped { reason }| {
             StartError::Config(format!("cannot skip command {command}: {reason}. See {RUNBOOK}"))
         })
     }
 
-    /// The inner error is the reason why the command was not skipped.
     async fn poll_until_decided<R: Runtime>(
         &self,
         responder: &SkipResponder,
-    ) -> io::Result<Result<(), String>> {
+    ) -> io::Result<Result<(), NotSkipped>> {
         let command = self.command;
         let data_name = self.data_name;
         let deadline = R::Instant::now() + TIMEOUT;
@@ -98,7 +102,9 @@ impl Agreement<'_> {
                     }
                     R::sleep(POLL_INTERVAL).await;
                 }
-                Step::Wait(reason) | Step::FailToStart(reason) => return Ok(Err(reason)),
+                Step::Wait(reason) | Step::FailToStart(reason) => {
+                    return Ok(Err(NotSkipped { reason }));
+                }
                 Step::Abort(reason) => {
                     // The skip-in-progress marker keeps older builds from opening the data
                     // directory. An earlier skip may still need it, in which case startup removes
@@ -113,7 +119,7 @@ impl Agreement<'_> {
                         }
                     })
                     .await??;
-                    return Ok(Err(reason));
+                    return Ok(Err(NotSkipped { reason }));
                 }
                 Step::Pledge => {
                     R::blocking(move || {

@@ -26,7 +26,7 @@ use crate::{
         buggify::{self, BuggifyPoint, buggify},
         injected_bugs::{Bug, bug_injected},
     },
-    transfer::snapshot_sender::SnapshotReply,
+    transfer::{snapshot_receiver::ChunkOutcome, snapshot_sender::SnapshotReply},
     transport::rpc::SnapshotChunk,
     why::warnings::WarningKind,
 };
@@ -87,40 +87,39 @@ impl<R: Runtime> SnapshotService<R> {
             )
         };
 
-        match received.map_err(reject)? {
-            // This `Err` is not a failure. The snapshot is incomplete, so tell the sender where to
-            // continue.
-            Err(next_offset) => Ok(SnapshotReply::Next(next_offset)),
-            Ok(file) => {
-                let file = self.prepare_install(from, file).await.map_err(reject)?;
-                let compaction = &self.ctx.compaction;
-                let has_backlog =
-                    || compaction.unapplied.is_full() && self.ctx.ensure_running().is_ok();
-                // openraft applies all queued entries before it installs a snapshot. If there are
-                // many, let the apply loop load the snapshot now and skip them.
-                let file = compaction.snapshot_offer.offer::<R>(file, has_backlog).await;
-
-                let snapshot = to_snapshot::<R>(file.clone()).map_err(stopped)?;
-                // In simulation, delay the install to expose races.
-                if buggify(BuggifyPoint::InstallWaits) {
-                    buggify::random_delay::<R>().await;
-                }
-                let installed = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
-
-                // If openraft ignored the snapshot or its sender as stale, the state that
-                // `prepare_install` decoded would leak.
-                drop(self.ctx.state.lock_staged_state().take());
-                // Remove the temporary file. This does nothing if the snapshot was installed.
-                let discarded = R::blocking(move || file.discard()).await;
-                discarded.and_then(|discarded| discarded).map_err(stopped)?;
-                let response = installed.map_err(|e| errors::stopped(&e))?;
-
-                // openraft ignores a snapshot of entries that it knows to be committed, and
-                // responds even if those entries have not been fsynced.
-                self.flush_log().await?;
-                Ok(SnapshotReply::Done(response.vote))
+        let file = match received.map_err(reject)? {
+            ChunkOutcome::Incomplete { next_offset } => {
+                return Ok(SnapshotReply::Next(next_offset));
             }
+            ChunkOutcome::Complete(file) => file,
+        };
+
+        let file = self.prepare_install(from, file).await.map_err(reject)?;
+        let compaction = &self.ctx.compaction;
+        let has_backlog = || compaction.unapplied.is_full() && self.ctx.ensure_running().is_ok();
+        // openraft applies all queued entries before it installs a snapshot. If there are
+        // many, let the apply loop load the snapshot now and skip them.
+        let file = compaction.snapshot_offer.offer::<R>(file, has_backlog).await;
+
+        let snapshot = to_snapshot::<R>(file.clone()).map_err(stopped)?;
+        // In simulation, delay the install to expose races.
+        if buggify(BuggifyPoint::InstallWaits) {
+            buggify::random_delay::<R>().await;
         }
+        let installed = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
+
+        // If openraft ignored the snapshot or its sender as stale, the state that
+        // `prepare_install` decoded would leak.
+        drop(self.ctx.state.lock_staged_state().take());
+        // Remove the temporary file. This does nothing if the snapshot was installed.
+        let discarded = R::blocking(move || file.discard()).await;
+        discarded.and_then(|discarded| discarded).map_err(stopped)?;
+        let response = installed.map_err(|e| errors::stopped(&e))?;
+
+        // openraft ignores a snapshot of entries that it knows to be committed, and
+        // responds even if those entries have not been fsynced.
+        self.flush_log().await?;
+        Ok(SnapshotReply::Done(response.vote))
     }
 
     /// Waits until all earlier writes to the log are durable.

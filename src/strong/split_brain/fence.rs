@@ -249,14 +249,14 @@ impl SplitBrainFence {
             .is_some_and(|at_us| is_fenced || now_us.saturating_sub(at_us) < NEW_CLUSTER_PERIOD_US)
     }
 
-    /// Records a contact from an older cluster, either direct or reported by a peer.
-    pub(super) fn record_contact(&self, contact: ForeignContact, is_direct: bool) {
-        let mut evidence = self.evidence.lock();
-        if is_direct {
-            evidence.direct_contact = Some(contact);
-        } else {
-            evidence.reported_contact = Some(contact);
-        }
+    /// Records that an older cluster has contacted this node.
+    pub(super) fn record_direct_contact(&self, contact: ForeignContact) {
+        self.evidence.lock().direct_contact = Some(contact);
+    }
+
+    /// Records a peer's report that an older cluster has contacted it.
+    pub(super) fn record_reported_contact(&self, contact: ForeignContact) {
+        self.evidence.lock().reported_contact = Some(contact);
     }
 
     /// The member of another cluster that recently contacted this node directly. Probe responses

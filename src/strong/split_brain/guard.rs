@@ -50,11 +50,11 @@ impl<R: Runtime> SplitBrainGuard<R> {
         if let Some(from) = from
             && !bug_injected(Bug::DataForgotten)
         {
-            let is_direct = true;
-            self.fence.record_contact(
-                ForeignContact { from, to: node_id, at_us: self.ctx.stats.now_us() },
-                is_direct,
-            );
+            self.fence.record_direct_contact(ForeignContact {
+                from,
+                to: node_id,
+                at_us: self.ctx.stats.now_us(),
+            });
             self.update_bootstrap_fence();
         }
     }
@@ -187,11 +187,11 @@ impl<R: Runtime> SplitBrainGuard<R> {
             && cluster_id != 0
             && probe.cluster_id == cluster_id
         {
-            let is_direct = false;
-            self.fence.record_contact(
-                ForeignContact { from, to: node, at_us: self.ctx.stats.now_us() },
-                is_direct,
-            );
+            self.fence.record_reported_contact(ForeignContact {
+                from,
+                to: node,
+                at_us: self.ctx.stats.now_us(),
+            });
             self.update_bootstrap_fence();
         }
 

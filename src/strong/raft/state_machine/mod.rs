@@ -283,12 +283,12 @@ impl<R: Runtime> StateMachineStore<R> {
         let stored = self.state.with_state(|state| state.stored_membership().clone());
         let membership = stored.map_err(io::Error::other)?;
         // openraft considers this entry applied once this returns, so only later ones need
-        // skipping. Index 0 means that there are none.
-        let skip_through_index = if last > id.index { last } else { 0 };
+        // skipping.
+        let skip_through_index = (last > id.index).then_some(last);
         self.replace_state(&file, new_state, skip_through_index)?;
         match skip_through_index {
-            0 => self.on_new_snapshot(&file),
-            _ => {
+            None => self.on_new_snapshot(&file),
+            Some(_) => {
                 *self.pending_peer_snapshot() =
                     Some(PendingPeerSnapshot { file, last_delivered: id, membership });
             }
@@ -365,12 +365,12 @@ impl<R: Runtime> StateMachineStore<R> {
 
     /// Replaces the state with that of a snapshot that is already durable, and drops the old one in
     /// the background. `skip_through_index` is the snapshot's last index if openraft has yet to
-    /// deliver entries up to it, and otherwise 0.
+    /// deliver entries up to it.
     fn replace_state(
         &self,
         file: &SnapshotFile,
         new_state: ReplicatedState<R>,
-        skip_through_index: u64,
+        skip_through_index: Option<u64>,
     ) -> io::Result<()> {
         let old = self.state.replace(new_state, skip_through_index)?;
         self.shared.change_buffer.reset(file.meta.last.map(|last| last.index));
@@ -788,7 +788,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot installed");
 
         if let Some(new_state) = new_state {
-            self.replace_state(&file, new_state, 0)?;
+            self.replace_state(&file, new_state, None)?;
         }
         self.finish_skipping(&file);
         self.on_new_snapshot(&file);

@@ -39,7 +39,7 @@ impl<R: Runtime> StateMachineStore<R> {
 
         let membership = self.state.with_state(|state| state.stored_membership().clone());
         let membership = membership.map_err(io::Error::other)?;
-        self.replace_state(&file, new_state, last_index)?;
+        self.replace_state(&file, new_state, Some(last_index))?;
         *self.pending_peer_snapshot() =
             Some(PendingPeerSnapshot { file: file.clone(), last_delivered: applied, membership });
 

@@ -55,13 +55,28 @@ struct ProposalQueueInner {
     closed: bool,
 }
 
+/// When the entry of a submission gets a timestamp.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::strong) enum Timestamp {
+    /// Only if cluster time is already enabled.
+    IfEnabled,
+    /// In any case, which enables cluster time.
+    Always,
+}
+
+/// Whether the queue has submissions to hand out.
+pub(in crate::strong) enum QueueState {
+    Waiting,
+    Empty,
+    Closed,
+}
+
 /// Proposals that were submitted together and go into the same entry.
 #[derive(Debug)]
 struct Submission {
     proposals: Vec<Proposal>,
     bytes: usize,
-    /// Whether the batch gets a timestamp even if cluster time is not enabled yet.
-    force_timestamp: bool,
+    timestamp: Timestamp,
     /// If set, the proposals are appended only if this node is the leader in this term.
     required_term: Option<u64>,
     /// The arrival time, in microseconds of uptime.
@@ -84,8 +99,7 @@ impl ProposalQueue {
         proposals: Vec<Proposal>,
         arrived_us: u64,
     ) -> oneshot::Receiver<WriteResult> {
-        let force_timestamp = false;
-        let (_, receiver) = self.enqueue(proposals, force_timestamp, None, arrived_us);
+        let (_, receiver) = self.enqueue(proposals, Timestamp::IfEnabled, None, arrived_us);
         receiver
     }
 
@@ -96,8 +110,7 @@ impl ProposalQueue {
         proposals: Vec<Proposal>,
         arrived_us: u64,
     ) -> oneshot::Receiver<WriteResult> {
-        let force_timestamp = true;
-        let (_, receiver) = self.enqueue(proposals, force_timestamp, None, arrived_us);
+        let (_, receiver) = self.enqueue(proposals, Timestamp::Always, None, arrived_us);
         receiver
     }
 
@@ -108,9 +121,8 @@ impl ProposalQueue {
         term_guard: &TermGuard,
         arrived_us: u64,
     ) -> oneshot::Receiver<WriteResult> {
-        let force_timestamp = true;
         let (_, receiver) =
-            self.enqueue(vec![proposal], force_timestamp, Some(term_guard), arrived_us);
+            self.enqueue(vec![proposal], Timestamp::Always, Some(term_guard), arrived_us);
         receiver
     }
 
@@ -119,7 +131,7 @@ impl ProposalQueue {
     pub(in crate::strong) fn enqueue(
         &self,
         proposals: Vec<Proposal>,
-        force_timestamp: bool,
+        timestamp: Timestamp,
         term_guard: Option<&TermGuard>,
         arrived_us: u64,
     ) -> (u64, oneshot::Receiver<WriteResult>) {
@@ -143,7 +155,7 @@ impl ProposalQueue {
             queue.waiting.push_back(Submission {
                 proposals,
                 bytes,
-                force_timestamp,
+                timestamp,
                 required_term: term_guard.map(|term_guard| term_guard.term),
                 arrived_us,
                 responder,
@@ -174,11 +186,10 @@ impl ProposalQueue {
         }
 
         queue.split_by_term = false;
-        let mut submissions = Vec::new();
+        let mut submissions: Vec<Submission> = Vec::new();
         let mut bytes = 0;
         while let Some(next) = queue.waiting.front() {
             if let Some(first) = submissions.first() {
-                let first: &Submission = first;
                 let term_differs = next.required_term != first.required_term;
                 if term_differs || bytes + next.bytes > BATCH_BYTES {
                     queue.split_by_term = term_differs;
@@ -214,10 +225,15 @@ impl ProposalQueue {
         self.changed.notify_one();
     }
 
-    /// Whether any submission is waiting, or `None` if the queue is closed.
-    pub(in crate::strong) fn has_waiting(&self) -> Option<bool> {
+    pub(in crate::strong) fn state(&self) -> QueueState {
         let queue = self.lock();
-        (!queue.closed).then_some(!queue.waiting.is_empty())
+        if queue.closed {
+            QueueState::Closed
+        } else if queue.waiting.is_empty() {
+            QueueState::Empty
+        } else {
+            QueueState::Waiting
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, ProposalQueueInner> {
@@ -237,7 +253,7 @@ impl InflightBatch {
     }
 
     pub(in crate::strong) fn forces_timestamp(&self) -> bool {
-        self.submissions.iter().any(|submission| submission.force_timestamp)
+        self.submissions.iter().any(|submission| submission.timestamp == Timestamp::Always)
     }
 
     /// Encodes the proposals as the payload of one log entry, with an optional timestamp.

@@ -84,7 +84,8 @@ fn write_from_ended_leader_task_is_rejected() {
     let queue = Arc::<ProposalQueue>::default();
     let epoch = LeaderTaskRun::new(3);
     let term_guard = epoch.term_guard();
-    let write = || queue.enqueue(vec![proposal(1, 8)], false, Some(&term_guard), 0).1;
+    let write =
+        || queue.enqueue(vec![proposal(1, 8)], Timestamp::IfEnabled, Some(&term_guard), 0).1;
     let mut in_time = write();
     drop(epoch);
     assert!(matches!(write().try_recv(), Ok(Err(Error::NotLeader { .. }))));

@@ -41,11 +41,12 @@ async fn start_with<S: StateMachine<Command = u64>>(config: Config) -> Arc<Event
     let identity = Identity { cluster: "c".into(), node: 1, disk: 1, engine: "memory".into() };
     let transport = MemoryNetwork::default().node::<TokioRuntime>("a", &identity);
     let (peers, config) = (BTreeMap::from([(1, "a".into())]), Arc::new(config));
-    let storage = (Arc::new(MemoryLog::new()) as _, Arc::new(MemoryDisk::default()) as _);
+    let log = Arc::new(MemoryLog::new());
+    let disk = Arc::new(MemoryDisk::default());
     let opened =
-        Eventual::open(TypedMachine::<S>::VTABLE, identity, config, peers, storage, transport);
+        Eventual::open(TypedMachine::<S>::VTABLE, identity, config, peers, log, disk, transport);
     let eventual = opened.unwrap();
-    eventual.start_background_tasks("a:1".into());
+    eventual.start_tasks("a:1".into());
     // This write waits for the first timestamp ceiling to become durable.
     eventual.write(None, &0_u64).await.unwrap();
     eventual
