@@ -363,22 +363,15 @@ impl NodeSetup {
         });
         let eventual = opened.await.map_err(|e| StartError::io("recover", e))??;
 
-        if let Err(error) = eventual.ensure_not_diverged().await {
+        let listening = async {
+            eventual.ensure_not_diverged().await?;
+            transport.listen(Arc::new(eventual::EventualService(eventual.clone()))).await?;
+            eventual.prober().check_duplicate_node(&local_addr).await
+        };
+        if let Err(error) = listening.await {
             eventual.close();
             eventual.stop().await;
             return Err(error);
-        }
-        if let Err(error) =
-            transport.listen(Arc::new(eventual::EventualService(eventual.clone()))).await
-        {
-            eventual.close();
-            eventual.stop().await;
-            return Err(error);
-        }
-        if let Err(duplicate_error) = eventual.prober().check_duplicate_node(&local_addr).await {
-            eventual.close();
-            eventual.stop().await;
-            return Err(duplicate_error);
         }
 
         tracing::info!(eventual.identity = %eventual.context().identity, "starting in eventual mode");

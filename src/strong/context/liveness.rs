@@ -125,15 +125,14 @@ impl<R: Runtime> LeaderLiveness<R> {
         let existing = observed
             .take()
             .filter(|observed| (observed.leader, observed.term) == (leader_id, term));
-        let new_observation = || LeaderObservation {
+        let mut next = existing.unwrap_or(LeaderObservation {
             leader: leader_id,
             term,
             last_contact: now,
             has_quorum: true,
             round_trip: Duration::ZERO,
             last_fast_rtt_at: now,
-        };
-        let mut next = existing.unwrap_or_else(new_observation);
+        });
         next.last_contact = last_contact
             .map_or(next.last_contact, |last_contact| last_contact.max(next.last_contact));
         next.round_trip = round_trip.unwrap_or(next.round_trip);

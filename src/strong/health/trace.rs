@@ -169,8 +169,9 @@ fn count_commands<R: Runtime>(
     let is_command =
         |proposal: &Proposal| !matches!(proposal.kind(), ProposalKind::OpenSession { .. });
     let commands = || batch.proposals().filter(is_command);
-    let contains = |required_request_id| {
-        commands().any(|proposal| proposal.request_id() == required_request_id)
-    };
-    required_request_id.is_none_or(contains).then(|| commands().count() as u64)
+    required_request_id
+        .is_none_or(|required_request_id| {
+            commands().any(|proposal| proposal.request_id() == required_request_id)
+        })
+        .then(|| commands().count() as u64)
 }

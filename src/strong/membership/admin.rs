@@ -118,17 +118,7 @@ impl<R: Runtime> MembershipService<R> {
         }
 
         let step_deadline = self.ctx.request_deadline(deadline);
-        // Injected bug `IgnoreApplyBacklog`: make a transfer wait for `apply` too.
-        if is_transfer(&op) && !bug_injected(Bug::IgnoreApplyBacklog) {
-            // Only confirm leadership. A transfer does not read the state, and must work while
-            // `apply` is behind.
-            self.ctx.ensure_running()?;
-            self.barrier.read_index(step_deadline).await?;
-        } else {
-            // A new leader may not have applied the latest removals, and a deposed leader may not
-            // know that it was replaced.
-            self.barrier.read_barrier(random_request_id::<R>(), step_deadline).await?;
-        }
+        self.confirm_leadership(&op, step_deadline).await?;
 
         tracing::info!(order = ?op, "executing admin operation");
         let (precondition, op) = MembershipPrecondition::split(op);
@@ -140,17 +130,7 @@ impl<R: Runtime> MembershipService<R> {
 
         match op {
             AdminRequest::Add { node, addr } => {
-                let outcome =
-                    self.add_learner(node, &addr, JoinRole::Voter, precondition, deadline).await?;
-                if outcome == LearnerOutcome::CaughtUp {
-                    let voters = ChangeMembers::AddVoterIds([node].into());
-                    self.change_membership(voters, RemovedVoters::Demote, precondition, deadline)
-                        .await
-                        .map_err(|e| {
-                            precondition.promotion_error(e, node, self.ctx.is_voter(node))
-                        })?;
-                }
-                Ok(())
+                self.add_voter(node, &addr, precondition, deadline).await
             }
             AdminRequest::Join { node, addr } => {
                 self.handle_join(node, addr, precondition, deadline).await
@@ -160,85 +140,10 @@ impl<R: Runtime> MembershipService<R> {
                 .await
                 .map(drop),
             AdminRequest::Remove { node } => {
-                let membership = self.ctx.membership();
-                if membership.get_node(&node).is_none() {
-                    return self.check_was_member(node, &membership);
-                }
-
-                let voters: Vec<u64> = membership.voter_ids().collect();
-                match voters.contains(&node) {
-                    true if voters.len() == 1 => Err(Error::invalid(format!(
-                        "node {node} is the last voter and cannot be removed"
-                    ))),
-                    true => {
-                        self.check_quorum_without(node).await?;
-                        self.change_membership(
-                            ChangeMembers::RemoveVoters([node].into()),
-                            RemovedVoters::Evict,
-                            precondition,
-                            step_deadline,
-                        )
-                        .await
-                    }
-                    false => {
-                        self.change_membership(
-                            ChangeMembers::RemoveNodes([node].into()),
-                            RemovedVoters::Evict,
-                            precondition,
-                            step_deadline,
-                        )
-                        .await
-                    }
-                }
+                self.remove_member(node, precondition, step_deadline).await
             }
             AdminRequest::Replace { lost, node, addr } => {
-                if lost == node {
-                    return Err(Error::invalid(format!(
-                        "node {node} cannot replace itself; start the new node with a new ID"
-                    )));
-                }
-
-                // A retry of a completed replacement succeeds.
-                let already_replaced = self.ctx.is_voter(node) && self.ctx.was_removed(lost)?;
-                if self.ctx.membership().get_node(&lost).is_none() && !already_replaced {
-                    return Err(Error::invalid(format!("node {lost} is not a member")));
-                }
-
-                if self.ctx.is_voter(node)
-                    && self.ctx.is_voter(lost)
-                    && !self.ctx.in_joint_consensus()
-                {
-                    return Err(Error::invalid(format!(
-                        "node {node} is already a voter, so using it as the replacement would \
-                         shrink the cluster. Specify a new node as the replacement. If you do want \
-                         a smaller cluster, remove node {lost}"
-                    )));
-                }
-
-                if self.ctx.read_replica_ids().contains(&lost) {
-                    return Err(Error::invalid(format!(
-                        "node {lost} is a learner (`reader`), but its replacement would become a \
-                         voter. Instead, add a new learner, then remove node {lost}"
-                    )));
-                }
-
-                self.add_learner(node, &addr, JoinRole::Voter, precondition, deadline).await?;
-
-                // Look up the role again, because it may have changed during the catch-up.
-                let remove = if self.ctx.is_voter(lost) {
-                    ChangeMembers::RemoveVoters([lost].into())
-                } else {
-                    ChangeMembers::RemoveNodes([lost].into())
-                };
-                let promote = ChangeMembers::AddVoterIds([node].into());
-                self.change_membership(
-                    ChangeMembers::Batch(vec![promote, remove]),
-                    RemovedVoters::Evict,
-                    precondition,
-                    deadline,
-                )
-                .await
-                .map_err(|e| precondition.promotion_error(e, node, self.ctx.is_voter(node)))
+                self.replace_member(lost, node, &addr, precondition, deadline).await
             }
             AdminRequest::TransferLeadership { to } => {
                 self.leadership.transfer_leader(to, step_deadline).await
@@ -262,6 +167,131 @@ impl<R: Runtime> MembershipService<R> {
                  leader",
             )),
         }
+    }
+
+    /// Confirms that this node still leads, and that its state is recent enough for `op`.
+    async fn confirm_leadership(
+        &self,
+        op: &AdminRequest,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
+        // Injected bug `IgnoreApplyBacklog`: make a transfer wait for `apply` too.
+        if is_transfer(op) && !bug_injected(Bug::IgnoreApplyBacklog) {
+            // Only confirm leadership. A transfer does not read the state, and must work while
+            // `apply` is behind.
+            self.ctx.ensure_running()?;
+            self.barrier.read_index(deadline).await?;
+        } else {
+            // A new leader may not have applied the latest removals, and a deposed leader may not
+            // know that it was replaced.
+            self.barrier.read_barrier(random_request_id::<R>(), deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds a node as a learner, and promotes it once it has caught up.
+    async fn add_voter(
+        &self,
+        node: u64,
+        addr: &str,
+        precondition: &MembershipPrecondition,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
+        let outcome = self.add_learner(node, addr, JoinRole::Voter, precondition, deadline).await?;
+        if outcome == LearnerOutcome::CaughtUp {
+            let voters = ChangeMembers::AddVoterIds([node].into());
+            self.change_membership(voters, RemovedVoters::Demote, precondition, deadline)
+                .await
+                .map_err(|e| precondition.promotion_error(e, node, self.ctx.is_voter(node)))?;
+        }
+        Ok(())
+    }
+
+    async fn remove_member(
+        &self,
+        node: u64,
+        precondition: &MembershipPrecondition,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
+        let membership = self.ctx.membership();
+        if membership.get_node(&node).is_none() {
+            return self.check_was_member(node, &membership);
+        }
+
+        let voters: Vec<u64> = membership.voter_ids().collect();
+        if voters == [node] {
+            return Err(Error::invalid(format!(
+                "node {node} is the last voter and cannot be removed"
+            )));
+        }
+
+        let change = if voters.contains(&node) {
+            self.check_quorum_without(node).await?;
+            ChangeMembers::RemoveVoters([node].into())
+        } else {
+            ChangeMembers::RemoveNodes([node].into())
+        };
+        self.change_membership(change, RemovedVoters::Evict, precondition, deadline).await
+    }
+
+    /// Adds `node` as a learner, then promotes it and removes `lost` in one change.
+    async fn replace_member(
+        &self,
+        lost: u64,
+        node: u64,
+        addr: &str,
+        precondition: &MembershipPrecondition,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
+        self.check_replacement(lost, node)?;
+        self.add_learner(node, addr, JoinRole::Voter, precondition, deadline).await?;
+
+        // Look up the role again, because it may have changed during the catch-up.
+        let remove = if self.ctx.is_voter(lost) {
+            ChangeMembers::RemoveVoters([lost].into())
+        } else {
+            ChangeMembers::RemoveNodes([lost].into())
+        };
+        let promote = ChangeMembers::AddVoterIds([node].into());
+        self.change_membership(
+            ChangeMembers::Batch(vec![promote, remove]),
+            RemovedVoters::Evict,
+            precondition,
+            deadline,
+        )
+        .await
+        .map_err(|e| precondition.promotion_error(e, node, self.ctx.is_voter(node)))
+    }
+
+    fn check_replacement(&self, lost: u64, node: u64) -> Result<(), Error> {
+        if lost == node {
+            return Err(Error::invalid(format!(
+                "node {node} cannot replace itself; start the new node with a new ID"
+            )));
+        }
+
+        // A retry of a completed replacement succeeds.
+        let already_replaced = self.ctx.is_voter(node) && self.ctx.was_removed(lost)?;
+        if self.ctx.membership().get_node(&lost).is_none() && !already_replaced {
+            return Err(Error::invalid(format!("node {lost} is not a member")));
+        }
+
+        if self.ctx.is_voter(node) && self.ctx.is_voter(lost) && !self.ctx.in_joint_consensus() {
+            return Err(Error::invalid(format!(
+                "node {node} is already a voter, so using it as the replacement would \
+                 shrink the cluster. Specify a new node as the replacement. If you do want \
+                 a smaller cluster, remove node {lost}"
+            )));
+        }
+
+        if self.ctx.read_replica_ids().contains(&lost) {
+            return Err(Error::invalid(format!(
+                "node {lost} is a learner (`reader`), but its replacement would become a \
+                 voter. Instead, add a new learner, then remove node {lost}"
+            )));
+        }
+
+        Ok(())
     }
 
     /// Checks that a non-member used to be a member, which makes its removal an idempotent retry.

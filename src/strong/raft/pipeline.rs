@@ -260,8 +260,10 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
     /// Waits for the deadline, re-arming the timer if it was set for an earlier one.
     fn poll_deadline(&mut self, deadline: R::Instant, cx: &mut Context<'_>) -> Poll<()> {
         loop {
-            let new_timer = || Timer { deadline, sleep: Box::pin(R::sleep_until(deadline)) };
-            let timer = self.timer.get_or_insert_with(new_timer);
+            let timer = self.timer.get_or_insert_with(|| Timer {
+                deadline,
+                sleep: Box::pin(R::sleep_until(deadline)),
+            });
             ready!(timer.sleep.poll_unpin(cx));
             let reached = timer.deadline >= deadline;
             self.timer = None;

@@ -158,8 +158,10 @@ impl<R: Runtime> ChangeFeedService<R> {
             self.ctx.ensure_running()?;
             match self.change_buffer.page_after(from) {
                 Ok(next) if next.is_empty() => {
-                    let stopped = |_| Error::Stopped(errors::SHUT_DOWN.into());
-                    applied.changed().await.map_err(stopped)?;
+                    applied
+                        .changed()
+                        .await
+                        .map_err(|_closed| Error::Stopped(errors::SHUT_DOWN.into()))?;
                 }
                 Ok(next) => return Ok(next),
                 Err(oldest) => {

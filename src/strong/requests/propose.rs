@@ -17,10 +17,7 @@
 //! - A caller that times out after its proposal was queued gets `Unknown`, because the proposal may
 //!   still commit.
 
-use std::{
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -58,7 +55,7 @@ use crate::{
             types::{self, TypeConfig},
         },
         shared::{
-            proposal_queue::{ProposalQueue, QueueState, Timestamp, WriteResult},
+            proposal_queue::{InflightBatch, ProposalQueue, QueueState, Timestamp, WriteResult},
             stats::flight_recorder::EntryStep,
         },
         upgrade::{VersionGate, schemas::SchemaChecker},
@@ -69,7 +66,10 @@ use crate::{
         Request,
         rpc::{self, BatchOutcomes},
     },
-    types::ids::{LogId, RequestId},
+    types::{
+        ids::{LogId, RequestId},
+        time::Time,
+    },
 };
 
 /// How long proposals accumulate while an earlier batch is in flight.
@@ -83,8 +83,6 @@ pub(in crate::strong) struct Proposer<R: Runtime> {
     version_gate: Arc<VersionGate<R>>,
     admission: Arc<Admission>,
     proposals: Arc<ProposalQueue>,
-    /// Lets a method spawn a task that outlives its caller.
-    weak_self: Weak<Self>,
     inflight_dedup: InflightDedup,
 }
 
@@ -97,14 +95,13 @@ impl<R: Runtime> Proposer<R> {
         admission: &Arc<Admission>,
         proposals: &Arc<ProposalQueue>,
     ) -> Arc<Self> {
-        Arc::new_cyclic(|weak_self| Self {
+        Arc::new(Self {
             ctx: ctx.clone(),
             schema_checker: schema_checker.clone(),
             clock_sync: clock_sync.clone(),
             version_gate: version_gate.clone(),
             admission: admission.clone(),
             proposals: proposals.clone(),
-            weak_self: weak_self.clone(),
             inflight_dedup: InflightDedup::default(),
         })
     }
@@ -120,47 +117,9 @@ impl<R: Runtime> Proposer<R> {
                     None => self.clock_sync.next_timestamp(inflight.forces_timestamp()).await,
                     time => time,
                 };
-                let batch = inflight.encode(time);
+                self.submit_to_raft(inflight, time).await;
 
-                // A leader task's writes may be appended only in the term of that task.
-                let term = inflight.required_term();
-                let stats = self.ctx.stats.clone();
-                let arrived_us = inflight.arrived_us();
-                let proposed_us = self.ctx.stats.now_us();
-                let on_complete = move |result| {
-                    let write_result = to_write_result::<R>(result);
-                    if let Ok((LogId { index, .. }, _)) = &write_result {
-                        stats.record_span(
-                            EntryStep::Queued,
-                            *index..=*index,
-                            arrived_us,
-                            proposed_us,
-                        );
-                        stats.record_span(
-                            EntryStep::Proposed,
-                            *index..=*index,
-                            proposed_us,
-                            stats.now_us(),
-                        );
-                    }
-                    inflight.complete(write_result);
-                };
-                let callback = types::WriteCallback(Box::new(on_complete));
-
-                // In simulation, delay the batch to expose races.
-                if buggify(BuggifyPoint::BatchWaits) {
-                    buggify::random_delay::<R>().await;
-                }
-                // This only fails if openraft has stopped. It then drops the callback, which wakes
-                // the callers.
-                let _ = match term {
-                    None => self.ctx.raft.client_write_ff(batch, Some(callback)).await,
-                    Some(term) => {
-                        let leader = CommittedLeaderIdOf::<TypeConfig<R>>::new(term);
-                        self.ctx.raft.write(batch).responder(callback).with_leader(leader).await
-                    }
-                };
-
+                // Tables must not change faster than they can be checkpointed.
                 let delay = self.ctx.compaction.throttle.batch_delay(self.ctx.stats.now_us());
                 if !delay.is_zero() {
                     R::sleep(delay).await;
@@ -177,12 +136,51 @@ impl<R: Runtime> Proposer<R> {
         }
     }
 
+    /// Hands a batch to openraft as one entry, without waiting for it to commit.
+    async fn submit_to_raft(&self, inflight: InflightBatch, time: Option<Time>) {
+        let batch = inflight.encode(time);
+
+        // A leader task's writes may be appended only in the term of that task.
+        let term = inflight.required_term();
+        let stats = self.ctx.stats.clone();
+        let arrived_us = inflight.arrived_us();
+        let proposed_us = self.ctx.stats.now_us();
+        let on_complete = move |result| {
+            let write_result = to_write_result::<R>(result);
+            if let Ok((LogId { index, .. }, _)) = &write_result {
+                stats.record_span(EntryStep::Queued, *index..=*index, arrived_us, proposed_us);
+                stats.record_span(
+                    EntryStep::Proposed,
+                    *index..=*index,
+                    proposed_us,
+                    stats.now_us(),
+                );
+            }
+            inflight.complete(write_result);
+        };
+        let callback = types::WriteCallback(Box::new(on_complete));
+
+        // In simulation, delay the batch to expose races.
+        if buggify(BuggifyPoint::BatchWaits) {
+            buggify::random_delay::<R>().await;
+        }
+        // This only fails if openraft has stopped. It then drops the callback, which wakes
+        // the callers.
+        let _ = match term {
+            None => self.ctx.raft.client_write_ff(batch, Some(callback)).await,
+            Some(term) => {
+                let leader = CommittedLeaderIdOf::<TypeConfig<R>>::new(term);
+                self.ctx.raft.write(batch).responder(callback).with_leader(leader).await
+            }
+        };
+    }
+
     /// Proposes on this node, which must be the leader, and waits for the outcome.
     ///
     /// A leader task passes its [`TermGuard`], so that the proposal is rejected if the task has
     /// ended.
     pub(super) async fn propose(
-        &self,
+        self: &Arc<Self>,
         term_guard: Option<&TermGuard>,
         proposal: Proposal,
         deadline: R::Instant,
@@ -200,9 +198,7 @@ impl<R: Runtime> Proposer<R> {
             Box::pin(self.schema_checker.check_peers_can_decode(&command, deadline)).await?;
         }
         let started = R::Instant::now();
-        if started >= deadline {
-            return Err(timeout_not_proposed());
-        }
+        ensure_time_left(started, deadline)?;
 
         // If an earlier attempt of this request is still in flight, wait for that one.
         if let Some(earlier_result) = self.inflight_dedup.join(request) {
@@ -210,10 +206,7 @@ impl<R: Runtime> Proposer<R> {
                 Ok(Ok(earlier_result)) => return earlier_result?.for_caller(rejects_key_reuse),
                 // The earlier attempt was never proposed, so propose this one if there is time
                 // left.
-                Ok(Err(_closed)) if R::Instant::now() >= deadline => {
-                    return Err(timeout_not_proposed());
-                }
-                Ok(Err(_closed)) => {}
+                Ok(Err(_closed)) => ensure_time_left(R::Instant::now(), deadline)?,
                 Err(_elapsed) => return Err(timeout_outcome_unknown()),
             }
         }
@@ -237,7 +230,7 @@ impl<R: Runtime> Proposer<R> {
     /// own deadline, with a timeout. `callers` and `proposals` correspond by index. A caller's slot
     /// becomes `None` once it has its response.
     async fn submit_and_wait<'a, A: Send>(
-        &self,
+        self: &Arc<Self>,
         term_guard: Option<&TermGuard>,
         callers: &mut [Option<AdmittedRequest<'a, R::Instant, A>>],
         proposals: Vec<Proposal>,
@@ -261,10 +254,7 @@ impl<R: Runtime> Proposer<R> {
         };
         let received =
             pending::wait_with_deadlines::<R, _, A>(callers, &mut receiver, on_timeout).await;
-        // A submission counts as one latency sample.
-        let elapsed = R::Instant::now() - started;
-        metric::COMMIT_DURATION.record(elapsed.as_secs_f64());
-        self.ctx.stats.record_commit_latency(elapsed);
+        self.record_commit_latency(started);
 
         let Some(received) = received else {
             return self.track_abandoned(timed_out, submission, receiver);
@@ -304,14 +294,21 @@ impl<R: Runtime> Proposer<R> {
             self.proposals.submit(proposals, self.ctx.stats.to_uptime_us(started)),
         )
         .await;
-        let elapsed = R::Instant::now() - started;
-        metric::COMMIT_DURATION.record(elapsed.as_secs_f64());
-        self.ctx.stats.record_commit_latency(elapsed);
+        self.record_commit_latency(started);
         let result = result.map_or_else(
             |_elapsed| Err(timeout_outcome_unknown()),
             |result| self.ctx.result_or_stopped(result),
         );
         result.map(|(_, outcomes)| outcomes).inspect_err(|error| self.record_failed_proposal(error))
+    }
+
+    fn decode_and_admit(
+        &self,
+        encoded: Bytes,
+        version: ClusterVersion,
+    ) -> Result<(Proposal, AdmissionPermit<'_>), Error> {
+        let proposal = Proposal::from_bytes(encoded).map_err(|error| decode_error(&error))?;
+        self.admit_proposal(proposal, version)
     }
 
     /// Validates and admits a proposal, and attaches this leader's retention limits for idempotency
@@ -368,6 +365,13 @@ impl<R: Runtime> Proposer<R> {
         Ok(proposal.with_key_retention(KeyRetention { period: time, bytes_max: bytes }))
     }
 
+    /// Records one sample for a submission, however many proposals it has.
+    fn record_commit_latency(&self, started: R::Instant) {
+        let elapsed = R::Instant::now() - started;
+        metric::COMMIT_DURATION.record(elapsed.as_secs_f64());
+        self.ctx.stats.record_commit_latency(elapsed);
+    }
+
     fn record_failed_proposal(&self, error: &Error) {
         let reason = if error.is_definite() { "refused" } else { "unknown" };
         metric::PROPOSALS_FAILED.add_labelled(&[("reason", reason)], 1);
@@ -381,15 +385,17 @@ impl<R: Runtime> Proposer<R> {
     /// If the submission has reached Raft, retries should wait for its result rather than append
     /// duplicates. If it is still queued, the queue will drop it and retries must propose again.
     fn track_abandoned(
-        &self,
+        self: &Arc<Self>,
         timed_out: Vec<(usize, RequestId)>,
         submission: u64,
         result: oneshot::Receiver<WriteResult>,
     ) {
         let reached_raft = self.proposals.was_dequeued(submission);
-        let Some(proposer) = self.weak_self.upgrade().filter(|_| reached_raft) else {
+        if !reached_raft {
             return self.inflight_dedup.complete(&timed_out, None);
-        };
+        }
+
+        let proposer = self.clone();
         spawn::<R>(async move {
             let result = proposer.ctx.result_or_stopped(result.await);
             proposer.inflight_dedup.complete(&timed_out, Some(&result));
@@ -403,7 +409,7 @@ impl<R: Runtime> Proposer<R> {
 
     /// Handles one proposal from a client or a forwarding member.
     pub(super) async fn handle_propose(
-        &self,
+        self: &Arc<Self>,
         proposal: Proposal,
         deadline: R::Instant,
     ) -> Result<Outcome, Error> {
@@ -413,7 +419,7 @@ impl<R: Runtime> Proposer<R> {
 
     /// Handles independent proposals that arrived together. They share a log entry, but each has
     /// its own deadline and response. For several commands from one caller, see `propose_many`.
-    pub(super) async fn handle_propose_batch(&self, requests: Vec<Request>) {
+    pub(super) async fn handle_propose_batch(self: &Arc<Self>, requests: Vec<Request>) {
         let started = R::Instant::now();
         let running = self.ctx.ensure_running().map_err(rpc::stopped_as_not_leader);
         let longest_timeout =
@@ -424,18 +430,16 @@ impl<R: Runtime> Proposer<R> {
 
         let (mut callers, proposals) = pending::admit_batch::<R, _>(requests, |body, remaining| {
             let version = version.clone()?;
-            let proposal = Proposal::from_bytes(body).map_err(|e| decode_error(&e))?;
-            let admitted = self.admit_proposal(proposal, version)?;
+            let admitted = self.decode_and_admit(body, version)?;
             if remaining.is_zero() { Err(timeout_not_proposed()) } else { Ok(admitted) }
         });
 
         if !proposals.is_empty() {
             self.submit_and_wait(None, &mut callers, proposals, started, |caller, outcome| {
-                // Proposals that set this flag are never batched.
-                let rejects_reuse = false;
+                // Proposals that reject a reused key are never batched.
                 caller.reply(
                     &outcome
-                        .and_then(|outcome| outcome.for_caller(rejects_reuse))
+                        .and_then(|outcome| outcome.for_caller(false))
                         .map_err(rpc::stopped_as_unknown),
                 );
             })
@@ -459,12 +463,10 @@ impl<R: Runtime> Proposer<R> {
 
         let version = self.version_gate.check_fence_and_ensure_version(deadline).await?;
         // Each proposal's own permit is released at once. One permit below covers the whole batch.
-        let admit = |encoded| {
-            let proposal = Proposal::from_bytes(encoded).map_err(|error| decode_error(&error))?;
-            let (proposal, _permit) = self.admit_proposal(proposal, version)?;
-            Ok(proposal)
-        };
-        let proposals = encoded.into_iter().map(admit).collect::<Result<Vec<Proposal>, Error>>()?;
+        let proposals = encoded
+            .into_iter()
+            .map(|body| self.decode_and_admit(body, version).map(|(proposal, _permit)| proposal))
+            .collect::<Result<Vec<Proposal>, Error>>()?;
         let commands =
             || proposals.iter().map(Proposal::command).filter(|command| !command.is_empty());
         let _permit = self.admission.admit(commands().map(<[u8]>::len).sum())?;
@@ -478,9 +480,7 @@ impl<R: Runtime> Proposer<R> {
             )
             .await?;
         }
-        if R::Instant::now() >= deadline {
-            return Err(timeout_not_proposed());
-        }
+        ensure_time_left(R::Instant::now(), deadline)?;
 
         let mut outcomes = self
             .submit_many_and_wait(proposals, deadline)
@@ -489,6 +489,11 @@ impl<R: Runtime> Proposer<R> {
             .map(Outcome::for_batch_caller);
         Ok((outcomes.next().unwrap_or(Outcome::NoResult), outcomes.collect()))
     }
+}
+
+/// Rejects a proposal whose deadline has passed, while the error can still be definite.
+fn ensure_time_left<I: Instant>(now: I, deadline: I) -> Result<(), Error> {
+    if now < deadline { Ok(()) } else { Err(timeout_not_proposed()) }
 }
 
 /// The error for a caller whose deadline passed after its proposal was submitted.

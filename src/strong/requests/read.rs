@@ -13,11 +13,7 @@
 //! A bounded-staleness read does use clocks: it skips the barrier if one completed recently enough.
 //! A local read always skips it. No read writes anything, so a failed read is safe to retry.
 
-use std::{
-    any::Any,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{any::Any, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use openraft::async_runtime::Instant;
@@ -57,8 +53,6 @@ pub(in crate::strong) struct ReadService<R: Runtime> {
     barrier: Arc<ReadBarrier<R>>,
     admission: Arc<Admission>,
     fence: Arc<SplitBrainFence>,
-    /// Lets a method spawn a task that outlives its caller.
-    weak_self: Weak<Self>,
     staleness: StalenessBound,
     running: RunningQueries,
 }
@@ -70,12 +64,11 @@ impl<R: Runtime> ReadService<R> {
         admission: &Arc<Admission>,
         fence: &Arc<SplitBrainFence>,
     ) -> Arc<Self> {
-        Arc::new_cyclic(|weak_self| Self {
+        Arc::new(Self {
             ctx: ctx.clone(),
             barrier: barrier.clone(),
             admission: admission.clone(),
             fence: fence.clone(),
-            weak_self: weak_self.clone(),
             staleness: StalenessBound::default(),
             running: RunningQueries::default(),
         })
@@ -385,7 +378,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Handles linearizable reads that arrived together, with one read barrier for all of them.
-    pub(super) async fn handle_read_batch(&self, requests: Vec<Request>) {
+    pub(super) async fn handle_read_batch(self: &Arc<Self>, requests: Vec<Request>) {
         let started = R::Instant::now();
         let longest_timeout =
             requests.iter().map(|request| request.remaining).max().unwrap_or_default();
@@ -452,14 +445,14 @@ impl<R: Runtime> ReadService<R> {
 
     /// Runs a query in its own task. The caller must already have passed the read barrier.
     fn spawn_query(
-        &self,
+        self: &Arc<Self>,
         AdmittedRequest { request_id: id, deadline, responder: respond, .. }: AdmittedRequest<
             '_,
             R::Instant,
         >,
         query: Bytes,
     ) {
-        let Some(reads) = self.weak_self.upgrade() else { return };
+        let reads = self.clone();
         spawn::<R>(async move {
             let result = async {
                 // The caller's admission permit cannot move into this task, so take a new one.

@@ -99,8 +99,10 @@ impl<R: Runtime> WatchService<R> {
                 Ok(WatchEvent { cursor, query_result: query_result.unwrap_or_default() })
             }
             Some(cursor) => {
-                let next_event = || self.next_watch_event(query.clone(), cursor);
-                self.poll_until_event(request_id, cursor.position, next_event).await
+                self.poll_until_event(request_id, cursor.position, || {
+                    self.next_watch_event(query.clone(), cursor)
+                })
+                .await
             }
         }
     }

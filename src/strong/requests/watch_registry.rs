@@ -157,13 +157,12 @@ impl WatchRegistry {
 
     /// Acquires a permit for a client's watcher, so that watchers cannot occupy every request slot.
     pub(super) fn acquire_permit(&self) -> Result<LimitPermit<'_>, Error> {
-        let limit_error = || {
+        self.client_limit.try_acquire(1).ok_or_else(|| {
             overloaded(
                 "watches",
                 format!("this node has reached its limit of {CLIENT_WATCHERS_MAX} watchers"),
             )
-        };
-        self.client_limit.try_acquire(1).ok_or_else(limit_error)
+        })
     }
 
     fn queries(&self) -> MutexGuard<'_, WatchedQueries> {

@@ -71,10 +71,9 @@ impl ClusterClock {
     /// How far cluster time is ahead of a majority of wall clocks.
     pub(in crate::strong) fn ahead_of_quorum(&self, now_us: u64) -> Duration {
         let inner = self.lock();
-        let ahead = |bounds: QuorumTimeBounds| {
+        Duration::from_micros(inner.bounds.map_or(0, |bounds: QuorumTimeBounds| {
             inner.time_us(now_us).saturating_sub(now_us + bounds.upper_us)
-        };
-        Duration::from_micros(inner.bounds.map_or(0, ahead))
+        }))
     }
 
     /// Advances the clock to the timestamp of an applied entry.

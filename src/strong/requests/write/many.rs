@@ -4,6 +4,8 @@
 //! ordinary proposal with its own sequence number, so a retry neither duplicates nor reorders them.
 //! The handle splits lists that are too large for one entry.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use openraft::async_runtime::Instant;
 
@@ -26,7 +28,7 @@ use crate::{
 impl<R: Runtime> WriteService<R> {
     /// Writes as many of `commands` as fit in one entry, and returns their responses.
     pub(in crate::strong) async fn write_commands(
-        &self,
+        self: &Arc<Self>,
         request_id: RequestId,
         commands: &[&dyn Payload],
     ) -> Result<BatchResults, Error> {

@@ -14,10 +14,7 @@
 
 mod many;
 
-use std::{
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::FutureExt;
@@ -59,8 +56,6 @@ pub(in crate::strong) struct WriteService<R: Runtime> {
     /// The node-wide limit on the proposals and queries that this node executes.
     admission: Arc<Admission>,
     fence: Arc<SplitBrainFence>,
-    /// Lets a method spawn a task that outlives its caller.
-    weak_self: Weak<Self>,
     /// Limits writes that enter the cluster at this node, which may wait here for a remote leader.
     local_admission: Admission,
     /// The client session used by writes from this process.
@@ -75,13 +70,12 @@ impl<R: Runtime> WriteService<R> {
         admission: &Arc<Admission>,
         fence: &Arc<SplitBrainFence>,
     ) -> Arc<Self> {
-        Arc::new_cyclic(|weak_self| Self {
+        Arc::new(Self {
             ctx: ctx.clone(),
             version_gate: version_gate.clone(),
             proposer: proposer.clone(),
             admission: admission.clone(),
             fence: fence.clone(),
-            weak_self: weak_self.clone(),
             local_admission: Admission::new(&ctx.config),
             session: ClientSession::default(),
         })
@@ -94,7 +88,7 @@ impl<R: Runtime> WriteService<R> {
 
     /// Performs a write and records it in the audit log. Errors carry the request ID for tracing.
     pub(super) async fn write_audited(
-        &self,
+        self: &Arc<Self>,
         request_id: RequestId,
         key: Option<IdempotencyKey>,
         command: &dyn Payload,
@@ -107,7 +101,7 @@ impl<R: Runtime> WriteService<R> {
     /// Writes a command and returns its response. Retries are deduplicated by `key` if there is
     /// one, and otherwise by a sequence number in this node's session.
     async fn write_command(
-        &self,
+        self: &Arc<Self>,
         request_id: RequestId,
         key: Option<IdempotencyKey>,
         command: &dyn Payload,
@@ -134,15 +128,12 @@ impl<R: Runtime> WriteService<R> {
 
     /// Reserves a sequence number in this node's session, opening a session first if necessary.
     async fn reserve_sequence(
-        &self,
+        self: &Arc<Self>,
         request_id: RequestId,
         deadline: R::Instant,
     ) -> Result<SequenceGuard, Error> {
         let open = || {
-            let writes = self
-                .weak_self
-                .upgrade()
-                .expect("invariant: the caller holds an Arc of the service");
+            let writes = self.clone();
             let open = Proposal::new(
                 request_id,
                 ProposalKind::OpenSession { sessions_max: self.ctx.config.sessions_max },
@@ -244,7 +235,7 @@ impl<R: Runtime> WriteService<R> {
     /// Writes a command on behalf of a leader task, without retries. The command is appended only
     /// if the task is still current.
     pub(super) async fn write_as_leader(
-        &self,
+        self: &Arc<Self>,
         term_guard: &TermGuard,
         command: &dyn Payload,
     ) -> Result<bytes::Bytes, Error> {
@@ -269,7 +260,7 @@ impl<R: Runtime> WriteService<R> {
     /// downgraded, which means that the member with the oldest version decodes and re-encodes it.
     /// Commands in the `Bincode` encoding are never downgraded.
     async fn encode_command(
-        &self,
+        self: &Arc<Self>,
         command: &dyn Payload,
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
@@ -292,7 +283,10 @@ impl<R: Runtime> WriteService<R> {
     ///
     /// # Errors
     /// All errors except `Stopped` are definite.
-    async fn cluster_version(&self, deadline: R::Instant) -> Result<ClusterVersion, Error> {
+    async fn cluster_version(
+        self: &Arc<Self>,
+        deadline: R::Instant,
+    ) -> Result<ClusterVersion, Error> {
         match self.ctx.state.version() {
             Some(version) => Ok(version),
             None => self.wait_for_version_boxed(deadline).await,
@@ -301,14 +295,17 @@ impl<R: Runtime> WriteService<R> {
 
     /// Boxed, because this rare path would otherwise enlarge the future of every write.
     fn wait_for_version_boxed(
-        &self,
+        self: &Arc<Self>,
         deadline: R::Instant,
     ) -> BoxFuture<'_, Result<ClusterVersion, Error>> {
         Box::pin(self.wait_for_version(deadline))
     }
 
     /// Prompts the leader to negotiate the cluster version, and waits until this node knows it.
-    async fn wait_for_version(&self, deadline: R::Instant) -> Result<ClusterVersion, Error> {
+    async fn wait_for_version(
+        self: &Arc<Self>,
+        deadline: R::Instant,
+    ) -> Result<ClusterVersion, Error> {
         // Count this caller against the request limit. Its size is unknown until it is encoded.
         let _permit = self.local_admission.admit(0)?;
         // Subscribe outside the loop, because a new receiver always reports a change.
