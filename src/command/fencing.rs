@@ -8,9 +8,8 @@
 //!   first log index, which is chosen to be many times the wall-clock time in milliseconds, and so
 //!   exceeds any token that came from a clock.
 //!
-//! The *leader task* is application code that runs only on the leader (`Node::while_leading`).
-//! External systems use its token to reject a deposed leader. *Cluster time* is the clock reading
-//! that the leader stores in log entries, so that all members apply them at the same time value.
+//! External systems use the token of a [leader task](crate::handle::leadership) to reject a
+//! deposed leader.
 
 use crate::types::time::Time;
 

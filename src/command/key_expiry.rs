@@ -6,9 +6,6 @@
 //!
 //! Both the time and the retention policy ([`KeyRetention`]) come from the log, so all members
 //! evict the same keys.
-//!
-//! *Cluster time* is the clock reading that the leader stores in log entries, so that all members
-//! apply them at the same time value.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -38,7 +35,8 @@ impl KeyRetention {
 
     /// Unpacks the result of [`to_word`](Self::to_word). Returns `None` for 0.
     pub(crate) fn from_word(word: u64) -> Option<Self> {
-        let (ms, kib) = (word & u64::from(u32::MAX), word >> 32);
+        let ms = word & u64::from(u32::MAX);
+        let kib = word >> 32;
         (word != 0).then_some(Self { period: Duration::from_millis(ms), bytes_max: kib << 10 })
     }
 }
