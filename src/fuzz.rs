@@ -1,4 +1,4 @@
-//! Fuzz targets for every decoder of untrusted bytes.
+//! Fuzz targets for the decoders of untrusted bytes.
 //!
 //! [`DECODERS`] lists the targets, most of which are defined next to the code that they exercise.
 //! Each accepts arbitrary bytes and returns whether they decoded. The properties under test are:
@@ -25,13 +25,15 @@ use crate::{
     compat::protocol_version::{self, PROTOCOL_VERSION},
     encoding::{
         codec,
-        payload::{self, Encoding, downgrade::DowngradedCommand, hasher},
+        payload::{
+            self, Encoding, downgrade::DowngradedCommand, hasher, observed_schema::SchemaSummary,
+        },
     },
     error::Error,
     machine::{StateMachine, erased::TypedMachine},
     status::{
         strong::Status,
-        watch::{AppliedCommand, WatchEvent},
+        watch::{AppliedCommand, ChangeBackfill, WatchEvent},
     },
     transport::{
         Kind, Message,
@@ -76,7 +78,9 @@ pub const DECODERS: &[Decoder] = &[
         crate::storage::fuzz::metadata_file_seeds,
     ),
     decoder("frames", fuzz_frames, frame_seeds),
+    decoder("http", crate::admin::fuzz::fuzz_http, crate::admin::fuzz::http_seeds),
     decoder("messages", fuzz_messages, message_seeds),
+    decoder("paxos", crate::eventual::fuzz::fuzz_paxos, crate::eventual::fuzz::paxos_seeds),
     decoder("records", crate::storage::fuzz::fuzz_log, crate::storage::fuzz::log_seeds),
     #[cfg(feature = "tls")]
     decoder(
@@ -84,6 +88,7 @@ pub const DECODERS: &[Decoder] = &[
         crate::transport::tls::fuzz::fuzz_secret,
         crate::transport::tls::fuzz::secret_corpus,
     ),
+    decoder("skips", crate::storage::fuzz::fuzz_skip, crate::storage::fuzz::skip_seeds),
     decoder("snapshots", crate::storage::fuzz::fuzz_snapshot, crate::storage::fuzz::snapshot_seeds),
     decoder("states", fuzz_state, state_seeds),
     decoder("values", fuzz_values, value_seeds),
@@ -163,6 +168,8 @@ const MESSAGES: &[MessageFuzzer] = &[
     MessageFuzzer::new::<Result<DowngradedCommand, Error>>(),
     MessageFuzzer::new::<Result<Option<WatchEvent>, Error>>(),
     MessageFuzzer::new::<Result<Option<Vec<AppliedCommand>>, Error>>(),
+    MessageFuzzer::new::<Result<Option<ChangeBackfill>, Error>>(),
+    MessageFuzzer::new::<Result<SchemaSummary, Error>>(),
 ];
 
 fn all_message_fuzzers() -> impl Iterator<Item = &'static MessageFuzzer> {

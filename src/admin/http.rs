@@ -11,7 +11,7 @@
 use std::{io, time::Duration};
 
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
 
@@ -84,25 +84,15 @@ pub(super) async fn serve(
 ) -> io::Result<()> {
     let head = TokioRuntime::timeout(READ_TIMEOUT, read_head(&mut stream)).await;
     let head = head.map_err(io::Error::other)??;
-    let mut words = head.split(' ');
-    let method = words.next().unwrap_or_default();
-    let target = words.next().unwrap_or_default();
-    let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let response = match method {
-        _ if head.len() >= HEAD_BYTES_MAX => {
-            HttpResponse::text(431, "The request is too long.\n".into())
-        }
-        "GET" | "HEAD" if path.starts_with('/') => {
-            handler(HttpRequest { path, query, host: parse_host(&head) }).await
-        }
-        "GET" | "HEAD" => HttpResponse::text(400, "This is not an HTTP request.\n".into()),
-        _ if method.is_empty() || !method.bytes().all(|byte| byte.is_ascii_uppercase()) => {
-            HttpResponse::text(400, "This is not an HTTP request.\n".into())
-        }
-        _ => HttpResponse::text(405, "This endpoint is read-only; use GET or HEAD.\n".into()),
+
+    let response = match parse_request(&head) {
+        Ok(request) => handler(request).await,
+        Err(rejection) => rejection,
     };
-    stream.write_all(response.encode(method != "HEAD").as_bytes()).await?;
+    let with_body = head.split(' ').next() != Some("HEAD");
+    stream.write_all(response.encode(with_body).as_bytes()).await?;
     stream.shutdown().await?;
+
     // Drain the input. Closing with unread data would reset the connection and lose the response.
     let drain = async {
         let mut drain = [0; 1_024];
@@ -110,6 +100,29 @@ pub(super) async fn serve(
         Ok(())
     };
     TokioRuntime::timeout(READ_TIMEOUT, drain).await.map_err(io::Error::other)?
+}
+
+/// Parses a request head, or returns the response that rejects it.
+pub(super) fn parse_request(head: &str) -> Result<HttpRequest<'_>, HttpResponse> {
+    if head.len() >= HEAD_BYTES_MAX {
+        return Err(HttpResponse::text(431, "The request is too long.\n".into()));
+    }
+
+    let mut words = head.split(' ');
+    let method = words.next().unwrap_or_default();
+    let target = words.next().unwrap_or_default();
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+
+    match method {
+        "GET" | "HEAD" if path.starts_with('/') => {
+            Ok(HttpRequest { path, query, host: parse_host(head) })
+        }
+        "GET" | "HEAD" => Err(HttpResponse::text(400, "This is not an HTTP request.\n".into())),
+        _ if method.is_empty() || !method.bytes().all(|byte| byte.is_ascii_uppercase()) => {
+            Err(HttpResponse::text(400, "This is not an HTTP request.\n".into()))
+        }
+        _ => Err(HttpResponse::text(405, "This endpoint is read-only; use GET or HEAD.\n".into())),
+    }
 }
 
 /// Extracts the host name or IP address from the `Host` header.
@@ -126,7 +139,7 @@ fn parse_host(head: &str) -> Option<&str> {
 }
 
 /// Reads the request line and the headers.
-async fn read_head(stream: &mut TcpStream) -> io::Result<String> {
+pub(super) async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
     let mut head = Vec::new();
     while !head.windows(4).any(|end| end == b"\r\n\r\n") && head.len() < HEAD_BYTES_MAX {
         // Stop early for other protocols. A misdirected sixbells client would wait for a response

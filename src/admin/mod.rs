@@ -16,6 +16,8 @@
 //! prevent DNS rebinding, all paths except probes and metrics reject a `Host` header that is not in
 //! [`AllowedHosts`] or the membership.
 
+#[cfg(any(test, feature = "plant"))]
+pub(crate) mod fuzz;
 mod http;
 
 use std::{

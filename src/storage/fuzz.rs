@@ -19,13 +19,15 @@ use super::{
     Disk, Identity, MemoryDisk, ReadBackCheck, ReadPacing, SnapshotLayout, SnapshotMeta,
     SnapshotState, SnapshotStore, atomic_file,
     backup::{self, Backup},
-    cluster_meta::StoredClusterMeta,
+    cluster_meta::{PreviousCluster, StoredClusterMeta},
+    divergence_marker::DivergenceMarker,
     log::{
         LogState, Record, Vote,
         index::WalIndex,
         records::{self, LogChange, RecordEncoder, WalRecord, WalReplay},
         scan, sled_format,
     },
+    skip_files::{self, CommandId, PANIC_FILE, PLEDGE_FILE, PanicRecord, SKIPPED_FILE},
 };
 use crate::{
     command::applier::Applier,
@@ -55,12 +57,17 @@ fn read_file(disk: &dyn Disk, name: &str) -> Vec<u8> {
     bytes
 }
 
-/// Decodes the input as a small metadata file.
-pub(crate) fn fuzz_metadata_file(bytes: &[u8]) -> bool {
+/// Recomputes the CRC at the end of a metadata file.
+fn with_trailing_checksum(bytes: &[u8]) -> Vec<u8> {
     let mut fixed = bytes.to_vec();
     if let Some((body, crc)) = fixed.split_last_chunk_mut::<4>() {
         *crc = crc32fast::hash(body).to_le_bytes();
     }
+    fixed
+}
+
+/// Decodes the input as a small metadata file.
+pub(crate) fn fuzz_metadata_file(bytes: &[u8]) -> bool {
     let read = |bytes: &[u8]| {
         let disk = disk_with(INPUT_FILE, bytes);
         let identity = atomic_file::read::<Identity>(&*disk, INPUT_FILE).is_ok();
@@ -68,8 +75,10 @@ pub(crate) fn fuzz_metadata_file(bytes: &[u8]) -> bool {
     };
     check_round_trip::<Identity>(bytes)
         | check_round_trip::<StoredClusterMeta>(bytes)
+        | check_round_trip::<PreviousCluster>(bytes)
+        | check_round_trip::<DivergenceMarker>(bytes)
         | read(bytes)
-        | read(&fixed)
+        | read(&with_trailing_checksum(bytes))
 }
 
 pub(crate) fn metadata_file_seeds() -> Vec<Vec<u8>> {
@@ -80,6 +89,55 @@ pub(crate) fn metadata_file_seeds() -> Vec<Vec<u8>> {
     atomic_file::write(&disk, "identity", &identity).expect("in-memory writes cannot fail");
     atomic_file::write(&disk, "belonging", &meta).expect("in-memory writes cannot fail");
     ["identity", "belonging"].map(|name| read_file(&disk, name)).into()
+}
+
+/// Decodes the input as each of the files that record a skip, and as a `SIXBELLS_SKIP` value.
+pub(crate) fn fuzz_skip(bytes: &[u8]) -> bool {
+    let setting = CommandId::parse(&String::from_utf8_lossy(bytes));
+    if let Some(command) = setting {
+        assert_eq!(CommandId::parse(&command.to_string()), setting);
+    }
+    setting.is_some() | check_skip_files(bytes) | check_skip_files(&with_trailing_checksum(bytes))
+}
+
+/// Returns whether `bytes` are valid as any skip file. Panics if its value does not round-trip.
+fn check_skip_files(bytes: &[u8]) -> bool {
+    let copy = MemoryDisk::default();
+    let mut decoded = false;
+
+    if let Ok(record) = skip_files::read_panic(&*disk_with(PANIC_FILE, bytes)) {
+        skip_files::set_panic(&copy, record.as_ref()).expect("in-memory writes cannot fail");
+        assert_eq!(skip_files::read_panic(&copy).ok(), Some(record));
+        decoded = true;
+    }
+
+    if let Ok(pledge) = skip_files::read_pledge(&*disk_with(PLEDGE_FILE, bytes)) {
+        skip_files::set_pledge(&copy, pledge.as_ref()).expect("in-memory writes cannot fail");
+        assert_eq!(skip_files::read_pledge(&copy).ok(), Some(pledge));
+        decoded = true;
+    }
+
+    if let Ok(skipped) = skip_files::read_skipped(&*disk_with(SKIPPED_FILE, bytes)) {
+        skip_files::write_skipped(&copy, &skipped).expect("in-memory writes cannot fail");
+        assert_eq!(skip_files::read_skipped(&copy).ok(), Some(skipped));
+        decoded = true;
+    }
+    decoded
+}
+
+pub(crate) fn skip_seeds() -> Vec<Vec<u8>> {
+    let command = CommandId { cluster_id: 0xabc, entry: LogId { term: 2, index: 17 }, offset: 1 };
+    let record =
+        PanicRecord { command, unapplied_from: 17, led_terms: [1, 2].into(), boot_count_max: 3 };
+    let skipped = [command, CommandId { offset: 4, ..command }];
+
+    let disk = MemoryDisk::default();
+    skip_files::set_panic(&disk, Some(&record)).expect("in-memory writes cannot fail");
+    skip_files::set_pledge(&disk, Some(&command)).expect("in-memory writes cannot fail");
+    skip_files::write_skipped(&disk, &skipped).expect("in-memory writes cannot fail");
+
+    let files = [PANIC_FILE, PLEDGE_FILE, SKIPPED_FILE].map(|name| read_file(&disk, name));
+    files.into_iter().chain([command.to_string().into_bytes()]).collect()
 }
 
 /// Decodes the input as a WAL segment and as a sled slot.

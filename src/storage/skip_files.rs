@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use super::{Disk, atomic_file};
 use crate::{error::StartError, types::ids::LogId};
 
-const PANIC_FILE: &str = "panicked";
-const PLEDGE_FILE: &str = "skip-pledge";
-const SKIPPED_FILE: &str = "skipped";
+pub(super) const PANIC_FILE: &str = "panicked";
+pub(super) const PLEDGE_FILE: &str = "skip-pledge";
+pub(super) const SKIPPED_FILE: &str = "skipped";
 
 /// Identifies one command in one cluster's log. The text form is `TERM.INDEX.OFFSET@CLUSTER`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
