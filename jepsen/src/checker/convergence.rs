@@ -222,6 +222,7 @@ fn compare_summaries(nodes: &[u64], summaries: &BTreeMap<u64, ReplicaSummary>) -
     if !all_at_same_position(nodes, &positions.collect()) {
         return None;
     }
+
     let other = summaries.iter().find(|(_, other)| *other != summary);
     Some(match other {
         None => {

@@ -192,9 +192,8 @@ impl<S: StateMachine> Test<S> {
         name: &str,
         holds: impl Fn(&S) -> bool + Send + Sync + 'static,
     ) -> Self {
-        let check = move |machine: &S| match holds(machine) {
-            true => Ok(()),
-            false => Err("the predicate returned false".to_owned()),
+        let check = move |machine: &S| {
+            if holds(machine) { Ok(()) } else { Err("the predicate returned false".to_owned()) }
         };
         self.suite.invariants.push((name.to_owned(), Arc::new(check)));
         self
@@ -331,6 +330,7 @@ impl<S: StateMachine> Test<S> {
 
     fn sweep(&self, seeds: Range<u64>) {
         assert!(!seeds.is_empty(), "the seed range is empty, so nothing was tested");
+
         let first = seeds.start;
         let fired = Mutex::new(BTreeSet::new());
         let summary = Mutex::default();
@@ -346,16 +346,14 @@ impl<S: StateMachine> Test<S> {
             |seed| failing_oracle(&draw_plan(seed, &self.constraints)),
             |_, failure| failure.is_some(),
         );
+
         if let Some((seed, failure)) = results.iter().find(|(_, failure)| failure.is_some()) {
-            let first = draw_plan(*seed, &self.constraints);
-            panic!(
-                "{}",
-                self.report(
-                    &shrink(&first, SHRINK_ATTEMPTS, |plan| failing_oracle(plan) == *failure)
-                )
-            );
+            let plan = draw_plan(*seed, &self.constraints);
+            let minimized = shrink(&plan, SHRINK_ATTEMPTS, |plan| failing_oracle(plan) == *failure);
+            panic!("{}", self.report(&minimized));
         }
         self.check_upgrade(first);
+
         let fired = fired.into_inner().unwrap_or_else(PoisonError::into_inner);
         // `Kind::ALL` includes `Upgrade`, which cannot fire without an old version. Tolerate that,
         // unless it is the only requested fault.
@@ -371,6 +369,7 @@ impl<S: StateMachine> Test<S> {
             "requested faults never fired in any seed: {never_fired:?}; run more seeds, or check that \
              the cluster is large enough for these faults"
         );
+
         let summary = summary.into_inner().unwrap_or_else(PoisonError::into_inner);
         let never_held: Vec<_> =
             self.sometimes.keys().filter(|name| !summary.has_held(name)).collect();
@@ -379,6 +378,7 @@ impl<S: StateMachine> Test<S> {
             "`sometimes` conditions never held in any seed: {never_held:?}; change the generator \
              so that it reaches them, or run more seeds\n{summary}"
         );
+
         // The test harness would hide the output of `eprint!` for a test that passes.
         let text = format!("simulated {}\n{summary}", thread::current().name().unwrap_or("a test"));
         drop(io::stderr().write_all(text.as_bytes()));
@@ -386,11 +386,13 @@ impl<S: StateMachine> Test<S> {
 
     /// Reruns a failing plan and saves it with its history and trace. Returns the failure message.
     fn report(&self, plan: &Plan) -> String {
-        let (seed, folder) = (plan.seed, artifact_dir());
+        let seed = plan.seed;
+        let folder = artifact_dir();
         let current = thread::current();
         let name = current.name().unwrap_or_default();
         let file_prefix = name.replace(|c: char| !c.is_alphanumeric(), "-");
         let file = |suffix: &str| folder.join(format!("{file_prefix}-{seed}-{suffix}"));
+
         let trace_file =
             fs::create_dir_all(&folder).and_then(|()| fs::File::create(file("trace.txt")));
         let outcome = self.run(plan, &Mutex::default(), trace_file.ok().map(trace_writer));
@@ -400,6 +402,7 @@ impl<S: StateMachine> Test<S> {
                  generator and the state machine for nondeterminism"
                 .into(),
         };
+
         let path = file("plan.json");
         let plan_summary =
             format!("{} nodes, {} clients, {} faults", plan.nodes, plan.clients, plan.steps.len());
@@ -412,6 +415,7 @@ impl<S: StateMachine> Test<S> {
              {name}\nminimized plan ({plan_summary}): SIXBELLS_PLAN={} cargo test {name}",
             path.display()
         );
+
         match save_failure(&path, &file("history.edn"), plan, &outcome) {
             Ok(()) => message,
             Err(error) => format!("{message}\nfailed to save the minimized plan: {error}"),

@@ -117,6 +117,7 @@ pub fn check<S: StateMachine>(file: impl AsRef<Path>) {
     };
     let previous = SchemaFile::parse(&text)
         .unwrap_or_else(|e| panic!("{} is not a valid schema file: {e}", file.display()));
+
     let (errors, notes) = compare::<S>(&previous);
     println!("{notes}");
     assert!(
@@ -152,8 +153,10 @@ fn is_skipped<S: StateMachine>(path: &str) -> bool {
 
 /// Returns the incompatibilities that would break the upgrade, and the notes about it.
 fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
-    let (current, old_version) = (SchemaFile::for_machine::<S>(), previous.release);
+    let current = SchemaFile::for_machine::<S>();
+    let old_version = previous.release;
     let may_lose = |path: &str| S::MAY_LOSE.contains(&path);
+
     let mut errors = Vec::new();
     if current.release < old_version {
         errors.push(format!(
@@ -162,12 +165,14 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
         ));
     }
     if !previous.data_name.is_empty() && previous.data_name != current.data_name {
-        let (old_value, new_value) = (&previous.data_name, &current.data_name);
+        let old_value = &previous.data_name;
+        let new_value = &current.data_name;
         errors.push(format!(
             "a node would reject its data directory: the state was stored as `{old_value}`, but is now \
              named `{new_value}`. Return \"{old_value}\" from `StateMachine::data_name`"
         ));
     }
+
     for (what, old_value, new_value) in [
         ("command", &previous.command, &current.command),
         ("query", &previous.query, &current.query),
@@ -183,11 +188,13 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
                 ),
                 _ => format!("a node would not start: {why}"),
             }));
+
             errors.extend(decode_failure(&difference).map(|why| {
                 format!(
                     "the current types cannot decode every {what} from version {old_version}: {why}"
                 )
             }));
+
             if what == "command"
                 && matches!(difference.harm, Incompatibility::Gone(_))
                 && !may_lose(&difference.place)
@@ -201,6 +208,7 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
             }
         }
     }
+
     let lines = |lines: Vec<String>| {
         lines.iter().collect::<BTreeSet<_>>().iter().fold(String::new(), |mut text, line| {
             let _ = writeln!(text, "- {line}");
@@ -213,7 +221,8 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
 /// Lists the changes that work only once all members are upgraded, and the types that could not be
 /// compared.
 fn upgrade_notes(previous: &SchemaFile, current: &SchemaFile) -> Vec<String> {
-    let (old_version, mut notes) = (previous.release, Vec::new());
+    let old_version = previous.release;
+    let mut notes = Vec::new();
     for (what, old_schema, new_schema) in [
         ("command", &previous.command, &current.command),
         ("query", &previous.query, &current.query),
@@ -230,6 +239,7 @@ fn upgrade_notes(previous: &SchemaFile, current: &SchemaFile) -> Vec<String> {
             }));
         }
     }
+
     for difference in previous.state.differences(&current.state) {
         let blocker = decode_failure(&difference)
             .or_else(|| difference.refusal(&|_| false).map(|_| difference.subject()));
@@ -240,6 +250,7 @@ fn upgrade_notes(previous: &SchemaFile, current: &SchemaFile) -> Vec<String> {
             )
         }));
     }
+
     for (what, old_schema, new_schema) in [
         ("response", &previous.response, &current.response),
         ("answer", &previous.answer, &current.answer),
@@ -261,6 +272,7 @@ fn upgrade_notes(previous: &SchemaFile, current: &SchemaFile) -> Vec<String> {
             ));
         }
     }
+
     for (what, schema) in
         [("command", &current.command), ("query", &current.query), ("state", &current.state)]
     {

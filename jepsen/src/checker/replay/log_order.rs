@@ -327,6 +327,7 @@ impl<'a, S: StateMachine> LogOrderChecker<'a, S> {
             &self.positions,
             Ord::min,
         );
+
         let mut next: BTreeMap<u64, usize> = BTreeMap::new();
         for &index in relevant.iter().rev() {
             let Typed { process, returned, .. } = operations[index];
@@ -334,6 +335,7 @@ impl<'a, S: StateMachine> LogOrderChecker<'a, S> {
                 .insert(process, index)
                 .filter(|&successor| precedes(operations, index, successor));
             let Some(returned) = returned else { continue };
+
             let first = calls.before(u64::MAX - returned);
             let mut high = first.map_or(self.order.len(), |(position, _)| position);
             let mut before = first.map(|(_, write)| write);
@@ -347,6 +349,7 @@ impl<'a, S: StateMachine> LogOrderChecker<'a, S> {
                     before = by;
                 }
             }
+
             self.bounds[index] = GapBounds { high, before, ..self.bounds[index] };
         }
     }

@@ -59,7 +59,8 @@ fn concurrent_removals(plan: &mut Plan) {
 
 /// Creates a step from a start time and a duration in milliseconds.
 fn step(at: u64, duration: u64, fault: Fault) -> Step {
-    let (at, duration) = (Duration::from_millis(at), Duration::from_millis(duration));
+    let at = Duration::from_millis(at);
+    let duration = Duration::from_millis(duration);
     Step { at, lasting: duration, fault }
 }
 
@@ -81,7 +82,8 @@ fn many_snapshots(plan: &mut Plan) {
 /// lags behind the commit index, and then cuts its power.
 fn save_every_entry(plan: &mut Plan) {
     high_load(plan);
-    (plan.limits.snapshot_entries, plan.limits.log_keep_entries) = (1, 0);
+    plan.limits.snapshot_entries = 1;
+    plan.limits.log_keep_entries = 0;
     let slow = Fault::SlowDisk(FaultTarget::Leader, 50);
     let round = |at| {
         [step(at, 1_200, slow.clone()), step(at + 1_000, 200, Fault::Power(FaultTarget::Leader))]
@@ -133,8 +135,10 @@ fn conflicting_snapshots(plan: &mut Plan) {
     plan.think = Duration::from_millis(150);
     plan.limits.heartbeat = Duration::from_millis(50);
     plan.limits.election_timeout = Duration::from_millis(150)..Duration::from_millis(300);
-    (plan.limits.snapshot_entries, plan.limits.log_keep_entries) = (1, 0);
-    (plan.limits.append_entries_max, plan.limits.snapshot_chunk_bytes) = (8, 1 << 20);
+    plan.limits.snapshot_entries = 1;
+    plan.limits.log_keep_entries = 0;
+    plan.limits.append_entries_max = 8;
+    plan.limits.snapshot_chunk_bytes = 1 << 20;
     // Clients of the old leader should fail over soon, but not before its partition has healed.
     plan.limits.request_timeout = Duration::from_secs(2);
     plan.limits.append_timeout = Duration::from_millis(500);

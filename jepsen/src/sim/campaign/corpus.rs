@@ -75,7 +75,8 @@ mod tests {
 
     #[test]
     fn keeps_new_coverage_and_mutates_rare_seeds() {
-        let (common, rare) = ([("a", "b"), ("b", "c")], ("c", "d"));
+        let common = [("a", "b"), ("b", "c")];
+        let rare = ("c", "d");
         let mut corpus = Corpus::default();
         assert_eq!(corpus.next_variation(), None);
         (1..=4).for_each(|seed| corpus.record(seed, &common.into()));

@@ -119,6 +119,7 @@ impl ExtendedCase {
                 best = candidate;
             }
         };
+
         try_change(&|case| case.join = None);
         try_change(&|case| case.large_values = None);
         try_change(&|case| case.partial_network = None);
@@ -126,6 +127,7 @@ impl ExtendedCase {
         for step in &self.slow.slow_steps {
             try_change(&|case| case.slow.slow_steps.retain(|other| other != step));
         }
+
         let with_plan = |plan: &Plan| {
             let mut case = best.clone();
             case.base.plan.clone_from(plan);
@@ -148,17 +150,20 @@ impl AfterSetup<Workbench> for ExtendedCase {
                 let result = slow_member::run_scenario(cluster, clients, scenario).await;
                 result.map_err(|error| format!("with {scenario}: {error}"))?;
             }
+
             if let Some(scenario) = self.large_values
                 && LargeValues::can_run(&self.base.plan)
             {
                 let result = large_values::run_scenario(cluster, clients, scenario).await;
                 result.map_err(|error| format!("with {scenario}: {error}"))?;
             }
+
             if let Some(network) = self.partial_network {
                 let suite = self.base.workload.suite();
                 let result = partial_network::run_scenario(cluster, &suite, clients, network).await;
                 result.map_err(|error| format!("with {network}: {error}"))?;
             }
+
             if let Some(join) = &self.join {
                 join.spawn(cluster, self.base.plan.active);
             }

@@ -164,7 +164,8 @@ impl Campaign {
         let mut sweep = Sweep { mode: self.frame.mode, ..Sweep::default() };
         let count = fresh_seeds.end.saturating_sub(fresh_seeds.start);
         while sweep.seeds < count && sweep.failed.is_none() {
-            let (done, corpus) = (sweep.seeds, &mut sweep.corpus);
+            let done = sweep.seeds;
+            let corpus = &mut sweep.corpus;
             let batch = (done..count.min(done + BATCH_SEEDS)).filter_map(|index| {
                 let should_mutate = index >= mutate_after && !index.is_multiple_of(4);
                 should_mutate
@@ -172,7 +173,9 @@ impl Campaign {
                     .flatten()
                     .or_else(|| fresh_seeds.next())
             });
-            let (batch, done): (Vec<u64>, _) = (batch.collect(), AtomicU64::new(done));
+            let batch: Vec<u64> = batch.collect();
+
+            let done = AtomicU64::new(done);
             let run = |index| {
                 let seed = batch[usize::try_from(index).unwrap_or_default()];
                 let case = self.extended_case(seed, slow_kinds);
@@ -183,6 +186,7 @@ impl Campaign {
             let results = seeds::each(0..batch.len() as u64, jobs, run, |_, (_, outcome, _)| {
                 outcome.violation.is_some()
             });
+
             for (_, (case, outcome, pairs)) in results {
                 sweep.corpus.record(case.plan.seed, &pairs);
                 sweep.record_run(case, outcome);
@@ -281,11 +285,13 @@ impl Sweep {
                 None => {}
             }
         }
+
         let expects_full_coverage = thorough && faults == PlanConstraints::of(self.mode).faults;
         let states = self
             .required_coverage()
             .filter(|state| expects_full_coverage && self.hit_count(state) == 0);
         gaps.extend(states.map(|state| format!("never reached: {state}")));
+
         // Leader completeness needs a second election, which a subset of the faults may never
         // cause.
         let is_required =

@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn events_pair_until_one_second_after_first_ends() {
-        let (mut recorder, s) = (PairRecorder::default(), Duration::from_secs);
+        let mut recorder = PairRecorder::default();
+        let s = Duration::from_secs;
         recorder.record("cut", s(0), s(3));
         recorder.record("elected", s(2), s(0));
         recorder.record("purged", s(4), s(0));

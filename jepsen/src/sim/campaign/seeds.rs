@@ -32,6 +32,7 @@ pub fn each<T: Send>(
     let next = AtomicU64::new(seeds.start);
     let end = AtomicU64::new(seeds.end);
     let results = Mutex::new(Vec::new());
+
     let worker = || {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -50,6 +51,7 @@ pub fn each<T: Send>(
             scope.spawn(worker);
         }
     });
+
     let mut results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
     results.sort_by_key(|(seed, _)| *seed);
     results

@@ -101,7 +101,6 @@ impl<S: StateMachine> Record<S> {
             let mut entries = self.lock();
             let number = entries.len() as u64 + 1;
             let (node, routing) = route;
-            let (invoked, ended) = (now_ns(), None);
             entries.push(Entry {
                 number,
                 process,
@@ -109,11 +108,12 @@ impl<S: StateMachine> Record<S> {
                 node,
                 manner: routing,
                 op,
-                invoked,
-                ended,
+                invoked: now_ns(),
+                ended: None,
             });
             number
         };
+
         world::trace("invoke", number, || format!("operation {number} of client {client}"));
         world::observe(&Observation::Invoked { client, operation: number, write });
         number
@@ -199,6 +199,7 @@ pub fn events<S: StateMachine>(entries: &[Entry<S>]) -> Vec<Event> {
             let event = Event::new(process, event_type, f, Value::Text(value));
             Event { time: Some(time), details: details.boxed(), ..event }
         };
+
         let op = format!("{:?}", entry.op);
         events.push((entry.invoked, 0, event(entry.invoked, EventType::Invoke, op.clone(), None)));
         if let Some((at, result)) = &entry.ended {
@@ -212,6 +213,7 @@ pub fn events<S: StateMachine>(entries: &[Entry<S>]) -> Vec<Event> {
             events.push((*at, 1, event(*at, event_type, value, error)));
         }
     }
+
     // At equal times, sort completions after invocations, so that those operations stay concurrent.
     events.sort_by_key(|(at, is_completion, event)| (*at, *is_completion, event.process));
     let numbered = events.into_iter().enumerate();

@@ -72,6 +72,7 @@ impl<S: StateMachine> SimClient<S> {
         key: Option<Vec<u8>>,
     ) -> Result<S::Response, Error> {
         let (node, client) = &self.clients[self.current_index];
+
         // Send every other command as a client on the old application version. Session clients are
         // exempt, because this path would not advance their token.
         let use_old_client = command.number % 2 == 1 && self.routing != RoutingPolicy::Session;
@@ -89,6 +90,7 @@ impl<S: StateMachine> SimClient<S> {
             }
             return result;
         }
+
         match key {
             // Session clients ignore the idempotency key: all their writes go through the session.
             Some(key) if self.routing != RoutingPolicy::Session => {
@@ -129,6 +131,7 @@ impl<S: StateMachine> Clients<S> {
         self.last_host += 1;
         let host = self.last_host;
         world::boot(host);
+
         let name = format!("client-{host}:1");
         let transport = self.cluster.network.client(host, name, cluster::CLUSTER);
         let config = ClientConfig {
@@ -137,6 +140,7 @@ impl<S: StateMachine> Clients<S> {
             deadline: Duration::from_secs(4),
             ..ClientConfig::default()
         };
+
         let (routing, first) = match (routing, self.mode) {
             (RoutingPolicy::Sticky, _) => (routing, 1),
             // Reads are linearizable in strong mode, so session tokens are unnecessary.
@@ -146,13 +150,15 @@ impl<S: StateMachine> Clients<S> {
         let client = |first: usize| {
             let rotated = nodes.iter().cycle().skip(first).take(nodes.len());
             let addrs = rotated.map(|node| self.cluster.address_of(*node));
-            let (transport, config) = (transport.clone(), config.clone());
+            let transport = transport.clone();
+            let config = config.clone();
             let client = Client::with_transport::<SimRuntime>(transport, addrs, config);
             let client = client
                 .unwrap_or_else(|error| unreachable!("invalid client configuration: {error}"));
             (nodes[first], client)
         };
         let clients = (0..first).map(client).collect();
+
         let old_version = self.cluster.old_version();
         SimClient { host, routing, clients, current_index: 0, token: Token::default(), old_version }
     }
@@ -187,7 +193,8 @@ impl<S: StateMachine> Clients<S> {
         }
         let client = self.new_client(&nodes, plan.manner(client_index));
         let host = client.host;
-        let (clients, plan) = (self.clone(), plan.clone());
+        let clients = self.clone();
+        let plan = plan.clone();
         world::spawn_on(host, async move {
             clients.worker_loop(client, generator, plan, deadline).await;
         });
@@ -208,10 +215,12 @@ impl<S: StateMachine> Clients<S> {
             if world::now() >= deadline {
                 return;
             }
+
             client.pick_node(&mut rng);
             let op = generator.next_at(&mut rng, reference_time());
             let keyed = plan.keyed > 0 && rng.random_range(0..plan.keyed) == 0;
             let key = keyed.then(|| rng.random::<u128>().to_be_bytes().to_vec());
+
             match self.perform(&mut client, process, op.clone(), key).await {
                 (_, Some(result)) => generator.observe(&op, &result),
                 // The operation may still take effect, so its process ID cannot be reused.
@@ -230,7 +239,8 @@ impl<S: StateMachine> Clients<S> {
         key: Option<Vec<u8>>,
     ) -> (OpOutcome, Option<OpResult<S>>) {
         let (node, _) = client.clients[client.current_index];
-        let (host, route) = (client.host, (node, client.routing));
+        let host = client.host;
+        let route = (node, client.routing);
         let number = self.record.invoke(host, process, op.clone(), route);
         let result = match op {
             Op::Write(command) => {

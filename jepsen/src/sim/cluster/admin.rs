@@ -40,6 +40,7 @@ impl<S: StateMachine> Cluster<S> {
         let Some(lost) = self.missing() else { return true };
         let Some(leader) = self.leader() else { return false };
         let Some(status) = self.status(leader) else { return false };
+
         if !status.voters.contains_key(&lost) && !status.learners.contains_key(&lost) {
             let mut statuses = self.wanted().into_iter().filter_map(|node| self.status(node));
             if statuses.any(|other| other.term > status.term) {
@@ -51,6 +52,7 @@ impl<S: StateMachine> Cluster<S> {
             *self.lost_node() = None;
             return true;
         }
+
         let new_node = self.spare_node().await;
         let address = self.address_of(new_node);
         let replaced = self
@@ -60,6 +62,7 @@ impl<S: StateMachine> Cluster<S> {
         if !matches!(replaced, Some(Ok(()))) {
             return false;
         }
+
         world::reach("a lost node was replaced");
         self.retire(lost);
         *self.lost_node() = None;
@@ -68,7 +71,8 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Returns a node that can be added. Reuses one from a failed attempt, or starts a new one.
     async fn spare_node(self: &Arc<Self>) -> Host {
-        let (members, lost) = (self.voters(), self.missing());
+        let members = self.voters();
+        let lost = self.missing();
         let idle =
             self.wanted().into_iter().filter(|node| *self.joiner() != Some(*node)).find(|node| {
                 !members.contains(node) && !self.is_initial(*node) && lost != Some(*node)
@@ -139,7 +143,8 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Takes a backup through `node`. Returns whether it succeeded.
     pub(crate) async fn back_up(&self, node: Host) -> bool {
-        let (file, requested_at) = (Arc::new(TempBackupFile::new()), world::now());
+        let file = Arc::new(TempBackupFile::new());
+        let requested_at = world::now();
         // The task shares ownership of the file, because it may keep writing after the call times
         // out.
         let target = file.clone();

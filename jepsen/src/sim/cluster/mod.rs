@@ -158,6 +158,7 @@ impl<S: StateMachine> Cluster<S> {
             address_changes: Mutex::default(),
             peer_overrides: Mutex::default(),
         };
+
         for node in 1..=plan.nodes {
             cluster.provision(node, true);
         }
@@ -423,13 +424,17 @@ impl<S: StateMachine> Cluster<S> {
             }
             (server.disk.clone(), server.incarnation, server.outdated)
         };
+
         world::reach("a node started");
         if world::date(node) != Duration::ZERO {
             self.started_with_skew.store(true, Ordering::Relaxed);
         }
         world::boot(node);
         disk.boot();
-        let (cluster, network, bug) = (self.clone(), self.network.clone(), self.bug);
+
+        let cluster = self.clone();
+        let network = self.network.clone();
+        let bug = self.bug;
         let listen_addr = self.address_of(node);
         let mode = self.plan.mode;
         let (sender, receiver) = oneshot::channel();
@@ -447,6 +452,7 @@ impl<S: StateMachine> Cluster<S> {
             };
             drop(sender.send(started));
         });
+
         let started = receiver.await;
         self.on_start_result(node, incarnation, started.ok());
     }
@@ -485,11 +491,13 @@ impl<S: StateMachine> Cluster<S> {
                 }
             }
         };
+
         let corrupt_file = self.lock().get(&node).and_then(|server| server.corrupt_file.clone());
         if let (Some(Ok(_)), Some(file)) = (&running, corrupt_file) {
             let reason = format!("started without detecting the corruption in {file}");
             world::observe(&Observation::Failed { node, reason, expected: false });
         }
+
         match running {
             Some(Ok(running)) => self.monitor_exit(node, incarnation, running),
             Some(Err(reason)) => self.on_node_exit(node, &reason),
@@ -524,15 +532,18 @@ impl<S: StateMachine> Cluster<S> {
             // The host lost power during a disk operation, so the error is not the node's fault.
             return self.on_power_failure(node);
         }
+
         let removed =
             reason.contains("was removed from the cluster") && !self.voters().contains(&node);
         let is_exit_expected =
             |server: &HostState<S>| server.expected_exit == Some(server.incarnation);
         let expected = removed || self.lock().get(&node).is_some_and(is_exit_expected);
+
         world::trace("failed", digest(reason), || format!("node {node}: {reason}"));
         world::reach("a node stopped itself");
         let reason = format!("stopped itself: {reason}");
         world::observe(&Observation::Failed { node, reason, expected });
+
         self.terminate(node, world::now() + Duration::from_millis(300));
         if let Some(disk) = self.disk(node) {
             disk.exit();

@@ -33,13 +33,15 @@ impl Witness for SimObserver {
     }
 
     fn placed(position: u64, at: &At) {
-        let (node, at) = (world::here(), *at);
+        let node = world::here();
+        let at = *at;
         world::record_applied_time(std::time::Duration::from_millis(at.time().as_millis()));
         world::observe(&Observation::Placed { node, position, at });
     }
 
     fn ticked(position: u64, at: &At) {
-        let (node, at) = (world::here(), *at);
+        let node = world::here();
+        let at = *at;
         world::observe(&Observation::Ticked { node, position, at });
     }
 

@@ -107,8 +107,10 @@ impl DiagnosisRun {
     /// Acquires a short lease, whose expiry makes every member tick once.
     pub(super) async fn trigger_tick(&self) -> Result<(), String> {
         let acquire = Command::Borrow { key: 1, owner: 1, ms: 1_000 };
-        let acquired = async || self.write_command(self.cluster.leader()?, acquire.clone()).await;
-        eventually("no lease has been granted", acquired).await
+        eventually("no lease has been granted", async || {
+            self.write_command(self.cluster.leader()?, acquire.clone()).await
+        })
+        .await
     }
 
     /// Upgrades all members except `node`, then commits a command that `node` cannot decode.

@@ -45,6 +45,7 @@ impl DiagnosisRun {
             self.write_command(node, put.clone()).await
         })
         .await?;
+
         // A linearizable read ensures that this member has applied the rows.
         let read = async || {
             let all = Question::Machine(Query::Rows(0));
@@ -52,6 +53,7 @@ impl DiagnosisRun {
         };
         eventually("the rows cannot be read", read).await?;
         self.take_snapshot(node).await?;
+
         // Restart the node, because it would otherwise read the pages from its cache.
         cluster.shut_down(node, world::now()).await;
         let corrupt =
@@ -60,10 +62,12 @@ impl DiagnosisRun {
         let corrupted =
             disk.corrupt_tables(|file| file.chunks_mut(PAGE_BYTES).filter_map(corrupt).count());
         corrupted.filter(|pages| *pages > 0).ok_or("there are no rows on disk to corrupt")?;
+
         cluster.start(node).await;
         if !cluster.is_up(node) {
             return Err("the corruption prevented the node from starting".into());
         }
+
         let all = Question::Machine(Query::Rows(0));
         match cluster.ask(node, |node| async move { node.handle().read_local(all).await }).await {
             Some(Ok(_)) => Err("a query read the corrupt rows without an error".into()),
@@ -72,10 +76,10 @@ impl DiagnosisRun {
     }
 
     async fn take_snapshot(&self, node: Host) -> Result<(), String> {
-        let saved = async || {
+        eventually("no snapshot has been written", async || {
             self.cluster.ask(node, |node| async move { node.snapshot().await }).await?.ok()
-        };
-        eventually("no snapshot has been written", saved).await
+        })
+        .await
     }
 }
 

@@ -62,11 +62,13 @@ impl DiagnosisRun {
             DiagnosisCase::LongSnapshot => self.cluster.configure(|config| {
                 // Simulated disks report no free space, so the log kept during a transfer is limited
                 // to a multiple of this. With too little, one snapshot would follow another.
-                (config.snapshot_entries, config.log_keep_entries) = (20, 300);
+                config.snapshot_entries = 20;
+                config.log_keep_entries = 300;
                 config.keys_max = 1_000;
                 // With tiny chunks and short timeouts, a few KiB of state behave like several GiB.
                 config.snapshot_chunk_bytes = 2;
-                (config.append_timeout, config.snapshot_timeout) = (millis(200), millis(200));
+                config.append_timeout = millis(200);
+                config.snapshot_timeout = millis(200);
             }),
             DiagnosisCase::Crowd => self.cluster.configure(|config| config.in_flight_max = 4),
             // Raise the limit so that the retries are not diagnosed as overload.
@@ -74,14 +76,16 @@ impl DiagnosisRun {
                 self.cluster.configure(|config| config.in_flight_max = 4_096);
             }
             DiagnosisCase::Latecomer => self.cluster.configure(|config| {
-                (config.snapshot_entries, config.append_entries_max) = (1_000_000, 1);
+                config.snapshot_entries = 1_000_000;
+                config.append_entries_max = 1;
             }),
             // Disable automatic snapshots, which could replace the corrupt file.
             DiagnosisCase::DamagedSnapshot
             | DiagnosisCase::DamagedRow
             | DiagnosisCase::DamagedPage => {
                 self.cluster.configure(|config| {
-                    (config.snapshot_entries, config.log_keep_entries) = (1_000_000, 0);
+                    config.snapshot_entries = 1_000_000;
+                    config.log_keep_entries = 0;
                 });
             }
             // The old member must receive the entry itself, rather than a snapshot that covers it.
@@ -112,9 +116,11 @@ impl DiagnosisRun {
     }
 
     pub(super) async fn inject(&self) -> Result<(), String> {
-        let (cluster, nodes) = (&self.cluster, &self.nodes);
+        let cluster = &self.cluster;
+        let nodes = &self.nodes;
         let [node, other, ..] = nodes[..] else { return Err("there are too few nodes".into()) };
         let disk = cluster.disk(node).ok_or("the node has no disk")?;
+
         match self.case {
             DiagnosisCase::Healthy | DiagnosisCase::OtherPeers | DiagnosisCase::EventualHealthy => {
             }
@@ -232,7 +238,7 @@ impl DiagnosisRun {
 
     /// Transfers leadership to `node` and waits until it can commit a write.
     pub(super) async fn make_leader(&self, node: Host) -> Result<(), String> {
-        let try_transfer = async || {
+        eventually(&format!("node {node} has not become leader"), async || {
             let leader = self.cluster.leader()?;
             if leader != node {
                 let transfer =
@@ -240,8 +246,8 @@ impl DiagnosisRun {
                 self.cluster.ask(leader, transfer).await?.ok()?;
             }
             self.write_noop(node).await.filter(|()| self.cluster.leader() == Some(node))
-        };
-        eventually(&format!("node {node} has not become leader"), try_transfer).await
+        })
+        .await
     }
 
     /// Makes handshakes between `node` and all other members fail with the given error code.
@@ -314,15 +320,16 @@ impl DiagnosisRun {
         eventually("the membership change has not reached the followers", replicated).await?;
         cluster.kill(leader, NEVER);
         cluster.network.heal();
-        let has_leader = async || is_serving(&cluster).then_some(());
-        eventually("no new leader has been elected", has_leader).await?;
+        eventually("no new leader has been elected", async || is_serving(&cluster).then_some(()))
+            .await?;
         cluster.start(leader).await;
         Ok(())
     }
 
     /// Pauses each leader for long enough that another one is elected.
     fn start_leader_pauses(&self) {
-        let (cluster, pause) = (self.cluster.clone(), 3 * self.plan.limits.election_timeout.end);
+        let cluster = self.cluster.clone();
+        let pause = 3 * self.plan.limits.election_timeout.end;
         world::boot(PAUSER_HOST);
         world::spawn_on(PAUSER_HOST, async move {
             loop {
@@ -352,7 +359,7 @@ impl DiagnosisRun {
     /// Enlarges the replicated state by writing idempotency keys.
     async fn write_keys(&self) -> Result<(), String> {
         for number in 0..600_u64 {
-            let written = async || {
+            eventually("a write to enlarge the state has not succeeded", async || {
                 let leader = self.cluster.leader()?;
                 // Use random keys, because similar ones would take less space in the snapshot.
                 let key: [u8; 32] = world::draw(Stream::Load, |rng| rng.random());
@@ -361,8 +368,8 @@ impl DiagnosisRun {
                     node.handle().write_once(key, command).await
                 });
                 request.await?.ok()
-            };
-            eventually("a write to enlarge the state has not succeeded", written).await?;
+            })
+            .await?;
         }
         Ok(())
     }
@@ -370,8 +377,10 @@ impl DiagnosisRun {
     /// Writes sequentially, so that each command gets its own log entry.
     async fn write_backlog(&self) -> Result<(), String> {
         for _ in 0..BACKLOG_ENTRIES {
-            let written = async || self.write_noop(self.cluster.leader()?).await;
-            eventually("no client can write", written).await?;
+            eventually("no client can write", async || {
+                self.write_noop(self.cluster.leader()?).await
+            })
+            .await?;
         }
         Ok(())
     }

@@ -54,16 +54,18 @@ impl DiagnosisRun {
         let addrs = self.nodes.iter().map(|node| self.cluster.address_of(*node));
         let mut config = ClientConfig { cluster: CLUSTER.to_owned(), ..ClientConfig::default() };
         if policy == RetryPolicy::ShortDeadline {
-            (config.deadline, config.attempt_timeout) = (SHORT_DEADLINE, SHORT_DEADLINE);
+            config.deadline = SHORT_DEADLINE;
+            config.attempt_timeout = SHORT_DEADLINE;
         }
+        let client =
+            Client::<Subject<Workbench>>::with_transport::<SimRuntime>(transport, addrs, config)
+                .map_err(|error| error.to_string())?;
+
         let (attempts, pause_max) = if policy == RetryPolicy::Never {
             (1, PAUSE_MAX)
         } else {
             (ATTEMPTS_MAX, RETRYING_PAUSE_MAX)
         };
-        let client =
-            Client::<Subject<Workbench>>::with_transport::<SimRuntime>(transport, addrs, config);
-        let client = client.map_err(|error| error.to_string())?;
         for _ in 0..writers {
             let client = client.clone();
             world::spawn_on(CLIENT_HOST, async move {
@@ -76,11 +78,9 @@ impl DiagnosisRun {
                             break;
                         }
                     }
-                    SimRuntime::sleep(world::draw_duration(
-                        Stream::Load,
-                        Duration::ZERO..pause_max,
-                    ))
-                    .await;
+
+                    let pause = world::draw_duration(Stream::Load, Duration::ZERO..pause_max);
+                    SimRuntime::sleep(pause).await;
                 }
             });
         }

@@ -109,9 +109,10 @@ impl DiagnosisRun {
         );
         let mut nodes = cluster.wanted();
         nodes.sort_by_cached_key(|_| world::draw(Stream::Nemesis, |rng| rng.random::<u64>()));
-        let injected_at = Duration::ZERO;
-        let mut run = Self { case, plan, cluster: cluster.clone(), nodes, injected_at };
+        let mut run =
+            Self { case, plan, cluster: cluster.clone(), nodes, injected_at: Duration::ZERO };
         run.prepare();
+
         for node in cluster.wanted() {
             let cluster = cluster.clone();
             world::spawn_on(world::HARNESS, async move { cluster.start(node).await });
@@ -123,11 +124,14 @@ impl DiagnosisRun {
             let warmup = Duration::from_secs(2)..Duration::from_secs(8);
             SimRuntime::sleep(world::draw_duration(Stream::Nemesis, warmup)).await;
         }
+
         run.injected_at = world::now();
         run.inject().await?;
         SimRuntime::sleep(run.fault_duration()).await;
+
         let why = run.collect_diagnosis(run.nodes_to_query()).await.ok_or("no member responded")?;
         let diagnosed = case.check_diagnosis(&why).and_then(|()| run.check_symptoms(&why));
+
         let mended = match run.remediate().await {
             Ok(()) => run.wait_until_healthy().await,
             failed => failed,
@@ -150,13 +154,14 @@ impl DiagnosisRun {
             .map(|node| {
                 let cluster = self.cluster.clone();
                 SimRuntime::spawn(async move {
-                    let why = |running| async move {
-                        match running {
-                            RunningNode::Strong(node) => node.why().await,
-                            RunningNode::Eventual(node) => node.why().await,
-                        }
-                    };
-                    cluster.ask_any(node, why).await
+                    cluster
+                        .ask_any(node, |running| async move {
+                            match running {
+                                RunningNode::Strong(node) => node.why().await,
+                                RunningNode::Eventual(node) => node.why().await,
+                            }
+                        })
+                        .await
                 })
             })
             .collect();
@@ -195,8 +200,10 @@ impl DiagnosisRun {
             .await
             .map_err(|error| format!("{error}: {findings}"))?;
         for node in self.cluster.wanted() {
-            let written = async || self.write_noop(node).await;
-            eventually(&format!("no write succeeds through node {node}"), written).await?;
+            eventually(&format!("no write succeeds through node {node}"), async || {
+                self.write_noop(node).await
+            })
+            .await?;
         }
         Ok(())
     }

@@ -18,6 +18,7 @@ impl DiagnosisRun {
     pub(super) async fn remediate(&self) -> Result<(), String> {
         let cluster = &self.cluster;
         let Some(node) = self.nodes.first().copied() else { return Ok(()) };
+
         match self.case {
             // These need no action. An election completes, the leader replaces its corrupt
             // snapshot, and the wall clocks catch up with cluster time.
@@ -82,14 +83,14 @@ impl DiagnosisRun {
             }
             DiagnosisCase::HalfChange => {
                 let newest = cluster.all().into_iter().max().unwrap_or(node);
-                let retry_add = async || {
+                eventually("the membership change has not completed", async || {
                     let leader = cluster.leader()?;
                     let added = cluster.ask(leader, move |node| async move {
                         node.add(newest, address(newest)).await
                     });
                     added.await?.ok()
-                };
-                eventually("the membership change has not completed", retry_add).await?;
+                })
+                .await?;
             }
             DiagnosisCase::Stumbling => self.stop_leader_pauses(),
             DiagnosisCase::Crowd | DiagnosisCase::Connections => self.stop_writers(),

@@ -20,6 +20,7 @@ impl DiagnosisRun {
         let [node, other, ..] = self.nodes[..] else {
             return Err("there are too few nodes".into());
         };
+
         match self.case {
             DiagnosisCase::StuckDisk => {
                 self.check_not_ready(node)?;
@@ -27,7 +28,8 @@ impl DiagnosisRun {
                 require(warns, || format!("node {node} has no warning"))
             }
             DiagnosisCase::Mute => {
-                let (reported, leader) = (why.leader(), self.cluster.leader());
+                let reported = why.leader();
+                let leader = self.cluster.leader();
                 require(reported.is_some() && reported == leader, || {
                     format!("the leader is {leader:?}, but `why` reports {reported:?}")
                 })?;

@@ -38,10 +38,13 @@ pub(crate) fn check<S: StateMachine>(
     let order: Vec<_> = order.iter().filter_map(|n| Some((*n, *commands.get(n)?))).collect();
     let numbered =
         |(number, command): (u64, &S::Command)| Numbered::<S> { number, command: command.clone() };
-    let (mut state, mut tested) = (S::default(), 0);
+
+    let mut state = S::default();
+    let mut tested = 0;
     for (position, (_, command)) in order.iter().enumerate() {
         contexts.ticks_before(position).iter().for_each(|at| state.tick(at));
         let at = contexts.at(position);
+
         if let Some(next) = order.get(position + 1)
             && tested < PAIRS_MAX
             && Subject::<S>::commutes(&numbered(order[position]), &numbered(*next))
@@ -62,6 +65,7 @@ pub(crate) fn check<S: StateMachine>(
                 ));
             }
         }
+
         state.apply_at((*command).clone(), &at);
     }
     Ok(tested)

@@ -47,12 +47,14 @@ impl SplitBrainCheck {
         clients: &mut Clients<S>,
         sides: [&[Host]; 2],
     ) -> Self {
-        let (reconnected_at, last_acked) = (world::now(), LastAckedWrites::default());
+        let reconnected_at = world::now();
+        let last_acked = LastAckedWrites::default();
         let spawn_writer = |(side, nodes): (usize, &[Host])| {
             let client = clients.new_client(nodes, RoutingPolicy::Sticky);
             let host = client.host;
-            let (clients, generator, last_acked) =
-                (clients.clone(), (suite.generator)(), last_acked.clone());
+            let clients = clients.clone();
+            let generator = (suite.generator)();
+            let last_acked = last_acked.clone();
             world::spawn_on(host, write_loop(clients, client, generator, last_acked, side));
             host
         };
@@ -92,7 +94,8 @@ async fn write_loop<S: StateMachine>(
     let mut rng = world::draw(Stream::Load, |rng| SmallRng::seed_from_u64(rng.random()));
     loop {
         let op = generator.next_at(&mut rng, reference_time());
-        let (is_write, submitted_at) = (matches!(op, Op::Write(_)), world::now());
+        let is_write = matches!(op, Op::Write(_));
+        let submitted_at = world::now();
         let process = client.host;
         let (outcome, _) = clients.perform(&mut client, process, op, None).await;
         if is_write && outcome == OpOutcome::Ok {

@@ -262,10 +262,12 @@ impl Kind {
     /// Generates a fault of this kind with random parameters, for a cluster of `nodes` nodes.
     pub fn draw(self, rng: &mut SmallRng, nodes: u64) -> Fault {
         let number = rng.random_range(0..1_000);
-        let target = match rng.random_bool(0.5) {
-            true => FaultTarget::Leader,
-            false => FaultTarget::Follower(rng.random_range(0..nodes)),
+        let target = if rng.random_bool(0.5) {
+            FaultTarget::Leader
+        } else {
+            FaultTarget::Follower(rng.random_range(0..nodes))
         };
+
         match self {
             Kind::Kill => Fault::Kill(target),
             Kind::Power => Fault::Power(target),

@@ -55,7 +55,9 @@ pub async fn run<S: StateMachine>(
     let mut tasks = Vec::new();
     for step in steps {
         SimRuntime::sleep((start + step.at).saturating_sub(world::now())).await;
-        let (cluster, step, clients) = (Arc::clone(cluster), step.clone(), clients.to_vec());
+        let cluster = Arc::clone(cluster);
+        let step = step.clone();
+        let clients = clients.to_vec();
         tasks.push(SimRuntime::spawn(async move {
             let Step { lasting: duration, fault, .. } = step;
             world::trace("fault", digest(fault.kind()), || format!("{fault:?}"));
@@ -63,12 +65,14 @@ pub async fn run<S: StateMachine>(
             pair_coverage::record(fault.kind().reached(), duration);
             inject(&cluster, &fault, duration, &clients).await?;
             world::reach(fault.kind().reached());
+
             // Faults such as a kill return immediately, but the node stays down for the full
             // duration.
             let until = world::now().max(from + duration);
             Some(FiredFault { fault, from, until })
         }));
     }
+
     let mut episodes = Vec::new();
     for step in tasks {
         // Join errors can be ignored, because the world records panics.
@@ -160,23 +164,12 @@ async fn inject<S: StateMachine>(
             inject_message_fault(cluster, fault, duration).await?;
         }
         Fault::SlowLinks(fault_target, delay) => {
-            inject_slow_links(
-                cluster,
-                resolve_target(cluster, fault_target)?,
-                delay,
-                duration,
-                clients,
-            )
-            .await;
+            let node = resolve_target(cluster, fault_target)?;
+            inject_slow_links(cluster, node, delay, duration, clients).await;
         }
         Fault::Resets(fault_target) => {
-            inject_connection_resets(
-                cluster,
-                resolve_target(cluster, fault_target)?,
-                ends_at,
-                clients,
-            )
-            .await;
+            let node = resolve_target(cluster, fault_target)?;
+            inject_connection_resets(cluster, node, ends_at, clients).await;
         }
         Fault::ClockRate(fault_target, rate) => {
             let node = resolve_target(cluster, fault_target)?;
@@ -258,6 +251,7 @@ fn partition_links<S: StateMachine>(
         nodes.shuffle(&mut SmallRng::seed_from_u64(seed));
         nodes
     };
+
     let cuts = match cut {
         PartitionShape::Alone(fault_target) => {
             links_between(&[resolve_target(cluster, fault_target)?], &nodes)
@@ -333,6 +327,7 @@ async fn inject_message_fault<S: StateMachine>(
         };
         cluster.network.set_links(links);
     };
+
     let before = count();
     match *fault {
         Fault::Loss(probability) => set(probability, 0.0, false),
@@ -340,6 +335,7 @@ async fn inject_message_fault<S: StateMachine>(
         _ => return None,
     }
     SimRuntime::sleep(duration).await;
+
     // Revert only this fault's settings, because another fault may have started in the meantime.
     set(baseline.loss, baseline.duplicate, baseline.late);
     (count() > before).then_some(())
@@ -406,6 +402,7 @@ async fn inject_disk_fault<S: StateMachine>(
         let node = resolve_target(cluster, fault_target)?;
         Some((node, cluster.disk(node)?))
     };
+
     match *fault {
         Fault::SyncFails(fault_target) => {
             let (node, disk) = resolve_disk(fault_target)?;
@@ -431,6 +428,7 @@ async fn inject_disk_fault<S: StateMachine>(
             if !cluster.may_lose_a_disk() {
                 return None;
             }
+
             cluster.lose(node);
             cluster.excuse(node);
             cluster.kill(node, world::now() + duration);
@@ -448,6 +446,7 @@ async fn inject_disk_fault<S: StateMachine>(
             if !cluster.may_lose_a_disk() {
                 return None;
             }
+
             cluster.lose(node);
             cluster.power_off(node, world::now() + duration);
             disk.wipe();

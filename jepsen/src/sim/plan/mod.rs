@@ -224,6 +224,7 @@ impl Plan {
         let rng = &mut rng;
         let nodes = constraints.nodes.choose(rng).copied().unwrap_or(3).max(1);
         let mut limits = Limits::random(rng);
+
         // Some plans have very short think times, so that concurrent writes get batched in one
         // entry.
         let high_load = rng.random_bool(0.25);
@@ -232,6 +233,7 @@ impl Plan {
             // The command would be applied twice, which is documented behaviour and not a bug.
             limits.keys_max = limits.keys_max.max(1_000);
         }
+
         let fsync_latencies = [millis(1), millis(3), millis(8)];
         let mut plan = Self {
             seed,
@@ -260,8 +262,10 @@ impl Plan {
         if plan.mode == Mode::Eventual {
             // Stay clear of these limits. If the final order evicts a session, its acknowledged
             // commands are dropped, which is documented behaviour and not a bug.
-            (plan.limits.sessions_max, plan.limits.keys_max) = (10_000, 10_000);
+            plan.limits.sessions_max = 10_000;
+            plan.limits.keys_max = 10_000;
         }
+
         plan.generate_faults(rng, constraints);
         plan
     }
@@ -277,6 +281,7 @@ impl Plan {
         };
         selected.retain(|kind| !drawn_later(kind) && (constraints.insist || rng.random_bool(0.3)));
         self.schedule_faults(&selected, rng, constraints);
+
         let runs_after_heal = |kind: &&Kind| constraints.faults.contains(kind) && !is_later(kind);
         for kind in Kind::CALM.iter().filter(runs_after_heal) {
             if rng.random_bool(if constraints.insist && *kind == Kind::Recover { 1.0 } else { 0.3 })
@@ -284,6 +289,7 @@ impl Plan {
                 self.calm.push(kind.draw(rng, self.nodes));
             }
         }
+
         // The order of the draws matters. Add new fault kinds at the end, so that existing seeds
         // keep their faults and still reproduce the same failures.
         let mut final_scenarios = constraints.faults.clone();
@@ -295,12 +301,14 @@ impl Plan {
         {
             self.calm.push(kind.draw(rng, self.nodes));
         }
+
         if constraints.faults.contains(&Kind::Refusal)
             && (constraints.insist || rng.random_bool(0.3))
         {
             self.schedule_faults(&[Kind::Refusal], rng, constraints);
             self.steps.sort_by_key(|step| step.at);
         }
+
         for kind in Kind::EVENTUAL_LATER.iter().filter(|kind| is_later(kind)) {
             if !constraints.faults.contains(kind) || !(constraints.insist || rng.random_bool(0.3)) {
                 continue;
@@ -311,23 +319,28 @@ impl Plan {
             }
         }
         self.steps.sort_by_key(|step| step.at);
+
         // Drop scenarios that cannot run under this plan. They would be reported as coverage gaps.
-        let (nodes, has_steady_clocks) = (self.nodes, self.has_steady_clocks());
+        let nodes = self.nodes;
+        let has_steady_clocks = self.has_steady_clocks();
         self.calm.retain(|fault| match fault.kind() {
             Kind::OlderDisk | Kind::CopiedDisk | Kind::ReturningDisk => nodes >= 2,
             Kind::RemoveBoth | Kind::Close => nodes >= 3,
             Kind::WrongStart | Kind::Overruled => nodes >= 3 && has_steady_clocks,
             _ => true,
         });
+
         if self.allows_operator_scenario(constraints) {
             self.calm.extend(generate_operator_actions(rng));
         }
+
         if constraints.faults.contains(&Kind::RareBranches)
             && (constraints.insist || rng.random_bool(0.3))
         {
             self.schedule_faults(&[Kind::RareBranches], rng, constraints);
             self.steps.sort_by_key(|step| step.at);
         }
+
         if constraints.faults.contains(&Kind::Order) && !constraints.insist {
             self.generate_leader_preferences_and_actions(rng);
         }
@@ -336,7 +349,8 @@ impl Plan {
     /// Draws preferred leaders. If the plan ends with random admin operations, may also insert a
     /// learner addition and a pair of conditional removals.
     fn generate_leader_preferences_and_actions(&mut self, rng: &mut SmallRng) {
-        let (nodes, chosen_node) = (self.nodes, rng.random_range(1..=self.nodes));
+        let nodes = self.nodes;
+        let chosen_node = rng.random_range(1..=self.nodes);
         match rng.random_range(0..8) {
             0 | 1 => self.prefers.extend((1..=nodes).map(|node| (node, chosen_node))),
             2 => self.prefers.extend((1..=nodes).map(|node| (node, node % nodes + 1))),
@@ -399,6 +413,7 @@ impl Plan {
             _ => true,
         };
         let faults = || self.steps.iter().map(|step| &step.fault).chain(&self.calm);
+
         let rules = [
             ((1..=NODES_MAX).contains(&self.nodes), "`nodes` must be between 1 and 9"),
             ((1..=100).contains(&self.clients), "`clients` must be between 1 and 100"),
@@ -419,6 +434,7 @@ impl Plan {
                 "a step's `at` and `lasting` must not exceed one hour",
             ),
         ];
+
         if let Some((_, message)) = rules.iter().find(|(holds, _)| !holds) {
             return Err((*message).to_owned());
         }

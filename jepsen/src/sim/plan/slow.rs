@@ -110,6 +110,7 @@ impl SlowPlan {
             if !insist && !rng.random_bool(probability) {
                 continue;
             }
+
             match kind {
                 SlowKind::Bandwidth => {
                     slow.schedule(plan, &[1, 4, 16].map(Slowdown::bandwidth_kib), rng);

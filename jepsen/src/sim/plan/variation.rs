@@ -111,7 +111,8 @@ mod tests {
     #[test]
     fn variation_extends_parent_plan() {
         for (mode, seed) in [Mode::Strong, Mode::Eventual].into_iter().cycle().zip(0..200) {
-            let (constraints, parent) = (PlanConstraints::of(mode), of(seed, 3).unwrap());
+            let constraints = PlanConstraints::of(mode);
+            let parent = of(seed, 3).unwrap();
             let [parent, child] =
                 [parent, of(parent, 5).unwrap()].map(|seed| Plan::draw(seed, &constraints));
             assert!(parent.steps.iter().all(|step| child.steps.contains(step)), "{seed}");

@@ -156,6 +156,7 @@ impl RunObserver {
             }
             _ => {}
         }
+
         if let Some(state) = coverage_point(event) {
             world::reach(state);
         }
@@ -179,11 +180,13 @@ impl RunObserver {
         if self.mode == Mode::Eventual {
             return;
         }
+
         let previous_time = self.contexts.last().map_or(Time::default(), At::time);
         let known = record(&mut self.contexts);
         let make_violation = |oracle, message| Some(Violation { oracle, at, sentence: message });
         let true_time = Time::from_millis(0) + EPOCH + at;
         let time = context.time();
+
         let violation = match known {
             Err(known) => make_violation(
                 "place",
@@ -271,6 +274,7 @@ pub(super) fn run_inspected<S: StateMachine>(
 ) -> RunResult {
     let (run_record, inputs) = simulate_from(old_version, extra_step, plan, suite, bug, log);
     let at = run_record.traces.simulated;
+
     // A mistake in the state machine takes precedence, because it explains any other violation.
     let mistake = check_state_type(&run_record, &inputs.contexts);
     let (violation, check_counts) = match mistake.or_else(|| run_record.violation.clone()) {
@@ -283,14 +287,14 @@ pub(super) fn run_inspected<S: StateMachine>(
                 }
                 (failure, check_counts)
             });
-            let panicked = |message| (Some(("panic", message)), Vec::new());
-            let (failure, check_counts) = checked.unwrap_or_else(panicked);
-            (
-                failure.map(|(oracle, message)| Violation { oracle, at, sentence: message }),
-                check_counts,
-            )
+            let (failure, check_counts) =
+                checked.unwrap_or_else(|message| (Some(("panic", message)), Vec::new()));
+            let violation =
+                failure.map(|(oracle, message)| Violation { oracle, at, sentence: message });
+            (violation, check_counts)
         }
     };
+
     let history =
         if violation.is_some() { history::events(&run_record.entries) } else { Vec::new() };
     let check_counts = run_record.looked.into_iter().chain(check_counts).collect();
@@ -369,6 +373,7 @@ fn simulate_from<S: StateMachine>(
         log,
         planted: bug,
     };
+
     let record = Record::<S>::default();
     Bug::plant(bug);
     let outcome = catch_panic(|| {
@@ -376,6 +381,7 @@ fn simulate_from<S: StateMachine>(
     });
     Bug::plant(None);
     buggify::disable_all();
+
     let mut run_observer = run_observer.take();
     let mut panicked = None;
     let (result, traces) = outcome.unwrap_or_else(|panic_text| {
@@ -383,8 +389,10 @@ fn simulate_from<S: StateMachine>(
         panicked = Some(Violation { oracle: "panic", at, sentence: panic_text });
         (Err(world::Stop::Halted), RunStats::default())
     });
+
     let at = traces.simulated;
-    let (mut final_state, mut artifacts) = (FinalState::default(), RunArtifacts::default());
+    let mut final_state = FinalState::default();
+    let mut artifacts = RunArtifacts::default();
     let mut violation = run_observer.violation().or(panicked).or_else(|| {
         let (host, panic_text) = traces.panics.first()?;
         let message = format!("a task on host {host} panicked: {panic_text}");
@@ -397,31 +405,29 @@ fn simulate_from<S: StateMachine>(
                 if plan.mode == Mode::Strong {
                     run_observer.oracles.finish(at, &end_state.replicas);
                 }
-                (violation, final_state, artifacts) =
-                    (run_observer.violation(), end_state, end_artifacts);
+                violation = run_observer.violation();
+                final_state = end_state;
+                artifacts = end_artifacts;
             }
             Ok(Err(message)) => violation = liveness(message),
             Err(stop) => violation = liveness(format!("the simulation cannot continue: {stop}")),
         }
     }
+
     let (order, check_counts) = match plan.mode {
         Mode::Strong => (run_observer.apply_order, run_observer.oracles.coverage()),
         Mode::Eventual => (final_state.order.clone(), Vec::new()),
     };
-    let (entries, applied) = (record.entries(), run_observer.applied);
-    let inputs = CheckInputs { contexts: run_observer.contexts, artifacts };
-    (
-        RunRecord {
-            traces,
-            violation,
-            entries,
-            order,
-            rest: final_state,
-            applied,
-            looked: check_counts,
-        },
-        inputs,
-    )
+    let run_record = RunRecord {
+        traces,
+        violation,
+        entries: record.entries(),
+        order,
+        rest: final_state,
+        applied: run_observer.applied,
+        looked: check_counts,
+    };
+    (run_record, CheckInputs { contexts: run_observer.contexts, artifacts })
 }
 
 /// Runs user code and turns a panic into an error, so that it is reported with its seed.
@@ -442,11 +448,10 @@ fn check_run<S: StateMachine>(
     plan: &Plan,
     suite: &Suite<S>,
     run_record: &RunRecord<S>,
-    CheckInputs {
-        contexts,
-        artifacts: RunArtifacts { backups, client_mirror: mirror, node_mirror, leader_tasks },
-    }: &CheckInputs,
+    inputs: &CheckInputs,
 ) -> FinalCheckResult {
+    let CheckInputs { contexts, artifacts } = inputs;
+    let RunArtifacts { backups, client_mirror, node_mirror, leader_tasks } = artifacts;
     let RunRecord { entries, order, rest: final_state, .. } = run_record;
     let operations = typed(entries);
     if plan.mode == Mode::Eventual {
@@ -454,27 +459,33 @@ fn check_run<S: StateMachine>(
         let backup_error = || check_backups(plan, suite, run_record, contexts, backups).err();
         return (failure.or_else(|| Some(("backup", backup_error()?))), check_counts);
     }
+
     if let Err(message) = check_replay(suite, entries, order, contexts, &final_state.replicas) {
         return (Some(("invariant", message)), Vec::new());
     }
+
     let mut watch_checks = 0;
-    for mirror in [mirror, node_mirror] {
+    for mirror in [client_mirror, node_mirror] {
         match mirror.judge(order) {
             Ok((states, changes)) => watch_checks += states + changes as u64,
             Err(message) => return (Some(("watch", message)), Vec::new()),
         }
     }
+
     let leader_writes = match leader_tasks.check(order) {
         Ok(leader_writes) => leader_writes,
         Err(message) => return (Some(("duty", message)), Vec::new()),
     };
+
     if let Err(message) = check_backups(plan, suite, run_record, contexts, backups) {
         return (Some(("backup", message)), Vec::new());
     }
+
     // Only eventual mode relies on commutativity, but the same state machine may run in both modes.
     if let Err(message) = commutativity::check(entries, order, contexts) {
         return (Some((COMMUTING, message)), Vec::new());
     }
+
     // The log order itself must be a valid linearization. It is not enough that another order is.
     let linearized = verify_log_order(&operations, order, contexts, Clock::Nanoseconds);
     let check_counts = if plan.watched {
@@ -519,6 +530,7 @@ fn check_restored_state<S: StateMachine>(
     let RunRecord { entries, order, .. } = run_record;
     let position = usize::try_from(position).unwrap_or(usize::MAX);
     let included = order.get(..position).ok_or("the backup has more commands than were applied")?;
+
     let required = entries.iter().filter(|entry| {
         let acknowledged = entry.ended.as_ref().filter(|(_, result)| result.is_ok());
         matches!(entry.op, Op::Write(_))
@@ -534,16 +546,17 @@ fn check_restored_state<S: StateMachine>(
             backup.asked.as_secs_f64() - lost.ended.as_ref().map_or(0, |(at, _)| *at) as f64 / 1e9
         ));
     }
+
     let mut machine = S::default();
     replay(&mut machine, entries, &order[..position], contexts, |_, _| Ok(()))?;
     if machine.due().is_some() {
         // A pending timer may have fired in the new cluster, so the states are not comparable.
         return Ok(());
     }
-    match digest(Subject::<S>::comparable(&machine)) == state {
-        true => Ok(()),
-        false => Err(format!("the state differs from a replay of the first {position} commands")),
+    if digest(Subject::<S>::comparable(&machine)) != state {
+        return Err(format!("the state differs from a replay of the first {position} commands"));
     }
+    Ok(())
 }
 
 /// Checks the guarantees of eventual mode for a completed run. Always succeeds in strong mode, for
@@ -579,6 +592,7 @@ fn check_eventual_run<S: StateMachine>(
         (DURABILITY, acknowledged as u64),
         (EXACTLY_ONCE, order.len() as u64),
     ];
+
     let state_check = convergence::check_identical(&final_state.replicas)
         .map_err(|message| (CONVERGENCE, message))
         .and_then(|()| settled(operations, order))
@@ -592,11 +606,13 @@ fn check_eventual_run<S: StateMachine>(
             );
             replayed.map_err(|message| (CONVERGENCE, message))
         });
+
     let mut failure = None;
     match commutativity::check(entries, order, &ApplyTimeline::default()) {
         Ok(tried) => check_counts.push((COMMUTING, tried)),
         Err(message) => failure = Some((COMMUTING, message)),
     }
+
     if let Some(check_sessions) = &suite.guarantees {
         let with_token = entries.iter().filter(|entry| entry.manner == RoutingPolicy::Session);
         let processes = with_token.map(|entry| entry.process).collect();
@@ -604,6 +620,7 @@ fn check_eventual_run<S: StateMachine>(
         check_counts.push((GUARANTEES, checked));
         failure = failure.or(message.map(|message| (GUARANTEES, message)));
     }
+
     if let Some(notified) = &final_state.revoked {
         let (_, revoked) = revocations(operations, order);
         check_counts.push((RECEIPTS, revoked.len() as u64));
@@ -612,6 +629,7 @@ fn check_eventual_run<S: StateMachine>(
             unnotified.map(|revoked| format!("{revoked:?}, and no node reported the revocation"));
         failure = failure.or(message.map(|message| (RECEIPTS, message)));
     }
+
     (state_check.err().or(failure), check_counts)
 }
 
@@ -678,6 +696,7 @@ fn check_replay<S: StateMachine>(
         Ok(())
     };
     replay(&mut machine, history, order, contexts, check_invariants)?;
+
     // Skip timer ticks that ran after the replicas' states were sampled.
     let last_applied =
         replicas.iter().filter_map(|replica| replica.applied).map(|id| id.index).max();
@@ -687,6 +706,7 @@ fn check_replay<S: StateMachine>(
         machine.tick(tick);
         check_invariants(&machine, &|| format!("the `tick` at {:?}", tick.time()))?;
     }
+
     let state = digest(Subject::<S>::comparable(&machine));
     match replicas.iter().find(|replica| replica.state != state) {
         Some(Replica { node, .. }) => Err(format!(

@@ -116,6 +116,7 @@ pub(crate) async fn run_phases<S: StateMachine>(
         drop(start.await);
     }
     world::spawn_on(world::HARNESS, cluster.clone().supervise());
+
     let mut clients = Clients::new(cluster.clone(), record.clone(), plan.mode);
     set_up(&mut clients, suite, plan).await?;
     if plan.mode == Mode::Eventual {
@@ -127,7 +128,9 @@ pub(crate) async fn run_phases<S: StateMachine>(
     if let Some(step) = extra_step {
         step.after_setup(&cluster, &mut clients).await?;
     }
-    let (mut artifacts, mut watcher_host) = (RunArtifacts::default(), None);
+
+    let mut artifacts = RunArtifacts::default();
+    let mut watcher_host = None;
     if plan.watched {
         let nodes: Vec<Host> = (1..=plan.nodes).collect();
         let caller = clients.new_client(&nodes, RoutingPolicy::Sticky);
@@ -136,6 +139,7 @@ pub(crate) async fn run_phases<S: StateMachine>(
         world::spawn_on(caller.host, watch_task);
         watcher_host = Some(caller.host);
     }
+
     let start = world::now();
     let deadline = start + plan.active;
     let hosts: Vec<Host> = (0..plan.clients)
@@ -148,8 +152,10 @@ pub(crate) async fn run_phases<S: StateMachine>(
             stale_reads::spawn(&cluster, record, &suite.generator, (plan.nodes, deadline));
         }
     }
+
     let episodes = nemesis::run(&cluster, &plan.steps, start, &hosts).await;
     SimRuntime::sleep(deadline.saturating_sub(world::now())).await;
+
     nemesis::heal(&cluster, &plan.links);
     world::trace("healed", 0, String::new);
     let healed_at = world::now();
@@ -170,6 +176,7 @@ pub(crate) async fn run_phases<S: StateMachine>(
         world::kill(watcher_host);
     }
     final_reads(&cluster, suite, &mut clients).await?;
+
     let is_final_scenario =
         |fault: &&Fault| **fault == Fault::Recover || Kind::ENDINGS.contains(&fault.kind());
     if let Some(fault) = plan.calm.iter().find(is_final_scenario) {
@@ -212,6 +219,7 @@ pub(crate) async fn run_phases<S: StateMachine>(
         final_state.replicas = wait_for_replicas(&cluster).await?;
         scenario::run_scenario(&cluster, suite, &clients, &actions).await?;
     }
+
     artifacts.backups = cluster.backups().clone();
     for node in cluster.all() {
         world::kill(node);
@@ -291,6 +299,7 @@ async fn eventual_liveness_phase<S: StateMachine>(
         cluster.upgrade_next().await.is_none().then_some(())
     })
     .await?;
+
     let not_converged = "the replicas have not converged";
     eventually(not_converged, async || convergence::eventual_replicas(cluster).await).await?;
     let converged = world::now() - healed_at;
@@ -298,10 +307,12 @@ async fn eventual_liveness_phase<S: StateMachine>(
     let (applies, commands) =
         statuses.fold((0, 0), |(a, c), status| (a + status.applies, c + status.stable));
     let applies = (commands > 0).then(|| applies as f64 / commands as f64);
+
     for node in 1..=plan.nodes {
         wait_for_write_via(suite, clients, &[node]).await?;
     }
     eventually(not_converged, async || convergence::eventual_replicas(cluster).await).await?;
+
     let mut notices = RevocationNotices::default();
     for fault in &plan.calm {
         // Collect revocation notices before a scenario that may discard the disk that holds them.
@@ -309,6 +320,7 @@ async fn eventual_liveness_phase<S: StateMachine>(
         if !preserves_notices {
             notices.collect(cluster, &cluster.wanted()).await;
         }
+
         let done = match fault {
             Fault::Close(fault_target) => {
                 decommission::decommission(cluster, suite, clients, *fault_target, &mut notices)
@@ -324,16 +336,17 @@ async fn eventual_liveness_phase<S: StateMachine>(
                 conflicting_removals::run_scenario(cluster, *fault_target).await
             }
             Fault::Backup(_) => {
-                let write = async || {
+                eventually("a backup was not written", async || {
                     let done = nemesis::operate(cluster, fault).await == Attempt::Done;
                     done.then(|| world::reach(fault.kind().reached()))
-                };
-                eventually("a backup was not written", write).await
+                })
+                .await
             }
             fault => disk_swap::run_scenario(cluster, suite, clients, fault).await,
         };
         done.map_err(|error| format!("{error}: {fault:?}"))?;
     }
+
     let (order, replicas) =
         eventually(not_converged, async || convergence::eventual_replicas(cluster).await).await?;
     // A node delivers the notices that it took over only after all members have contacted it.
@@ -361,6 +374,7 @@ async fn strong_liveness_phase<S: StateMachine>(
     })
     .await?;
     join::wait_until_joined(cluster).await?;
+
     for fault in &plan.calm {
         eventually("an admin operation on the healed cluster has not completed", async || {
             match nemesis::operate(cluster, fault).await {
@@ -377,6 +391,7 @@ async fn strong_liveness_phase<S: StateMachine>(
         eventually("a lost node was not replaced", async || cluster.replace().await.then_some(()))
             .await?;
     }
+
     wait_for_write(cluster, suite, clients).await?;
     // Snapshot all nodes at the same entry, so that an oracle can compare the bytes.
     eventually("not every node took a snapshot", async || {
@@ -384,6 +399,7 @@ async fn strong_liveness_phase<S: StateMachine>(
         (outcome == Attempt::Done).then_some(())
     })
     .await?;
+
     eventually("a client is still waiting for a response", async || {
         clients.is_idle().then_some(())
     })

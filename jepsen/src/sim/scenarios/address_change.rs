@@ -76,17 +76,18 @@ pub(crate) async fn run_scenario<S: StateMachine>(
             cluster.set_peers(*node, Some(members.clone()));
         }
     }
+
     let knows_addresses = |node: &Host| {
         let status = cluster.status(*node)?;
         let mut voters = status.voters.iter();
         voters.all(|(node, member)| member.addr == cluster.address_of(*node)).then_some(())
     };
-    let all_known = async || members.iter().try_for_each(knows_addresses);
     eventually(
         "members that changed address at the same time have not rediscovered each other",
-        all_known,
+        async || members.iter().try_for_each(knows_addresses),
     )
     .await?;
+
     world::reach(fault.kind().reached());
     Ok(())
 }

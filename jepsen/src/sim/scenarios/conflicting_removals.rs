@@ -32,6 +32,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
 ) -> Result<(), String> {
     let Some((node, other)) = pick_target_and_peer(cluster, fault_target) else { return Ok(()) };
     let cut = isolate(cluster, node);
+
     // The minority must not be able to change the membership.
     match request_removal(cluster, node, other).await? {
         Err(Error::Unavailable(_)) => {}
@@ -42,15 +43,18 @@ pub(crate) async fn run_scenario<S: StateMachine>(
             ));
         }
     }
+
     // Retry, because the network may drop a vote.
     let removal = async || request_removal(cluster, other, node).await.ok()?.ok();
     eventually(&format!("the majority could not remove node {node}"), removal).await?;
+
     // The node is expected to stop itself.
     cluster.lose(node);
     cluster.excuse(node);
     cluster.network.mend(&cut);
     let stopped = async || (!cluster.is_up(node)).then_some(());
     eventually("a removed node is still running", stopped).await?;
+
     rejoin_with_empty_disk(cluster, node, other).await?;
     world::reach("fault: remove-both");
     wait_for_convergence(cluster).await
@@ -63,7 +67,7 @@ pub(crate) async fn rejoin_with_empty_disk<S: StateMachine>(
     other: Host,
 ) -> Result<(), String> {
     let address = cluster.address_of(node);
-    let add = async || {
+    eventually("a removed node has not been added back", async || {
         let address = address.clone();
         let added = cluster.ask_any(other, move |running| async move {
             match running {
@@ -72,8 +76,8 @@ pub(crate) async fn rejoin_with_empty_disk<S: StateMachine>(
             }
         });
         added.await.filter(|added| *added)
-    };
-    eventually("a removed node has not been added back", add).await?;
+    })
+    .await?;
     restart_with_disk(cluster, node, cluster.new_disk(node)).await;
     *cluster.lost_node() = None;
     Ok(())

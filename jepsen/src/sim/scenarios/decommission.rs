@@ -94,6 +94,7 @@ pub(crate) async fn decommission<S: StateMachine>(
     notices: &mut RevocationNotices,
 ) -> Result<(), String> {
     let Some((node, other)) = pick_target_and_peer(cluster, fault_target) else { return Ok(()) };
+
     let cut = isolate(cluster, node);
     write_on_both_sides(suite, clients, (node, other)).await?;
     // The target doubles as a coin flip: in half of the runs, the node leaves without having
@@ -101,18 +102,21 @@ pub(crate) async fn decommission<S: StateMachine>(
     if fault_target != FaultTarget::Leader {
         notices.collect(cluster, &[node]).await;
     }
+
     cluster.network.mend(&cut);
-    let hand_over = async || {
+    eventually("a departing node has not handed its writes over to its peers", async || {
         let request = cluster.ask_any(node, |running| async move {
             Some(running.eventual()?.hand_over(Duration::from_secs(5)).await)
         });
         request.await.flatten().filter(|is_done| *is_done)
-    };
-    eventually("a departing node has not handed its writes over to its peers", hand_over).await?;
+    })
+    .await?;
+
     cluster.shut_down(node, Duration::ZERO).await;
     cluster.retire(node);
     let try_remove = async || request_removal(cluster, other, node).await.ok()?.ok();
     eventually("a decommissioned node has not been removed", try_remove).await?;
+
     rejoin_after_convergence(cluster, node, other).await?;
     world::reach("fault: close");
     Ok(())
@@ -131,22 +135,25 @@ pub(crate) async fn recover_minority<S: StateMachine>(
     let nodes = pick_target_and_peer(cluster, fault_target).filter(|_| cluster.has_steady_clocks());
     let Some((node, other)) = nodes else { return Ok(()) };
     let lost: Vec<Host> = cluster.wanted().into_iter().filter(|it| *it != node).collect();
+
     let cut = isolate(cluster, node);
     SimRuntime::sleep(Duration::from_secs(1)).await;
-    let recover = async || {
+    eventually("forced recovery has not succeeded", async || {
         let lost = lost.clone();
         let request = cluster
             .ask_any(node, |running| async move { running.eventual()?.recover(lost).await.ok() });
         request.await.flatten()
-    };
-    eventually("forced recovery has not succeeded", recover).await?;
+    })
+    .await?;
     write_on_both_sides(suite, clients, (node, other)).await?;
+
     // The node is expected to stop itself.
     cluster.lose(node);
     cluster.excuse(node);
     cluster.network.mend(&cut);
     let stopped = async || (!cluster.is_up(node)).then_some(());
     eventually("a force-recovered node has not yielded to the majority", stopped).await?;
+
     cluster.retire(node);
     rejoin_after_convergence(cluster, node, other).await?;
     world::reach("fault: overruled");

@@ -68,15 +68,18 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     if cluster.initial_size() < 2 {
         return Ok(());
     }
+
     let copy = disk.copy();
     match fault {
         Fault::OlderDisk(_) => {
             restart_with_disk(cluster, node, disk).await;
+
             // Accept a write that no peer has yet, so that the shutdown has to hand it over.
             let cut = isolate(cluster, node);
             let write_result = wait_for_write_via(suite, clients, &[node]).await;
             cluster.network.mend(&cut);
             write_result?;
+
             cluster.shut_down(node, world::now() + ROLLBACK_DOWNTIME).await;
             SimRuntime::sleep(ROLLBACK_DOWNTIME).await;
             // With clock skew, an isolated node cannot know how far its peers have advanced.
@@ -91,6 +94,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
             restart_with_disk(cluster, node, cluster.new_disk(node)).await;
             wait_for_write_via(suite, clients, &[node]).await?;
             wait_for_convergence(cluster).await?;
+
             let new_disk = cluster.disk(node).unwrap_or(disk);
             // The node is expected to stop itself.
             cluster.lose(node);
@@ -99,11 +103,13 @@ pub(crate) async fn run_scenario<S: StateMachine>(
             let stopped =
                 eventually("a node that was restarted on a retired disk is still running", stopped)
                     .await;
+
             restart_with_disk(cluster, node, new_disk).await;
             *cluster.lost_node() = None;
             stopped?;
         }
     }
+
     wait_for_convergence(cluster).await?;
     world::reach(fault.kind().reached());
     Ok(())
@@ -170,7 +176,8 @@ pub(crate) fn start_clone<S: StateMachine>(
 ) -> oneshot::Receiver<String> {
     world::boot(SPARE_HOST);
     let (sender, stopped) = oneshot::channel();
-    let (shared_cluster, network) = (cluster.clone(), cluster.network.clone());
+    let shared_cluster = cluster.clone();
+    let network = cluster.network.clone();
     world::spawn_on(SPARE_HOST, async move {
         let clone_addr = format!("copy-of-{}", address(node));
         let options =

@@ -40,6 +40,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     let [survivor, lost @ ..] = &members[..] else { return Ok(()) };
     let Some(first_lost) = lost.first().copied() else { return Ok(()) };
     let survivor = *survivor;
+
     world::disable_observer();
     cluster.wanted().into_iter().for_each(|node| cluster.retire(node));
     cluster.set_forced_recovery(survivor, lost);
@@ -48,6 +49,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
         (cluster.leader() == Some(survivor)).then_some(())
     })
     .await?;
+
     let after =
         eventually("the surviving node does not respond", async || strong_replicas(cluster).await)
             .await?;
@@ -60,12 +62,14 @@ pub(crate) async fn run_scenario<S: StateMachine>(
         ));
     }
     wait_for_write(cluster, suite, &mut clients.unrecorded()).await?;
+
     // Restart a member that was declared lost. It must learn of its removal and stop.
     cluster.reinstate(first_lost);
     eventually("a lost member that returned has not learned of its removal", async || {
         (!cluster.wanted().contains(&first_lost)).then_some(())
     })
     .await?;
+
     eventually("no node could join the surviving node", async || cluster.add().await?.ok()).await?;
     eventually("a new member has not converged with the surviving node", async || {
         // More than one node may have joined, if a lost response caused a retry.
@@ -73,6 +77,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
         (after.len() > 1 && after.iter().all(|other| same_state(&after[0], other))).then_some(())
     })
     .await?;
+
     world::reach("a forced recovery completed");
     world::reach(Kind::Recover.reached());
     Ok(())

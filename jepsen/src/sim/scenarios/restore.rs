@@ -39,6 +39,7 @@ impl BackupFile {
         let constraints =
             PlanConstraints { nodes: vec![3], faults: Vec::new(), ..Default::default() };
         let plan = Plan::draw(seed, &constraints);
+
         let failure = Rc::new(RefCell::new(None));
         let failure_slot = failure.clone();
         let observer = Box::new(move |_, event: &Observation| {
@@ -53,6 +54,7 @@ impl BackupFile {
             observer: Some(observer),
             ..Settings::default()
         };
+
         let (result, traces) = World::run(settings, self.run_restored_cluster(&plan, suite));
         if let Some((host, message)) = traces.panics.first() {
             return Err(format!("a task on host {host} panicked: {message}"));
@@ -73,6 +75,7 @@ impl BackupFile {
             drop(SimRuntime::spawn(async move { cluster.start(node).await }));
         }
         eventually("the restored cluster has no leader", async || cluster.leader()).await?;
+
         // Compare the members at the same entry, because timer ticks may be changing the state.
         let members = eventually("a node does not have the backup's state", async || {
             let members = strong_replicas(&cluster).await?;
@@ -85,6 +88,7 @@ impl BackupFile {
         if states.iter().any(|other| *other != states[0]) {
             return Err(format!("the restored members have different states: {states:?}"));
         }
+
         let mut clients = Clients::new(cluster.clone(), Record::default(), plan.mode);
         wait_for_write(&cluster, suite, &mut clients).await?;
         Ok(states[0])

@@ -50,7 +50,10 @@ pub(crate) fn check_upgrade<S: StateMachine>(
         seed,
         &PlanConstraints { nodes: vec![3], faults: Vec::new(), ..PlanConstraints::default() },
     );
-    (plan.links.loss, plan.limits.snapshot_entries, plan.limits.sessions_max) = (0.0, 1_000, 1_000);
+    plan.links.loss = 0.0;
+    plan.limits.snapshot_entries = 1_000;
+    plan.limits.sessions_max = 1_000;
+
     let last_failure = Rc::new(RefCell::new(String::new()));
     let failure_slot = last_failure.clone();
     let observer = Box::new(move |_, event: &Observation| {
@@ -60,6 +63,7 @@ pub(crate) fn check_upgrade<S: StateMachine>(
         false
     });
     let settings = Settings { seed, observer: Some(observer), ..Settings::default() };
+
     let (result, _) = World::run(settings, async {
         world::allow_mixed_versions();
         let cluster = Cluster::with_bootstrap(
@@ -68,9 +72,11 @@ pub(crate) fn check_upgrade<S: StateMachine>(
             BootstrapOptions { old_version: Some(old_version), backup: None },
         );
         world::spawn_on(world::HARNESS, cluster.clone().supervise());
+
         let mut clients = Clients::new(cluster.clone(), Record::default(), plan.mode);
         let client = clients.new_client(&NODES, RoutingPolicy::Sticky).primary_client();
-        let (rng, queries) = (SmallRng::seed_from_u64(seed), suite.last.clone());
+        let rng = SmallRng::seed_from_u64(seed);
+        let queries = suite.last.clone();
         UpgradeScenario { cluster, suite, old_version, client, rng, op_number: 0, queries }
             .run()
             .await
@@ -99,12 +105,15 @@ impl<S: StateMachine> UpgradeScenario<'_, S> {
             self.send(command.clone()).await;
         }
         self.write_and_compare("before the upgrade").await?;
+
         for node in NODES {
             self.cluster.ask(node, |node| async move { node.snapshot().await }).await;
         }
         self.write_and_compare("before the upgrade").await?;
+
         self.restart(1, false).await;
         self.write_and_compare("after the upgrade of node 1").await?;
+
         self.restart(1, true).await;
         if poll_until(ROLLBACK_TIMEOUT, "", async || self.all_caught_up().then_some(()))
             .await
@@ -112,6 +121,7 @@ impl<S: StateMachine> UpgradeScenario<'_, S> {
         {
             self.write_and_compare("after the rollback of node 1").await?;
         }
+
         for node in NODES {
             self.restart(node, false).await;
             self.write_and_compare(&format!("after the upgrade of node {node}")).await?;
@@ -159,9 +169,11 @@ impl<S: StateMachine> UpgradeScenario<'_, S> {
         }
         self.op_number =
             self.old_version.write_samples(self.client.clone(), self.op_number + 1).await;
+
         let caught_up =
             eventually("a member has not caught up", async || self.all_caught_up().then_some(()));
         caught_up.await.map_err(|error| format!("{stage}: {error}"))?;
+
         for query in &self.queries {
             let mut mismatch = String::new();
             // Retry, because a timer may change the state between the reads on two members.

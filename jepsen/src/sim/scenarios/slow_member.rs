@@ -168,9 +168,11 @@ impl<'a> SlowMemberRun<'a> {
         wait_until_all_ready(cluster).await?;
         let mut probe = Writer::new(clients, &cluster.wanted());
         probe.write_until_ok(&padded_noop(0)).await?;
+
         let slow_node =
             nemesis::resolve_target(cluster, scenario.target()).ok_or("there is no leader")?;
         nemesis::slow::inject(cluster, slow_node, scenario.slowdown(), Duration::MAX);
+
         let is_load_stopped = Rc::new(Cell::new(false));
         for _ in 0..WRITERS {
             let mut writer = Writer::new(clients, &cluster.wanted());
@@ -182,6 +184,7 @@ impl<'a> SlowMemberRun<'a> {
                 }
             });
         }
+
         if scenario == SlowMember::LowBandwidth {
             for kib in BURST_KIB {
                 probe.write_until_ok(&padded_noop(kib)).await?;

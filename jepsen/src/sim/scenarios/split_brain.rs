@@ -54,6 +54,7 @@ pub(crate) async fn run_mistaken_recovery<S: StateMachine>(
     let Some((node, others)) = pick_sides(cluster, fault_target) else { return Ok(()) };
     world::disable_observer();
     let mut clients = clients.unrecorded();
+
     if split == Split::Refused {
         check_recovery_rejected(cluster, node, &others).await?;
         wait_until_healthy(cluster, suite, &mut clients).await?;
@@ -64,12 +65,15 @@ pub(crate) async fn run_mistaken_recovery<S: StateMachine>(
         if split == Split::Grown {
             recovered_side.push(grow_recovered_side(cluster, node, &others).await?);
         }
+
         // Restart one original member, so that it asks its peers whether it has been removed. The
         // recovered node will claim that it has, and the member must not obey.
         others.iter().take(1).for_each(|other| cluster.kill(*other, Duration::ZERO));
         wait_for_write_via(suite, &mut clients, &others).await?;
+
         cluster.network.heal();
         SplitBrainCheck::start(suite, &mut clients, [&recovered_side, &others]).finish().await?;
+
         let keep_recovered_side =
             split == Split::Grown && world::draw(Stream::Nemesis, |rng| rng.random());
         if keep_recovered_side {
@@ -81,6 +85,7 @@ pub(crate) async fn run_mistaken_recovery<S: StateMachine>(
             wait_until_healthy(cluster, suite, &mut clients).await?;
         }
     }
+
     world::reach(match split {
         Split::Refused => "live peers prevented a forced recovery",
         Split::CutOff => "a recovered node reached its old cluster",
@@ -170,11 +175,11 @@ pub(crate) async fn grow_recovered_side<S: StateMachine>(
     let new_node = cluster.provision_next();
     cluster.network.partition(links_between(&[new_node], others));
     cluster.start(new_node).await;
-    let try_add = async || {
+    eventually("no node could join the force-recovered node", async || {
         let address = cluster.address_of(new_node);
         cluster.ask(node, move |node| async move { node.add(new_node, address).await }).await?.ok()
-    };
-    eventually("no node could join the force-recovered node", try_add).await?;
+    })
+    .await?;
     wait_for_voters(
         cluster,
         new_node,
@@ -191,11 +196,11 @@ async fn wait_for_voters<S: StateMachine>(
     voters: usize,
     timeout_message: &str,
 ) -> Result<(), String> {
-    let is_ready = async || {
+    eventually(timeout_message, async || {
         let status = cluster.status(node)?;
         (status.leader.is_some() && status.voters.len() == voters).then_some(())
-    };
-    eventually(timeout_message, is_ready).await
+    })
+    .await
 }
 
 /// Restarts a node with an empty disk and itself as its only peer.

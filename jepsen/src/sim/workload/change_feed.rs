@@ -24,7 +24,8 @@ pub(crate) fn spawn<S: StateMachine>(
     (nodes, deadline): (u64, Duration),
 ) {
     for node in 1..=nodes {
-        let (cluster, mirror) = (cluster.clone(), mirror.clone());
+        let cluster = cluster.clone();
+        let mirror = mirror.clone();
         world::spawn_on(world::HARNESS, async move {
             // The number of commands seen so far, and the feed position of the last one.
             let mut cursor = None;
@@ -42,6 +43,7 @@ pub(crate) fn spawn<S: StateMachine>(
                     }
                     continue;
                 };
+
                 let change = cluster
                     .ask(node, |node| async move { node.handle().changes(from).next().await });
                 match change.await {

@@ -58,13 +58,16 @@ impl LeaderTaskWorkload {
         (nodes, deadline): (u64, Duration),
     ) {
         for node in 1..=nodes {
-            let (workload, cluster) = (self.clone(), cluster.clone());
-            let (record, generator) = (record.clone(), generator.clone());
+            let workload = self.clone();
+            let cluster = cluster.clone();
+            let record = record.clone();
+            let generator = generator.clone();
             world::spawn_on(world::HARNESS, async move {
                 while world::now() < deadline {
                     if let Some(strong) = cluster.running(node).and_then(RunningNode::strong) {
                         let (done_tx, done_rx) = oneshot::channel::<()>();
-                        let (workload, record) = (workload.clone(), record.clone());
+                        let workload = workload.clone();
+                        let record = record.clone();
                         let generator = generator.clone();
                         world::spawn_on(node, async move {
                             let work = |lead| {
@@ -75,6 +78,7 @@ impl LeaderTaskWorkload {
                         });
                         drop(done_rx.await);
                     }
+
                     SimRuntime::sleep(INTERVAL).await;
                 }
             });
@@ -112,7 +116,8 @@ impl LeaderTaskWorkload {
     /// higher token.
     pub(crate) fn check(&self, order: &[u64]) -> Result<u64, String> {
         let FencingTokenLog { task_tokens, write_tokens } = &*self.lock();
-        let (mut tokens, mut last_by_node) = (BTreeSet::new(), BTreeMap::new());
+        let mut tokens = BTreeSet::new();
+        let mut last_by_node = BTreeMap::new();
         for (node, token) in task_tokens {
             let last = last_by_node.insert(node, token);
             if !tokens.insert(token) || last > Some(token) {
@@ -122,7 +127,9 @@ impl LeaderTaskWorkload {
                 ));
             }
         }
-        let (mut last, mut count) = (0, 0);
+
+        let mut last = 0;
+        let mut count = 0;
         for (number, token) in
             order.iter().filter_map(|number| Some((number, *write_tokens.get(number)?)))
         {
@@ -132,7 +139,8 @@ impl LeaderTaskWorkload {
                      after a command with token {last}"
                 ));
             }
-            (last, count) = (token, count + 1);
+            last = token;
+            count += 1;
         }
         Ok(count)
     }

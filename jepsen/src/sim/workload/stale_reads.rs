@@ -40,7 +40,8 @@ pub(crate) fn spawn<S: StateMachine>(
     (nodes, deadline): (u64, Duration),
 ) {
     for node in 1..=nodes {
-        let (cluster, record) = (cluster.clone(), record.clone());
+        let cluster = cluster.clone();
+        let record = record.clone();
         let mut generator = generator();
         world::spawn_on(world::HARNESS, async move {
             let mut rng = world::draw(Stream::Load, |rng| SmallRng::seed_from_u64(rng.random()));
@@ -49,10 +50,12 @@ pub(crate) fn spawn<S: StateMachine>(
                 let Op::Read(query) = generator.next_at(&mut rng, reference_time()) else {
                     continue;
                 };
+
                 let process = PROCESS_ID_BASE + record.entries().len() as u64;
                 let op = Op::Read(query.clone());
                 let number = record.invoke(node, process, op, (node, RoutingPolicy::Sticky));
                 record.backdate_invocation(number, STALENESS_MAX);
+
                 let read = cluster.ask(node, |strong| async move {
                     strong.handle().read_within(STALENESS_MAX, Question::Machine(query)).await
                 });

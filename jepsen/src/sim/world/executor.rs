@@ -153,10 +153,10 @@ impl Tasks {
 
     /// Removes a host's tasks and timer callbacks, and returns them for the caller to drop.
     pub(crate) fn kill(&mut self, host: Host) -> (Vec<TaskFuture>, Vec<TimerCallback>) {
-        let (mut futures, mut callbacks) = (Vec::new(), Vec::new());
-        let is_on_host = |task: &Task| task.host == host;
+        let mut futures = Vec::new();
+        let mut callbacks = Vec::new();
         let ids: Vec<ExecutorId> =
-            self.tasks.iter().filter(|(_, task)| is_on_host(task)).map(|(id, _)| *id).collect();
+            self.tasks.iter().filter(|(_, task)| task.host == host).map(|(id, _)| *id).collect();
         for id in ids {
             futures.extend(self.tasks.remove(&id).and_then(|task| task.future));
         }

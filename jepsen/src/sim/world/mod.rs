@@ -132,14 +132,15 @@ impl World {
             Stream::Nemesis,
         ];
         let mut seeds = SmallRng::seed_from_u64(settings.seed);
-        let mut stream = |stream| (stream, SmallRng::seed_from_u64(seeds.random()));
+        let streams = streams.map(|stream| (stream, SmallRng::seed_from_u64(seeds.random())));
+
         Self {
             now: Duration::ZERO,
             current_host: HARNESS,
             steps: 0,
             steps_this_instant: 0,
             shuffle: settings.shuffle,
-            streams: streams.into_iter().map(&mut stream).collect(),
+            streams: streams.into(),
             tasks: Tasks::default(),
             clocks: BTreeMap::new(),
             wall_clock_ahead: BTreeMap::new(),
@@ -215,6 +216,7 @@ pub(crate) fn drive<T>(main: impl Future<Output = T>) -> Result<T, Stop> {
     let woken = Arc::new(MainWaker(AtomicBool::new(true)));
     let waker = Waker::from(woken.clone());
     let mut cx = Context::from_waker(&waker);
+
     loop {
         while let Some(host) = with_world(|world| world.pending_kills.pop()).flatten() {
             tear_down_host(host);
@@ -222,6 +224,7 @@ pub(crate) fn drive<T>(main: impl Future<Output = T>) -> Result<T, Stop> {
         if with_world(|world| world.halted).unwrap_or(true) {
             return Err(Stop::Halted);
         }
+
         let steps = with_world(|world| {
             world.steps_this_instant += 1;
             world.steps_this_instant
@@ -229,6 +232,7 @@ pub(crate) fn drive<T>(main: impl Future<Output = T>) -> Result<T, Stop> {
         if steps.unwrap_or(0) > STEPS_PER_INSTANT_MAX {
             return Err(Stop::Endless);
         }
+
         if woken.0.swap(false, Ordering::Relaxed) {
             with_world(|world| world.current_host = HARNESS);
             if let Poll::Ready(value) = main.as_mut().poll(&mut cx) {
@@ -260,7 +264,8 @@ fn fire_next_timer() -> bool {
     let timer = with_world(|world| {
         let (at, timer) = world.tasks.pop_timer()?;
         if at > world.now {
-            (world.now, world.steps_this_instant) = (at, 0);
+            world.now = at;
+            world.steps_this_instant = 0;
         }
         Some(timer)
     });
@@ -451,12 +456,12 @@ pub(crate) fn set_wall_clock_behind(host: Host, behind: Duration) {
 /// date in 1970 as wrong.
 pub(crate) fn wall_clock_offset(host: Host) -> Duration {
     const EVENTUAL_EPOCH_OFFSET: Duration = Duration::from_secs(56 * 365 * 86_400);
-    let years = |world: &mut World| match world.settings.mode {
+    let epoch_offset = with_world(|world| match world.settings.mode {
         Mode::Strong => Duration::ZERO,
         Mode::Eventual => EVENTUAL_EPOCH_OFFSET
             .saturating_sub(world.wall_clock_behind.get(&host).copied().unwrap_or_default()),
-    };
-    with_world(years).unwrap_or_default() + date(host)
+    });
+    epoch_offset.unwrap_or_default() + date(host)
 }
 
 /// Records the timestamp of the command that the current host is applying.

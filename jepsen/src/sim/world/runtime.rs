@@ -99,7 +99,8 @@ pub struct Sleep {
 impl Sleep {
     /// Sleeps for `duration`, as measured by the current host's clock.
     fn local(duration: Duration) -> Self {
-        let (clock, now) = (world::clock(world::here()), world::now());
+        let clock = world::clock(world::here());
+        let now = world::now();
         Self { deadline: clock.when(now, clock.local(now).saturating_add(duration)), timer: None }
     }
 }

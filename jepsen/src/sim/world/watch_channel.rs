@@ -155,7 +155,8 @@ impl<T: OptionalSend + OptionalSync> WatchSender<Watch, T> for Sender<T> {
 
 impl<T: OptionalSend + OptionalSync> WatchReceiver<Watch, T> for Receiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
-        let (shared, seen) = (&self.shared, self.seen_version);
+        let shared = &self.shared;
+        let seen = self.seen_version;
         let version = poll_fn(|cx| {
             let mut state = shared.state();
             if state.version != seen {

@@ -405,7 +405,8 @@ mod tests {
                 &[membership_entry(0, 0, &[&[1]]), entry(1, 1), membership_entry(1, 2, &[&[1, 2]])],
             ),
         ]);
-        let (old, new) = ([BTreeSet::from([1])], [BTreeSet::from([1, 2])]);
+        let old = [BTreeSet::from([1])];
+        let new = [BTreeSet::from([1, 2])];
         assert_eq!(model.voters(1, 1), Some(old.as_slice()));
         assert_eq!(model.voters(1, 2), Some(new.as_slice()));
         assert_eq!(model.voters_after(1).count(), 1);

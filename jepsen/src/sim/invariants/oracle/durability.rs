@@ -103,6 +103,7 @@ fn check_entries_recovered(
         log.iter().map(|entry| (entry.id.index, entry)).collect();
     let expected =
         node_model.log().upto(acknowledged.index).map(|(id, summary)| (id, Some(summary.hash)));
+
     // The last acknowledged entry may have been removed by a purge that the crash undid. Its hash
     // is then unknown, so only its ID is compared.
     for (id, hash) in expected.chain([(acknowledged, None)]).filter(|(id, _)| !purged(id.index)) {
@@ -112,6 +113,7 @@ fn check_entries_recovered(
         if candidate.is_some_and(same) {
             continue;
         }
+
         let actual = candidate.map_or_else(
             || "nothing".to_owned(),
             |entry| format!("{} with hash {:x}", entry.id, entry.hash),

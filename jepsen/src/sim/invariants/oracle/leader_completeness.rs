@@ -48,12 +48,14 @@ impl LeaderCompleteness {
         let purged = |index| log.is_some_and(|log| log.purged(index));
         let unpurged =
             model.all_settled().rev().take_while(|committed| !purged(committed.id.index));
+
         for CommittedEntry { id, hash, in_term } in unpurged.filter(|s| s.in_term < vote.term) {
             self.checks += 1;
             let entry = log.and_then(|log| log.entry(id.index));
             if entry.is_some_and(|entry| entry.term == id.term && entry.hash == *hash) {
                 continue;
             }
+
             let actual = entry.map_or_else(
                 || "nothing".to_owned(),
                 |entry| format!("{}.{} with hash {:x}", entry.term, id.index, entry.hash),

@@ -95,6 +95,7 @@ impl LogMatching {
         let id = entry.id;
         let occurrence = FirstOccurrence { hash: entry.hash, predecessor, node };
         let known = *self.entries.entry(id).or_insert(occurrence);
+
         if known.hash != entry.hash {
             return Err(format!(
                 "entry {id} has two different payloads: hash {:x} on node {}, and hash {:x} on \

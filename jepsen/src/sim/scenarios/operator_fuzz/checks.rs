@@ -136,6 +136,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         self.check_split_brain().await?;
         self.check_original_cluster().await?;
         self.safety.borrow().check()?;
+
         let Some(leader) = self.wait_for_writable_leader().await else { return Ok(()) };
         self.check_learners(leader)?;
         if let (Some(token), Some((_, position))) =
@@ -147,6 +148,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
                 self.cluster.has_steady_clocks(),
             )?;
         }
+
         if self.undisturbed.is_none()
             && self.uniqueness.generation(self.current) == 0
             && !self.has_outdated_node()
@@ -154,13 +156,14 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         {
             self.undisturbed = Some(self.current);
         }
+
         let client_result = self.check_client(&self.external_client).await;
         // Ignore a client failure if the cluster has become unavailable in the meantime, for
         // example because it detected a split brain.
-        match client_result.is_err() && self.wait_for_writable_leader().await.is_none() {
-            true => Ok(()),
-            false => client_result,
+        if client_result.is_err() && self.wait_for_writable_leader().await.is_none() {
+            return Ok(());
         }
+        client_result
     }
 
     /// Checks that every added learner is still a learner. The scenario never promotes or removes
@@ -182,7 +185,8 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         let are_split = |one: ClusterIndex, other: ClusterIndex| {
             one != other && self.uniqueness.share_recovery_root(one, other)
         };
-        let (active, node_clusters) = (self.cluster.wanted(), self.node_clusters());
+        let active = self.cluster.wanted();
+        let node_clusters = self.node_clusters();
         let running = || node_clusters.iter().filter(|(node, _)| active.contains(node));
         let pairs = running().flat_map(|(from, one)| {
             running().filter(|(_, other)| are_split(*one, **other)).map(|(to, _)| (*from, *to))
@@ -191,9 +195,11 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         if pairs.is_empty() {
             return Ok(());
         }
+
         let started = world::now();
         SimRuntime::sleep(REACTION_TIME).await;
         pairs.retain(|(from, to)| self.cluster.network.last_call(*from, *to) > Some(started));
+
         // The original members may have to elect a leader first.
         SimRuntime::sleep(SPLIT_BRAIN_GRACE).await;
         let writable = self.probe_writable_nodes().await;
@@ -207,6 +213,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         if pairs.is_empty() {
             return Ok(());
         }
+
         // One side may have only just become available, so allow another grace period.
         SimRuntime::sleep(SPLIT_BRAIN_GRACE).await;
         let writable = self.probe_writable_nodes().await;
@@ -224,7 +231,8 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
     /// Checks that a newly bootstrapped, empty cluster rejects writes once a member that still has
     /// the data has contacted it.
     pub(super) async fn check_empty_cluster(&self) -> Result<(), String> {
-        let (started, empty) = (world::now(), self.hosts_of(self.current));
+        let started = world::now();
+        let empty = self.hosts_of(self.current);
         let was_contacted_since =
             |at| empty.iter().any(|node| self.cluster.network.last_disk_mismatch(*node) > Some(at));
         SimRuntime::sleep(REACTION_TIME).await;
@@ -267,7 +275,8 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
     /// Writes through every node, and returns whether the current cluster is fully healthy: it has
     /// several voters, no link is cut, and every voter acknowledged the write.
     async fn probe_all_voters(&self) -> bool {
-        let (members, writable) = (self.members(), self.probe_writable_nodes().await);
+        let members = self.members();
+        let writable = self.probe_writable_nodes().await;
         members.len() > 1
             && !self.is_partitioned
             && members.iter().all(|node| writable.contains(node) && self.is_current(*node))
@@ -301,11 +310,13 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
     /// Takes a snapshot on all members and restarts them one at a time. Checks that a change feed
     /// can still resume from its previous position.
     pub(super) async fn rolling_restart(&self) -> Result<(), String> {
-        let (cluster, members) = (self.cluster, self.members());
+        let cluster = self.cluster;
+        let members = self.members();
         let Some(leader) = self.wait_for_writable_leader().await else { return Ok(()) };
         let from = self.read_state(leader).await.map(|(_, position)| position);
         let is_healthy = self.probe_all_voters().await;
         let Some(from) = from.filter(|_| is_healthy) else { return Ok(()) };
+
         for node in &members {
             cluster.ask(*node, |node| async move { node.snapshot().await }).await;
         }
@@ -321,6 +332,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             }
             SimRuntime::sleep(REACTION_TIME).await;
         }
+
         let next = cluster
             .ask(leader, |node| async move { node.handle().changes(from).next().await.map(drop) });
         match next.await {

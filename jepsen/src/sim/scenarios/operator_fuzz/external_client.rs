@@ -61,8 +61,10 @@ impl<S: StateMachine> ExternalClient<S> {
         });
         let client =
             client.unwrap_or_else(|error| unreachable!("invalid client configuration: {error}"));
+
         let watched_state = Arc::new(Mutex::new(None));
-        let (mut watch, state_slot) = (client.watch(Question::Summary), watched_state.clone());
+        let mut watch = client.watch(Question::Summary);
+        let state_slot = watched_state.clone();
         world::spawn_on(host, async move {
             loop {
                 match watch.next().await {
@@ -74,6 +76,7 @@ impl<S: StateMachine> ExternalClient<S> {
                 }
             }
         });
+
         Self { host, balancer, client, watched_state }
     }
 
@@ -97,7 +100,8 @@ impl<S: StateMachine> Drop for ExternalClient<S> {
 impl<S: StateMachine> OperatorScenario<'_, S> {
     /// Picks an available member as the balancer's backend. Prefers a follower, to test forwarding.
     async fn pick_backend(&self) -> Option<Host> {
-        let (leader, writable) = (self.leader(), self.probe_writable_nodes().await);
+        let leader = self.leader();
+        let writable = self.probe_writable_nodes().await;
         let members = self.members().into_iter();
         let serving = members.filter(|node| writable.contains(node) && self.is_current(*node));
         serving.min_by_key(|node| Some(*node) == leader)
@@ -108,9 +112,11 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         let Some(node) = self.pick_backend().await else { return Ok(()) };
         external.balancer.set_backend(self.cluster.address_of(node));
         let Some((before, _)) = self.read_state(node).await else { return Ok(()) };
+
         let mut error = String::new();
         let write = async || {
-            let (client, command) = (external.client.clone(), self.generate_command().ok()?);
+            let client = external.client.clone();
+            let command = self.generate_command().ok()?;
             let old_version =
                 self.cluster.old_version().filter(|_| command.number.is_multiple_of(2));
             let written = match old_version
@@ -130,6 +136,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
                     .to_owned(),
             );
         }
+
         let watch_caught_up = async || {
             let (state, _) = self.read_state(node).await?;
             let watched_state =
@@ -164,6 +171,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         self.check_client(external)
             .await
             .map_err(|message| format!("after the client was suspended for an hour: {message}"))?;
+
         let Some(saved_position) =
             saved_position.filter(|_| self.uniqueness.generation(self.current) > 0)
         else {

@@ -112,6 +112,7 @@ impl OperatorAction {
         let members =
             [Members::One(index), Members::AllBut(index), Members::All][rng.random_range(0..3)];
         let peers = [Peers::Old, Peers::New, Peers::New, Peers::Own][rng.random_range(0..4)];
+
         let choices = [
             Self::Add,
             Self::Remove(index),
@@ -173,7 +174,8 @@ impl OperatorAction {
 
     /// Picks an action that an operator would plausibly take after this one, if there is any.
     fn likely_successor(self, rng: &mut SmallRng) -> Option<Self> {
-        let (index, keep_others_running) = (rng.random_range(0..9), rng.random());
+        let index = rng.random_range(0..9);
+        let keep_others_running = rng.random();
         let move_all = Self::Move(Members::All, Peers::New);
         let next: &[Self] = match self {
             Self::Lose(Members::AllBut(_)) => {

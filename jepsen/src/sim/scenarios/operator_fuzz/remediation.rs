@@ -30,6 +30,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         let mut last_diagnosis = String::new();
         for round in 0..ROUNDS_MAX {
             let diagnosis = self.diagnose().await;
+
             // A crash-looping member reports one of two reasons: another cluster is serving, or it
             // needs the new application version. Apply both remedies.
             let stopped = std::mem::take(&mut self.safety.borrow_mut().stopped);
@@ -47,10 +48,12 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
                     self.members().into_iter().for_each(|node| self.restart_on_new_version(node));
                 }
             }
+
             last_diagnosis = diagnosis
                 .map_or("no member responded".to_owned(), |diagnosis| diagnosis.to_string());
             world::trace("why", 0, || last_diagnosis.clone());
             SimRuntime::sleep(SETTLE_TIME).await;
+
             // The old version may support none of this workload's commands, so a leader with a
             // quorum is enough while any node runs it.
             if self.wait_for_writable_leader().await.is_some()
@@ -60,6 +63,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
                 return Ok(());
             }
         }
+
         Err(format!(
             "the cluster is still unavailable after the operator followed the advice of `why` \
              {ROUNDS_MAX} times. Last diagnosis: {last_diagnosis}"
@@ -100,6 +104,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
                     .collect::<Vec<_>>()
                     .into_iter()
                     .for_each(|node| self.restart_on_new_version(node));
+
                 // The diagnosis may show an address from which a member has moved.
                 let has_moved = diagnosis
                     .silent

@@ -46,7 +46,8 @@ impl SafetyChecker {
         match *event {
             Observation::Voted { node, vote } if vote.committed => {
                 let Some(&cluster) = self.node_clusters.get(&node) else { return Ok(()) };
-                let (term, leader) = (vote.term, vote.voted_for);
+                let term = vote.term;
+                let leader = vote.voted_for;
                 let known = *self.leaders.entry((cluster, term)).or_insert(leader);
                 if known != leader {
                     return Err(format!(
@@ -66,12 +67,14 @@ impl SafetyChecker {
                          should have inherited {inherited} commands"
                     ));
                 }
+
                 if *self.chains.entry((cluster, position)).or_insert(chain) != chain {
                     return Err(format!(
                         "node {node} applied different commands up to position {position} than \
                          another member of its cluster"
                     ));
                 }
+
                 let known = *self.positions.entry((cluster, command)).or_insert(position);
                 if known != position {
                     return Err(format!(

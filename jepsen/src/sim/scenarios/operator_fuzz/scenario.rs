@@ -94,6 +94,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
         checker.borrow_mut().observe(event);
         false
     }));
+
     let mut scenario = OperatorScenario {
         cluster,
         suite,
@@ -108,9 +109,11 @@ pub(crate) async fn run_scenario<S: StateMachine>(
         backups: Vec::new(),
     };
     let suspended_client = ExternalClient::new(cluster, clients.next_host() + 1);
+
     let before = |error| format!("before the first admin operation: {error}");
     scenario.check().await.map_err(before)?;
     let saved_position = scenario.suspend_client(&suspended_client).await.map_err(before)?;
+
     for (step, (action, no_wait)) in (1..).zip(actions) {
         let after = |error| format!("after admin operation {step} ({action:?}): {error}");
         world::trace("order", step, || format!("{action:?}"));
@@ -127,9 +130,11 @@ pub(crate) async fn run_scenario<S: StateMachine>(
             false => scenario.check().await.map_err(after)?,
         }
     }
+
     let at_end = |error| format!("after the last admin operation: {error}");
     scenario.repair_and_verify().await.map_err(at_end)?;
     scenario.resume_client(&suspended_client, saved_position).await.map_err(at_end)?;
+
     world::disable_observer();
     world::reach(Kind::Order.reached());
     Ok(())
@@ -216,7 +221,10 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             OperatorAction::Add => self.undisturbed != Some(self.current),
             action => matches!(action, OperatorAction::Heal | OperatorAction::Backup),
         };
-        self.undisturbed = self.undisturbed.filter(|_| is_nondisruptive);
+        if !is_nondisruptive {
+            self.undisturbed = None;
+        }
+
         match action {
             OperatorAction::RemoveTwo(index) => self.remove_concurrently(index).await?,
             OperatorAction::Add
@@ -234,7 +242,8 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             }
             OperatorAction::RollingRestart => self.rolling_restart().await?,
             OperatorAction::Move(members, peers) => {
-                let (all, mut moved) = (self.members(), self.select_members(members));
+                let all = self.members();
+                let mut moved = self.select_members(members);
                 // Offline hosts move along with the rest.
                 moved.extend(self.offline.iter().filter(|_| members == Members::All));
                 let all: Vec<Host> = all
@@ -325,6 +334,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         let Some(leader) = self.leader().filter(|_| cluster.all().len() < HOSTS_MAX) else {
             return;
         };
+
         let member = match action {
             OperatorAction::Remove(index)
             | OperatorAction::Replace(index)
@@ -341,7 +351,9 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             cluster.start(node).await;
             new_node = Some((node, cluster.address_of(node)));
         }
-        let (safety, current) = (self.safety.clone(), self.current);
+
+        let safety = self.safety.clone();
+        let current = self.current;
         let (done_tx, done_rx) = tokio::sync::oneshot::channel::<()>();
         world::spawn_on(world::HARNESS, async move {
             let learner = new_node
@@ -354,6 +366,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             if let (Some(Ok(())), Some(node)) = (&response, learner) {
                 safety.borrow_mut().learners.insert(node, current);
             }
+
             // A later action may have reused the host for another cluster.
             let is_in_cluster =
                 |node: &Host| safety.borrow().node_clusters.get(node) == Some(&current);
@@ -365,6 +378,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             }
             drop(done_tx);
         });
+
         if !no_wait {
             drop(done_rx.await);
         }
@@ -381,6 +395,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         if voters.len() < 3 {
             return Ok(());
         }
+
         let members: Vec<Host> = voters.iter().chain(status.learners.keys()).copied().collect();
         let targets = [index, index + 1].map(|index| nth_wrapping(&voters, index));
         let removals = targets.into_iter().flatten().map(async |removed| {
@@ -392,6 +407,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         });
         let removed: Vec<Host> =
             futures_util::future::join_all(removals).await.into_iter().flatten().collect();
+
         if removed.len() > 1 {
             return Err(format!(
                 "nodes {removed:?} were both removed, although each removal was conditional on the \
@@ -443,7 +459,8 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
 
     /// Restarts one member with forced recovery, declaring all others lost. The node may refuse.
     async fn force_recovery(&mut self, number: u64) {
-        let (cluster, mut members) = (self.cluster, self.members());
+        let cluster = self.cluster;
+        let mut members = self.members();
         let isolated = self.recovery_target.take().filter(|node| members.contains(node));
         let Some(node) = isolated.or_else(|| nth_wrapping(&members, number)) else { return };
         let number =
@@ -451,16 +468,19 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         let Some(before) = number().filter(|_| self.is_current(node)) else {
             return;
         };
+
         members.retain(|member| *member != node);
         self.set_wall_clock_skew(Duration::ZERO);
         let applied_commands = cluster.summary(node).await.map(|(commands, ..)| commands);
         cluster.set_forced_recovery(node, &members);
         cluster.kill(node, Duration::ZERO);
+
         // Exempt the node from the safety checks, because recovery applies entries that its old
         // cluster may never commit.
         self.safety.borrow_mut().node_clusters.remove(&node);
         cluster.start(node).await;
         cluster.set_forced_recovery(node, &[]);
+
         if number().is_some_and(|after| after != before) {
             self.current = self.uniqueness.add_cluster(ClusterOrigin::Recovery(self.current));
             self.safety
@@ -470,7 +490,9 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         }
         self.assign_to_current(node);
         // A single remaining voter is not a majority of the old cluster.
-        self.undisturbed = self.undisturbed.filter(|_| members.len() >= 2);
+        if members.len() < 2 {
+            self.undisturbed = None;
+        }
     }
 
     /// Starts a new cluster on the initial members, with empty disks and an optional backup. With
@@ -486,6 +508,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         self.heal();
         self.set_wall_clock_skew(Duration::ZERO);
         self.current = self.uniqueness.add_cluster(origin);
+
         cluster
             .all()
             .into_iter()
@@ -499,6 +522,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             self.assign_to_current(*node);
             self.offline.remove(node);
         }
+
         for node in initial_members {
             cluster.start(node).await;
         }
@@ -512,6 +536,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         let hosts = self.hosts_of(self.current);
         self.stop_other_clusters();
         self.undisturbed = None;
+
         for node in &hosts {
             cluster.use_new_version(*node);
             cluster.reinstate(*node);
@@ -521,11 +546,13 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             self.set_peers(*node, Peers::New, &hosts);
             cluster.kill(*node, Duration::ZERO);
         }
+
         eventually("the remaining cluster is unavailable", async || {
             self.write_via(self.leader()?).await.ok()
         })
         .await?;
         self.check().await?;
+
         let commands = eventually("the replicas have not converged", async || {
             let states = strong_replicas(cluster).await?;
             states

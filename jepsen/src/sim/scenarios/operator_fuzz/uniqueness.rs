@@ -75,10 +75,15 @@ impl UniquenessChecker {
     ) -> Result<(), String> {
         let record = &mut self.0[cluster];
         let first = record.positions.as_ref().map_or(position, |seen| *seen.start());
-        (record.positions, record.token) = (Some(first..=position), token);
+        record.positions = Some(first..=position);
+        record.token = token;
+
         let generation = self.generation(cluster);
-        for (earlier, record) in self.0.iter().enumerate().take(cluster).filter(|_| generation > 0)
-        {
+        if generation == 0 {
+            return Ok(());
+        }
+
+        for (earlier, record) in self.0.iter().enumerate().take(cluster) {
             let Some(seen) = &record.positions else { continue };
             let must_increase = has_steady_clocks && self.generation(earlier) <= generation;
             if first <= *seen.end() && (must_increase || position >= *seen.start()) {

@@ -122,11 +122,12 @@ impl FileContent {
     pub(super) fn lose_power(&mut self) {
         self.drop_cache();
         let dirty = mem::take(&mut self.dirty);
-        let (grown, sectors) =
-            (self.bytes.len() - self.durable_length.min(self.bytes.len()), dirty.len());
+        let grown = self.bytes.len() - self.durable_length.min(self.bytes.len());
+        let sectors = dirty.len();
         if grown == 0 && sectors == 0 {
             return;
         }
+
         let surviving = [
             SurvivingSectors::Nothing,
             SurvivingSectors::All,
@@ -136,6 +137,7 @@ impl FileContent {
         let surviving = world::draw(Stream::Disk, |rng| surviving.choose(rng).copied());
         let surviving = surviving.unwrap_or(SurvivingSectors::Nothing);
         let prefix_len = random_up_to(sectors);
+
         let mut written = Vec::new();
         for (number, (index, versions)) in dirty.into_iter().enumerate() {
             let is_written = match surviving {
@@ -150,12 +152,14 @@ impl FileContent {
                 self.restore_sector(index, &kept);
             }
         }
+
         if written.windows(2).any(|pair| pair == [true, false]) {
             world::reach("a write was torn");
         }
         if written.windows(2).any(|pair| pair == [false, true]) {
             world::reach("sectors were written out of order");
         }
+
         let grown = match surviving {
             SurvivingSectors::Nothing => 0,
             SurvivingSectors::All => grown,

@@ -31,7 +31,8 @@ impl SimFileSystem {
     /// Creates the file system for a new process, which invalidates that of the previous process.
     pub(crate) fn new(host: Host, disk: SimDisk, bug: Option<InjectedDiskBug>) -> Self {
         let mut state = disk.lock();
-        (state.bug, state.error_suppressed) = (bug, false);
+        state.bug = bug;
+        state.error_suppressed = false;
         state.generation += 1;
         let generation = state.generation;
         drop(state);
@@ -89,7 +90,8 @@ fn to_usize(number: u64) -> io::Result<usize> {
 impl RandomAccessFile for SimRandomAccessFile {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let mut state = self.files.live_disk()?.lock_powered()?;
-        let (from, content) = (to_usize(offset)?, state.fs.file_by_inode(self.file)?);
+        let from = to_usize(offset)?;
+        let content = state.fs.file_by_inode(self.file)?;
         let found = content.bytes.get(from..from + buffer.len());
         buffer.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
@@ -124,7 +126,8 @@ impl RandomAccessFile for SimRandomAccessFile {
 
 impl FileSystem for SimFileSystem {
     fn open(&self, file: &Path, how: OpenMode) -> io::Result<Arc<dyn RandomAccessFile>> {
-        let (disk, name) = (self.live_disk()?, self.name(file));
+        let disk = self.live_disk()?;
+        let name = self.name(file);
         let found = disk.lock_powered()?.fs.file(&name).map(|(file, _)| file);
         let file = match found {
             Err(_) if matches!(how, OpenMode::Created | OpenMode::Blocks) => {
@@ -137,7 +140,8 @@ impl FileSystem for SimFileSystem {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        let (state, name) = (self.live_disk()?.lock_powered()?, self.name(dir));
+        let state = self.live_disk()?.lock_powered()?;
+        let name = self.name(dir);
         let inside = |found: &String| {
             let rest = found.strip_prefix(&name)?.strip_prefix('/')?;
             (!rest.contains('/')).then(|| dir.join(rest))
@@ -158,7 +162,8 @@ impl FileSystem for SimFileSystem {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let (from, to) = (self.name(from), self.name(to));
+        let from = self.name(from);
+        let to = self.name(to);
         self.live_disk()?.run_op(|_| {}, |fs| fs.rename(&from, &to))
     }
 

@@ -76,7 +76,8 @@ impl FsState {
     /// Erases all files, but keeps the power state. Inode numbers are not reused, so handles to
     /// erased files stay invalid.
     pub(super) fn wipe(&mut self) {
-        let (powered_off, last_inode) = (self.powered_off, self.last_inode);
+        let powered_off = self.powered_off;
+        let last_inode = self.last_inode;
         *self = Self { powered_off, last_inode, ..Self::default() };
     }
 

@@ -204,8 +204,10 @@ impl SimDisk {
     /// Cancels all pending faults and restores normal latency and disk space.
     pub fn heal(&self) {
         let mut state = self.lock();
-        (state.latency_factor, state.power_fails_after) = (1, None);
-        (state.fs.fail_next_sync, state.fs.free_bytes) = (false, None);
+        state.latency_factor = 1;
+        state.power_fails_after = None;
+        state.fs.fail_next_sync = false;
+        state.fs.free_bytes = None;
     }
 
     /// Whether an fsync failure is pending or disk space is limited.
@@ -364,7 +366,8 @@ impl Disk for SimDisk {
             world::reach("tables were stored on disk");
         }
         if let Some(last) = parse_snapshot_name(to) {
-            let (node, name) = (self.node, to.to_owned());
+            let node = self.node;
+            let name = to.to_owned();
             world::trace("snapshot", hash, || format!("{name} on node {node}"));
             world::reach(match to.ends_with("-built") {
                 true => "a snapshot was built",

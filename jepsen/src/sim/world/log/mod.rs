@@ -112,9 +112,9 @@ impl SimLog {
             context: format!("read the log of node {node}"),
             source,
         })?;
-        let (state, recovered) = (log.state(), records.iter().map(summarize_entry).collect());
-        let describe = || format!("node {node} recovered {state:?}");
-        world::trace("opened", state_digest(&state), describe);
+        let state = log.state();
+        let recovered = records.iter().map(summarize_entry).collect();
+        world::trace("opened", state_digest(&state), || format!("node {node} recovered {state:?}"));
         world::observe(&Observation::Started { node, state, log: recovered });
         let batch_state = Mutex::default();
         Ok(Self(Arc::new(SimLogInner { node, disk: disk.clone(), files, bug, log, batch_state })))
@@ -148,6 +148,7 @@ impl SimLog {
         if self.lock().syncing {
             return;
         }
+
         let state = self.0.log.state();
         let Some(batch) = self.0.log.begin() else { return };
         let (waiting, has_vote) = {
@@ -155,7 +156,9 @@ impl SimLog {
             inner.syncing = true;
             (mem::take(&mut inner.waiting), mem::take(&mut inner.has_vote))
         };
-        let (node, log) = (self.0.node, self.clone());
+
+        let node = self.0.node;
+        let log = self.clone();
         let ack_early = match self.0.bug {
             Some(LogBug::UnsyncedLog) => !has_vote,
             Some(LogBug::UnsyncedVote) => has_vote,
@@ -168,6 +171,7 @@ impl SimLog {
                 waiting.iter().for_each(|slot| complete(slot, Ok(())));
             });
         }
+
         let delay = self.0.disk.sync_time();
         world::call_after(node, delay, move || log.end_batch(state, batch));
     }

@@ -112,6 +112,7 @@ impl SimNetwork {
         {
             service.mistaken(envelope.caller);
         }
+
         match arrival {
             Arrival::Dropped => trace("drop", envelope.link, &envelope.request),
             Arrival::Rejected(reason) => {
@@ -130,21 +131,25 @@ impl SimNetwork {
                     let node = envelope.link.from;
                     world::observe(&Observation::Failed { node, reason, expected: false });
                 }
+
                 let copy = |late| Envelope { call: None, late, ..envelope.clone() };
                 let duplicate = duplicate.map(|duplicate| match duplicate {
                     DuplicateDelay::Soon(after) => (after, copy(false)),
                     DuplicateDelay::Late(after) => (after, copy(true)),
                 });
+
                 let responds = duplicate.is_none() || envelope.lane != Lane::Client;
-                let (call, link) = (envelope.call, envelope.link);
+                let call = envelope.call;
+                let link = envelope.link;
                 self.dispatch(if responds {
                     envelope
                 } else {
                     Envelope { call: None, ..envelope }
                 });
-                if let (false, Some(call)) = (responds, call) {
+                if !responds && let Some(call) = call {
                     self.send_response(call, reverse(link), CallOutcome::ConnectionLost);
                 }
+
                 match duplicate {
                     Some((Duration::ZERO, copy)) => self.on_request_arrival(copy),
                     Some((after, copy)) => self.arrive_after(after, copy),
@@ -162,7 +167,9 @@ impl SimNetwork {
             }
             return;
         }
-        let (to, from, lane) = (envelope.link.to, envelope.link.from, envelope.lane);
+        let to = envelope.link.to;
+        let from = envelope.link.from;
+        let lane = envelope.lane;
         let addr = envelope.to.addr.clone();
         let close_signal = self.lock().listeners.get_mut(&addr).and_then(|listener| {
             let queue = listener.queues.entry((from, lane)).or_default();
@@ -188,8 +195,9 @@ impl SimNetwork {
 
     /// Buffers a client request for batching. Returns it instead if it cannot be batched.
     fn try_batch(&self, envelope: Envelope) -> Option<Envelope> {
-        let (host, addr, kind) =
-            (envelope.link.to, envelope.to.addr.clone(), envelope.request.kind);
+        let host = envelope.link.to;
+        let addr = envelope.to.addr.clone();
+        let kind = envelope.request.kind;
         let service = self.lock().listeners.get(&addr).map(|listener| listener.service.clone());
         if envelope.lane != Lane::Client || !service.is_some_and(|service| service.shares(kind)) {
             return Some(envelope);
@@ -242,7 +250,9 @@ impl SimNetwork {
             let Some(listener) = state.listeners.get(&envelope.to.addr) else { return };
             (listener.service.clone(), listener.close_signal.clone())
         };
-        let (network, host) = (self.clone(), envelope.link.to);
+
+        let network = self.clone();
+        let host = envelope.link.to;
         let serve = async move {
             let Envelope { call, link, caller, request, sent, timeout, .. } = envelope;
             let remaining = timeout.saturating_sub(world::now().saturating_sub(sent));
@@ -348,6 +358,7 @@ impl NetworkState {
         if self.conditions.drop_if_cut(envelope.link) {
             return Arrival::Dropped;
         }
+
         let check_cluster = |server_passport: HandshakeInfo| {
             server_passport
                 .fits(envelope.caller.passport)
@@ -365,6 +376,7 @@ impl NetworkState {
             self.conditions.record_fault(MessageFault::Refused);
             return Arrival::Rejected(reason);
         }
+
         if envelope.call.is_none() {
             self.conditions.record_fault(MessageFault::Duplicated);
             if envelope.late {

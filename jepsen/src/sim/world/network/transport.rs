@@ -73,6 +73,7 @@ impl SimTransport {
         if self.close_signal.is_closed() {
             return None;
         }
+
         // Route unknown addresses to the local host, where they are rejected for lack of a
         // listener.
         let host = state.hosts.get(&to.addr).copied().unwrap_or(self.host);
@@ -82,6 +83,7 @@ impl SimTransport {
         let close_signal = Arc::clone(&self.close_signal);
         state.pending_calls.insert(call, PendingCall { link, lane, close_signal, outcome_tx });
         drop(state);
+
         let envelope = Envelope {
             call: Some(call),
             link,
@@ -116,7 +118,8 @@ impl SimTransport {
         let identity =
             self.identity.clone().ok_or_else(|| config_error("a client does not listen"))?;
         let close_signal = Arc::clone(&self.close_signal);
-        let (queues, batches) = (BTreeMap::new(), BTreeMap::new());
+        let queues = BTreeMap::new();
+        let batches = BTreeMap::new();
         let listener =
             Listener { host: self.host, identity, service, close_signal, queues, batches };
         let mut state = self.network.lock();
