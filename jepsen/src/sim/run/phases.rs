@@ -106,16 +106,7 @@ pub(crate) async fn run_phases<S: StateMachine>(
     }
     let cluster =
         Cluster::with_bootstrap(plan, bug, BootstrapOptions { old_version, backup: None });
-    let starts: Vec<_> = (1..=plan.nodes)
-        .map(|node| {
-            let cluster = cluster.clone();
-            SimRuntime::spawn(async move { cluster.start(node).await })
-        })
-        .collect();
-    for start in starts {
-        drop(start.await);
-    }
-    world::spawn_on(world::HARNESS, cluster.clone().supervise());
+    start_nodes(&cluster, plan).await;
 
     let mut clients = Clients::new(cluster.clone(), record.clone(), plan.mode);
     set_up(&mut clients, suite, plan).await?;
@@ -177,48 +168,8 @@ pub(crate) async fn run_phases<S: StateMachine>(
     }
     final_reads(&cluster, suite, &mut clients).await?;
 
-    let is_final_scenario =
-        |fault: &&Fault| **fault == Fault::Recover || Kind::ENDINGS.contains(&fault.kind());
-    if let Some(fault) = plan.calm.iter().find(is_final_scenario) {
-        // Make sure that the log has a write that no snapshot includes yet.
-        wait_for_write(&cluster, suite, &mut clients).await?;
-        final_state.replicas = wait_for_replicas(&cluster).await?;
-        match *fault {
-            Fault::Schism(fault_target, split) => {
-                split_brain::run_mistaken_recovery(&cluster, suite, &clients, fault_target, split)
-                    .await?;
-            }
-            Fault::FreshStart(fault_target) => {
-                split_brain::run_mistaken_bootstrap(&cluster, suite, &clients, fault_target)
-                    .await?;
-            }
-            Fault::MoveAll | Fault::MoveMost(_) => {
-                address_change::run_scenario(&cluster, fault).await?;
-                wait_for_write(&cluster, suite, &mut clients).await?;
-                final_state.replicas = wait_for_replicas(&cluster).await?;
-            }
-            _ => {
-                forced_recovery::run_scenario(&cluster, suite, &clients, &final_state.replicas)
-                    .await?;
-            }
-        }
-    }
-    let order = |fault: &Fault| match *fault {
-        Fault::Order { order, hurry } => Some((order, hurry)),
-        _ => None,
-    };
-    let actions: Vec<_> = plan.calm.iter().filter_map(order).collect();
-    if !actions.is_empty() {
-        // The operator's writes are not part of the history, so all recorded operations must
-        // complete before the first of them.
-        SimRuntime::sleep(Duration::from_secs(1)).await;
-        eventually("a client is still waiting for a response", async || {
-            clients.is_idle().then_some(())
-        })
-        .await?;
-        final_state.replicas = wait_for_replicas(&cluster).await?;
-        scenario::run_scenario(&cluster, suite, &clients, &actions).await?;
-    }
+    run_final_scenario(&cluster, plan, suite, &mut clients, &mut final_state).await?;
+    run_operator_actions(&cluster, plan, suite, &clients, &mut final_state).await?;
 
     artifacts.backups = cluster.backups().clone();
     for node in cluster.all() {
@@ -226,6 +177,89 @@ pub(crate) async fn run_phases<S: StateMachine>(
         cluster.network.unplug(node);
     }
     Ok((FinalState { episodes, healed: healed_at, ..final_state }, artifacts))
+}
+
+/// Starts the initial members concurrently, and then their supervisor.
+async fn start_nodes<S: StateMachine>(cluster: &Arc<Cluster<S>>, plan: &Plan) {
+    let starts: Vec<_> = (1..=plan.nodes)
+        .map(|node| {
+            let cluster = cluster.clone();
+            SimRuntime::spawn(async move { cluster.start(node).await })
+        })
+        .collect();
+    for start in starts {
+        drop(start.await);
+    }
+    world::spawn_on(world::HARNESS, cluster.clone().supervise());
+}
+
+/// Runs the plan's final scenario, if it has one, and updates the replicas in `final_state`.
+async fn run_final_scenario<S: StateMachine>(
+    cluster: &Arc<Cluster<S>>,
+    plan: &Plan,
+    suite: &Suite<S>,
+    clients: &mut Clients<S>,
+    final_state: &mut FinalState,
+) -> Result<(), String> {
+    let is_final_scenario =
+        |fault: &&Fault| **fault == Fault::Recover || Kind::ENDINGS.contains(&fault.kind());
+    let Some(fault) = plan.calm.iter().find(is_final_scenario) else { return Ok(()) };
+
+    // Make sure that the log has a write that no snapshot includes yet.
+    wait_for_write(cluster, suite, clients).await?;
+    final_state.replicas = wait_for_replicas(cluster).await?;
+
+    match *fault {
+        Fault::Schism(fault_target, split) => {
+            split_brain::run_mistaken_recovery(cluster, suite, clients, fault_target, split)
+                .await?;
+        }
+        Fault::FreshStart(fault_target) => {
+            split_brain::run_mistaken_bootstrap(cluster, suite, clients, fault_target).await?;
+        }
+        Fault::MoveAll | Fault::MoveMost(_) => {
+            address_change::run_scenario(cluster, fault).await?;
+            wait_for_write(cluster, suite, clients).await?;
+            final_state.replicas = wait_for_replicas(cluster).await?;
+        }
+        _ => {
+            forced_recovery::run_scenario(cluster, suite, clients, &final_state.replicas).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs the plan's operator actions, if it has any. `final_state` receives the replicas as they
+/// were before the first action.
+async fn run_operator_actions<S: StateMachine>(
+    cluster: &Arc<Cluster<S>>,
+    plan: &Plan,
+    suite: &Suite<S>,
+    clients: &Clients<S>,
+    final_state: &mut FinalState,
+) -> Result<(), String> {
+    let actions: Vec<_> = plan
+        .calm
+        .iter()
+        .filter_map(|fault| match *fault {
+            Fault::Order { order, hurry } => Some((order, hurry)),
+            _ => None,
+        })
+        .collect();
+    if actions.is_empty() {
+        return Ok(());
+    }
+
+    // The operator's writes are not part of the history, so all recorded operations must
+    // complete before the first of them.
+    SimRuntime::sleep(Duration::from_secs(1)).await;
+    eventually("a client is still waiting for a response", async || {
+        clients.is_idle().then_some(())
+    })
+    .await?;
+    final_state.replicas = wait_for_replicas(cluster).await?;
+
+    scenario::run_scenario(cluster, suite, clients, &actions).await
 }
 
 /// Applies the suite's setup commands, before any fault is injected.
