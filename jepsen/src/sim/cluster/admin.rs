@@ -12,10 +12,17 @@ use std::sync::Arc;
 use sixbells::{Error, StateMachine, storage::Backup};
 
 use super::{
-    Cluster,
+    Cluster, HostKind,
     backups::{BackupFile, TempBackupFile},
 };
 use crate::sim::{Host, world};
+
+/// The outcome of one step of a rolling upgrade.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UpgradeStep {
+    Restarted { was_graceful: bool },
+    AllUpgraded,
+}
 
 impl<S: StateMachine> Cluster<S> {
     /// Returns whether the cluster can tolerate losing a disk now.
@@ -90,7 +97,7 @@ impl<S: StateMachine> Cluster<S> {
     /// Provisions a host with the next free ID, for a node that will join later.
     pub(crate) fn provision_next(&self) -> Host {
         let node = self.all().into_iter().max().unwrap_or(0) + 1;
-        self.provision(node, false);
+        self.provision(node, HostKind::Added);
         node
     }
 
@@ -127,18 +134,19 @@ impl<S: StateMachine> Cluster<S> {
         removed
     }
 
-    /// Restarts one outdated node on the new application version. Returns whether it shut down
-    /// gracefully, or `None` if all nodes are already upgraded.
-    pub(crate) async fn upgrade_next(self: &Arc<Self>) -> Option<bool> {
+    /// Restarts one outdated node on the new application version.
+    pub(crate) async fn upgrade_next(self: &Arc<Self>) -> UpgradeStep {
         let outdated = self.outdated_nodes();
         // Upgrade the leader last, as the manual recommends.
         let leader = self.leader();
-        let node = outdated.iter().find(|node| Some(**node) != leader).or(outdated.first())?;
+        let next = outdated.iter().find(|node| Some(**node) != leader).or(outdated.first());
+        let Some(node) = next else { return UpgradeStep::AllUpgraded };
+
         self.use_new_version(*node);
         let was_graceful = self.shut_down(*node, world::now()).await;
         self.start(*node).await;
         world::reach("a node was upgraded");
-        Some(was_graceful)
+        UpgradeStep::Restarted { was_graceful }
     }
 
     /// Takes a backup through `node`. Returns whether it succeeded.

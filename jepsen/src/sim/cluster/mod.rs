@@ -36,7 +36,7 @@ pub use self::process::CLUSTER;
 use self::{
     backups::BackupFile,
     process::{RunningNode, StartOptions, environment},
-    upgrade::OldVersion,
+    upgrade::{AppVersion, OldVersion},
 };
 use super::{
     Host, Observation, SimRuntime,
@@ -50,6 +50,13 @@ use super::{
     },
 };
 use crate::machine::digest::digest;
+
+/// How a host became part of the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HostKind {
+    InitialMember,
+    Added,
+}
 
 /// A host with its disk and its node process.
 struct HostState<S: StateMachine> {
@@ -66,8 +73,7 @@ struct HostState<S: StateMachine> {
     expected_exit: Option<u64>,
     /// A file that was corrupted on purpose. The node must refuse to start.
     corrupt_file: Option<String>,
-    /// Whether the node was an initial member.
-    initial: bool,
+    kind: HostKind,
     /// Whether the node runs the old application version.
     outdated: bool,
     /// The number of final operations last reported with this disk. Eventual mode only.
@@ -160,7 +166,7 @@ impl<S: StateMachine> Cluster<S> {
         };
 
         for node in 1..=plan.nodes {
-            cluster.provision(node, true);
+            cluster.provision(node, HostKind::InitialMember);
         }
         Arc::new(cluster)
     }
@@ -218,7 +224,7 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Returns whether `node` was an initial member.
     pub(crate) fn is_initial(&self, node: Host) -> bool {
-        self.lock().get(&node).is_some_and(|server| server.initial)
+        self.lock().get(&node).is_some_and(|server| server.kind == HostKind::InitialMember)
     }
 
     /// Locks the slot for the node that lost its disk and has not been replaced yet.
@@ -255,14 +261,14 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Makes `node` run the new application version from its next start.
     pub(crate) fn use_new_version(&self, node: Host) {
-        self.set_outdated(node, false);
+        self.set_version(node, AppVersion::New);
     }
 
     /// Selects the application version for the node's next start. If the run has no old version,
     /// the node always runs the new one.
-    pub(crate) fn set_outdated(&self, node: Host, outdated: bool) {
+    pub(crate) fn set_version(&self, node: Host, version: AppVersion) {
         if let Some(server) = self.lock().get_mut(&node) {
-            server.outdated = outdated && self.bootstrap.old_version.is_some();
+            server.outdated = version == AppVersion::Old && self.bootstrap.old_version.is_some();
         }
     }
 
@@ -285,7 +291,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Provisions a new host with an empty disk.
-    pub(crate) fn provision(&self, node: Host, initial: bool) {
+    fn provision(&self, node: Host, kind: HostKind) {
         let server = HostState {
             disk: self.new_disk(node),
             running: None,
@@ -295,9 +301,9 @@ impl<S: StateMachine> Cluster<S> {
             retired: false,
             expected_exit: None,
             corrupt_file: None,
-            initial,
+            kind,
             // Nodes that join later run the new version.
-            outdated: initial && self.bootstrap.old_version.is_some(),
+            outdated: kind == HostKind::InitialMember && self.bootstrap.old_version.is_some(),
             final_count: 0,
             has_caught_up: false,
         };

@@ -28,7 +28,7 @@ type WriteFn<S> = fn(
     Client<Subject<S>>,
     &Numbered<S>,
     Option<Vec<u8>>,
-    bool,
+    Conversion,
 ) -> Option<BoxFuture<'static, Response<S>>>;
 
 /// An old application version from which a cluster is upgraded to `S`.
@@ -75,7 +75,7 @@ impl<S: StateMachine> OldVersion<S> {
         command: &Numbered<S>,
         key: Option<Vec<u8>>,
     ) -> Option<BoxFuture<'static, Response<S>>> {
-        (self.write)(client, command, key, true)
+        (self.write)(client, command, key, Conversion::Exact)
     }
 
     /// Like [`write`](Self::write), but sends the command even if converting it changes its
@@ -85,7 +85,7 @@ impl<S: StateMachine> OldVersion<S> {
         client: Client<Subject<S>>,
         command: &Numbered<S>,
     ) -> Option<BoxFuture<'static, Response<S>>> {
-        (self.write)(client, command, None, false)
+        (self.write)(client, command, None, Conversion::Lossy)
     }
 
     /// Sends a synthetic command for each variant of the old command type, numbered from `first`.
@@ -93,6 +93,20 @@ impl<S: StateMachine> OldVersion<S> {
     pub(crate) async fn write_samples(self, client: Client<Subject<S>>, first: u64) -> u64 {
         (self.write_samples)(client, first).await
     }
+}
+
+/// One of the two application versions in an upgrade test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AppVersion {
+    Old,
+    New,
+}
+
+/// Whether converting a command to the old version may change its meaning.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Conversion {
+    Exact,
+    Lossy,
 }
 
 fn start<S: StateMachine, M: StateMachine>(
@@ -119,12 +133,12 @@ fn write<S: StateMachine, M: StateMachine>(
     client: Client<Subject<S>>,
     Numbered { number, command }: &Numbered<S>,
     key: Option<Vec<u8>>,
-    require_round_trip: bool,
+    conversion: Conversion,
 ) -> Option<BoxFuture<'static, Response<S>>> {
     let old_command: M::Command = convert_via_json(command).ok()?;
     // Skip a command that a round trip changes. If the new version cannot decode it at all, send it
     // anyway, so that the nodes expose the incompatibility.
-    if require_round_trip
+    if conversion == Conversion::Exact
         && let Ok(round_tripped) = convert_via_json::<_, S::Command>(&old_command)
         && format!("{round_tripped:?}") != format!("{command:?}")
     {

@@ -20,7 +20,7 @@ use self::fault::{Fault, FaultTarget, PartitionShape};
 use super::{
     Host, SimRuntime,
     campaign::pair_coverage,
-    cluster::Cluster,
+    cluster::{Cluster, admin::UpgradeStep},
     plan::Step,
     world::{
         self,
@@ -319,25 +319,22 @@ async fn inject_message_fault<S: StateMachine>(
         };
         counts.get(&kind).copied().unwrap_or(0)
     };
-    let set = |loss: f64, duplicate: f64, late: bool| {
-        let links = cluster.network.links();
-        let links = match fault {
-            Fault::Loss(_) => Links { loss, ..links },
-            _ => Links { duplicate, late, ..links },
-        };
-        cluster.network.set_links(links);
-    };
 
     let before = count();
-    match *fault {
-        Fault::Loss(probability) => set(probability, 0.0, false),
-        Fault::Duplicates(probability) => set(0.0, probability, true),
+    let links = cluster.network.links();
+    cluster.network.set_links(match *fault {
+        Fault::Loss(loss) => Links { loss, ..links },
+        Fault::Duplicates(duplicate) => Links { duplicate, late: true, ..links },
         _ => return None,
-    }
+    });
     SimRuntime::sleep(duration).await;
 
     // Revert only this fault's settings, because another fault may have started in the meantime.
-    set(baseline.loss, baseline.duplicate, baseline.late);
+    let links = cluster.network.links();
+    cluster.network.set_links(match fault {
+        Fault::Loss(_) => Links { loss: baseline.loss, ..links },
+        _ => Links { duplicate: baseline.duplicate, late: baseline.late, ..links },
+    });
     (count() > before).then_some(())
 }
 
@@ -514,9 +511,9 @@ pub async fn operate<S: StateMachine>(cluster: &Arc<Cluster<S>>, fault: &Fault) 
         },
         Fault::RollingRestart => restart(cluster, &cluster.wanted()).await,
         Fault::Upgrade => match cluster.upgrade_next().await {
-            Some(true) => Attempt::Done,
-            Some(false) => Attempt::Failed,
-            None => Attempt::Pointless,
+            UpgradeStep::Restarted { was_graceful: true } => Attempt::Done,
+            UpgradeStep::Restarted { was_graceful: false } => Attempt::Failed,
+            UpgradeStep::AllUpgraded => Attempt::Pointless,
         },
         Fault::Backup(fault_target) => {
             match resolve_member(cluster, fault_target).or_else(|| cluster.leader()) {

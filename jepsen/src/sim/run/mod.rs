@@ -44,6 +44,7 @@ use super::{
     },
     nemesis::buggify,
     plan::{Plan, RoutingPolicy, variation},
+    scenarios::restore::RestoredState,
     world::{
         self, RunStats, Settings, World,
         runtime::{EPOCH, panic_message},
@@ -525,10 +526,10 @@ fn check_restored_state<S: StateMachine>(
     run_record: &RunRecord<S>,
     contexts: &ApplyTimeline,
     backup: &BackupFile,
-    (position, state): (u64, u64),
+    restored: RestoredState,
 ) -> Result<(), String> {
     let RunRecord { entries, order, .. } = run_record;
-    let position = usize::try_from(position).unwrap_or(usize::MAX);
+    let position = usize::try_from(restored.applied_commands).unwrap_or(usize::MAX);
     let included = order.get(..position).ok_or("the backup has more commands than were applied")?;
 
     let required = entries.iter().filter(|entry| {
@@ -553,7 +554,7 @@ fn check_restored_state<S: StateMachine>(
         // A pending timer may have fired in the new cluster, so the states are not comparable.
         return Ok(());
     }
-    if digest(Subject::<S>::comparable(&machine)) != state {
+    if digest(Subject::<S>::comparable(&machine)) != restored.digest {
         return Err(format!("the state differs from a replay of the first {position} commands"));
     }
     Ok(())

@@ -24,7 +24,9 @@ use crate::{
             Clients, SimClient,
             history::{CLIENT_ID_BASE, Record},
         },
-        cluster::{BootstrapOptions, Cluster, backups::BackupFile, upgrade::OldVersion},
+        cluster::{
+            BootstrapOptions, Cluster, admin::UpgradeStep, backups::BackupFile, upgrade::OldVersion,
+        },
         invariants::{
             convergence,
             liveness::{eventually, poll_until, wait_for_write, wait_for_write_via},
@@ -38,7 +40,7 @@ use crate::{
             address_change, clock_skew, conflicting_removals,
             decommission::{self, RevocationNotices},
             disk_swap, forced_recovery, join,
-            operator_fuzz::scenario,
+            operator_fuzz::scenario::{self, Pace},
             split_brain,
         },
         workload::{change_feed, leader_tasks::LeaderTaskWorkload, stale_reads},
@@ -137,10 +139,10 @@ pub(crate) async fn run_phases<S: StateMachine>(
         .map(|client| clients.spawn_worker(client, (suite.generator)(), plan, deadline))
         .collect();
     if plan.watched {
-        change_feed::spawn(&cluster, &artifacts.node_mirror, (plan.nodes, deadline));
-        artifacts.leader_tasks.spawn(&cluster, record, &suite.generator, (plan.nodes, deadline));
+        change_feed::spawn(&cluster, &artifacts.node_mirror, plan.nodes, deadline);
+        artifacts.leader_tasks.spawn(&cluster, record, &suite.generator, plan.nodes, deadline);
         if plan.has_steady_clocks() {
-            stale_reads::spawn(&cluster, record, &suite.generator, (plan.nodes, deadline));
+            stale_reads::spawn(&cluster, record, &suite.generator, plan.nodes, deadline);
         }
     }
 
@@ -242,7 +244,8 @@ async fn run_operator_actions<S: StateMachine>(
         .calm
         .iter()
         .filter_map(|fault| match *fault {
-            Fault::Order { order, hurry } => Some((order, hurry)),
+            Fault::Order { order, hurry: true } => Some((order, Pace::Hurried)),
+            Fault::Order { order, hurry: false } => Some((order, Pace::Careful)),
             _ => None,
         })
         .collect();
@@ -330,7 +333,7 @@ async fn eventual_liveness_phase<S: StateMachine>(
     })
     .await?;
     eventually("not every node was upgraded", async || {
-        cluster.upgrade_next().await.is_none().then_some(())
+        (cluster.upgrade_next().await == UpgradeStep::AllUpgraded).then_some(())
     })
     .await?;
 
@@ -404,7 +407,7 @@ async fn strong_liveness_phase<S: StateMachine>(
     eventually("a lost node was not replaced", async || cluster.replace().await.then_some(()))
         .await?;
     eventually("not every node was upgraded", async || {
-        cluster.upgrade_next().await.is_none().then_some(())
+        (cluster.upgrade_next().await == UpgradeStep::AllUpgraded).then_some(())
     })
     .await?;
     join::wait_until_joined(cluster).await?;

@@ -75,7 +75,8 @@ impl RevocationNotices {
 async fn write_on_both_sides<S: StateMachine>(
     suite: &Suite<S>,
     clients: &mut Clients<S>,
-    (node, other): (Host, Host),
+    node: Host,
+    other: Host,
 ) -> Result<(), String> {
     for via in [other, node] {
         for _ in 0..WRITES_PER_SIDE {
@@ -96,7 +97,7 @@ pub(crate) async fn decommission<S: StateMachine>(
     let Some((node, other)) = pick_target_and_peer(cluster, fault_target) else { return Ok(()) };
 
     let cut = isolate(cluster, node);
-    write_on_both_sides(suite, clients, (node, other)).await?;
+    write_on_both_sides(suite, clients, node, other).await?;
     // The target doubles as a coin flip: in half of the runs, the node leaves without having
     // consumed any of its revocation notices.
     if fault_target != FaultTarget::Leader {
@@ -145,7 +146,7 @@ pub(crate) async fn recover_minority<S: StateMachine>(
         request.await.flatten()
     })
     .await?;
-    write_on_both_sides(suite, clients, (node, other)).await?;
+    write_on_both_sides(suite, clients, node, other).await?;
 
     // The node is expected to stop itself.
     cluster.lose(node);

@@ -23,8 +23,12 @@ use crate::{
     },
 };
 
-/// The number of commands in a restored state, and the hash of that state.
-type RestoredState = (u64, u64);
+/// The state of a cluster that was restored from a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RestoredState {
+    pub(crate) applied_commands: u64,
+    pub(crate) digest: u64,
+}
 
 impl BackupFile {
     /// Starts a three-node cluster from this backup, and returns its initial state.
@@ -83,8 +87,11 @@ impl BackupFile {
             let restored = members.iter().all(|member| member.applied > Some(self.last));
             (all && restored).then_some(members)
         });
-        let states: Vec<RestoredState> =
-            members.await?.iter().map(|member| (member.position, member.state)).collect();
+        let states: Vec<RestoredState> = members
+            .await?
+            .iter()
+            .map(|member| RestoredState { applied_commands: member.position, digest: member.state })
+            .collect();
         if states.iter().any(|other| *other != states[0]) {
             return Err(format!("the restored members have different states: {states:?}"));
         }

@@ -22,7 +22,11 @@ use crate::{
     sim::{
         Host, Observation, SimRuntime,
         client::{Clients, history::Record},
-        cluster::{BootstrapOptions, Cluster, observer::Subject, upgrade::OldVersion},
+        cluster::{
+            BootstrapOptions, Cluster,
+            observer::Subject,
+            upgrade::{AppVersion, OldVersion},
+        },
         invariants::liveness::{eventually, poll_until},
         plan::{Plan, PlanConstraints, RoutingPolicy},
         world::{self, Settings, World, runtime::reference_time},
@@ -111,10 +115,10 @@ impl<S: StateMachine> UpgradeScenario<'_, S> {
         }
         self.write_and_compare("before the upgrade").await?;
 
-        self.restart(1, false).await;
+        self.restart(1, AppVersion::New).await;
         self.write_and_compare("after the upgrade of node 1").await?;
 
-        self.restart(1, true).await;
+        self.restart(1, AppVersion::Old).await;
         if poll_until(ROLLBACK_TIMEOUT, "", async || self.all_caught_up().then_some(()))
             .await
             .is_ok()
@@ -123,14 +127,14 @@ impl<S: StateMachine> UpgradeScenario<'_, S> {
         }
 
         for node in NODES {
-            self.restart(node, false).await;
+            self.restart(node, AppVersion::New).await;
             self.write_and_compare(&format!("after the upgrade of node {node}")).await?;
         }
         Ok(())
     }
 
-    async fn restart(&self, node: Host, use_old_version: bool) {
-        self.cluster.set_outdated(node, use_old_version);
+    async fn restart(&self, node: Host, version: AppVersion) {
+        self.cluster.set_version(node, version);
         self.cluster.shut_down(node, world::now()).await;
         self.cluster.start(node).await;
         // Give the peers time to learn the node's application version.

@@ -21,7 +21,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) fn spawn<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     mirror: &Mirror,
-    (nodes, deadline): (u64, Duration),
+    nodes: u64,
+    deadline: Duration,
 ) {
     for node in 1..=nodes {
         let cluster = cluster.clone();

@@ -55,7 +55,8 @@ impl LeaderTaskWorkload {
         cluster: &Arc<Cluster<S>>,
         record: &Record<S>,
         generator: &MakeGenerator<S>,
-        (nodes, deadline): (u64, Duration),
+        nodes: u64,
+        deadline: Duration,
     ) {
         for node in 1..=nodes {
             let workload = self.clone();

@@ -37,7 +37,8 @@ pub(crate) fn spawn<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     record: &Record<S>,
     generator: &MakeGenerator<S>,
-    (nodes, deadline): (u64, Duration),
+    nodes: u64,
+    deadline: Duration,
 ) {
     for node in 1..=nodes {
         let cluster = cluster.clone();

@@ -25,7 +25,9 @@ use sixbells::{StateMachine, runtime::AsyncRuntime};
 use tokio::sync::oneshot;
 
 use super::{
-    external_client::CLIENT_TIMEOUT, scenario::OperatorScenario, uniqueness::ClusterIndex,
+    external_client::CLIENT_TIMEOUT,
+    scenario::{OperatorScenario, Pace},
+    uniqueness::{Clocks, ClusterIndex},
 };
 use crate::{
     generator::Op,
@@ -142,11 +144,9 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         if let (Some(token), Some((_, position))) =
             (self.acquire_fencing_token(leader).await, self.read_state(leader).await)
         {
-            self.uniqueness.record(
-                self.current,
-                (position, token),
-                self.cluster.has_steady_clocks(),
-            )?;
+            let clocks =
+                if self.cluster.has_steady_clocks() { Clocks::Steady } else { Clocks::Faulty };
+            self.uniqueness.record(self.current, position, token, clocks)?;
         }
 
         if self.undisturbed.is_none()
@@ -282,13 +282,13 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             && members.iter().all(|node| writable.contains(node) && self.is_current(*node))
     }
 
-    /// Restarts all retired nodes. Unless `no_wait` is set, checks that a cluster that is in use
+    /// Restarts all retired nodes. With [`Pace::Careful`], checks that a cluster that is in use
     /// stays available.
-    pub(super) async fn restart_retired_nodes(&mut self, no_wait: bool) -> Result<(), String> {
+    pub(super) async fn restart_retired_nodes(&mut self, pace: Pace) -> Result<(), String> {
         let is_split_from_current = |other: &ClusterIndex| {
             *other != self.current && self.uniqueness.share_recovery_root(*other, self.current)
         };
-        let must_stay_available = !no_wait
+        let must_stay_available = pace == Pace::Careful
             && !self.has_outdated_node()
             && !self.node_clusters().values().any(is_split_from_current);
         let is_in_use = must_stay_available && self.wait_for_writable_leader().await.is_some() && {

@@ -13,7 +13,7 @@ use sixbells::{
 };
 
 use super::{Peers, scenario::OperatorScenario};
-use crate::sim::{Host, SimRuntime, world};
+use crate::sim::{Host, SimRuntime, cluster::upgrade::AppVersion, world};
 
 /// The maximum number of rounds of diagnosis and remediation.
 const ROUNDS_MAX: usize = 6;
@@ -94,7 +94,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         world::reach("the operator followed advice from `why`");
         match finding.cause {
             Cause::TwoClusters => self.stop_other_clusters(),
-            Cause::ReleasesDiffer => self.switch_version(&self.members(), false).await,
+            Cause::ReleasesDiffer => self.switch_version(&self.members(), AppVersion::New).await,
             Cause::PeersDiffer => self.restart_with_all_addresses(),
             Cause::NoMajority | Cause::BrokenLink | Cause::MemberDown | Cause::ChangeWaiting => {
                 self.heal();

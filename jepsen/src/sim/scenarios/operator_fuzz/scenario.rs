@@ -33,7 +33,7 @@ use crate::{
         Host, SimRuntime,
         campaign::pair_coverage,
         client::Clients,
-        cluster::{Cluster, backups::BackupFile, observer::Subject},
+        cluster::{Cluster, backups::BackupFile, observer::Subject, upgrade::AppVersion},
         invariants::{convergence::strong_replicas, liveness::eventually},
         nemesis::{fault::Kind, links_between},
         world::{self, Stream},
@@ -47,7 +47,7 @@ const HOSTS_MAX: usize = 9;
 const WALL_CLOCK_SKEW: Duration = Duration::from_secs(3 * 3_600);
 
 /// The maximum delay before the next action, when the operator does not wait for completion.
-const NO_WAIT_DELAY_MAX: Duration = Duration::from_millis(300);
+const HURRIED_DELAY_MAX: Duration = Duration::from_millis(300);
 
 /// How long after an action other events are paired with it for coverage.
 const COVERAGE_WINDOW: Duration = Duration::from_secs(10);
@@ -74,8 +74,16 @@ pub(super) struct OperatorScenario<'a, S: StateMachine> {
     backups: Vec<(BackupFile, ClusterIndex, u64)>,
 }
 
-/// Runs a sequence of actions on a converged cluster. If an action's flag is `true`, the operator
-/// moves on without waiting for it or running the checks.
+/// What the operator does after starting an action.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pace {
+    /// Waits for the action to complete, and runs the checks.
+    Careful,
+    /// Moves on after a short delay.
+    Hurried,
+}
+
+/// Runs the operator's actions in order, each at its own pace.
 ///
 /// # Errors
 /// Describes the failed check and the action that preceded it.
@@ -83,7 +91,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     suite: &Suite<S>,
     clients: &Clients<S>,
-    actions: &[(OperatorAction, bool)],
+    actions: &[(OperatorAction, Pace)],
 ) -> Result<(), String> {
     let mut uniqueness = UniquenessChecker::default();
     let current = uniqueness.add_cluster(ClusterOrigin::Empty);
@@ -114,20 +122,18 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     scenario.check().await.map_err(before)?;
     let saved_position = scenario.suspend_client(&suspended_client).await.map_err(before)?;
 
-    for (step, (action, no_wait)) in (1..).zip(actions) {
+    for (step, (action, pace)) in (1..).zip(actions) {
         let after = |error| format!("after admin operation {step} ({action:?}): {error}");
         world::trace("order", step, || format!("{action:?}"));
         pair_coverage::record(action.name(), COVERAGE_WINDOW);
-        scenario.execute(*action, *no_wait).await.map_err(after)?;
-        match no_wait {
-            true => {
-                SimRuntime::sleep(world::draw_duration(
-                    Stream::Nemesis,
-                    Duration::ZERO..NO_WAIT_DELAY_MAX,
-                ))
-                .await;
+        scenario.execute(*action, *pace).await.map_err(after)?;
+        match pace {
+            Pace::Hurried => {
+                let delay =
+                    world::draw_duration(Stream::Nemesis, Duration::ZERO..HURRIED_DELAY_MAX);
+                SimRuntime::sleep(delay).await;
             }
-            false => scenario.check().await.map_err(after)?,
+            Pace::Careful => scenario.check().await.map_err(after)?,
         }
     }
 
@@ -212,7 +218,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         }
     }
 
-    async fn execute(&mut self, action: OperatorAction, no_wait: bool) -> Result<(), String> {
+    async fn execute(&mut self, action: OperatorAction, pace: Pace) -> Result<(), String> {
         let cluster = self.cluster;
         // Most actions may legitimately make the undisturbed cluster unavailable. These do not.
         let is_nondisruptive = match action {
@@ -232,7 +238,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             | OperatorAction::Remove(_)
             | OperatorAction::Replace(_)
             | OperatorAction::Transfer(_) => {
-                self.run_admin_op(action, no_wait).await;
+                self.run_admin_op(action, pace).await;
             }
             OperatorAction::Restart(index, peers) => {
                 for node in self.select_members(Members::One(index)) {
@@ -254,7 +260,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
                     .into_iter()
                     .collect();
                 for node in BTreeSet::from_iter(moved) {
-                    cluster.change_address(node, world::now() + NO_WAIT_DELAY_MAX);
+                    cluster.change_address(node, world::now() + HURRIED_DELAY_MAX);
                     self.set_peers(node, peers, &all);
                 }
             }
@@ -269,7 +275,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
                     .into_iter()
                     .for_each(|node| cluster.reinstate(node));
             }
-            OperatorAction::PutBack => self.restart_retired_nodes(no_wait).await?,
+            OperatorAction::PutBack => self.restart_retired_nodes(pace).await?,
             OperatorAction::Unresolve(index) | OperatorAction::Cut(index) => {
                 let others = self.select_members(Members::AllBut(index));
                 let Some(from) = self.recovery_target else { return Ok(()) };
@@ -313,14 +319,18 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             }
             OperatorAction::Wipe(keep_others_running) => {
                 self.bootstrap_new_cluster(ClusterOrigin::Empty, None, keep_others_running).await;
-                if !no_wait {
+                if pace == Pace::Careful {
                     self.check_empty_cluster().await?;
                 }
             }
             OperatorAction::DatesAhead => self.set_wall_clock_skew(WALL_CLOCK_SKEW),
-            OperatorAction::GoBack(members) | OperatorAction::Upgrade(members) => {
+            OperatorAction::GoBack(members) => {
                 let members = self.select_members(members);
-                self.switch_version(&members, matches!(action, OperatorAction::GoBack(_))).await;
+                self.switch_version(&members, AppVersion::Old).await;
+            }
+            OperatorAction::Upgrade(members) => {
+                let members = self.select_members(members);
+                self.switch_version(&members, AppVersion::New).await;
             }
             OperatorAction::AskWhy => self.follow_advice().await?,
         }
@@ -329,7 +339,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
 
     /// Requests a membership change or a leadership transfer, and retires any member that it
     /// removes.
-    async fn run_admin_op(&mut self, action: OperatorAction, no_wait: bool) {
+    async fn run_admin_op(&mut self, action: OperatorAction, pace: Pace) {
         let cluster = self.cluster.clone();
         let Some(leader) = self.leader().filter(|_| cluster.all().len() < HOSTS_MAX) else {
             return;
@@ -379,7 +389,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             drop(done_tx);
         });
 
-        if !no_wait {
+        if pace == Pace::Careful {
             drop(done_rx.await);
         }
     }
@@ -421,11 +431,12 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         Ok(())
     }
 
-    /// Restarts members on the old or the new application version, unless they already run it.
-    pub(super) async fn switch_version(&self, members: &[Host], use_old_version: bool) {
+    /// Restarts members on `version`, unless they already run it.
+    pub(super) async fn switch_version(&self, members: &[Host], version: AppVersion) {
         let outdated = self.cluster.outdated_nodes();
-        for node in members.iter().filter(|node| outdated.contains(node) != use_old_version) {
-            self.cluster.set_outdated(*node, use_old_version);
+        let is_rollback = version == AppVersion::Old;
+        for node in members.iter().filter(|node| outdated.contains(node) != is_rollback) {
+            self.cluster.set_version(*node, version);
             self.cluster.shut_down(*node, world::now()).await;
         }
     }

@@ -64,14 +64,15 @@ impl UniquenessChecker {
     /// Records a position and a fencing token of the newest cluster, and checks them.
     ///
     /// # Errors
-    /// Fails if the positions overlap those of an earlier cluster. With `has_steady_clocks`,
+    /// Fails if the positions overlap those of an earlier cluster. With [`Clocks::Steady`],
     /// positions and tokens must also exceed those of every earlier cluster whose lineage is no
     /// longer than this one's.
     pub(super) fn record(
         &mut self,
         cluster: ClusterIndex,
-        (position, token): (u64, u64),
-        has_steady_clocks: bool,
+        position: u64,
+        token: u64,
+        clocks: Clocks,
     ) -> Result<(), String> {
         let record = &mut self.0[cluster];
         let first = record.positions.as_ref().map_or(position, |seen| *seen.start());
@@ -85,7 +86,7 @@ impl UniquenessChecker {
 
         for (earlier, record) in self.0.iter().enumerate().take(cluster) {
             let Some(seen) = &record.positions else { continue };
-            let must_increase = has_steady_clocks && self.generation(earlier) <= generation;
+            let must_increase = clocks == Clocks::Steady && self.generation(earlier) <= generation;
             if first <= *seen.end() && (must_increase || position >= *seen.start()) {
                 return Err(format!(
                     "cluster {cluster} used positions {first} to {position}, but the earlier \
@@ -104,28 +105,35 @@ impl UniquenessChecker {
     }
 }
 
+/// Whether the plan makes any clock drift or jump.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Clocks {
+    Steady,
+    Faulty,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn detects_reused_positions_and_stale_tokens() {
-        let second_restore = |position_and_token, has_steady_clocks| {
+        let second_restore = |position, token, clocks| {
             let mut checker = UniquenessChecker::default();
             let first = checker.add_cluster(ClusterOrigin::Empty);
             let restored = checker.add_cluster(ClusterOrigin::Backup(first));
             checker
-                .record(restored, (100, 7), true)
-                .and(checker.record(restored, (120, 8), true))
+                .record(restored, 100, 7, Clocks::Steady)
+                .and(checker.record(restored, 120, 8, Clocks::Steady))
                 .unwrap();
             let again = checker.add_cluster(ClusterOrigin::Backup(first));
-            checker.record(again, position_and_token, has_steady_clocks)
+            checker.record(again, position, token, clocks)
         };
-        assert_eq!(second_restore((121, 9), true), Ok(()));
-        assert!(second_restore((110, 9), false).unwrap_err().contains("positions"));
-        assert!(second_restore((50, 9), true).unwrap_err().contains("positions"));
-        assert_eq!(second_restore((50, 1), false), Ok(()));
-        assert!(second_restore((121, 8), true).unwrap_err().contains("token"));
+        assert_eq!(second_restore(121, 9, Clocks::Steady), Ok(()));
+        assert!(second_restore(110, 9, Clocks::Faulty).unwrap_err().contains("positions"));
+        assert!(second_restore(50, 9, Clocks::Steady).unwrap_err().contains("positions"));
+        assert_eq!(second_restore(50, 1, Clocks::Faulty), Ok(()));
+        assert!(second_restore(121, 8, Clocks::Steady).unwrap_err().contains("token"));
     }
 
     #[test]
