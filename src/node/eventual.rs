@@ -342,6 +342,13 @@ impl<S: StateMachine> EventualNode<S> {
         self.running.control.stopped().await
     }
 
+    /// Returns the code of the fault that stopped the node, without shutting it down as
+    /// [`run_until`](Self::run_until) does. For the simulator.
+    #[doc(hidden)]
+    pub fn fault_code(&self) -> Option<crate::error_code::ErrorCode> {
+        Some(self.running.control.fault()?.fact)
+    }
+
     /// Stops accepting writes, and waits up to `time` until this node can be removed without losing
     /// data. The node accepts writes again only after a restart.
     ///
@@ -363,5 +370,13 @@ impl<S: StateMachine> EventualNode<S> {
     /// [`Config::request_timeout`](crate::Config::request_timeout).
     pub async fn shutdown(&self) {
         self.running.shut_down(self.running.control.clone().shutdown()).await;
+    }
+}
+
+impl<S: StateMachine> super::Node<S> {
+    /// The strong-mode counterpart of [`EventualNode::fault_code`].
+    #[doc(hidden)]
+    pub fn fault_code(&self) -> Option<crate::error_code::ErrorCode> {
+        Some(self.running.control.fault()?.fact)
     }
 }

@@ -29,13 +29,15 @@ use std::{
     time::Duration,
 };
 
-use sixbells::{Config, Mode, Refusal, StartError, StateMachine, runtime::AsyncRuntime};
+use sixbells::{
+    Config, Mode, Refusal, StartError, StateMachine, facts::ErrorCode, runtime::AsyncRuntime,
+};
 use tokio::sync::oneshot;
 
 pub use self::process::CLUSTER;
 use self::{
     backups::BackupFile,
-    process::{RunningNode, StartOptions, environment},
+    process::{NodeExit, RunningNode, StartOptions, environment},
     upgrade::{AppVersion, OldVersion},
 };
 use super::{
@@ -491,7 +493,7 @@ impl<S: StateMachine> Cluster<S> {
                         {
                             server.expected_exit = Some(incarnation);
                         }
-                        Some(Err(error.to_string()))
+                        Some(Err(error))
                     }
                     None => None,
                 }
@@ -506,7 +508,7 @@ impl<S: StateMachine> Cluster<S> {
 
         match running {
             Some(Ok(running)) => self.monitor_exit(node, incarnation, running),
-            Some(Err(reason)) => self.on_node_exit(node, &reason),
+            Some(Err(error)) => self.on_node_exit(node, &NodeExit::StartFailed(error)),
             None => {}
         }
     }
@@ -515,37 +517,40 @@ impl<S: StateMachine> Cluster<S> {
     fn monitor_exit(self: &Arc<Self>, node: Host, incarnation: u64, running: RunningNode<S>) {
         let (sender, receiver) = oneshot::channel();
         world::spawn_on(node, async move {
-            let reason = running.stopped().await;
+            let exit = running.wait_for_exit().await;
             drop(running);
-            drop(sender.send(reason));
+            drop(sender.send(exit));
         });
         let cluster = Arc::clone(self);
         world::spawn_on(world::HARNESS, async move {
-            if let Ok(reason) = receiver.await
+            if let Ok(exit) = receiver.await
                 && cluster
                     .lock()
                     .get(&node)
                     .is_some_and(|s| s.incarnation == incarnation && s.running.is_some())
             {
-                cluster.on_node_exit(node, &reason);
+                cluster.on_node_exit(node, &exit);
             }
         });
     }
 
     /// Handles a node that stopped itself or refused to start.
-    fn on_node_exit(&self, node: Host, reason: &str) {
+    fn on_node_exit(&self, node: Host, exit: &NodeExit) {
         if !world::is_alive(node) {
             // The host lost power during a disk operation, so the error is not the node's fault.
             return self.on_power_failure(node);
         }
 
-        let removed =
-            reason.contains("was removed from the cluster") && !self.voters().contains(&node);
+        // In eventual mode, the scenario that removes a node also excuses its exit.
+        let removed = self.plan.mode == Mode::Strong
+            && exit.fault_code() == Some(ErrorCode::Removed)
+            && !self.voters().contains(&node);
         let is_exit_expected =
             |server: &HostState<S>| server.expected_exit == Some(server.incarnation);
         let expected = removed || self.lock().get(&node).is_some_and(is_exit_expected);
 
-        world::trace("failed", digest(reason), || format!("node {node}: {reason}"));
+        let reason = exit.to_string();
+        world::trace("failed", digest(reason.as_str()), || format!("node {node}: {reason}"));
         world::reach("a node stopped itself");
         let reason = format!("stopped itself: {reason}");
         world::observe(&Observation::Failed { node, reason, expected });

@@ -14,6 +14,7 @@ use std::{
 use sixbells::{
     Builder, Config, Environment, Error, EventualNode, EventualStatus, Handle, Mode, Node,
     StartError, StateMachine, Status,
+    facts::ErrorCode,
     runtime::AsyncRuntime,
     storage::{Backup, Identity},
     transport::Transport,
@@ -141,6 +142,16 @@ impl<S: StateMachine> RunningNode<S> {
         }
     }
 
+    /// Like [`stopped`](Self::stopped), but also returns the fault's code.
+    pub(crate) async fn wait_for_exit(&self) -> NodeExit {
+        let reason = self.stopped().await;
+        let code = match self {
+            RunningNode::Strong(node) => node.fault_code(),
+            RunningNode::Eventual(node) => node.fault_code(),
+        };
+        NodeExit::Stopped { code, reason }
+    }
+
     /// Consumes the pending revocation notices, and returns them as (notice number, operation
     /// number). Strong mode has none.
     pub(crate) async fn drain_revocations(&self) -> Vec<(u64, u64)> {
@@ -202,6 +213,32 @@ impl<S: StateMachine> RunningNode<S> {
         match self {
             RunningNode::Strong(_) => None,
             RunningNode::Eventual(node) => Some(node.status()),
+        }
+    }
+}
+
+/// Why a node's process exited.
+pub(crate) enum NodeExit {
+    StartFailed(StartError),
+    Stopped { code: Option<ErrorCode>, reason: String },
+}
+
+impl NodeExit {
+    /// Returns the code of the fault that stopped the node, even if it was still joining.
+    pub(crate) fn fault_code(&self) -> Option<ErrorCode> {
+        match self {
+            Self::Stopped { code, .. } => *code,
+            Self::StartFailed(StartError::Join(error @ Error::Stopped(_))) => Some(error.code()),
+            Self::StartFailed(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for NodeExit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::StartFailed(error) => error.fmt(f),
+            Self::Stopped { reason, .. } => f.write_str(reason),
         }
     }
 }

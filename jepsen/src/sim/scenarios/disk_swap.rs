@@ -9,7 +9,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use sixbells::{StateMachine, runtime::AsyncRuntime};
+use sixbells::{StartError, StateMachine, facts::ErrorCode, runtime::AsyncRuntime};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
         client::Clients,
         cluster::{
             Cluster, address,
-            process::{RunningNode, StartOptions, environment},
+            process::{NodeExit, RunningNode, StartOptions, environment},
         },
         invariants::{
             convergence,
@@ -155,15 +155,22 @@ async fn check_clone_stops<S: StateMachine>(
     cluster.network.partition(cut);
     let mut stopped = start_clone(cluster, node, copy);
     SimRuntime::sleep(Duration::from_secs(2)).await;
+    let exited_during_partition = !stopped.is_empty();
+
     cluster.network.mend(&cut);
-    let exit_reason = async || stopped.try_recv().ok();
-    let exit_reason =
-        eventually("a duplicate node on a cloned disk is still running", exit_reason).await;
+    let exit = eventually("a duplicate node on a cloned disk is still running", async || {
+        stopped.try_recv().ok()
+    })
+    .await;
     stop_clone(cluster);
-    match exit_reason? {
-        reason if reason.contains("this is a copy of it") => Ok(()),
-        reason => {
-            Err(format!("the duplicate of node {node} stopped for an unexpected reason: {reason}"))
+
+    match exit? {
+        NodeExit::Stopped { code: Some(ErrorCode::Replaced), .. } => Ok(()),
+        // A clone that reaches the original during startup refuses to start. An invalid setting
+        // would have been rejected before the partition healed.
+        NodeExit::StartFailed(StartError::Config(_)) if !exited_during_partition => Ok(()),
+        exit => {
+            Err(format!("the duplicate of node {node} stopped for an unexpected reason: {exit}"))
         }
     }
 }
@@ -173,7 +180,7 @@ pub(crate) fn start_clone<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
     node: Host,
     copy: SimDisk,
-) -> oneshot::Receiver<String> {
+) -> oneshot::Receiver<NodeExit> {
     world::boot(SPARE_HOST);
     let (sender, stopped) = oneshot::channel();
     let shared_cluster = cluster.clone();
@@ -183,11 +190,11 @@ pub(crate) fn start_clone<S: StateMachine>(
         let options =
             StartOptions { listen: clone_addr.clone(), ..shared_cluster.start_options(node) };
         let reason = match environment(SPARE_HOST, clone_addr, copy, network, None) {
-            Err(error) => error.to_string(),
+            Err(error) => NodeExit::StartFailed(error),
             Ok(environment) => {
                 match RunningNode::<S>::start(options, environment, shared_cluster.mode()).await {
-                    Err(error) => error.to_string(),
-                    Ok(running) => running.stopped().await,
+                    Err(error) => NodeExit::StartFailed(error),
+                    Ok(running) => running.wait_for_exit().await,
                 }
             }
         };
