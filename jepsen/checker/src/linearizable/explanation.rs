@@ -225,6 +225,7 @@ impl Explainer<'_> {
         if value == self.history.initial_value() {
             return None;
         }
+
         let claim = self.format_clause(observer);
         let writers = self.writers(observer, value);
         let Some(writer) = writers.iter().copied().min_by_key(|w| w.call.invoked) else {
@@ -237,10 +238,12 @@ impl Explainer<'_> {
                 mentioned: vec![observer],
             });
         };
+
         let returned = observer.call.returned?;
         if !writers.iter().all(|writer| observer.precedes(writer)) {
             return None;
         }
+
         let gap = self.format_gap(returned, writer.call.invoked);
         let qualifier = match writers.len() {
             1 => "",
@@ -455,6 +458,7 @@ impl Explainer<'_> {
         });
         let (second, second_value) = reads.next()?;
         let (first, first_value) = reads.find(|(_, value)| *value != second_value)?;
+
         let last_writer = |read, value| {
             let mut writers = self.writers(read, value);
             writers.retain(|writer| !(first.precedes(writer) && second.precedes(writer)));
@@ -465,6 +469,7 @@ impl Explainer<'_> {
         };
         let one = last_writer(first, first_value)?;
         let other = last_writer(second, second_value)?;
+
         let sentence = format!(
             "{} and {}, but {} and {} had both finished before either read began",
             self.format_clause(first),

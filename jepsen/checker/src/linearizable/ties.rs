@@ -67,6 +67,7 @@ fn rank_events(calls: &[(u64, u64, u64)], sole_process: &Map<u64, u64>) -> Vec<(
         }
     }
     events.sort_unstable();
+
     let mut spans = vec![(0, NEVER); calls.len()];
     let mut rank = 0;
     let mut last = (0, 0);

@@ -41,6 +41,7 @@ pub(super) fn assign(operations: &[Operation]) -> Vec<Vec<u64>> {
     let Some(workers) = infer_worker_count(&lifetimes) else {
         return lifetimes.keys().map(|process| vec![*process]).collect();
     };
+
     // Processes with equal IDs modulo the worker count share a lane. IDs are visited in ascending
     // order, which sorts the lanes too.
     let mut lanes = Vec::new();

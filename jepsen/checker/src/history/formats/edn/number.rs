@@ -30,6 +30,7 @@ pub(super) fn parse(token: &str) -> Option<Value> {
     if let Some(magnitude) = integer(digits) {
         return Some(signed(negative, &magnitude));
     }
+
     let (decimal, exact) = match token.strip_suffix('M') {
         Some(decimal) => (decimal, true),
         None => (token, false),
@@ -41,6 +42,7 @@ pub(super) fn parse(token: &str) -> Option<Value> {
         .parse()
         .ok()
         .filter(|_| decimal.chars().all(|ch| ch.is_ascii_digit() || "+-.eE".contains(ch)))?;
+
     let mantissa = decimal.split(['e', 'E']).next().unwrap_or_default();
     let significant =
         mantissa.chars().filter(char::is_ascii_digit).skip_while(|digit| *digit == '0');
