@@ -27,6 +27,11 @@ use crate::{
 /// partition may revoke them all.
 pub(super) const NOTICES_MAX: usize = 100_000;
 
+/// The total size of the earlier notices that are retained when new ones arrive. It equals the
+/// default limit on the size of tentative operations. It is not configurable, because a feed infers
+/// from its size that it may have evicted notices, and must still do so after a restart.
+pub(super) const NOTICE_BYTES_MAX: usize = 256 << 20;
+
 /// The range of a new feed's first number, and of the gap before a later run's first number. They
 /// keep the numbers exact in JavaScript for over 100,000 runs that have notices.
 const FIRST_NUMBER_RANGE: u64 = 1 << 50;
@@ -53,6 +58,13 @@ pub(crate) struct RevocationNotice {
     pub(crate) outcome: Outcome,
 }
 
+impl RevocationNotice {
+    /// Returns the size of the command and its response.
+    pub(super) fn payload_len(&self) -> usize {
+        self.command.len() + self.outcome.response_len()
+    }
+}
+
 /// A bounded feed of notices, indexed by number and by operation.
 #[derive(Debug, Default)]
 pub(crate) struct RevocationFeed {
@@ -65,6 +77,7 @@ pub(crate) struct RevocationFeed {
     by_operation: BTreeMap<(ReplicaId, u64), u64>,
     /// The highest notice number that a consumer has acknowledged.
     acked_number: u64,
+    payload_bytes: usize,
 }
 
 impl RevocationFeed {
@@ -96,15 +109,30 @@ impl RevocationFeed {
             .collect()
     }
 
-    /// Adds a numbered notice, and evicts the oldest if the feed is full.
+    /// Adds a numbered notice, and evicts the oldest if there are too many.
     pub(crate) fn insert(&mut self, notice: RevocationNotice) {
         self.by_operation.insert((notice.author, notice.sequence), notice.number);
-        self.by_number.insert(notice.number, notice);
-        while self.by_number.len() > NOTICES_MAX
-            && let Some((_, old)) = self.by_number.pop_first()
-        {
-            self.by_operation.remove(&(old.author, old.sequence));
+        self.payload_bytes += notice.payload_len();
+        // After a purge, the log can contain a notice twice.
+        if let Some(copy) = self.by_number.insert(notice.number, notice) {
+            self.payload_bytes -= copy.payload_len();
         }
+        if self.by_number.len() > NOTICES_MAX {
+            self.evict_oldest();
+        }
+    }
+
+    /// Evicts and returns the oldest notice, if the others alone reach the size limit.
+    pub(super) fn evict_if_too_large(&mut self) -> Option<RevocationNotice> {
+        let remaining = self.payload_bytes - self.iter().next()?.payload_len();
+        if remaining >= NOTICE_BYTES_MAX { self.evict_oldest() } else { None }
+    }
+
+    fn evict_oldest(&mut self) -> Option<RevocationNotice> {
+        let (_, oldest) = self.by_number.pop_first()?;
+        self.by_operation.remove(&(oldest.author, oldest.sequence));
+        self.payload_bytes -= oldest.payload_len();
+        Some(oldest)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -148,9 +176,7 @@ impl RevocationFeed {
         let mut bytes = 0;
         let fits = |notice: &&RevocationNotice| {
             let before = bytes;
-            bytes += size_of::<RevocationNotice>()
-                + notice.command.len()
-                + notice.outcome.response_len();
+            bytes += size_of::<RevocationNotice>() + notice.payload_len();
             // Always include the first notice, however large it is.
             before == 0 || bytes <= BATCH_BYTES_MAX
         };
@@ -186,7 +212,7 @@ impl RevocationFeed {
 
     /// Returns whether the feed is at capacity, so that notices may have been evicted.
     fn is_full(&self) -> bool {
-        self.by_number.len() >= NOTICES_MAX
+        self.by_number.len() >= NOTICES_MAX || self.payload_bytes >= NOTICE_BYTES_MAX
     }
 }
 

@@ -21,6 +21,16 @@ impl OperationLogState {
     /// Appends notices to this node's feed, and returns the entries that persist them.
     fn publish_notices(&mut self, notices: Vec<RevocationNotice>) -> Vec<OperationLogEntry> {
         let notices = self.feed.assign_numbers(notices);
+
+        // Evict first, so that a consumer can read everything that one partition has revoked.
+        while !notices.is_empty()
+            && let Some(evicted) = self.feed.evict_if_too_large()
+        {
+            // An older build limits only the number of notices. Without this mark, it would
+            // report the response as confirmed after a rollback.
+            self.outbox.mark_local_unknown([(evicted.author, evicted.sequence)].into());
+        }
+
         metric::REVOKED.add(notices.len() as u64);
         notices.iter().for_each(|notice| self.feed.insert(notice.clone()));
         notices.into_iter().map(OperationLogEntry::Notice).collect()
@@ -186,5 +196,66 @@ impl OperationLog {
         self.update_outbox_state(|state| {
             merge_into(&mut state.outbox.state.acked_up_to, state.feed.ack(number));
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::RangeInclusive;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{
+        command::applier::Outcome,
+        eventual::{log::revocation_outbox::RevokedResponse, replica::hlc::HlcTimestamp},
+        status::eventual::ReplicaId,
+    };
+
+    const AUTHOR: ReplicaId = ReplicaId { node: 1, incarnation: 7 };
+
+    /// Revokes local writes of 1 MiB each, in one batch.
+    fn revoke(state: &mut OperationLogState, sequences: RangeInclusive<u64>) {
+        let command = Bytes::from(vec![0; 1 << 20]);
+        let revoked = sequences.map(|sequence| RevokedResponse {
+            notice: RevocationNotice {
+                number: 0,
+                author: AUTHOR,
+                sequence,
+                timestamp: HlcTimestamp(sequence),
+                command: command.clone(),
+                outcome: Outcome::Expired,
+            },
+            command_id: sequence.to_string().into(),
+            is_duplicate: false,
+        });
+        let batch = RevocationBatch { revoked: revoked.collect(), ..RevocationBatch::default() };
+
+        let (_, notices) = state.outbox.record(batch);
+        state.publish_notices(notices);
+        state.feed.mark_durable();
+    }
+
+    #[test]
+    fn large_revocations_are_evicted_and_never_reported_as_confirmed() {
+        let outbox = RevocationOutbox::new(AUTHOR.node);
+        let mut state = OperationLogState { outbox, ..OperationLogState::default() };
+        revoke(&mut state, 1..=1_000);
+        assert_eq!((state.feed.len(), state.outbox.iter().len()), (1_000, 1_000));
+
+        revoke(&mut state, 1_001..=1_010);
+        assert_eq!((state.feed.len(), state.outbox.iter().len()), (256 + 10, 256 + 10));
+        assert!(state.outbox.is_unknown(AUTHOR, 744) && !state.outbox.is_unknown(AUTHOR, 745));
+
+        let mut recovered = RevocationFeed::default();
+        for notice in state.feed.iter().chain(state.feed.iter()) {
+            recovered.insert(notice.clone());
+        }
+        recovered.start_run(7);
+        assert!(recovered.may_have_evicted(AUTHOR.node, HlcTimestamp(744)));
+        assert!(recovered.read_after(743, 1).unwrap_err().contains("resume from 744"));
+        assert!(recovered.read_after(0, 1).is_err());
+        assert_eq!(recovered.read_after(744, 1).unwrap()[0].sequence, 745);
+        assert_eq!(std::iter::from_fn(|| recovered.evict_if_too_large()).count(), 10);
     }
 }

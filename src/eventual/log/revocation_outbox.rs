@@ -26,7 +26,7 @@ use std::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::revocation_feed::{NOTICES_MAX, RevocationNotice};
+use super::revocation_feed::{NOTICE_BYTES_MAX, NOTICES_MAX, RevocationNotice};
 use crate::{
     eventual::replica::digest::{contains_op, merge_into},
     status::eventual::{ReplicaId, VersionVector},
@@ -98,6 +98,7 @@ pub(crate) struct RevocationOutbox {
     insertion_order: VecDeque<OperationId>,
     /// For each command, the attempt that has the notice.
     by_command: BTreeMap<Bytes, OperationId>,
+    payload_bytes: usize,
 }
 
 impl RevocationOutbox {
@@ -112,6 +113,11 @@ impl RevocationOutbox {
         batch: RevocationBatch,
     ) -> (Vec<RevokedResponse>, Vec<RevocationNotice>) {
         self.mark_remote_unknown(&batch.unknown_up_to);
+        // Evict first, so that a batch of any size is retained until the next one arrives.
+        while !batch.revoked.is_empty() && self.payload_bytes > NOTICE_BYTES_MAX {
+            self.evict_oldest();
+        }
+
         let mut added = Vec::new();
         let mut notices = Vec::new();
         for mut revoked in batch.revoked {
@@ -135,7 +141,7 @@ impl RevocationOutbox {
         (added, notices)
     }
 
-    /// Stores a revocation, evicting the oldest if full. Returns whether it was new.
+    /// Stores a revocation, evicting the oldest if there are too many. Returns whether it was new.
     pub(super) fn insert(&mut self, revoked: RevokedResponse) -> bool {
         let id = (revoked.notice.author, revoked.notice.sequence);
         if self.revoked.contains_key(&id) {
@@ -144,23 +150,28 @@ impl RevocationOutbox {
         if !revoked.is_duplicate {
             self.by_command.insert(revoked.command_id.clone(), id);
         }
+        self.payload_bytes += revoked.notice.payload_len();
         self.revoked.insert(id, revoked);
         self.insertion_order.push_back(id);
-        if self.insertion_order.len() > NOTICES_MAX
-            && let Some(oldest) = self.insertion_order.pop_front()
-            && let Some(old) = self.revoked.remove(&oldest)
-        {
-            if self.by_command.get(&old.command_id) == Some(&oldest) {
-                self.by_command.remove(&old.command_id);
-            }
-            // If another node gave the response, or it was a duplicate, this node's feed was not
-            // given a notice for it when it was recorded. The outcome therefore becomes unknown.
-            let (evicted_author, _) = oldest;
-            if evicted_author.node != self.node_id || old.is_duplicate {
-                merge_into(&mut self.state.unknown_up_to, [oldest]);
-            }
+        if self.insertion_order.len() > NOTICES_MAX {
+            self.evict_oldest();
         }
         true
+    }
+
+    fn evict_oldest(&mut self) {
+        let Some(id) = self.insertion_order.pop_front() else { return };
+        let Some(oldest) = self.revoked.remove(&id) else { return };
+        self.payload_bytes -= oldest.notice.payload_len();
+        if self.by_command.get(&oldest.command_id) == Some(&id) {
+            self.by_command.remove(&oldest.command_id);
+        }
+
+        // If another node gave the response, or it was a duplicate, this node's feed was not given
+        // a notice for it when it was recorded. The outcome therefore becomes unknown.
+        if oldest.notice.author.node != self.node_id || oldest.is_duplicate {
+            merge_into(&mut self.state.unknown_up_to, [id]);
+        }
     }
 
     /// Marks the outcomes of other nodes' responses up to `up_to` as unknown.
@@ -173,7 +184,8 @@ impl RevocationOutbox {
     }
 
     /// Marks the outcomes of this node's responses up to `up_to` as unknown, after this node has
-    /// installed a snapshot that includes their operations. Snapshots record no revocations.
+    /// evicted their notices, or installed a snapshot that includes their operations. Snapshots
+    /// record no revocations.
     pub(super) fn mark_local_unknown(&mut self, up_to: VersionVector) {
         merge_into(&mut self.state.unknown_up_to, up_to);
     }

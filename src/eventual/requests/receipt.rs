@@ -140,8 +140,8 @@ impl<S: StateMachine> Receipt<S> {
     ///
     /// # Errors
     /// This call is always safe to retry. It returns [`Error::Refused`] if the node no longer knows
-    /// the outcome, because it lost its disk, has since revoked 100,000 other responses, or caught
-    /// up from a peer's snapshot.
+    /// the outcome, because it lost its disk, has discarded the revocations of that time, or
+    /// caught up from a peer's snapshot.
     pub async fn settled(&self) -> Result<Settled<S::Response>, Error> {
         Self::wait_for_outcome(&*self.backend, self.id).await
     }
@@ -231,8 +231,9 @@ impl<S: StateMachine> RevokedAnswers<S> {
     ///
     /// # Errors
     /// This call is always safe to retry. It returns [`Error::Refused`] if the next notice is
-    /// unavailable, because a node retains only the latest 100,000, or because its data directory
-    /// was replaced or rolled back. The message includes the number to resume from.
+    /// unavailable, because a node retains only the latest 100,000 notices and about 256 MiB, or
+    /// because its data directory was replaced or rolled back. The message includes the number to
+    /// resume from.
     ///
     /// If a notice cannot be decoded as this application's types, the call returns an error, and
     /// the next call continues after that notice. To read it later, stop consuming, and resume from
