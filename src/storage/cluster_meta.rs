@@ -120,6 +120,16 @@ impl ClusterMeta {
         self.lock_stored().bootstrap_peers.is_some()
     }
 
+    /// Returns whether this node bootstrapped its cluster alone, whatever its `peers` are now.
+    pub(crate) fn is_sole_founder(&self) -> bool {
+        let stored = self.lock_stored();
+        match &stored.bootstrap_peers {
+            Some(peers) => peers.len() == 1,
+            // Builds that predate cluster IDs did not store the initial members.
+            None => stored.cluster_id == 0 && self.peers.len() == 1,
+        }
+    }
+
     /// Returns the incarnation of this process, or 0 if it is unknown.
     pub(crate) fn incarnation(&self) -> u64 {
         self.incarnation

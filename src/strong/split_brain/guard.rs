@@ -79,7 +79,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
             // Only a restore or a forced recovery makes the log index jump this far.
             is_restored: self.ctx.raft.metrics().borrow_watched().last_log_index
                 >= Some(INDEX_BUMP),
-            is_single_node: self.ctx.cluster_meta.peers.keys().eq([&node_id])
+            is_single_node: self.ctx.cluster_meta.is_sole_founder()
                 && membership.nodes().count() == 1,
             // The first write commits a cluster version, so a version shows that the cluster has
             // been written to. A node that was added after the bootstrap may not have applied that

@@ -104,7 +104,7 @@ impl ForkedCluster {
 pub(crate) struct AccidentalBootstrap {
     /// Whether it was created by a restore or a forced recovery.
     pub(crate) is_restored: bool,
-    /// Whether it is a single node whose `peers` list only itself. Such a node bootstraps before
+    /// Whether it is a single node that formed the cluster alone. Such a node bootstraps before
     /// any peer can warn it.
     pub(crate) is_single_node: bool,
     /// Whether it has been written to and is no longer new. A node that joined after the bootstrap

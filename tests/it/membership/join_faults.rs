@@ -10,7 +10,7 @@ use sixbells::{
 };
 
 use crate::support::cluster::{
-    Cluster, Ledger, NodeStorage, eventually, sleep_secs, wait_for_why, with_retries,
+    Cluster, Command, Ledger, NodeStorage, eventually, sleep_secs, wait_for_why, with_retries,
 };
 
 const SEEDS: &[&str] = &["n1", "n2", "n3"];
@@ -207,4 +207,24 @@ async fn why_does_not_count_a_removed_node() {
     let text = why.to_string();
     assert!(text.contains("2 of 2") && text.contains("Node 3 is not a member"), "{text}");
     assert_eq!(why.findings.len(), 1, "{text}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn wiped_founder_is_fenced_after_a_restart_with_join() {
+    let mut cluster = start(1).await;
+    let _second = join(&cluster, 2, "n2", &NodeStorage::default(), SEEDS).await.unwrap();
+    let _third = join(&cluster, 3, "n3", &NodeStorage::default(), SEEDS).await.unwrap();
+    cluster.crash(1).await;
+    cluster.network.isolate("n1", &["n2", "n3"]);
+    cluster.start_standalone(1).await;
+    cluster.increment(1, 0, 7).await.unwrap();
+
+    cluster.crash(1).await;
+    let founder = join(&cluster, 1, "n1", &cluster.storage[&1], SEEDS).await.unwrap();
+    assert_eq!(with_retries(async || founder.handle().read(0).await).await, 7);
+    cluster.network.heal();
+    eventually("node 1 warns", || founder.status().to_string().contains("second cluster")).await;
+
+    let error = founder.handle().write(Command::Add(0, 1)).await.unwrap_err();
+    assert!(error.to_string().contains("Stop node 1"), "{error}");
 }
