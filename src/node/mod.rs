@@ -123,8 +123,8 @@ impl<S: StateMachine> Node<S> {
         self.running.control.liveness()
     }
 
-    /// Runs the readiness check. A node is ready if it is a member, knows a leader and has caught
-    /// up.
+    /// Runs the readiness check. A node is ready if it is a member, knows a leader, has caught up,
+    /// and is not rejecting requests because of a split brain.
     #[doc(alias = "readiness")]
     pub fn ready(&self) -> Health {
         self.running.control.readiness()

@@ -270,6 +270,7 @@ impl<R: Runtime> Strong<R> {
             &leadership,
             &admission,
             &state_hashes,
+            &fence,
         );
         let consistency = ConsistencyChecker::new(&ctx, &prober, &lifecycle, &state_hashes);
         let raft_rpc = RaftRpcHandler::new(&ctx, &lifecycle, &snapshots, &pre_vote_guard);

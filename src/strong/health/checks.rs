@@ -65,6 +65,11 @@ impl<R: Runtime> HealthMonitor<R> {
         // `readers` are the read replicas. A learner that awaits promotion is not ready.
         let is_member =
             status.voters.contains_key(&status.id) || status.readers.contains(&status.id);
+        let member_problem = if is_member {
+            self.fence.reason()
+        } else {
+            Some("this node is not a voter yet".into())
+        };
         let leader_problem = match self.ctx.live_leader() {
             None if status.voters.is_empty() && !self.ctx.is_waiting_to_join() => {
                 Some("the cluster has not formed yet".into())
@@ -81,7 +86,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let behind = lag.check(applied, self.ctx.stats.now_us());
         self.node_health(DISK_STALL_TIMEOUT)
             .with_check("leader", leader_problem)
-            .with_check("member", (!is_member).then(|| "this node is not a voter yet".into()))
+            .with_check("member", member_problem)
             .with_check("caught up", behind.map(|behind| behind.to_string()))
     }
 

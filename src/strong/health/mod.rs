@@ -20,7 +20,10 @@ mod trace;
 use std::sync::Arc;
 
 use self::{fail_stop::Lifecycle, report_cache::ReportCache};
-use super::{bootstrap::Bootstrap, context::NodeContext, leader::LeaderService};
+use super::{
+    bootstrap::Bootstrap, context::NodeContext, leader::LeaderService,
+    split_brain::fence::SplitBrainFence,
+};
 use crate::{admission::Admission, command::state_hash::StateHashes, runtime::Runtime};
 
 /// Reports the node's status, health and diagnostics.
@@ -31,6 +34,7 @@ pub(crate) struct HealthMonitor<R: Runtime> {
     leadership: Arc<LeaderService<R>>,
     admission: Arc<Admission>,
     state_hashes: Arc<StateHashes>,
+    fence: Arc<SplitBrainFence>,
     report_cache: ReportCache<R>,
 }
 
@@ -42,6 +46,7 @@ impl<R: Runtime> HealthMonitor<R> {
         leadership: &Arc<LeaderService<R>>,
         admission: &Arc<Admission>,
         state_hashes: &Arc<StateHashes>,
+        fence: &Arc<SplitBrainFence>,
     ) -> Arc<Self> {
         Arc::new(Self {
             ctx: ctx.clone(),
@@ -50,6 +55,7 @@ impl<R: Runtime> HealthMonitor<R> {
             leadership: leadership.clone(),
             admission: admission.clone(),
             state_hashes: state_hashes.clone(),
+            fence: fence.clone(),
             report_cache: ReportCache::default(),
         })
     }

@@ -166,6 +166,12 @@ impl SplitBrainFence {
             .map_or(Ok(()), |(reason, _)| Err(Error::Unavailable(reason)))
     }
 
+    /// Why this node is fenced, if either fence is up.
+    pub(in crate::strong) fn reason(&self) -> Option<String> {
+        let read_write_reason = self.read_write_fence.lock().clone();
+        read_write_reason.or_else(|| self.write_fence.lock().clone().map(|(reason, _)| reason))
+    }
+
     /// Records that the cluster has a leader. Just after startup this proves nothing, because the
     /// node may only remember the leader from its persisted vote.
     pub(in crate::strong) fn record_leader_seen(&self, now_us: u64) {

@@ -141,6 +141,7 @@ async fn former_members_at_new_addresses_fence_recovered_node() {
         deployment.start(id, to, &moved).await;
     }
     assert_writes_fenced(&deployment, "n2").await;
+    assert!(!deployment.nodes["n2"].ready().is_ok());
     assert_eq!(deployment.increment("new1", 1, 1).await, 2);
 }
 
@@ -255,6 +256,9 @@ async fn wiped_seed_node_does_not_serve_as_new_cluster() {
     let wiped = deployment.nodes["n1"].handle();
     assert!(matches!(wiped.write(Command::Add(1, 1)).await, Err(Error::Unavailable(_))));
     assert!(matches!(wiped.read(1).await, Err(Error::Unavailable(_))));
+    let readiness = deployment.nodes["n1"].ready();
+    assert!(!readiness.is_ok() && readiness.to_string().contains("lost its data"), "{readiness}");
+    assert!(deployment.nodes["n1"].alive().is_ok());
     assert_eq!(deployment.increment("n3", 1, 1).await, 2);
 }
 
