@@ -32,7 +32,7 @@ use crate::{
     strong::{context::NodeContext, probe::Prober, requests::read_barrier::ReadBarrier},
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
-        Caller,
+        Caller, Peer,
         rpc::{NodeInfo, ProbeRequest},
     },
     why::warnings::WarningKind,
@@ -162,13 +162,34 @@ impl<R: Runtime> AddressTracker<R> {
         addresses
     }
 
+    /// The seeds, followed by the members in this node's log.
+    pub(super) fn seeds_and_members(&self) -> Vec<Peer> {
+        let mut peers = self.ctx.seeds().to_vec();
+        for (node, member) in self.ctx.membership().nodes() {
+            let addr = self.ctx.transport.resolve(*node, &member.addr);
+            peers.push(Peer { addr, node: Some(*node), disk: None });
+        }
+        peers
+    }
+
     /// Announces the address of a node that belongs to a cluster, but has not received the entry
     /// that lists it. If the node has moved, that entry would never arrive.
     async fn announce_before_catch_up(&self) {
         if self.ctx.cluster_meta.cluster_id() == 0 || self.ctx.cluster_meta.addr.is_none() {
             return;
         }
-        let addresses = self.configured_addresses().await;
+
+        let mut addresses: BTreeSet<(u64, String)> =
+            self.ctx.cluster_meta.peers.clone().into_iter().collect();
+        let cluster_id = self.ctx.cluster_meta.cluster_id();
+        let survey = Survey::run(&*self.ctx.transport, cluster_id, self.seeds_and_members()).await;
+        for (responder, status) in survey.statuses {
+            addresses.insert((status.id, responder.addr));
+            // The leader may have joined after the last entry that this node has received.
+            addresses.extend(status.voters.into_iter().map(|(node, voter)| (node, voter.addr)));
+        }
+        addresses.retain(|(node, _)| *node != self.ctx.identity.node);
+
         let probes = addresses
             .iter()
             .map(|(node, addr)| self.prober.send_probe(*node, addr, self.announcement()));

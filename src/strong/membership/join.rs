@@ -133,11 +133,7 @@ impl<R: Runtime> MembershipService<R> {
 
     /// Finds the leader through the seeds and the members in the log, and sends it one request.
     async fn request_join(&self, transport: &dyn Transport, cluster_id: u64) -> Result<(), Error> {
-        let mut peers = self.ctx.seeds().to_vec();
-        for (node, member) in self.ctx.membership().nodes() {
-            let addr = self.ctx.transport.resolve(*node, &member.addr);
-            peers.push(Peer { addr, node: Some(*node), disk: None });
-        }
+        let peers = self.addresses.seeds_and_members();
         let (leader, _) = Survey::run(transport, cluster_id, peers).await.into_leader()?;
 
         let node = self.ctx.identity.node;

@@ -27,6 +27,15 @@ async fn start(size: u64) -> Cluster {
     cluster
 }
 
+fn environment(cluster: &Cluster, addr: &'static str, storage: &NodeStorage) -> Environment {
+    let network = cluster.network.clone();
+    Environment {
+        disk: Arc::new(storage.disk.clone()),
+        log: Arc::new(storage.log.clone()),
+        transport: Box::new(move |identity| network.node::<TokioRuntime>(addr, identity)),
+    }
+}
+
 async fn join(
     cluster: &Cluster,
     id: u64,
@@ -34,12 +43,7 @@ async fn join(
     storage: &NodeStorage,
     seeds: &[&str],
 ) -> Result<Node<Ledger>, StartError> {
-    let network = cluster.network.clone();
-    let environment = Environment {
-        disk: Arc::new(storage.disk.clone()),
-        log: Arc::new(storage.log.clone()),
-        transport: Box::new(move |identity| network.node::<TokioRuntime>(addr, identity)),
-    };
+    let environment = environment(cluster, addr, storage);
     Node::builder(id).listen(addr).join(seeds.iter().copied()).start_on(environment).await
 }
 
@@ -227,4 +231,37 @@ async fn wiped_founder_is_fenced_after_a_restart_with_join() {
 
     let error = founder.handle().write(Command::Add(0, 1)).await.unwrap_err();
     assert!(error.to_string().contains("Stop node 1"), "{error}");
+}
+
+/// Crashes learner 4 during its first catch-up. Its log lists only node 1, but node 2 leads.
+async fn interrupt_catch_up() -> Cluster {
+    let mut cluster =
+        Cluster::start(1, Config { append_entries_max: 1, ..Config::default() }).await;
+    // More entries than replication keeps in flight.
+    for _ in 0..600 {
+        cluster.increment(1, 0, 1).await.unwrap();
+    }
+    for (id, addr) in [(2, "n2"), (3, "n3")] {
+        cluster.start_empty_node(id).await;
+        cluster.node(1).add(id, addr).await.unwrap();
+    }
+    cluster.node(1).transfer_leadership(2).await.unwrap();
+    cluster.network.delay(LATENCY);
+
+    cluster.start_empty_node(4).await;
+    let has_log = eventually("node 4 has a log", || cluster.status(4).last_log_index > Some(5));
+    select(pin!(cluster.node(2).add_reader(4, "n4")), Box::pin(has_log)).await;
+    assert!(cluster.status(4).last_log_index < Some(600));
+    cluster.crash(4).await;
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn learner_without_seeds_moves_during_its_first_catch_up() {
+    let cluster = interrupt_catch_up().await;
+
+    let environment = environment(&cluster, "moved", &cluster.storage[&4]);
+    let node = Node::<Ledger>::builder(4).listen("moved").start_on(environment).await.unwrap();
+    let has_moved = || node.status().learners.get(&4).is_some_and(|member| member.addr == "moved");
+    eventually("node 4 catches up at its new address", has_moved).await;
 }
