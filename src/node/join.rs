@@ -10,6 +10,9 @@ use crate::{
     transport::{Peer, Transport},
 };
 
+const NO_OTHER_SEED: &str = "join: no other node is listed. List a member of the existing cluster, \
+    or use `peers` to bootstrap a new one";
+
 impl NodeSetup {
     /// Rejects settings that conflict with `join` or `advertise`.
     pub(super) fn check_join(&self, mode: Mode) -> Result<(), &'static str> {
@@ -36,7 +39,17 @@ impl NodeSetup {
         Ok(())
     }
 
-    /// Returns the other nodes among the seeds, or none if `join` is not set.
+    /// Rejects seeds through which a node without a log could never join.
+    pub(super) fn check_seeds_of_new_node(&self) -> Result<(), StartError> {
+        if let (Some(seeds), Some(addr)) = (&self.seeds, self.advertised_addr())
+            && seeds.iter().all(|seed| address::are_equivalent(seed, &addr))
+        {
+            return Err(StartError::Config(NO_OTHER_SEED.into()));
+        }
+        Ok(())
+    }
+
+    /// Returns the seeds to contact, or none if `join` is not set.
     pub(super) fn seed_peers(&self) -> Result<Vec<Peer>, StartError> {
         let Some(mut seeds) = self.seeds.clone() else { return Ok(Vec::new()) };
         let is_connectable =
@@ -47,11 +60,13 @@ impl NodeSetup {
             return Err(StartError::Config(problem.into()));
         };
 
-        // Skip this node's own address, so that all nodes can share one list of seeds.
-        seeds.retain(|seed| !address::are_equivalent(seed, &addr));
+        // Skip this node's own address, so that all nodes can share one list of seeds. Keep it if
+        // it is the only one, because a node without seeds does not resume an interrupted join.
+        if seeds.iter().any(|seed| !address::are_equivalent(seed, &addr)) {
+            seeds.retain(|seed| !address::are_equivalent(seed, &addr));
+        }
         if seeds.is_empty() {
-            let problem = "join: no other node is listed. To bootstrap a cluster, use `peers`";
-            return Err(StartError::Config(problem.into()));
+            return Err(StartError::Config(NO_OTHER_SEED.into()));
         }
         if let Some(seed) = seeds.iter().find(|seed| address::port(seed) == Some(0)) {
             let problem = format!("join: the address {seed:?} has port 0; use the member's port");

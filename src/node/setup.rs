@@ -223,6 +223,9 @@ impl NodeSetup {
     ) -> Result<RunningStrong, StartError> {
         self.config.check()?;
         let seeds = self.seed_peers()?;
+        if environment.log.state().last.is_none() {
+            self.check_seeds_of_new_node()?;
+        }
         warn_if_panics_abort();
         let settings_warning = self.settings_warning();
         let Environment { disk, log, transport } = environment;

@@ -265,3 +265,16 @@ async fn learner_without_seeds_moves_during_its_first_catch_up() {
     let has_moved = || node.status().learners.get(&4).is_some_and(|member| member.addr == "moved");
     eventually("node 4 catches up at its new address", has_moved).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_node_with_data_can_be_its_own_seed() {
+    let mut cluster = start(1).await;
+    let _second = join(&cluster, 2, "n2", &NodeStorage::default(), &["n1"]).await.unwrap();
+    cluster.crash(1).await;
+
+    let error = join(&cluster, 1, "n1", &NodeStorage::default(), &["n1"]).await.unwrap_err();
+    assert!(error.to_string().contains("no other node"), "{error}");
+
+    let founder = join(&cluster, 1, "n1", &cluster.storage[&1], &["n1"]).await.unwrap();
+    assert_eq!(with_retries(async || founder.handle().read(0).await).await, 1);
+}
