@@ -132,7 +132,8 @@ pub(super) fn for_rpc_error(code: ErrorCode) -> Option<&'static str> {
             "A different node or service is listening at that address, instead of the expected \
              member. Check each node's configured ID, cluster name and address. If the node at \
              that address is a new one that should replace a lost member, run `sixbells members \
-             replace`."
+             replace`. If it is already a voter, remove the lost member with `sixbells members \
+             remove`."
         }
         ErrorCode::HungUp => {
             "Connections to that address are accepted and then closed. If the address belongs to \

@@ -394,7 +394,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
             ),
             ErrorCode::NotListening => &format!(
                 "Start node {node} again. If its disk is lost, replace it with `sixbells members \
-                 replace`."
+                 replace`, or use `sixbells members remove` if its replacement is already a voter."
             ),
             code => advice::for_rpc_error(code).unwrap_or(
                 "Check that the machine is up and reachable. If the process is still starting, \

@@ -704,3 +704,15 @@ fn replacement_names_its_node_and_needs_a_majority() {
         }
     }
 }
+
+#[test]
+fn advice_covers_a_replacement_that_is_already_a_voter() {
+    for code in [ErrorCode::OtherNode, ErrorCode::NotListening] {
+        let mut reports = healthy()[..2].to_vec();
+        for report in &mut reports {
+            fail_rpcs(report, &[3], code);
+        }
+        let next = top_finding(&reports, &[unreachable_with(3, code)]).next;
+        assert!(next.contains("members replace") && next.contains("members remove"), "{next}");
+    }
+}
