@@ -138,6 +138,10 @@ impl Why {
     /// If the unreachable members could have elected a leader, the text says only that no leader is
     /// reachable. In eventual mode, it reports whether every node accepts writes.
     pub fn who_leads(&self) -> String {
+        if self.is_outside_cluster() {
+            return format!("Node {} has not joined a cluster yet", self.from);
+        }
+
         let view = view::ClusterView::new(&self.reports, &self.silent);
         match view.leader_id {
             _ if self.replicas.iter().any(|replica| !replica.accepts_writes()) => {
@@ -151,6 +155,16 @@ impl Why {
             None if view.may_have_unreachable_leader() => "No leader is reachable".into(),
             None => "The cluster has no leader".into(),
         }
+    }
+
+    /// Whether all reports come from nodes that are waiting to join, and so know no members.
+    fn is_outside_cluster(&self) -> bool {
+        let is_waiting = |report: &Report| {
+            report.status.voters.is_empty()
+                && report.peers.is_empty()
+                && report.status.fault.is_none()
+        };
+        self.replicas.is_empty() && !self.reports.is_empty() && self.reports.iter().all(is_waiting)
     }
 }
 
@@ -188,7 +202,11 @@ impl fmt::Display for Why {
         if let Some((index, count)) = shard_name::parse(self.cluster_name()) {
             write!(f, "Group {index} of {count}: ")?;
         }
-        writeln!(f, "{}. Members responding: {responded} of {total}.", self.who_leads())?;
+        if self.is_outside_cluster() {
+            writeln!(f, "{}.", self.who_leads())?;
+        } else {
+            writeln!(f, "{}. Members responding: {responded} of {total}.", self.who_leads())?;
+        }
         if self.findings.is_empty() {
             return writeln!(f, "No problems found.");
         }

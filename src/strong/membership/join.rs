@@ -179,6 +179,10 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     fn explain_failure(&self, error: &Error) -> String {
+        // These errors come from a node that has responded, and give their own cause.
+        if matches!(error, Error::Refused(_)) || error.code() == ErrorCode::Deadline {
+            return format!("({})", error.message_without_outcome());
+        }
         format!(
             "({}). Check that the seeds ({}) are running, and that the members can reach the node \
              at {}",

@@ -716,3 +716,14 @@ fn advice_covers_a_replacement_that_is_already_a_voter() {
         assert!(next.contains("members replace") && next.contains("members remove"), "{next}");
     }
 }
+
+#[test]
+fn node_that_has_not_joined_says_nothing_about_the_leader() {
+    let mut reports = [report(4)];
+    clear_leader(&mut reports);
+    reports[0].status.voters.clear();
+    reports[0].peers.clear();
+
+    let text = why(&reports, &[]).to_string();
+    assert_eq!(text.lines().next(), Some("Node 4 has not joined a cluster yet."));
+}

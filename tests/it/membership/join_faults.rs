@@ -278,3 +278,15 @@ async fn only_a_node_with_data_can_be_its_own_seed() {
     let founder = join(&cluster, 1, "n1", &cluster.storage[&1], &["n1"]).await.unwrap();
     assert_eq!(with_retries(async || founder.handle().read(0).await).await, 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn refused_join_does_not_blame_the_seeds() {
+    let mut cluster = interrupt_catch_up().await;
+    with_retries(async || cluster.node(2).remove(4).await).await;
+    // Node 4 would stop if node 1 told it of its removal.
+    cluster.crash(1).await;
+
+    let node = join(&cluster, 4, "n4", &cluster.storage[&4], SEEDS).await.unwrap();
+    eventually("node 4 is refused", || node.status().to_string().contains("a new ID")).await;
+    assert!(!node.status().to_string().contains("Check that the seeds"), "{}", node.status());
+}
