@@ -39,7 +39,8 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
             "Take a stack dump of the process to see what `apply` is waiting for, such as a lock \
              or a full stdout pipe. If other members have already applied the log entry that this \
              node is stuck on, restart the node. If none has, wait: a restart would run the same \
-             command again."
+             command again. Never restart it while another member is down with a panic in `apply`, \
+             because that command could then not be skipped."
         }
         Cause::ApplyBacklog => {
             "Check that node's CPU, and look for slow commands or queries. If the backlog keeps \

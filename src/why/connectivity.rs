@@ -178,7 +178,8 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
                 missing.len(),
                 format_nodes(&missing)
             ),
-            "Restart those nodes, or restore network connectivity to them.",
+            "Restart those nodes, or restore network connectivity to them. If they have stopped by \
+             themselves, first fix the cause that their logs give.",
         )
     } else {
         (

@@ -7,10 +7,13 @@ use super::{
     finding::Finding,
     view::{ClusterView, finding, format_micros},
 };
-use crate::status::{
-    cause::Cause,
-    health::{APPLY_BACKLOG_AFTER, APPLY_BLOCKED_AFTER},
-    report::Report,
+use crate::{
+    error_code::ErrorCode,
+    status::{
+        cause::Cause,
+        health::{APPLY_BACKLOG_AFTER, APPLY_BLOCKED_AFTER},
+        report::Report,
+    },
 };
 
 /// The write latency at which a cluster is not healthy, in microseconds.
@@ -54,6 +57,10 @@ pub(super) fn slow_apply(view: &ClusterView<'_>) -> Vec<Finding> {
             evidence.push(format!("node {id} is the leader, so all writes wait for it"));
         }
 
+        if view.stopped.values().any(|reason| reason.fact == ErrorCode::Panicked) {
+            return Some(finding(cause, summary, evidence, &advice_after_panic(id)));
+        }
+
         let mut next_step = advice::for_cause(cause).to_owned();
         let live_voters = view.live_voter_count();
         let has_lost_redundancy =
@@ -67,6 +74,15 @@ pub(super) fn slow_apply(view: &ClusterView<'_>) -> Vec<Finding> {
         Some(finding(cause, summary, evidence, &advice_for_slow_node(view, id, &next_step)))
     });
     findings.collect()
+}
+
+/// Returns the advice for a member that may have yet to reach a command that panicked elsewhere.
+fn advice_after_panic(id: u64) -> String {
+    format!(
+        "Do not stop or restart node {id} until it has worked off its backlog, or the command that \
+         panicked can never be skipped. If `apply` is blocked, take a stack dump, and release what \
+         it is waiting for. If that is impossible, deploy a fix for the panic."
+    )
 }
 
 /// Returns whether a write has been waiting on the leader for seconds.

@@ -727,3 +727,15 @@ fn node_that_has_not_joined_says_nothing_about_the_leader() {
     let text = why(&reports, &[]).to_string();
     assert_eq!(text.lines().next(), Some("Node 4 has not joined a cluster yet."));
 }
+
+#[test]
+fn blocked_member_must_keep_running_after_a_panic_elsewhere() {
+    let mut reports = healthy();
+    reports[1].status.fault = Some("stopped".into());
+    reports[1].fault_fact = Some(ErrorCode::Panicked);
+    reports[2].apply_running_us = 19_000_000;
+
+    let findings = why(&reports, &[]).findings;
+    let blocked = findings.iter().find(|finding| finding.cause == Cause::ApplyBlocked).unwrap();
+    assert!(blocked.next.starts_with("Do not stop or restart node 3"), "{blocked:?}");
+}
