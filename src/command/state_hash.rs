@@ -14,7 +14,7 @@
 //! older builds, which would report a false divergence. All other states have the same hash in
 //! every build.
 
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -41,6 +41,9 @@ const RECENT_HASHES_MAX: usize = 16;
 
 /// The pause after a hash, as a multiple of the time that the hash took.
 const PAUSE_FACTOR: u32 = 9;
+
+/// How long the replay at startup may wait for hashes in total.
+const REPLAY_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The maximum number of times that the interval is doubled.
 const BACKOFF_SHIFT_MAX: u32 = 10;
@@ -116,6 +119,8 @@ struct StateHashesInner {
     backoff_shift: u32,
     /// The number of hashes started since the interval was last adjusted.
     streak: u32,
+    /// How much longer the replay may wait for hashes. Zero outside a replay.
+    replay_wait_left: Duration,
 }
 
 /// Clears the busy flag on drop, even if the hashing task is cancelled because its runtime shuts
@@ -187,9 +192,38 @@ impl StateHashes {
                     );
                 }
             }
-            hashes.wake();
-            R::sleep((R::Instant::now() - started) * PAUSE_FACTOR).await;
+
+            if hashes.lock().replay_wait_left.is_zero() {
+                hashes.wake();
+                R::sleep((R::Instant::now() - started) * PAUSE_FACTOR).await;
+            } else {
+                // The replay must find the hasher free when it resumes.
+                let hashes = hashes.clone();
+                drop(guard);
+                hashes.wake();
+            }
         });
+    }
+
+    /// Runs the replay at startup, which would otherwise outrun the hasher and skip most hashes.
+    /// A member that has diverged may need any of them to start again.
+    pub(crate) async fn during_replay<T>(&self, replay: impl Future<Output = T>) -> T {
+        self.lock().replay_wait_left = REPLAY_WAIT_MAX;
+        let result = replay.await;
+        self.lock().replay_wait_left = Duration::ZERO;
+        result
+    }
+
+    /// Waits for the hash in progress, for as long as a [replay](Self::during_replay) still may.
+    pub(crate) async fn wait_if_replaying<R: Runtime>(&self) {
+        let left = self.lock().replay_wait_left;
+        if left.is_zero() {
+            return;
+        }
+
+        let started = R::Instant::now();
+        let _ = R::timeout(left, self.changed()).await;
+        self.lock().replay_wait_left = left.saturating_sub(R::Instant::now() - started);
     }
 
     /// Hashes a state synchronously.

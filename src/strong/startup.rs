@@ -419,7 +419,7 @@ async fn start_raft<R: Runtime>(
     let raft = Raft::<R>::new(node, raft_config, client_factory, raft_log, store.clone());
 
     let replay_notices = announce_replay(node, store, transport.clone());
-    let raft = match raft.await {
+    let raft = match parts.shared.state_hashes.during_replay(raft).await {
         Ok(raft) => raft,
         Err(fatal) => {
             let error = io::Error::other(store.state.panic.append_to(describe_fatal(&fatal)));

@@ -179,6 +179,10 @@ fn check_agreement(
     }
 
     let finding = match replayed {
+        Some(_) if !responses.is_empty() && responses.values().all(Option::is_none) => {
+            "Replaying the log still produces a different state than the other members had then, \
+             and they no longer have a hash of that state to compare again"
+        }
         Some(_) => "Replaying the log still produces a different state",
         None => "The node can no longer recompute that state from its log",
     };

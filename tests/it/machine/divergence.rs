@@ -284,3 +284,22 @@ async fn wrong_member_does_not_readmit_its_twin() {
     let error = hosts.try_start::<Fees<1, 0>>(5).await.unwrap_err().to_string();
     assert!(error.contains("replace node 5"), "{error}");
 }
+
+/// The leader was wrong too, so it has the correct hash only if its replay computes it.
+#[tokio::test(start_paused = true)]
+async fn rollback_of_every_member_clears_the_marker() {
+    let hosts = hosts(2);
+    let nodes = [start_as::<Fees<1, 0>>(&hosts, 1).await, start_as::<Fees<2, 0>>(&hosts, 2).await];
+    nodes[0].transfer_leadership(1).await.unwrap();
+
+    // Write beyond the comparison, because a commit index is saved only with a later entry.
+    while nodes[0].status().last_log_index < Some(23) && nodes[0].handle().write(()).await.is_ok() {
+    }
+    eventually("node 2 stops", || nodes[1].status().fault.is_some()).await;
+    nodes[1].shutdown().await;
+    nodes[0].shutdown().await;
+
+    let leader = hosts.start::<Correct>(1).await;
+    let _follower = hosts.start::<Correct>(2).await;
+    assert_eq!(leader.handle().read(()).await, Ok(0));
+}
