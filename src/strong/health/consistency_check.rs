@@ -4,8 +4,7 @@
 //! out stops. The state is not repaired, because a snapshot from a peer would only hide the bug.
 //!
 //! A comparison is undecided if the missing hashes could change its result. The member then warns,
-//! and leaves the decision to a later comparison. It waits only a few comparisons for voters that
-//! are down, because those may have stopped with yet another state.
+//! and leaves the decision to a later comparison.
 //!
 //! # Invariants
 //!
@@ -45,9 +44,6 @@ use crate::{
 /// How often to poll the members that do not have the hash yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How many comparisons in a row may be undecided before unreachable voters are left out.
-const UNDECIDED_MAX: u32 = 8;
-
 /// A member's application version and incarnation.
 type VersionAndIncarnation = (u32, u64);
 
@@ -82,7 +78,6 @@ impl<R: Runtime> ConsistencyChecker<R> {
     pub(in crate::strong) async fn consistency_check_loop(&self) {
         let mut last_compared = None;
         let mut expected_mismatches = ExpectedMismatches::default();
-        let mut undecided = 0;
         while !self.ctx.is_closed() {
             let Some((index, local)) =
                 self.state_hashes.newest().filter(|(index, _)| last_compared != Some(*index))
@@ -92,10 +87,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
             };
             last_compared = Some(index);
 
-            let mut vote = self.collect_votes(index, &local, &mut expected_mismatches).await;
-            if undecided >= UNDECIDED_MAX {
-                vote.give_up_on_unreachable();
-            }
+            let vote = self.collect_votes(index, &local, &mut expected_mismatches).await;
             if let Some(winner) = vote.outvoted_by() {
                 return self.stop_diverged(index, &local, winner, &vote).await;
             }
@@ -106,11 +98,9 @@ impl<R: Runtime> ConsistencyChecker<R> {
             let dissenter = vote.dissenters().next();
             match dissenter {
                 Some((node, _)) if !vote.has_majority() => {
-                    undecided += 1;
                     self.report_undecided(index, node, &vote);
                 }
                 _ if vote.has_match() || vote.has_majority() => {
-                    undecided = 0;
                     self.ctx.warnings.clear(WarningKind::StateDiffers);
                 }
                 _ => {}

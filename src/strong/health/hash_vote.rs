@@ -23,8 +23,6 @@ pub(super) enum Ballot {
     Pending,
     /// The member is unreachable or has stopped.
     Unreachable,
-    /// The member has been given up on.
-    Abstained,
 }
 
 impl Ballot {
@@ -80,17 +78,10 @@ impl HashVote {
         })
     }
 
-    /// Stops counting on the votes of unreachable members.
-    pub(super) fn give_up_on_unreachable(&mut self) {
-        for ballot in self.ballots.values_mut().filter(|ballot| **ballot == Ballot::Unreachable) {
-            *ballot = Ballot::Abstained;
-        }
-    }
-
     pub(super) fn leader_hash(&self) -> Option<u64> {
         match self.ballots.get(&self.leader?)? {
             Ballot::Hash(hash) | Ballot::OtherVersion(hash) => Some(*hash),
-            Ballot::Pending | Ballot::Unreachable | Ballot::Abstained => None,
+            Ballot::Pending | Ballot::Unreachable => None,
         }
     }
 
@@ -150,12 +141,7 @@ mod tests {
     #[test]
     fn missing_votes_may_be_on_the_local_side() {
         for missing in [Pending, Unreachable] {
-            let mut vote =
-                vote(&[Hash(7), Hash(7), Hash(0), missing, missing], &[&[1, 2, 3, 4, 5]]);
-            assert_eq!(vote.outvoted_by(), None);
-
-            vote.give_up_on_unreachable();
-            assert_eq!(vote.outvoted_by().is_some(), missing == Unreachable);
+            assert!(!loses(&[Hash(7), Hash(7), Hash(0), missing, missing], &[&[1, 2, 3, 4, 5]]));
         }
     }
 }

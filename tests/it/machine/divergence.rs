@@ -303,3 +303,21 @@ async fn rollback_of_every_member_clears_the_marker() {
     let _follower = hosts.start::<Correct>(2).await;
     assert_eq!(leader.handle().read(()).await, Ok(0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn correct_follower_outlasts_a_wrong_leader_while_a_voter_is_down() {
+    let hosts = Hosts::new(3, Config { state_hash_entries: 2, ..Config::default() });
+    let nodes =
+        [start_as::<Fees<1, 0>>(&hosts, 1).await, hosts.start(2).await, hosts.start(3).await];
+    nodes[0].transfer_leadership(1).await.unwrap();
+    nodes[2].shutdown().await;
+
+    for _ in 0..24 {
+        nodes[0].handle().write(()).await.unwrap();
+        // Let each comparison time out before the next one is due.
+        sleep_secs(3).await;
+        assert_eq!(nodes[1].status().fault, None);
+    }
+    let why = nodes[0].why().await.to_string();
+    assert!(why.contains("the state of node 2 differs from that of node 1"), "{why}");
+}
