@@ -186,13 +186,15 @@ fn check_agreement(
         Some(_) => "Replaying the log still produces a different state",
         None => "The node can no longer recompute that state from its log",
     };
-    let advice = if voters.is_majority(|node| responses.contains_key(node)) {
-        format!("Fix the cause, then replace node {id}")
-    } else {
+    let advice = if !voters.is_majority(|node| responses.contains_key(node)) {
         format!(
             "Keep the data directory of node {id}, because no majority is running without it. Fix \
              the cause, and start the other members"
         )
+    } else if voters.sets.iter().any(|set| set.contains_key(&id)) {
+        format!("Fix the cause, then replace node {id}")
+    } else {
+        format!("Fix the cause, then remove node {id}, and add a learner with a new ID")
     };
     Err(ErrorCode::Diverged.with_message(format!(
         "{}. {finding}. {advice}; see docs/runbook.md#state-differs",

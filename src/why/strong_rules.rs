@@ -113,12 +113,21 @@ fn queried_node_removed(view: &ClusterView<'_>) -> Option<Finding> {
     ))
 }
 
-/// Advises replacing a member that cannot run, unless there is no majority to do that.
+/// Advises replacing a member that cannot run, unless there is no majority to do that, or the
+/// member may have the only correct state.
 fn replacement_advice(view: &ClusterView<'_>, id: u64) -> String {
+    let running = view.reports.iter().filter(|report| report.status.fault.is_none());
+    let mut warnings = running.flat_map(|report| &report.troubles);
+
     if view.live_voter_count() < view.quorum_size() {
         format!(
             "keep the data directory of node {id} and follow the runbook, because no majority is \
              known to be running"
+        )
+    } else if let Some(warning) = warnings.find(|warning| warning.cause == Cause::StateDiffers) {
+        format!(
+            "keep the data directory of node {id}, because the running members disagree too: {}",
+            warning.text
         )
     } else if view.is_read_replica(id) {
         format!("remove node {id}, and add a learner with a new ID")

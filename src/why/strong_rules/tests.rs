@@ -253,6 +253,17 @@ fn reports_full_disk_before_and_after_stop() {
 }
 
 #[test]
+fn keeps_a_diverged_member_while_the_others_disagree() {
+    let mut reports = healthy();
+    reports[2].status.fault = Some(format!("after entry 9, the state here differs; {DIVERGED}"));
+    let text = "node 2 differs from node 1";
+    reports[1].troubles.push(MemberWarning { cause: Cause::StateDiffers, text: text.into() });
+
+    let next = top_finding(&reports, &[]).next;
+    assert!(next.contains(text) && !next.contains("replace"), "{next}");
+}
+
+#[test]
 fn reports_stop_reason() {
     let mut reports = healthy();
     reports[2].status.fault = Some(format!("after entry 9, the state here differs; {DIVERGED}"));

@@ -224,6 +224,9 @@ async fn wrong_learners_do_not_outvote_correct_voters() {
     nodes[0].add_reader(4, addr(4)).await.unwrap();
     nodes[0].add_reader(5, addr(5)).await.unwrap();
     assert_eq!(stopped_by_comparison(&nodes, 1).await, [3, 4, 5]);
+
+    let error = hosts.try_start::<Fees<1, 0>>(5).await.unwrap_err().to_string();
+    assert!(error.contains("remove node 5"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
