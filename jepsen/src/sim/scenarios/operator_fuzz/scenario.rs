@@ -260,8 +260,8 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
                     .into_iter()
                     .collect();
                 for node in BTreeSet::from_iter(moved) {
-                    cluster.change_address(node, world::now() + HURRIED_DELAY_MAX);
                     self.set_peers(node, peers, &all);
+                    cluster.change_address(node, world::now() + HURRIED_DELAY_MAX);
                 }
             }
             OperatorAction::Lose(members) => {
@@ -451,6 +451,12 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         if self.cluster.network.cluster_at(&self.cluster.address_of(node)) == Some(0) {
             return;
         }
+        // So would a node whose bootstrap is unfinished, if it is told that it is alone.
+        let has_applied = self.cluster.status(node).is_some_and(|status| status.applied.is_some());
+        if peers == Peers::Own && !has_applied {
+            return;
+        }
+
         let peers = match peers {
             Peers::Old => None,
             Peers::New => Some(members.to_vec()),
