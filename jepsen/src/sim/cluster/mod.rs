@@ -219,6 +219,11 @@ impl<S: StateMachine> Cluster<S> {
         };
     }
 
+    /// Returns whether a client watches the cluster throughout the run.
+    pub(crate) fn is_watched(&self) -> bool {
+        self.plan.watched
+    }
+
     /// Returns the number of initial members.
     pub(crate) fn initial_size(&self) -> u64 {
         self.plan.nodes

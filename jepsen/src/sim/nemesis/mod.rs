@@ -422,7 +422,7 @@ async fn inject_disk_fault<S: StateMachine>(
         Fault::Stall(fault_target) => world::stall_disk(resolve_disk(fault_target)?.0, duration),
         Fault::Rot(fault_target) => {
             let (node, disk) = resolve_disk(fault_target)?;
-            if !cluster.may_lose_a_disk() {
+            if !cluster.may_lose_a_disk() || cluster.is_last_watched_address(node) {
                 return None;
             }
 
@@ -440,7 +440,7 @@ async fn inject_disk_fault<S: StateMachine>(
         }
         Fault::LostDisk(fault_target) => {
             let (node, disk) = resolve_disk(fault_target)?;
-            if !cluster.may_lose_a_disk() {
+            if !cluster.may_lose_a_disk() || cluster.is_last_watched_address(node) {
                 return None;
             }
 
@@ -487,6 +487,7 @@ pub async fn operate<S: StateMachine>(cluster: &Arc<Cluster<S>>, fault: &Fault) 
             Attempt::from_response(&cluster.add().await, "a node joined")
         }
         Fault::Remove(fault_target) => match resolve_target(cluster, fault_target) {
+            Some(node) if cluster.is_last_watched_address(node) => Attempt::Pointless,
             // Keep at least three voters, none of them lost. Otherwise the next fault could destroy
             // the majority permanently.
             Some(node) if cluster.missing().is_none() && cluster.voters().len() > 3 => {

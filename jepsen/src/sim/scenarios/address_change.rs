@@ -38,8 +38,22 @@ impl<S: StateMachine> Cluster<S> {
         if !self.address_changes().is_empty() || self.initial_size() < 3 || !self.has_formed() {
             return None;
         }
+        if self.is_last_watched_address(node) {
+            return None;
+        }
         self.change_address(node, restart_at);
         Some(())
+    }
+
+    /// Whether `node` is the only member left at an address with which the run's watcher was
+    /// created. A client that loses all its addresses before it learns of others cannot recover.
+    pub(crate) fn is_last_watched_address(&self, node: Host) -> bool {
+        let in_place = self.wanted().into_iter().filter(|node| {
+            self.is_initial(*node)
+                && self.missing() != Some(*node)
+                && !self.address_changes().contains_key(node)
+        });
+        self.is_watched() && in_place.eq([node])
     }
 
     /// Whether a running node has applied a log entry. Eventual mode has no bootstrap to wait for.
