@@ -32,7 +32,7 @@ pub(crate) fn load_identity(
 /// Permanently assigns a new directory to this node. `restore_from` is the backup to restore.
 ///
 /// Bind the listen address first, so that a failed start, perhaps with the wrong directory or ID,
-/// changes nothing.
+/// leaves the directory unassigned.
 pub(crate) async fn claim<R: Runtime>(
     identity: &Identity,
     is_new: bool,

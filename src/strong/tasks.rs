@@ -144,8 +144,8 @@ impl<R: Runtime> Strong<R> {
                 state_monitor.poll(applier, index, &self.ctx.warnings);
             });
 
-            // Check before the first sleep: a member that was removed while it was down must not
-            // vote.
+            // Check before the first sleep, so that a member that was removed while it was down
+            // stops as soon as possible.
             let just_started = R::Instant::now() < startup_end;
             if self.ctx.ensure_running().is_ok() {
                 self.lifecycle.stop_if_removed(just_started).await;

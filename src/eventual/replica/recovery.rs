@@ -32,7 +32,7 @@ impl Replica {
     ///
     /// # Errors
     /// Fails if the log has a gap or an invalid operation, or if the replay changes the final
-    /// state.
+    /// state. After [`ReplicaError::SharedState`], the caller must try again with deep copies.
     pub(crate) fn open(
         node: u64,
         disk_id: u64,

@@ -2,8 +2,8 @@
 //!
 //! Requests are passed to openraft, with these adjustments:
 //!
-//! - A node grants no vote while a lease from before its restart may still be live, and has further
-//!   rules for denying a pre-vote. See
+//! - A node grants no vote while a lease from before its restart may still be live, except in a
+//!   leadership transfer. It has further rules for denying a pre-vote. See
 //!   [`PreVoteGuard`](crate::strong::raft::pre_vote::PreVoteGuard).
 //! - A heartbeat is acknowledged without waiting for a slow fsync. See
 //!   [`heartbeat_fast_path`](crate::strong::raft::heartbeat_fast_path). If the disk has stalled,
