@@ -372,11 +372,3 @@ impl<S: StateMachine> EventualNode<S> {
         self.running.shut_down(self.running.control.clone().shutdown()).await;
     }
 }
-
-impl<S: StateMachine> super::Node<S> {
-    /// The strong-mode counterpart of [`EventualNode::fault_code`].
-    #[doc(hidden)]
-    pub fn fault_code(&self) -> Option<crate::error_code::ErrorCode> {
-        Some(self.running.control.fault()?.fact)
-    }
-}

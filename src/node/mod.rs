@@ -329,6 +329,13 @@ impl<S: StateMachine> Node<S> {
         self.running.control.stopped().await
     }
 
+    /// Returns the code of the fault that stopped the node, without shutting it down as
+    /// [`run_until`](Self::run_until) does. For the simulator.
+    #[doc(hidden)]
+    pub fn fault_code(&self) -> Option<crate::error_code::ErrorCode> {
+        Some(self.running.control.fault()?.fact)
+    }
+
     /// Shuts the node down gracefully and releases its ports and data directory. A leader transfers
     /// leadership first. Remaining handles return [`Error::Stopped`].
     ///
