@@ -63,7 +63,7 @@ fn sim(arguments: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-#[ignore = "slow: run by .ci/run"]
+#[ignore = "slow: run by .ci/long"]
 fn a_seed_has_the_same_trace_hash_in_every_process() {
     for (_, seed) in (0..crate::seed_count(1, 2)).zip(["3", "7"]) {
         let run = || sim(&["--seed", seed, "--time-limit", "2"]);
@@ -101,7 +101,7 @@ fn bad_arguments_exit_with_254() {
 
 /// Replays the cases in `tests/cases`. Each is named after the bug that it reproduced.
 #[test]
-#[ignore = "slow: run by .ci/run"]
+#[ignore = "slow: run by .ci/long"]
 fn saved_regression_cases_pass() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cases");
     let mut count = 0;
@@ -138,7 +138,7 @@ fn harness_injected_bugs_are_caught_within_budget() {
 /// A failing case reproduces its violation on replay, and still fails the same check after it has
 /// been shrunk and serialized.
 #[test]
-#[ignore = "slow: run by .ci/run"]
+#[ignore = "slow: run by .ci/long"]
 fn failure_replays_and_shrinks() {
     let planted = catalogue().find(|planted| planted.name == "nondeterministic-apply");
     let campaign = Campaign { planted, ..Campaign::default() };
