@@ -367,7 +367,16 @@ impl Startup {
         listener: Option<StartupListener>,
     ) -> Result<(Arc<Strong<R>>, StorageHandles), StartError> {
         let storage = StorageHandles::new(self.log, self.disk);
-        let raft = start_raft(&parts, &storage).await?;
+        let raft = match start_raft(&parts).await {
+            Ok(raft) => raft,
+            Err(error) => {
+                parts.schemas.close().await;
+                // Both refer to the storage, so `release` would wait for them.
+                drop((parts, listener));
+                storage.release::<R>().await;
+                return Err(error);
+            }
+        };
 
         let strong = Strong::new(parts, raft);
         strong.ctx.seeds.get_or_init(|| self.seeds);
@@ -397,12 +406,9 @@ enum Contents {
     HasData,
 }
 
-/// Starts openraft, which replays the committed log. Releases `storage` if the replay fails.
-async fn start_raft<R: Runtime>(
-    parts: &NodeParts<R>,
-    storage: &StorageHandles,
-) -> Result<Raft<R>, StartError> {
-    let NodeParts { store, config, schemas, transport, identity, .. } = parts;
+/// Starts openraft, which replays the committed log.
+async fn start_raft<R: Runtime>(parts: &NodeParts<R>) -> Result<Raft<R>, StartError> {
+    let NodeParts { store, config, transport, identity, .. } = parts;
     let node = identity.node;
     let client_factory = RaftClientFactory::new(
         node,
@@ -419,15 +425,10 @@ async fn start_raft<R: Runtime>(
     let raft = Raft::<R>::new(node, raft_config, client_factory, raft_log, store.clone());
 
     let replay_notices = announce_replay(node, store, transport.clone());
-    let raft = match parts.shared.state_hashes.during_replay(raft).await {
-        Ok(raft) => raft,
-        Err(fatal) => {
-            let error = io::Error::other(store.state.panic.append_to(describe_fatal(&fatal)));
-            schemas.close().await;
-            storage.release::<R>().await;
-            return Err(StartError::io("start Raft", error));
-        }
-    };
+    let raft = parts.shared.state_hashes.during_replay(raft).await.map_err(|fatal| {
+        let reason = store.state.panic.append_to(describe_fatal(&fatal));
+        StartError::io("start Raft", io::Error::other(reason))
+    })?;
     drop(replay_notices);
 
     // The slow-disk election handler needs Raft's metrics, which did not exist until now.

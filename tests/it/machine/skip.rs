@@ -14,7 +14,7 @@ use sixbells::{
     Builder, Client, ClientConfig, Environment, Error, Handle, Node, Role, StartError,
     StateMachine, Table,
     plant::set_apply_cost_hook,
-    runtime::{AsyncRuntime, TokioRuntime},
+    runtime::{AsyncRuntime, Instant, TokioRuntime},
     storage::Disk,
     transport::memory::MemoryNetwork,
 };
@@ -329,6 +329,22 @@ async fn a_skip_needs_every_member_and_a_pledge_survives_a_restart() {
     cluster.restart(&skip).await;
     cluster.assert_items(&[1]).await;
     assert_eq!(cluster.read_file(1, "machine"), data_name);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_during_the_replay_fails_the_start_at_once() {
+    let mut cluster = Cluster::new().await;
+    set_fixed(90, true);
+    cluster.handle(1).write(Buggy(90)).await.unwrap();
+    cluster.handle(1).write(Push(2)).await.unwrap();
+    cluster.nodes[&1].shutdown().await;
+    cluster.power_cut();
+    set_fixed(90, false);
+
+    let started = <TokioRuntime as AsyncRuntime>::Instant::now();
+    let errors = cluster.start(&[1], "").await;
+    assert!(errors[0].contains("start Raft"), "{errors:?}");
+    assert!(started.elapsed() < Duration::from_secs(2));
 }
 
 fn single_node(dir: &Path) -> Builder<List> {
