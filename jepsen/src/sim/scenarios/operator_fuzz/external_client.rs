@@ -107,14 +107,25 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         serving.min_by_key(|node| Some(*node) == leader)
     }
 
+    /// Picks another backend if an unfinished admin operation has since removed the current one.
+    async fn replace_retired_backend(&self, external: &ExternalClient<S>, backend: &mut Host) {
+        if !self.cluster.wanted().contains(backend)
+            && let Some(node) = self.pick_backend().await
+        {
+            external.balancer.set_backend(self.cluster.address_of(node));
+            *backend = node;
+        }
+    }
+
     /// Checks that the client can write, and that its watch sees the write.
     pub(super) async fn check_client(&self, external: &ExternalClient<S>) -> Result<(), String> {
-        let Some(node) = self.pick_backend().await else { return Ok(()) };
+        let Some(mut node) = self.pick_backend().await else { return Ok(()) };
         external.balancer.set_backend(self.cluster.address_of(node));
         let Some((before, _)) = self.read_state(node).await else { return Ok(()) };
 
         let mut error = String::new();
         let write = async || {
+            self.replace_retired_backend(external, &mut node).await;
             let client = external.client.clone();
             let command = self.generate_command().ok()?;
             let old_version =
@@ -138,6 +149,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         }
 
         let watch_caught_up = async || {
+            self.replace_retired_backend(external, &mut node).await;
             let (state, _) = self.read_state(node).await?;
             let watched_state =
                 *external.watched_state.lock().unwrap_or_else(PoisonError::into_inner);
