@@ -22,6 +22,7 @@ use super::{
     world::{self, Stream, runtime::reference_time},
 };
 use crate::{
+    checker::eventual::revocations,
     generator::{Generator, Op, OpResult},
     machine::instrumented::{Numbered, Question},
 };
@@ -161,6 +162,13 @@ impl<S: StateMachine> Clients<S> {
 
         let old_version = self.cluster.old_version();
         SimClient { host, routing, clients, current_index: 0, token: Token::default(), old_version }
+    }
+
+    /// Returns the operations whose responses differ from those in the final `order`.
+    pub(crate) fn revoked_operations(&self, order: &[u64]) -> Vec<u64> {
+        let operations = history::typed(&self.record.entries());
+        let (_, revoked) = revocations(&operations, order);
+        revoked.iter().map(|revoked| revoked.number).collect()
     }
 
     /// Returns a host ID that none of these clients uses.

@@ -391,7 +391,12 @@ async fn eventual_liveness_phase<S: StateMachine>(
     notices.collect(cluster, &cluster.wanted()).await;
     // An isolated node on a rolled-back disk may have its responses revoked without a notice.
     let has_disk_rollback = plan.calm.iter().any(|fault| fault.kind() == Kind::OlderDisk);
-    let revoked = if has_disk_rollback { None } else { Some(notices.check_unique()?) };
+    let revoked = if has_disk_rollback {
+        None
+    } else {
+        notices.wait_for(cluster, &clients.revoked_operations(&order)).await;
+        Some(notices.check_unique()?)
+    };
     Ok(FinalState { replicas, order, revoked, converged, applies, ..FinalState::default() })
 }
 

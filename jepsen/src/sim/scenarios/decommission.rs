@@ -53,6 +53,25 @@ impl RevocationNotices {
         SimRuntime::sleep(Duration::from_secs(1)).await;
     }
 
+    /// Collects notices until each of the `revoked` operations has one, or the liveness timeout
+    /// expires. A lost message can delay a takeover by several seconds.
+    pub(crate) async fn wait_for<S: StateMachine>(
+        &mut self,
+        cluster: &Cluster<S>,
+        revoked: &[u64],
+    ) {
+        let all_delivered = async || {
+            let notified: BTreeSet<u64> = self.0.values().copied().collect();
+            if revoked.iter().all(|operation| notified.contains(operation)) {
+                return Some(());
+            }
+            self.collect(cluster, &cluster.wanted()).await;
+            None
+        };
+        // After a timeout, the checks at the end of the run describe the operation.
+        let _ = eventually("a revocation notice is missing", all_delivered).await;
+    }
+
     /// Returns the operations that have a revocation notice.
     ///
     /// # Errors
