@@ -194,8 +194,9 @@ impl<R: Runtime> Bootstrap<R> {
                     let text = match peer_list_mismatch(*node, &peers, &self.ctx.cluster_meta.peers)
                     {
                         _ if removed => format!(
-                            "node {node} is in a cluster that has removed node {id}. Start node \
-                             {id} with a new ID, then add it to that cluster"
+                            "node {node} is in a cluster that has removed node {id}. If node {id} \
+                             is no longer needed, stop it. Otherwise, start it with a new ID, then \
+                             add it to that cluster"
                         ),
                         Some(mismatch) => {
                             format!(
