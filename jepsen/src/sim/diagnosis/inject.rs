@@ -28,7 +28,7 @@ const NEVER: Duration = Duration::from_secs(100_000);
 const PAUSER_HOST: Host = 960;
 
 /// The number of entries that the lagging member misses.
-const BACKLOG_ENTRIES: u64 = 3_500;
+const BACKLOG_ENTRIES: u64 = 6_000;
 
 /// How far a majority of wall clocks jump ahead before they are corrected. Cluster time then runs
 /// at half speed, so recovery takes twice this long.
@@ -108,7 +108,7 @@ impl DiagnosisRun {
     pub(super) fn fault_duration(&self) -> Duration {
         match self.case {
             DiagnosisCase::Restarted => Duration::ZERO,
-            DiagnosisCase::Latecomer => Duration::from_secs(3),
+            DiagnosisCase::Latecomer => Duration::from_secs(1),
             DiagnosisCase::Stumbling | DiagnosisCase::AllMoved => Duration::from_secs(40),
             DiagnosisCase::HalfChange | DiagnosisCase::TwoClusters => Duration::from_secs(15),
             _ => Duration::from_secs(10),
