@@ -62,6 +62,10 @@ impl DiagnosisRun {
             }
             DiagnosisCase::FullDisk => {
                 cluster.disk(node).ok_or("the node has no disk")?.free();
+                // A node that has only just stopped still has a process.
+                if cluster.status(node).is_some_and(|status| status.fault.is_some()) {
+                    self.restart(node).await;
+                }
                 self.start_stopped_nodes().await;
             }
             DiagnosisCase::EmptyDisk
