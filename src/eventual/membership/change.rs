@@ -181,6 +181,22 @@ impl<R: Runtime> MembershipService<R> {
         Ok(())
     }
 
+    /// Waits until this node is no longer new. A new node waits for every member, so if it added an
+    /// absent one, it could neither accept writes nor remove that member again.
+    async fn wait_until_joined(&self, deadline: R::Instant) -> Result<(), Error> {
+        loop {
+            let unblocked = self.ctx.writes_unblocked.notified();
+            if !self.store.with_replica(|replica| Ok(replica.is_joining()))? {
+                return Ok(());
+            }
+            if R::timeout_at(deadline, unblocked).await.is_err() {
+                return Err(Error::Unavailable(
+                    "the membership cannot change yet, because this node is still joining".into(),
+                ));
+            }
+        }
+    }
+
     /// Runs Paxos rounds until `change`, which computes the desired membership from the current
     /// one, returns `None`.
     async fn change_membership(
@@ -200,6 +216,8 @@ impl<R: Runtime> MembershipService<R> {
         // Serialize changes, so that each one builds on the previous result.
         let _guard = self.membership_change_lock.lock().await;
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
+        self.wait_until_joined(deadline).await?;
+
         // Start above the persisted promise, so that no ballot is reused even after a restart.
         let mut round = self.store.log().map_or(1, |log| log.acceptor_state().next_round());
         loop {

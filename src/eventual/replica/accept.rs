@@ -166,11 +166,15 @@ impl Replica {
         }
     }
 
+    /// Whether this node is new. It has joined the cluster once it has persisted a ceiling.
+    pub(crate) fn is_joining(&self) -> bool {
+        self.clock.ceiling() == HlcTimestamp(0)
+    }
+
     /// Returns a peer that this new node must catch up with, and compare clocks with, before it
     /// accepts writes.
     pub(crate) fn peer_pending_initial_sync(&self) -> Option<u64> {
-        // A node that has a ceiling has already joined the cluster.
-        let is_joining = self.clock.ceiling() == HlcTimestamp(0);
+        let is_joining = self.is_joining();
         let is_awaited =
             |peer: &PeerReplica| is_joining && !(peer.has_synced && peer.clock_offset.is_some());
         self.peers.iter().find(|(_, peer)| is_awaited(peer)).map(|(node, _)| *node)

@@ -46,8 +46,6 @@ async fn membership_changes_reject_invalid_addresses() {
 async fn a_stored_invalid_address_loads_is_escaped_and_can_be_removed() {
     // The in-memory network accepts any address.
     let mut trio = EventualCluster::start_paused().await;
-    // Until a node can write, it counts as new, and would wait for node 7 as for any other member.
-    trio.pay(1, 1).await.unwrap();
     trio.nodes[&1].add(7, FORGED).await.unwrap();
     trio.nodes.remove(&1).unwrap().shutdown().await;
     trio.start_node(1).await;
