@@ -64,6 +64,15 @@ pub(crate) fn position(index: u64, nth: usize) -> u64 {
 }
 
 impl ProposalBatch {
+    /// Stands for a batch that has yet to be read from the log. No encoded batch is empty.
+    pub(crate) fn placeholder() -> Self {
+        Self(Bytes::new())
+    }
+
+    pub(crate) fn is_placeholder(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Encodes `proposals` in order, with an optional cluster time.
     ///
     /// # Panics

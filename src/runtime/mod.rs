@@ -1,6 +1,6 @@
 //! The runtime abstraction for time, tasks and randomness.
 //!
-//! [`Runtime`] extends openraft's `AsyncRuntime`. The library is generic over it, so the same code
+//! [`Runtime`] extends [`AsyncRuntime`]. The library is generic over it, so the same code
 //! runs on tokio in production and on a single thread in a deterministic simulation. Most
 //! applications do not need this module.
 //!
@@ -9,7 +9,9 @@
 //! that. The only exception is a thread that blocks with a timeout, for example to wait for its
 //! queue or for a directory lock.
 
+mod async_runtime;
 pub(crate) mod clock_skew;
+pub(crate) mod openraft_bridge;
 pub(crate) mod sync;
 
 use std::{
@@ -27,10 +29,10 @@ use std::{
 
 use rand::RngExt;
 
-pub use openraft::async_runtime::{
-    AsyncRuntime, Instant, Select2, Select3, Select4, mpsc, mutex, oneshot, watch,
-};
+pub use openraft::async_runtime::{Select2, Select3, Select4, mpsc, mutex, oneshot, watch};
 pub use openraft::{OptionalSend, OptionalSync};
+
+pub use self::async_runtime::{AsyncRuntime, Instant};
 
 /// A boxed future, used to keep the transport traits object-safe.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

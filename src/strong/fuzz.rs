@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use openraft::{
     alias::{StoredMembershipOf, VoteOf},
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest,
-        VoteResponse,
-    },
+    raft::{AppendEntriesRequest, TransferLeaderRequest, VoteResponse},
 };
 
-use super::raft::types;
+use super::raft::{
+    types,
+    wire::{AppendReply, WireVoteRequest},
+};
 use crate::{
     error::Error,
     fuzz::MessageFuzzer,
@@ -24,11 +24,11 @@ type FuzzTypeConfig = types::TypeConfig<TokioRuntime>;
 /// One fuzzer for each type of Raft or snapshot message that a node decodes.
 pub(crate) const MESSAGES: &[MessageFuzzer] = &[
     MessageFuzzer::new::<AppendEntriesRequest<FuzzTypeConfig>>(),
-    MessageFuzzer::new::<VoteRequest<FuzzTypeConfig>>(),
+    MessageFuzzer::new::<WireVoteRequest<TokioRuntime>>(),
     MessageFuzzer::new::<TransferLeaderRequest<FuzzTypeConfig>>(),
     MessageFuzzer::new::<VoteOf<FuzzTypeConfig>>(),
     MessageFuzzer::new::<StoredMembershipOf<FuzzTypeConfig>>(),
-    MessageFuzzer::new::<Result<AppendEntriesResponse<FuzzTypeConfig>, Error>>(),
+    MessageFuzzer::new::<Result<AppendReply<TokioRuntime>, Error>>(),
     MessageFuzzer::new::<Result<VoteResponse<FuzzTypeConfig>, Error>>(),
     MessageFuzzer::new::<Result<SnapshotReply<VoteOf<FuzzTypeConfig>>, Error>>(),
     MessageFuzzer::new::<Result<LogId, Error>>(),

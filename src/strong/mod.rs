@@ -307,7 +307,7 @@ impl<R: Runtime> Strong<R> {
     pub(crate) async fn stop(&self) {
         self.lifecycle.close();
         // openraft blocks while it persists a vote, so its shutdown can hang on a stalled disk.
-        if let Some(Err(error)) = self.ctx.unless_disk_stalls(self.ctx.raft.shutdown()).await {
+        if let Some(Err(error)) = self.ctx.unless_disk_stalls(self.ctx.raft.try_shutdown()).await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
         }
         let state = self.ctx.state.clone();

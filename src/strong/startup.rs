@@ -16,6 +16,8 @@ use std::{
     sync::Arc,
 };
 
+use openraft::errors::RaftError;
+
 use super::{
     ForceRecovery, NodeParts, Raft, SnapshotFetcher, Strong,
     bootstrap::restore::PendingRestore,
@@ -144,7 +146,7 @@ impl Startup {
         finish_forced_recovery::<R>(&identity, &cluster_meta, &state).await?;
 
         let shared = SharedHandles::new(&self.config, snapshot.as_ref());
-        let pre_vote_guard = self.restore_leader_lease(identity.node);
+        let pre_vote_guard = Arc::new(PreVoteGuard::default());
         let store =
             StateMachineStore::new(state, snapshots, snapshot, self.log.clone(), shared.clone())
                 .with_peer_fetcher(SnapshotFetcher {
@@ -334,14 +336,6 @@ impl Startup {
         force_new_cluster::<R>(survivor, &request.lost_node_ids, &request.address_reused).await
     }
 
-    /// Restores the promise not to vote for another node for a while, which this node may have made
-    /// to its leader before the restart. openraft forgets it.
-    fn restore_leader_lease<R: Runtime>(&self, node_id: u64) -> Arc<PreVoteGuard<R>> {
-        let guard = Arc::new(PreVoteGuard::default());
-        guard.on_startup(node_id, self.log.state().vote, self.config.election_timeout.end);
-        guard
-    }
-
     /// Replaces any entry with a skipped command by a snapshot, before Raft can replicate it.
     async fn finish_skip<R: Runtime>(
         &self,
@@ -425,8 +419,11 @@ async fn start_raft<R: Runtime>(parts: &NodeParts<R>) -> Result<Raft<R>, StartEr
     let raft = Raft::<R>::new(node, raft_config, client_factory, raft_log, store.clone());
 
     let replay_notices = announce_replay(node, store, transport.clone());
-    let raft = parts.shared.state_hashes.during_replay(raft).await.map_err(|fatal| {
-        let reason = store.state.panic.append_to(describe_fatal(&fatal));
+    let raft = parts.shared.state_hashes.during_replay(raft).await.map_err(|error| {
+        let reason = match error {
+            RaftError::Fatal(fatal) => store.state.panic.append_to(describe_fatal(&fatal)),
+            RaftError::APIError(config_error) => config_error.to_string(),
+        };
         StartError::io("start Raft", io::Error::other(reason))
     })?;
     drop(replay_notices);

@@ -6,7 +6,6 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::{join4, join5};
-use openraft::async_runtime::Instant;
 use tokio::sync::oneshot;
 
 use super::{
@@ -21,7 +20,7 @@ use super::{
 };
 use crate::{
     command::state_monitor::StateMonitor,
-    runtime::{Runtime, spawn},
+    runtime::{Instant, Runtime, spawn},
 };
 
 /// How long after startup a node keeps checking whether it was removed, even though it has a
@@ -49,6 +48,7 @@ impl<R: Runtime> Strong<R> {
             self.ctx.identity.node,
             self.ctx.raft.metrics(),
             self.ctx.liveness.clone(),
+            Arc::downgrade(&self.ctx.state),
         ));
         spawn::<R>(self.clone().run_loops());
         let node = self.clone();

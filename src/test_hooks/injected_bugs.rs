@@ -77,7 +77,7 @@ pub enum Bug {
     SlowClockTrusted,
     /// In eventual mode, members never agree on how far a wrong clock advanced the timestamps.
     StampsStayAhead,
-    /// A restarted leader resumes leading in its old term, which is openraft's default.
+    /// Has no effect, because openraft cannot resume leading in an old term. Kept for compatibility.
     LeaderRestore,
     /// The leader serves reads under its lease, without confirming leadership with a majority.
     LeaseRead,
@@ -114,8 +114,8 @@ pub enum Bug {
     ReleaseAhead,
     /// A member accepts a notice of its removal from any cluster.
     RemovalBelieved,
-    /// An AppendEntries response also acknowledges later heartbeats, even unsent ones, so a stale
-    /// response confirms leadership.
+    /// An AppendEntries response also acknowledges later heartbeats, so a stale response confirms
+    /// leadership.
     ReplyPassesForFresh,
     /// In eventual mode, a member rejoins with a disk that the cluster has retired.
     RetiredReturns,

@@ -15,12 +15,21 @@
 //! The oldest builds send 0 in place of the last five, so 0 always means "not specified".
 
 use super::{HandshakeInfo, Message};
-use crate::{compat::protocol_version::Versions, error_code::ErrorCode, types::ids::RequestId};
+use crate::{
+    compat::protocol_version::Versions,
+    error_code::ErrorCode,
+    types::ids::{LogId, RequestId},
+};
 
 // The bits of `FollowerFlags`. They must not overlap those of `RaftHeader`, because a rejection may
 // echo the request's header, which would then read as flags.
 const APPLY_BACKLOG_FLAG: u128 = 1 << 127;
 const GROUP_COMMIT_FLAG: u128 = 1 << 126;
+
+// `FollowerFlags::log_end` has its index in the low 64 bits. Its term is stored plus one in the bits
+// between those of `RaftHeader` and the flags, so that 0 there means "not specified".
+const TERM_SHIFT: u32 = 65;
+const TERM_MASK: u64 = (1 << 48) - 1;
 
 /// What a follower reports about itself in a reply to `AppendEntries`. Builds that predate a flag
 /// neither set nor read it.
@@ -30,6 +39,8 @@ pub(crate) struct FollowerFlags {
     pub(crate) has_apply_backlog: bool,
     /// The follower does not wait for one request's fsync before it starts the next request.
     pub(crate) group_commits: bool,
+    /// With a conflict, the last entry in the follower's log.
+    pub(crate) log_end: Option<LogId>,
 }
 
 impl Message {
@@ -62,9 +73,11 @@ impl Message {
 
     /// Returns the header of a reply to `AppendEntries`.
     pub(crate) fn follower_flags(&self) -> FollowerFlags {
+        let term = (low_bits(self.request >> TERM_SHIFT) & TERM_MASK).checked_sub(1);
         FollowerFlags {
             has_apply_backlog: self.request & APPLY_BACKLOG_FLAG != 0,
             group_commits: self.request & GROUP_COMMIT_FLAG != 0,
+            log_end: term.map(|term| LogId { term, index: low_bits(self.request) }),
         }
     }
 
@@ -72,17 +85,21 @@ impl Message {
     pub(crate) fn with_follower_flags(self, flags: FollowerFlags) -> Self {
         let apply_backlog = if flags.has_apply_backlog { APPLY_BACKLOG_FLAG } else { 0 };
         let group_commit = if flags.group_commits { GROUP_COMMIT_FLAG } else { 0 };
-        Self { request: apply_backlog | group_commit, ..self }
+        let log_end = flags
+            .log_end
+            .filter(|end| end.term < TERM_MASK)
+            .map_or(0, |end| u128::from(end.term + 1) << TERM_SHIFT | u128::from(end.index));
+        Self { request: apply_backlog | group_commit | log_end, ..self }
     }
 
     /// Returns the metadata of a Raft RPC.
     pub(crate) fn raft_header(&self) -> RaftHeader {
-        let bytes = self.request.to_le_bytes();
-        RaftHeader {
-            cluster_id: bytes.first_chunk().map_or(0, |cluster| u64::from_le_bytes(*cluster)),
-            prev_acked: self.request >> 64 != 0,
-        }
+        RaftHeader { cluster_id: low_bits(self.request), prev_acked: self.request >> 64 != 0 }
     }
+}
+
+fn low_bits(header: u128) -> u64 {
+    header.to_le_bytes().first_chunk().map_or(0, |low| u64::from_le_bytes(*low))
 }
 
 /// The metadata that accompanies a Raft RPC: the cluster ID in the low 64 bits, and a flag above
@@ -115,6 +132,17 @@ mod tests {
             assert_eq!(u128::from(header), request);
             let message = Message { kind: Kind::Append, request, body: bytes::Bytes::new() };
             assert_eq!(message.raft_header(), header);
+            assert_eq!(message.follower_flags().log_end, None, "a rejection echoes the header");
         }
+    }
+
+    #[test]
+    fn follower_log_end_layout() {
+        let log_end = Some(LogId { term: 2, index: 7 });
+        let flags = FollowerFlags { has_apply_backlog: true, group_commits: false, log_end };
+        let reply = Message { kind: Kind::Reply, request: 0, body: bytes::Bytes::new() };
+        let reply = reply.with_follower_flags(flags);
+        assert_eq!(reply.request, 0x8000_0000_0000_0006_0000_0000_0000_0007);
+        assert_eq!(reply.follower_flags().log_end, log_end);
     }
 }

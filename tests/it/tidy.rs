@@ -15,7 +15,7 @@ const CONFINED_DEPENDENCIES: [(&str, &[&str]); 6] = [
         "sled::",
         &["src/storage/log/sled.rs", "src/storage/log/sled/tests.rs", "src/storage/log/open.rs"],
     ),
-    ("openraft::", &["src/strong/", "src/runtime/mod.rs"]),
+    ("openraft::", &["src/strong/", "src/runtime/"]),
     ("tokio::net", &["src/transport/tcp/", "src/admin/"]),
     // The table tests corrupt their files directly.
     ("std::fs", &["src/storage/", "src/machine/table/tests/"]),

@@ -129,7 +129,7 @@ fn isolated_distant_leader_serves_no_read() {
     });
 }
 
-/// A new leader answers openraft's bisection locally, which must not pass for a confirmation.
+/// The replies to a new leader's first requests must not confirm a later read.
 #[test]
 fn new_leader_that_is_cut_off_serves_no_read() {
     with_long_log(1, async |cluster| {

@@ -24,7 +24,7 @@ use std::{
     time::Duration,
 };
 
-use openraft::async_runtime::{Instant as _, watch::WatchReceiver};
+use openraft::async_runtime::watch::WatchReceiver;
 
 use self::restore::PendingRestore;
 use super::{
@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     error::Error,
-    runtime::{Runtime, sync::Mutex},
+    runtime::{Instant, Runtime, sync::Mutex},
     status::strong::Member,
     storage::{Peers, format_peers},
     transport::rpc::{NodeInfo, ProbeRequest},

@@ -2,15 +2,12 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use openraft::{
-    RaftMetrics,
-    async_runtime::{Instant, watch::WatchReceiver},
-};
+use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver};
 
 use super::{NodeContext, liveness::leader_timeout};
 use crate::{
     error::Error,
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     status::strong::Member,
     strong::raft::types::TypeConfig,
     why::{LAG_THRESHOLD_ENTRIES, warnings::WarningKind},
@@ -99,7 +96,7 @@ impl<R: Runtime> NodeContext<R> {
         }
         // A node stays marked as a read replica after a promotion or removal, so check that it is a
         // learner.
-        self.membership().learner_ids().filter(|node| replica_ids.contains(node)).collect()
+        self.membership().non_write_voter_ids().filter(|node| replica_ids.contains(node)).collect()
     }
 
     /// Whether a member with this ID was ever removed. Such IDs cannot be reused.
@@ -142,7 +139,7 @@ impl<R: Runtime> NodeContext<R> {
         node_id: u64,
     ) -> bool {
         let acked = metrics.heartbeat.as_ref().and_then(|acks| acks.get(&node_id)?.as_ref());
-        acked.is_some_and(|acked| R::Instant::now() < **acked + leader_timeout(&self.config))
+        acked.is_some_and(|acked| R::Instant::now() < acked.0 + leader_timeout(&self.config))
     }
 
     /// On the leader, lists the responsive, caught-up learners that are meant to become voters.

@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use openraft::{RaftMetrics, async_runtime::Instant};
+use openraft::RaftMetrics;
 use tokio::sync::Notify;
 
 use crate::{
     config::Config,
     runtime::{
-        Runtime,
+        Instant, Runtime,
         sync::{Mutex, MutexGuard},
     },
     strong::raft::types::TypeConfig,
@@ -167,6 +167,6 @@ pub(in crate::strong) fn last_quorum_ack<R: Runtime>(
     if is_sole_voter {
         Some(R::Instant::now())
     } else {
-        metrics.last_quorum_acked.as_deref().copied()
+        metrics.last_quorum_acked.as_deref().map(|at| at.0)
     }
 }

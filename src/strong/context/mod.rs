@@ -3,6 +3,7 @@
 //! [`NodeContext`] holds no component, so every component can depend on it without creating a
 //! cycle.
 
+mod applied;
 pub(super) mod cluster_view;
 pub(super) mod liveness;
 mod peer_calls;

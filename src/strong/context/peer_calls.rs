@@ -4,7 +4,7 @@ use std::{pin::pin, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use openraft::async_runtime::{Instant, watch::WatchReceiver};
+use openraft::async_runtime::watch::WatchReceiver;
 use serde::de::DeserializeOwned;
 
 use super::{NodeContext, liveness::round_trip_max};
@@ -12,7 +12,7 @@ use crate::{
     compat::protocol_version,
     error::Error,
     error_code::CodedError,
-    runtime::{BoxFuture, Runtime},
+    runtime::{BoxFuture, Instant, Runtime},
     status::strong::{Member, Status},
     strong::raft::types::to_peer,
     transport::{ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError, Transport, rpc, versioned},

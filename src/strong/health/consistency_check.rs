@@ -18,7 +18,6 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use openraft::async_runtime::Instant;
 
 use super::{
     fail_stop::Lifecycle,
@@ -31,7 +30,7 @@ use crate::{
         payload::observed_schema::{SchemaSummary, first_conflict},
     },
     error::Error,
-    runtime::{Runtime, low_priority},
+    runtime::{Instant, Runtime, low_priority},
     strong::{context::NodeContext, probe::Prober},
     transfer::divergence::Divergence,
     transport::{

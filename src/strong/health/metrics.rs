@@ -5,21 +5,22 @@
 //! recorded where their operations happen. Installing a `metrics` recorder or a `tracing`
 //! subscriber is up to the binary.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use openraft::{
-    RaftMetrics,
-    alias::WatchReceiverOf,
-    async_runtime::{Instant, watch::WatchReceiver},
-    errors::Fatal,
+    RaftMetrics, alias::WatchReceiverOf, async_runtime::watch::WatchReceiver, errors::Fatal,
 };
 
 use crate::{
     executor::watchdog::run_user_code,
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     strong::{
         context::liveness::{LeaderLiveness, last_quorum_ack},
-        raft::{errors, types::TypeConfig},
+        raft::{errors, state::SharedState, types::TypeConfig},
     },
     telemetry::metric,
     types::text::format_optional,
@@ -56,14 +57,23 @@ pub(crate) async fn metrics_loop<R: Runtime>(
     node_id: u64,
     mut metrics: RaftMetricsReceiver<R>,
     liveness: Arc<LeaderLiveness<R>>,
+    state: Weak<SharedState<R>>,
 ) {
     let mut previous = None;
     let mut followers = BTreeSet::new();
     loop {
+        // openraft's applied index stands still while a backlog is being applied.
+        let applied = state
+            .upgrade()
+            .and_then(|state| state.with_cached_summary(|summary| summary.applied()).ok()?);
         let current = {
             let metrics = metrics.borrow_watched();
             publish_lag::<R>(&metrics, &mut followers);
-            publish_raft_gauges::<R>(&metrics, liveness.live_leader(&metrics))
+            publish_raft_gauges::<R>(
+                &metrics,
+                liveness.live_leader(&metrics),
+                applied.map(|id| id.index),
+            )
         };
         if previous.as_ref() != Some(&current) {
             // The application's `tracing` subscriber may block, so treat logging as user code.
@@ -117,6 +127,7 @@ fn log_state_change(node: u64, previous: Option<&LoggedRaftState>, current: &Log
 fn publish_raft_gauges<R: Runtime>(
     metrics: &RaftMetrics<TypeConfig<R>>,
     leader: Option<u64>,
+    applied_index: Option<u64>,
 ) -> LoggedRaftState {
     let gauge = |gauge: &metric::Metric, value: Option<u64>| {
         gauge.set(value.map_or(-1.0, |value| value as f64));
@@ -126,7 +137,7 @@ fn publish_raft_gauges<R: Runtime>(
     gauge(&metric::TERM, Some(metrics.current_term));
     gauge(&metric::LAST_LOG_INDEX, metrics.last_log_index);
     gauge(&metric::COMMITTED_INDEX, metrics.local_committed.as_ref().map(|id| id.index));
-    gauge(&metric::APPLIED_INDEX, metrics.last_applied.as_ref().map(|id| id.index));
+    gauge(&metric::APPLIED_INDEX, applied_index.or(metrics.last_applied.map(|id| id.index)));
     gauge(&metric::SNAPSHOT_INDEX, metrics.snapshot.as_ref().map(|id| id.index));
     let age = last_quorum_ack(metrics).map(|acked| (R::Instant::now() - acked).as_secs_f64());
     metric::QUORUM_ACK_AGE.set(age.unwrap_or(-1.0));

@@ -11,10 +11,10 @@ use std::{
     time::Duration,
 };
 
-use openraft::async_runtime::{Instant, watch::WatchReceiver};
+use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::{
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     strong::context::{NodeContext, liveness::leader_timeout},
     why::warnings::WarningKind,
 };

@@ -9,7 +9,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::{join, join_all};
-use openraft::async_runtime::Instant;
 
 use super::HealthMonitor;
 use crate::{
@@ -17,7 +16,7 @@ use crate::{
     encoding::codec,
     error::Error,
     error_code::{CodedError, ErrorCode},
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     status::{
         cause::Cause,
         report::{MemberWarning, Report},

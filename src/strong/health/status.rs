@@ -4,14 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use openraft::{
-    ServerState,
-    async_runtime::{Instant, watch::WatchReceiver},
-};
+use openraft::{ServerState, async_runtime::watch::WatchReceiver};
 
 use super::HealthMonitor;
 use crate::{
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     status::strong::{Role, Status},
     strong::{
         context::{cluster_view::Leader, liveness::last_quorum_ack},

@@ -9,11 +9,14 @@
 //! A follower never campaigns before the lease has expired on its own clock, and voters reject it
 //! until the lease has expired on theirs.
 
-use openraft::async_runtime::{Instant, watch::WatchReceiver};
+use openraft::async_runtime::watch::WatchReceiver;
 
 use super::LeaderService;
 use crate::{
-    error_code::ErrorCode, runtime::Runtime, strong::raft::types::to_peer, transport::Peer,
+    error_code::ErrorCode,
+    runtime::{Instant, Runtime},
+    strong::raft::types::to_peer,
+    transport::Peer,
 };
 
 impl<R: Runtime> LeaderService<R> {
@@ -45,7 +48,8 @@ impl<R: Runtime> LeaderService<R> {
         let contact = self.ctx.raft.with_raft_state(|state| state.vote_last_modified()).await;
         let same_leader =
             self.ctx.raft.metrics().borrow_watched().current_leader == Some(leader_id);
-        if same_leader && contact.is_ok_and(|contact| contact == Some(last_contact)) {
+        if same_leader && contact.is_ok_and(|contact| contact.map(|at| at.0) == Some(last_contact))
+        {
             // If the lease has not expired on the other voters yet, the next tick retries.
             // `true` asks for a pre-vote first.
             drop(self.ctx.raft.trigger().elect(true).await);

@@ -1,7 +1,7 @@
 //! The heartbeat loop, which also feeds the failure detector,
 //! [`LeaderLiveness`](crate::strong::context::liveness::LeaderLiveness).
 //!
-//! openraft sends heartbeats too, but it waits for a response only until the next one is due. If
+//! openraft sends heartbeats too, but a response is awaited only until the next one is due. If
 //! its interval were `Config::heartbeat`, any longer round trip would time out every response, and
 //! the lease would never be renewed. So openraft gets the longest interval that it allows, and this
 //! loop triggers a leadership check every `Config::heartbeat`.
@@ -14,29 +14,27 @@
 
 use std::time::Duration;
 
-use openraft::{
-    LinearizerOption,
-    async_runtime::{Instant, watch::WatchReceiver},
-    errors::{ForwardReason, LinearizableReadError, RaftError},
-};
+use openraft::{LinearizerOption, async_runtime::watch::WatchReceiver};
 
-use super::{LeaderService, transfer_timeout::ObservedTransfer};
-use crate::{runtime::Runtime, strong::context::liveness::last_quorum_ack};
+use super::LeaderService;
+use crate::{
+    runtime::{Instant, Runtime},
+    strong::context::liveness::last_quorum_ack,
+};
 
 impl<R: Runtime> LeaderService<R> {
     /// Sends heartbeats while this node is the leader, and monitors the leader otherwise.
     pub(in crate::strong) async fn heartbeat_loop(&self) {
-        let mut transfer = None;
         loop {
             let next = R::Instant::now() + self.ctx.config.heartbeat;
-            self.heartbeat_tick(&mut transfer).await;
+            self.heartbeat_tick().await;
             R::sleep_until(next).await;
         }
     }
 
     /// Sends one round of heartbeats or checks on the remote leader, and updates the failure
     /// detector.
-    async fn heartbeat_tick(&self, transfer: &mut Option<ObservedTransfer<R>>) {
+    async fn heartbeat_tick(&self) {
         let (leader, term) = {
             let metrics = self.ctx.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -44,14 +42,14 @@ impl<R: Runtime> LeaderService<R> {
         };
         let Some(leader) = leader else { return };
         if leader == self.ctx.identity.node {
-            let round_trip = self.broadcast_heartbeat(term, transfer).await;
+            let round_trip = self.broadcast_heartbeat().await;
             let acked = last_quorum_ack(&self.ctx.raft.metrics().borrow_watched());
             self.ctx.liveness.observe(leader, term, acked, round_trip);
         } else {
             // openraft refreshes the vote's timestamp on each message from the leader.
             let last_contact =
                 self.ctx.raft.with_raft_state(|state| state.vote_last_modified()).await;
-            let last_contact = last_contact.ok().flatten();
+            let last_contact = last_contact.ok().flatten().map(|at| at.0);
             self.ctx.liveness.observe(leader, term, last_contact, None);
             if let Some(last_contact) = last_contact {
                 self.campaign_after_lease(leader, last_contact).await;
@@ -60,26 +58,13 @@ impl<R: Runtime> LeaderService<R> {
     }
 
     /// Sends a round of heartbeats. Returns how long a majority took to acknowledge, if it did.
-    ///
-    /// During a leadership transfer, openraft sends none, and this enforces the transfer's timeout.
-    async fn broadcast_heartbeat(
-        &self,
-        term: u64,
-        transfer: &mut Option<ObservedTransfer<R>>,
-    ) -> Option<Duration> {
+    async fn broadcast_heartbeat(&self) -> Option<Duration> {
         let started = R::Instant::now();
         let timeout = self.ctx.config.election_timeout.start;
         // Request a `ReadIndex` check that accepts no earlier acknowledgement (a maximum age of
         // zero) and may send heartbeats (`true`). openraft then sends them immediately.
         let options = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout);
         let result = R::timeout(timeout, self.ctx.raft.get_read_linearizer(options)).await;
-        if let Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) =
-            &result
-            && forward.reason == ForwardReason::LeadershipTransfer
-            && let Some(target) = forward.leader_id
-        {
-            self.enforce_transfer_timeout(transfer, term, target).await;
-        }
         matches!(result, Ok(Ok(_))).then(|| R::Instant::now() - started)
     }
 }

@@ -19,7 +19,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use openraft::async_runtime::{Instant, watch::WatchReceiver};
+use openraft::async_runtime::watch::WatchReceiver;
 
 use super::{LeaderService, task_gate::PendingLeaderTransfer};
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
     compat::protocol_version::FENCING_TOKEN_PROTOCOL,
     error::Error,
     handle::leadership::{LeaderTaskRun, Leadership},
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     strong::context::liveness::last_quorum_ack,
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::random_request_id,

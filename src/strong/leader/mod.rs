@@ -11,7 +11,6 @@ mod task_gate;
 mod tick;
 pub(super) mod timers;
 pub(super) mod transfer;
-mod transfer_timeout;
 
 use std::sync::{Arc, OnceLock};
 

@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
-use openraft::async_runtime::{Instant, watch::WatchReceiver};
+use openraft::async_runtime::watch::WatchReceiver;
 
 use super::{
     LeaderService,
     preference::{LeaderPreference, TransferTarget, describe_misconfiguration},
 };
 use crate::{
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     strong::context::liveness::leader_timeout,
     transport::rpc::NodeInfo,
     why::{STALLED_MEMBERSHIP_CHANGE_MS, warnings::WarningKind},
@@ -103,7 +103,7 @@ impl<R: Runtime> LeaderService<R> {
             let peers = acks.iter().filter(|(node, _)| **node != self.ctx.identity.node);
             peers
                 .map(|(node, at)| {
-                    (*node, at.as_ref().map(|at| now.saturating_duration_since(**at)))
+                    (*node, at.as_ref().map(|at| now.saturating_duration_since(at.0)))
                 })
                 .collect()
         };

@@ -6,10 +6,11 @@
 
 use std::time::Duration;
 
-use openraft::async_runtime::Instant;
-
 use super::{LeaderService, clock_sync::WaitFor};
-use crate::{runtime::Runtime, strong::context::cluster_view::Leader};
+use crate::{
+    runtime::{Instant, Runtime},
+    strong::context::cluster_view::Leader,
+};
 
 /// The minimum interval between timer entries.
 const ENTRY_INTERVAL_MIN: Duration = Duration::from_millis(10);

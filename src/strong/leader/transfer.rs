@@ -7,13 +7,13 @@
 use std::{cmp::Reverse, pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
-use openraft::async_runtime::{Instant, watch::WatchReceiver};
+use openraft::async_runtime::watch::WatchReceiver;
 
 use super::LeaderService;
 use crate::{
     error::Error,
     error_code::ErrorCode,
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     strong::{
         context::{cluster_view::Leader, liveness::leader_timeout},
         raft::{errors, types::to_peer},
@@ -104,6 +104,7 @@ impl<R: Runtime> LeaderService<R> {
             Ok(Either::Left((result, _))) => result,
             Ok(Either::Right(_)) => Ok(()),
             Err(_elapsed) => {
+                tracing::warn!(to, "the leadership transfer timed out");
                 Err(Error::Unknown(format!("timed out waiting for node {to} to become the leader")))
             }
         }

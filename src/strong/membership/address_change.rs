@@ -20,13 +20,13 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use openraft::{ChangeMembers, async_runtime::Instant};
+use openraft::ChangeMembers;
 
 use super::seeds::Survey;
 use crate::{
     encoding::codec,
     error_code::{CodedError, ErrorCode},
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     status::strong::Member,
     storage::Peers,
     strong::{context::NodeContext, probe::Prober, requests::read_barrier::ReadBarrier},

@@ -13,8 +13,8 @@
 use std::{collections::BTreeSet, pin::pin};
 
 use openraft::{
-    ChangeMembers, Precondition,
-    async_runtime::{Instant, Select2, watch::WatchReceiver},
+    ChangeMembers,
+    async_runtime::{Select2, watch::WatchReceiver},
     errors::{ChangeMembershipError, ClientWriteError, PreconditionFailed, RaftError},
 };
 
@@ -28,7 +28,7 @@ use crate::{
     encoding::codec,
     error::Error,
     error_code::ErrorCode,
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     status::strong::Member,
     strong::{
         bootstrap::POLL_INTERVAL,
@@ -410,19 +410,8 @@ impl<R: Runtime> MembershipService<R> {
                     return Err(Error::NotLeader { leader: None });
                 }
 
-                // Have openraft reject the change if the membership differs from the one just
-                // checked.
-                let unchanged =
-                    Precondition::LastMembershipLogId { last_membership_log_id: *current.log_id() };
-                let unchanged = (!precondition.is_unconditional()).then_some(unchanged);
-                let conditions = [same_term].into_iter().chain(unchanged);
-                let retain_as_learner = removed_voters == RemovedVoters::Demote;
                 Ok::<_, Error>(
-                    self.ctx
-                        .raft
-                        .change_membership_if(change.clone(), retain_as_learner, conditions)
-                        .await
-                        .map(drop),
+                    self.commit_change(&current, change.clone(), removed_voters, same_term).await,
                 )
             };
 

@@ -11,7 +11,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use openraft::{ChangeMembers, Membership, async_runtime::Instant};
+use openraft::{ChangeMembers, Membership};
 
 use super::{
     MembershipService, address_change::AddressCheck, admin::RemovedVoters, learner::JoinRole,
@@ -21,7 +21,7 @@ use crate::{
     encoding::codec,
     error::Error,
     error_code::ErrorCode,
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     status::strong::{Member, Status},
     transport::{
         ANY_CLUSTER_ID, Kind, Lane, Message, Peer, Transport,

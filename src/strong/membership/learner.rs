@@ -5,15 +5,19 @@
 //! the round started. Once a round takes less than an election timeout, the learner can keep up
 //! even under load (Ongaro's dissertation, section 4.2.1). The caller then promotes it.
 
-use openraft::{ChangeMembers, Membership, async_runtime::Instant};
+use openraft::{ChangeMembers, Membership};
 
 use super::{
     MembershipService, address_change::AddressCheck, admin::RemovedVoters,
     precondition::MembershipPrecondition,
 };
 use crate::{
-    compat::protocol_version::READ_REPLICA_PROTOCOL, error::Error, error_code::ErrorCode,
-    runtime::Runtime, status::strong::Member, strong::bootstrap::POLL_INTERVAL,
+    compat::protocol_version::READ_REPLICA_PROTOCOL,
+    error::Error,
+    error_code::ErrorCode,
+    runtime::{Instant, Runtime},
+    status::strong::Member,
+    strong::bootstrap::POLL_INTERVAL,
     transport::rpc::NodeInfo,
 };
 

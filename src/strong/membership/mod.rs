@@ -3,6 +3,7 @@
 pub(super) mod address_change;
 pub(crate) mod admin;
 mod join;
+mod joint;
 pub(super) mod learner;
 mod precondition;
 mod read_replicas;

@@ -3,22 +3,16 @@
 //! Three choices are fixed:
 //!
 //! - Pre-vote is on, so a partitioned node does not depose the leader when it returns.
-//! - openraft gets the longest heartbeat interval that it accepts, because it also uses the
-//!   interval as the response timeout. Our own heartbeat loop sets the actual rate.
-//! - Leader restore is off. It lets a restarted leader resume its old term, and so reuse the log ID
-//!   of an entry that it had not fsynced. `src/strong/raft/tests/leader_restore.rs` demonstrates
-//!   this.
+//! - openraft gets the longest heartbeat interval that it accepts, because a heartbeat is abandoned
+//!   after one interval. Our own heartbeat loop sets the actual rate.
+//! - Leader restore is off. It makes a restarted leader campaign at once, without a pre-vote, which
+//!   could depose its successor.
 
 use std::time::Duration;
 
 use openraft::SnapshotPolicy;
 
-use crate::{
-    config::Config,
-    error::StartError,
-    storage::Identity,
-    test_hooks::injected_bugs::{Bug, bug_injected},
-};
+use crate::{config::Config, error::StartError, storage::Identity};
 
 pub(crate) fn raft_config(
     identity: &Identity,
@@ -40,8 +34,7 @@ pub(crate) fn raft_config(
         // Disable openraft's automatic purging in favour of our own log retention.
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // Injected bug `LeaderRestore`: let a restarted leader resume its old term.
-        enable_leader_restore: if !bug_injected(Bug::LeaderRestore) { Some(false) } else { None },
+        enable_leader_restore: Some(false),
         ..openraft::Config::default()
     }
     .validate()

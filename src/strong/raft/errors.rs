@@ -82,6 +82,9 @@ pub(in crate::strong) fn describe_write<R: Runtime>(
             ChangeMembershipError::NodeMetadataChanged(_) => {
                 "the change would alter an existing member's address or disk"
             }
+            ChangeMembershipError::UnprovenReadWriteIntersection(_)
+            | ChangeMembershipError::WriteVoterWithoutReceiveLogs(_)
+            | ChangeMembershipError::UserDefined(_) => "the new membership is invalid",
         },
     }
 }
@@ -114,6 +117,9 @@ pub(in crate::strong) fn bootstrap_failed<R: Runtime>(
             "cannot bootstrap a cluster, because the node's own ID is not listed in `peers`. Add \
              its ID and address to `peers`",
         ),
+        RaftError::APIError(InitializeError::InvalidMembership(_)) => {
+            Error::invalid("cannot bootstrap a cluster, because `peers` is not a valid membership")
+        }
         RaftError::Fatal(fatal) => Error::invalid(describe_fatal(fatal)),
     }
 }

@@ -17,6 +17,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use futures_util::{Stream, stream};
 use openraft::{
     LogState, OptionalSend, RaftLogReader,
     alias::{EntryOf, LogIdOf, VoteOf},
@@ -25,8 +26,8 @@ use openraft::{
 use tokio::sync::oneshot;
 
 use super::{
-    log_tail::LogTail,
     network::RaftClientFactory,
+    read_ahead,
     slow_vote::SlowDiskElection,
     types::{
         TypeConfig, log_id_from_raft, log_id_to_raft, to_entry, to_record, vote_from_raft,
@@ -49,7 +50,6 @@ pub(crate) struct RaftLog<R: Runtime> {
     /// The size limit for the entries in one `AppendEntries` request.
     append_bytes_max: u64,
     stats: Arc<NodeStats<R>>,
-    tail: Arc<LogTail>,
     /// Set only on the instance that writes, not on the clones that read the log.
     slow_election: Option<Arc<SlowDiskElection<R>>>,
 }
@@ -60,7 +60,6 @@ impl<R: Runtime> Clone for RaftLog<R> {
             store: self.store.clone(),
             append_bytes_max: self.append_bytes_max,
             stats: self.stats.clone(),
-            tail: self.tail.clone(),
             slow_election: None,
         }
     }
@@ -72,12 +71,10 @@ impl<R: Runtime> RaftLog<R> {
         append_bytes_max: u64,
         stats: Arc<NodeStats<R>>,
     ) -> Self {
-        Self { store, append_bytes_max, stats, tail: Arc::default(), slow_election: None }
+        Self { store, append_bytes_max, stats, slow_election: None }
     }
 
-    /// Connects the log to the network adapter, whose [`LogTail`] it then updates.
-    ///
-    /// Also attaches a [`SlowDiskElection`], which is notified of each vote and lives as long as
+    /// Attaches a [`SlowDiskElection`], which is notified of each vote and lives as long as
     /// openraft owns this log. Returns a handle for giving it the Raft metrics later.
     pub(crate) fn with_network(
         self,
@@ -85,7 +82,7 @@ impl<R: Runtime> RaftLog<R> {
     ) -> (Self, Weak<SlowDiskElection<R>>) {
         let election = client_factory.slow_disk_election();
         let weak = Arc::downgrade(&election);
-        (Self { tail: client_factory.log_tail(), slow_election: Some(election), ..self }, weak)
+        (Self { slow_election: Some(election), ..self }, weak)
     }
 
     /// Waits until a write is durable, and records its latency.
@@ -96,27 +93,62 @@ impl<R: Runtime> RaftLog<R> {
         result.map_err(|error| self.stats.record_disk_error(error))
     }
 
-    /// Reads up to `bytes_max` of entries from the cache, or on a miss, from the disk. `u64::MAX`
-    /// means that the caller needs the whole range.
-    async fn read(
+    /// Reads the entries that openraft is about to apply. See [`read_ahead`].
+    async fn read_for_apply(
         &self,
-        range: Range<u64>,
-        bytes_max: u64,
-    ) -> io::Result<Vec<EntryOf<TypeConfig<R>>>> {
-        // In simulation, sometimes read only one entry, or bypass the cache.
-        let is_small = bytes_max != u64::MAX && buggify(BuggifyPoint::SmallBatch);
-        let bytes_max = if is_small { 1 } else { bytes_max };
-        let cached = self.store.read_recent(range.clone(), bytes_max);
-        let records = match cached.filter(|_| !buggify(BuggifyPoint::CacheMiss)) {
-            Some(records) => records,
-            None => {
-                let store = self.store.clone();
-                let read = R::blocking(move || store.read(range, bytes_max)).await?;
-                read.map_err(|error| self.stats.record_disk_error(error))?
-            }
-        };
-        records.into_iter().map(to_entry::<R>).collect()
+        mut range: Range<u64>,
+    ) -> Vec<io::Result<EntryOf<TypeConfig<R>>>> {
+        let mut entries = Vec::new();
+        while !range.is_empty() {
+            let read = read_entries(&self.store, &self.stats, range.clone(), self.append_bytes_max);
+            let mut chunk = match read.await {
+                Ok(chunk) => chunk,
+                Err(error) => return vec![Err(error)],
+            };
+            let Some(last) = chunk.last() else { break };
+            range.start = last.log_id.index + 1;
+            read_ahead::unload_if_large::<R>(&mut chunk);
+            entries.extend(chunk.into_iter().map(Ok));
+        }
+        entries
     }
+}
+
+/// Reads up to `bytes_max` of entries from the cache, or on a miss, from the disk. `u64::MAX` means
+/// that the caller needs the whole range.
+pub(super) async fn read_entries<R: Runtime>(
+    store: &Arc<dyn LogStore>,
+    stats: &NodeStats<R>,
+    range: Range<u64>,
+    bytes_max: u64,
+) -> io::Result<Vec<EntryOf<TypeConfig<R>>>> {
+    // In simulation, sometimes read only one entry, or bypass the cache.
+    let is_small = bytes_max != u64::MAX && buggify(BuggifyPoint::SmallBatch);
+    let bytes_max = if is_small { 1 } else { bytes_max };
+    let cached = store.read_recent(range.clone(), bytes_max);
+    let records = match cached.filter(|_| !buggify(BuggifyPoint::CacheMiss)) {
+        Some(records) => records,
+        None => {
+            let store = store.clone();
+            let read = R::blocking(move || store.read(range, bytes_max)).await?;
+            read.map_err(|error| stats.record_disk_error(error))?
+        }
+    };
+    records.into_iter().map(to_entry::<R>).collect()
+}
+
+fn to_range(bounds: &impl RangeBounds<u64>) -> Range<u64> {
+    let from = match bounds.start_bound() {
+        Bound::Included(index) => *index,
+        Bound::Excluded(index) => index + 1,
+        Bound::Unbounded => 0,
+    };
+    let to = match bounds.end_bound() {
+        Bound::Included(index) => index.saturating_add(1),
+        Bound::Excluded(index) => *index,
+        Bound::Unbounded => u64::MAX,
+    };
+    from..to.max(from)
 }
 
 /// Starts `write` with a flush callback, and waits until it is durable.
@@ -133,17 +165,14 @@ impl<R: Runtime> RaftLogReader<TypeConfig<R>> for RaftLog<R> {
         &mut self,
         range: RB,
     ) -> Result<Vec<EntryOf<TypeConfig<R>>>, io::Error> {
-        let from = match range.start_bound() {
-            Bound::Included(index) => *index,
-            Bound::Excluded(index) => index + 1,
-            Bound::Unbounded => 0,
-        };
-        let to = match range.end_bound() {
-            Bound::Included(index) => index.saturating_add(1),
-            Bound::Excluded(index) => *index,
-            Bound::Unbounded => u64::MAX,
-        };
-        self.read(from..to.max(from), u64::MAX).await
+        read_entries(&self.store, &self.stats, to_range(&range), u64::MAX).await
+    }
+
+    async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = io::Result<EntryOf<TypeConfig<R>>>> + OptionalSend {
+        stream::iter(self.read_for_apply(to_range(&range)).await)
     }
 
     async fn limited_get_log_entries(
@@ -151,7 +180,7 @@ impl<R: Runtime> RaftLogReader<TypeConfig<R>> for RaftLog<R> {
         start: u64,
         end: u64,
     ) -> Result<Vec<EntryOf<TypeConfig<R>>>, io::Error> {
-        self.read(start..end, self.append_bytes_max).await
+        read_entries(&self.store, &self.stats, start..end, self.append_bytes_max).await
     }
 
     async fn read_vote(&mut self) -> Result<Option<VoteOf<TypeConfig<R>>>, io::Error> {
@@ -190,9 +219,7 @@ impl<R: Runtime> RaftLogStorage<TypeConfig<R>> for RaftLog<R> {
         committed: Option<LogIdOf<TypeConfig<R>>>,
     ) -> Result<(), io::Error> {
         if let Some(committed) = committed {
-            let committed = log_id_from_raft::<R>(&committed);
-            self.store.save_committed(committed);
-            self.tail.on_commit(committed);
+            self.store.save_committed(log_id_from_raft::<R>(&committed));
         }
         Ok(())
     }
@@ -215,9 +242,6 @@ impl<R: Runtime> RaftLogStorage<TypeConfig<R>> for RaftLog<R> {
         I::IntoIter: OptionalSend,
     {
         let records: Vec<_> = entries.into_iter().map(to_record::<R>).collect();
-        if let Some(last) = records.last() {
-            self.tail.on_append(last.id, || self.store.state());
-        }
 
         let index = |record: Option<&Record>| record.map_or(0, |record| record.id.index);
         let first = index(records.first());
@@ -255,6 +279,7 @@ impl<R: Runtime> RaftLogStorage<TypeConfig<R>> for RaftLog<R> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::TryStreamExt;
     use openraft::EntryPayload;
 
     use super::*;
@@ -265,14 +290,14 @@ mod tests {
         },
         runtime::TokioRuntime,
         storage::{LogEngine, open_log},
+        strong::raft::types::payload_bytes,
         types::ids::LogId,
     };
 
-    /// Small batches would keep a follower with a slow fsync from catching up.
-    #[tokio::test]
-    async fn cached_and_uncached_entries_are_read_in_full_batches() {
-        const BYTES: usize = 24 << 10;
-        let dir = tempfile::tempdir().unwrap();
+    const BYTES: usize = 24 << 10;
+
+    /// Returns a log of 1,000 entries of `BYTES` each, which is more than its cache holds.
+    async fn large_log(dir: &tempfile::TempDir) -> RaftLog<TokioRuntime> {
         let store = open_log(LogEngine::Wal, dir.path()).unwrap();
         let origin = || ProposalKind::Session { session_id: 1, sequence: 1, retry_floor: 0 };
         let records = (0..1_000).map(|index| {
@@ -284,7 +309,28 @@ mod tests {
             })
         });
         wait_durable(|done| store.append(records.collect(), done)).await.unwrap();
-        let mut log = RaftLog::<TokioRuntime>::new(store, 1 << 20, Arc::new(NodeStats::new()));
+        RaftLog::new(store, 1 << 20, Arc::new(NodeStats::new()))
+    }
+
+    #[tokio::test]
+    async fn large_entries_wait_for_apply_on_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = large_log(&dir).await;
+        let waiting: Vec<_> = log.entries_stream(0..1_000).await.try_collect().await.unwrap();
+        assert_eq!(waiting.len(), 1_000);
+        assert_eq!(waiting.iter().map(payload_bytes::<TokioRuntime>).sum::<u64>(), 0);
+
+        let stored = log.try_get_log_entries(0..1_000).await.unwrap();
+        for (entry, stored) in waiting.into_iter().zip(stored) {
+            assert_eq!(read_ahead::reload(entry, &log.store, &log.stats).await.unwrap(), stored);
+        }
+    }
+
+    /// Small batches would keep a follower with a slow fsync from catching up.
+    #[tokio::test]
+    async fn cached_and_uncached_entries_are_read_in_full_batches() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = large_log(&dir).await;
         let mut count = async |from| log.limited_get_log_entries(from, 1_000).await.unwrap().len();
         assert_eq!([count(0).await, count(900).await], [(1 << 20) / BYTES; 2]);
         assert_eq!(log.try_get_log_entries(0..1_000).await.unwrap().len(), 1_000);

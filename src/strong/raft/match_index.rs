@@ -14,10 +14,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use openraft::{
     alias::{LogIdOf, VoteOf},
-    raft::{AppendEntriesRequest, AppendEntriesResponse},
+    raft::AppendEntriesRequest,
 };
 
-use super::types::{TypeConfig, log_id_from_raft};
+use super::{
+    types::{TypeConfig, log_id_from_raft},
+    wire::AppendReply,
+};
 use crate::{
     compat::legacy_messages::ENTRIES_LOST,
     runtime::{Runtime, sync::Mutex},
@@ -26,7 +29,6 @@ use crate::{
 };
 
 type AppendRequest<R> = AppendEntriesRequest<TypeConfig<R>>;
-type AppendResponse<R> = AppendEntriesResponse<TypeConfig<R>>;
 
 /// A leader's vote, and the last entry that a follower acknowledged to that leader.
 type AckedEntry<R> = (VoteOf<TypeConfig<R>>, LogIdOf<TypeConfig<R>>);
@@ -54,12 +56,6 @@ impl<R: Runtime> MatchIndexGuard<R> {
         (*vote == request.vote && prev <= last).then(|| log_id_from_raft::<R>(prev))
     }
 
-    /// Returns the last entry that the follower has acknowledged to the leader of `vote`.
-    pub(super) fn last_ack(&self, member_id: u64, vote: &VoteOf<TypeConfig<R>>) -> Option<LogId> {
-        let (acked_vote, last) = *self.acked.lock().get(&member_id)?;
-        (acked_vote == *vote).then(|| log_id_from_raft::<R>(&last))
-    }
-
     /// Records that the follower has acknowledged all entries up to `last`.
     pub(in crate::strong) fn record_ack(
         &self,
@@ -82,17 +78,17 @@ impl<R: Runtime> MatchIndexGuard<R> {
         member_id: u64,
         request: &AppendRequest<R>,
         acked_prev: Option<LogId>,
-        reply: &AppendResponse<R>,
+        reply: &AppendReply<R>,
     ) -> Result<Option<LogId>, LogRegression> {
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let matched = match (reply, acked_prev) {
-            (AppendEntriesResponse::Conflict, Some(entry)) => {
+            (AppendReply::Conflict { .. }, Some(entry)) => {
                 let regression = LogRegression { member: member_id, entry };
                 self.warnings.raise(WarningKind::LostEntries(member_id), regression.to_string());
                 return Err(regression);
             }
-            (AppendEntriesResponse::Success, _) => last,
-            (AppendEntriesResponse::PartialSuccess(last), _) => *last,
+            (AppendReply::Success, _) => last,
+            (AppendReply::PartialSuccess(last), _) => *last,
             _ => None,
         };
         if let Some(last) = matched {

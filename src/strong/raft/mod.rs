@@ -8,9 +8,7 @@
 pub(super) mod config;
 mod covered_entries;
 pub(super) mod errors;
-pub(super) mod heartbeat_fast_path;
 pub(super) mod log;
-mod log_tail;
 pub(super) mod match_index;
 pub(super) mod network;
 pub(super) mod panic_journal;
@@ -18,10 +16,11 @@ pub(super) mod peer_client;
 pub(super) mod peer_fetch;
 pub(super) mod pipeline;
 pub(super) mod pre_vote;
+mod read_ahead;
 mod slow_vote;
 pub(super) mod state;
 pub(super) mod state_machine;
-mod tail_probe;
 #[cfg(test)]
 pub(super) mod tests;
 pub(crate) mod types;
+pub(super) mod wire;

@@ -1,52 +1,69 @@
 //! Implements openraft's outgoing network on top of [`Transport`].
 //!
 //! This module chooses the lane and timeout for each RPC. Votes and heartbeats use their own lane,
-//! so they never queue behind entries or snapshots. Appends use our timeout rather than openraft's,
-//! which is one heartbeat interval: a slow fsync would exceed it and cause endless resends.
+//! so they never queue behind entries or snapshots. Replication uses our timeout rather than
+//! openraft's, which is one heartbeat interval: a slow fsync would exceed it and cause endless
+//! resends.
 
-use std::{future::Future, sync::Arc};
+use std::{
+    future::Future,
+    mem,
+    pin::pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
-use futures_util::{FutureExt, Stream, StreamExt, stream};
+use futures_util::{Stream, StreamExt, stream};
 use openraft::{
     AnyError, OptionalSend,
-    alias::{SnapshotOf, VoteOf},
-    async_runtime::Select2,
+    alias::{SnapshotOf, VoteOf, WatchSenderOf},
+    async_runtime::{
+        Select2,
+        watch::{Watch, WatchReceiver},
+    },
     base::BoxStream,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::{RPCOption, RaftNetworkFactory, v2::RaftNetworkV2},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 
 use super::{
-    log_tail::LogTail,
     match_index::MatchIndexGuard,
     peer_client::{RaftNetworkContext, RaftPeerClient},
     pipeline::ReplicationPipeline,
     pre_vote::PreVoteGuard,
     slow_vote::SlowDiskElection,
     state_machine::StateMachineStore,
-    tail_probe::TailProbe,
     types::{TypeConfig, to_peer},
+    wire::WireVoteRequest,
 };
 use crate::{
     config::Config,
     encoding::codec,
     error::{Error, overloaded},
     error_code::ErrorCode,
-    runtime::{BoxFuture, Runtime},
+    runtime::{BoxFuture, Runtime, sync::Mutex},
     status::strong::Member,
     storage::{ClusterMeta, SnapshotFile},
     transfer::snapshot_sender::{self, SnapshotSendError, SnapshotTransfer},
     transport::{Kind, Lane, Transport},
 };
 
-type StreamOutcome<R> = Result<StreamAppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>>;
+/// How long openraft gets to plan the next replication stream.
+const PLANNING_DELAY: Duration = Duration::from_millis(1);
+
+type StreamOutcome<R> = Result<AppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>>;
 
 /// Creates the [`RaftPeerClient`] for each peer.
-pub(crate) struct RaftClientFactory<R: Runtime>(Arc<RaftNetworkContext<R>>);
+pub(crate) struct RaftClientFactory<R: Runtime> {
+    shared: Arc<RaftNetworkContext<R>>,
+    /// openraft drops the factory when it stops, which closes this channel. The lock only makes the
+    /// sender `Sync`.
+    _raft_running: Mutex<WatchSenderOf<TypeConfig<R>, ()>>,
+}
 
 impl<R: Runtime> RaftClientFactory<R> {
     pub(crate) fn new(
@@ -58,30 +75,28 @@ impl<R: Runtime> RaftClientFactory<R> {
         store: &StateMachineStore<R>,
     ) -> Self {
         let match_guard = MatchIndexGuard::new(store.shared.warnings.clone());
-        Self(Arc::new(RaftNetworkContext {
+        let (sender, raft_running) = R::Watch::channel(());
+        let shared = Arc::new(RaftNetworkContext {
             node_id,
             transport,
             config,
             cluster_meta,
             match_guard,
-            log_tail: Arc::default(),
+            raft_running,
             compaction: store.shared.compaction.clone(),
             pre_vote_guard,
             stats: store.shared.stats.clone(),
             store: store.clone(),
-        }))
+        });
+        Self { shared, _raft_running: Mutex::new(sender) }
     }
 
     pub(super) fn slow_disk_election(&self) -> Arc<SlowDiskElection<R>> {
-        Arc::new(SlowDiskElection::new(self.0.clone()))
-    }
-
-    pub(super) fn log_tail(&self) -> Arc<LogTail> {
-        self.0.log_tail.clone()
+        Arc::new(SlowDiskElection::new(self.shared.clone()))
     }
 
     fn client(&self, target: u64, member: &Member, append_lane: Lane) -> RaftPeerClient<R> {
-        RaftPeerClient::new(target, to_peer(target, member), append_lane, self.0.clone())
+        RaftPeerClient::new(target, to_peer(target, member), append_lane, self.shared.clone())
     }
 }
 
@@ -104,35 +119,39 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
         &mut self,
         request: AppendEntriesRequest<TypeConfig<R>>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
-        self.append(&request, self.shared.config.append_timeout).await
+    ) -> Result<AppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
+        let reply = self.append(&request, self.shared.config.append_timeout).await?;
+        Ok(reply.into_raft(request.prev_log_id, request.last_log_id()))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
-        mut input: S,
-        _option: RPCOption,
+        input: S,
+        option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, StreamOutcome<R>>, RPCError<TypeConfig<R>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig<R>>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            if self.append_lane != Lane::Log || self.tail_probe == TailProbe::Finished {
-                return Ok(ReplicationPipeline::new(self, stream::iter(None).chain(input)).boxed());
+            // Between the steps of its search for the match index, openraft sends an empty request
+            // if it has not planned the next step yet, which wastes a round trip. After a stream
+            // that takes no request, it looks for a plan again.
+            if mem::take(&mut self.has_just_streamed) && !self.is_failing.load(Relaxed) {
+                R::sleep(PLANNING_DELAY).await;
+                return Ok(stream::empty().boxed());
             }
+            self.has_just_streamed = self.append_lane == Lane::Log;
 
-            // Probe inside the stream, because openraft can cancel only the stream.
-            let outcomes = async move {
-                let first = input.next().await;
-                let Some(request) = &first else { return stream::empty().boxed() };
-                match self.skip_bisection(request).await {
-                    Some(outcome) => stream::iter([outcome]).boxed(),
-                    None => {
-                        ReplicationPipeline::new(self, stream::iter(first).chain(input)).boxed()
-                    }
-                }
-            };
-            Ok(outcomes.flatten_stream().boxed())
+            // openraft reads each stream to its end, even after a shutdown, which would keep the
+            // storage open.
+            let mut raft_running = self.shared.raft_running.clone();
+            let stopped = async move { raft_running.changed().await.is_err() };
+            let outcomes = ReplicationPipeline::new(self, input).take_until(stopped);
+            Ok(match self.append_lane {
+                Lane::Log => outcomes.boxed(),
+                // The next heartbeat waits for this one, so give up early on one that is lost.
+                _ => outcomes.take_until(R::sleep(option.hard_ttl())).boxed(),
+            })
         })
     }
 
@@ -141,12 +160,15 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
         request: VoteRequest<TypeConfig<R>>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
-        // openraft's own timeout is shorter than ours, so a timeout drops this future. Dropping
-        // `pending` then records the timeout for `SlowDiskElection`.
-        let pending = self.shared.pre_vote_guard.track_vote_request();
-        let response = self.call(Lane::Control, Kind::Vote, &request, 2 * option.hard_ttl()).await;
-        pending.complete();
-        response
+        let request = WireVoteRequest::from_raft(&request);
+        let timeout = option.hard_ttl();
+        let mut call = pin!(self.call(Lane::Control, Kind::Vote, &request, 2 * timeout));
+        if let Ok(response) = R::timeout(timeout, &mut call).await {
+            return response;
+        }
+        // Tell `SlowDiskElection`. A late vote still counts, unless a new election has started.
+        self.shared.pre_vote_guard.record_vote_timeout();
+        call.await
     }
 
     async fn pre_vote(
@@ -156,13 +178,13 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         if self.shared.pre_vote_guard.is_suppressed() {
             let suppressed = AnyError::error(
-                "not starting an election, because this node has just started or another \
-                 election is in progress",
+                "not starting an election, because another election is in progress",
             );
             return Err(RPCError::Network(NetworkError::new(&suppressed)));
         }
         let timeout = option.hard_ttl();
         self.shared.pre_vote_guard.start_campaign(&request, timeout);
+        let request = WireVoteRequest::from_raft(&request);
         let mut response: VoteResponse<_> =
             self.call(Lane::Control, Kind::PreVote, &request, timeout).await?;
         // Discard the pre-vote if this node has meanwhile withdrawn in favour of a better

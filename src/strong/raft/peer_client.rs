@@ -13,14 +13,15 @@ use std::{
 
 use openraft::{
     AnyError, EntryPayload,
+    alias::WatchReceiverOf,
     errors::{NetworkError, RPCError, Unreachable},
-    raft::{AppendEntriesRequest, AppendEntriesResponse},
+    raft::AppendEntriesRequest,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
-    log_tail::LogTail, match_index::MatchIndexGuard, pre_vote::PreVoteGuard,
-    state_machine::StateMachineStore, tail_probe::TailProbe, types::TypeConfig,
+    match_index::MatchIndexGuard, pre_vote::PreVoteGuard, state_machine::StateMachineStore,
+    types::TypeConfig, wire::AppendReply,
 };
 use crate::{
     config::Config,
@@ -41,15 +42,6 @@ use crate::{
     types::ids::LogId,
 };
 
-/// openraft's backoff between attempts to replicate to an unreachable follower.
-const RESEND_INTERVAL: Duration = Duration::from_millis(200);
-
-/// How often a replication request is resent. The log cannot be purged past it in the meantime.
-const REPLICATION_RESENDS: u32 = 4;
-
-/// How often a heartbeat is resent. openraft waits for at least three heartbeat intervals.
-const HEARTBEAT_RESENDS: u32 = 2;
-
 /// The state shared by the Raft clients of all peers.
 pub(super) struct RaftNetworkContext<R: Runtime> {
     pub(super) node_id: u64,
@@ -57,7 +49,8 @@ pub(super) struct RaftNetworkContext<R: Runtime> {
     pub(super) config: Arc<Config>,
     pub(super) cluster_meta: Arc<ClusterMeta>,
     pub(super) match_guard: MatchIndexGuard<R>,
-    pub(super) log_tail: Arc<LogTail>,
+    /// Closes when openraft has stopped.
+    pub(super) raft_running: WatchReceiverOf<TypeConfig<R>, ()>,
     pub(super) compaction: Arc<Compaction>,
     pub(super) pre_vote_guard: Arc<PreVoteGuard<R>>,
     pub(super) stats: Arc<NodeStats<R>>,
@@ -74,7 +67,8 @@ pub(crate) struct RaftPeerClient<R: Runtime> {
     group_commits: AtomicBool,
     /// Whether the last replication request got no reply.
     pub(super) is_failing: AtomicBool,
-    pub(super) tail_probe: TailProbe,
+    /// Whether the previous replication stream sent requests.
+    pub(super) has_just_streamed: bool,
     pub(super) shared: Arc<RaftNetworkContext<R>>,
 }
 
@@ -93,7 +87,7 @@ impl<R: Runtime> RaftPeerClient<R> {
             window,
             group_commits: AtomicBool::new(false),
             is_failing: AtomicBool::new(false),
-            tail_probe: TailProbe::Untried,
+            has_just_streamed: false,
             shared,
         }
     }
@@ -109,20 +103,11 @@ impl<R: Runtime> RaftPeerClient<R> {
         self.shared.compaction.backpressure.is_paused(self.target_id)
     }
 
-    /// Returns how often to resend a request that cannot reach the follower, and at what interval.
-    ///
-    /// openraft logs warnings for every failure that it sees. Resending at its own pace hides most
-    /// failures from it, and still reaches a returning follower just as soon.
-    pub(super) fn resend_policy(&self) -> (u32, Duration) {
-        match self.append_lane {
-            Lane::Log => (REPLICATION_RESENDS, RESEND_INTERVAL),
-            _ => (HEARTBEAT_RESENDS, self.shared.config.heartbeat.min(RESEND_INTERVAL)),
-        }
-    }
-
     /// Holds back a request while the follower is paused. openraft cannot purge the entries that it
     /// is still replicating, so once the follower is too far behind, this returns an error. That
     /// ends the replication stream, and the follower gets a snapshot instead.
+    ///
+    /// openraft never cancels a request, so this also fails once the node has seen a later term.
     pub(super) async fn wait_while_paused(
         &self,
         request: &AppendEntriesRequest<TypeConfig<R>>,
@@ -132,6 +117,10 @@ impl<R: Runtime> RaftPeerClient<R> {
             R::sleep(self.shared.config.heartbeat).await;
             if self.shared.compaction.retention.record_pause(self.target_id, prev_index) {
                 return Err(needs_snapshot());
+            }
+            let term = self.shared.store.log.state().vote.map(|vote| vote.term);
+            if term > Some(request.vote.leader_id.term) {
+                return Err(unreachable(&Error::NotLeader { leader: None }));
             }
         }
         Ok(())
@@ -145,13 +134,13 @@ impl<R: Runtime> RaftPeerClient<R> {
         request: &AppendEntriesRequest<TypeConfig<R>>,
         window: SendWindow,
         queued_bytes: u64,
-    ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
+    ) -> Result<AppendReply<R>, RPCError<TypeConfig<R>>> {
         if window.has_timed_out() {
             // The last large request timed out. Send an empty one first: its reply shows that the
             // follower is reachable, and that the timed-out requests no longer occupy the link.
             let empty = AppendEntriesRequest { entries: Vec::new(), ..*request };
             let reply = self.append(&empty, self.shared.config.append_timeout).await?;
-            if !matches!(reply, AppendEntriesResponse::Success) {
+            if !matches!(reply, AppendReply::Success) {
                 return Ok(reply);
             }
         }
@@ -167,7 +156,7 @@ impl<R: Runtime> RaftPeerClient<R> {
         &self,
         request: &AppendEntriesRequest<TypeConfig<R>>,
         timeout: Duration,
-    ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
+    ) -> Result<AppendReply<R>, RPCError<TypeConfig<R>>> {
         let RaftNetworkContext { match_guard, stats, .. } = &*self.shared;
         let acked_prev = match_guard.acked_prev(self.target_id, request);
         // The index range and send time of the entries, if there are any, for request tracing.
@@ -181,8 +170,16 @@ impl<R: Runtime> RaftPeerClient<R> {
             cluster_id: self.shared.cluster_meta.cluster_id(),
             prev_acked: acked_prev.is_some(),
         };
-        match self.call_with_header(header, self.append_lane, Kind::Append, request, timeout).await
-        {
+        let reply = self.send(header, self.append_lane, Kind::Append, request, timeout).await;
+        match reply.and_then(|reply| self.read_append_reply(&reply)) {
+            // Injected bug `ReplyPassesForFresh`: let an old reply confirm a newer request.
+            Ok(AppendReply::HigherVote(_))
+                if sent.is_none()
+                    && acked_prev.is_some()
+                    && bug_injected(Bug::ReplyPassesForFresh) =>
+            {
+                Ok(AppendReply::Success)
+            }
             Ok(reply) => match match_guard.on_reply(self.target_id, request, acked_prev, &reply) {
                 // The follower is so far behind that the log is no longer retained for it.
                 Ok(Some(last)) if self.record_progress(last) => Err(needs_snapshot()),
@@ -201,11 +198,11 @@ impl<R: Runtime> RaftPeerClient<R> {
                 Err(regression) => Err(unreachable(&regression)),
             },
             // Injected bug `AckBeforeQuorum`: count a failed append as acknowledged.
-            Err(_) if bug_injected(Bug::AckBeforeQuorum) => Ok(AppendEntriesResponse::Success),
+            Err(_) if bug_injected(Bug::AckBeforeQuorum) => Ok(AppendReply::Success),
             // Injected bug `OneSidedQuorum`: count a failed append of a joint configuration as
             // acknowledged.
             Err(_) if bug_injected(Bug::OneSidedQuorum) && has_joint_config(request) => {
-                Ok(AppendEntriesResponse::Success)
+                Ok(AppendReply::Success)
             }
             Err(error) => Err(error),
         }
@@ -228,38 +225,53 @@ impl<R: Runtime> RaftPeerClient<R> {
     ) -> Result<A, RPCError<TypeConfig<R>>> {
         let header =
             RaftHeader { cluster_id: self.shared.cluster_meta.cluster_id(), prev_acked: false };
-        self.call_with_header(header, lane, kind, request, timeout).await
+        self.read_reply(&self.send(header, lane, kind, request, timeout).await?)
     }
 
-    /// Like [`call`](Self::call), but with the given header.
-    async fn call_with_header<Q: Serialize, A: DeserializeOwned>(
+    /// Decodes the reply to `AppendEntries`, and records what the follower reports in its header.
+    fn read_append_reply(
+        &self,
+        message: &Message,
+    ) -> Result<AppendReply<R>, RPCError<TypeConfig<R>>> {
+        let flags = message.follower_flags();
+        self.shared.compaction.backpressure.set_full(self.target_id, flags.has_apply_backlog);
+        self.group_commits.store(flags.group_commits, Relaxed);
+
+        let mut reply = self.read_reply(message)?;
+        if let AppendReply::Conflict { log_end } = &mut reply {
+            *log_end = flags.log_end;
+        }
+        Ok(reply)
+    }
+
+    fn read_reply<A: DeserializeOwned>(
+        &self,
+        message: &Message,
+    ) -> Result<A, RPCError<TypeConfig<R>>> {
+        rpc::read_reply(message).map_err(|error| {
+            if matches!(error, Error::Stopped(_)) {
+                self.shared.stats.record_peer_stopped(self.target_id, error.to_coded());
+            }
+            unreachable(&error)
+        })
+    }
+
+    /// Sends a Raft RPC, and returns its undecoded reply.
+    async fn send<Q: Serialize>(
         &self,
         header: RaftHeader,
         lane: Lane,
         kind: Kind,
         request: &Q,
         timeout: Duration,
-    ) -> Result<A, RPCError<TypeConfig<R>>> {
+    ) -> Result<Message, RPCError<TypeConfig<R>>> {
         // A Raft RPC has no request ID, so the `request` field carries the header instead.
         let request = Message { kind, request: header.into(), body: codec::encode(request).into() };
         // In simulation, sometimes time out early.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::MemberGivesUp, timeout);
 
         match self.shared.transport.call(&self.peer, lane, request, timeout).await {
-            Ok(reply) => {
-                if kind == Kind::Append {
-                    let flags = reply.follower_flags();
-                    let backpressure = &self.shared.compaction.backpressure;
-                    backpressure.set_full(self.target_id, flags.has_apply_backlog);
-                    self.group_commits.store(flags.group_commits, Relaxed);
-                }
-                rpc::read_reply(&reply).map_err(|error| {
-                    if matches!(error, Error::Stopped(_)) {
-                        self.shared.stats.record_peer_stopped(self.target_id, error.to_coded());
-                    }
-                    unreachable(&error)
-                })
-            }
+            Ok(reply) => Ok(reply),
             Err(e @ CallError::NotSent { .. }) => Err(unreachable(&e)),
             Err(e @ CallError::Lost { .. }) => Err(RPCError::Network(NetworkError::new(&e))),
         }

@@ -6,7 +6,7 @@
 //!
 //! An empty request only carries the commit index. It is deferred for [`COMMIT_UPDATE_DELAY`], in
 //! case a request with entries can carry the index instead. Otherwise every write would cost two
-//! messages per follower. It is sent immediately if its reply may be needed to commit an entry.
+//! messages per follower.
 //!
 //! On a slow link, a request is truncated to the [send window](crate::transfer::send_window), and
 //! ends the stream. openraft treats the reply as a partial success, and starts a new stream with
@@ -17,16 +17,10 @@
 //!
 //! - Requests are sent, and results are returned, in openraft's order.
 //! - A request is dropped only if it is empty and a later request supersedes it.
-//! - A successful reply is *suppressed*, that is, not passed to openraft, if the next request is
-//!   empty. openraft matches replies to requests by log position, so it would credit the reply to
-//!   the newer, empty request, which may not even have been sent. It would then wrongly consider
-//!   its leadership confirmed as of that request. The next reply carries the same information
-//!   safely.
 //! - The stream ends with the first reply that is not a full success. openraft then works out what
 //!   the follower needs, and starts a new stream.
 
 use std::{
-    collections::VecDeque,
     pin::Pin,
     sync::atomic::Ordering::Relaxed,
     task::{Context, Poll, ready},
@@ -35,21 +29,21 @@ use std::{
 
 use futures_util::{FutureExt, StreamExt, stream::FuturesOrdered};
 use openraft::{
-    EntryPayload, Instant as _,
-    alias::{EntryOf, LogIdOf},
+    alias::LogIdOf,
     errors::RPCError,
-    raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult},
+    raft::{AppendEntriesRequest, AppendResult},
 };
 
 use super::{
     peer_client::RaftPeerClient,
-    types::{TypeConfig, log_id_from_raft},
+    types::{TypeConfig, payload_bytes},
+    wire::AppendReply,
 };
 use crate::{
     config::Config,
-    runtime::{BoxFuture, Runtime},
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    runtime::{BoxFuture, Instant, Runtime},
     transfer::send_window::WINDOW_BYTES_MIN,
+    transport::Lane,
 };
 
 /// The pipeline depth. Entries that arrive while the pipeline is full are combined into one
@@ -68,9 +62,17 @@ const IN_FLIGHT_BYTES_MAX: u64 = 16 << 20;
 /// How long a commit index update waits for entries to piggyback on.
 const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(1);
 
+/// How often a request that cannot reach the follower is resent. openraft logs a warning for every
+/// failure that it sees, and this hides most of them. The log cannot be purged past the request in
+/// the meantime.
+const RESENDS_MAX: u32 = 4;
+
+/// The same as openraft's own backoff, so that a returning follower is reached just as soon.
+const RESEND_INTERVAL: Duration = Duration::from_millis(200);
+
 type Request<R> = AppendEntriesRequest<TypeConfig<R>>;
-type Reply<R> = Result<AppendEntriesResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>>;
-type AppendOutcome<R> = Result<StreamAppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>>;
+type Reply<R> = Result<AppendReply<R>, RPCError<TypeConfig<R>>>;
+type AppendOutcome<R> = Result<AppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>>;
 
 /// A reply, with the log range and size of its request.
 struct CompletedAppend<R: Runtime> {
@@ -119,8 +121,6 @@ pub(super) struct ReplicationPipeline<'a, R: Runtime, S> {
     /// reused rather than reset for each batch. It may therefore fire early.
     timer: Option<Timer<R>>,
     in_flight: FuturesOrdered<BoxFuture<'a, CompletedAppend<R>>>,
-    /// For each in-flight request, its last entry and whether the next request is empty.
-    in_flight_meta: VecDeque<(Option<LogIdOf<TypeConfig<R>>>, bool)>,
     bytes_in_flight: u64,
     bytes_max: u64,
 }
@@ -134,7 +134,6 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
             commit_update_delay: COMMIT_UPDATE_DELAY,
             timer: None,
             in_flight: FuturesOrdered::new(),
-            in_flight_meta: VecDeque::new(),
             bytes_in_flight: 0,
             bytes_max: client.shared.config.append_bytes_max,
         }
@@ -152,36 +151,17 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         self.in_flight.len() < requests_max && self.bytes_in_flight < self.bytes_max
     }
 
-    /// Waits until taking openraft's next request cannot delay a commit.
-    ///
-    /// While the last entry of the log is in flight, the next request can only be empty. It would
-    /// suppress the reply that commits the entry, which would cost up to another round trip.
-    fn poll_may_take_request(&self, cx: &Context<'_>) -> Poll<()> {
-        let Some((Some(last), _)) = self.in_flight_meta.back() else { return Poll::Ready(()) };
-        self.client.shared.log_tail.poll_past(log_id_from_raft::<R>(last), cx)
-    }
-
-    /// Sends a request with entries immediately, and defers an empty one if that is harmless.
+    /// Sends a request with entries immediately, and defers an empty one.
     fn send_or_defer(&mut self, request: Request<R>) {
         let superseded = self.deferred.take();
         if !request.entries.is_empty() {
             let is_paused = self.client.is_paused();
             if is_paused && let Some(deferred) = superseded {
-                // Send the deferred request ahead of the pause. If the previous reply was
-                // suppressed, openraft learns of that progress only from this request's reply.
+                // The follower needs the commit index to apply its backlog.
                 self.send(deferred.request, Departure::Now);
             }
             let departure = if is_paused { Departure::AfterPause } else { Departure::Now };
             return self.send(request, departure);
-        }
-
-        if let Some((last, next_is_empty)) = self.in_flight_meta.back_mut() {
-            *next_is_empty = true;
-            // The previous request's reply will now be suppressed. It might have committed an
-            // entry, so send this request at once: its reply reports the same progress.
-            if *last > request.leader_commit {
-                return self.send(request, Departure::Now);
-            }
         }
 
         // Keep the earlier deadline, so that a series of empty requests cannot delay the update
@@ -211,11 +191,10 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         self.bytes_in_flight += bytes;
         let queued_bytes = self.bytes_in_flight;
         let prev_log_id = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id).or(prev_log_id);
-        self.in_flight_meta.push_back((last, false));
+        let last = request.last_log_id();
 
         // Only a request that is alone in flight can be resent without being overtaken.
-        let may_resend = client.is_failing.load(Relaxed);
+        let may_resend = client.append_lane == Lane::Log && client.is_failing.load(Relaxed);
         self.in_flight.push_back(Box::pin(async move {
             let mut resends = 0;
             loop {
@@ -234,13 +213,13 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
                     }
                 };
 
-                if may_resend && matches!(reply, Err(RPCError::Unreachable(_))) {
-                    let (resends_max, interval) = client.resend_policy();
-                    if resends < resends_max {
-                        resends += 1;
-                        R::sleep(interval).await;
-                        continue;
-                    }
+                if may_resend
+                    && resends < RESENDS_MAX
+                    && matches!(reply, Err(RPCError::Unreachable(_)))
+                {
+                    resends += 1;
+                    R::sleep(RESEND_INTERVAL).await;
+                    continue;
                 }
 
                 let delivery =
@@ -278,11 +257,10 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         self.input = None;
         self.deferred = None;
         self.in_flight.clear();
-        self.in_flight_meta.clear();
     }
 
-    /// Converts a reply to a result for openraft, or returns `None` to suppress it.
-    fn on_reply(&mut self, completed: CompletedAppend<R>) -> Option<AppendOutcome<R>> {
+    /// Converts a reply to a result for openraft.
+    fn on_reply(&mut self, completed: CompletedAppend<R>) -> AppendOutcome<R> {
         let CompletedAppend { prev_log_id, last_log_id: last, bytes, delivery, reply } = completed;
         self.client.is_failing.store(reply.is_err(), Relaxed);
         self.bytes_in_flight -= bytes;
@@ -290,16 +268,12 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
             self.bytes_max = in_flight_bytes_max(&self.client.shared.config, delivery);
         }
 
-        let next_is_empty = self.in_flight_meta.pop_front().is_some_and(|(_, is_empty)| is_empty);
-        // Injected bug `ReplyPassesForFresh`: let an old reply confirm a newer request.
-        let suppress = next_is_empty && !bug_injected(Bug::ReplyPassesForFresh);
-        let result = reply.map(|reply| reply.into_stream_result(prev_log_id, last));
+        let result = reply.map(|reply| reply.into_raft(prev_log_id, last));
         // The stream continues only if the follower accepted the whole request.
-        if matches!(&result, Ok(Ok(matching)) if *matching == last) {
-            return (!suppress).then_some(result);
+        if !matches!(&result, Ok(Ok(matching)) if *matching == last) {
+            self.close();
         }
-        self.close();
-        Some(result)
+        result
     }
 }
 
@@ -315,13 +289,6 @@ fn in_flight_bytes_max(config: &Config, Delivery { bytes, elapsed }: Delivery) -
     let measured = u64::try_from(in_time).unwrap_or(u64::MAX).min(4 * bytes);
     let ceiling = IN_FLIGHT_BYTES_MAX.min(IN_FLIGHT_BATCHES_MAX * config.append_bytes_max);
     measured.min(ceiling).max(config.append_bytes_max)
-}
-
-fn payload_bytes<R: Runtime>(entry: &EntryOf<TypeConfig<R>>) -> u64 {
-    match &entry.payload {
-        EntryPayload::Normal(batch) => batch.bytes().len() as u64,
-        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
-    }
 }
 
 /// Drops the entries after the one that takes the request's size past `bytes_max`, so at least one
@@ -350,14 +317,10 @@ where
         loop {
             // Polling also starts the requests that were just queued.
             if let Poll::Ready(Some(completed)) = this.in_flight.poll_next_unpin(cx) {
-                match this.on_reply(completed) {
-                    Some(outcome) => return Poll::Ready(Some(outcome)),
-                    None => continue,
-                }
+                return Poll::Ready(Some(this.on_reply(completed)));
             }
 
             if this.has_capacity()
-                && this.poll_may_take_request(cx).is_ready()
                 && let Some(input) = &mut this.input
                 && let Poll::Ready(request) = input.poll_next_unpin(cx)
             {

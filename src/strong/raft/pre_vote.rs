@@ -1,11 +1,7 @@
 //! Additional rules for when a node campaigns and grants pre-votes.
 //!
 //! openraft decides when a node becomes a candidate, and guarantees election safety.
-//! [`PreVoteGuard`] holds a node back in three cases.
-//!
-//! **After a restart.** A follower grants its leader a lease, during which it votes for no other
-//! node, but openraft forgets the lease on restart. So a former follower neither votes nor
-//! campaigns for one full lease, except in a leadership transfer.
+//! [`PreVoteGuard`] holds a node back in two cases.
 //!
 //! **Against a better candidate.** A pre-vote is not exclusive, so two simultaneous candidates can
 //! both win it and then split the vote. With a 150 ms round trip, most elections end that way. So
@@ -18,22 +14,18 @@
 
 use std::{
     cmp::Ordering,
-    sync::{
-        OnceLock,
-        atomic::{self, AtomicBool},
-    },
+    sync::atomic::{self, AtomicBool},
     time::Duration,
 };
 
-use openraft::{async_runtime::Instant, raft::VoteRequest};
+use openraft::raft::VoteRequest;
 
 use super::types::{TypeConfig, log_id_from_raft};
 use crate::{
     runtime::{
-        Runtime,
+        Instant, Runtime,
         sync::{Mutex, MutexGuard},
     },
-    storage::Vote,
     types::ids::LogId,
 };
 
@@ -41,8 +33,6 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct PreVoteGuard<R: Runtime> {
     candidacy: Mutex<Option<Candidacy<R>>>,
-    /// The expiry of a lease that this node may have granted before it restarted.
-    startup_lease_expiry: OnceLock<R::Instant>,
     /// The end of the period in which pre-votes are suppressed for a slow election.
     suppressed_until: Mutex<Option<R::Instant>>,
     /// Whether a vote request has timed out since this node last knew a leader.
@@ -77,46 +67,13 @@ impl<R: Runtime> Default for PreVoteGuard<R> {
     fn default() -> Self {
         Self {
             candidacy: Mutex::default(),
-            startup_lease_expiry: OnceLock::new(),
             suppressed_until: Mutex::default(),
             vote_timed_out: AtomicBool::new(false),
         }
     }
 }
 
-/// An outstanding vote request. Dropping it without a response records a timeout.
-pub(super) struct PendingVote<'a>(Option<&'a AtomicBool>);
-
-impl PendingVote<'_> {
-    pub(super) fn complete(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for PendingVote<'_> {
-    fn drop(&mut self) {
-        self.0.inspect(|timed_out| timed_out.store(true, atomic::Ordering::Relaxed));
-    }
-}
-
-/// Whether the persisted vote shows that the node was a follower, and so may have granted a lease.
-fn was_follower(node_id: u64, vote: Option<Vote>) -> bool {
-    vote.is_some_and(|vote| vote.committed && vote.voted_for != node_id)
-}
-
 impl<R: Runtime> PreVoteGuard<R> {
-    /// Starts the post-restart lease if the persisted `vote` requires one.
-    pub(crate) fn on_startup(&self, node_id: u64, vote: Option<Vote>, lease: Duration) {
-        if was_follower(node_id, vote) {
-            self.startup_lease_expiry.get_or_init(|| R::Instant::now() + lease);
-        }
-    }
-
-    /// Whether a leader may still rely on a lease that this node granted before it restarted.
-    pub(in crate::strong) fn in_startup_lease(&self) -> bool {
-        self.startup_lease_expiry.get().is_some_and(|ends| R::Instant::now() < *ends)
-    }
-
     /// Keeps this node from requesting or granting pre-votes for the given duration.
     pub(super) fn suppress_for(&self, duration: Duration) {
         let mut until = self.suppressed_until.lock();
@@ -126,12 +83,11 @@ impl<R: Runtime> PreVoteGuard<R> {
     /// Whether this node must currently neither request nor grant pre-votes.
     pub(in crate::strong) fn is_suppressed(&self) -> bool {
         let until = *self.suppressed_until.lock();
-        self.in_startup_lease() || until.is_some_and(|until| R::Instant::now() < until)
+        until.is_some_and(|until| R::Instant::now() < until)
     }
 
-    /// Tracks a vote request, which counts as timed out unless [`PendingVote::complete`] is called.
-    pub(super) fn track_vote_request(&self) -> PendingVote<'_> {
-        PendingVote(Some(&self.vote_timed_out))
+    pub(super) fn record_vote_timeout(&self) {
+        self.vote_timed_out.store(true, atomic::Ordering::Relaxed);
     }
 
     /// Returns whether a vote request has timed out since this node last knew a leader. If
@@ -171,17 +127,5 @@ impl<R: Runtime> PreVoteGuard<R> {
 
     fn candidacy(&self) -> MutexGuard<'_, Option<Candidacy<R>>> {
         self.candidacy.lock()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_former_follower_waits_for_lease() {
-        let vote = |voted_for, committed| Some(Vote { term: 4, voted_for, committed });
-        let votes = [vote(2, true), vote(2, false), vote(1, true), None];
-        assert_eq!(votes.map(|vote| was_follower(1, vote)), [true, false, false, false]);
     }
 }

@@ -1,8 +1,8 @@
 //! Lets elections succeed when an fsync takes longer than the election timeout.
 //!
-//! A voter fsyncs its vote before responding, and openraft waits at most
-//! `Config::election_timeout.start` for the response. On slower disks every vote would arrive too
-//! late, and candidates would retry in new terms forever.
+//! A voter fsyncs its vote before responding, and a candidate starts a new election after an
+//! election timeout. On slower disks every vote would arrive too late, and candidates would retry
+//! in new terms forever.
 //!
 //! So the candidate first sends the vote requests itself, with a longer timeout, and waits until a
 //! majority has persisted its vote. openraft's own requests then get immediate responses. A node
@@ -28,6 +28,7 @@ use openraft::{
 use super::{
     peer_client::{RaftNetworkContext, RaftPeerClient},
     types::{TypeConfig, log_id_to_raft, to_peer, vote_from_raft},
+    wire::WireVoteRequest,
 };
 use crate::{
     config::Config,
@@ -118,7 +119,7 @@ impl<R: Runtime> SlowDiskElection<R> {
         let Some(metrics) = self.metrics.get() else { return false };
         let members = metrics.borrow_watched().membership_config.membership().clone();
         let last_log_id = self.shared.store.log.state().last.map(log_id_to_raft::<R>);
-        let request = &VoteRequest::<TypeConfig<R>>::new(*vote, last_log_id);
+        let request = &WireVoteRequest::<R>::from_raft(&VoteRequest::new(*vote, last_log_id));
 
         let peers = members.voter_ids().filter(|voter| *voter != self.shared.node_id);
         let peers =

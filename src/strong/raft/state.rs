@@ -28,7 +28,7 @@ use tokio::sync::{Notify, futures::Notified};
 
 use super::{
     covered_entries::CoveredEntries,
-    types::{TypeConfig, decode_membership, encode_membership, log_id_to_raft},
+    types::{RaftPayload, TypeConfig, decode_membership, encode_membership, log_id_to_raft},
 };
 use crate::{
     command::{
@@ -67,8 +67,6 @@ use crate::{
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::{ids::LogId, time::Time},
 };
-
-type RaftPayload = EntryPayload<ProposalBatch, u64, Member>;
 
 /// The result of applying the log so far.
 #[derive(Debug)]

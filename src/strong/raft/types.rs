@@ -16,13 +16,16 @@ use openraft::{
 use crate::{
     command::{applier::Outcome, batch::ProposalBatch, entry_content::Content, proposal::Proposal},
     encoding::codec::{self, CodecError, FORMAT_VERSION},
-    runtime::Runtime,
+    runtime::{Runtime, openraft_bridge::RaftRuntime},
     status::strong::Member,
     storage::{Record, Vote},
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::Peer,
     types::ids::LogId,
 };
+
+/// The content of a log entry.
+pub(crate) type RaftPayload = EntryPayload<ProposalBatch, openraft::Membership<u64, Member>>;
 
 /// openraft's type configuration.
 pub(crate) struct TypeConfig<R>(PhantomData<fn() -> R>);
@@ -35,7 +38,9 @@ impl<R: Runtime> openraft::RaftTypeConfig for TypeConfig<R> {
     type Term = u64;
     type LeaderId = leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = EntryPayload<ProposalBatch, u64, Member>;
+    type Membership = openraft::Membership<u64, Member>;
+    type MembershipEdit = openraft::ChangeMembers<u64, Member>;
+    type Payload = RaftPayload;
     type Entry = openraft::Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
     type Responder<T>
         = WriteCallback<T>
@@ -45,7 +50,7 @@ impl<R: Runtime> openraft::RaftTypeConfig for TypeConfig<R> {
         = InlineBatch<T>
     where
         T: openraft::OptionalSend + 'static;
-    type AsyncRuntime = R;
+    type AsyncRuntime = RaftRuntime<R>;
     type ErrorSource = BoxedErrorSource;
 }
 
@@ -133,6 +138,14 @@ pub(in crate::strong) fn to_record<R: Runtime>(entry: EntryOf<TypeConfig<R>>) ->
         }
     };
     Record { id: log_id_from_raft::<R>(&entry.log_id), payload }
+}
+
+/// The size of the proposals in an entry.
+pub(super) fn payload_bytes<R: Runtime>(entry: &EntryOf<TypeConfig<R>>) -> u64 {
+    match &entry.payload {
+        EntryPayload::Normal(batch) => batch.bytes().len() as u64,
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    }
 }
 
 /// Decodes a log record.

@@ -10,11 +10,9 @@
 //! - A query is not started after its deadline. While user code is slow, queries run in separate
 //!   tasks so that they do not wait for each other.
 
-use openraft::async_runtime::Instant;
-
 use crate::{
     command::proposal::Proposal,
-    runtime::{Runtime, spawn},
+    runtime::{Instant, Runtime, spawn},
     strong::Strong,
     transport::{Kind, Request},
 };

@@ -11,10 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use openraft::{
-    Membership,
-    async_runtime::{Instant, watch::WatchReceiver},
-};
+use openraft::{Membership, async_runtime::watch::WatchReceiver};
 
 use super::{watch::WatchService, watch_registry::WatchRegistry};
 use crate::{
@@ -23,7 +20,7 @@ use crate::{
     error::Error,
     error_code::ErrorCode,
     handle::watch::missing_changes_error,
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     status::{
         strong::Member,
         watch::{AppliedCommand, ChangeBackfill},
@@ -153,7 +150,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     /// Waits until the local buffer has changes after position `from`. Fails with `NotYet` if they
     /// have been evicted.
     async fn wait_for_buffered_changes(&self, from: u64) -> Result<Vec<AppliedCommand>, Error> {
-        let mut applied = self.ctx.raft.watch_apply_progress();
+        let mut applied = self.ctx.watch_applied();
         loop {
             self.ctx.ensure_running()?;
             match self.change_buffer.page_after(from) {

@@ -12,7 +12,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use openraft::async_runtime::Instant;
 use serde::de::DeserializeOwned;
 use tracing::Instrument;
 
@@ -25,7 +24,7 @@ use crate::{
     encoding::codec::{self, CodecError},
     error::Error,
     error_code::{CodedError, ErrorCode},
-    runtime::{BoxFuture, Runtime},
+    runtime::{BoxFuture, Instant, Runtime},
     strong::{Strong, repair, shared::clock::wall_clock_ms, skip::service::handle_skip_poll},
     transport::{
         Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Turn,

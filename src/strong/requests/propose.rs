@@ -21,10 +21,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use openraft::{
-    alias::CommittedLeaderIdOf, async_runtime::Instant, errors::ClientWriteError,
-    raft::ClientWriteResult,
-};
+use openraft::{alias::CommittedLeaderIdOf, errors::ClientWriteError, raft::ClientWriteResult};
 use tokio::sync::oneshot;
 
 use super::{dispatch::decode_error, inflight_dedup::InflightDedup};
@@ -45,7 +42,7 @@ use crate::{
     error::{Error, expired, overloaded},
     error_code::ErrorCode,
     handle::leadership::TermGuard,
-    runtime::{Runtime, spawn},
+    runtime::{Instant, Runtime, spawn},
     strong::{
         context::NodeContext,
         leader::clock_sync::ClockSync,

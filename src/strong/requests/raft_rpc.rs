@@ -2,12 +2,10 @@
 //!
 //! Requests are passed to openraft, with these adjustments:
 //!
-//! - A node grants no vote while a lease from before its restart may still be live, except in a
-//!   leadership transfer. It has further rules for denying a pre-vote. See
+//! - A node has further rules for denying a pre-vote. See
 //!   [`PreVoteGuard`](crate::strong::raft::pre_vote::PreVoteGuard).
-//! - A heartbeat is acknowledged without waiting for a slow fsync. See
-//!   [`heartbeat_fast_path`](crate::strong::raft::heartbeat_fast_path). If the disk has stalled,
-//!   the heartbeat does wait, so that the leader stops counting this member.
+//! - openraft acknowledges a heartbeat without waiting for the fsync of later entries. If the disk
+//!   has stalled, the heartbeat does wait, so that the leader stops counting this member.
 //! - An append ends its [`Turn`] once openraft has queued it, so that the following appends can
 //!   share an fsync. Each is still acknowledged only when it is durable.
 //! - The node stops if an append shows that it has lost an entry that it had acknowledged.
@@ -15,19 +13,11 @@
 use std::{pin::pin, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::{
-    StreamExt,
-    future::{Either, select},
-    stream,
-};
+use futures_util::{StreamExt, stream};
 use openraft::{
-    alias::VoteOf,
-    async_runtime::{Instant, watch::WatchReceiver},
+    async_runtime::watch::WatchReceiver,
     errors::{Fatal, RaftError},
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest,
-        VoteResponse,
-    },
+    raft::{AppendEntriesRequest, AppendResult, TransferLeaderRequest, VoteResponse},
 };
 
 use super::dispatch::decode;
@@ -41,10 +31,12 @@ use crate::{
         context::NodeContext,
         health::fail_stop::Lifecycle,
         raft::{
-            heartbeat_fast_path::HeartbeatFastPath,
+            errors::SHUT_DOWN,
+            log::wait_durable,
             match_index::LogRegression,
             pre_vote::PreVoteGuard,
-            types::{TypeConfig, log_id_from_raft, vote_from_raft},
+            types::{TypeConfig, log_id_from_raft},
+            wire::{AppendReply, WireVoteRequest},
         },
         snapshots::SnapshotService,
     },
@@ -57,7 +49,6 @@ pub(in crate::strong) struct RaftRpcHandler<R: Runtime> {
     lifecycle: Arc<Lifecycle<R>>,
     snapshots: Arc<SnapshotService<R>>,
     pre_vote_guard: Arc<PreVoteGuard<R>>,
-    heartbeat_fast_path: HeartbeatFastPath,
 }
 
 impl<R: Runtime> RaftRpcHandler<R> {
@@ -72,7 +63,6 @@ impl<R: Runtime> RaftRpcHandler<R> {
             lifecycle: lifecycle.clone(),
             snapshots: snapshots.clone(),
             pre_vote_guard: pre_vote_guard.clone(),
-            heartbeat_fast_path: HeartbeatFastPath::default(),
         })
     }
 
@@ -93,8 +83,12 @@ impl<R: Runtime> RaftRpcHandler<R> {
                 let group_commits = turn.is_some();
                 let result = self.handle_append_entries(body, prev_acked, turn).await;
                 let has_apply_backlog = self.ctx.compaction.unapplied.is_full();
-                rpc::reply(0, &result)
-                    .with_follower_flags(FollowerFlags { has_apply_backlog, group_commits })
+                let log_end = match result {
+                    Ok(AppendReply::Conflict { log_end }) => log_end,
+                    _ => None,
+                };
+                let flags = FollowerFlags { has_apply_backlog, group_commits, log_end };
+                rpc::reply(0, &result).with_follower_flags(flags)
             }
             Kind::Vote | Kind::PreVote => {
                 rpc::reply(0, &Box::pin(self.handle_vote(kind, body)).await)
@@ -134,18 +128,13 @@ impl<R: Runtime> RaftRpcHandler<R> {
         kind: Kind,
         body: &[u8],
     ) -> Result<VoteResponse<TypeConfig<R>>, Error> {
-        let request: VoteRequest<TypeConfig<R>> = decode(body)?;
-        let reject = match kind {
-            Kind::Vote => self.pre_vote_guard.in_startup_lease() && !request.leadership_transfer,
-            _ => self.pre_vote_guard.is_suppressed(),
-        };
-        if reject {
-            let local_vote = self.ctx.raft.metrics().borrow_watched().vote;
-            return Ok(VoteResponse::new(local_vote, None, false));
-        }
-
+        let local_vote = self.ctx.raft.metrics().borrow_watched().vote;
+        let request = decode::<WireVoteRequest<R>>(body)?.into_raft(local_vote);
         if kind == Kind::Vote {
             return self.ctx.raft.vote(request).await.map_err(|e| self.lifecycle.raft_stopped(e));
+        }
+        if self.pre_vote_guard.is_suppressed() {
+            return Ok(VoteResponse::new(local_vote, None, false));
         }
 
         let mut response = self
@@ -169,43 +158,30 @@ impl<R: Runtime> RaftRpcHandler<R> {
         body: &Bytes,
         prev_acked: bool,
         turn: Option<Turn>,
-    ) -> Result<AppendEntriesResponse<TypeConfig<R>>, Error> {
+    ) -> Result<AppendReply<R>, Error> {
         let request: AppendEntriesRequest<TypeConfig<R>> =
             shared_bytes::with_input(body, || decode(body))?;
         let prev_log_id = request.prev_log_id.as_ref().map(log_id_from_raft::<R>);
         let last_log_id = request.entries.last().map(|entry| log_id_from_raft::<R>(&entry.log_id));
         let commit_index = request.leader_commit.as_ref().map_or(0, |id| id.index);
-        // The leader's vote, in openraft's type and in ours.
-        let vote = request.vote;
-        let leader_vote = vote_from_raft::<R>(&request.vote);
 
         // Appends can finish out of order, so count their bytes in the order of arrival.
         let unapplied = &self.ctx.compaction.unapplied;
         let arrival = last_log_id.map(|last| unapplied.on_arrival(last.index, body.len() as u64));
 
-        let can_ack_early =
-            self.heartbeat_fast_path.on_append(leader_vote, prev_log_id, last_log_id)
-                && self.ctx.log_stall_time() < DISK_STALL_TIMEOUT;
-        let appended = pin!(self.append(request, turn));
-        let reply = if can_ack_early {
-            // Acknowledge as soon as openraft has renewed the leader's lease, ahead of the fsync.
-            match select(appended, pin!(self.lease_renewed_since(vote, R::Instant::now()))).await {
-                Either::Left((reply, _)) => reply,
-                Either::Right((true, _)) => Ok(AppendEntriesResponse::Success),
-                Either::Right((false, appended)) => appended.await,
-            }
-        } else {
-            appended.await
-        };
-        let reply = reply.map_err(|e| self.lifecycle.raft_stopped(e))?;
+        let result =
+            self.append(request, turn).await.map_err(|e| self.lifecycle.raft_stopped(e))?;
+        if result.is_ok() && last_log_id.is_none() {
+            self.wait_out_disk_stall().await?;
+        }
+        let reply = AppendReply::from_raft(result);
 
-        if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(reply, AppendReply::HigherVote(_)) {
             self.ctx.stats.lag.on_append(commit_index);
         }
         let acked_prev_log_id = if prev_acked { prev_log_id } else { None };
         match (&reply, acked_prev_log_id) {
-            (AppendEntriesResponse::Success, _) => {
-                self.heartbeat_fast_path.record_ack(leader_vote, last_log_id.or(prev_log_id));
+            (AppendReply::Success, _) => {
                 // Count the new entries as unapplied. If the backlog has grown noticeably, check
                 // now whether it is over the limit.
                 if let Some(end) = arrival
@@ -214,7 +190,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
                     self.ctx.update_unapplied_log();
                 }
             }
-            (AppendEntriesResponse::Conflict, Some(entry)) => {
+            (AppendReply::Conflict { .. }, Some(entry)) => {
                 // This node has lost an entry that it acknowledged, so it must not count towards a
                 // quorum again.
                 let regression = LogRegression { member: self.ctx.identity.node, entry };
@@ -231,7 +207,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
         &self,
         request: AppendEntriesRequest<TypeConfig<R>>,
         turn: Option<Turn>,
-    ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RaftError<TypeConfig<R>>> {
+    ) -> Result<AppendResult<TypeConfig<R>>, RaftError<TypeConfig<R>>> {
         let Some(turn) = turn else { return self.ctx.raft.append_entries(request).await };
 
         // `append_entries` does not reveal when it has queued a request. `stream_append` does: it
@@ -240,20 +216,16 @@ impl<R: Runtime> RaftRpcHandler<R> {
             let _held = &turn;
         });
         let result = pin!(self.ctx.raft.stream_append(input)).next().await;
-        let Some(result) = result else {
-            // openraft has stopped. Any other call reports the reason.
-            self.ctx.raft.with_raft_state(|_| ()).await?;
-            return Err(Fatal::Stopped.into());
-        };
-        Ok(result?.into())
+        Ok(result.unwrap_or(Err(Fatal::Stopped))?)
     }
 
-    /// Whether this node still follows the leader of `vote`, and renewed its lease at or after
-    /// `since`.
-    async fn lease_renewed_since(&self, vote: VoteOf<TypeConfig<R>>, since: R::Instant) -> bool {
-        let renewed = self.ctx.raft.with_raft_state(move |state| {
-            *state.vote_ref() == vote && state.vote_last_modified() >= Some(since)
-        });
-        renewed.await.unwrap_or(false)
+    /// If the disk has stalled, waits until the pending writes to the log are durable.
+    async fn wait_out_disk_stall(&self) -> Result<(), Error> {
+        if self.ctx.log_stall_time() < DISK_STALL_TIMEOUT {
+            return Ok(());
+        }
+        let log = self.ctx.log.upgrade().ok_or_else(|| Error::Stopped(SHUT_DOWN.into()))?;
+        let flushed = wait_durable(move |done| log.append(Vec::new(), done)).await;
+        flushed.map_err(|error| Error::Stopped(error.to_string()))
     }
 }

@@ -16,7 +16,6 @@
 use std::{any::Any, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use openraft::async_runtime::Instant;
 
 use super::{
     read_barrier::ReadBarrier,
@@ -36,7 +35,7 @@ use crate::{
     },
     handle::backend::{Aged, encode_query},
     machine::erased::StateReader,
-    runtime::{Runtime, spawn, yield_now},
+    runtime::{Instant, Runtime, spawn, yield_now},
     strong::{context::NodeContext, shared::slow_code, split_brain::fence::SplitBrainFence},
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Message, Request, rpc},

@@ -83,7 +83,7 @@ impl<R: Runtime> ReadBarrier<R> {
             buggify::random_delay::<R>().await;
         }
 
-        let mut applied = self.ctx.raft.watch_apply_progress();
+        let mut applied = self.ctx.watch_applied();
         while self.ctx.state.with_cached_summary(|state| state.applied() < Some(read_index))? {
             match R::timeout_at(deadline, applied.changed()).await {
                 Ok(Ok(())) => {}
@@ -148,11 +148,11 @@ impl<R: Runtime> ReadBarrier<R> {
         hedged::<R, _, _>(self.ctx.config.election_timeout.end, deadline, send).await
     }
 
-    /// Waits until this leader has committed an entry in its own term. Changing the membership
-    /// before that could commit two configurations with disjoint majorities.
+    /// Waits until this leader has committed an entry in its own term. openraft rejects a
+    /// membership change before that.
     ///
     /// The caller must hold the membership change lock, and must attach the returned precondition
-    /// to its change. Otherwise openraft could propose a step in a later term, without this check.
+    /// to its change. That keeps both steps of the change in this term.
     pub(in crate::strong) async fn wait_for_commit_in_term(
         &self,
         deadline: R::Instant,

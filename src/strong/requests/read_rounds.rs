@@ -13,7 +13,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use tokio::sync::OnceCell;
 
 use crate::{
@@ -21,7 +21,10 @@ use crate::{
     runtime::{Runtime, sync::Mutex},
     strong::{
         context::NodeContext,
-        raft::types::{TypeConfig, log_id_from_raft, to_peer},
+        raft::{
+            types::{TypeConfig, log_id_from_raft, to_peer},
+            wire::AppendReply,
+        },
     },
     transport::{Kind, Lane, Message, Peer, RaftHeader, Transport, rpc},
     types::ids::LogId,
@@ -103,7 +106,7 @@ fn spawn_heartbeat<R: Runtime>(
     R::spawn(async move {
         let reply = transport.call(&peer, Lane::Control, heartbeat, timeout).await.ok()?;
         match rpc::read_reply(&reply) {
-            Ok(AppendEntriesResponse::<TypeConfig<R>>::Success) => peer.node,
+            Ok(AppendReply::<R>::Success) => peer.node,
             _ => None,
         }
     })

@@ -18,7 +18,7 @@
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use openraft::async_runtime::{Instant, Select2};
+use openraft::async_runtime::Select2;
 use tokio::sync::oneshot;
 
 use super::{
@@ -30,7 +30,7 @@ use crate::{
     error::Error,
     error_code::ErrorCode,
     executor::require_runtime,
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     status::watch::{WatchCursor, WatchEvent},
     strong::{
         context::NodeContext, raft::state::StateSummary, shared::change_buffer::end_position,
@@ -232,7 +232,7 @@ impl<R: Runtime> WatchService<R> {
 
     /// Evaluates watched queries when the state changes or a watcher registers, until Raft stops.
     pub(in crate::strong) async fn watch_loop(&self) {
-        let mut applied = self.ctx.raft.watch_apply_progress();
+        let mut applied = self.ctx.watch_applied();
         let mut state_changed = true;
         loop {
             self.evaluate_watches(state_changed).await;

@@ -5,14 +5,14 @@
 
 use std::{io, path::PathBuf};
 
-use openraft::async_runtime::{Instant, watch::WatchReceiver};
+use openraft::async_runtime::watch::WatchReceiver;
 
 use super::SnapshotService;
 use crate::{
     command::version::ClusterVersion,
     error::Error,
     error_code::ErrorCode,
-    runtime::{BoxFuture, Runtime},
+    runtime::{BoxFuture, Instant, Runtime},
     status::health::DISK_STALL_TIMEOUT,
     storage::{Backup, SnapshotFile, SnapshotReader},
     strong::raft::{

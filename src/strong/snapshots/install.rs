@@ -19,7 +19,7 @@ use crate::{
     runtime::{Runtime, low_priority},
     storage::SnapshotFile,
     strong::{
-        raft::{errors, log::wait_durable, state_machine::to_snapshot, types::TypeConfig},
+        raft::{errors, state_machine::to_snapshot, types::TypeConfig},
         requests::dispatch::decode,
     },
     test_hooks::{
@@ -115,17 +115,7 @@ impl<R: Runtime> SnapshotService<R> {
         let discarded = R::blocking(move || file.discard()).await;
         discarded.and_then(|discarded| discarded).map_err(stopped)?;
         let response = installed.map_err(|e| errors::stopped(&e))?;
-
-        // openraft ignores a snapshot of entries that it knows to be committed, and
-        // responds even if those entries have not been fsynced.
-        self.flush_log().await?;
         Ok(SnapshotReply::Done(response.vote))
-    }
-
-    /// Waits until all earlier writes to the log are durable.
-    async fn flush_log(&self) -> Result<(), Error> {
-        let log = self.ctx.log.upgrade().ok_or_else(|| stopped(errors::SHUT_DOWN))?;
-        wait_durable(move |done| log.append(Vec::new(), done)).await.map_err(stopped)
     }
 
     /// Decodes a snapshot ahead of openraft, for which a decode error is fatal, and persists it

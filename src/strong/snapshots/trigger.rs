@@ -5,17 +5,13 @@
 
 use std::time::Duration;
 
-use openraft::{
-    alias::LogIdOf,
-    async_runtime::{Instant, watch::WatchReceiver},
-    errors::Fatal,
-};
+use openraft::{alias::LogIdOf, async_runtime::watch::WatchReceiver, errors::Fatal};
 
 use super::SnapshotService;
 use crate::{
     compat::protocol_version::DEEP_STATE_PROTOCOL,
     error::{Error, overloaded},
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     strong::{
         raft::{
             errors,

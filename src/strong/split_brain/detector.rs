@@ -7,7 +7,6 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::join_all;
-use openraft::async_runtime::Instant;
 
 use super::{
     fence::{KnownFork, SplitBrainFence},
@@ -18,7 +17,7 @@ use crate::{
     compat::protocol_version,
     encoding::codec,
     error_code::ErrorCode,
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     status::strong::{Member, QUORUM_ACK_TIMEOUT, Role, Status},
     strong::{
         context::{NodeContext, liveness::leader_timeout},

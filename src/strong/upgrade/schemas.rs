@@ -21,7 +21,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use openraft::async_runtime::Instant;
 
 use crate::{
     encoding::{
@@ -30,7 +29,7 @@ use crate::{
     },
     error::Error,
     error_code::ErrorCode,
-    runtime::{Runtime, sync::Mutex},
+    runtime::{Instant, Runtime, sync::Mutex},
     schema::history::Readability,
     strong::context::NodeContext,
     test_hooks::injected_bugs::{Bug, bug_injected},

@@ -5,6 +5,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use sixbells::{
     Config, Error,
+    plant::set_apply_cost_hook,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::{LogStore, MemoryLog},
     transport::Kind,
@@ -129,4 +130,24 @@ async fn node_starts_with_short_log_of_later_term_than_snapshot() {
     cluster.start_all().await;
     assert_eq!(cluster.increment(1, 0, 1).await, Ok(21));
     assert_eq!(cluster.converged_value(0).await, 21);
+}
+
+/// openraft hands a backlog to the state machine as one batch, and reports only its end.
+#[tokio::test(start_paused = true)]
+async fn read_does_not_wait_for_the_backlog_behind_its_entry() {
+    let (cluster, _) = start_cluster().await;
+    set_apply_cost_hook(Some(
+        |node| if node == 3 { Duration::from_millis(200) } else { Duration::ZERO },
+    ));
+    let write = async |count| {
+        for _ in 0..count {
+            cluster.increment(2, 0, 1).await.unwrap();
+        }
+    };
+
+    write(5).await;
+    let handle = cluster.node(3).handle();
+    let (value, ()) = tokio::join!(handle.read(0), write(100));
+    set_apply_cost_hook(None);
+    assert!(matches!(value, Ok(5..20)), "{value:?}");
 }

@@ -211,9 +211,6 @@ bugs! { STRONG Strong:
         "a leadership transfer never notifies the target";
     "committed-too-far" Bug::Library(Lib::CommittedTooFar), 60, &[3], CRASHES, high_load,
         "a restarted node treats its entire log as committed";
-    "leader-restore" Bug::Library(Lib::LeaderRestore), 100, &[3],
-        &[Kind::Power, Kind::Kill, Kind::Blackout], slow_fsyncs,
-        "a restarted leader resumes leadership in its old term";
     "local-read" Bug::Library(Lib::LocalRead), 20, &[3], &[Kind::Partition, Kind::Pause], high_load,
         "a linearizable read is served from local state without a quorum check";
     "read-point-skipped" Bug::Library(Lib::ReadPointSkipped), 60, &[3, 5],
@@ -384,4 +381,11 @@ bugs! { EVENTUAL Eventual:
     "final-before-stored" Bug::Library(Lib::FinalBeforeStored), 10, &[2, 3],
         &[Kind::Refusal, Kind::SlowLinks], high_load,
         "a write becomes final before every member has stored it";
+}
+
+// These have no effect, but their names remain valid for compatibility.
+bugs! { OBSOLETE Strong:
+    "leader-restore" Bug::Library(Lib::LeaderRestore), 100, &[3],
+        &[Kind::Power, Kind::Kill, Kind::Blackout], slow_fsyncs,
+        "no effect: a restarted leader cannot resume leadership in its old term";
 }

@@ -109,6 +109,10 @@ impl BugSpec {
 
     /// Looks up a bug by its command-line name.
     pub fn named(name: &str) -> Option<&'static BugSpec> {
+        #[cfg(feature = "plant")]
+        if let Some(obsolete) = library::OBSOLETE.iter().find(|entry| entry.name == name) {
+            return Some(obsolete);
+        }
         catalogue().find(|entry| entry.name == name)
     }
 }

@@ -87,7 +87,7 @@ mod tests {
         assert!(slow.when(SECOND, FOREVER * 2) >= FOREVER);
     }
 
-    /// openraft's ticker sleeps until a fixed instant. Waking it a nanosecond early causes a
+    /// An openraft timer sleeps until a fixed instant. Waking it a nanosecond early causes a
     /// livelock, in which it waits for that instant repeatedly while simulated time stands still.
     #[test]
     fn timer_never_fires_early() {

@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use futures_util::stream;
-use openraft::network::RaftNetworkFactory;
+use openraft::{EntryPayload, network::RaftNetworkFactory};
 use tokio::sync::{mpsc, oneshot};
 
 use super::*;
@@ -16,7 +16,7 @@ use crate::{
     error::{Error, StartError},
     runtime::{AsyncRuntime, TokioRuntime, sync::Mutex},
     status::strong::Member,
-    storage::{ClusterMeta, LogState, MemoryDisk, MemoryLog, Peers},
+    storage::{ClusterMeta, MemoryDisk, MemoryLog, Peers},
     strong::raft::{
         network::RaftClientFactory, tests::storage_suite::empty_store, types::log_id_to_raft,
     },
@@ -24,7 +24,7 @@ use crate::{
     types::ids::LogId,
 };
 
-type AppendResponder = oneshot::Sender<AppendEntriesResponse<TypeConfig<TokioRuntime>>>;
+type AppendResponder = oneshot::Sender<AppendReply<TokioRuntime>>;
 
 /// A transport that holds each RPC until the test responds to it.
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl ManualTransport {
         self.0.lock().iter().map(|(request, _)| last_index(request)).collect()
     }
 
-    fn respond(&self, at: usize, response: AppendEntriesResponse<TypeConfig<TokioRuntime>>) {
+    fn respond(&self, at: usize, response: AppendReply<TokioRuntime>) {
         let (_, responder) = self.0.lock().remove(at).unwrap();
         let _closed = responder.send(response);
     }
@@ -167,10 +167,10 @@ async fn appends_are_pipelined_and_results_stay_ordered() {
         (1..=SERIAL_IN_FLIGHT_MAX as u64).collect::<Vec<_>>()
     );
     // The second reply arrives first, and must wait for the first.
-    harness.transport.respond(1, AppendEntriesResponse::Success);
+    harness.transport.respond(1, AppendReply::Success);
     let_pipeline_run().await;
     assert!(harness.outcomes.try_recv().is_err());
-    harness.transport.respond(0, AppendEntriesResponse::Success);
+    harness.transport.respond(0, AppendReply::Success);
     assert_eq!(harness.outcomes.recv().await, Some(Ok(1)));
     assert_eq!(harness.outcomes.recv().await, Some(Ok(2)));
     let_pipeline_run().await;
@@ -186,7 +186,7 @@ async fn commit_update_waits_briefly_for_entries() {
     harness.requests.send(request(1, 2)).unwrap();
     let_pipeline_run().await;
     assert_eq!(harness.transport.in_flight(), [3], "one message for both");
-    harness.transport.respond(0, AppendEntriesResponse::Success);
+    harness.transport.respond(0, AppendReply::Success);
     assert_eq!(harness.outcomes.recv().await, Some(Ok(3)));
 
     harness.requests.send(request(3, 0)).unwrap();
@@ -195,14 +195,14 @@ async fn commit_update_waits_briefly_for_entries() {
     assert!(harness.transport.in_flight().is_empty());
     TokioRuntime::sleep(DELAY * 3 / 4).await;
     assert_eq!(harness.transport.in_flight(), [3], "the delay runs from the first update");
-    harness.transport.respond(0, AppendEntriesResponse::Success);
+    harness.transport.respond(0, AppendReply::Success);
     assert_eq!(harness.outcomes.recv().await, Some(Ok(3)));
     // A replication probe is also an empty request, and the input ends after it.
     harness.requests.send(request(3, 0)).unwrap();
     drop(harness.requests);
     let_pipeline_run().await;
     assert_eq!(harness.transport.in_flight(), [3]);
-    harness.transport.respond(0, AppendEntriesResponse::Success);
+    harness.transport.respond(0, AppendReply::Success);
     assert_eq!(harness.outcomes.recv().await, Some(Ok(3)));
     assert_eq!(harness.outcomes.recv().await, Some(Err("the end".into())));
 }
@@ -216,7 +216,7 @@ async fn each_commit_update_gets_full_delay() {
     TokioRuntime::sleep(DELAY / 2).await;
     harness.requests.send(request(1, 1)).unwrap();
     let_pipeline_run().await;
-    harness.transport.respond(0, AppendEntriesResponse::Success);
+    harness.transport.respond(0, AppendReply::Success);
     assert_eq!(harness.outcomes.recv().await, Some(Ok(2)));
     harness.requests.send(request(2, 0)).unwrap();
     TokioRuntime::sleep(DELAY * 3 / 4).await;
@@ -225,61 +225,34 @@ async fn each_commit_update_gets_full_delay() {
     assert_eq!(harness.transport.in_flight(), [2]);
 }
 
-/// openraft credits a reply to the newest request that ends at the same entry. If that request was
-/// deferred, a leader that was paused through an election could take an old reply as confirmation
-/// and serve a stale read.
 #[tokio::test(start_paused = true)]
-async fn reply_is_not_credited_to_unsent_request() {
-    let commit_update = |committed: u64| AppendEntriesRequest {
-        leader_commit: Some(id(committed)),
-        ..request(2, 0)
-    };
-    // Entry 2 is already committed, so no reply is needed and the commit update can be deferred.
+async fn commit_update_does_not_delay_a_reply() {
     let mut harness = start_pipeline().await;
     harness.requests.send(request(0, 2)).unwrap();
-    harness.requests.send(commit_update(2)).unwrap();
+    harness.requests.send(request(2, 0)).unwrap();
     let_pipeline_run().await;
     assert_eq!(harness.transport.in_flight(), [2], "the commit update is deferred");
-    harness.transport.respond(0, AppendEntriesResponse::Success);
+    harness.transport.respond(0, AppendReply::Success);
     let_pipeline_run().await;
-    assert!(harness.outcomes.try_recv().is_err());
-    harness.requests.send(request(2, 1)).unwrap();
-    let_pipeline_run().await;
-    assert_eq!(harness.transport.in_flight(), [3], "the commit update is superseded");
-    assert!(harness.outcomes.try_recv().is_err());
-    harness.transport.respond(0, AppendEntriesResponse::Success);
-    assert_eq!(harness.outcomes.recv().await, Some(Ok(3)));
-
-    // Here the reply may be needed to commit entry 2.
-    let mut harness = self::start_pipeline().await;
-    harness.requests.send(request(0, 2)).unwrap();
-    harness.requests.send(commit_update(1)).unwrap();
-    let_pipeline_run().await;
-    assert_eq!(harness.transport.in_flight(), [2, 2], "the commit update is sent immediately");
-    harness.transport.respond(0, AppendEntriesResponse::Success);
-    let_pipeline_run().await;
-    assert!(harness.outcomes.try_recv().is_err());
-    harness.transport.respond(0, AppendEntriesResponse::Success);
-    assert_eq!(harness.outcomes.recv().await, Some(Ok(2)));
-    assert!(harness.outcomes.try_recv().is_err(), "one result covers both requests");
+    assert_eq!(harness.outcomes.try_recv(), Ok(Ok(2)));
 }
 
 /// Replies after a failure do not count: the follower has a gap in its log, or another leader.
 #[tokio::test(start_paused = true)]
 async fn stream_ends_at_first_failure() {
     let failures = [
-        AppendEntriesResponse::Conflict,
-        AppendEntriesResponse::HigherVote(openraft::impls::Vote::new(2, 3)),
-        AppendEntriesResponse::PartialSuccess(Some(id(1))),
+        AppendReply::Conflict { log_end: None },
+        AppendReply::HigherVote(openraft::impls::Vote::new(2, 3)),
+        AppendReply::PartialSuccess(Some(id(1))),
     ];
     for failure in failures.map(Some).into_iter().chain([None]) {
-        let partial = matches!(failure, Some(AppendEntriesResponse::PartialSuccess(_)));
+        let partial = matches!(failure, Some(AppendReply::PartialSuccess(_)));
         let mut harness = start_pipeline().await;
         for prev in [0, 2, 4] {
             harness.requests.send(request(prev, 2)).unwrap();
         }
         let_pipeline_run().await;
-        harness.transport.respond(1, AppendEntriesResponse::Success);
+        harness.transport.respond(1, AppendReply::Success);
         match failure {
             Some(failure) => harness.transport.respond(0, failure),
             None => drop(harness.transport.0.lock().pop_front()),
@@ -307,7 +280,7 @@ async fn bytes_in_flight_are_bounded() {
     assert_eq!(harness.transport.in_flight(), [1, 2], "1 MiB is reached with the second");
     // A slow reply does not raise the limit.
     TokioRuntime::sleep(Duration::from_secs(1)).await;
-    harness.transport.respond(0, AppendEntriesResponse::Success);
+    harness.transport.respond(0, AppendReply::Success);
     assert_eq!(harness.outcomes.recv().await, Some(Ok(1)));
     let_pipeline_run().await;
     assert_eq!(harness.transport.in_flight(), [2, 3]);
@@ -321,38 +294,4 @@ fn byte_limit_follows_throughput_within_bounds() {
     };
     assert_eq!([limit_mib(1, 80), limit_mib(4, 80), limit_mib(16, 80)], [4, 16, 16]);
     assert_eq!([limit_mib(16, 1_000), limit_mib(1, 1_000)], [8, 1]);
-}
-
-/// openraft confirms reads with any result for an empty request, and with any result beyond
-/// `prev_log_id`. Both must therefore come from the follower.
-#[tokio::test(start_paused = true)]
-async fn skipped_bisection_step_confirms_no_read() {
-    let transport = Arc::new(ManualTransport::default());
-    let mut client = peer_client(&transport).await;
-    let entry = |index| LogId { term: 1, index };
-    client.shared.log_tail.on_append(entry(40_001), || LogState {
-        committed: Some(entry(39_990)),
-        last: Some(entry(40_000)),
-        ..LogState::default()
-    });
-
-    let first_step = request(20_000, 1);
-    let (outcome, ()) = tokio::join!(client.skip_bisection(&first_step), async {
-        let_pipeline_run().await;
-        assert_eq!(transport.in_flight(), [39_990, 40_000]);
-        transport.respond(0, AppendEntriesResponse::Success);
-        transport.respond(0, AppendEntriesResponse::Conflict);
-    });
-    assert_eq!(match_index(outcome), Ok(20_000));
-
-    // From here on, the follower does not reply.
-    let mut step = |prev, count| client.skip_bisection(&request(prev, count)).now_or_never();
-    assert_eq!(match_index(step(30_000, 1).unwrap()), Ok(30_000));
-    assert!(step(35_000, 0).unwrap().is_none(), "an empty request is sent as it is");
-    assert!(transport.in_flight().is_empty());
-
-    // After a snapshot, a conflict would claim that the follower has lost entries.
-    let after_snapshot = request(50_000, 1);
-    client.shared.match_guard.record_ack(2, &after_snapshot.vote, id(50_000));
-    assert!(client.skip_bisection(&after_snapshot).await.is_none());
 }

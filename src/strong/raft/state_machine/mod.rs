@@ -27,8 +27,9 @@ use super::{
     log::wait_durable,
     panic_journal::PanicJournal,
     peer_fetch::SnapshotFetcher,
+    read_ahead,
     state::{ReplicatedState, SharedState, StateSummary, UndecodableEntry},
-    types::{TypeConfig, decode_membership, log_id_from_raft, log_id_to_raft},
+    types::{RaftPayload, TypeConfig, decode_membership, log_id_from_raft, log_id_to_raft},
 };
 use crate::{
     command::{
@@ -44,7 +45,6 @@ use crate::{
         sync::{Mutex, MutexGuard},
         yield_now,
     },
-    status::strong::Member,
     storage::{LogStore, SnapshotFile, SnapshotStore},
     strong::shared::{SharedHandles, slow_code},
     telemetry::metric,
@@ -346,7 +346,7 @@ impl<R: Runtime> StateMachineStore<R> {
 
     /// Records an entry that was not applied because a peer's snapshot covers it, and exposes the
     /// peer's snapshot once openraft has reached its end.
-    fn on_covered_entry(&self, id: LogId, payload: &EntryPayload<ProposalBatch, u64, Member>) {
+    fn on_covered_entry(&self, id: LogId, payload: &RaftPayload) {
         let mut pending = self.pending_peer_snapshot();
         if let Some(pending) = &mut *pending {
             pending.last_delivered = id;
@@ -426,6 +426,15 @@ impl<R: Runtime> RaftSnapshotBuilder<TypeConfig<R>> for StateMachineStore<R> {
 }
 
 impl<R: Runtime> StateMachineStore<R> {
+    /// Records that the entries in `range`, which hold `commands`, were applied since `start_us`.
+    fn record_applied(&self, range: Option<(u64, u64)>, commands: u64, start_us: u64) {
+        let Some((first, last)) = range else { return };
+        self.shared.stats.record_applied(commands, first..=last, start_us);
+        if let Some(time) = self.state.cluster_time() {
+            self.shared.clock.observe(time, start_us);
+        }
+    }
+
     /// Takes a checkpoint if too much table data is unflushed. During catch-up or startup,
     /// openraft's snapshot command may be queued behind more entries than fit in memory.
     async fn checkpoint_if_over_dirty_limit(&self) -> io::Result<()> {
@@ -635,19 +644,23 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         // applied.
         yield_now().await;
 
-        let start_us = self.shared.stats.now_us();
-        // The first and the last index that this call has applied.
+        let mut start_us = self.shared.stats.now_us();
+        // The first and the last index that have been applied since `start_us`.
         let mut applied_range = None;
         let mut commands = 0;
         let mut slice_start = R::Instant::now();
 
-        while let Some((entry, responder)) = entries.try_next().await? {
+        while let Some((mut entry, responder)) = entries.try_next().await? {
             let id = log_id_from_raft::<R>(&entry.log_id);
+            let is_covered = self.state.skip_if_covered(id);
+            if !is_covered || responder.is_some() {
+                entry = read_ahead::reload::<R>(entry, &self.log, &self.shared.stats).await?;
+            }
             let batch = match &entry.payload {
                 EntryPayload::Normal(batch) => Some(batch.clone()),
                 _ => None,
             };
-            if self.state.skip_if_covered(id) {
+            if is_covered {
                 self.on_covered_entry(id, &entry.payload);
                 respond_unknown(responder, batch.as_ref());
                 continue;
@@ -733,18 +746,21 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                     Box::pin(self.load_offered_snapshot(id)).await?;
                 }
                 if R::Instant::now() - slice_start >= TIME_SLICE {
+                    // One call may work off a long backlog, so report the progress as it is made.
+                    self.record_applied(
+                        applied_range.take(),
+                        std::mem::take(&mut commands),
+                        start_us,
+                    );
+                    self.shared.stats.slice_applied.notify_waiters();
                     yield_now().await;
+                    start_us = self.shared.stats.now_us();
                     slice_start = R::Instant::now();
                 }
             }
         }
 
-        if let Some((first, last)) = applied_range {
-            self.shared.stats.record_applied(commands, first..=last, start_us);
-            if let Some(time) = self.state.cluster_time() {
-                self.shared.clock.observe(time, start_us);
-            }
-        }
+        self.record_applied(applied_range, commands, start_us);
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Shows why openraft's leader restore is disabled: it can lose acknowledged writes.
+//! A restarted leader must not resume its old term, because that can lose acknowledged writes.
 //!
 //! A leader replicates an entry before fsyncing it, so the followers alone can commit it. Suppose
 //! that the leader then loses power, and resumes its old term without an election. It assigns the
@@ -13,7 +13,6 @@ use crate::{
     Environment, Node, Role, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::{MemoryDisk, MemoryLog},
-    test_hooks::injected_bugs::{Bug, inject_bug},
     transport::memory::MemoryNetwork,
 };
 
@@ -97,13 +96,4 @@ async fn power_cut() -> Vec<Vec<String>> {
 async fn acknowledged_write_survives_without_leader_restore() {
     let expected = vec!["opened", "acknowledged", "after"];
     assert_eq!(power_cut().await, vec![expected.clone(), expected.clone(), expected]);
-}
-
-/// With openraft's default, the states must diverge. Otherwise the test above proves nothing.
-#[tokio::test(start_paused = true)]
-async fn states_diverge_with_leader_restore() {
-    inject_bug(Some(Bug::LeaderRestore));
-    let states = power_cut().await;
-    inject_bug(None);
-    assert!(states.iter().any(|state| *state != states[0]), "agreed: {states:?}");
 }

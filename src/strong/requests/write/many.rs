@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use openraft::async_runtime::Instant;
 
 use super::WriteService;
 use crate::{
@@ -16,7 +15,7 @@ use crate::{
     error::Error,
     executor::require_runtime,
     handle::backend::{BatchResults, encode_prefix},
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     strong::context::cluster_view::Leader,
     transport::{
         Kind, Message, audit,

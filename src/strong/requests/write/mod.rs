@@ -18,7 +18,6 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::FutureExt;
-use openraft::async_runtime::Instant;
 
 use super::{dispatch::decode_error, propose::Proposer};
 use crate::{
@@ -34,7 +33,7 @@ use crate::{
     error_code::ErrorCode,
     executor::require_runtime,
     handle::leadership::TermGuard,
-    runtime::{BoxFuture, Runtime},
+    runtime::{BoxFuture, Instant, Runtime},
     strong::{
         context::{NodeContext, cluster_view::Leader},
         split_brain::fence::SplitBrainFence,
@@ -309,7 +308,7 @@ impl<R: Runtime> WriteService<R> {
         // Count this caller against the request limit. Its size is unknown until it is encoded.
         let _permit = self.local_admission.admit(0)?;
         // Subscribe outside the loop, because a new receiver always reports a change.
-        let mut applied = self.ctx.raft.watch_apply_progress();
+        let mut applied = self.ctx.watch_applied();
 
         loop {
             self.ctx.ensure_running()?;

@@ -28,6 +28,8 @@ use std::{
     time::Duration,
 };
 
+use tokio::sync::Notify;
+
 use self::{
     apply_progress::ApplyProgress,
     flight_recorder::{EntrySpan, EntryStep, FlightRecorder},
@@ -92,6 +94,8 @@ pub(crate) struct NodeStats<R: Runtime> {
     pub(in crate::strong) lag: LagTracker,
     pub(in crate::strong) replaying_peers: ReplayingPeers,
     pub(in crate::strong) apply_progress: ApplyProgress,
+    /// Notified after each time slice within a long run of applied entries.
+    pub(in crate::strong) slice_applied: Notify,
 }
 
 /// The recent samples, oldest first.
@@ -152,6 +156,7 @@ impl<R: Runtime> NodeStats<R> {
             lag: LagTracker::default(),
             replaying_peers: ReplayingPeers::default(),
             apply_progress: ApplyProgress::default(),
+            slice_applied: Notify::new(),
         }
     }
 

@@ -1,0 +1,61 @@
+//! Takes every change of the voters through joint consensus.
+//!
+//! openraft would add or remove a single voter in one step. The admin operations, their diagnosis
+//! and older builds all recognize an unfinished change by its joint configuration.
+
+use std::collections::BTreeMap;
+
+use openraft::{
+    ChangeMembers, EntryPayload, Membership, Precondition,
+    alias::StoredMembershipOf,
+    errors::{ClientWriteError, RaftError},
+    membership::RaftMembershipEdit,
+};
+
+use super::{MembershipService, admin::RemovedVoters};
+use crate::{runtime::Runtime, status::strong::Member, strong::raft::types::TypeConfig};
+
+impl<R: Runtime> MembershipService<R> {
+    /// Commits `change`, provided that the membership is still `current`.
+    pub(super) async fn commit_change(
+        &self,
+        current: &StoredMembershipOf<TypeConfig<R>>,
+        change: ChangeMembers<u64, Member>,
+        removed_voters: RemovedVoters,
+        same_term: Precondition<TypeConfig<R>>,
+    ) -> Result<(), RaftError<TypeConfig<R>, ClientWriteError<TypeConfig<R>>>> {
+        let goal = change.apply(current.membership(), removed_voters == RemovedVoters::Demote);
+        let goal = goal.map_err(|error| {
+            let error = error.map_user_defined(|never| match never {});
+            RaftError::APIError(ClientWriteError::ChangeMembershipError(error.into()))
+        })?;
+
+        let mut last_membership_log_id = *current.log_id();
+        for step in joint_step(current.membership(), &goal).into_iter().chain([goal]) {
+            let conditions =
+                [same_term.clone(), Precondition::LastMembershipLogId { last_membership_log_id }];
+            let committed =
+                self.ctx.raft.append_membership(step, EntryPayload::Blank, conditions).await?;
+            last_membership_log_id = Some(committed.log_id);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the joint configuration between `current` and `goal`. Returns `None` if `current`
+/// already has the voter set of `goal`, or if `goal` is invalid, which openraft then reports.
+fn joint_step(
+    current: &Membership<u64, Member>,
+    goal: &Membership<u64, Member>,
+) -> Option<Membership<u64, Member>> {
+    let old_voters = current.get_joint_config().last()?;
+    let new_voters = goal.get_joint_config().last()?;
+    if current.get_joint_config().contains(new_voters) {
+        return None;
+    }
+
+    let old_nodes = current.nodes().filter(|(node, _)| old_voters.contains(node));
+    let nodes: BTreeMap<_, _> =
+        old_nodes.chain(goal.nodes()).map(|(node, member)| (*node, member.clone())).collect();
+    Membership::new(vec![old_voters.clone(), new_voters.clone()], nodes).ok()
+}

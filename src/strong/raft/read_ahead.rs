@@ -1,0 +1,55 @@
+//! Limits the memory that committed entries take while they wait to be applied.
+//!
+//! openraft reads about a thousand entries ahead of `apply`, whatever their size. With large
+//! commands and a slow `apply`, that would take gigabytes. So openraft gets placeholders for large
+//! entries, and the state machine reads each of them again when its turn comes.
+
+use std::{io, sync::Arc};
+
+use openraft::{EntryPayload, alias::EntryOf};
+
+use super::{
+    log::read_entries,
+    types::{TypeConfig, log_id_from_raft, payload_bytes},
+};
+use crate::{
+    command::batch::ProposalBatch,
+    runtime::Runtime,
+    storage::LogStore,
+    strong::shared::stats::NodeStats,
+    test_hooks::buggify::{BuggifyPoint, buggify},
+};
+
+/// The mean size of the entries up to which they wait in memory.
+const LOADED_BYTES_MAX: u64 = 16 << 10;
+
+/// Replaces the batches of one read by placeholders if they are large. They may share a buffer, so
+/// keeping the small ones among them would free nothing.
+pub(super) fn unload_if_large<R: Runtime>(entries: &mut [EntryOf<TypeConfig<R>>]) {
+    let bytes: u64 = entries.iter().map(payload_bytes::<R>).sum();
+    // In simulation, sometimes treat small entries as large.
+    if bytes <= LOADED_BYTES_MAX * entries.len() as u64 && !buggify(BuggifyPoint::CacheMiss) {
+        return;
+    }
+    for entry in entries {
+        if let EntryPayload::Normal(batch) = &mut entry.payload {
+            *batch = ProposalBatch::placeholder();
+        }
+    }
+}
+
+/// Returns the whole entry, from the log if `entry` holds a placeholder.
+pub(super) async fn reload<R: Runtime>(
+    entry: EntryOf<TypeConfig<R>>,
+    log: &Arc<dyn LogStore>,
+    stats: &NodeStats<R>,
+) -> io::Result<EntryOf<TypeConfig<R>>> {
+    if !matches!(&entry.payload, EntryPayload::Normal(batch) if batch.is_placeholder()) {
+        return Ok(entry);
+    }
+    let id = log_id_from_raft::<R>(&entry.log_id);
+    let stored = read_entries(log, stats, id.index..id.index + 1, u64::MAX).await?.pop();
+    stored
+        .filter(|stored| stored.log_id == entry.log_id)
+        .ok_or_else(|| io::Error::other(format!("the committed entry {id} is not in the log")))
+}
