@@ -300,19 +300,24 @@ impl<R: Runtime> ClientCore<R> {
         backoff: &mut Backoff,
         deadline: R::Instant,
     ) -> bool {
+        if self.has_retry_budget() {
+            return false;
+        }
+
         let failed_at = self.uptime(R::Instant::now());
-        while !self.has_retry_budget() {
+        loop {
             let decision = self.selector().elections.decide(route.attempt_started, failed_at);
             // The random delay keeps the waiting requests from reaching the new leader all at once.
             let wake_at =
                 R::Instant::now() + backoff.next_delay(R::random_below) + TIMER_RESOLUTION;
             match decision {
+                // This comes first, because the successes at a new leader also refill the budget.
                 WithoutBudget::Retry => return true,
+                _ if self.has_retry_budget() => return false,
                 WithoutBudget::Wait if wake_at < deadline => R::sleep_until(wake_at).await,
-                WithoutBudget::Wait | WithoutBudget::Fail => break,
+                WithoutBudget::Wait | WithoutBudget::Fail => return false,
             }
         }
-        false
     }
 
     /// Makes a single attempt, and records a successful response in the selector. The request is
