@@ -97,7 +97,7 @@ impl<R: Runtime> AddressTracker<R> {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
         if membership.get_node(&node_id).is_none() {
-            self.announce_before_catch_up().await;
+            self.announce_to_current_voters().await;
             return false;
         }
 
@@ -136,19 +136,26 @@ impl<R: Runtime> AddressTracker<R> {
         );
         let all_responded = responses.iter().all(|(_, known_moves)| known_moves.is_some());
 
+        let is_done = changed_addr.is_none() && all_responded;
+        // Injected bug `MoversApart`: ignore the addresses that peers report.
+        if bug_injected(Bug::MoversApart) {
+            return is_done;
+        }
+
         // Two members that moved at the same time find each other through a third.
         let reported_moves =
             responses.into_iter().filter_map(|(_, known_moves)| known_moves).flatten();
-        // Injected bug `MoversApart`: ignore the address changes that peers report.
-        for (node, addr) in
-            reported_moves.filter(|(node, _)| *node != node_id && !bug_injected(Bug::MoversApart))
-        {
+        for (node, addr) in reported_moves.filter(|(node, _)| *node != node_id) {
             if let Some(member) = membership.get_node(&node) {
                 self.verify_and_redirect(node, member.disk, &addr).await;
             }
         }
 
-        changed_addr.is_none() && all_responded
+        if changed_addr.is_some() && self.ctx.live_leader().is_none() {
+            self.announce_to_current_voters().await;
+        }
+
+        is_done
     }
 
     /// The other nodes' addresses according to `peers`, or the seeds at which they respond.
@@ -172,9 +179,9 @@ impl<R: Runtime> AddressTracker<R> {
         peers
     }
 
-    /// Announces the address of a node that belongs to a cluster, but has not received the entry
-    /// that lists it. If the node has moved, that entry would never arrive.
-    async fn announce_before_catch_up(&self) {
+    /// Announces this node's address to the voters that its peers report, which its own log may not
+    /// list yet. If the node has moved, the entries that list them would never arrive.
+    async fn announce_to_current_voters(&self) {
         if self.ctx.cluster_meta.cluster_id() == 0 || self.ctx.cluster_meta.addr.is_none() {
             return;
         }
@@ -182,7 +189,9 @@ impl<R: Runtime> AddressTracker<R> {
         let mut addresses: BTreeSet<(u64, String)> =
             self.ctx.cluster_meta.peers.clone().into_iter().collect();
         let cluster_id = self.ctx.cluster_meta.cluster_id();
-        let survey = Survey::run(&*self.ctx.transport, cluster_id, self.seeds_and_members()).await;
+        let mut peers = self.seeds_and_members();
+        peers.retain(|peer| peer.node != Some(self.ctx.identity.node));
+        let survey = Survey::run(&*self.ctx.transport, cluster_id, peers).await;
         for (responder, status) in survey.statuses {
             addresses.insert((status.id, responder.addr));
             // The leader may have joined after the last entry that this node has received.

@@ -188,3 +188,20 @@ async fn removal_claim_from_another_cluster_is_ignored() {
     sleep_secs(30).await;
     assert_eq!(deployment.nodes["n3"].status().fault, None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn moved_member_finds_a_leader_that_is_not_in_its_log() {
+    let mut deployment = start_cluster().await;
+    deployment.nodes["n1"].transfer_leadership(1).await.unwrap();
+    deployment.network.isolate("n3", &["n1", "n2"]);
+    deployment.start(4, "n4", &[]).await;
+    deployment.nodes["n1"].add(4, "n4").await.unwrap();
+    // Node 4 asks its peers about moves only until it has reached each of them once.
+    sleep_secs(15).await;
+
+    move_storage(&mut deployment, "n3", "new3").await;
+    deployment.nodes["n1"].transfer_leadership(4).await.unwrap();
+
+    deployment.start(3, "new3", &[(1, "n1"), (2, "n2"), (3, "new3")]).await;
+    eventually("node 3 catches up", || deployment.nodes["new3"].status().voters.len() == 4).await;
+}
