@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use sixbells::plant::Bug as Lib;
 
-use super::{Bug, BugSpec, CRASHES, Kind, Plan, high_load, slow_fsyncs};
+use super::{Bug, BugSpec, CRASHES, Kind, Plan, high_load, slow_fsyncs, step};
 use crate::sim::{
     nemesis::fault::{Fault, FaultTarget, PartitionShape},
-    plan::Step,
     scenarios::operator_fuzz::OperatorAction,
 };
 
@@ -55,13 +54,6 @@ fn add_learner(plan: &mut Plan) {
 
 fn concurrent_removals(plan: &mut Plan) {
     set_operator_actions(plan, &[OperatorAction::RemoveTwo(0)]);
-}
-
-/// Creates a step from a start time and a duration in milliseconds.
-fn step(at: u64, duration: u64, fault: Fault) -> Step {
-    let at = Duration::from_millis(at);
-    let duration = Duration::from_millis(duration);
-    Step { at, lasting: duration, fault }
 }
 
 /// Repeatedly cuts the power of all hosts while slow fsyncs are in flight.

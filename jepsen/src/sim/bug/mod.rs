@@ -12,8 +12,8 @@ use sixbells::Mode;
 
 pub use self::kind::{Bug, LogBug};
 use super::{
-    nemesis::fault::Kind,
-    plan::{Plan, PlanConstraints},
+    nemesis::fault::{Fault, Kind},
+    plan::{Plan, PlanConstraints, Step},
     scenarios::slow_member::SlowMember,
 };
 use crate::workload::Workload;
@@ -131,10 +131,24 @@ fn slow_fsyncs(plan: &mut Plan) {
     plan.sync = Duration::from_millis(5)..Duration::from_millis(60);
 }
 
+/// Repeatedly transfers the leadership, and cuts all power a little later each time.
+fn blackouts_during_elections(plan: &mut Plan) {
+    slow_fsyncs(plan);
+    let round = |n| [step(n * 2_000, 10, Fault::Transfer(n)), step(n * 2_030, 50, Fault::Blackout)];
+    plan.steps = (1..=6).flat_map(round).collect();
+}
+
+/// Creates a step from a start time and a duration in milliseconds.
+fn step(at: u64, duration: u64, fault: Fault) -> Step {
+    let at = Duration::from_millis(at);
+    let duration = Duration::from_millis(duration);
+    Step { at, lasting: duration, fault }
+}
+
 bugs! { SIMULATOR_BUGS Strong:
     "unsynced-log" Bug::Log(LogBug::UnsyncedLog), 20, &[3], CRASHES, slow_fsyncs,
         "log entries are acknowledged before fsync";
-    "unsynced-vote" Bug::Log(LogBug::UnsyncedVote), 20, &[3], CRASHES, slow_fsyncs,
+    "unsynced-vote" Bug::Log(LogBug::UnsyncedVote), 20, &[3], CRASHES, blackouts_during_elections,
         "votes are acknowledged before fsync";
     "sync-error-ignored" Bug::Log(LogBug::SyncErrorIgnored), 40, &[3],
         &[Kind::SyncFails, Kind::Power, Kind::Blackout], high_load,
