@@ -11,6 +11,7 @@
 
 mod async_runtime;
 pub(crate) mod clock_skew;
+pub mod mpsc;
 pub(crate) mod openraft_bridge;
 pub(crate) mod sync;
 
@@ -29,7 +30,7 @@ use std::{
 
 use rand::RngExt;
 
-pub use openraft::async_runtime::{Select2, Select3, Select4, mpsc, mutex, oneshot, watch};
+pub use openraft::async_runtime::{Select2, Select3, Select4, mutex, oneshot, watch};
 pub use openraft::{OptionalSend, OptionalSync};
 
 pub use self::async_runtime::{AsyncRuntime, Instant};

@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
-use super::{AsyncRuntime, Instant, OptionalSend};
+use openraft::async_runtime::mpsc as raft_mpsc;
+
+use super::{AsyncRuntime, Instant, OptionalSend, mpsc};
 
 impl<I: openraft::Instant> Instant for I {
     fn now() -> Self {
@@ -24,7 +26,7 @@ impl<R: openraft::AsyncRuntime> AsyncRuntime for R {
     type TimeoutError = R::TimeoutError;
     type Timeout<T, F: Future<Output = T> + OptionalSend> = R::Timeout<T, F>;
     type ThreadLocalRng = R::ThreadLocalRng;
-    type Mpsc = R::Mpsc;
+    type Mpsc = Bridged<R::Mpsc>;
     type Watch = R::Watch;
     type Oneshot = R::Oneshot;
     type Mutex<T: OptionalSend + 'static> = R::Mutex<T>;
@@ -88,7 +90,7 @@ impl<R: AsyncRuntime> openraft::AsyncRuntime for RaftRuntime<R> {
     type TimeoutError = R::TimeoutError;
     type Timeout<T, F: Future<Output = T> + OptionalSend> = R::Timeout<T, F>;
     type ThreadLocalRng = R::ThreadLocalRng;
-    type Mpsc = R::Mpsc;
+    type Mpsc = Bridged<R::Mpsc>;
     type Watch = R::Watch;
     type Oneshot = R::Oneshot;
     type Mutex<T: OptionalSend + 'static> = R::Mutex<T>;
@@ -195,3 +197,58 @@ impl<I: Instant> Sub for RaftInstant<I> {
         self.0 - earlier.0
     }
 }
+
+/// Gives one of openraft's channel types our traits, or one of ours openraft's traits.
+#[derive(Clone, Debug)]
+pub struct Bridged<C>(C);
+
+/// Implements the channel traits of the module `$to` by calling those of `$from`.
+macro_rules! bridge_mpsc {
+    ($from:ident => $to:ident) => {
+        impl<M: $from::Mpsc> $to::Mpsc for Bridged<M> {
+            type Sender<T: OptionalSend> = Bridged<M::Sender<T>>;
+            type Receiver<T: OptionalSend> = Bridged<M::Receiver<T>>;
+            type WeakSender<T: OptionalSend> = Bridged<M::WeakSender<T>>;
+
+            fn channel<T: OptionalSend>(capacity: usize) -> (Self::Sender<T>, Self::Receiver<T>) {
+                let (sender, receiver) = M::channel(capacity);
+                (Bridged(sender), Bridged(receiver))
+            }
+        }
+
+        impl<M: $from::Mpsc, T: OptionalSend, S> $to::MpscSender<Bridged<M>, T> for Bridged<S>
+        where
+            S: $from::MpscSender<M, T>,
+        {
+            fn send(&self, message: T) -> impl Future<Output = Result<(), mpsc::SendError<T>>> {
+                self.0.send(message)
+            }
+
+            fn downgrade(&self) -> Bridged<M::WeakSender<T>> {
+                Bridged(self.0.downgrade())
+            }
+        }
+
+        impl<M: $from::Mpsc, T: OptionalSend, W> $to::MpscWeakSender<Bridged<M>, T> for Bridged<W>
+        where
+            W: $from::MpscWeakSender<M, T>,
+        {
+            fn upgrade(&self) -> Option<Bridged<M::Sender<T>>> {
+                self.0.upgrade().map(Bridged)
+            }
+        }
+
+        impl<T, R: $from::MpscReceiver<T>> $to::MpscReceiver<T> for Bridged<R> {
+            fn recv(&mut self) -> impl Future<Output = Option<T>> {
+                self.0.recv()
+            }
+
+            fn try_recv(&mut self) -> Result<T, mpsc::TryRecvError> {
+                self.0.try_recv()
+            }
+        }
+    };
+}
+
+bridge_mpsc!(raft_mpsc => mpsc);
+bridge_mpsc!(mpsc => raft_mpsc);
