@@ -3,6 +3,9 @@
 //! Sector writes are atomic. Until the next fsync, the disk may hold any version that a sector has
 //! had since the previous one.
 //!
+//! An append may survive in part. Setting the file's length is atomic, because a journaling file
+//! system records it in one transaction. redb relies on that.
+//!
 //! A failed fsync persists an arbitrary version of each dirty sector but marks all of them clean.
 //! Reads then keep returning the cached data, and the loss becomes visible only when the cache is
 //! dropped.
@@ -25,6 +28,8 @@ pub(super) struct FileContent {
     pub(super) bytes: Vec<u8>,
     /// The file length that is guaranteed to survive a power loss.
     durable_length: usize,
+    /// The byte ranges that `set_length` has added since the last fsync.
+    extensions: Vec<Range<usize>>,
     /// For each dirty sector, the earlier versions that the disk may still hold, oldest first.
     dirty: BTreeMap<usize, Vec<Sector>>,
     /// The on-disk contents of sectors that differ from the cache because an fsync failed.
@@ -78,12 +83,18 @@ impl FileContent {
             self.lost_writes.split_off(&kept);
             self.durable_length = self.durable_length.min(length);
             self.allocated = self.allocated.min(length);
+            for extension in &mut self.extensions {
+                extension.end = extension.end.min(length);
+            }
+        } else {
+            self.extensions.push(self.bytes.len()..length);
         }
         self.bytes.resize(length, 0);
     }
 
     pub(super) fn sync(&mut self) {
         self.dirty.clear();
+        self.extensions.clear();
         self.durable_length = self.bytes.len();
     }
 
@@ -165,7 +176,9 @@ impl FileContent {
             SurvivingSectors::All => grown,
             SurvivingSectors::Prefix | SurvivingSectors::Subset => random_up_to(grown),
         };
-        self.bytes.truncate(self.durable_length + grown);
+        let length = self.durable_length + grown;
+        let lost_extension = self.extensions.iter().find(|extension| extension.contains(&length));
+        self.bytes.truncate(lost_extension.map_or(length, |extension| extension.start));
         self.sync();
     }
 

@@ -125,6 +125,22 @@ fn unsynced_append_may_be_truncated_or_zeroed() {
 }
 
 #[test]
+fn unsynced_length_change_survives_whole_or_not_at_all() {
+    let length_after_power_loss = |_: &SimDisk| {
+        let mut file = content::FileContent::default();
+        file.set_length(1_000);
+        file.sync();
+        file.set_length(2_000);
+        file.set_length(4_000);
+        file.set_length(3_000);
+        file.lose_power();
+        file.bytes.len()
+    };
+    let lengths: BTreeSet<_> = (0..200).map(|seed| run(seed, length_after_power_loss)).collect();
+    assert_eq!(lengths, [1_000, 2_000, 3_000].into());
+}
+
+#[test]
 fn repeated_power_loss_never_grows_a_file() {
     for seed in 0..100 {
         run(seed, |disk| {
