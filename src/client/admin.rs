@@ -10,11 +10,13 @@
 //! [`Report`] per member.
 //!
 //! Read-only requests are retried if their connection breaks, and report the most specific error.
-//! An admin operation that may have been executed is never retried. It fails with `Unknown`.
+//! An admin operation that may have been executed is never retried. It fails with `Unknown`, also
+//! if its node stops responding.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -33,7 +35,7 @@ use crate::{
     encoding::codec,
     error::{Error, StartError},
     error_code::ErrorCode,
-    runtime::{AsyncRuntime, Instant as _, TokioRuntime},
+    runtime::{AsyncRuntime, Instant as _, Select2, TokioRuntime},
     status::{eventual::EventualStatus, report::Report, strong::Status, trace::Trace},
     storage::Backup,
     strong::ignore_never_member,
@@ -60,6 +62,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for an admin operation. Adding a member includes transferring the entire state.
 const ADMIN_OP_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+/// While an admin operation runs, its node is probed at this interval, and has this long to respond.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The number of attempts to find the leader, and the delay between them.
 const LEADER_LOOKUP_ATTEMPTS: usize = 20;
@@ -413,9 +419,29 @@ impl AdminClient {
         // and adds an error code to any failure.
         let message = Message { kind: Kind::Admin, request: 0, body: codec::encode(op).into() };
         let to = peer_at(addr);
-        self.transport
-            .call_explained(ANY_CLUSTER_ID, &to, Lane::Client, message, ADMIN_OP_TIMEOUT)
-            .await
+        let call = self.transport.call_explained(
+            ANY_CLUSTER_ID,
+            &to,
+            Lane::Client,
+            message,
+            ADMIN_OP_TIMEOUT,
+        );
+        match TokioRuntime::select2(call, pin!(self.wait_until_unresponsive(addr))).await {
+            Select2::First(reply) => reply,
+            Select2::Second(()) => Err(RpcError::lost(&to, "the node stopped responding")),
+        }
+    }
+
+    /// Completes once the node at `addr` fails a probe. A hung node keeps its connections open, so
+    /// nothing else distinguishes it from a long operation.
+    async fn wait_until_unresponsive(&self, addr: &str) {
+        loop {
+            TokioRuntime::sleep(PROBE_INTERVAL).await;
+            // A node in eventual mode refuses this request, which also shows that it is alive.
+            if self.query_node(addr, &StatusRequest::Status, PROBE_TIMEOUT).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Returns the leader's address. If the members disagree, the status with the highest term
@@ -555,7 +581,9 @@ fn op_result(reply: Result<Message, RpcError>) -> Result<(), Error> {
         CallError::NotSent { .. } => {
             Error::from_coded(Error::Unavailable, rpc_error.reason().fact.with_message(text))
         }
-        CallError::Lost { .. } => Error::Unknown(text),
+        CallError::Lost { .. } => {
+            Error::Unknown(format!("{text}. The operation is safe to repeat"))
+        }
     })
 }
 

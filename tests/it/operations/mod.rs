@@ -6,3 +6,4 @@ mod deploy;
 mod deploy_logging;
 mod diagnostics;
 mod log_volume;
+mod slow_admin_ops;
