@@ -8,15 +8,20 @@ use std::collections::BTreeMap;
 use openraft::{
     ChangeMembers, EntryPayload, Membership, Precondition,
     alias::StoredMembershipOf,
-    errors::{ClientWriteError, RaftError},
+    errors::{ClientWriteError, ForwardReason, RaftError},
     membership::RaftMembershipEdit,
 };
 
 use super::{MembershipService, admin::RemovedVoters};
-use crate::{runtime::Runtime, status::strong::Member, strong::raft::types::TypeConfig};
+use crate::{
+    runtime::Runtime,
+    status::strong::Member,
+    strong::{bootstrap::POLL_INTERVAL, raft::types::TypeConfig},
+};
 
 impl<R: Runtime> MembershipService<R> {
-    /// Commits `change`, provided that the membership is still `current`.
+    /// Commits `change`, provided that the membership is still `current`. The caller must set a
+    /// timeout, because this waits for as long as the leader has no quorum.
     pub(super) async fn commit_change(
         &self,
         current: &StoredMembershipOf<TypeConfig<R>>,
@@ -34,8 +39,22 @@ impl<R: Runtime> MembershipService<R> {
         for step in joint_step(current.membership(), &goal).into_iter().chain([goal]) {
             let conditions =
                 [same_term.clone(), Precondition::LastMembershipLogId { last_membership_log_id }];
-            let committed =
-                self.ctx.raft.append_membership(step, EntryPayload::Blank, conditions).await?;
+            let committed = loop {
+                let appended = self.ctx.raft.append_membership(
+                    step.clone(),
+                    EntryPayload::Blank,
+                    conditions.clone(),
+                );
+                match appended.await {
+                    // One slow round trip lets the lease expire, and the next heartbeat renews it.
+                    Err(RaftError::APIError(ClientWriteError::ForwardToLeader(refusal)))
+                        if refusal.reason == ForwardReason::LeaseExpired =>
+                    {
+                        R::sleep(POLL_INTERVAL).await;
+                    }
+                    result => break result?,
+                }
+            };
             last_membership_log_id = Some(committed.log_id);
         }
         Ok(())

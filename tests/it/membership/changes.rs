@@ -1,5 +1,7 @@
 //! Tests adding, removing and replacing members while the cluster is serving.
 
+use std::time::Duration;
+
 use sixbells::{
     Config, Error, Role,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
@@ -65,8 +67,7 @@ async fn lagging_learner_is_not_promoted() {
 /// wrong, because the membership has already changed.
 #[tokio::test(start_paused = true)]
 async fn partial_membership_change_reports_unknown_outcome() {
-    let config =
-        Config { snapshot_timeout: std::time::Duration::from_secs(20), ..Config::default() };
+    let config = Config { snapshot_timeout: Duration::from_secs(20), ..Config::default() };
     let mut cluster = Cluster::start(3, config).await;
     let leader = cluster.leader().await;
     cluster.increment(leader, 1, 1).await.unwrap();
@@ -303,10 +304,7 @@ async fn admin_op_without_quorum_fails_promptly_and_names_dead_nodes() {
             _ => node.transfer_leadership(dead[0]).await.unwrap_err(),
         };
         let elapsed = started.elapsed();
-        assert!(
-            elapsed <= cluster.config.request_timeout + std::time::Duration::from_secs(1),
-            "{elapsed:?}"
-        );
+        assert!(elapsed <= cluster.config.request_timeout + Duration::from_secs(1), "{elapsed:?}");
         let text = error.to_string();
         assert!(dead.iter().all(|node| text.contains(&addr(*node))), "operation {op}: {text}");
     }
@@ -317,7 +315,7 @@ async fn half_removed_leader_leaves_the_next_change_to_its_successor() {
     let cluster = Cluster::start(4, Config::default()).await;
     cluster.increment(1, 0, 1).await.unwrap();
     cluster.node(1).transfer_leadership(1).await.unwrap();
-    cluster.network.delay(std::time::Duration::from_millis(20));
+    cluster.network.delay(Duration::from_millis(20));
 
     // Abandon the removal once the joint configuration is in the log.
     let last = cluster.status(1).last_log_index;
@@ -326,4 +324,24 @@ async fn half_removed_leader_leaves_the_next_change_to_its_successor() {
 
     cluster.node(2).remove(4).await.unwrap();
     eventually("two voters remain", || cluster.status(2).voters.keys().eq(&[2, 3])).await;
+}
+
+/// The stall is longer than the leader's lease, but too short to cause an election.
+#[tokio::test(start_paused = true)]
+async fn change_survives_a_network_stall_at_any_step() {
+    for stall_at_ms in (5..70).step_by(10) {
+        let cluster = Cluster::start(4, Config::default()).await;
+        let leader = cluster.leader().await;
+        cluster.increment(leader, 0, 1).await.unwrap();
+
+        let stall = async {
+            for (latency_ms, for_ms) in [(10, stall_at_ms), (420, 450), (10, 0)] {
+                cluster.network.delay(Duration::from_millis(latency_ms));
+                TokioRuntime::sleep(Duration::from_millis(for_ms)).await;
+            }
+        };
+        let removal = cluster.node(leader).remove(cluster.others(leader)[0]);
+        let ((), result) = futures_util::future::join(stall, removal).await;
+        assert_eq!(result, Ok(()), "stall at {stall_at_ms} ms");
+    }
 }
