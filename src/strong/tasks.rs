@@ -3,7 +3,7 @@
 //! This file only starts the tasks; the components implement the work they do. Every task
 //! exits when the node closes.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::{join4, join5};
 use tokio::sync::oneshot;
@@ -133,7 +133,7 @@ impl<R: Runtime> Strong<R> {
     /// The loop ends if a table read has failed, which stops the node.
     async fn tick_loop(&self) {
         let startup_end = R::Instant::now() + STARTUP_REMOVAL_CHECK;
-        let mut leading_since = None;
+        let mut leading_since = BTreeMap::new();
         let mut one_way_link = OneWayLink::default();
         let mut skew_trend = SkewTrend::default();
         let mut preference = LeaderPreference::default();
@@ -166,19 +166,18 @@ impl<R: Runtime> Strong<R> {
             self.health.check_leader_link(appends_before, &mut one_way_link).await;
             match self.ctx.live_leader() {
                 None => {
-                    leading_since = None;
+                    leading_since.clear();
                     self.health.diagnose_no_leader().await;
                 }
                 Some(leader) if leader != self.ctx.identity.node => {
-                    leading_since = None;
+                    leading_since.clear();
                     self.health.on_leader_alive(leader);
                     self.ctx.warnings.clear_leader_warnings();
                 }
                 Some(leader) => {
                     self.health.on_leader_alive(leader);
-                    let since = *leading_since.get_or_insert_with(R::Instant::now);
                     self.leadership
-                        .leader_tick(R::Instant::now() - since, all_support_time, &mut preference)
+                        .leader_tick(&mut leading_since, all_support_time, &mut preference)
                         .await;
                 }
             }

@@ -3,7 +3,7 @@
 //! [`LeaderService::leader_tick`] runs on a live leader about once every two election timeouts.
 //! Every step is idempotent, so a new leader can safely repeat it.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -20,14 +20,14 @@ use crate::{
 
 impl<R: Runtime> LeaderService<R> {
     /// Runs the leader's part of the maintenance tick. `all_support_time` is whether every member's
-    /// build supports cluster time.
+    /// build supports cluster time. `leading_since` records when this node began to lead each peer.
     pub(in crate::strong) async fn leader_tick(
         &self,
-        time_as_leader: Duration,
+        leading_since: &mut BTreeMap<u64, R::Instant>,
         all_support_time: bool,
         preference: &mut LeaderPreference,
     ) {
-        self.update_member_warnings(time_as_leader);
+        self.update_member_warnings(leading_since);
         self.addresses.commit_address_changes().await;
         self.clock_sync.enable_cluster_time(all_support_time).await;
         self.version_gate.advance_cluster_app_version().await;
@@ -93,17 +93,21 @@ impl<R: Runtime> LeaderService<R> {
 
     /// Warns about unresponsive members before the quorum depends on them, and about learners that
     /// were never promoted.
-    fn update_member_warnings(&self, time_as_leader: Duration) {
+    fn update_member_warnings(&self, leading_since: &mut BTreeMap<u64, R::Instant>) {
         let threshold = 4 * leader_timeout(&self.ctx.config);
-        let ack_ages: Vec<(u64, Option<Duration>)> = {
+        let ack_ages: Vec<(u64, Duration)> = {
             let metrics = self.ctx.raft.metrics();
             let metrics = metrics.borrow_watched();
             let Some(acks) = metrics.heartbeat.as_ref() else { return };
             let now = R::Instant::now();
+            leading_since.retain(|node, _| acks.contains_key(node));
             let peers = acks.iter().filter(|(node, _)| **node != self.ctx.identity.node);
             peers
                 .map(|(node, at)| {
-                    (*node, at.as_ref().map(|at| now.saturating_duration_since(at.0)))
+                    // If the peer has never responded to this leader, count its silence only from
+                    // the election, or from its addition if that came later.
+                    let since = *leading_since.entry(*node).or_insert(now);
+                    (*node, now.saturating_duration_since(at.as_ref().map_or(since, |at| at.0)))
                 })
                 .collect()
         };
@@ -113,9 +117,6 @@ impl<R: Runtime> LeaderService<R> {
         let unpromoted = if change_is_stuck { self.ctx.unpromoted_learners() } else { Vec::new() };
 
         for (node, age) in ack_ages {
-            // A member that has never responded to this leader may have responded to the previous
-            // one, so count its silence only from the election.
-            let age = age.unwrap_or(time_as_leader);
             match self.ctx.membership().get_node(&node) {
                 Some(member) if age > threshold => {
                     let text = format!(

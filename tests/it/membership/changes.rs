@@ -345,3 +345,26 @@ async fn change_survives_a_network_stall_at_any_step() {
         assert_eq!(result, Ok(()), "stall at {stall_at_ms} ms");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn silence_of_a_new_member_counts_from_its_addition() {
+    let mut cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    sleep_secs(60).await;
+    cluster.start_empty_node(4).await;
+    cluster.network.delay(Duration::from_millis(20));
+
+    let is_added =
+        eventually("node 4 is added", || cluster.status(leader).learners.contains_key(&4));
+    let addition = cluster.node(leader).add(4, addr(4));
+    futures_util::future::select(Box::pin(addition), Box::pin(is_added)).await;
+    cluster.isolate(4);
+
+    let warning = || {
+        let mut warnings = cluster.status(leader).warnings.into_iter();
+        warnings.find(|text| text.contains("has not responded"))
+    };
+    sleep_secs(3).await;
+    assert_eq!(warning(), None);
+    eventually("the leader warns", || warning().is_some()).await;
+}
