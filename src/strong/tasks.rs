@@ -44,6 +44,7 @@ pub(super) fn spawn_scoped<R: Runtime>(
 impl<R: Runtime> Strong<R> {
     /// Spawns the background tasks.
     pub(crate) fn start_tasks(self: &Arc<Self>) {
+        self.ctx.stats.discard_replayed_commands();
         spawn::<R>(metrics::metrics_loop::<R>(
             self.ctx.identity.node,
             self.ctx.raft.metrics(),

@@ -11,7 +11,10 @@ use sixbells::{
 use tempfile::TempDir;
 
 use crate::support::{
-    cluster::{Command, Ledger, Wait, eventually, free_ports, wait_for_why, with_retries},
+    cluster::{
+        Cluster, Command, Ledger, Wait, eventually, free_ports, sleep_secs, wait_for_why,
+        with_retries,
+    },
     real_time,
 };
 
@@ -228,4 +231,23 @@ async fn admin_operation_waits_for_failover() {
     let admin = AdminClient::connect(nodes.iter().map(|server| &server.addr), "").unwrap();
     // Node 9 was never a member, so this only has to reach a leader.
     admin.remove(9).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn replayed_commands_do_not_count_as_writes() {
+    let mut cluster = Cluster::start(1, Config::default()).await;
+    for _ in 0..100 {
+        cluster.increment(1, 0, 1).await.unwrap();
+    }
+    sleep_secs(5).await;
+    cluster.crash(1).await;
+    cluster.start_node(1).await;
+    sleep_secs(3).await;
+
+    // The crash may have lost the last update of the commit index.
+    let seconds = cluster.node(1).why().await.reports.remove(0).seconds;
+    assert!(
+        matches!(seconds.iter().map(|second| second.commands).max(), Some(0..=1)),
+        "{seconds:?}"
+    );
 }

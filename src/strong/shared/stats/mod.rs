@@ -180,6 +180,11 @@ impl<R: Runtime> NodeStats<R> {
         self.record_span(EntryStep::Applied, entries, start_us, self.now_us());
     }
 
+    /// Keeps the commands that were replayed at startup out of the write rate.
+    pub(in crate::strong) fn discard_replayed_commands(&self) {
+        self.applied_commands.store(0, Relaxed);
+    }
+
     /// Records the start of a log write, and returns the time. Pair it with
     /// [`finish_log_append`](Self::finish_log_append).
     pub(in crate::strong) fn start_log_write(&self) -> u64 {
