@@ -286,6 +286,7 @@ impl<R: Runtime> NodeStats<R> {
 
     /// Records why a peer has stopped.
     pub(in crate::strong) fn record_peer_stopped(&self, node_id: u64, reason: CodedError) {
+        self.replaying_peers.remove(node_id);
         self.lock_stop_reasons().insert(node_id, reason);
     }
 

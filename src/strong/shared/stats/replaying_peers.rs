@@ -16,10 +16,28 @@ impl ReplayingPeers {
         self.0.lock().insert(node_id, (entries_left, now_us));
     }
 
+    pub(super) fn remove(&self, node_id: u64) {
+        self.0.lock().remove(&node_id);
+    }
+
     /// Returns the number of entries left for each peer that is still replaying.
     pub(in crate::strong) fn current(&self, now_us: u64) -> BTreeMap<u64, u64> {
         let mut notices = self.0.lock();
         notices.retain(|_, (_, at_us)| now_us.saturating_sub(*at_us) < NOTICE_TTL_US);
         notices.iter().map(|(node, (entries_left, _))| (*node, *entries_left)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{error_code::ErrorCode, runtime::TokioRuntime, strong::shared::stats::NodeStats};
+
+    #[test]
+    fn stopped_peer_is_no_longer_replaying() {
+        let stats = NodeStats::<TokioRuntime>::new();
+        stats.replaying_peers.record(2, 7, 0);
+        stats.replaying_peers.record(3, 9, 0);
+        stats.record_peer_stopped(3, ErrorCode::EntriesLost.with_message(""));
+        assert_eq!(stats.replaying_peers.current(0), [(2, 7)].into());
     }
 }
