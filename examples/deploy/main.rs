@@ -134,7 +134,7 @@ fn builder_from_env() -> anyhow::Result<Builder<Bank>> {
         builder = builder.peers(peers);
     } else {
         // A joining node must not set `peers`, or it would try to bootstrap a new cluster.
-        tracing::warn!("node {id} is not in PEERS; if it is new, run `sixbells members add`");
+        tracing::info!("node {id} is not in PEERS; if it is new, run `sixbells members add`");
     }
     if let Some(file) = env_var("SECRET")? {
         #[cfg(feature = "tls")]
