@@ -260,6 +260,34 @@ fn requests_bypass_the_proxy_in_the_environment() {
     assert_eq!(output.status.code(), Some(0), "{output:?}");
 }
 
+#[test]
+fn nodes_bypass_the_proxy_and_keep_its_other_exceptions() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = write_service_file(folder.path(), "register", &REGISTER);
+    let print_variables = r#"start_first = ['sh', '-c', 'echo "$no_proxy $NO_PROXY"']"#;
+    fs::write(&file, format!("{print_variables}\n{}", fs::read_to_string(&file).unwrap())).unwrap();
+
+    let cases: [(&[_], _); 4] = [
+        (&[], "localhost,127.0.0.1 localhost,127.0.0.1"),
+        (&[("NO_PROXY", "a")], "a,localhost,127.0.0.1 a,localhost,127.0.0.1"),
+        (&[("no_proxy", "a"), ("NO_PROXY", "b")], "a,localhost,127.0.0.1 b,localhost,127.0.0.1"),
+        (&[("no_proxy", "*")], "* *"),
+    ];
+    for (inherited, expected) in cases {
+        let output = Command::new(env!("CARGO_BIN_EXE_sixbells-test"))
+            .arg(&file)
+            .arg("--store")
+            .arg(folder.path())
+            .env_remove("NO_PROXY")
+            .env_remove("no_proxy")
+            .envs(inherited.iter().copied())
+            .output()
+            .unwrap();
+        let log = fs::read_to_string(folder.path().join("latest/n1.log")).unwrap();
+        assert_eq!(log.trim(), expected, "{output:?}");
+    }
+}
+
 /// A service that loses its data when killed, and then returns 404, must be reported as invalid.
 #[test]
 #[ignore = "slow: run by .ci/run"]

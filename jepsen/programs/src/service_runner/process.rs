@@ -1,5 +1,6 @@
 //! Starts, pauses and kills the nodes of a network service, and runs the service file's commands.
 
+use std::env;
 use std::fs::{self, OpenOptions};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -156,13 +157,31 @@ pub(super) fn run_with_retries(command: &[String], working_dir: &Path) -> anyhow
     Ok(())
 }
 
-/// Builds a command with `working_dir` as its working directory.
+/// Builds a command that runs in `working_dir`, and bypasses the environment's HTTP proxy for
+/// loopback addresses. That proxy cannot reach the nodes, but a start script may need it.
 pub(super) fn build_command(command: &[String], working_dir: &Path) -> Command {
     let (program, arguments) =
         command.split_first().map_or(("", [].as_slice()), |(first, rest)| (first, rest));
     let mut command = Command::new(program);
     command.args(arguments).current_dir(working_dir);
+
+    // Programs disagree on which spelling takes precedence.
+    for names in [["no_proxy", "NO_PROXY"], ["NO_PROXY", "no_proxy"]] {
+        let inherited = names.iter().flat_map(env::var).find(|hosts| !hosts.is_empty());
+        command.env(names[0], with_loopback(inherited.as_deref()));
+    }
     command
+}
+
+/// Adds the loopback addresses to the value of `no_proxy`.
+fn with_loopback(hosts: Option<&str>) -> String {
+    const LOOPBACK: &str = "localhost,127.0.0.1";
+    match hosts {
+        None => LOOPBACK.to_owned(),
+        // curl and Python recognize the wildcard only if it stands alone.
+        Some("*") => "*".to_owned(),
+        Some(hosts) => format!("{hosts},{LOOPBACK}"),
+    }
 }
 
 fn spawn_error(command: &[String], error: &std::io::Error) -> anyhow::Error {
