@@ -288,6 +288,36 @@ fn nodes_bypass_the_proxy_and_keep_its_other_exceptions() {
     }
 }
 
+/// Writes the file of a two-node service, in which only the first node serves requests.
+fn write_half_working_service(folder: &Path) -> PathBuf {
+    let client = r#"
+while read -r request; do
+  case "$1 $request" in
+    *ready* | 1*) echo '{"type":"ok"}' ;;
+    *) echo '{"type":"fail","error":"bad gateway"}' ;;
+  esac
+done"#;
+    fs::write(folder.join("client.sh"), client).expect("the directory is writable");
+
+    let file = folder.join("service.toml");
+    let text = "timeout_ms = 60000\nnodes = 2\nports = ['p']\nstart = ['sleep', '900']\n\
+                client = ['sh', 'client.sh', '{id}']";
+    fs::write(&file, text).expect("the directory is writable");
+    file
+}
+
+#[test]
+fn report_names_a_node_that_served_no_request() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = write_half_working_service(folder.path());
+    let output = run_service(folder.path(), &file, "--time-limit 5 --rate 20");
+
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("no request to n2 succeeded"), "{output:?}");
+    assert!(report.contains("last error: bad gateway"), "{report}");
+    assert!(!report.contains("no request to n1"), "{report}");
+}
+
 /// A service that loses its data when killed, and then returns 404, must be reported as invalid.
 #[test]
 #[ignore = "slow: run by .ci/run"]

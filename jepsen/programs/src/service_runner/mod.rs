@@ -39,7 +39,7 @@ use serde_json::json;
 use sixbells_checker::Verdict;
 use sixbells_checker::command::BadArguments;
 use sixbells_checker::history::{
-    Clock, Completion, Event, EventType, Outcome, Recorder, Value, pairing,
+    Clock, Completion, Event, EventType, Operation, Outcome, Recorder, Value, pairing,
 };
 use sixbells_checker::report::{Check, Exit, Report};
 use sixbells_checker::stats::Stats;
@@ -146,6 +146,7 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
                 .to_owned(),
         );
     }
+    report.notes.extend(nodes_without_success(&operations));
 
     let check = |name: &str, verdict| Check { name: name.to_owned(), verdict, details: json!({}) };
     let name = format!("linearizable ({})", capabilities.model.name());
@@ -173,6 +174,22 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
     }
     println!("{}", report.words_in(ColorChoice::of_stdout()));
     Ok(report.exit())
+}
+
+/// Describes each node at which no request succeeded. Such a node does not fail the test, because
+/// some services accept requests only at their leader.
+fn nodes_without_success(operations: &[Operation]) -> impl Iterator<Item = String> {
+    let succeeded = operations.iter().filter(|operation| operation.outcome == Outcome::Ok);
+    let serving: BTreeSet<&str> = succeeded.filter_map(Operation::node).collect();
+    let last_errors: BTreeMap<&str, &str> = operations
+        .iter()
+        .filter_map(|operation| operation.node().zip(operation.error()))
+        .filter(|(node, _)| !serving.contains(node))
+        .collect();
+
+    last_errors.into_iter().map(|(node, error)| {
+        format!("no request to {node} succeeded, so its reads were not tested; last error: {error}")
+    })
 }
 
 impl<'a> ServiceTest<'a> {
