@@ -75,7 +75,8 @@ pub struct Options {
     /// Consistency level for transactions, such as snapshot-isolation.
     #[arg(long, value_name = "LEVEL", default_value = "strict-serializable", value_parser = |name: &str| name.parse::<Level>())]
     pub(crate) consistency_models: Level,
-    /// Fraction of requests that must succeed: `total`, or a number from 0 to 1.
+    /// Fraction of requests that must succeed: `total`, or a number from 0 to 1. A rejected `cas`
+    /// counts as a failed request.
     #[arg(long, value_name = "total|SHARE", value_parser = parse_fraction)]
     pub(crate) availability: Option<f64>,
     /// Show what nodes write to standard error.

@@ -318,6 +318,18 @@ fn report_names_a_node_that_served_no_request() {
     assert!(!report.contains("no request to n1"), "{report}");
 }
 
+#[test]
+fn availability_is_checked_for_a_service() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = write_half_working_service(folder.path());
+    for (required, verdict) in [("total", "invalid"), ("0", "valid")] {
+        let arguments = format!("--time-limit 5 --rate 20 --availability {required}");
+        let output = run_service(folder.path(), &file, &arguments);
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(report.contains(&format!("availability: {verdict}")), "{report}");
+    }
+}
+
 /// A service that loses its data when killed, and then returns 404, must be reported as invalid.
 #[test]
 #[ignore = "slow: run by .ci/run"]

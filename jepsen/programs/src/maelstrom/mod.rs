@@ -37,7 +37,9 @@ use sixbells_checker::report::Exit;
 
 use self::clients::MaelstromClient;
 use self::results::TracedMessage;
-pub(crate) use self::results::{explain_unknown, missing_fault, replay_command, save_artifacts};
+pub(crate) use self::results::{
+    check_availability, explain_unknown, missing_fault, replay_command, save_artifacts,
+};
 use self::setup::SetupRequest;
 use crate::builtin_services::Services;
 use crate::generator::rng;

@@ -130,7 +130,7 @@ impl MaelstromTest<'_> {
                 if let verdict @ Verdict::Unknown { .. } = stats.verdict() {
                     report.checks.push(check("stats", verdict));
                 }
-                report.checks.extend(self.check_availability(ok, ok + fail + info));
+                report.checks.extend(check_availability(self.options, &stats));
                 self.report_ineffective_faults(&mut report);
             }
         }
@@ -197,24 +197,25 @@ impl MaelstromTest<'_> {
             }
         }
     }
+}
 
-    /// Checks the success ratio against `--availability`, if that flag is set.
-    fn check_availability(&self, ok: usize, total: usize) -> Option<Check> {
-        let required = self.options.availability?;
-        let [successes, attempts] =
-            [ok, total].map(|successes| u32::try_from(successes).unwrap_or(u32::MAX));
-        let ratio = f64::from(successes) / f64::from(attempts.max(1));
-        let verdict = if ratio >= required {
-            Verdict::Valid { operations: total, partitions: 1 }
-        } else {
-            let sentence = format!(
-                "{ok} of {total} requests succeeded, below the required availability of \
-                     {required}"
-            );
-            Verdict::Invalid { explanation: Explanation { sentence, ..Explanation::default() } }
-        };
-        Some(Check { name: "availability".to_owned(), verdict, details: Json::Null })
-    }
+/// Checks the success ratio against `--availability`, if that flag is set.
+pub(crate) fn check_availability(options: &Options, stats: &Stats) -> Option<Check> {
+    let required = options.availability?;
+    let (ok, fail, info) = stats.totals();
+    let total = ok + fail + info;
+    let [successes, attempts] =
+        [ok, total].map(|successes| u32::try_from(successes).unwrap_or(u32::MAX));
+    let ratio = f64::from(successes) / f64::from(attempts.max(1));
+    let verdict = if ratio >= required {
+        Verdict::Valid { operations: total, partitions: 1 }
+    } else {
+        let sentence = format!(
+            "{ok} of {total} requests succeeded, below the required availability of {required}"
+        );
+        Verdict::Invalid { explanation: Explanation { sentence, ..Explanation::default() } }
+    };
+    Some(Check { name: "availability".to_owned(), verdict, details: Json::Null })
 }
 
 /// If one kind of operation never succeeded, appends its first error to every unknown verdict.

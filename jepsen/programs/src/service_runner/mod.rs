@@ -154,6 +154,7 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
     if let verdict @ Verdict::Unknown { .. } = report.stats.verdict() {
         report.checks.push(check("stats", verdict));
     }
+    report.checks.extend(crate::maelstrom::check_availability(options, &report.stats));
     crate::maelstrom::explain_unknown(&mut report, &events);
     report.checks.extend(final_read_error.map(|why| check("last reads", Verdict::Unknown { why })));
 
