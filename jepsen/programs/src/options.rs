@@ -12,6 +12,9 @@ use crate::nemesis::Fault;
 use crate::network::LatencyDistribution;
 use crate::workload::WorkloadKind;
 
+/// The heading in `--help` for the options that do not apply to a service file.
+const MAELSTROM_ONLY: &str = "Options for Maelstrom nodes only";
+
 /// The neighbour graph that the `broadcast` workload suggests to the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Topology {
@@ -39,12 +42,15 @@ pub struct Options {
     pub(crate) service: Option<PathBuf>,
     /// The Maelstrom workload to run and check.
     #[arg(short, long = "workload", value_enum, required_unless_present = "service")]
+    #[arg(help_heading = MAELSTROM_ONLY)]
     workload: Option<WorkloadKind>,
     /// The node executable.
     #[arg(long, value_name = "PROGRAM", required_unless_present = "service")]
+    #[arg(help_heading = MAELSTROM_ONLY)]
     pub(crate) bin: Option<PathBuf>,
     /// Number of nodes.
     #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    #[arg(help_heading = MAELSTROM_ONLY)]
     pub(crate) node_count: u16,
     /// Requests per second, across all clients. Default: 5, or 100 for a service.
     #[arg(long, value_parser = parse_positive)]
@@ -58,9 +64,11 @@ pub struct Options {
     pub(crate) concurrency: Option<String>,
     /// Mean network latency between nodes, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 0.0, value_parser = parse_non_negative)]
+    #[arg(help_heading = MAELSTROM_ONLY)]
     pub(crate) latency: f64,
     /// Distribution of the network latency.
     #[arg(long, value_enum, default_value = "constant")]
+    #[arg(help_heading = MAELSTROM_ONLY)]
     pub(crate) latency_dist: LatencyDistribution,
     /// Faults to inject, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "FAULTS")]
@@ -71,9 +79,11 @@ pub struct Options {
     nemesis_interval: Option<f64>,
     /// The topology that the `broadcast` workload suggests to the nodes.
     #[arg(long, value_enum, default_value = "grid")]
+    #[arg(help_heading = MAELSTROM_ONLY)]
     pub(crate) topology: Topology,
     /// Consistency level for transactions, such as snapshot-isolation.
     #[arg(long, value_name = "LEVEL", default_value = "strict-serializable", value_parser = |name: &str| name.parse::<Level>())]
+    #[arg(help_heading = MAELSTROM_ONLY)]
     pub(crate) consistency_models: Level,
     /// Fraction of requests that must succeed: `total`, or a number from 0 to 1. A rejected `cas`
     /// counts as a failed request.
@@ -81,10 +91,12 @@ pub struct Options {
     pub(crate) availability: Option<f64>,
     /// Show what nodes write to standard error.
     #[arg(long)]
+    #[arg(help_heading = MAELSTROM_ONLY)]
     pub(crate) log_stderr: bool,
     /// Fast-forward time whenever all nodes are idle. Requires Linux, and nodes that only react to
     /// messages (no timers).
     #[arg(long)]
+    #[arg(help_heading = MAELSTROM_ONLY)]
     pub(crate) simulated_time: bool,
     /// Random seed for requests, latencies and faults.
     #[arg(long)]
