@@ -22,6 +22,7 @@ use crate::{
     strong::{
         context::NodeContext,
         raft::{
+            quorum::is_quorum,
             types::{TypeConfig, log_id_from_raft, to_peer},
             wire::AppendReply,
         },
@@ -110,21 +111,4 @@ fn spawn_heartbeat<R: Runtime>(
             _ => None,
         }
     })
-}
-
-fn is_quorum(voter_sets: &[BTreeSet<u64>], nodes: &BTreeSet<u64>) -> bool {
-    voter_sets.iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn joint_consensus_needs_both_majorities() {
-        let joint = [[1, 2, 3].into(), [2, 3, 4, 5].into()];
-        assert!(!is_quorum(&joint, &[1, 2, 3].into()));
-        assert!(!is_quorum(&joint, &[3, 4, 5].into()));
-        assert!(is_quorum(&joint, &[2, 3, 4].into()));
-    }
 }

@@ -35,6 +35,7 @@ use crate::{
     strong::{
         raft::{
             log::wait_durable,
+            quorum::is_quorum,
             state::{ReplicatedState, SharedState},
             types::{TypeConfig, log_id_to_raft, to_entry},
         },
@@ -96,17 +97,14 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
         return Ok(None);
     }
 
-    for voters in replayed.membership().get_joint_config() {
-        let remaining: Vec<_> = voters.difference(lost).collect();
-        if remaining.len() * 2 > voters.len() {
-            return Err(StartError::Config(format!(
-                "recover: the remaining nodes ({}) are a majority of the {} voters, so forced \
-                 recovery is not needed. Start those nodes normally, and replace the lost members \
-                 with `Node::replace`",
-                format_list(remaining),
-                voters.len()
-            )));
-        }
+    let remaining = replayed.membership().voter_ids().filter(|node| !lost.contains(node)).collect();
+    if is_quorum(replayed.membership().get_joint_config(), &remaining) {
+        return Err(StartError::Config(format!(
+            "recover: the remaining nodes ({}) are a majority of the voters, so forced recovery \
+             is not needed. Start those nodes normally, and replace the lost members with \
+             `Node::replace`",
+            format_list(remaining)
+        )));
     }
 
     if lost.contains(&identity.node) {

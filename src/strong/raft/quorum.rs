@@ -1,0 +1,21 @@
+//! Decides whether a set of nodes is a quorum.
+
+use std::collections::BTreeSet;
+
+/// Whether `nodes` include a majority of every voter set. Joint consensus has two such sets.
+pub(in crate::strong) fn is_quorum(voter_sets: &[BTreeSet<u64>], nodes: &BTreeSet<u64>) -> bool {
+    voter_sets.iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn joint_consensus_needs_both_majorities() {
+        let joint = [[1, 2, 3].into(), [2, 3, 4, 5].into()];
+        assert!(!is_quorum(&joint, &[1, 2, 3].into()));
+        assert!(!is_quorum(&joint, &[3, 4, 5].into()));
+        assert!(is_quorum(&joint, &[2, 3, 4].into()));
+    }
+}
