@@ -7,14 +7,14 @@
 //! Forced recovery deliberately breaks Raft's rules, so this scenario disables the oracles and must
 //! come last in a run.
 
-use std::sync::Arc;
+use std::{cell::Cell, rc::Rc, sync::Arc};
 
 use sixbells::StateMachine;
 
 use crate::{
     generator::Suite,
     sim::{
-        Host, Replica,
+        Host, Observation, Replica,
         client::Clients,
         cluster::Cluster,
         invariants::{
@@ -41,7 +41,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     let Some(first_lost) = lost.first().copied() else { return Ok(()) };
     let survivor = *survivor;
 
-    world::disable_observer();
+    let has_ticked = replace_oracles_with_tick_detector(&before[0]);
     cluster.wanted().into_iter().for_each(|node| cluster.retire(node));
     cluster.set_forced_recovery(survivor, lost);
     cluster.start(survivor).await;
@@ -53,9 +53,9 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     let after =
         eventually("the surviving node does not respond", async || strong_replicas(cluster).await)
             .await?;
-    let same_state =
-        |a: &Replica, b: &Replica| (a.position, a.chain, a.state) == (b.position, b.chain, b.state);
-    if !same_state(&before[0], &after[0]) {
+    // A timer that has fired in the meantime changes the state, but not the applied commands.
+    let is_preserved = if has_ticked.get() { same_commands } else { same_state };
+    if !is_preserved(&before[0], &after[0]) {
         return Err(format!(
             "forced recovery changed the state from {:?} to {:?}",
             before[0], after[0]
@@ -81,4 +81,29 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     world::reach("a forced recovery completed");
     world::reach(Kind::Recover.reached());
     Ok(())
+}
+
+/// Returns a flag that is set once the node of `sample` applies a timer tick that `sample` lacks.
+fn replace_oracles_with_tick_detector(sample: &Replica) -> Rc<Cell<bool>> {
+    let (sampled_node, sampled_index) = (sample.node, sample.applied.map(|id| id.index));
+    let has_ticked = Rc::new(Cell::new(false));
+    let flag = has_ticked.clone();
+    world::set_observer(Box::new(move |_, event: &Observation| {
+        if let Observation::Ticked { node, at, .. } = event
+            && *node == sampled_node
+            && at.index() > sampled_index
+        {
+            flag.set(true);
+        }
+        false
+    }));
+    has_ticked
+}
+
+fn same_commands(a: &Replica, b: &Replica) -> bool {
+    (a.position, a.chain) == (b.position, b.chain)
+}
+
+fn same_state(a: &Replica, b: &Replica) -> bool {
+    same_commands(a, b) && a.state == b.state
 }
