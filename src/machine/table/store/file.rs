@@ -22,7 +22,7 @@ use std::{
 
 use redb::{BackendError, StorageBackend};
 
-use super::space::FileUsage;
+use super::{leaf::is_malformed_leaf, space::FileUsage};
 use crate::{
     error::Corruption,
     runtime::{
@@ -224,7 +224,14 @@ impl StorageBackend for RedbBackend {
                 self.file.will_read(region * READ_AHEAD_BYTES, READ_AHEAD_BYTES);
             });
         }
-        Ok(self.file.read_exact_at(out, offset)?)
+        self.file.read_exact_at(out, offset)?;
+
+        // redb rejects a blank page safely. Returning an error instead would break crash recovery,
+        // which reads the torn pages of an unfinished commit before it discards that commit.
+        if is_malformed_leaf(out) {
+            out.fill(0);
+        }
+        Ok(())
     }
 
     fn set_len(&self, bytes: u64) -> Result<(), BackendError> {

@@ -21,6 +21,7 @@
 //! - An incomplete or replaced file is deleted when its store is dropped.
 
 mod file;
+mod leaf;
 mod rows;
 mod space;
 mod writer;

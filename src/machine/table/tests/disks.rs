@@ -272,3 +272,56 @@ fn lookup_detects_misplaced_page() {
         assert_eq!(checkpointer.fatal_error().unwrap().fact, ErrorCode::Damaged);
     }
 }
+
+/// An empty leaf has no row whose checksum could fail, and its neighbours look adjacent.
+#[test]
+fn zeroed_leaf_header_does_not_hide_rows() {
+    let reads: [fn(&mut Orders); 4] = [
+        |orders| drop(orders.get(&1_057)),
+        |orders| drop(orders.insert(1_057, String::new())),
+        |orders| orders.range(500..1_500).for_each(drop),
+        |orders| orders.range(500..1_500).rev().for_each(drop),
+    ];
+    for read in reads {
+        let dir = tempfile::tempdir().unwrap();
+        drop(saved_shop(dir.path(), 2_000));
+        let file = dir.path().join("tables");
+        let mut bytes = std::fs::read(&file).unwrap();
+        let contains_row = |page: &&mut [u8]| page.windows(10).any(|text| text == b"order 1057");
+        bytes.chunks_mut(4_096).filter(contains_row).for_each(|page| page[2..4].fill(0));
+        std::fs::write(&file, bytes).unwrap();
+
+        let (_disk, checkpointer, found) = open(dir.path());
+        let mut shop = found.unwrap().1;
+        assert!(panics(|| read(&mut shop.orders)));
+        assert_eq!(checkpointer.fatal_error().unwrap().fact, ErrorCode::Damaged);
+    }
+}
+
+/// Corrupts each leaf in turn, to reach the list of freed pages, which only a commit reads.
+#[test]
+fn corrupt_leaf_offset_does_not_abort_the_process() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("tables");
+    let (disk, checkpointer, saved) = saved_shop(dir.path(), 10);
+    save(&checkpointer, 2, &saved);
+    let intact = std::fs::read(&file).unwrap();
+    drop((saved, checkpointer));
+
+    let mut failed_checkpoints = 0;
+    for leaf in (0..intact.len()).step_by(4_096).filter(|page| intact[*page] == LEAF) {
+        let mut bytes = intact.clone();
+        bytes[leaf + 4..leaf + 8].fill(0);
+        std::fs::write(&file, bytes).unwrap();
+
+        let Ok((checkpointer, _)) = Checkpointer::from_disk(&disk) else { continue };
+        let shop = shop(10);
+        let (clone, frozen) = checkpointer.freeze(|| shop.clone());
+        let outcome = checkpointer.checkpoint(&frozen, header(3), clone).unwrap();
+        if matches!(outcome, CheckpointOutcome::DiskFailed(_)) {
+            assert_eq!(checkpointer.fatal_error().unwrap().fact, ErrorCode::Damaged);
+            failed_checkpoints += 1;
+        }
+    }
+    assert!(failed_checkpoints > 0);
+}
