@@ -55,10 +55,13 @@ def check_payments_during_flood(cluster: Cluster) -> None:
 
     def flood() -> None:
         nonlocal count
-        while not done.wait(0.0003):
-            held.append(socket.create_connection((host, int(port)), timeout=5, source_address=(f"127.0.1.{1 + count % 50}", 0)))
-            count += 1
-            if len(held) > min(6000, files - 100):
+        # Connect in bursts. On a busy machine, every sleep lasts milliseconds, so single connections
+        # would time out before they could fill the leader's pool of handshakes.
+        while not done.wait(0.025):
+            for source in range(1, 51):
+                held.append(socket.create_connection((host, int(port)), timeout=5, source_address=(f"127.0.1.{source}", 0)))
+                count += 1
+            while len(held) > min(6000, files - 100):
                 held.popleft().close()
 
     flooding = threading.Thread(target=flood)
