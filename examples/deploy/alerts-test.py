@@ -4,7 +4,7 @@ Usage: alerts-test.py PROGRAM, where PROGRAM is the binary of the `deploy` examp
 
 The test starts three local nodes, makes payments, and scrapes both the admin endpoint and the
 service's own recorder. For each alert, it alters the series to simulate a fault, and uses promtool
-to check that the alert fires. No alert may fire on the unaltered series.
+to check that the alert fires. No alert may fire without a fault.
 """
 
 import json
@@ -110,6 +110,8 @@ def scrapes(program: str, dir: str) -> dict[str, dict[str, str]]:
 def with_fault(served: dict[str, str], known: dict[str, str], fault: dict[str, str]) -> dict[str, str]:
     """Returns the scraped series, altered to simulate `fault`."""
     found = {name: f"{value}x60" for name, value in served.items()}
+    # The scraped latencies include startup and depend on the machine's load, so they must not stand for a whole hour.
+    found |= {name: "0.01x60" for name in served if re.match(r"\w+_seconds\{.*quantile=", name)}
     found |= {f'up{{instance="{instance}"}}': "1x60" for instance in (1, 2, 3)}
     for name, labels in LATER.items():
         if not any(each.startswith(name) for each in found):
@@ -137,8 +139,8 @@ def main() -> None:
                 for name, values in with_fault(served, both["the node"], fault).items():
                     if name.split("{")[0] in asked:
                         input.append({"series": name.replace("{", f'{{job="{job}", ', 1), "values": values})
-                firing = f'count(ALERTS{{alertstate="firing", job="{job}"{f", alertname=~{json.dumps(alert)}" if alert else ""}}}) > bool 0'
-                samples = [{"labels": "{}", "value": 1}] if alert else []
+                firing = f'group by (alertname) (ALERTS{{alertstate="firing", job="{job}", alertname=~"{alert or ".+"}"}})'
+                samples = [{"labels": f'{{alertname="{alert}"}}', "value": 1}] if alert else []
                 expected.append({"expr": firing, "eval_time": "50m", "exp_samples": samples})
             test: dict[str, object] = {"rule_files": [rules], "evaluation_interval": "1m"}
             test["tests"] = [{"interval": "1m", "input_series": input, "promql_expr_test": expected}]
