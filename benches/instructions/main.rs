@@ -14,8 +14,7 @@
 //! inside [`measured`] on the calling thread. Setup is excluded. The on-disk log scenario counts
 //! the whole process instead, because background threads do its work.
 //!
-//! Runs differ by less than 0.5%, except for sequential writes on three nodes. That count varies by
-//! up to 4% on an idle machine, and by more on a busy one. Record a new baseline after updating the
+//! Runs differ by less than 2%, even on a busy machine. Record a new baseline after updating the
 //! compiler, a dependency or the C library. A build with the bug-injection hooks compiled in, but
 //! inactive, differs by about 1%.
 //!

@@ -3,7 +3,7 @@
 //! The nodes share one thread, and use in-memory storage and networking. Heartbeats and election
 //! timeouts are set to minutes, so that none fires during a measurement.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{io, ops::Range, sync::Arc, time::Duration};
 
 use anyhow::{Context, ensure};
 use futures_util::future::{BoxFuture, try_join_all};
@@ -36,6 +36,14 @@ fn addr(id: u64) -> String {
     format!("n{id}")
 }
 
+/// Builds a runtime whose clock advances only when every task is idle.
+///
+/// Under valgrind, a write outlasts a node's shortest timers, such as the delay before a commit
+/// update. On a real clock, a slower or busier machine would therefore count more instructions.
+fn paused_runtime() -> io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().start_paused(true).build()
+}
+
 /// Keeps background work, such as heartbeats and state hashing, out of the measurement.
 fn config() -> Config {
     let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
@@ -66,7 +74,7 @@ async fn start(
 
 impl Cluster {
     fn start(size: u64) -> anyhow::Result<Self> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let runtime = paused_runtime()?;
         let network = MemoryNetwork::default();
         let (log, disk) = (MemoryLog::new(), MemoryDisk::default());
         let nodes = runtime.block_on(async {
@@ -186,7 +194,7 @@ pub(crate) fn replay() -> anyhow::Result<()> {
     let applied = before.applied();
     ensure!(applied >= WRITES / CONCURRENCY, "only {applied} entries to apply");
     let (log, network) = (before.log.crash(), MemoryNetwork::default());
-    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let runtime = paused_runtime()?;
     let mut started = None;
     measured(&mut || {
         started = Some(runtime.block_on(async {
