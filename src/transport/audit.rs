@@ -242,9 +242,16 @@ impl Drop for DenialLog {
 /// Captures the current thread's log output for tests.
 #[cfg(test)]
 pub(crate) mod log {
-    use std::{io, sync::Arc};
+    use std::{
+        io,
+        sync::{Arc, OnceLock},
+    };
 
-    use tracing::subscriber::{DefaultGuard, set_default};
+    use tracing::{
+        Dispatch,
+        level_filters::LevelFilter,
+        subscriber::{DefaultGuard, set_default},
+    };
     use tracing_subscriber::{filter::Targets, layer::SubscriberExt};
 
     use crate::runtime::sync::Mutex;
@@ -269,6 +276,10 @@ pub(crate) mod log {
     }
 
     pub(crate) fn capture() -> (CapturedLog, DefaultGuard) {
+        // With only one subscriber, `tracing` lets the threads of other tests disable a statement.
+        static SILENT: OnceLock<Dispatch> = OnceLock::new();
+        SILENT.get_or_init(|| tracing_subscriber::registry().with(LevelFilter::OFF).into());
+
         let log = CapturedLog::default();
         let writer = log.clone();
         let lines =

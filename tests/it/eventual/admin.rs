@@ -15,7 +15,7 @@ use tracing::{Level, instrument::WithSubscriber};
 use crate::support::{
     cluster::{NodeStorage, Wait, eventually, free_ports},
     eventual_cluster::{Account, EventualCluster, PausedRuntime},
-    real_time,
+    logging, real_time,
 };
 
 type Peers = Vec<(u64, &'static str)>;
@@ -311,7 +311,7 @@ async fn requested_shutdown_logs_no_warning() {
     let mut cluster = EventualCluster::start_paused().await;
     let file = tempfile::NamedTempFile::new().unwrap();
     let log = tracing_subscriber::fmt().with_max_level(Level::INFO);
-    let log = log.with_writer(file.reopen().unwrap()).finish();
+    let log = logging::isolated(log.with_writer(file.reopen().unwrap()));
     cluster.nodes.remove(&1).unwrap().shutdown().with_subscriber(log).await;
     let text = std::fs::read_to_string(file.path()).unwrap();
     assert!(text.contains("shut down") && !text.contains("WARN"), "{text}");

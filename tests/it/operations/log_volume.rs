@@ -1,9 +1,12 @@
 //! Tests how much the leader logs while a follower is down.
 
 use sixbells::Config;
-use tracing::{Dispatch, Level, subscriber::NoSubscriber};
+use tracing::{Level, dispatcher};
 
-use crate::support::cluster::{Cluster, sleep_secs};
+use crate::support::{
+    cluster::{Cluster, sleep_secs},
+    logging,
+};
 
 #[tokio::test(start_paused = true)]
 async fn stopped_follower_causes_few_warnings_even_under_reads() {
@@ -13,11 +16,10 @@ async fn stopped_follower_causes_few_warnings_even_under_reads() {
     cluster.crash(cluster.others(leader)[0]).await;
     cluster.increment(leader, 1, 1).await.unwrap();
 
-    // With only one subscriber, `tracing` lets the threads of other tests disable a log statement.
-    let _second = Dispatch::new(NoSubscriber::new());
     let file = tempfile::NamedTempFile::new().unwrap();
     let log = tracing_subscriber::fmt().with_max_level(Level::WARN);
-    let _guard = tracing::subscriber::set_default(log.with_writer(file.reopen().unwrap()).finish());
+    let log = logging::isolated(log.with_writer(file.reopen().unwrap()));
+    let _guard = dispatcher::set_default(&log);
 
     // Each linearizable read triggers a heartbeat.
     for _ in 0..10 {

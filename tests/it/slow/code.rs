@@ -16,7 +16,7 @@ use tracing::instrument::WithSubscriber;
 
 use crate::support::{
     cluster::{eventually, free_ports, with_retries},
-    real_time,
+    logging, real_time,
 };
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -296,6 +296,6 @@ async fn blocked_leader_steps_down_and_shuts_down_despite_blocked_log() {
         wait_at_gate();
         std::io::sink()
     });
-    blocked.shutdown().with_subscriber(blocked_log.finish()).await;
+    blocked.shutdown().with_subscriber(logging::isolated(blocked_log)).await;
     assert!(!IS_GATE_OPEN.swap(true, Ordering::Relaxed), "the write or the shutdown waited");
 }

@@ -6,6 +6,7 @@ pub(crate) mod eventual_cluster;
 pub(crate) mod faulty_disk;
 pub(crate) mod fixture_machine;
 pub(crate) mod hosts;
+pub(crate) mod logging;
 pub(crate) mod real_time;
 pub(crate) mod recording_transport;
 pub(crate) mod slow_link;
