@@ -21,7 +21,7 @@ use std::{
 
 use futures_util::future::{join_all, select};
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
-use sixbells::{StateMachine, runtime::AsyncRuntime};
+use sixbells::{Error, StateMachine, runtime::AsyncRuntime};
 use tokio::sync::oneshot;
 
 use super::{
@@ -78,9 +78,16 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
 
     /// Writes through a node's local handle.
     pub(super) async fn write_via(&self, node: Host) -> Result<(), String> {
-        let command = self.generate_command()?;
-        match self.cluster.ask(node, |node| async move { node.handle().write(command).await }).await
-        {
+        let write = |command| {
+            self.cluster.ask(node, |node| async move { node.handle().write(command).await })
+        };
+        let mut written = write(self.generate_command()?).await;
+        // With a low `sessions_max`, other clients may have evicted the session of a healthy node.
+        // The next write opens a new session.
+        if matches!(written, Some(Err(Error::SessionExpired))) {
+            written = write(self.generate_command()?).await;
+        }
+        match written {
             Some(result) => result.map(drop).map_err(|error| error.to_string()),
             None => Err("the node did not respond".to_owned()),
         }
