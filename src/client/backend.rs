@@ -56,8 +56,8 @@ use crate::{
     eventual::Token,
     executor::require_runtime,
     handle::backend::{
-        Aged, Backend, BatchResults, TimedBatch, bounded_staleness_unsupported, encode_prefix,
-        timed,
+        Aged, Backend, BatchResults, TimedBatch, WaitTimer, bounded_staleness_unsupported,
+        encode_prefix, timed,
     },
     runtime::{
         BoxFuture, Instant, Runtime,
@@ -544,11 +544,16 @@ impl<R: Runtime> Backend for ClientCore<R> {
         &'a self,
         query: &'a dyn Payload,
         cursor: Option<WatchCursor>,
+        _timer: &'a mut WaitTimer,
     ) -> BoxFuture<'a, Result<WatchEvent, Error>> {
         Box::pin(self.poll_watch(query, cursor))
     }
 
-    fn changes(&self, from: u64) -> BoxFuture<'_, Result<Vec<AppliedCommand>, Error>> {
+    fn changes<'a>(
+        &'a self,
+        from: u64,
+        _timer: &'a mut WaitTimer,
+    ) -> BoxFuture<'a, Result<Vec<AppliedCommand>, Error>> {
         Box::pin(self.poll_changes(from))
     }
 

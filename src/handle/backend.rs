@@ -58,6 +58,15 @@ pub(crate) fn timed<'a, R: Runtime>(
     TimedBatch { results, timeout }
 }
 
+/// How long a watch or change feed has waited on a local node. It is stored outside the future, so
+/// that a cancellation does not postpone the freshness check. Times are the node's uptime.
+#[derive(Debug, Default)]
+pub(crate) struct WaitTimer {
+    pub(crate) started_at: Option<Duration>,
+    /// The deadline of the freshness check, once that has begun.
+    pub(crate) confirm_by: Option<Duration>,
+}
+
 /// Executes the requests of a [`Handle`](crate::Handle), and returns encoded results.
 pub(crate) trait Backend: Send + Sync + fmt::Debug + 'static {
     /// Executes a command. Retries are deduplicated by `key`, or else by the backend's session.
@@ -117,12 +126,17 @@ pub(crate) trait Backend: Send + Sync + fmt::Debug + 'static {
         &'a self,
         _query: &'a dyn Payload,
         _cursor: Option<WatchCursor>,
+        _timer: &'a mut WaitTimer,
     ) -> BoxFuture<'a, Result<WatchEvent, Error>> {
         Box::pin(async { Err(watch_unsupported()) })
     }
 
     /// Waits for commands to be applied after the given position, and returns the next batch.
-    fn changes(&self, _from: u64) -> BoxFuture<'_, Result<Vec<AppliedCommand>, Error>> {
+    fn changes<'a>(
+        &'a self,
+        _from: u64,
+        _timer: &'a mut WaitTimer,
+    ) -> BoxFuture<'a, Result<Vec<AppliedCommand>, Error>> {
         Box::pin(async { Err(watch_unsupported()) })
     }
 

@@ -15,7 +15,7 @@ use std::{fmt, marker::PhantomData, sync::Arc};
 use futures_util::Stream;
 
 use super::{
-    backend::{Backend, decode_query_result, decode_response},
+    backend::{Backend, WaitTimer, decode_query_result, decode_response},
     stream,
 };
 use crate::{
@@ -35,11 +35,19 @@ pub struct Watch<S: StateMachine> {
     /// The ID of the cluster that issued the cursor, or 0 if unknown.
     cluster_id: u64,
     last_result: Option<S::Answer>,
+    timer: WaitTimer,
 }
 
 impl<S: StateMachine> Watch<S> {
     pub(crate) fn new(backend: Arc<dyn Backend>, query: S::Query) -> Self {
-        Self { backend, query, cursor: None, cluster_id: 0, last_result: None }
+        Self {
+            backend,
+            query,
+            cursor: None,
+            cluster_id: 0,
+            last_result: None,
+            timer: WaitTimer::default(),
+        }
     }
 
     /// Returns the current result on the first call, then waits for each new result.
@@ -47,6 +55,7 @@ impl<S: StateMachine> Watch<S> {
     /// The first result reflects every previously acknowledged write. Results never go back in
     /// time, even after a failover. A slow caller may skip intermediate results, but always sees
     /// the latest one. This method is cancel safe, so it can be used in `tokio::select!`.
+    /// Cancelling it does not keep the watch from noticing that its node has failed.
     ///
     /// # Errors
     /// If the error [is retryable](Error::is_retryable), call `next` again to resume. Otherwise the
@@ -56,7 +65,7 @@ impl<S: StateMachine> Watch<S> {
             // Do not send a cursor to a cluster that did not issue it.
             let event = match check_same_cluster(self.cluster_id, self.backend.cluster_id()) {
                 Err(replaced) if self.cursor.is_some() => Err(replaced),
-                _ => self.backend.watch(&self.query, self.cursor).await,
+                _ => self.backend.watch(&self.query, self.cursor, &mut self.timer).await,
             };
             let event = match event {
                 // The cluster that issued the cursor has been replaced, so start over.
@@ -139,6 +148,7 @@ pub struct Changes<S> {
     /// The ID of the cluster that issued the position, or 0 if unknown.
     cluster_id: u64,
     buffered: std::vec::IntoIter<AppliedCommand>,
+    timer: WaitTimer,
     machine: PhantomData<fn() -> S>,
 }
 
@@ -149,6 +159,7 @@ impl<S: StateMachine> Changes<S> {
             backend,
             after_position: from,
             buffered: Vec::new().into_iter(),
+            timer: WaitTimer::default(),
             machine: PhantomData,
         }
     }
@@ -174,7 +185,7 @@ impl<S: StateMachine> Changes<S> {
                 Some(next) => break next,
                 None => {
                     check_same_cluster(self.cluster_id, self.backend.cluster_id())?;
-                    let more = self.backend.changes(self.after_position).await;
+                    let more = self.backend.changes(self.after_position, &mut self.timer).await;
                     let more = more.map_err(|error| self.backend.annotate_read_error(error))?;
                     self.buffered = more.into_iter();
                     self.cluster_id = self.backend.cluster_id();

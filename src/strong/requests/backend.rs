@@ -15,7 +15,7 @@ use crate::{
     error::Error,
     error_code::ErrorCode,
     handle::{
-        backend::{Aged, Backend, TimedBatch, timed},
+        backend::{Aged, Backend, TimedBatch, WaitTimer, timed},
         leadership::{LeaderTaskRun, Leadership, LeadershipBackend, TermGuard},
     },
     machine::erased::StateReader,
@@ -146,16 +146,24 @@ impl<R: Runtime> Backend for Strong<R> {
         &'a self,
         query: &'a dyn Payload,
         cursor: Option<WatchCursor>,
+        timer: &'a mut WaitTimer,
     ) -> BoxFuture<'a, Result<WatchEvent, Error>> {
         let request = new_request_id::<R>();
         let watch = async move {
             self.watch_service.watch_query(request, self.reads.prepare_query(query)?, cursor).await
         };
+        let watch = self.watch_service.while_fresh(request, timer, watch);
         Box::pin(watch.instrument(self.request_span("watch", request)))
     }
 
-    fn changes(&self, after_position: u64) -> BoxFuture<'_, Result<Vec<AppliedCommand>, Error>> {
-        Box::pin(self.change_feed.wait_for_changes(new_request_id::<R>(), after_position))
+    fn changes<'a>(
+        &'a self,
+        after_position: u64,
+        timer: &'a mut WaitTimer,
+    ) -> BoxFuture<'a, Result<Vec<AppliedCommand>, Error>> {
+        let request = new_request_id::<R>();
+        let changes = self.change_feed.wait_for_changes(request, after_position);
+        Box::pin(self.watch_service.while_fresh(request, timer, changes))
     }
 
     fn annotate_error(&self, error: Error) -> Error {

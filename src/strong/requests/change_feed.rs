@@ -74,10 +74,8 @@ impl<R: Runtime> ChangeFeedService<R> {
         // The retry deadline, set when the changes are first found missing locally.
         let mut retry_deadline = None;
         loop {
-            let changes = self
-                .watch_service
-                .poll_until_event(request_id, from, || self.wait_for_buffered_changes(from))
-                .await;
+            self.watch_service.check_position_with_retry(request_id, from).await?;
+            let changes = self.wait_for_buffered_changes(from).await;
             // `NotYet` means that the local buffer lacks these changes, although a peer may have
             // them.
             let Err(Error::NotYet(message)) = changes else { return changes };

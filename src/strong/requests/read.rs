@@ -242,6 +242,11 @@ impl<R: Runtime> ReadService<R> {
         ClockPair { monotonic: Duration::from_micros(self.ctx.stats.now_us()), wall: R::wall() }
     }
 
+    /// The node's uptime when its state was last known to be up to date, or zero if it never was.
+    pub(super) fn fresh_at(&self) -> Duration {
+        self.staleness.fresh_at().map_or(Duration::ZERO, |clocks| clocks.monotonic)
+    }
+
     /// Runs a read barrier unless the state is already within the staleness bound.
     pub(super) async fn ensure_fresh(
         &self,

@@ -1,7 +1,7 @@
 //! Watches, which wait until the result of a query changes.
 //!
 //! A watcher sends its query with a cursor: the position and hash of the last result that it saw.
-//! It gets the first different result from a state that is no older. A watcher waits in a *long
+//! It gets the first different result from a state that is no older. A client waits in a *long
 //! poll*, a request that ends after a timeout and is then renewed. The node stores no results
 //! between polls. After a state change, it evaluates every watched query in turn, which is a
 //! *round*.
@@ -18,6 +18,7 @@
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::{Either, select};
 use openraft::async_runtime::Select2;
 use tokio::sync::oneshot;
 
@@ -30,6 +31,7 @@ use crate::{
     error::Error,
     error_code::ErrorCode,
     executor::require_runtime,
+    handle::backend::WaitTimer,
     runtime::{Instant, Runtime},
     status::watch::{WatchCursor, WatchEvent},
     strong::{
@@ -99,32 +101,53 @@ impl<R: Runtime> WatchService<R> {
                 Ok(WatchEvent { cursor, query_result: query_result.unwrap_or_default() })
             }
             Some(cursor) => {
-                self.poll_until_event(request_id, cursor.position, || {
-                    self.next_watch_event(query.clone(), cursor)
-                })
-                .await
+                self.check_position_with_retry(request_id, cursor.position).await?;
+                self.next_watch_event(query, cursor).await
             }
         }
     }
 
-    /// Repeats a long poll until it yields an event. Fails if the node loses contact with a
-    /// majority.
-    pub(super) async fn poll_until_event<T, N: Future<Output = Result<T, Error>> + Send>(
+    /// Waits for `event` for a watcher in this process. Fails if the node cannot confirm for
+    /// `Config::request_timeout` that its state is fresh.
+    pub(super) async fn while_fresh<T>(
         &self,
         request_id: RequestId,
-        position: u64,
-        next_event: impl Fn() -> N + Send + Sync,
+        timer: &mut WaitTimer,
+        event: impl Future<Output = Result<T, Error>> + Send,
     ) -> Result<T, Error> {
         require_runtime::<R>()?;
-        let new_deadline = || R::Instant::now() + self.ctx.config.request_timeout;
-        let mut poll_deadline = new_deadline();
+        let result = match select(pin!(event), pin!(self.wait_until_stale(request_id, timer))).await
+        {
+            Either::Left((result, _)) => result,
+            Either::Right((error, _)) => Err(error),
+        };
+        *timer = WaitTimer::default();
+        result
+    }
+
+    /// Completes when a freshness check fails. A healthy node needs no check, because it runs read
+    /// barriers in the background.
+    async fn wait_until_stale(&self, request_id: RequestId, timer: &mut WaitTimer) -> Error {
+        let check_time = self.ctx.config.request_timeout / 5;
+        let max_age = 4 * check_time;
         loop {
-            match self.long_poll(request_id, position, next_event(), poll_deadline).await {
-                Ok(Some(event)) => return Ok(event),
-                Ok(None) => poll_deadline = new_deadline(),
+            let now = Duration::from_micros(self.ctx.stats.now_us());
+            let started_at = *timer.started_at.get_or_insert(now);
+            let check_at = started_at.max(self.reads.fresh_at()) + max_age;
+            if now < check_at {
+                timer.confirm_by = None;
+                R::sleep(check_at - now).await;
+                continue;
+            }
+
+            // A paused process wakes up late, so measure the time for the check from its start.
+            let confirm_by = *timer.confirm_by.get_or_insert(now + check_time);
+            let deadline = R::Instant::now() + confirm_by.saturating_sub(now);
+            match Box::pin(self.ensure_fresh(request_id, check_time, deadline)).await {
+                Ok(()) => *timer = WaitTimer::default(),
                 Err(Error::NotLeader { .. } | Error::Unknown(_))
-                    if self.ctx.back_off(poll_deadline).await => {}
-                Err(error) => return Err(error),
+                    if self.ctx.back_off(deadline).await => {}
+                Err(error) => return error,
             }
         }
     }
@@ -195,11 +218,36 @@ impl<R: Runtime> WatchService<R> {
         poll_time: Duration,
     ) -> Result<(), Error> {
         // A busy machine wakes watchers late and all at once, when the poll's own deadline may have
-        // passed. So measure the time for this check from now. The lock lets one watcher run the
-        // read barrier, after which the others find the state fresh.
+        // passed. So measure the time for this check from now.
         let deadline = R::Instant::now() + poll_time / 5;
+        self.ensure_fresh(request_id, poll_time * 4 / 5, deadline).await
+    }
+
+    /// Lets one watcher run the read barrier, after which the others find the state fresh.
+    async fn ensure_fresh(
+        &self,
+        request_id: RequestId,
+        max_age: Duration,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
         let _guard = self.watches.barrier_lock.lock().await;
-        self.reads.ensure_fresh(request_id, poll_time * 4 / 5, deadline).await
+        self.reads.ensure_fresh(request_id, max_age, deadline).await
+    }
+
+    /// Like [`check_position`](Self::check_position), but waits out an election.
+    pub(super) async fn check_position_with_retry(
+        &self,
+        request_id: RequestId,
+        position: u64,
+    ) -> Result<(), Error> {
+        let deadline = R::Instant::now() + self.ctx.config.request_timeout;
+        loop {
+            match self.check_position(request_id, position, deadline).await {
+                Err(Error::NotLeader { .. } | Error::Unknown(_))
+                    if self.ctx.back_off(deadline).await => {}
+                result => return result,
+            }
+        }
     }
 
     /// Rejects a position that this cluster has not reached, since the watcher would otherwise hang
