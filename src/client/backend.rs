@@ -24,6 +24,7 @@
 //! - Every wait ends at the request's deadline.
 
 use std::{
+    collections::BTreeMap,
     fmt,
     path::PathBuf,
     sync::{Arc, Weak},
@@ -36,7 +37,7 @@ use super::{
     ClientBackend, ClientConfig,
     backoff::RetryBudget,
     encoding::EncodingCache,
-    liveness::ProbeCache,
+    liveness::SharedProbe,
     request::{ClientRequest, RouteTarget, TimeoutPolicy, normalize_addr},
     selector::EndpointSelector,
     watch::WATCHES_MAX,
@@ -111,10 +112,8 @@ pub(super) struct ClientCore<R: Runtime> {
     causal_clock: Mutex<Token>,
     selector: Mutex<EndpointSelector>,
     retry_budget: Mutex<RetryBudget>,
-    /// The latest liveness probe of each slow node.
-    pub(super) probes: ProbeCache<R::Instant>,
-    /// The last node that failed a probe during a long poll, and when. Locked while probing.
-    pub(super) last_failed_probe: tokio::sync::Mutex<Option<(String, R::Instant)>>,
+    /// The latest liveness probe of each node, by address.
+    pub(super) probes: Mutex<BTreeMap<String, SharedProbe>>,
     pub(super) encoding: EncodingCache,
 }
 
@@ -134,8 +133,7 @@ impl<R: Runtime> ClientCore<R> {
             causal_clock: Mutex::default(),
             selector: Mutex::new(EndpointSelector::new(addrs)),
             retry_budget: Mutex::new(RetryBudget::new(&config)),
-            probes: ProbeCache::default(),
-            last_failed_probe: tokio::sync::Mutex::default(),
+            probes: Mutex::default(),
             encoding: EncodingCache::default(),
             config,
         })

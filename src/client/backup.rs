@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{
     backend::ClientCore,
-    request::{AttemptFailure, any_node_at},
+    request::{TimeoutPolicy, any_node_at},
     retry_loop::is_less_specific,
 };
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
     storage::Backup,
     transfer::backup::{BackupChunk, Progress, save},
     transport::{
-        Kind, Lane, Message,
+        Kind, Message,
         rpc::{self, AdminRequest},
     },
     types::ids::random_request_id,
@@ -46,11 +46,12 @@ impl<R: Runtime> ClientCore<R> {
         progress: Progress<'_>,
     ) -> Result<Backup, Error> {
         let mut last_error = Error::Unavailable("no address was given".into());
-        let addrs = self.selector().all_addrs();
+        let addrs = self.addrs_by_health();
         for addr in &addrs {
             let backup_id = random_request_id::<R>();
+            let is_last_node = addrs.last() == Some(addr);
             let fetch = |offset| -> BoxFuture<'_, _> {
-                Box::pin(self.fetch_chunk(addr, backup_id, offset))
+                Box::pin(self.fetch_chunk(addr, backup_id, offset, is_last_node))
             };
             match save::<R>(&path, progress, &fetch).await {
                 // The local file cannot be written, or the node rejected the request. Give up.
@@ -63,12 +64,14 @@ impl<R: Runtime> ClientCore<R> {
         Err(last_error)
     }
 
-    /// Fetches the chunk at `offset`, retrying if the connection fails.
+    /// Fetches the chunk at `offset`, retrying if the connection fails. A silent node is retried
+    /// only if no other node is left.
     async fn fetch_chunk(
         &self,
         addr: &str,
         backup_id: u128,
         offset: u64,
+        is_last_node: bool,
     ) -> Result<BackupChunk, Error> {
         let body = Bytes::from(codec::encode(&AdminRequest::Backup { id: backup_id, offset }));
         // The node takes a snapshot before it sends the first chunk.
@@ -80,26 +83,36 @@ impl<R: Runtime> ClientCore<R> {
             let message = Message { kind: Kind::Admin, request: backup_id, body: body.clone() };
             let to = any_node_at(addr);
             let cluster_id = self.current_cluster_id();
-            // `call_explained` sends the RPC, and adds an error code to any failure.
-            let reply =
-                self.transport.call_explained(cluster_id, &to, Lane::Client, message, timeout);
+            let now = R::Instant::now();
+            let reply = self.call_monitored(
+                &to,
+                cluster_id,
+                message,
+                TimeoutPolicy::Download,
+                now,
+                timeout,
+            );
             let error = match reply.await {
                 Ok(reply) => return rpc::read_reply(&reply),
-                Err(error) => error,
+                Err(failure) => Error::from(failure),
             };
 
+            // Keep trying to resume a download in progress. Otherwise retry a few times, and only
+            // if the request was sent.
             attempts += 1;
-            // Keep trying to resume a download in progress. Otherwise retry a few times without
-            // delay, and only if the node was reachable.
-            if offset > 0 && R::Instant::now() < deadline {
+            let may_resume = offset > 0 && R::Instant::now() < deadline;
+            if may_resume || (!error.is_definite() && attempts < FIRST_CHUNK_ATTEMPTS) {
                 R::sleep(RETRY_DELAY).await;
-            } else if !error.was_sent() || attempts >= FIRST_CHUNK_ATTEMPTS {
-                return Err(match AttemptFailure::Transport(error).into() {
-                    // A backup changes nothing, so its outcome is never unknown.
-                    Error::Unknown(reason) => Error::Unavailable(reason),
-                    error => error,
-                });
+                if is_last_node || !self.selector().detector.is_silent(addr) {
+                    continue;
+                }
             }
+
+            return Err(match error {
+                // A backup changes nothing, so its outcome is never unknown.
+                Error::Unknown(reason) => Error::Unavailable(reason),
+                error => error,
+            });
         }
     }
 }

@@ -70,11 +70,6 @@ impl CircuitBreakers {
         self.0.contains_key(addr)
     }
 
-    /// Returns when `addr` last failed, unless it has succeeded since.
-    pub(super) fn failed_at(&self, addr: &str) -> Option<Duration> {
-        self.0.get(addr).map(|breaker| breaker.failed_at)
-    }
-
     /// Records the start of an attempt. If the open period has ended, this attempt is the probe.
     pub(super) fn on_attempt(&mut self, addr: &str, now: Duration) {
         if let Some(breaker) = self.0.get_mut(addr) {

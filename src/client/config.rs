@@ -43,7 +43,7 @@ pub struct ClientConfig {
     /// Retrying on a slow but healthy node would only add load, so some attempts can run until the
     /// `deadline`:
     ///
-    /// - A watch always can.
+    /// - A watch can while its node responds to probes within this timeout, and has a quorum.
     /// - A query, or a write in strong mode, can while the node confirms within half this timeout
     ///   that it is still the leader (or, for a local query, alive). The client waits longer for
     ///   that confirmation while other responses are arriving from the node.

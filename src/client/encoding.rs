@@ -35,7 +35,7 @@ use crate::{
     },
     error::Error,
     error_code::ErrorCode,
-    runtime::{BoxFuture, Instant, Runtime, sync::Mutex},
+    runtime::{BoxFuture, Instant, Runtime, spawn, sync::Mutex},
     transport::{
         Kind,
         rpc::{self, AdminRequest},
@@ -72,7 +72,7 @@ impl EncodingCache {
 
 type Discovery = BoxFuture<'static, Result<Option<Encoding>, Error>>;
 
-/// A discovery that requests can join. Any of them drives it, and it is cancelled with the last.
+/// A discovery that requests can join. It runs to completion even if they are all cancelled.
 #[derive(Debug)]
 struct PendingDiscovery {
     future: WeakShared<Discovery>,
@@ -162,7 +162,10 @@ impl<R: Runtime> ClientCore<R> {
     }
 
     /// Waits until `deadline` for the result of a shared [`fetch_encoding`](Self::fetch_encoding).
-    async fn await_discovery(&self, deadline: R::Instant) -> Result<Option<Encoding>, Error> {
+    pub(super) async fn await_discovery(
+        &self,
+        deadline: R::Instant,
+    ) -> Result<Option<Encoding>, Error> {
         let mut last_error = None;
         let mut new_deadline = deadline;
         loop {
@@ -204,6 +207,7 @@ impl<R: Runtime> ClientCore<R> {
         let discovery = async move { core.fetch_encoding(deadline).await }.boxed().shared();
         let ends_at = self.uptime(deadline);
         *pending = discovery.downgrade().map(|future| PendingDiscovery { future, ends_at });
+        spawn::<R>(discovery.clone().map(drop));
         (discovery, ends_at)
     }
 

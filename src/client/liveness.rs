@@ -1,266 +1,323 @@
-//! Liveness probes, which decide whether to keep waiting for a slow command or query.
+//! Liveness probes, which decide whether to keep waiting for a response.
 //!
 //! Retrying on a slow but healthy node would only add load. So after half the attempt timeout, the
-//! client starts polling the node's status, and keeps waiting while the result, a [`ProbeResult`],
-//! shows that the node can still complete the request. Otherwise the attempt fails and the retry
-//! loop takes over. A query that has started is awaited even if its node lags, because the query
-//! itself may be the cause.
+//! client starts polling the node's status, and keeps waiting while the [`Verdict`] shows that the
+//! node can still complete the request. Otherwise the attempt fails and the retry loop takes over.
 //!
-//! All requests that wait for the same node share one probe, whether or not it succeeds. A node
-//! does not count as unresponsive while bytes are arriving from it, because the probe's response
-//! may be queued behind large responses.
+//! # Invariants
+//!
+//! - A node has at most one probe in flight, which all requests share. It runs in its own task, so
+//!   its verdict reaches the [failure detector](super::detector) even if they are all cancelled.
+//! - A node is not silent while bytes are arriving from it, because the probe's response may be
+//!   queued behind large responses.
+//! - An abandoned command has an unknown outcome.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{mem, time::Duration};
+
+use futures_util::{
+    FutureExt,
+    future::{Either, Shared, select},
+};
+use tokio::sync::oneshot;
 
 use super::{
     backend::{ClientCore, STATUS_REQUEST},
-    causal::EVENTUAL_STATUS_REQUEST,
-    request::{AttemptFailure, ClientRequest, RouteTarget, TimeoutPolicy, any_node_at},
+    detector::{TRACKED_ADDRS_MAX, Verdict},
+    request::{AttemptFailure, Delivery, TimeoutPolicy, any_node_at},
     retry_loop::TIMEOUT_PREFIX,
 };
 use crate::{
-    config::mode::Mode,
     encoding::codec,
     error::Error,
-    runtime::{BoxFuture, Instant, Runtime, sync::Mutex},
-    status::strong::{QUORUM_ACK_TIMEOUT, Role, Status},
+    runtime::{Instant, Runtime, spawn},
+    status::strong::Status,
     transport::{
-        ANY_CLUSTER_ID, Kind, Message, Peer, RpcError,
+        ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError,
         rpc::{self, StatusRequest},
+        versioned,
     },
     types::ids::RequestId,
 };
 
-/// The result of probing a slow node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ProbeResult {
-    /// The probe failed or timed out.
-    Unresponsive,
-    /// The node is the leader and is in contact with a majority.
-    Leader,
-    /// The node is a follower that has caught up with its leader.
-    CaughtUp,
-    /// The node is not known to have caught up. Holds its leader's ID and address, if it knows one.
-    Lagging(Option<(u64, String)>),
-    /// The node responds, but is a leader without a majority or runs in eventual mode.
-    Alive,
-}
+/// How many of its timeouts a probe may spend queued behind other responses.
+const QUEUED_TIMEOUTS_MAX: u32 = 10;
 
-impl ProbeResult {
-    fn from_status(status: &Status) -> Self {
-        let with_addr = |leader| Some((leader, status.voters.get(&leader)?.addr.clone()));
-        match status.role {
-            _ if status.leads_a_quorum(QUORUM_ACK_TIMEOUT) => Self::Leader,
-            Role::Leader => Self::Alive,
-            _ => Self::Lagging(status.leader.and_then(with_addr)),
-        }
-    }
+/// A node's latest probe, which may still be in flight.
+pub(super) type SharedProbe = Shared<oneshot::Receiver<Probe>>;
 
-    /// Returns the failure that ends the pending attempt, or `None` to keep waiting. `kind` and
-    /// `policy` are those of the pending request.
-    fn to_failure(&self, to: &Peer, kind: Kind, policy: TimeoutPolicy) -> Option<AttemptFailure> {
-        let lost = |reason: String| Some(AttemptFailure::Transport(RpcError::lost(to, reason)));
-        match self {
-            Self::Unresponsive => lost(format!("{TIMEOUT_PREFIX}attempt_timeout")),
-            Self::Leader => None,
-            // A follower serves queries and forwards `write_many` batches to the leader, but
-            // rejects a single command (`Kind::Propose`).
-            Self::CaughtUp if kind != Kind::Propose => None,
-            _ if policy == TimeoutPolicy::WhileAlive => None,
-            // A query has no effect, so redirect it to the leader.
-            Self::Lagging(leader) if !kind.may_carry_command() => {
-                Some(AttemptFailure::Response(Error::NotLeader { leader: leader.clone() }))
-            }
-            _ => lost("the node is no longer the leader".into()),
-        }
-    }
-}
-
-/// The latest probe of a node, with its start and end times. `I` is the runtime's instant type.
-#[derive(Debug)]
-struct CachedProbe<I> {
-    started_at: I,
-    finished_at: I,
-    result: ProbeResult,
-    /// On a follower that lags behind its leader, the queries that it is running.
+/// A finished probe.
+#[derive(Clone, Debug)]
+pub(super) struct Probe {
+    verdict: Verdict,
+    is_suspect: bool,
+    /// On a lagging follower, the queries that it is running.
     running_queries: Vec<RequestId>,
+    finished_at: Duration,
 }
 
-/// A node's latest probe. Locked while a probe is in flight.
-type ProbeSlot<I> = tokio::sync::Mutex<Option<CachedProbe<I>>>;
+/// An attempt that awaits its response.
+struct PendingAttempt<'a> {
+    to: &'a Peer,
+    kind: Kind,
+    id: RequestId,
+    policy: TimeoutPolicy,
+    sent_at: Duration,
+}
 
-/// Above this number of cached nodes, entries that no request is using are evicted.
-const CACHED_PROBES_MAX: usize = 16;
+impl PendingAttempt<'_> {
+    /// Returns the failure that ends this attempt after `probe`, or `None` to keep waiting.
+    fn failure(&self, probe: &Probe) -> Option<AttemptFailure> {
+        let lost = |reason: &str| Some(AttemptFailure::Transport(RpcError::lost(self.to, reason)));
+        let leader = match &probe.verdict {
+            Verdict::Silent => return lost(&format!("{TIMEOUT_PREFIX}attempt_timeout")),
+            Verdict::Serving => return None,
+            _ if !self.policy.needs_quorum() => return None,
+            // A long poll survives an election, and a lagging node still delivers its events.
+            _ if self.policy == TimeoutPolicy::LongPoll && !probe.is_suspect => return None,
+            // A follower serves or forwards every other kind of request.
+            Verdict::Follower if self.kind != Kind::Propose => return None,
+            // The query itself may be the cause of the lag.
+            Verdict::Lagging(..) if probe.running_queries.contains(&self.id) => return None,
+            Verdict::Lagging(leader_id, addr) => Some((*leader_id, addr.clone())),
+            Verdict::Follower | Verdict::NoQuorum => None,
+        };
 
-/// The latest probe of each slow node. Each entry has its own lock, so that an unresponsive node
-/// does not delay probes of other nodes.
-#[derive(Debug)]
-pub(super) struct ProbeCache<I>(Mutex<BTreeMap<String, Arc<ProbeSlot<I>>>>);
-
-impl<I> Default for ProbeCache<I> {
-    fn default() -> Self {
-        Self(Mutex::default())
+        if self.kind.may_carry_command() {
+            return lost("the node is no longer the leader");
+        }
+        Some(AttemptFailure::Response(Error::NotLeader { leader }))
     }
 }
 
-impl<I> ProbeCache<I> {
-    /// Returns the entry for `addr`, creating it if necessary.
-    fn slot(&self, addr: &str) -> Arc<ProbeSlot<I>> {
-        let mut slots = self.0.lock();
-        if slots.len() > CACHED_PROBES_MAX {
-            slots.retain(|_, slot| Arc::strong_count(slot) > 1);
-        }
-        slots.entry(addr.to_owned()).or_default().clone()
+/// When dropped, schedules the probe that a cancelled attempt would have sent.
+struct CancelGuard<'a, R: Runtime> {
+    core: &'a ClientCore<R>,
+    attempt: &'a PendingAttempt<'a>,
+}
+
+impl<R: Runtime> Drop for CancelGuard<'_, R> {
+    fn drop(&mut self) {
+        let probe_at = self.attempt.sent_at + self.core.probe_delay();
+        self.core.selector().detector.schedule_probe(&self.attempt.to.addr, probe_at);
     }
 }
 
 impl<R: Runtime> ClientCore<R> {
-    /// Probes a node periodically, and completes when the attempt should be abandoned. Boxed
-    /// because it is rarely needed.
-    pub(super) fn probe_until_failure<'a>(
-        &'a self,
-        to: &'a Peer,
-        kind: Kind,
-        id: RequestId,
+    /// Sends `message`, and waits for the reply while the node is as healthy as `policy` requires.
+    pub(super) async fn call_monitored(
+        &self,
+        to: &Peer,
+        cluster_id: u64,
+        message: Message,
         policy: TimeoutPolicy,
-    ) -> BoxFuture<'a, AttemptFailure> {
-        Box::pin(async move {
-            let interval = self.config.attempt_timeout / 2;
-            let slot = self.probes.slot(&to.addr);
-            loop {
-                let round_started = R::Instant::now();
-                let mut cached = slot.lock().await;
-
-                // Reuse a probe that finished while we waited for the lock, or that started
-                // recently.
-                let is_fresh = |cached: &&CachedProbe<_>| {
-                    cached.finished_at >= round_started
-                        || cached.started_at + interval > round_started
-                };
-                let result = match cached.as_ref().filter(is_fresh) {
-                    Some(cached) => cached.result.clone(),
-                    None => {
-                        let started_at = R::Instant::now();
-                        let result = self.probe_node(to, interval).await;
-                        let running_queries = match result {
-                            ProbeResult::Lagging(Some(_)) => {
-                                self.running_queries(to, interval).await
-                            }
-                            _ => Vec::new(),
-                        };
-                        let finished_at = R::Instant::now();
-                        cached
-                            .insert(CachedProbe {
-                                started_at,
-                                finished_at,
-                                result,
-                                running_queries,
-                            })
-                            .result
-                            .clone()
-                    }
-                };
-                let is_running =
-                    cached.as_ref().is_some_and(|probe| probe.running_queries.contains(&id));
-                drop(cached);
-
-                if !is_running && let Some(failure) = result.to_failure(to, kind, policy) {
-                    return failure;
-                }
-                R::sleep_until(round_started + interval).await;
-            }
-        })
-    }
-
-    /// Returns the request IDs of the queries that a node reports as running.
-    async fn running_queries(&self, to: &Peer, timeout: Duration) -> Vec<RequestId> {
-        let body = &|| codec::encode(&StatusRequest::RunningQueries).into();
-        let id = STATUS_REQUEST.id;
-        let request =
-            ClientRequest::new(Kind::Status, id, RouteTarget::Nearest, body, &rpc::read_reply);
-        self.probe(to, &request, timeout).await.unwrap_or_default()
-    }
-
-    /// Sends a status request to a node that has other requests pending. The response may be queued
-    /// behind theirs, so if it times out while other bytes were arriving, this retries once and
-    /// waits for as long as data keeps arriving.
-    pub(super) async fn probe<T>(
-        &self,
-        to: &Peer,
-        request: &ClientRequest<'_, T>,
+        now: R::Instant,
         timeout: Duration,
-    ) -> Result<T, AttemptFailure> {
-        // `reads_from` counts socket reads, so it advances whenever bytes arrive. A probe is
-        // harmless in any cluster.
-        let started = R::Instant::now();
-        let reads_before = self.transport.reads_from(to);
-        let failure =
-            match self.attempt(to, ANY_CLUSTER_ID, request, started, started + timeout).await {
-                Err(failure @ AttemptFailure::Transport(_)) => failure,
-                result => return result,
-            };
+    ) -> Result<Message, AttemptFailure> {
+        let sent_at = self.uptime(now);
+        let attempt =
+            PendingAttempt { to, kind: message.kind, id: message.request, policy, sent_at };
+        let guard = CancelGuard { core: self, attempt: &attempt };
+        let mut call =
+            self.transport.call_explained(cluster_id, to, Lane::Client, message, timeout);
 
-        let now = R::Instant::now();
-        if now < started + timeout || self.transport.reads_from(to) <= reads_before {
-            return Err(failure);
-        }
-        let request = ClientRequest { timeout_policy: TimeoutPolicy::WhileReceiving, ..*request };
-        self.attempt(to, ANY_CLUSTER_ID, &request, now, now + self.config.deadline).await
+        let reply = match R::timeout_at(now + self.probe_delay(), &mut call).await {
+            Ok(reply) => reply.map_err(AttemptFailure::Transport),
+            Err(_) if policy == TimeoutPolicy::Fixed => {
+                call.await.map_err(AttemptFailure::Transport)
+            }
+            // Probing is rare, so box it to keep every request's future small.
+            Err(_) => match select(call, Box::pin(self.probe_until_failure(&attempt))).await {
+                Either::Left((reply, _)) => reply.map_err(AttemptFailure::Transport),
+                Either::Right((failure, _)) => Err(failure),
+            },
+        };
+        mem::forget(guard);
+        reply
     }
 
-    /// Waits for `call`, and fails if no bytes arrive from the node for half the attempt timeout.
-    pub(super) async fn wait_while_receiving(
-        &self,
-        to: &Peer,
-        mut call: BoxFuture<'_, Result<Message, RpcError>>,
-    ) -> Result<Message, RpcError> {
+    /// Probes `addrs` in the background, except those that have just been probed.
+    pub(super) fn spawn_probes(&self, addrs: Vec<String>) {
+        for addr in addrs {
+            let since = self.uptime(R::Instant::now()).saturating_sub(self.probe_delay());
+            drop(self.join_or_spawn_probe(&addr, since, TimeoutPolicy::WhileAlive));
+        }
+    }
+
+    /// Returns all addresses, suspects last, for a request that visits each node in turn.
+    pub(super) fn addrs_by_health(&self) -> Vec<String> {
+        let now = self.uptime(R::Instant::now());
+        let selector = self.selector();
+        let mut addrs = selector.all_addrs();
+        addrs.sort_by_key(|addr| selector.detector.is_suspect(addr));
+        let mut due = addrs.clone();
+        due.retain(|addr| selector.detector.is_probe_due(addr, now));
+        drop(selector);
+
+        self.spawn_probes(due);
+        addrs
+    }
+
+    /// How long an attempt waits before its first probe.
+    fn probe_delay(&self) -> Duration {
+        self.config.attempt_timeout / 2
+    }
+
+    /// The time between probes, and the timeout of each. Requests that are slow by nature probe less.
+    fn probe_interval(&self, policy: TimeoutPolicy) -> Duration {
+        match policy {
+            TimeoutPolicy::LongPoll | TimeoutPolicy::Download => self.config.attempt_timeout,
+            _ => self.probe_delay(),
+        }
+    }
+
+    /// Probes a node periodically, and completes when the attempt should be abandoned.
+    async fn probe_until_failure(&self, attempt: &PendingAttempt<'_>) -> AttemptFailure {
+        let mut since = attempt.sent_at;
         loop {
-            let reads_before = self.transport.reads_from(to);
-            if let Ok(reply) = R::timeout(self.config.attempt_timeout / 2, &mut call).await {
-                return reply;
-            }
-            if self.transport.reads_from(to) <= reads_before {
-                return Err(RpcError::lost(to, format!("{TIMEOUT_PREFIX}attempt_timeout")));
-            }
-        }
-    }
-
-    async fn probe_status(&self, addr: &str, timeout: Duration) -> Option<Status> {
-        let status = self.probe(&any_node_at(addr), &STATUS_REQUEST, timeout).await.ok()?;
-        self.selector().record_node_id(addr, status.id);
-        Some(status)
-    }
-
-    /// Determines whether a slow node is alive, and whether it is the leader or has caught up.
-    async fn probe_node(&self, to: &Peer, timeout: Duration) -> ProbeResult {
-        if self.config.mode == Mode::Eventual {
-            let status = self.probe(to, &EVENTUAL_STATUS_REQUEST, timeout).await;
-            return status.map_or(ProbeResult::Unresponsive, |_| ProbeResult::Alive);
-        }
-        let status = self.probe_status(&to.addr, timeout).await;
-        let result =
-            status.map_or(ProbeResult::Unresponsive, |status| ProbeResult::from_status(&status));
-        match &result {
-            ProbeResult::Lagging(Some((_, leader)))
-                if self.is_caught_up(&to.addr, leader, timeout).await =>
+            // The probe has no result if the runtime that spawned it has shut down.
+            let probe = self.join_or_spawn_probe(&attempt.to.addr, since, attempt.policy).await;
+            if let Ok(probe) = &probe
+                && probe.finished_at >= attempt.sent_at
+                && let Some(failure) = attempt.failure(probe)
             {
-                ProbeResult::CaughtUp
+                return failure;
             }
-            _ => result,
+
+            let now = self.uptime(R::Instant::now());
+            since = probe.map_or(now, |probe| probe.finished_at);
+            R::sleep((since + self.probe_interval(attempt.policy)).saturating_sub(now)).await;
         }
     }
 
-    /// Returns whether `follower` has caught up. A lagging follower cannot tell how far behind it
-    /// is, so this fetches the leader's applied index first, and then checks that the follower has
-    /// reached it.
-    async fn is_caught_up(&self, follower: &str, leader: &str, timeout: Duration) -> bool {
-        match self.probe_status(leader, timeout).await {
-            Some(leader) if leader.leads_a_quorum(QUORUM_ACK_TIMEOUT) => {
-                let follower = self.probe_status(follower, timeout).await;
-                follower.is_some_and(|follower| follower.applied >= leader.applied)
+    /// Returns a probe of `addr` that finishes after `since`, starting one if necessary.
+    fn join_or_spawn_probe(
+        &self,
+        addr: &str,
+        since: Duration,
+        policy: TimeoutPolicy,
+    ) -> SharedProbe {
+        let mut probes = self.probes.lock();
+        if let Some(latest) = probes.get(addr) {
+            match latest.clone().now_or_never() {
+                None => return latest.clone(),
+                Some(Ok(probe)) if probe.finished_at > since => return latest.clone(),
+                Some(_) => {}
             }
-            _ => false,
         }
+
+        if probes.len() == TRACKED_ADDRS_MAX {
+            probes.clear();
+        }
+        let (sender, receiver) = oneshot::channel();
+        let probe = receiver.shared();
+        probes.insert(addr.to_owned(), probe.clone());
+        drop(probes);
+
+        let core = self.weak_self.upgrade().expect("invariant: a request keeps its client alive");
+        let addr = addr.to_owned();
+        spawn::<R>(async move { drop(sender.send(core.run_probe(&addr, policy).await)) });
+        probe
+    }
+
+    /// Probes a node, and reports the verdict to the failure detector.
+    async fn run_probe(&self, addr: &str, policy: TimeoutPolicy) -> Probe {
+        let timeout = self.probe_interval(policy);
+        let verdict = match self.probe_status(addr, timeout).await {
+            Ok(status) if policy == TimeoutPolicy::WhileLeader => {
+                self.check_lag(addr, &status, timeout).await
+            }
+            Ok(status) => Verdict::from_status(&status),
+            Err(verdict) => verdict,
+        };
+
+        let mut running_queries = Vec::new();
+        if let Verdict::Lagging(..) = verdict {
+            let body = codec::encode(&StatusRequest::RunningQueries).into();
+            let request = Message { kind: Kind::Status, request: STATUS_REQUEST.id, body };
+            if let Ok(reply) = self.send_probe(addr, request, timeout).await {
+                running_queries = rpc::read_reply(&reply).unwrap_or_default();
+            }
+        }
+
+        let finished_at = self.uptime(R::Instant::now());
+        self.selector().detector.on_verdict(addr, &verdict, finished_at);
+        let is_suspect = self.selector().detector.is_suspect(addr);
+        if is_suspect {
+            // Find out which of the other members can take over.
+            let untested = self.selector().untested_addrs();
+            self.spawn_probes(untested);
+        }
+        Probe { verdict, is_suspect, running_queries, finished_at }
+    }
+
+    /// Returns the verdict for `status`, and checks whether a follower lags. It cannot tell that
+    /// itself, so this fetches the leader's applied index, and then the follower's.
+    async fn check_lag(&self, addr: &str, status: &Status, timeout: Duration) -> Verdict {
+        let verdict = Verdict::from_status(status);
+        let leader = status.leader.and_then(|leader_id| status.voters.get_key_value(&leader_id));
+        let (Verdict::Follower, Some((&leader_id, leader))) = (&verdict, leader) else {
+            return verdict;
+        };
+
+        let keeps_requests = match self.probe_status(&leader.addr, timeout).await {
+            Ok(leader) if Verdict::from_status(&leader) == Verdict::Serving => {
+                let follower = self.probe_status(addr, timeout).await;
+                follower.is_ok_and(|follower| follower.applied >= leader.applied)
+            }
+            Ok(_) => false,
+            // A client that cannot reach the leader depends on this follower.
+            Err(_) => self.selector().is_leader_unreachable(leader_id, &leader.addr),
+        };
+        if keeps_requests { verdict } else { Verdict::Lagging(leader_id, leader.addr.clone()) }
+    }
+
+    /// Fetches a node's status, or returns the verdict on a node that provides none.
+    async fn probe_status(&self, addr: &str, timeout: Duration) -> Result<Status, Verdict> {
+        let reply =
+            self.send_probe(addr, STATUS_REQUEST.message(Delivery::Direct), timeout).await?;
+        self.selector().on_response(addr, self.uptime(R::Instant::now()));
+
+        // A node in eventual mode rejects this request, which also shows that it is alive.
+        let status: Status = versioned::read_reply(&reply).or(Err(Verdict::Serving))?;
+        self.selector().record_node_id(addr, status.id);
+        Ok(status)
+    }
+
+    /// Sends a probe. If it fails while other bytes are arriving, sends it again and waits for as
+    /// long as they keep arriving.
+    async fn send_probe(
+        &self,
+        addr: &str,
+        request: Message,
+        timeout: Duration,
+    ) -> Result<Message, Verdict> {
+        let to = any_node_at(addr);
+        let send = |timeout| {
+            self.transport.call_explained(
+                ANY_CLUSTER_ID,
+                &to,
+                Lane::Client,
+                request.clone(),
+                timeout,
+            )
+        };
+        let mut reads = self.transport.reads_from(&to);
+        if let Ok(reply) = send(timeout).await {
+            return Ok(reply);
+        }
+
+        let mut retry = None;
+        for _ in 0..QUEUED_TIMEOUTS_MAX {
+            let reads_before = mem::replace(&mut reads, self.transport.reads_from(&to));
+            if reads <= reads_before {
+                return Err(Verdict::Silent);
+            }
+            let retry = retry.get_or_insert_with(|| send(2 * QUEUED_TIMEOUTS_MAX * timeout));
+            if let Ok(reply) = R::timeout(timeout, retry).await {
+                return reply.or(Err(Verdict::Silent));
+            }
+        }
+        Err(Verdict::Serving)
     }
 }
 
@@ -268,51 +325,39 @@ impl<R: Runtime> ClientCore<R> {
 mod tests {
     use super::*;
 
+    /// Returns the error that each verdict causes, from the best verdict to the worst.
+    fn errors(kind: Kind, policy: TimeoutPolicy) -> [Option<Error>; 5] {
+        let attempt =
+            PendingAttempt { to: &any_node_at("a"), kind, id: 1, policy, sent_at: Duration::ZERO };
+        let lagging = Verdict::Lagging(2, "b".into());
+        let verdicts =
+            [Verdict::Serving, Verdict::Follower, lagging, Verdict::NoQuorum, Verdict::Silent];
+        verdicts.map(|verdict| {
+            let finished_at = Duration::ZERO;
+            let probe =
+                Probe { verdict, is_suspect: false, running_queries: Vec::new(), finished_at };
+            attempt.failure(&probe).map(Error::from)
+        })
+    }
+
     #[test]
     fn request_waits_only_for_node_that_can_serve_it() {
-        let lagging = ProbeResult::Lagging(Some((2, "b".into())));
-        let waits = |result: &ProbeResult, waits| {
-            result.to_failure(&any_node_at("a"), Kind::Read, waits).is_none()
-        };
-        let results = [
-            ProbeResult::Leader,
-            ProbeResult::CaughtUp,
-            lagging,
-            ProbeResult::Alive,
-            ProbeResult::Unresponsive,
-        ];
-        assert_eq!(
-            results.each_ref().map(|result| waits(result, TimeoutPolicy::WhileLeader)),
-            [true, true, false, false, false]
-        );
-        assert_eq!(
-            results.each_ref().map(|result| waits(result, TimeoutPolicy::WhileAlive)),
-            [true, true, true, true, false]
-        );
+        let waits = |policy| errors(Kind::Read, policy).map(|error| error.is_none());
+        assert_eq!(waits(TimeoutPolicy::WhileLeader), [true, true, false, false, false]);
+        for policy in [TimeoutPolicy::WhileAlive, TimeoutPolicy::LongPoll, TimeoutPolicy::Download]
+        {
+            assert_eq!(waits(policy), [true, true, true, true, false]);
+        }
     }
 
-    /// The node may have executed the command before it lost leadership.
+    /// A deposed leader may have appended the command. Batches travel as `Kind::Admin`.
     #[test]
     fn lost_leadership_is_definite_only_for_queries() {
-        let is_definite = |kind| {
-            let failure = ProbeResult::Lagging(None).to_failure(
-                &any_node_at("a"),
-                kind,
-                TimeoutPolicy::WhileLeader,
-            );
-            Error::from(failure.unwrap()).is_definite()
-        };
-        assert_eq!([Kind::Read, Kind::Propose].map(is_definite), [true, false]);
-    }
-
-    /// `write_many` sends its batch as `Kind::Admin`. A deposed leader may have appended it.
-    #[test]
-    fn lost_leadership_leaves_the_outcome_of_a_batch_unknown() {
-        for leader in [None, Some((2, "b".into()))] {
-            let probe = ProbeResult::Lagging(leader);
-            let failure =
-                probe.to_failure(&any_node_at("a"), Kind::Admin, TimeoutPolicy::WhileLeader);
-            assert!(!Error::from(failure.unwrap()).is_definite());
+        for kind in [Kind::Read, Kind::Propose, Kind::Admin] {
+            let [.., lagging, no_quorum, _] = errors(kind, TimeoutPolicy::WhileLeader);
+            for error in [lagging, no_quorum] {
+                assert_eq!(error.unwrap().is_definite(), kind == Kind::Read);
+            }
         }
     }
 }

@@ -8,10 +8,10 @@
 //!   nodes;
 //! - `ClusterTracker` to track the cluster's identity and membership;
 //! - `Backoff` and `RetryBudget` to pace and limit retries;
-//! - liveness probes (`ProbeResult`) to tell a slow node from a dead or deposed one.
+//! - `FailureDetector` and its probes to tell a slow node from a dead or deposed one.
 //!
-//! Requests run in the caller's task. The client spawns tasks only to open a session and to refresh
-//! the membership.
+//! Requests run in the caller's task, so a cancelled command is never resent. The client spawns
+//! tasks only to discover the members, to open a session and to probe nodes.
 //!
 //! See [`crate::eventual`] for tentative and final writes, and for revoked responses.
 //!
@@ -30,6 +30,7 @@ mod breaker;
 mod causal;
 mod cluster_tracker;
 mod config;
+mod detector;
 mod discovery;
 mod election;
 mod encoding;

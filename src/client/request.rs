@@ -120,13 +120,19 @@ pub(super) enum TimeoutPolicy {
     /// Wait while the node confirms that it is the leader or, for a query, an up-to-date follower.
     /// Used for commands and for queries that need current data.
     WhileLeader,
-    /// Wait while the node responds to probes. Used for local queries and forwarded requests.
+    /// Wait while the node responds to probes. Used for local queries.
     WhileAlive,
-    /// Wait while bytes arrive from the node. Used for a probe queued behind other responses.
-    WhileReceiving,
-    /// Wait up to `ClientConfig::deadline`, because the node holds the request until something
-    /// changes.
+    /// Like `WhileAlive`, for a backup chunk, which is expected to take long.
+    Download,
+    /// Wait up to `ClientConfig::deadline` unless the node becomes a suspect. The node holds the
+    /// request until something changes.
     LongPoll,
+}
+
+impl TimeoutPolicy {
+    pub(super) fn needs_quorum(self) -> bool {
+        matches!(self, Self::WhileLeader | Self::LongPoll)
+    }
 }
 
 /// How an attempt failed.

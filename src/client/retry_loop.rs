@@ -21,13 +21,10 @@
 
 use std::time::Duration;
 
-use futures_util::{
-    TryFutureExt,
-    future::{Either, select},
-};
+use futures_util::TryFutureExt;
 
 use super::{
-    backend::{ClientCore, STATUS_REQUEST},
+    backend::ClientCore,
     backoff::Backoff,
     election::WithoutBudget,
     request::{AttemptFailure, ClientRequest, Delivery, RouteTarget, TimeoutPolicy, any_node_at},
@@ -38,9 +35,9 @@ use crate::{
     config::mode::Mode,
     error::{Error, expired},
     error_code::ErrorCode,
-    runtime::{BoxFuture, Instant, Runtime},
+    runtime::{Instant, Runtime},
     test_hooks::buggify::{self, BuggifyPoint},
-    transport::{Kind, Lane, Message, Peer, RpcError},
+    transport::{Kind, Peer, RpcError},
     types::ids::RequestId,
 };
 
@@ -151,15 +148,20 @@ impl<R: Runtime> ClientCore<R> {
                 break;
             }
 
-            let (to, cluster_id) = {
+            route.needs_quorum = request.timeout_policy.needs_quorum();
+            let (to, cluster_id, due_probes) = {
                 let mut selector = self.selector();
-                let to = any_node_at(selector.pick(&mut route, self.uptime(now)));
+                let uptime = self.uptime(now);
+                let to = any_node_at(selector.pick(&mut route, uptime));
+                let due_probes = selector.due_probes(&route, &to.addr, uptime);
                 let should_forward =
-                    request.kind == Kind::Propose && selector.is_forwarding(self.uptime(now));
+                    request.kind == Kind::Propose && selector.is_forwarding(uptime);
                 route.delivery =
                     if should_forward { Delivery::Forwarded } else { Delivery::Direct };
-                (to, selector.cluster_id(request.target))
+                (to, selector.cluster_id(request.target), due_probes)
             };
+            self.spawn_probes(due_probes);
+
             let attempt = self.send(&to, cluster_id, request, route.delivery, now, deadline);
             let failure = match attempt.await {
                 Ok(response) => return Ok((response, to.addr)),
@@ -345,54 +347,17 @@ impl<R: Runtime> ClientCore<R> {
         deadline: R::Instant,
     ) -> Result<T, AttemptFailure> {
         let remaining = deadline.saturating_duration_since(now);
-        let request_timeout = self.config.deadline;
-        let attempt_timeout = self.config.attempt_timeout;
-        let timeout = match request.timeout_policy {
-            TimeoutPolicy::LongPoll => remaining.min(request_timeout),
-            TimeoutPolicy::WhileLeader
-            | TimeoutPolicy::WhileAlive
-            | TimeoutPolicy::WhileReceiving => remaining,
-            TimeoutPolicy::Fixed => remaining.min(attempt_timeout),
+        let policy = request.timeout_policy;
+        let timeout = match policy {
+            TimeoutPolicy::LongPoll => remaining.min(self.config.deadline),
+            TimeoutPolicy::Fixed => remaining.min(self.config.attempt_timeout),
+            _ => remaining,
         };
         // The simulator sometimes shortens the timeout, to exercise retries.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::ClientGivesUp, timeout);
 
         let message = request.message(delivery);
-        // `call_explained` sends the RPC, and adds an error code to any failure.
-        let mut call =
-            self.transport.call_explained(cluster_id, to, Lane::Client, message, timeout);
-
-        let reply = match request.timeout_policy {
-            TimeoutPolicy::Fixed => call.await.map_err(AttemptFailure::Transport),
-            TimeoutPolicy::WhileReceiving => Box::pin(self.wait_while_receiving(to, call))
-                .await
-                .map_err(AttemptFailure::Transport),
-            TimeoutPolicy::LongPoll => {
-                Box::pin(self.await_long_poll(to, call)).await.map_err(AttemptFailure::Transport)
-            }
-            TimeoutPolicy::WhileLeader | TimeoutPolicy::WhileAlive => 'reply: {
-                if let Ok(reply) = R::timeout_at(now + attempt_timeout / 2, &mut call).await {
-                    break 'reply reply.map_err(AttemptFailure::Transport);
-                }
-                // If the client cannot reach the leader, it depends on this node to relay the
-                // request. It then keeps waiting while the node is alive, even if it is not the
-                // leader.
-                let is_leader_unroutable = delivery == Delivery::Forwarded
-                    || (request.kind != Kind::Propose
-                        && self.selector().is_forwarding(self.uptime(now)));
-                let policy = if is_leader_unroutable {
-                    TimeoutPolicy::WhileAlive
-                } else {
-                    request.timeout_policy
-                };
-                let failure = self.probe_until_failure(to, request.kind, request.id, policy);
-                match select(call, failure).await {
-                    Either::Left((reply, _)) => reply.map_err(AttemptFailure::Transport),
-                    Either::Right((failure, _)) => Err(failure),
-                }
-            }
-        };
-
+        let reply = self.call_monitored(to, cluster_id, message, policy, now, timeout).await;
         let reply = reply.map_err(|failure| match failure {
             AttemptFailure::Transport(error) if R::Instant::now() >= now + timeout => {
                 AttemptFailure::Transport(self.timeout_error(to, &error, timeout))
@@ -442,58 +407,6 @@ impl<R: Runtime> ClientCore<R> {
         if should_refresh && self.config.mode == Mode::Strong {
             self.spawn_refresh(&to.addr);
         }
-    }
-
-    /// Waits for the response to a long poll. An idle node and a dead one look alike here, so the
-    /// node is probed unless it has responded recently.
-    async fn await_long_poll(
-        &self,
-        to: &Peer,
-        mut call: BoxFuture<'_, Result<Message, RpcError>>,
-    ) -> Result<Message, RpcError> {
-        let now = R::Instant::now();
-        let attempt_timeout = self.config.attempt_timeout;
-        let recent_cutoff = self.uptime(now).saturating_sub(attempt_timeout);
-        if self.selector().has_responded_since(&to.addr, recent_cutoff) {
-            return call.await;
-        }
-
-        // Wait briefly first, because a quick response makes the probe unnecessary.
-        if let Ok(reply) = R::timeout(attempt_timeout / 10, &mut call).await {
-            return reply;
-        }
-        match select(call, self.probe_unresponsive(to, recent_cutoff)).await {
-            Either::Left((reply, _)) => reply,
-            Either::Right((is_unresponsive, call)) => {
-                if !is_unresponsive {
-                    return call.await;
-                }
-                Err(RpcError::lost(to, format!("{TIMEOUT_PREFIX}attempt_timeout")))
-            }
-        }
-    }
-
-    /// Returns whether the node has sent no response after `since` and also fails a status probe.
-    /// Boxed because it is rarely needed.
-    fn probe_unresponsive<'a>(&'a self, to: &'a Peer, since: Duration) -> BoxFuture<'a, bool> {
-        Box::pin(async move {
-            // Concurrent long polls share one probe.
-            let started = R::Instant::now();
-            let mut last_failed_probe = self.last_failed_probe.lock().await;
-            if last_failed_probe
-                .as_ref()
-                .is_some_and(|(addr, failed_at)| *addr == to.addr && *failed_at >= started)
-            {
-                return true;
-            }
-            if self.selector().has_responded_since(&to.addr, since) {
-                return false;
-            }
-            let status = self.probe(to, &STATUS_REQUEST, self.config.attempt_timeout).await;
-            let is_unresponsive = matches!(status, Err(AttemptFailure::Transport(_)));
-            *last_failed_probe = is_unresponsive.then(|| (to.addr.clone(), R::Instant::now()));
-            is_unresponsive
-        })
     }
 
     /// Builds a timeout error that names the exceeded setting. The attempt's actual timeout depends

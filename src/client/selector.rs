@@ -15,12 +15,12 @@
 //! - There is always an address to try. Circuit breakers only affect the order; if all are open,
 //!   the least recently failed address is next.
 //! - No address is tried twice in a round, except a redirect target or a load balancer.
-//!   Unresponsive nodes come last, apart from an occasional probe.
+//!   Unresponsive nodes and [suspects](super::detector) come last.
 //! - A request follows at most [`REDIRECTS_MAX`] redirects, so two nodes that name each other as
 //!   leader cannot trap it in a loop.
 //! - Configured addresses come before advertised ones, which may be hidden.
-//! - If the leader's advertised address has never responded and no configured address reaches the
-//!   leader, the client asks other nodes to forward its commands.
+//! - If the leader has failed since its last response, the client asks another node to forward its
+//!   commands, and probes the leader in the background.
 //! - If all members appear hidden, a configured address is assumed to be a load balancer. If a
 //!   request sent to it gets no response, the client retries the balancer before it tries each
 //!   hidden member, because the balancer may pick another node.
@@ -34,6 +34,7 @@ use std::{
 use super::{
     breaker::CircuitBreakers,
     cluster_tracker::{ClusterTracker, ReportedCluster, contains_addr},
+    detector::{FailureDetector, TRACKED_ADDRS_MAX, VERDICT_TTL},
     election::ElectionTracker,
     request::{AttemptFailure, Delivery, RouteTarget},
 };
@@ -45,20 +46,12 @@ use crate::{
     transport::{RpcError, cluster_ids_compatible},
 };
 
-/// How long reads that target the nearest node skip a node after it was unresponsive.
-const NEAREST_COOLDOWN: Duration = Duration::from_secs(15);
-
 /// The number of redirects that a request follows without backoff or retry budget. One is typical,
 /// or two after a failover.
 const REDIRECTS_MAX: u32 = 4;
 
-/// How long commands are forwarded before the client tries the leader directly again. The period
-/// doubles up to a maximum, because behind a firewall each direct attempt has to time out.
-const FORWARD_PERIOD_MIN: Duration = Duration::from_secs(30);
-const FORWARD_PERIOD_MAX: Duration = Duration::from_secs(3_600);
-
-/// The maximum number of addresses whose last response time is tracked.
-const TRACKED_ADDRS_MAX: usize = 256;
+/// How long the client avoids forwarding after a node has rejected it.
+const FORWARDING_DISABLED_PERIOD: Duration = Duration::from_secs(30);
 
 /// Selects endpoints, based on what all of a client's requests have learned about the cluster.
 #[derive(Debug)]
@@ -73,18 +66,18 @@ pub(super) struct EndpointSelector {
     preferred_addr: Option<String>,
     /// Circuit breakers for addresses to which requests could not be sent.
     unreachable: CircuitBreakers,
-    /// Circuit breakers for addresses that accepted a request but did not respond. Such a node may
-    /// still be the leader, so redirects to it are followed.
+    /// Circuit breakers for addresses that accepted a request but did not respond.
     unresponsive: CircuitBreakers,
     /// When each address last responded.
     last_response_at: BTreeMap<String, Duration>,
     /// The cluster's ID and membership.
     tracker: ClusterTracker,
     pub(super) elections: ElectionTracker,
+    pub(super) detector: FailureDetector,
     /// Until this time, nodes are asked to forward commands to the leader.
     forward_until: Duration,
-    /// The length of the latest forwarding period.
-    forward_period: Duration,
+    /// The address of an unreachable leader that has yet to be probed.
+    bypassed_leader: Option<String>,
     /// Set when a node rejects a request to forward a command, as older builds do.
     forwarding_disabled_until: Duration,
 }
@@ -93,6 +86,8 @@ pub(super) struct EndpointSelector {
 #[derive(Debug)]
 pub(super) struct RouteState {
     pub(super) target: RouteTarget,
+    /// Whether the request avoids nodes without a quorum, as well as silent ones.
+    pub(super) needs_quorum: bool,
     /// The addresses that have failed in this round.
     tried: BTreeSet<String>,
     /// When the current attempt started.
@@ -142,6 +137,7 @@ impl RouteState {
     pub(super) fn new(target: RouteTarget) -> Self {
         Self {
             target,
+            needs_quorum: false,
             tried: BTreeSet::new(),
             attempt_started: Duration::ZERO,
             is_first_round: true,
@@ -170,8 +166,9 @@ impl EndpointSelector {
             last_response_at: BTreeMap::new(),
             tracker: ClusterTracker::default(),
             elections: ElectionTracker::default(),
+            detector: FailureDetector::default(),
             forward_until: Duration::ZERO,
-            forward_period: Duration::ZERO,
+            bypassed_leader: None,
             forwarding_disabled_until: Duration::ZERO,
         }
     }
@@ -205,8 +202,40 @@ impl EndpointSelector {
             && !self.last_response_at.contains_key(addr)
     }
 
-    pub(super) fn has_responded_since(&self, addr: &str, since: Duration) -> bool {
-        self.last_response_at.get(addr).is_some_and(|last_response| *last_response >= since)
+    /// Returns the advertised addresses that have neither responded nor failed a probe.
+    pub(super) fn untested_addrs(&self) -> Vec<String> {
+        let mut addrs = self.all_addrs();
+        addrs.retain(|addr| self.may_be_hidden(addr) && !self.detector.is_silent(addr));
+        addrs
+    }
+
+    /// Returns the addresses to probe now that a request has picked `chosen`. Nodes that the request
+    /// would not use even if they were healthy are left alone.
+    pub(super) fn due_probes(
+        &mut self,
+        route: &RouteState,
+        chosen: &str,
+        now: Duration,
+    ) -> Vec<String> {
+        let mut due = Vec::from_iter(self.bypassed_leader.take());
+        for addr in self.preference_order(route) {
+            if self.detector.is_probe_due(addr, now) {
+                due.push(addr.to_owned());
+            }
+            if addr == chosen && !self.avoids(route, addr) {
+                break;
+            }
+        }
+        due
+    }
+
+    /// Returns whether the failure detector expects `addr` to fail this request.
+    fn avoids(&self, route: &RouteState, addr: &str) -> bool {
+        if route.needs_quorum {
+            self.detector.is_suspect(addr)
+        } else {
+            self.detector.is_silent(addr)
+        }
     }
 
     /// Chooses the address for a request's next attempt, starting a new round if necessary.
@@ -244,19 +273,23 @@ impl EndpointSelector {
         let reachable = |addr: &&str| {
             !route.tried.contains(*addr) && self.unreachable.allows_request(addr, now)
         };
-        let best = self.preference_order(route).find(|addr| self.is_candidate(route, addr, now));
-        best.or_else(|| self.preference_order(route).find(reachable))
+        let mut candidates =
+            self.preference_order(route).filter(|addr| self.is_candidate(route, addr, now));
+        match candidates.next() {
+            // The suspect may be a load balancer, so do not trade it for a hidden member.
+            Some(suspect) if self.avoids(route, suspect) => candidates
+                .find(|addr| !self.avoids(route, addr) && !self.may_be_hidden(addr))
+                .or(Some(suspect)),
+            Some(best) => Some(best),
+            None => self.preference_order(route).find(reachable),
+        }
     }
 
     /// Returns whether `addr` is untried in this round and is expected to respond.
     fn is_candidate(&self, route: &RouteState, addr: &str, now: Duration) -> bool {
-        let permitted = self.unreachable.allows_request(addr, now)
-            && self.unresponsive.allows_request(addr, now);
-        // Reads from the nearest node always start at the first address. Without a cooldown, one of
-        // them would stall on a paused node each time its circuit breaker allowed a probe.
-        let cooling_down = route.target == RouteTarget::Nearest
-            && self.unresponsive.failed_at(addr).is_some_and(|at| now < at + NEAREST_COOLDOWN);
-        permitted && !cooling_down && !route.tried.contains(addr)
+        self.unreachable.allows_request(addr, now)
+            && self.unresponsive.allows_request(addr, now)
+            && !route.tried.contains(addr)
     }
 
     /// Returns the addresses in order of preference for this request.
@@ -300,6 +333,7 @@ impl EndpointSelector {
     pub(super) fn on_response(&mut self, addr: &str, now: Duration) {
         self.unreachable.on_success(addr);
         self.unresponsive.on_success(addr);
+        self.detector.on_response(addr);
         if let Some(last_response) = self.last_response_at.get_mut(addr) {
             *last_response = now;
             return;
@@ -423,7 +457,7 @@ impl EndpointSelector {
                     && matches!(error.code(), ErrorCode::OlderBuild | ErrorCode::Forbidden) =>
             {
                 self.forward_until = Duration::ZERO;
-                self.forwarding_disabled_until = now + FORWARD_PERIOD_MIN;
+                self.forwarding_disabled_until = now + FORWARDING_DISABLED_PERIOD;
                 // Not a real redirect: retry at once, without forwarding or retry budget.
                 route.tried.remove(addr);
                 RetryAction::Redirect
@@ -593,7 +627,7 @@ impl EndpointSelector {
     }
 
     /// Handles a redirect from the node at `from`, given the leader's ID and advertised address. If
-    /// the leader is hidden, starts forwarding commands through other nodes instead. Returns
+    /// the leader is unreachable, starts forwarding commands through other nodes instead. Returns
     /// `false` if the redirect cannot be followed.
     pub(super) fn follow_redirect(
         &mut self,
@@ -611,44 +645,26 @@ impl EndpointSelector {
         }
 
         let is_configured = self.configured_addrs.iter().any(|known| known == advertised_addr);
-        let addr = match self.addr_by_node.get(&leader_id) {
-            Some(known) if !is_configured => known,
-            _ => advertised_addr,
-        };
-
-        let has_failed = route.tried.contains(advertised_addr)
-            || !self.unreachable.allows_request(advertised_addr, now);
+        let addr = self.leader_addr(leader_id, advertised_addr).to_owned();
         // After a stale mapping, the leader may be at another configured address.
-        let may_be_reachable =
-            is_configured || (is_mapping_stale && self.configured_addrs.len() > 1);
-        // The leader is hidden if we only have its advertised address, which has never worked.
-        let is_hidden = addr == advertised_addr
-            && !may_be_reachable
-            && has_failed
-            && self.has_only_failed(advertised_addr);
+        let may_have_moved = is_mapping_stale && self.configured_addrs.len() > 1;
 
         // Injected bug: never fall back to forwarding.
-        if is_hidden
-            && now >= self.forward_until.max(self.forwarding_disabled_until)
+        if self.is_leader_unreachable(leader_id, advertised_addr)
+            && !may_have_moved
+            && now >= self.forwarding_disabled_until
             && !bug_injected(Bug::NotPassedOn)
         {
-            // The members are probably behind a load balancer, so start forwarding.
-            self.forward_period =
-                (2 * self.forward_period).clamp(FORWARD_PERIOD_MIN, FORWARD_PERIOD_MAX);
-            self.forward_until = now + self.forward_period;
-            self.preferred_addr = None;
-            route.tried.retain(|tried| !self.configured_addrs.contains(tried));
-            return true;
+            return self.start_forwarding(route, from, addr, now);
         }
 
         if route.redirects == REDIRECTS_MAX
             || addr == from
-            || !self.unreachable.allows_request(addr, now)
+            || !self.unreachable.allows_request(&addr, now)
         {
             return false;
         }
 
-        let addr = addr.to_owned();
         if !is_configured && !self.addr_by_node.contains_key(&leader_id) {
             self.tracker.on_redirect(leader_id);
         }
@@ -658,6 +674,46 @@ impl EndpointSelector {
             (addr == advertised_addr && !is_configured).then(|| (leader_id, addr.clone()));
         self.preferred_addr = Some(addr);
         true
+    }
+
+    /// Has commands forwarded for a while, by the node at `from` if it responds. The next redirect
+    /// after that decides anew. Returns whether the request may retry at once.
+    fn start_forwarding(
+        &mut self,
+        route: &mut RouteState,
+        from: &str,
+        leader_addr: String,
+        now: Duration,
+    ) -> bool {
+        self.forward_until = now + VERDICT_TTL;
+        self.bypassed_leader = Some(leader_addr);
+        if route.redirects == REDIRECTS_MAX {
+            return false;
+        }
+
+        route.redirects += 1;
+        if self.has_no_failures(from) {
+            route.tried.remove(from);
+            self.preferred_addr = Some(from.to_owned());
+        } else {
+            route.tried.retain(|tried| !self.configured_addrs.contains(tried));
+        }
+        true
+    }
+
+    /// Returns whether the leader is a suspect, or has failed since its last response.
+    pub(super) fn is_leader_unreachable(&self, leader_id: u64, advertised_addr: &str) -> bool {
+        let addr = self.leader_addr(leader_id, advertised_addr);
+        !self.has_no_failures(addr) || self.detector.is_suspect(addr)
+    }
+
+    /// Returns the leader's configured address if it has one, and otherwise its advertised one.
+    fn leader_addr<'a>(&'a self, leader_id: u64, advertised_addr: &'a str) -> &'a str {
+        let is_configured = self.configured_addrs.iter().any(|known| known == advertised_addr);
+        match self.addr_by_node.get(&leader_id) {
+            Some(known) if !is_configured => known,
+            _ => advertised_addr,
+        }
     }
 
     /// Stops preferring `addr`, if it is the preferred address.
@@ -791,15 +847,14 @@ mod tests {
     fn forwarding_expires() {
         let ((mut selector, _), mut route) =
             (behind_a_balancer(), RouteState::new(RouteTarget::Leader));
+        assert_eq!(selector.due_probes(&route, "a", ms(0)), ["b"]);
+        selector.on_response("b", ms(1));
         assert_eq!(
-            selector.on_failure(&mut route, "a", &redirect(2, "b"), FORWARD_PERIOD_MIN),
+            selector.on_failure(&mut route, "a", &redirect(2, "b"), VERDICT_TTL),
             RetryAction::Redirect
         );
         assert_eq!(
-            (
-                selector.is_forwarding(FORWARD_PERIOD_MIN),
-                selector.pick(&mut route, FORWARD_PERIOD_MIN)
-            ),
+            (selector.is_forwarding(VERDICT_TTL), selector.pick(&mut route, VERDICT_TTL)),
             (false, "b".into())
         );
     }

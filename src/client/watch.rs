@@ -38,8 +38,8 @@ use crate::{
 /// below the number of requests that a node accepts on one connection before applying backpressure.
 pub(super) const WATCHES_MAX: usize = LONG_POLLS_MAX;
 
-/// A long poll's deadline is this many times `ClientConfig::deadline`, because each unresponsive
-/// node can use up one such period before the poll fails over.
+/// A long poll's deadline is this many times `ClientConfig::deadline`, because each node that it
+/// tries may hold it for one such period.
 const LONG_POLL_DEADLINE_FACTOR: u32 = 3;
 
 impl<R: Runtime> ClientCore<R> {
@@ -57,7 +57,11 @@ impl<R: Runtime> ClientCore<R> {
 
     /// Waits for the commands applied after position `from`.
     pub(super) async fn poll_changes(&self, from: u64) -> Result<Vec<AppliedCommand>, Error> {
+        require_runtime::<R>()?;
         self.require_strong_mode()?;
+        // The feed needs the other members' addresses to fail over.
+        self.await_discovery(R::Instant::now() + self.config.deadline).await?;
+
         loop {
             let result = self.long_poll("changes", StatusRequest::Changes { from }).await;
             // Here, `NotYet` means that the node does not retain the changes at this position.
@@ -85,9 +89,13 @@ impl<R: Runtime> ClientCore<R> {
             ClientRequest::new(Kind::Status, id, RouteTarget::Nearest, body, &rpc::read_reply);
 
         let cluster_id = self.current_cluster_id();
-        let addrs = self.selector().all_addrs();
+        let addrs = self.addrs_by_health();
         let mut unreachable = Vec::new();
         for addr in &addrs {
+            if self.selector().detector.is_silent(addr) {
+                unreachable.push(addr);
+                continue;
+            }
             let now = R::Instant::now();
             let deadline = now + self.config.attempt_timeout;
             match self.attempt(&any_node_at(addr), cluster_id, &request, now, deadline).await {

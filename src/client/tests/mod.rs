@@ -20,7 +20,7 @@ use crate::{
         test_machine::Sum,
     },
     compat::legacy_messages::TOO_MANY_CONNECTIONS,
-    encoding::payload::Encoding,
+    encoding::{codec, payload::Encoding},
     error::{Error, StartError},
     machine::erased::TypedMachine,
     runtime::{AsyncRuntime, BoxFuture, Instant, TokioRuntime, sync::Mutex},
@@ -207,6 +207,13 @@ impl Transport for MockNetwork {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, CallError>> {
         assert_eq!(lane, Lane::Client);
+        // The scripts treat a forwarded command like a direct one.
+        let request = match (request.kind, codec::decode(&request.body)) {
+            (Kind::Admin, Ok(rpc::AdminRequest::Forward { proposal })) => {
+                Message { kind: Kind::Propose, body: proposal, ..request }
+            }
+            _ => request,
+        };
         let (action, reply) = {
             let inner = &mut *self.inner.lock();
             let proposal = (request.kind == Kind::Propose)

@@ -348,7 +348,7 @@ async fn initial_discovery_is_hedged() {
     assert!(net.elapsed() < ms(1_000), "{:?}", net.elapsed());
 }
 
-/// While the nearest node is paused, only one local read per cooldown period may stall on it.
+/// While the nearest node is paused, only the first local read may stall on it.
 #[tokio::test(start_paused = true)]
 async fn local_reads_skip_paused_node_until_it_resumes() {
     let is_paused = |sent: &SentRequest| sent.to == "a" && sent.at < ms(30_000);
@@ -362,5 +362,29 @@ async fn local_reads_skip_paused_node_until_it_resumes() {
         slow += u32::from(net.elapsed() > started + ms(100));
         TokioRuntime::sleep(ms(100)).await;
     }
-    assert_eq!((slow, net.sent().pop().unwrap().to.as_str()), (2, "a"));
+    assert_eq!((slow, net.sent().pop().unwrap().to.as_str()), (1, "a"));
+}
+
+/// Every probe is queued behind the response, which arrives slowly.
+#[tokio::test(start_paused = true)]
+async fn arriving_bytes_outlast_any_probe() {
+    let net = MockNetwork::new(|sent| match sent.kind {
+        Kind::Read => MockAction::Delay(ms(30_000)),
+        _ => MockAction::Hang,
+    });
+    net.inner.lock().receiving_until = ms(30_000);
+    let client = net.client_with(ClientConfig { deadline: ms(40_000), ..ClientConfig::default() });
+    assert_eq!(client.read(()).await, Ok(0));
+    assert_eq!(net.elapsed(), ms(30_000));
+}
+
+#[tokio::test(start_paused = true)]
+async fn probe_outlives_a_cancelled_write_but_does_not_resend_it() {
+    let net =
+        MockNetwork::new(|sent| if sent.to == "a" { MockAction::Hang } else { MockAction::Serve });
+    let client = net.client();
+    TokioRuntime::timeout(ms(600), client.write_once("k", 5)).await.unwrap_err();
+    TokioRuntime::sleep(ms(1_000)).await;
+    assert_eq!(client.read(()).await, Ok(0));
+    assert_eq!(net.destinations_since(0), ["a", "a", "b"], "the write, the probe and the read");
 }

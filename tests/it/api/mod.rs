@@ -2,6 +2,7 @@
 
 mod clients;
 mod embedding;
+mod failover;
 mod leader_tasks;
 mod load_balancer;
 mod service_errors;
