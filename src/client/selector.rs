@@ -197,7 +197,7 @@ impl EndpointSelector {
     }
 
     /// Returns whether `addr` is only advertised, not configured, and has never responded.
-    pub(super) fn may_be_hidden(&self, addr: &str) -> bool {
+    fn may_be_hidden(&self, addr: &str) -> bool {
         !self.configured_addrs.iter().any(|configured| configured == addr)
             && !self.last_response_at.contains_key(addr)
     }

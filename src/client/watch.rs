@@ -105,19 +105,19 @@ impl<R: Runtime> ClientCore<R> {
             }
         }
 
-        // Members behind a load balancer are unreachable from here, so have our node query them.
-        if !unreachable.is_empty()
-            && unreachable.iter().all(|addr| self.selector().may_be_hidden(addr))
-        {
+        // An unreachable address may be retired, or hidden behind a load balancer. Only a node knows
+        // the members, so have it query them.
+        if !unreachable.is_empty() {
             let poll = Bytes::from(codec::encode(&StatusRequest::ChangesFromPeers { from }));
             let request = ClientRequest {
                 body: &|| poll.clone(),
+                target: RouteTarget::Leader,
                 timeout_policy: TimeoutPolicy::LongPoll,
                 ..request
             };
             match self.call_with_retry(&request, R::Instant::now() + self.config.deadline).await {
-                // `NoLongerKept` is conclusive. After any other failure, report the gap below.
-                Err(error) if error.code() != ErrorCode::NoLongerKept => {}
+                // An older build cannot do that, so assume that each address is a member.
+                Err(error) if error.code() == ErrorCode::OlderBuild => {}
                 result => return result,
             }
         }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use sixbells::{
-    Changes, Client, ClientConfig, Config, Error, Watch,
+    Changes, Client, ClientConfig, Config, Error, Refusal, Watch,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
     transport::Kind,
 };
@@ -311,4 +311,24 @@ async fn idle_watches_share_probes_and_keep_their_node() {
         traffic.requests(Kind::Status).into_iter().partition(|request| request.body.is_empty());
     assert!(probes.len() <= 16, "{} probes in 8 s", probes.len());
     assert_eq!(polls.len(), 300, "the first result and two long polls for each watch");
+}
+
+#[tokio::test(start_paused = true)]
+async fn feed_is_gone_although_most_listed_addresses_are_retired() {
+    let (mut cluster, nodes) = start_cluster().await;
+    cluster.converged_value(WATCHED).await;
+    for node in &nodes {
+        cluster.node(*node).snapshot().await.unwrap();
+    }
+    cluster.power_cut();
+    cluster.start_all().await;
+    cluster.increment(1, WATCHED, 1).await.unwrap();
+    cluster.network.isolate("client", &[&addr(9)]);
+
+    for patience in PATIENCES {
+        let mut feed = connect(&cluster, &[1, 7, 8, 9], &Traffic::default()).changes(0);
+        let refusal = async || feed.next().await.unwrap_err().refusal();
+        let refusal = complete_within(QUORUM_LIMIT, patience, refusal).await;
+        assert_eq!(refusal, Some(Some(Refusal::Gone)), "{patience:?}");
+    }
 }
