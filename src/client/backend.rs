@@ -16,8 +16,8 @@
 //!
 //! - All attempts of a command have the same session and sequence number, or the same idempotency
 //!   key.
-//! - In strong mode, a command whose session has expired is not resent in a new session, because it
-//!   could then be applied twice.
+//! - A command whose session has expired is resent in a new session only if no attempt can have
+//!   been applied; see [`ResendPermit`].
 //! - If no session could be opened, the command was never sent, so its error is definite even if
 //!   the outcome of opening the session is unknown.
 //! - A session ID is never sent to another cluster, where it may belong to a different client.
@@ -46,7 +46,7 @@ use crate::{
     admission::limiter::ConcurrencyLimit,
     command::{
         applier::Outcome,
-        client_session::{ClientSession, SequenceGuard},
+        client_session::{ClientSession, ResendPermit, SequenceGuard},
         proposal::{IdempotencyKey, Proposal, ProposalKind},
     },
     compat::protocol_version,
@@ -218,6 +218,7 @@ impl<R: Runtime> ClientCore<R> {
         command: &[u8],
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
+        let mut resend = ResendPermit::default();
         loop {
             let cluster_id = self.current_cluster_id();
             let switched_cluster =
@@ -230,8 +231,10 @@ impl<R: Runtime> ClientCore<R> {
 
             let target = RouteTarget::LeaderOf(cluster_id);
             let proposal = || Proposal::new(request_id, sequence.proposal_kind(), command);
-            let response =
-                self.propose(request_id, target, &proposal, Outcome::into_response, deadline).await;
+            let extract = Outcome::into_response;
+            let response = self
+                .propose(request_id, target, &proposal, extract, Some(&mut resend), deadline)
+                .await;
             match &response {
                 Err(Error::SessionExpired) => self.session.on_expired(&sequence),
                 // The client switched clusters, and the command had no effect on the old one. If
@@ -242,7 +245,9 @@ impl<R: Runtime> ClientCore<R> {
                 }
                 _ => {}
             }
-            return response;
+            if !resend.take_if_expired([&response]) {
+                return response;
+            }
         }
     }
 
@@ -256,6 +261,7 @@ impl<R: Runtime> ClientCore<R> {
         let encode = |command| self.encode_command(command, deadline);
         let commands = encode_prefix(commands, self.config.command_bytes_max, encode).await?;
 
+        let mut resend = ResendPermit::default();
         loop {
             let cluster_id = self.current_cluster_id();
             let written = async {
@@ -275,14 +281,14 @@ impl<R: Runtime> ClientCore<R> {
                 let request =
                     ClientRequest::new(Kind::Admin, request_id, target, body, &rpc::read_reply)
                         .with_timeout(TimeoutPolicy::WhileLeader);
-                self.session.complete_batch(
-                    &sequences,
-                    request_id,
-                    self.call_with_retry(&request, deadline).await,
-                )
+                let reply = self.call_with_retry_and_addr(&request, Some(&mut resend), deadline);
+                let outcomes = reply.await.map(|(outcomes, _)| outcomes);
+                self.session.complete_batch(&sequences, request_id, outcomes)
             };
 
-            match written.await {
+            let written = written.await;
+            match written {
+                Ok(results) if resend.take_if_expired(&results) => {}
                 // The client switched clusters, and the commands had no effect on the old one.
                 Err(error)
                     if error.is_definite()
@@ -317,7 +323,8 @@ impl<R: Runtime> ClientCore<R> {
                     ProposalKind::OpenSession { sessions_max: USE_LEADER_LIMIT },
                     &[],
                 );
-                core.propose(request_id, RouteTarget::Leader, &|| open.clone(), Ok, deadline).await
+                core.propose(request_id, RouteTarget::Leader, &|| open.clone(), Ok, None, deadline)
+                    .await
             }
         };
         self.session.reserve::<R, _>(deadline, open).await
@@ -333,7 +340,8 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<Bytes, Error> {
         let proposal = key.proposal(request_id, USE_LEADER_LIMIT, command);
         let extract = Outcome::into_response;
-        self.propose(request_id, RouteTarget::Leader, &|| proposal.clone(), extract, deadline).await
+        self.propose(request_id, RouteTarget::Leader, &|| proposal.clone(), extract, None, deadline)
+            .await
     }
 
     /// Sends a proposal, with retries. `proposal` builds it for each attempt, and `extract`
@@ -344,6 +352,7 @@ impl<R: Runtime> ClientCore<R> {
         target: RouteTarget,
         proposal: &(dyn Fn() -> Proposal + Send + Sync),
         extract: fn(Outcome) -> Result<T, Error>,
+        resend: Option<&mut ResendPermit>,
         deadline: R::Instant,
     ) -> Result<T, Error> {
         if self.config.mode == Mode::Eventual {
@@ -358,7 +367,8 @@ impl<R: Runtime> ClientCore<R> {
         let decode = &|reply: &Message| extract(rpc::read_reply(reply)?);
         let request = ClientRequest::new(Kind::Propose, request_id, target, body, decode)
             .with_timeout(TimeoutPolicy::WhileLeader);
-        self.call_with_retry(&request, deadline).await
+        let (response, _) = self.call_with_retry_and_addr(&request, resend, deadline).await?;
+        Ok(response)
     }
 
     /// Sends a query, with retries, and returns the encoded result. `op` is the metric label.

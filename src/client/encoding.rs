@@ -220,7 +220,7 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<(T, String), Error> {
         match self.call_hedged(request, deadline).await {
             Some(found) => Ok(found),
-            None => self.call_with_retry_and_addr(request, deadline).await,
+            None => self.call_with_retry_and_addr(request, None, deadline).await,
         }
     }
 

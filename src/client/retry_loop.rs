@@ -31,6 +31,7 @@ use super::{
     selector::{RetryAction, RouteState},
 };
 use crate::{
+    command::client_session::ResendPermit,
     compat::protocol_version,
     config::mode::Mode,
     error::{Error, expired},
@@ -130,14 +131,15 @@ impl<R: Runtime> ClientCore<R> {
         request: &ClientRequest<'_, T>,
         deadline: R::Instant,
     ) -> impl Future<Output = Result<T, Error>> {
-        self.call_with_retry_and_addr(request, deadline).map_ok(|(response, _)| response)
+        self.call_with_retry_and_addr(request, None, deadline).map_ok(|(response, _)| response)
     }
 
     /// Like [`call_with_retry`](Self::call_with_retry), but also returns the address that
-    /// responded.
+    /// responded. Revokes `resend` before it retries an attempt that may have taken effect.
     pub(super) async fn call_with_retry_and_addr<T>(
         &self,
         request: &ClientRequest<'_, T>,
+        mut resend: Option<&mut ResendPermit>,
         deadline: R::Instant,
     ) -> Result<(T, String), Error> {
         let mut route = RouteState::new(request.target);
@@ -175,6 +177,11 @@ impl<R: Runtime> ClientCore<R> {
                 .await
             {
                 break;
+            }
+            if !retry_state.errors.is_definite()
+                && let Some(resend) = &mut resend
+            {
+                resend.revoke();
             }
         }
 

@@ -10,6 +10,7 @@
 //! - A sequence number is never reused within a session.
 //! - The floor never passes a command that may still be retried.
 //! - Only one session is opened at a time, however many commands wait for it or are cancelled.
+//! - A command moves to a new session only if no attempt in the old one can have been applied.
 
 use std::sync::{
     Arc,
@@ -58,6 +59,30 @@ struct ActiveSession {
 pub(crate) struct SequenceGuard {
     session: Arc<ActiveSession>,
     sequence: u64,
+}
+
+/// Permission to resend a write once in a new session, if its session has expired.
+///
+/// A new session cannot deduplicate earlier attempts, and `SessionExpired` does not reveal whether
+/// there were any. A retry loop must therefore revoke the permit after an indefinite attempt.
+#[derive(Debug, Default)]
+pub(crate) struct ResendPermit {
+    is_revoked: bool,
+}
+
+impl ResendPermit {
+    pub(crate) fn revoke(&mut self) {
+        self.is_revoked = true;
+    }
+
+    /// Uses up the permit if all `results` are `SessionExpired`. Returns whether to resend.
+    pub(crate) fn take_if_expired<'a, T: 'a>(
+        &mut self,
+        results: impl IntoIterator<Item = &'a Result<T, Error>>,
+    ) -> bool {
+        results.into_iter().all(|result| matches!(result, Err(Error::SessionExpired)))
+            && !std::mem::replace(&mut self.is_revoked, true)
+    }
 }
 
 impl ClientSession {
@@ -298,6 +323,16 @@ mod tests {
         assert_eq!(sequencer.retry_floor(), 3);
         let held: Vec<_> = std::iter::from_fn(|| sequencer.acquire()).collect();
         assert_eq!(held.len() as u64, SEQUENCE_WINDOW, "then the window is full");
+    }
+
+    /// A batch can span two sessions, of which only one has expired.
+    #[test]
+    fn batch_is_resent_once_and_only_if_every_command_expired() {
+        let expired = Err(Error::SessionExpired);
+        let mut permit = ResendPermit::default();
+        assert!(!permit.take_if_expired([&expired, &Ok(())]));
+        assert!(permit.take_if_expired([&expired, &expired]));
+        assert!(!permit.take_if_expired([&expired, &expired]));
     }
 
     /// A deadline that the tests do not reach.

@@ -6,6 +6,7 @@ mod failover;
 mod leader_tasks;
 mod load_balancer;
 mod service_errors;
+mod session_expiry;
 mod sessions;
 mod sharding;
 mod stale_reads;

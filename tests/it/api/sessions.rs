@@ -169,18 +169,16 @@ async fn second_session_opens_when_first_is_full() {
     assert_eq!(cluster.status(leader).sessions, before + 1);
 }
 
-/// Three nodes write, but only two sessions are retained. The least recently used session gets an
-/// error instead of risking a duplicate, and is then replaced.
+/// Three nodes write, but only two sessions are retained. The least recently used session is
+/// replaced.
 #[tokio::test(start_paused = true)]
-async fn expired_session_fails_once_and_is_replaced() {
+async fn expired_session_is_replaced() {
     let cluster = Cluster::start(3, Config { sessions_max: 2, ..Config::default() }).await;
     cluster.leader().await;
     for id in 1..=3 {
         cluster.increment(id, 7, 1).await.unwrap();
     }
-    let expired = cluster.increment(1, 7, 1).await.unwrap_err();
-    assert_eq!(expired, Error::SessionExpired);
-    assert_eq!(cluster.increment(1, 7, 1).await, Ok(4), "the expired write had no effect");
+    assert_eq!(cluster.increment(1, 7, 1).await, Ok(4), "the expired attempt had no effect");
     assert!((1..=3).all(|id| cluster.status(id).sessions <= 2));
     cluster.converged_value(7).await;
 }

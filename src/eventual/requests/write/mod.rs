@@ -11,7 +11,7 @@ use crate::{
     admission::Admission,
     command::{
         applier::Outcome,
-        client_session::{ClientSession, SequenceGuard},
+        client_session::{ClientSession, ResendPermit, SequenceGuard},
         proposal::{IdempotencyKey, Proposal, ProposalKind},
     },
     encoding::payload::Payload,
@@ -83,16 +83,25 @@ impl<R: Runtime> WriteService<R> {
         token: &mut Token,
         deadline: R::Instant,
     ) -> Result<(Bytes, ReceiptId), Error> {
-        let sequence_guard = self.reserve_sequence(deadline).await?;
-        let proposal = Proposal::new(request_id, sequence_guard.proposal_kind(), command);
-        let response = self.propose(proposal, token, deadline).await;
-        let response =
-            response.and_then(|(outcome, receipt)| Ok((outcome.into_response()?, receipt)));
-        if response == Err(Error::SessionExpired) {
-            self.session.on_expired(&sequence_guard);
+        let mut resend = ResendPermit::default();
+        loop {
+            let sequence_guard = self.reserve_sequence(deadline).await?;
+            let proposal = Proposal::new(request_id, sequence_guard.proposal_kind(), command);
+            let accepted = self.propose(proposal, token, deadline).await;
+            // Resend only a rejected command. An accepted one is in the log whatever its tentative
+            // outcome, and may take effect in the final order.
+            let should_resend = resend.take_if_expired([&accepted]);
+
+            let response =
+                accepted.and_then(|(outcome, receipt)| Ok((outcome.into_response()?, receipt)));
+            if response == Err(Error::SessionExpired) {
+                self.session.on_expired(&sequence_guard);
+            }
+            if !should_resend {
+                audit::log_local_write(request_id, &response);
+                return response;
+            }
         }
-        audit::log_local_write(request_id, &response);
-        response
     }
 
     /// Reserves a sequence number for a command, opening a session if necessary.

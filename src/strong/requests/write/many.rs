@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::WriteService;
 use crate::{
-    command::client_session::SequenceGuard,
+    command::client_session::{ResendPermit, SequenceGuard},
     encoding::{codec, payload::Payload},
     error::Error,
     executor::require_runtime,
@@ -39,25 +39,29 @@ impl<R: Runtime> WriteService<R> {
                 encode_prefix(commands, self.ctx.config.command_bytes_max, encode).await?;
             let _permit = self.local_admission.admit(commands.iter().map(Bytes::len).sum())?;
 
-            let mut sequences = Vec::with_capacity(commands.len());
-            for command in &commands {
-                self.admission.check_size("command", command)?;
-                sequences.push(self.reserve_sequence(request_id, deadline).await?);
-            }
+            let mut resend = ResendPermit::default();
+            loop {
+                let mut sequences = Vec::with_capacity(commands.len());
+                for command in &commands {
+                    self.admission.check_size("command", command)?;
+                    sequences.push(self.reserve_sequence(request_id, deadline).await?);
+                }
 
-            let attempt = || {
-                self.propose_or_forward_many(
-                    SequenceGuard::encode_proposals(&sequences, request_id, &commands),
-                    deadline,
-                )
-            };
-            self.session.complete_batch(
-                &sequences,
-                request_id,
-                self.retry_until_deadline(attempt, deadline).await,
-            )
+                let attempt = || {
+                    self.propose_or_forward_many(
+                        SequenceGuard::encode_proposals(&sequences, request_id, &commands),
+                        deadline,
+                    )
+                };
+                let outcomes =
+                    self.retry_until_deadline(attempt, Some(&mut resend), deadline).await;
+                let results = self.session.complete_batch(&sequences, request_id, outcomes)?;
+                if !resend.take_if_expired(&results) {
+                    return Ok(results);
+                }
+            }
         };
-        let result = result.await;
+        let result: Result<BatchResults, Error> = result.await;
 
         // The audit log gets one record per batch, with the first command's result.
         audit::log_local_write(

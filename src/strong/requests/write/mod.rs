@@ -7,6 +7,7 @@
 //! # Invariants
 //!
 //! - All attempts carry the same sequence number or key, so the command is applied at most once.
+//!   The only exception needs a [`ResendPermit`].
 //! - A definite error, which guarantees that the command was not applied, is returned only if every
 //!   attempt failed definitely.
 //! - No retry is sent while the leader may still respond. A slow leader therefore sees one attempt
@@ -24,7 +25,7 @@ use crate::{
     admission::Admission,
     command::{
         applier::Outcome,
-        client_session::{ClientSession, SequenceGuard},
+        client_session::{ClientSession, ResendPermit, SequenceGuard},
         proposal::{IdempotencyKey, Proposal, ProposalKind},
         version::ClusterVersion,
     },
@@ -110,19 +111,25 @@ impl<R: Runtime> WriteService<R> {
         let command = self.encode_command(command, deadline).await?;
         self.admission.check_size("command", &command)?;
         let _permit = self.local_admission.admit(command.len())?;
+        let extract = Outcome::into_response;
         if let Some(key) = key {
             let proposal = key.proposal(request_id, self.ctx.config.keys_max, &command);
-            return self
-                .propose_with_retry(|| proposal.clone(), Outcome::into_response, deadline)
-                .await;
+            return self.propose_with_retry(|| proposal.clone(), extract, None, deadline).await;
         }
-        let sequence = self.reserve_sequence(request_id, deadline).await?;
-        let proposal = || Proposal::new(request_id, sequence.proposal_kind(), &command);
-        let response = self.propose_with_retry(proposal, Outcome::into_response, deadline).await;
-        if response == Err(Error::SessionExpired) {
-            self.session.on_expired(&sequence);
+
+        let mut resend = ResendPermit::default();
+        loop {
+            let sequence = self.reserve_sequence(request_id, deadline).await?;
+            let proposal = || Proposal::new(request_id, sequence.proposal_kind(), &command);
+            let response =
+                self.propose_with_retry(proposal, extract, Some(&mut resend), deadline).await;
+            if response == Err(Error::SessionExpired) {
+                self.session.on_expired(&sequence);
+            }
+            if !resend.take_if_expired([&response]) {
+                return response;
+            }
         }
-        response
     }
 
     /// Reserves a sequence number in this node's session, opening a session first if necessary.
@@ -138,7 +145,7 @@ impl<R: Runtime> WriteService<R> {
                 ProposalKind::OpenSession { sessions_max: self.ctx.config.sessions_max },
                 &[],
             );
-            async move { writes.propose_with_retry(|| open.clone(), Ok, deadline).await }
+            async move { writes.propose_with_retry(|| open.clone(), Ok, None, deadline).await }
         };
         self.session.reserve::<R, _>(deadline, open).await
     }
@@ -148,19 +155,22 @@ impl<R: Runtime> WriteService<R> {
         &self,
         proposal: impl Fn() -> Proposal + Send + Sync,
         map_outcome: fn(Outcome) -> Result<T, Error>,
+        resend: Option<&mut ResendPermit>,
         deadline: R::Instant,
     ) -> Result<T, Error> {
         let attempt = || {
             self.propose_or_forward(proposal(), deadline)
                 .map(|outcome| outcome.and_then(map_outcome))
         };
-        self.retry_until_deadline(attempt, deadline).await
+        self.retry_until_deadline(attempt, resend, deadline).await
     }
 
     /// Retries `attempt` until it succeeds, fails with a non-retryable error or runs out of time.
+    /// Revokes `resend` before it retries an attempt that may have been applied.
     async fn retry_until_deadline<T, F: Future<Output = Result<T, Error>>>(
         &self,
         attempt: impl Fn() -> F,
+        mut resend: Option<&mut ResendPermit>,
         deadline: R::Instant,
     ) -> Result<T, Error> {
         // The first indefinite error. That attempt may have been applied, so its error overrides a
@@ -180,6 +190,11 @@ impl<R: Runtime> WriteService<R> {
             if retryable && self.ctx.back_off(deadline).await {
                 first_indefinite =
                     first_indefinite.or_else(|| (!error.is_definite()).then_some(error));
+                if first_indefinite.is_some()
+                    && let Some(resend) = &mut resend
+                {
+                    resend.revoke();
+                }
                 continue;
             }
 
@@ -231,8 +246,8 @@ impl<R: Runtime> WriteService<R> {
         self.propose_or_forward(proposal, deadline).await.map_err(rpc::stopped_as_unknown)
     }
 
-    /// Writes a command on behalf of a leader task, without retries. The command is appended only
-    /// if the task is still current.
+    /// Writes a command on behalf of a leader task, without forwarding. The command is appended
+    /// only if the task is still current.
     pub(super) async fn write_as_leader(
         self: &Arc<Self>,
         term_guard: &TermGuard,
@@ -242,15 +257,23 @@ impl<R: Runtime> WriteService<R> {
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let request = random_request_id::<R>();
         let command = self.encode_command(command, deadline).await?;
-        let sequence = self.reserve_sequence(request, deadline).await?;
-        let proposal = Proposal::new(request, sequence.proposal_kind(), &command);
         // Injected bug `DutyGoesOn`: let a leader task (a duty) outlive its leadership.
         let term_guard = if !bug_injected(Bug::DutyGoesOn) { Some(term_guard) } else { None };
-        let result = self.proposer.propose(term_guard, proposal, deadline).await;
-        let response = result.and_then(Outcome::into_response);
-        if response == Err(Error::SessionExpired) {
-            self.session.on_expired(&sequence);
-        }
+
+        let mut resend = ResendPermit::default();
+        let response = loop {
+            let sequence = self.reserve_sequence(request, deadline).await?;
+            let proposal = Proposal::new(request, sequence.proposal_kind(), &command);
+            let result = self.proposer.propose(term_guard, proposal, deadline).await;
+            let response = result.and_then(Outcome::into_response);
+            if response == Err(Error::SessionExpired) {
+                self.session.on_expired(&sequence);
+            }
+            if !resend.take_if_expired([&response]) {
+                break response;
+            }
+        };
+
         crate::transport::audit::log_local_write(request, &response);
         response.map_err(|error| error.with_request_id(request))
     }
