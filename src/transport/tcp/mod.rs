@@ -278,11 +278,7 @@ impl TcpTransport {
                 Ok(handle) if self.tasks.is_current_runtime() => return handle.reply().await,
                 // The link's timer runs on another runtime, which may be stalled, so enforce the
                 // timeout here as well.
-                Ok(handle) => {
-                    let reply = TokioRuntime::timeout(timeout, handle.reply()).await;
-                    return reply
-                        .unwrap_or_else(|_| Err(CallFailure::lost("timeout", "timed out")));
-                }
+                Ok(handle) => return handle.reply_with_own_timer().await,
                 Err(EnqueueError::Failed(failure)) => return Err(failure),
                 Err(EnqueueError::Retired(returned)) => request = returned,
             }

@@ -12,7 +12,7 @@
 //! Every request ends with a reply, a timeout or a link failure. [`PendingRequests::timeout_loop`]
 //! uses a single timer, because per-request timers would almost always be cancelled without firing.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, oneshot};
 
@@ -381,14 +381,18 @@ impl PendingRequests {
         state.next_deadline = next_deadline;
         drop(state);
         for id in expired {
-            if let Some((reply_tx, sent)) = self.abandon(id, SILENCE_MIN) {
-                let reason = if sent { "timed out" } else { "timed out in the send queue" };
-                let failure =
-                    CallFailure { was_sent: sent, ..CallFailure::not_sent("timeout", reason) };
-                drop(reply_tx.send(Err(failure)));
-            }
+            self.time_out(id);
         }
         next_deadline
+    }
+
+    /// Fails a request with a timeout, unless it has already completed.
+    fn time_out(&self, call_id: u64) {
+        if let Some((reply_tx, was_sent)) = self.abandon(call_id, SILENCE_MIN) {
+            let reason = if was_sent { "timed out" } else { "timed out in the send queue" };
+            let failure = CallFailure { was_sent, ..CallFailure::not_sent("timeout", reason) };
+            drop(reply_tx.send(Err(failure)));
+        }
     }
 
     /// Removes a request that timed out or was cancelled. Returns its reply channel and whether it
@@ -443,6 +447,20 @@ pub(super) struct ReplyHandle {
 }
 
 impl ReplyHandle {
+    /// Like [`reply`](Self::reply), but also enforces the timeout on the caller's runtime.
+    pub(super) async fn reply_with_own_timer(self) -> Result<Message, CallFailure> {
+        let Self { call_id, timeout, .. } = self;
+        let pending = Arc::clone(&self.pending);
+        let mut reply = pin!(self.reply());
+        if let Ok(reply) = TokioRuntime::timeout(timeout, &mut reply).await {
+            return reply;
+        }
+
+        // Whichever timer removes the request reports whether it was sent.
+        pending.time_out(call_id);
+        reply.await
+    }
+
     pub(super) async fn reply(mut self) -> Result<Message, CallFailure> {
         let reply = (&mut self.reply_rx).await;
         self.is_complete = true;

@@ -283,3 +283,20 @@ async fn every_request_reports_client_misconfiguration() {
     assert_eq!(client.read(None).await.unwrap(), "0");
     assert_eq!(client.status_of(input).await.unwrap().id, 1);
 }
+
+/// A connection's timer runs on the runtime that first used the client. If the caller's timer on
+/// another runtime fires first, the caller must still learn that nothing was sent.
+#[test]
+fn request_that_times_out_in_the_send_queue_fails_definitely() {
+    let [stalled, current] = [(); 2].map(|()| {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().start_paused(true).build().unwrap()
+    });
+    let addrs = free_ports(2);
+    let client = Client::<Talker>::connect(&addrs, ClientConfig::default());
+    let client = stalled.block_on(client).unwrap();
+    stalled.block_on(client.status_of(&addrs[0])).unwrap_err();
+
+    let error = current.block_on(client.status_of(&addrs[1])).unwrap_err();
+    assert!(error.is_definite(), "{error}");
+}

@@ -152,5 +152,26 @@ fn call_times_out_while_link_runtime_is_stalled() {
     first.block_on(async { drop(TokioRuntime::timeout(SECOND / 10, early).await) });
     let call = caller.call(&to, Lane::Client, request("x"), SECOND);
     let call = second.block_on(async { TokioRuntime::timeout(LONG_TIMEOUT, call).await });
-    assert_eq!(expect_lost(call.expect("the call does not end")), "timed out");
+    assert_eq!(
+        expect_not_sent(call.expect("the call does not end")),
+        "timed out in the send queue"
+    );
+}
+
+/// The link sends the request, and its runtime stalls before the reply arrives.
+#[test]
+fn sent_call_is_lost_while_link_runtime_is_stalled() {
+    let (first, second) = (runtime(), runtime());
+    let service = GatedService::new();
+    let server = first.block_on(start_server(options(1), service.clone()));
+    let (caller, to) = (client(), peer(&server));
+    first.block_on(async { caller.preconnect(&to, Lane::Client) });
+
+    let mut call = caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT);
+    second.block_on(async {
+        tokio::time::pause();
+        TokioRuntime::timeout(SECOND, &mut call).await.unwrap_err();
+    });
+    first.block_on(eventually("the request arrives", || service.received() == 1));
+    assert_eq!(expect_lost(second.block_on(call)), "timed out");
 }
