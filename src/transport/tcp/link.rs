@@ -11,6 +11,7 @@
 
 use std::{
     fmt, io,
+    net::SocketAddr,
     sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
@@ -24,7 +25,7 @@ use tokio::{
 use super::{
     dns::Resolver,
     frame_batch::FrameBatch,
-    handshake,
+    handshake, happy_eyeballs,
     pending::PendingRequests,
     socket,
     stream::{FrameReader, StreamError},
@@ -286,12 +287,16 @@ fn peer_may_lack_tls(code: ErrorCode) -> bool {
 async fn connect_tcp(target: &LinkTarget) -> Result<TcpStream, CodedError> {
     let addrs = target.resolver.resolve(&target.dial_addr).await;
     let addrs = addrs.map_err(|text| ErrorCode::NameNotFound.with_message(text))?;
+    happy_eyeballs::connect_any(&addrs, connect_addr).await
+}
+
+async fn connect_addr(addr: SocketAddr) -> Result<TcpStream, CodedError> {
     let connect_error = |error: io::Error| {
         let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
         let code = if is_refused { ErrorCode::NotListening } else { ErrorCode::Unknown };
         code.with_message(error.to_string())
     };
-    let connect = TokioRuntime::timeout(CONNECT_TIMEOUT, TcpStream::connect(&addrs[..]));
+    let connect = TokioRuntime::timeout(CONNECT_TIMEOUT, TcpStream::connect(addr));
     let Ok(connected) = connect.await else {
         return Err(ErrorCode::Unknown
             .with_message(format!("the connection attempt timed out after {CONNECT_TIMEOUT:?}")));

@@ -20,6 +20,7 @@ mod dns;
 mod fd_budget;
 mod frame_batch;
 pub(crate) mod handshake;
+mod happy_eyeballs;
 mod link;
 mod long_polls;
 mod pending;
