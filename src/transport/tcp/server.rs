@@ -292,7 +292,8 @@ impl TcpServer {
         peer: SocketAddr,
         slot: HandshakeSlot,
     ) -> Result<AcceptedPeer, HandshakeError> {
-        socket::configure(&stream).map_err(|error| HandshakeError::Protocol(error.into()))?;
+        socket::configure_accepted(&stream)
+            .map_err(|error| HandshakeError::Protocol(error.into()))?;
         let PeerStream { halves, identity: peer_identity, revoked } = match &self.encryption {
             None => PeerStream::plaintext(stream),
             Some(encryption) => {

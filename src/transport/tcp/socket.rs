@@ -28,11 +28,36 @@ pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
+/// Like [`configure`], but also limits how long data may stay unacknowledged, where the OS supports
+/// that. Keepalive is suspended meanwhile, so a reply to a vanished watcher would otherwise hold
+/// its connection for many minutes.
+pub(super) fn configure_accepted(stream: &TcpStream) -> io::Result<()> {
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    {
+        let timeout = KEEPALIVE_IDLE + KEEPALIVE_PROBES * KEEPALIVE_INTERVAL;
+        let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+        if let Err(error) = sockopt::set_tcp_user_timeout(stream, timeout_ms) {
+            tracing::debug!(%error, "failed to set TCP_USER_TIMEOUT");
+        }
+    }
+    configure(stream)
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn accepted_socket_limits_unacknowledged_data() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let _dialed = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (accepted, _) = listener.accept().await.unwrap();
+        configure_accepted(&accepted).unwrap();
+        assert_eq!(sockopt::tcp_user_timeout(&accepted).unwrap(), 34_000);
+    }
 
     /// Without keepalive, the first write after a long idle period can stall for seconds.
     #[tokio::test]
