@@ -83,6 +83,9 @@ use crate::{
 /// Writes that take this long are logged with their request ID, so that they can be traced.
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_secs(1);
 
+/// The minimum time between two such log lines. During an outage, every write is slow.
+const SLOW_WRITE_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Placeholder for the session and key limits in a proposal. The leader substitutes its own.
 const USE_LEADER_LIMIT: u64 = u64::MAX;
 
@@ -114,6 +117,7 @@ pub(super) struct ClientCore<R: Runtime> {
     retry_budget: Mutex<RetryBudget>,
     /// The latest liveness probe of each node, by address.
     pub(super) probes: Mutex<BTreeMap<String, SharedProbe>>,
+    next_slow_write_log: Mutex<R::Instant>,
     pub(super) encoding: EncodingCache,
 }
 
@@ -134,6 +138,7 @@ impl<R: Runtime> ClientCore<R> {
             selector: Mutex::new(EndpointSelector::new(addrs)),
             retry_budget: Mutex::new(RetryBudget::new(&config)),
             probes: Mutex::default(),
+            next_slow_write_log: Mutex::new(R::Instant::now()),
             encoding: EncodingCache::default(),
             config,
         })
@@ -195,8 +200,10 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<T, Error> {
         // Only requests that go through the Raft log can be traced.
         if self.config.mode == Mode::Strong && op.starts_with("write") {
-            let elapsed = R::Instant::now() - started;
-            if elapsed >= SLOW_WRITE_THRESHOLD {
+            let now = R::Instant::now();
+            let elapsed = now - started;
+            if elapsed >= SLOW_WRITE_THRESHOLD && now >= *self.next_slow_write_log.lock() {
+                *self.next_slow_write_log.lock() = now + SLOW_WRITE_LOG_INTERVAL;
                 let request = format_args!("{request_id:032x}");
                 tracing::info!(%request, op, took_ms = elapsed.as_millis(), "slow");
             }

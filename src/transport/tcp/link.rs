@@ -10,6 +10,7 @@
 //! up would be dialed in a tight loop.
 
 use std::{
+    collections::BTreeSet,
     fmt, io,
     net::SocketAddr,
     sync::{Arc, OnceLock, Weak},
@@ -155,8 +156,8 @@ async fn reconnect_loop(
     try_retire: impl Fn() -> bool + Sync + Send,
 ) {
     let mut failures = 0;
-    // Log each distinct error once, so that a dead peer does not flood the log.
-    let mut last_logged = String::new();
+    // Log each error code once per outage. Behind a proxy, the text varies between attempts.
+    let mut logged_codes = BTreeSet::new();
     loop {
         if !pending.take_connection_request() && pending.queued_count() == 0 {
             let wake =
@@ -183,7 +184,7 @@ async fn reconnect_loop(
                 pending.on_disconnected();
                 if has_replied {
                     failures = 0;
-                    last_logged.clear();
+                    logged_codes.clear();
                 }
 
                 // Without an error, the connection was closed because it was idle.
@@ -199,10 +200,9 @@ async fn reconnect_loop(
             Err(reason) => reason,
         };
 
-        if reason.text != last_logged {
+        if logged_codes.insert(reason.fact) {
             // `reword` replaces legacy phrases, which older builds parse, with clearer ones.
             tracing::warn!(%target, reason = reword(&reason.text), "failed to connect");
-            last_logged.clone_from(&reason.text);
         }
 
         pending.mark_down(&reason);

@@ -1,12 +1,40 @@
-//! Tests how much the leader logs while a follower is down.
+//! Tests how much nodes and clients log while a fault lasts.
 
-use sixbells::Config;
-use tracing::{Level, dispatcher};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use sixbells::{Client, ClientConfig, Config, runtime::TokioRuntime};
+use tempfile::NamedTempFile;
+use tokio::{io::AsyncReadExt, net::TcpListener};
+use tracing::{
+    Level,
+    dispatcher::{self, DefaultGuard},
+};
 
 use crate::support::{
-    cluster::{Cluster, sleep_secs},
-    logging,
+    cluster::{Cluster, Command, Ledger, Wait, addr, sleep_secs},
+    logging, real_time,
 };
+
+/// Captures this thread's log until it is dropped.
+struct CapturedLog {
+    file: NamedTempFile,
+    _guard: DefaultGuard,
+}
+
+impl CapturedLog {
+    fn new(level: Level) -> Self {
+        let file = NamedTempFile::new().unwrap();
+        let log = tracing_subscriber::fmt().with_max_level(level);
+        let log = logging::isolated(log.with_writer(file.reopen().unwrap()));
+        Self { file, _guard: dispatcher::set_default(&log) }
+    }
+
+    fn count_lines(&self, pattern: &str) -> usize {
+        let log = std::fs::read_to_string(self.file.path()).unwrap();
+        log.lines().filter(|line| line.contains(pattern)).count()
+    }
+}
 
 #[tokio::test(start_paused = true)]
 async fn stopped_follower_causes_few_warnings_even_under_reads() {
@@ -16,10 +44,7 @@ async fn stopped_follower_causes_few_warnings_even_under_reads() {
     cluster.crash(cluster.others(leader)[0]).await;
     cluster.increment(leader, 1, 1).await.unwrap();
 
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let log = tracing_subscriber::fmt().with_max_level(Level::WARN);
-    let log = logging::isolated(log.with_writer(file.reopen().unwrap()));
-    let _guard = dispatcher::set_default(&log);
+    let log = CapturedLog::new(Level::WARN);
 
     // Each linearizable read triggers a heartbeat.
     for _ in 0..10 {
@@ -29,8 +54,54 @@ async fn stopped_follower_causes_few_warnings_even_under_reads() {
         sleep_secs(1).await;
     }
 
-    let log = std::fs::read_to_string(file.path()).unwrap();
-    let warnings = log.lines().filter(|line| line.contains("openraft")).count();
+    let warnings = log.count_lines("openraft");
     println!("{warnings} warnings in 10 s");
     assert!((1..100).contains(&warnings), "{warnings} warnings");
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_logs_one_slow_write_of_a_burst() {
+    let cluster = Cluster::start(1, Config::default()).await;
+    let transport = cluster.network.client::<TokioRuntime>("client", "sixbells");
+    let config = real_time::client_config();
+    let client =
+        Client::<Ledger>::with_transport::<TokioRuntime>(transport, [addr(1)], config).unwrap();
+    cluster.network.delay(Duration::from_millis(600));
+    let log = CapturedLog::new(Level::INFO);
+
+    for burst in 1..=2 {
+        join_all((0..50).map(|_| client.write(Command::Add(1, 1)))).await;
+        assert_eq!(log.count_lines("sixbells::client"), burst);
+        sleep_secs(10).await;
+    }
+}
+
+/// A proxy without a backend closes some connections and resets others, so the error text varies.
+#[tokio::test]
+async fn proxy_without_backend_causes_few_connection_warnings() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let at = listener.local_addr().unwrap().to_string();
+    let client = Client::<Ledger>::connect([&at], ClientConfig::default()).await.unwrap();
+    let log = CapturedLog::new(Level::WARN);
+
+    let proxy = async {
+        // Closing a socket with unread data resets the connection.
+        for read_bytes in [1, 4_096].repeat(3) {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            drop(stream.read(&mut vec![0; read_bytes]).await);
+        }
+    };
+    let requests = async {
+        let mut wait = Wait::new("the client reconnects");
+        while client.status_of(&at).await.is_err() {
+            wait.tick().await;
+        }
+    };
+    tokio::select! {
+        () = proxy => {}
+        () = requests => panic!("the proxy served a request"),
+    }
+
+    let warnings = log.count_lines("failed to connect");
+    assert!((1..=2).contains(&warnings), "{warnings} warnings");
 }
