@@ -27,7 +27,7 @@ use super::{
     ClientConfig,
     backend::ClientCore,
     cluster_tracker::{ClusterTracker, ReportedCluster},
-    request::parse_addrs,
+    request::{any_node_at, parse_addrs},
     retry_loop::is_less_specific,
 };
 use crate::{
@@ -41,7 +41,7 @@ use crate::{
     strong::ignore_never_member,
     telemetry::trace_context,
     transport::{
-        ANY_CLUSTER_ID, CallError, Kind, Lane, Message, Peer, RpcError, Transport,
+        ANY_CLUSTER_ID, CallError, Kind, Lane, Message, RpcError, Transport,
         cluster_ids_compatible,
         encryption::Encryption,
         rpc::{self, AdminRequest, StatusRequest, read_self_describing_reply},
@@ -338,6 +338,7 @@ impl AdminClient {
         path: impl AsRef<Path>,
         progress: impl Fn(u64, u64) + Send + Sync,
     ) -> Result<Backup, Error> {
+        join_all(self.addrs.iter().map(|addr| self.transport.warm_up_dns(addr))).await;
         self.core.fetch_backup(path.as_ref().to_owned(), &progress).await
     }
 
@@ -418,7 +419,8 @@ impl AdminClient {
         // An admin operation has no request ID, so `request` is 0. `call_explained` sends the RPC,
         // and adds an error code to any failure.
         let message = Message { kind: Kind::Admin, request: 0, body: codec::encode(op).into() };
-        let to = peer_at(addr);
+        self.transport.warm_up_dns(addr).await;
+        let to = any_node_at(addr);
         let call = self.transport.call_explained(
             ANY_CLUSTER_ID,
             &to,
@@ -458,7 +460,7 @@ impl AdminClient {
         for status in statuses.await {
             match status {
                 Ok((addr, status)) => {
-                    let cluster_id = self.transport.cluster_of(&peer_at(addr));
+                    let cluster_id = self.transport.cluster_of(&any_node_at(addr));
                     responses.push((ReportedCluster::new(addr, cluster_id, &status), status));
                 }
                 Err(error)
@@ -516,7 +518,8 @@ impl AdminClient {
         let request =
             Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
 
-        let to = peer_at(addr);
+        self.transport.warm_up_dns(addr).await;
+        let to = any_node_at(addr);
         let started = Instant::now();
         let call = |timeout| {
             self.transport.call_explained(
@@ -564,11 +567,6 @@ fn explain_failed_lookup(refusal: Error, mut failures: Vec<Error>) -> Error {
     failures.pop().filter(|_| !was_refused).unwrap_or(refusal)
 }
 
-/// Returns a peer that matches any node at `addr`.
-fn peer_at(addr: &str) -> Peer {
-    Peer { addr: addr.to_owned(), node: None, disk: None }
-}
-
 /// Decodes the reply to an admin operation. After a transport error, the outcome is unknown unless
 /// nothing was sent.
 fn op_result(reply: Result<Message, RpcError>) -> Result<(), Error> {
@@ -592,14 +590,14 @@ mod tests {
     use super::*;
 
     fn not_sent(code: ErrorCode) -> RpcError {
-        RpcError::not_sent(&peer_at("a"), code.with_message(""))
+        RpcError::not_sent(&any_node_at("a"), code.with_message(""))
     }
 
     #[test]
     fn only_broken_connections_are_retried() {
         assert!(
             is_broken_connection(&not_sent(ErrorCode::HungUp))
-                && is_broken_connection(&RpcError::lost(&peer_at("a"), ""))
+                && is_broken_connection(&RpcError::lost(&any_node_at("a"), ""))
         );
         let unretryable =
             [ErrorCode::NotListening, ErrorCode::OtherSecret, ErrorCode::Full, ErrorCode::Unknown];

@@ -22,6 +22,9 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long to wait for a lookup if there is no cached result.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_500);
 
+/// Long enough for the system resolver to time out on two name servers and query the third.
+const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Maximum number of cached names.
 const NAMES_MAX: usize = 1_024;
 
@@ -36,6 +39,8 @@ pub(super) struct Resolver(Mutex<BTreeMap<String, DnsEntry>>);
 struct DnsEntry {
     /// The last successful result, or empty if there has been none.
     cached: Vec<SocketAddr>,
+    /// Whether any lookup has completed, even with an error.
+    has_completed: bool,
     /// The callers waiting for the in-flight lookup, if there is one.
     waiters: Option<Vec<oneshot::Sender<LookupResult>>>,
 }
@@ -53,6 +58,23 @@ impl Resolver {
             Ok(addr) => Ok(vec![addr]),
             Err(_) => self.resolve_with(addr, look_up).await,
         }
+    }
+
+    /// Waits for the first lookup of `addr`, so that a connection finds its result in the cache.
+    pub(super) async fn warm_up(self: &Arc<Self>, addr: &str) {
+        if addr.parse::<SocketAddr>().is_err() {
+            self.warm_up_with(addr, look_up).await;
+        }
+    }
+
+    async fn warm_up_with(self: &Arc<Self>, addr: &str, look_up: LookupFn) {
+        let first_lookup = async {
+            while !self.lock().get(addr).is_some_and(|entry| entry.has_completed) {
+                // A failure is reported by the connection attempt that follows.
+                drop(self.resolve_with(addr, look_up).await);
+            }
+        };
+        drop(TokioRuntime::timeout(FIRST_LOOKUP_TIMEOUT, first_lookup).await);
     }
 
     /// Joins the in-flight lookup of `addr`, or starts one with `look_up`, which tests replace.
@@ -101,6 +123,7 @@ impl LookupGuard {
             if let Ok(found) = result {
                 entry.cached.clone_from(found);
             }
+            entry.has_completed = true;
             entry.waiters.take()
         };
         // Disarm the guard, because the next lookup may already have started.
@@ -165,6 +188,17 @@ mod tests {
         assert_eq!(again, found, "the cached address is used");
         let reason = resolver.resolve_with("node-2:7001", broken).await.unwrap_err();
         assert!(reason.ends_with("failure in name resolution"), "{reason}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn warm_up_waits_only_for_the_first_lookup() {
+        let resolver = Arc::new(Resolver::default());
+        resolver.warm_up_with("node-1:7001", slow).await;
+        resolver.resolve_with("node-1:7001", slow).await.unwrap();
+
+        resolver.warm_up_with("node-2:7001", broken).await;
+        let again = resolver.warm_up_with("node-2:7001", slow);
+        TokioRuntime::timeout(REFRESH_TIMEOUT, again).await.unwrap();
     }
 
     #[tokio::test]

@@ -181,6 +181,11 @@ impl TcpTransport {
         self.local_addr.get().copied()
     }
 
+    /// Waits for the first DNS lookup of `addr`, which may take longer than a request's timeout.
+    pub(crate) async fn warm_up_dns(&self, addr: &str) {
+        self.resolver.warm_up(addr).await;
+    }
+
     /// Returns the request queue of the link to a peer, starting the link if needed, or `None` if
     /// the transport is closed.
     fn link(&self, to: &Peer, lane: Lane) -> Option<Arc<PendingRequests>> {
