@@ -48,7 +48,7 @@ use crate::{
         tcp::{TcpTransport, handshake::ANY_CLUSTER},
         versioned,
     },
-    why::{UnreachableMember, Why, select_main_cluster},
+    why::{UnreachableMember, Why, select_main_cluster, unreachable_from_here},
 };
 
 /// Timeout for a diagnosis. The member has to collect reports from its peers first.
@@ -172,17 +172,19 @@ impl AdminClient {
         }));
 
         let mut responses = Vec::new();
-        let mut reasons = Vec::new();
+        let mut failures = Vec::new();
         for (addr, response) in self.addrs.iter().zip(requests.await) {
             match response {
                 Ok(diagnosis) => responses.push((addr, diagnosis)),
-                Err(reason) => reasons.push(reason),
+                Err(reason) => failures.push((addr, reason)),
             }
         }
 
         let (responses, other_cluster_findings) = select_main_cluster(responses);
+        let reached: BTreeSet<u64> = responses.iter().map(|diagnosis| diagnosis.from).collect();
         // `Why::and` merges the diagnoses of two members.
         let Some(diagnosis) = responses.into_iter().reduce(Why::and) else {
+            let reasons: Vec<_> = failures.into_iter().map(|(_, reason)| reason).collect();
             return Err(Error::Unavailable(reasons.join("; ")));
         };
 
@@ -198,6 +200,7 @@ impl AdminClient {
 
         let mut diagnosis = others.into_iter().fold(diagnosis, Why::and);
         diagnosis.findings.extend(other_cluster_findings);
+        diagnosis.findings.extend(unreachable_from_here(&diagnosis, &reached, failures));
         Ok(diagnosis)
     }
 

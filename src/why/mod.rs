@@ -21,13 +21,18 @@ mod strong_rules;
 mod view;
 pub(crate) mod warnings;
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    compat::legacy_display::reword, config::shard_name, status::eventual::EventualStatus,
-    types::text::printable,
+    compat::legacy_display::reword,
+    config::shard_name,
+    status::eventual::EventualStatus,
+    types::text::{format_list, printable},
 };
 
 pub use self::finding::{Finding, UnreachableMember};
@@ -192,6 +197,36 @@ pub(crate) fn select_main_cluster(responses: Vec<(&String, Why)>) -> (Vec<Why>, 
         )
     });
     (selected.into_iter().map(|(_, diagnosis)| diagnosis).collect(), mismatch)
+}
+
+/// Returns a finding for the addresses at which the caller failed to reach running members. The
+/// members cannot see such a fault themselves.
+///
+/// `reached` holds the members that responded directly, and `failures` the other addresses with
+/// their errors.
+pub(crate) fn unreachable_from_here(
+    diagnosis: &Why,
+    reached: &BTreeSet<u64>,
+    mut failures: Vec<(&String, String)>,
+) -> Option<Finding> {
+    // A member that its peers cannot reach either already has a finding.
+    failures.retain(|(addr, _)| diagnosis.silent.values().all(|member| member.addr != **addr));
+    let running = diagnosis.reports.iter().map(|report| report.status.id);
+    let running = running.chain(diagnosis.replicas.iter().map(|replica| replica.id));
+    let indirect: Vec<u64> = running.filter(|node| !reached.contains(node)).collect();
+    if failures.is_empty() || indirect.is_empty() {
+        return None;
+    }
+
+    let (addrs, mut evidence): (Vec<_>, Vec<_>) = failures.into_iter().unzip();
+    evidence.push(format!("the other members can reach {}", view::format_nodes(&indirect)));
+    Some(view::finding(
+        Cause::BrokenLink,
+        format!("This host cannot reach {}.", format_list(&addrs)),
+        evidence,
+        "Check DNS, firewalls and routes on this host. If an address is out of date, replace it \
+         with the member's current one.",
+    ))
 }
 
 impl fmt::Display for Why {

@@ -251,3 +251,23 @@ async fn replayed_commands_do_not_count_as_writes() {
         "{seconds:?}"
     );
 }
+
+#[tokio::test]
+async fn why_names_an_address_that_only_this_host_cannot_reach() {
+    let dir = TempDir::new().unwrap();
+    let nodes = start(&dir, 3).await;
+    let blocked = free_ports(1).remove(0);
+    let names_blocked = |why: &sixbells::Why| {
+        let mut broken = why.findings.iter().filter(|finding| finding.cause == Cause::BrokenLink);
+        broken.any(|finding| finding.summary.contains(&blocked))
+    };
+
+    let admin = AdminClient::connect([&blocked, &nodes[1].addr, &nodes[2].addr], "").unwrap();
+    let why = wait_for_why(async || admin.why().await.unwrap(), |why| why.reports.len() == 3).await;
+    assert!(names_blocked(&why), "{why}");
+
+    // If every member responds at another address, the extra one is merely retired.
+    let addrs = nodes.iter().map(|server| &server.addr).chain([&blocked]);
+    let why = AdminClient::connect(addrs, "").unwrap().why().await.unwrap();
+    assert!(!names_blocked(&why), "{why}");
+}
