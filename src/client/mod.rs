@@ -166,8 +166,9 @@ impl<S> fmt::Debug for Client<S> {
 impl<S: StateMachine> Client<S> {
     /// Creates a client for the nodes at `addrs` (`host:port`). Requires a tokio runtime.
     ///
-    /// Connections are opened on first use, so the cluster does not have to be running yet. One
-    /// address is enough to discover the other members, but list several in case that node is down.
+    /// Connections are opened on first use, so the cluster does not have to be running yet. In
+    /// strong mode, one address is enough to discover the other members, but list several in case
+    /// that node is down. In eventual mode, the client uses only the listed addresses.
     /// Put the nearest node first, because local reads use the first reachable address.
     ///
     /// # Errors
