@@ -197,6 +197,7 @@ impl<R: Runtime> Strong<R> {
             machine,
             compaction: shared.compaction.clone(),
             liveness,
+            leader_silence: shared.leader_silence.clone(),
             warnings: shared.warnings.clone(),
             stats: shared.stats.clone(),
             clock: shared.clock.clone(),

@@ -107,6 +107,11 @@ impl<R: Runtime> LeaderLiveness<R> {
         self.lock().as_ref().map_or(Duration::ZERO, |observed| observed.round_trip)
     }
 
+    /// On the leader, the time since the last quorum acknowledgement, or else since its election.
+    pub(in crate::strong) fn time_without_quorum(&self) -> Duration {
+        self.lock().as_ref().map_or(Duration::ZERO, |observed| observed.last_contact.elapsed())
+    }
+
     /// Stops the heartbeat loop and the other loops that share its task.
     pub(in crate::strong) fn shut_down(&self) {
         self.shutdown.notify_one();

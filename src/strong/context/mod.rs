@@ -29,6 +29,7 @@ use super::{
     shared::{
         clock::ClusterClock,
         compaction::Compaction,
+        leader_silence::LeaderSilence,
         proposal_queue::WriteResult,
         stats::{
             NodeStats,
@@ -67,6 +68,7 @@ pub(crate) struct NodeContext<R: Runtime> {
     pub(super) compaction: Arc<Compaction>,
     /// The failure detector for the leader.
     pub(super) liveness: Arc<LeaderLiveness<R>>,
+    pub(super) leader_silence: Arc<LeaderSilence>,
     pub(super) warnings: Arc<Warnings<R>>,
     pub(super) stats: Arc<NodeStats<R>>,
     /// The source of the timestamps that the leader assigns to log entries.

@@ -9,8 +9,8 @@
 //! The leader measures its lease from when it sent a heartbeat, and followers from when they
 //! received it. The lease therefore expires on the leader first, whatever the network delay.
 //!
-//! A leader that has lost its quorum still sends heartbeats, so followers also ask it whether it
-//! has one.
+//! A leader that has lost its quorum still sends heartbeats between its
+//! [silences](crate::strong::shared::leader_silence), so followers also ask it whether it has one.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use openraft::{LinearizerOption, async_runtime::watch::WatchReceiver};
 use super::LeaderService;
 use crate::{
     runtime::{Instant, Runtime},
-    strong::context::liveness::last_quorum_ack,
+    strong::{context::liveness::last_quorum_ack, shared::leader_silence::is_silence_due},
 };
 
 impl<R: Runtime> LeaderService<R> {
@@ -40,11 +40,16 @@ impl<R: Runtime> LeaderService<R> {
             let metrics = metrics.borrow_watched();
             (metrics.current_leader, metrics.current_term)
         };
+        if leader != Some(self.ctx.identity.node) {
+            self.ctx.leader_silence.end();
+        }
+
         let Some(leader) = leader else { return };
         if leader == self.ctx.identity.node {
             let round_trip = self.broadcast_heartbeat().await;
             let acked = last_quorum_ack(&self.ctx.raft.metrics().borrow_watched());
             self.ctx.liveness.observe(leader, term, acked, round_trip);
+            self.update_silence(term);
         } else {
             // openraft refreshes the vote's timestamp on each message from the leader.
             let last_contact =
@@ -54,6 +59,15 @@ impl<R: Runtime> LeaderService<R> {
             if let Some(last_contact) = last_contact {
                 self.campaign_after_lease(leader, last_contact).await;
             }
+        }
+    }
+
+    fn update_silence(&self, term: u64) {
+        let without_quorum = self.ctx.liveness.time_without_quorum();
+        if is_silence_due(without_quorum, self.ctx.config.election_timeout.end) {
+            self.ctx.leader_silence.start(term);
+        } else {
+            self.ctx.leader_silence.end();
         }
     }
 

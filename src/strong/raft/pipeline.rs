@@ -198,6 +198,10 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
         self.in_flight.push_back(Box::pin(async move {
             let mut resends = 0;
             loop {
+                // Wait instead of failing, which would count against the link.
+                let silence = &client.shared.store.shared.leader_silence;
+                silence.wait_for_end(request.vote.leader_id.term).await;
+
                 let sent_at = is_large.then(R::Instant::now);
                 let reply = match window {
                     None => client.append(&request, client.shared.config.append_timeout).await,

@@ -66,6 +66,9 @@ async fn run_round<R: Runtime>(ctx: &NodeContext<R>) -> Option<LogId> {
     });
     let (vote, committed, membership) = state.await.ok()??;
     let membership = membership.membership();
+    if ctx.leader_silence.is_silent(vote.leader_id.term) {
+        return None;
+    }
 
     // A leader knows the true commit index only once it has committed an entry of its own term.
     let read_index = log_id_from_raft::<R>(&committed);

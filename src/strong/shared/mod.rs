@@ -5,6 +5,7 @@
 pub(super) mod change_buffer;
 pub(super) mod clock;
 pub(super) mod compaction;
+pub(super) mod leader_silence;
 pub(super) mod proposal_queue;
 pub(super) mod slow_code;
 pub(super) mod stats;
@@ -12,7 +13,8 @@ pub(super) mod stats;
 use std::sync::Arc;
 
 use self::{
-    change_buffer::ChangeBuffer, clock::ClusterClock, compaction::Compaction, stats::NodeStats,
+    change_buffer::ChangeBuffer, clock::ClusterClock, compaction::Compaction,
+    leader_silence::LeaderSilence, stats::NodeStats,
 };
 use crate::{
     command::state_hash::StateHashes, config::Config, runtime::Runtime, storage::SnapshotFile,
@@ -28,6 +30,7 @@ pub(super) struct SharedHandles<R: Runtime> {
     pub(super) warnings: Arc<Warnings<R>>,
     pub(super) stats: Arc<NodeStats<R>>,
     pub(super) clock: Arc<ClusterClock>,
+    pub(super) leader_silence: Arc<LeaderSilence>,
     /// Recently applied commands, for the change feed.
     pub(super) change_buffer: Arc<ChangeBuffer>,
 }
@@ -42,6 +45,7 @@ impl<R: Runtime> SharedHandles<R> {
             state_hashes: StateHashes::new(config.state_hash_entries),
             stats: Arc::new(NodeStats::new()),
             clock: Arc::default(),
+            leader_silence: Arc::new(LeaderSilence::new()),
             change_buffer: Arc::default(),
         };
 
