@@ -67,8 +67,8 @@ const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(1);
 /// the meantime.
 const RESENDS_MAX: u32 = 4;
 
-/// The same as openraft's own backoff, so that a returning follower is reached just as soon.
-const RESEND_INTERVAL: Duration = Duration::from_millis(200);
+/// The time between attempts to reach a follower. openraft's own backoff is set to this too.
+pub(super) const RESEND_INTERVAL: Duration = Duration::from_millis(200);
 
 type Request<R> = AppendEntriesRequest<TypeConfig<R>>;
 type Reply<R> = Result<AppendReply<R>, RPCError<TypeConfig<R>>>;
