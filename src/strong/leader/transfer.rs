@@ -32,7 +32,7 @@ impl<R: Runtime> LeaderService<R> {
         if to == self.ctx.identity.node {
             return Ok(());
         }
-        self.check_transfer_target(to).await?;
+        self.check_transfer_target(to, leader_timeout(&self.ctx.config)).await?;
         // Injected bug `IgnoreApplyBacklog`: accept a target with any backlog.
         if !bug_injected(Bug::IgnoreApplyBacklog) {
             self.check_apply_backlog(to).await?;
@@ -124,15 +124,21 @@ impl<R: Runtime> LeaderService<R> {
         }
     }
 
-    /// Checks that `node` is a reachable voter that has every committed entry, or gets them within
-    /// an election timeout.
-    async fn check_transfer_target(&self, node: u64) -> Result<(), Error> {
+    /// Checks that `node` is a reachable voter that has this leader's current log, or gets it
+    /// within `timeout`. The committed entries are not enough: a target campaigns only once it has
+    /// the whole log, and until then the leader serves neither writes nor reads.
+    async fn check_transfer_target(&self, node: u64, timeout: Duration) -> Result<(), Error> {
         let Some(member) = self.ctx.voter(node) else {
             return Err(Error::invalid(format!("node {node} is not a voter")));
         };
 
-        let deadline = R::Instant::now() + self.ctx.config.election_timeout.start;
-        let rtt = R::timeout_at(deadline, self.ctx.measure_rtt(&to_peer(node, &member))).await;
+        let deadline = R::Instant::now() + timeout;
+        let mut metrics = self.ctx.raft.metrics();
+        let last_index = metrics.borrow_watched().last_log_index;
+
+        let peer = to_peer(node, &member);
+        let rtt =
+            R::timeout(self.ctx.config.election_timeout.start, self.ctx.measure_rtt(&peer)).await;
         let rtt =
             rtt.map_or_else(|_elapsed| Err("no response".into()), |rtt| rtt.map_err(|e| e.text));
         if let Err(reason) = rtt {
@@ -143,26 +149,26 @@ impl<R: Runtime> LeaderService<R> {
             ));
         }
 
-        let mut metrics = self.ctx.raft.metrics();
-        let committed = metrics.borrow_watched().local_committed;
         loop {
-            let (matched, last_index) = {
+            let matched = {
                 let metrics = metrics.borrow_watched();
                 let matched = metrics.replication.as_ref().and_then(|all| all.get(&node).copied());
-                (matched.flatten(), metrics.last_log_index)
+                matched.flatten().map(|id| id.index)
             };
-            if matched >= committed {
+            if matched >= last_index {
                 return Ok(());
             }
 
             if !matches!(R::timeout_at(deadline, metrics.changed()).await, Ok(Ok(()))) {
                 let next_index = |index: Option<u64>| index.map_or(0, |index| index + 1);
-                let lag =
-                    next_index(last_index).saturating_sub(next_index(matched.map(|id| id.index)));
+                let lag = next_index(last_index).saturating_sub(next_index(matched));
                 return Err(Error::refused(
                     ErrorCode::NotNow,
                     match matched {
-                        Some(_) => format!("node {node} still lacks {lag} log entries"),
+                        Some(_) => format!(
+                            "node {node} still lacks {lag} log entries. Wait until it has caught \
+                             up, or choose another voter. If no voter catches up, run `sixbells why`"
+                        ),
                         None => format!(
                             "node {node} still lacks log entries: it has not acknowledged any \
                              from this leader"
@@ -201,7 +207,7 @@ impl<R: Runtime> LeaderService<R> {
 
         while let (Leader::Local, Some(to)) = (self.ctx.leader(), targets.pop()) {
             let transfer = async {
-                self.check_transfer_target(to).await?;
+                self.check_transfer_target(to, self.ctx.config.election_timeout.start).await?;
                 self.run_transfer(to, deadline).await
             };
             match transfer.await {
