@@ -109,9 +109,10 @@ impl<R: Runtime> Strong<R> {
             self.health.disk_space_loop(),
             stats_loop,
         );
-        let loops = join4(
+        let loops = join5(
             loops,
             self.leadership.timer_loop(),
+            self.leadership.two_way_link_loop(),
             self.split_brain_detector.split_brain_loop(),
             self.change_feed.backfill_loop(),
         );

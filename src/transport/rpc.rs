@@ -287,6 +287,11 @@ pub(crate) enum StatusRequest {
     /// Returns the request IDs of the queries that the node is running. Older builds cannot decode
     /// this variant.
     RunningQueries,
+    /// Asks the receiver to call the sender, `node`. Returns whether that call succeeded. Older
+    /// builds cannot decode this variant.
+    CallBack { node: u64 },
+    /// Returns whether a quorum can call the receiver back. Older builds cannot decode this variant.
+    HasTwoWayQuorum,
 }
 
 /// Members by node ID.

@@ -3,6 +3,7 @@
 
 pub(super) mod clock_sync;
 mod fast_failover;
+mod handover;
 pub(super) mod heartbeat;
 pub(super) mod leader_task;
 pub(in crate::strong) mod preference;
@@ -11,6 +12,7 @@ mod task_gate;
 mod tick;
 pub(super) mod timers;
 pub(super) mod transfer;
+mod two_way_links;
 
 use std::sync::{Arc, OnceLock};
 

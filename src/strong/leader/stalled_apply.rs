@@ -12,11 +12,9 @@ use std::{cmp::Reverse, sync::atomic::Ordering, time::Duration};
 
 use futures_util::future::join_all;
 
-use super::LeaderService;
+use super::{LeaderService, handover::HandoverBackoff};
 use crate::{
-    error::Error,
-    executor::watchdog::run_user_code,
-    runtime::{Instant, Runtime, spawn},
+    runtime::{Instant, Runtime},
     strong::{context::cluster_view::Leader, shared::stats::apply_progress::ApplyLag},
     test_hooks::injected_bugs::{Bug, bug_injected},
 };
@@ -31,10 +29,6 @@ const AHEAD_MAX: Duration = Duration::from_secs(10);
 /// How long queries may delay the leader's `apply` without causing a transfer.
 const QUERY_DELAY_MAX: Duration = Duration::from_secs(10);
 
-/// The bounds on the wait between two transfers by this node.
-const BACKOFF_MIN: Duration = Duration::from_secs(5);
-const BACKOFF_MAX: Duration = Duration::from_secs(20);
-
 /// Returns the members that are far enough ahead to take over, the furthest first.
 fn successors(lag: &ApplyLag) -> Vec<u64> {
     let required = (lag.delay / 2).clamp(AHEAD_MIN, AHEAD_MAX);
@@ -47,21 +41,10 @@ fn successors(lag: &ApplyLag) -> Vec<u64> {
     peers.into_iter().map(|(node, _)| *node).collect()
 }
 
-/// Returns how long to wait after this transfer. `previous` is the last such wait, and `quiet_for`
-/// is the time since it ended.
-fn next_backoff(previous: Duration, quiet_for: Duration) -> Duration {
-    if quiet_for > BACKOFF_MAX {
-        BACKOFF_MIN
-    } else {
-        (2 * previous).clamp(BACKOFF_MIN, BACKOFF_MAX)
-    }
-}
-
 impl<R: Runtime> LeaderService<R> {
     /// Samples this node's apply lag, and gives up leadership if a voter is well ahead.
     pub(in crate::strong) async fn stalled_apply_loop(&self) {
-        let mut backoff = Duration::ZERO;
-        let mut allowed_at = R::Instant::now();
+        let mut backoff = HandoverBackoff::<R>::new();
         let mut excused_until = R::Instant::now();
         loop {
             R::sleep(CHECK_INTERVAL).await;
@@ -77,7 +60,7 @@ impl<R: Runtime> LeaderService<R> {
 
             if lag.delay < CHECK_INTERVAL
                 || !matches!(self.ctx.leader(), Leader::Local)
-                || R::Instant::now() < allowed_at
+                || !backoff.has_elapsed()
                 // Injected bug `NoStalledHandover`: never give up leadership.
                 || bug_injected(Bug::NoStalledHandover)
                 // Injected bug `IgnoreApplyBacklog`: give it up only if a single call is blocked.
@@ -86,9 +69,10 @@ impl<R: Runtime> LeaderService<R> {
                 continue;
             }
             self.probe_voters().await;
-            if self.transfer_to_successor().await {
-                backoff = next_backoff(backoff, R::Instant::now() - allowed_at);
-                allowed_at = R::Instant::now() + backoff;
+            for successor in successors(&self.ctx.apply_lag()) {
+                if self.hand_over(successor, "`apply` is behind", &mut backoff).await {
+                    break;
+                }
             }
         }
     }
@@ -103,38 +87,6 @@ impl<R: Runtime> LeaderService<R> {
         });
         let probes = join_all(probes);
         drop(R::timeout(self.ctx.config.election_timeout.end, probes).await);
-    }
-
-    /// Transfers leadership to the first successor that can take over. Returns whether a transfer
-    /// was started.
-    async fn transfer_to_successor(&self) -> bool {
-        let lag = self.ctx.apply_lag();
-        let delay = lag.delay;
-        for to in successors(&lag) {
-            let deadline = R::Instant::now() + self.ctx.config.request_timeout;
-            let result = self.transfer_leader(to, deadline).await;
-            if matches!(result, Err(Error::Refused(_))) {
-                continue;
-            }
-            let log = move || match result {
-                Ok(()) => {
-                    tracing::warn!(to, ?delay, "transferred leadership because `apply` is behind");
-                }
-                Err(error) => {
-                    let error = error.message_without_outcome();
-                    tracing::warn!(
-                        to,
-                        error,
-                        "`apply` is behind, but a leadership transfer failed"
-                    );
-                }
-            };
-            // Log from another task. A blocked `tracing` subscriber may be what stalls `apply`, and
-            // it must not stall this loop too.
-            spawn::<R>(async move { run_user_code(log) });
-            return true;
-        }
-        false
     }
 }
 
@@ -159,13 +111,5 @@ mod tests {
         assert_eq!(successors_at(3, &[(2, 2), (3, 2), (4, 1)]), [3, 2]);
         assert!(successors_at(12, &[(2, 3), (3, 0)]).is_empty());
         assert_eq!(successors_at(600, &[(2, 10), (3, 9)]), [2]);
-    }
-
-    #[test]
-    fn backoff_doubles_and_resets() {
-        let next = |previous, quiet_for| {
-            next_backoff(Duration::from_secs(previous), Duration::from_secs(quiet_for)).as_secs()
-        };
-        assert_eq!([next(0, 1), next(5, 1), next(20, 1), next(20, 21)], [5, 10, 20, 5]);
     }
 }

@@ -37,6 +37,7 @@ impl<R: Runtime> LeaderService<R> {
         if !bug_injected(Bug::IgnoreApplyBacklog) {
             self.check_apply_backlog(to).await?;
         }
+        self.check_two_way_quorum_of(to).await?;
         self.run_transfer(to, deadline).await
     }
 

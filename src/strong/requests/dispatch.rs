@@ -289,6 +289,12 @@ impl<R: Runtime> Strong<R> {
                 }
                 rpc::reply(id, &Ok(()))
             }
+            PeerRpc::CallBack { from } => {
+                rpc::reply(id, &self.leadership.handle_call_back(from).await)
+            }
+            PeerRpc::HasTwoWayQuorum => {
+                rpc::reply(id, &Ok(self.leadership.has_two_way_quorum().await))
+            }
             PeerRpc::Replaying { from, entries_left } => {
                 if self.ctx.membership().get_node(&from).is_some() {
                     self.ctx.stats.replaying_peers.record(

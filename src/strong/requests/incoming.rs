@@ -96,6 +96,10 @@ pub(super) enum OperatorRpc {
 pub(super) enum PeerRpc {
     /// Lets the receiver record that node `from` can reach it.
     Ping { from: u64 },
+    /// Asks whether the receiver can call node `from`.
+    CallBack { from: u64 },
+    /// Asks whether the receiver has the links that a leader needs.
+    HasTwoWayQuorum,
     /// Reports that node `from` is replaying its log at startup.
     Replaying { from: u64, entries_left: u64 },
     /// Asks for the history of the application's schemas.
@@ -187,6 +191,8 @@ impl StrongRequest {
             Wire::Trace(id, entry) => Self::Diagnostic(DiagnosticRpc::Trace(id, entry)),
             Wire::TraceAll(id) => Self::Diagnostic(DiagnosticRpc::TraceAll(id)),
             Wire::Ping(from) => Self::Peer(PeerRpc::Ping { from }),
+            Wire::CallBack { node } => Self::Peer(PeerRpc::CallBack { from: node }),
+            Wire::HasTwoWayQuorum => Self::Peer(PeerRpc::HasTwoWayQuorum),
             Wire::Replaying { node, entries_left } => {
                 Self::Peer(PeerRpc::Replaying { from: node, entries_left })
             }

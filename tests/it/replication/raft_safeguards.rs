@@ -2,7 +2,7 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::join};
 use sixbells::{
     Config, Error,
     plant::set_apply_cost_hook,
@@ -60,16 +60,24 @@ async fn membership_change_does_not_continue_in_later_term() {
     eventually("the retry removes node 3", || cluster.status(2).voters.len() == 2).await;
 }
 
-/// The target responds to requests but cannot send any, and the third voter is down. Only the old
-/// leader can win an election.
+/// Once the transfer has started, the target cannot send requests. The third voter is down, so only
+/// the old leader can win an election.
 #[tokio::test(start_paused = true)]
 async fn leader_resumes_after_failed_transfer() {
     // Node IDs break ties between candidates, so try both a lower and a higher one.
     for (target, down) in [(1, 3), (3, 1)] {
         let (mut cluster, traffic) = start_cluster().await;
         cluster.crash(down).await;
-        traffic.blocked.lock().unwrap().insert((target, 2));
-        let result = cluster.node(2).transfer_leadership(target).await;
+        traffic.delays.lock().unwrap().insert((2, target), Duration::from_millis(30));
+        let earlier = traffic.requests(Kind::Transfer).len();
+        let break_link = async {
+            eventually("the transfer starts", || traffic.requests(Kind::Transfer).len() > earlier)
+                .await;
+            traffic.blocked.lock().unwrap().insert((target, 2));
+        };
+
+        let (result, ()) = join(cluster.node(2).transfer_leadership(target), break_link).await;
+
         assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
         assert_eq!(cluster.increment(2, 0, 1).await, Ok(1), "transfer to node {target}");
     }

@@ -68,6 +68,8 @@ fn required_access_of_requests_sent_as_status() {
         (READ, StatusRequest::ChangesFromPeers { from: 1 }),
         (MEMBER, StatusRequest::Ping(1)),
         (MEMBER, StatusRequest::Replaying { node: 1, entries_left: 2 }),
+        (MEMBER, StatusRequest::CallBack { node: 1 }),
+        (MEMBER, StatusRequest::HasTwoWayQuorum),
         (MEMBER, StatusRequest::Schemas),
         (MEMBER, StatusRequest::SchemaSummary),
         (READ, StatusRequest::RunningQueries),

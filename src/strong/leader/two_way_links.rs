@@ -1,0 +1,173 @@
+//! Keeps leadership on a node that has two-way links to a quorum.
+//!
+//! Raft needs only the leader's calls to succeed, but followers call the leader for every write and
+//! linearizable read. If a firewall blocks the leader's port, the leader keeps its quorum while no
+//! other node can serve. So the leader regularly asks the voters to call it back, and hands over if
+//! too few of them can.
+//!
+//! # Invariants
+//!
+//! - A successor must pass the same check. Otherwise it might lose the election, or hand leadership
+//!   back again.
+//! - The calls use the control lane and are answered from memory, so that a full queue, a slow disk
+//!   or a slow `apply` does not look like a broken link.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+
+use super::{LeaderService, handover::HandoverBackoff};
+use crate::{
+    encoding::codec,
+    error::Error,
+    error_code::ErrorCode,
+    runtime::{Instant, Runtime},
+    strong::{
+        context::liveness::leader_timeout,
+        raft::{quorum::is_quorum, types::to_peer},
+    },
+    transport::{
+        Kind, Lane, Message, Transport,
+        rpc::{self, StatusRequest},
+    },
+};
+
+/// For how many election timeouts every check must fail before the leader hands over. This outlasts
+/// the transport's backoff after a brief fault.
+const HANDOVER_AFTER_TIMEOUTS: u32 = 5;
+
+impl<R: Runtime> LeaderService<R> {
+    /// Gives up leadership if too few voters can call this node.
+    pub(in crate::strong) async fn two_way_link_loop(&self) {
+        let handover_after = HANDOVER_AFTER_TIMEOUTS * self.ctx.config.election_timeout.end;
+        let mut backoff = HandoverBackoff::<R>::new();
+        let mut failing_since = None;
+        loop {
+            let started = R::Instant::now();
+            let is_leader = self.ctx.live_leader() == Some(self.ctx.identity.node);
+            if !is_leader || self.has_two_way_quorum().await {
+                failing_since = None;
+            } else if failing_since.get_or_insert(started).elapsed() >= handover_after
+                && backoff.has_elapsed()
+            {
+                self.hand_over_to_linked_voter(&mut backoff).await;
+            }
+            R::sleep_until(started + leader_timeout(&self.ctx.config)).await;
+        }
+    }
+
+    async fn hand_over_to_linked_voter(&self, backoff: &mut HandoverBackoff<R>) {
+        let mut answers = self.ask_voters(&StatusRequest::HasTwoWayQuorum, |_| true);
+        while let Some(answer) = answers.next().await {
+            if let Ok(Some(successor)) = answer
+                && self.hand_over(successor, "too few voters can call this node", backoff).await
+            {
+                return;
+            }
+        }
+    }
+
+    /// Checks that `node` has two-way links to a quorum. This retries briefly, because the links to
+    /// a node that has just restarted may still be backing off.
+    pub(super) async fn check_two_way_quorum_of(&self, node: u64) -> Result<(), Error> {
+        let deadline = R::Instant::now() + leader_timeout(&self.ctx.config);
+        loop {
+            let mut answer =
+                self.ask_voters(&StatusRequest::HasTwoWayQuorum, |voter| voter == node);
+            if let Some(Ok(Some(_))) = answer.next().await {
+                return Ok(());
+            }
+            if !self.ctx.back_off(deadline).await {
+                return Err(Error::refused(
+                    ErrorCode::NotNow,
+                    format!(
+                        "node {node} does not have two-way links to a majority of voters. Run \
+                         `sixbells why` to find the broken links, or choose another voter"
+                    ),
+                ));
+            }
+        }
+    }
+
+    /// Whether this node and the voters that can call it back form a quorum.
+    pub(in crate::strong) async fn has_two_way_quorum(&self) -> bool {
+        let node_id = self.ctx.identity.node;
+        let membership = self.ctx.membership();
+        let deadline = R::Instant::now() + self.nested_call_timeout(1);
+        let mut answers = self.ask_voters(&StatusRequest::CallBack { node: node_id }, |_| true);
+
+        let mut linked = BTreeSet::from([node_id]);
+        while !is_quorum(membership.get_joint_config(), &linked) {
+            let Ok(Some(answer)) = R::timeout_at(deadline, answers.next()).await else {
+                return false;
+            };
+            linked.extend(answer.ok().flatten());
+        }
+        true
+    }
+
+    /// Returns whether this node can call the member `node`.
+    pub(in crate::strong) async fn handle_call_back(&self, node: u64) -> Result<bool, Error> {
+        self.ctx.ensure_running()?;
+        let Some(member) = self.ctx.membership().get_node(&node).cloned() else { return Ok(false) };
+        let call = R::timeout(self.nested_call_timeout(0), self.ctx.fetch_status(node, &member));
+        Ok(matches!(call.await, Ok(Ok(_))))
+    }
+
+    /// Sends `question` to the selected other voters. Each answer is the voter's ID if it says yes.
+    /// The calls outlive their caller, or the transport would count the minority's replies as late.
+    fn ask_voters(
+        &self,
+        question: &StatusRequest,
+        is_selected: impl Fn(u64) -> bool,
+    ) -> FuturesUnordered<R::JoinHandle<Option<u64>>> {
+        let body = codec::encode(question).into();
+        let request = Message { kind: Kind::Status, request: 0, body };
+        let timeout = self.nested_call_timeout(2).max(self.ctx.config.append_timeout);
+
+        let answers = FuturesUnordered::new();
+        let membership = self.ctx.membership();
+        for voter in membership.voter_ids() {
+            if voter != self.ctx.identity.node
+                && is_selected(voter)
+                && let Some(member) = membership.get_node(&voter)
+            {
+                let peer = to_peer(voter, member);
+                let transport = self.ctx.transport.clone();
+                let request = request.clone();
+                answers.push(R::spawn(async move {
+                    let reply =
+                        transport.call(&peer, Lane::Control, request, timeout).await.ok()?;
+                    is_yes(&reply).then_some(voter)
+                }));
+            }
+        }
+        answers
+    }
+
+    /// The timeout for a call whose handler waits for `depth` further levels of calls.
+    fn nested_call_timeout(&self, depth: u32) -> Duration {
+        leader_timeout(&self.ctx.config) + depth * self.ctx.config.election_timeout.end
+    }
+}
+
+/// Reads a voter's answer. An older build does not understand the question, which counts as yes, so
+/// that a rolling upgrade neither causes nor prevents a transfer.
+fn is_yes(reply: &Message) -> bool {
+    !matches!(rpc::read_reply(reply), Ok(false) | Err(Error::Stopped(_)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::mode::Mode;
+
+    #[test]
+    fn older_build_counts_as_linked_but_stopped_node_does_not() {
+        let unknown = Message { kind: Kind::Status, request: 0, body: vec![0xff; 4].into() };
+        let error = rpc::decode_status_request(Mode::Strong, &unknown.body).unwrap_err();
+
+        assert!(is_yes(&rpc::reject(&unknown, error)));
+        assert!(!is_yes(&rpc::reject(&unknown, Error::Stopped("the disk is full".into()))));
+    }
+}
