@@ -24,7 +24,9 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
             "Fix the TLS configuration. Certificate and secret files are \
              reloaded within seconds; other settings require a restart."
         }
-        Cause::BrokenLink => "Check DNS, routing and firewalls between these nodes.",
+        Cause::BrokenLink => {
+            "Check DNS, routing, firewalls, packet loss and the MTU between these nodes."
+        }
         Cause::StateDiffers => {
             "Start any voters that are down, so that the next comparison can decide. Fix the \
              nondeterminism in `apply`, or roll back the version that introduced it."
@@ -52,8 +54,9 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
         }
         Cause::SlowReplication => {
             "If the node has just started, let it catch up. If it stays behind, check that the \
-             bandwidth from the leader to that node exceeds the write rate. Until the node has \
-             caught up, stopping another voter can stall writes."
+             bandwidth from the leader to that node exceeds the write rate, and check that link for \
+             packet loss and a wrong MTU. Until the node has caught up, stopping another voter can \
+             stall writes."
         }
         Cause::UnappliedLog => {
             "Find out why `apply` is slow on that node, or reduce the write load. Keep the other \

@@ -21,7 +21,8 @@ use crate::{
     status::{cause::Cause, report::Report},
 };
 
-const CHECK_FIREWALLS: &str = "Check the network and firewalls between these nodes.";
+const CHECK_FIREWALLS: &str =
+    "Check the network between these nodes for firewalls, packet loss and a wrong MTU.";
 
 /// Describes why `node` sent no report, if it is unreachable.
 fn unreachable_evidence(view: &ClusterView<'_>, node: u64) -> Option<String> {
@@ -85,7 +86,38 @@ fn has_tls_failure(view: &ClusterView<'_>, node_id: u64) -> bool {
 /// RPCs then say nothing about the health of the other members.
 fn follows_unreachable_leader(view: &ClusterView<'_>) -> bool {
     // The leader's ID is known, but there is no report from it.
-    view.leader.is_none() && view.leader_id.is_some()
+    view.leader.is_none()
+        && view.leader_id.is_some()
+        && view.reports.iter().any(|report| report.follows == view.leader_id)
+}
+
+/// Blames the leader if several followers reported, and none of them can call it.
+fn leader_port_blocked(view: &ClusterView<'_>) -> Option<Finding> {
+    let leader = view.leader_id?;
+    if view.reports.len() < 2 {
+        return None;
+    }
+
+    let mut codes = Vec::new();
+    let mut evidence = Vec::new();
+    for report in view.reports {
+        let mut failed = report.unreachable_peers();
+        let (_, reason) =
+            failed.find(|(to, reason)| *to == leader && !reason.fact.is_tls_error())?;
+        codes.push(reason.fact);
+        evidence.push(format!("node {} to node {leader}: {reason}", report.status.id));
+    }
+
+    let check = advice::for_rpc_errors(codes.into_iter()).unwrap_or(
+        "Check the firewall in front of the leader's port, and the leader's link for packet loss \
+         and a wrong MTU.",
+    );
+    Some(finding(
+        Cause::BrokenLink,
+        format!("No follower can send requests to the leader, node {leader}."),
+        evidence,
+        &format!("{check} The leader hands over within seconds if another voter can take over."),
+    ))
 }
 
 /// Finds followers that receive messages from the leader but cannot send requests to it.
@@ -93,6 +125,10 @@ pub(super) fn outbound_blocked(view: &ClusterView<'_>) -> Vec<Finding> {
     if !follows_unreachable_leader(view) {
         return Vec::new();
     }
+    if let Some(finding) = leader_port_blocked(view) {
+        return vec![finding];
+    }
+
     let findings = view.reports.iter().filter_map(|report| {
         let id = report.status.id;
         let leader = report.follows?;

@@ -98,8 +98,38 @@ pub(super) fn advice_for_slow_replication(view: &ClusterView<'_>) -> &'static st
         return advice::for_cause(Cause::SlowReplication);
     }
     "Writes are waiting for a majority to receive them. Start any voters that are down. Check the \
-     bandwidth from the leader to the slow nodes; if all followers are slow, suspect the leader's \
-     own link. Meanwhile, send fewer or smaller commands."
+     links from the leader to the slow nodes for low bandwidth, packet loss and a wrong MTU. \
+     Meanwhile, send fewer or smaller commands."
+}
+
+/// Blames the leader's own link if the leader has several followers, and all of them are slow.
+pub(super) fn leader_cannot_replicate(view: &ClusterView<'_>) -> Option<Finding> {
+    let leader = view.leader?;
+    let id = leader.status.id;
+    let slow = leader.troubles.iter().filter(|warning| warning.cause == Cause::SlowReplication);
+    let evidence: Vec<String> = slow.map(|warning| warning.text.clone()).collect();
+    let followers = leader.ways.values().filter(|ping| ping.is_ok()).count();
+    if evidence.len() < followers.max(2) {
+        return None;
+    }
+
+    let remedy = if view.live_voter_count() > view.quorum_size() {
+        format!(
+            "If the link cannot be repaired soon, stop node {id}, so that the others elect a \
+             leader. A leadership transfer is refused while they lack entries."
+        )
+    } else {
+        "Start any voters that are down.".to_owned()
+    };
+    Some(finding(
+        Cause::SlowReplication,
+        format!("Replication from the leader, node {id}, is slow or stuck for every follower."),
+        evidence,
+        &format!(
+            "Check the link of node {id} for low bandwidth, packet loss and a wrong MTU, which \
+             lets heartbeats pass but drops larger packets. {remedy}"
+        ),
+    ))
 }
 
 /// Extends `advice` if `prefer_leader` would move leadership back to the slow node `id`.

@@ -86,6 +86,9 @@ pub(super) fn diagnose(
         return vec![removed];
     }
     let mut findings: Vec<Finding> = RULES.iter().flat_map(|rule| rule(&view)).collect();
+    if !is_warning_explained(&view, &findings, Cause::SlowReplication) {
+        findings.extend(progress::leader_cannot_replicate(&view));
+    }
     findings.extend(member_warnings(&view, &findings));
     if findings.is_empty() && view.leader_id.is_none() {
         findings.push(no_leader(&view));
@@ -816,7 +819,9 @@ fn is_warning_explained(view: &ClusterView<'_>, existing: &[Finding], cause: Cau
         Cause::BrokenLink => existing
             .iter()
             .any(|finding| matches!(finding.cause, Cause::BrokenLink | Cause::Certificates)),
-        Cause::SlowReplication => existing.iter().any(|finding| finding.cause == Cause::SlowDisk),
+        Cause::SlowReplication => existing
+            .iter()
+            .any(|finding| matches!(finding.cause, Cause::SlowDisk | Cause::SlowReplication)),
         // A join is expected to wait while the node catches up.
         Cause::ChangeWaiting => existing
             .iter()

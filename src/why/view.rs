@@ -74,7 +74,10 @@ impl<'a> ClusterView<'a> {
         // `follows` is a leader that the member receives messages from but cannot send requests to.
         let followed = reports.iter().filter_map(|report| report.follows);
         let mut followed = followed.filter(|leader| unreachable.contains_key(leader));
-        let leader_id = leader.map(|report| report.status.id).or_else(|| followed.next());
+        let leader_id = leader
+            .map(|report| report.status.id)
+            .or_else(|| followed.next())
+            .or_else(|| leader_reached_by_others(reports, unreachable));
 
         let moved = reports.iter().filter(|report| {
             // `ways` holds the result of the member's ping to each peer.
@@ -164,6 +167,19 @@ impl<'a> ClusterView<'a> {
         };
         self.is_formed() && self.voters.iter().filter(may_run).count() >= self.quorum_size()
     }
+}
+
+/// Returns a leader that sent no report, but that one of its followers has just pinged.
+fn leader_reached_by_others(
+    reports: &[Report],
+    unreachable: &BTreeMap<u64, UnreachableMember>,
+) -> Option<u64> {
+    reports.iter().find_map(|report| {
+        let leader = report.status.leader?;
+        // If the leader's port is closed, the ping may predate its exit.
+        let may_be_alive = unreachable.get(&leader)?.code() != ErrorCode::NotListening;
+        (may_be_alive && report.ways.get(&leader)?.is_ok()).then_some(leader)
+    })
 }
 
 pub(super) fn finding(

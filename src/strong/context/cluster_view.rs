@@ -60,7 +60,7 @@ impl<R: Runtime> NodeContext<R> {
                  the request to a member"
                     .into()
             }
-            _ => "no leader is in contact with a majority of voters".into(),
+            _ => "this node is not in contact with a leader that has a quorum".into(),
         })
     }
 

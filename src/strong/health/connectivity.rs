@@ -1,7 +1,7 @@
 //! Connectivity checks that explain why there is no usable leader.
 //!
 //! They raise a warning if a majority is unreachable, if round trips are too slow for
-//! `Config::election_timeout`, or if the link to the leader works in only one direction. Each
+//! `Config::election_timeout`, or if the link to the leader is broken in either direction. Each
 //! warning names the affected members and the reason, or the setting to change. The checks do not
 //! influence elections.
 //!
@@ -93,7 +93,8 @@ impl<R: Runtime> HealthMonitor<R> {
         );
     }
 
-    /// Probes all voters while there is no leader, and warns if a majority is unreachable.
+    /// Probes all voters while this node has no leader. Warns if the others have one, or else if a
+    /// majority is unreachable.
     pub(in crate::strong) async fn diagnose_no_leader(&self) {
         let (voter_sets, members) = self.voters_or_peers();
         if members.is_empty() {
@@ -112,6 +113,7 @@ impl<R: Runtime> HealthMonitor<R> {
             )
         }));
         let rtts: BTreeMap<u64, RttResult> = rtts.await.into_iter().collect();
+        let other_leader = self.find_leader_of_peers(&rtts).await;
         if self.ctx.live_leader().is_some() {
             return self.ctx.warnings.clear(WarningKind::NoLeader);
         }
@@ -122,6 +124,14 @@ impl<R: Runtime> HealthMonitor<R> {
         self.set_slow_network_warning(
             longest.filter(|rtt| *rtt > round_trip_max(&self.ctx.config)),
         );
+        if let Some(leader) = other_leader {
+            let text = format!(
+                "this node receives no messages from the leader, node {leader}, although other \
+                 members do. Until that link is repaired, send requests to another member"
+            );
+            self.report_cache.set_suggested_recovery(None);
+            return self.ctx.warnings.raise(WarningKind::NoLeader, text);
+        }
         if quorum_rtts.iter().all(Option::is_some) {
             return self.ctx.warnings.clear(WarningKind::NoLeader);
         }
@@ -131,7 +141,7 @@ impl<R: Runtime> HealthMonitor<R> {
         });
         let missing: Vec<String> = missing.collect();
         let text = format!(
-            "no leader: quorum lost, {} of {} voters cannot be reached. Last errors: {}",
+            "quorum lost, or this node is cut off: {} of {} voters cannot be reached. Last errors: {}",
             missing.len(),
             rtts.len(),
             missing.join("; ")
@@ -154,6 +164,21 @@ impl<R: Runtime> HealthMonitor<R> {
 
         self.report_cache.set_suggested_recovery(recovery);
         self.ctx.warnings.raise_with_advice(WarningKind::NoLeader, text, advice);
+    }
+
+    /// Returns the live leader that the reachable voters report in their latest term.
+    async fn find_leader_of_peers(&self, rtts: &BTreeMap<u64, RttResult>) -> Option<u64> {
+        let node_id = self.ctx.identity.node;
+        let reachable = rtts.iter().filter(|(node, rtt)| **node != node_id && rtt.is_ok());
+        let statuses = reachable.map(|(node, _)| async move {
+            // A peer may take a little longer than this node to notice that the leader has died.
+            R::sleep(self.ctx.config.election_timeout.start).await;
+            self.ctx.fetch_status(*node, &self.ctx.voter(*node)?).await.ok()?
+        });
+
+        let statuses = join_all(statuses).await.into_iter().flatten();
+        let (_, leader) = statuses.map(|status| (status.term, status.leader)).max()?;
+        leader.filter(|leader| *leader != node_id)
     }
 
     /// Polls the leader, and warns if the link to it is one-way. `appends_before` is the number of
