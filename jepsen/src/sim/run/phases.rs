@@ -3,7 +3,8 @@
 //! 1. Setup: start the nodes and apply the suite's setup commands, without faults.
 //! 2. Safety phase: run the clients while the nemesis injects faults.
 //! 3. Liveness phase: heal all faults, run the planned admin operations, wait for the replicas to
-//!    converge, and perform the final reads.
+//!    converge, and perform the final reads. A strong-mode plan with link faults must also make
+//!    progress under [`lasting_faults`].
 //! 4. Final scenario, if planned: for example, a forced recovery or random admin operations.
 //!
 //! After healing, each step must complete within the [`liveness`](crate::sim::invariants::liveness)
@@ -39,7 +40,7 @@ use crate::{
         scenarios::{
             address_change, clock_skew, conflicting_removals,
             decommission::{self, RevocationNotices},
-            disk_swap, forced_recovery, join,
+            disk_swap, forced_recovery, join, lasting_faults,
             operator_fuzz::scenario::{self, Pace},
             split_brain,
         },
@@ -154,7 +155,20 @@ pub(crate) async fn run_phases<S: StateMachine>(
     let healed_at = world::now();
     let mut final_state = match plan.mode {
         Mode::Strong => {
-            let replicas = strong_liveness_phase(&cluster, plan, suite, &mut clients).await?;
+            let mut replicas = strong_liveness_phase(&cluster, plan, suite, &mut clients).await?;
+            if lasting_faults::is_planned(plan) {
+                let watch = plan.watched.then_some(&artifacts.client_mirror);
+                lasting_faults::run_scenario(
+                    &cluster,
+                    plan.seed,
+                    suite,
+                    &mut clients,
+                    record,
+                    watch,
+                )
+                .await?;
+                replicas = wait_for_replicas(&cluster).await?;
+            }
             FinalState { replicas, ..FinalState::default() }
         }
         Mode::Eventual => eventual_liveness_phase(&cluster, plan, suite, &mut clients).await?,

@@ -11,6 +11,7 @@ pub(crate) mod disk_swap;
 pub(crate) mod forced_recovery;
 pub(crate) mod join;
 pub(crate) mod large_values;
+pub(crate) mod lasting_faults;
 pub mod operator_fuzz;
 pub(crate) mod partial_network;
 pub(crate) mod restore;

@@ -108,6 +108,8 @@ pub(super) struct LinkConditions {
     pub(super) cut: BTreeSet<Link>,
     /// The links on which calls are rejected, with the error code that the caller receives.
     pub(super) refused: BTreeMap<Link, ErrorCode>,
+    /// The links on which calls are dropped, while replies to the other side's calls pass.
+    pub(super) filtered: BTreeSet<Link>,
     pub(super) slow: BTreeMap<Link, Range<Duration>>,
     pub(super) counts: BTreeMap<MessageFault, u64>,
 }

@@ -237,11 +237,18 @@ impl SimNetwork {
         self.lock().conditions.refused.retain(|link, _| !links.contains(link));
     }
 
-    /// Restores all links that are cut or rejecting calls.
+    /// Makes calls over `links` time out, as if a firewall dropped the packets to the callee's
+    /// port. Replies to calls in the other direction still arrive.
+    pub fn filter(&self, links: impl IntoIterator<Item = Link>) {
+        self.lock().conditions.filtered.extend(links);
+    }
+
+    /// Restores all links that are cut, filtered or rejecting calls.
     pub fn heal(&self) {
         let mut state = self.lock();
         state.conditions.cut.clear();
         state.conditions.refused.clear();
+        state.conditions.filtered.clear();
     }
 
     /// Overrides the latency of one direction of a link.

@@ -82,6 +82,7 @@ impl SimTransport {
         let call = state.last_call_id;
         let close_signal = Arc::clone(&self.close_signal);
         state.pending_calls.insert(call, PendingCall { link, lane, close_signal, outcome_tx });
+        let is_filtered = state.conditions.filtered.contains(&link);
         drop(state);
 
         let envelope = Envelope {
@@ -96,7 +97,9 @@ impl SimTransport {
             timeout,
             late: false,
         };
-        self.network.send(envelope);
+        if !is_filtered {
+            self.network.send(envelope);
+        }
         Some(CallHandle { network: self.network.clone(), id: call, outcome_rx })
     }
 
