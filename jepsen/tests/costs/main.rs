@@ -2,9 +2,13 @@
 //!
 //! A fast disk and loopback hide both costs. These tests run on the simulator's clock, so their
 //! results are the same on every machine. Add `--nocapture` to see them.
+//!
+//! `link_graphs` and `remedies` measure the downtime that lasting faults cost.
 
 #![cfg(test)]
 
+mod link_graphs;
+mod remedies;
 mod testbed;
 
 use std::time::Duration;
@@ -22,6 +26,7 @@ use self::testbed::{Hardware, Request, Testbed, run_on, simulate, time_until};
 
 const WRITE: Request = Request::Write { bytes: 16 };
 
+const LAN: Hardware = Hardware { fsync: ms(1), round_trip: ms(1) };
 const SLOW_DISK: Hardware = Hardware { fsync: ms(50), round_trip: Duration::from_micros(20) };
 const LONG_LINKS: Hardware = Hardware { fsync: Duration::from_micros(10), round_trip: ms(200) };
 

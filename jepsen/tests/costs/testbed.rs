@@ -1,6 +1,9 @@
-//! Three simulated nodes whose fsyncs and round trips always take the same time.
+//! Simulated nodes whose fsyncs and round trips always take the same time.
 
-use std::{cell::RefCell, collections::BTreeMap, ops::Range, rc::Rc, sync::Arc, time::Duration};
+use std::{
+    cell::RefCell, cmp::Reverse, collections::BTreeMap, ops::Range, rc::Rc, sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -15,8 +18,6 @@ use sixbells_jepsen::sim::{
     world::{self, HARNESS, Settings, World, disk::SimDisk, log::SimLog},
 };
 use tokio::sync::oneshot;
-
-const NODES: [Host; 3] = [1, 2, 3];
 
 /// Counts its commands, and keeps the largest one.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -67,44 +68,67 @@ pub(crate) struct Caller {
 /// When each of a series of successful requests started and ended.
 pub(crate) struct Timings(Vec<Range<Duration>>);
 
+/// The cluster that a test runs on.
+pub(crate) struct Setup {
+    pub(crate) voters: u64,
+    pub(crate) preferred_leader: Option<Host>,
+    pub(crate) hardware: Hardware,
+    pub(crate) config: Config,
+}
+
 pub(crate) struct Testbed {
     pub(crate) network: SimNetwork,
-    config: Config,
+    setup: Setup,
     disks: BTreeMap<Host, SimDisk>,
     nodes: RefCell<BTreeMap<Host, Rc<Node<Counter>>>>,
 }
 
-/// Runs `test` on a cluster that has a leader.
+/// Runs `test` on three nodes that have a leader.
 pub(crate) fn simulate<T>(
     seed: u64,
     hardware: Hardware,
     config: Config,
     test: impl AsyncFnOnce(&Testbed) -> T,
 ) -> T {
-    println!("seed {seed}, {hardware:?}");
-    let (result, stats) = World::run(Settings { seed, ..Settings::default() }, async {
-        let disks = NODES.map(|id| (id, SimDisk::new(id, hardware.fsync..hardware.fsync)));
+    Setup::new(hardware, config).run(seed, test)
+}
+
+impl Setup {
+    pub(crate) fn new(hardware: Hardware, config: Config) -> Self {
+        Self { voters: 3, preferred_leader: None, hardware, config }
+    }
+
+    /// Runs `test` once the cluster has a leader.
+    pub(crate) fn run<T>(self, seed: u64, test: impl AsyncFnOnce(&Testbed) -> T) -> T {
+        println!("seed {seed}, {:?}", self.hardware);
+        let (result, stats) = World::run(Settings { seed, ..Settings::default() }, async {
+            let testbed = self.start().await;
+            let result = test(&testbed).await;
+            testbed.ids().for_each(|id| testbed.kill(id));
+            result
+        });
+        assert_eq!(stats.panics, []);
+        result.unwrap()
+    }
+
+    async fn start(self) -> Testbed {
+        let Hardware { fsync, round_trip } = self.hardware;
         let testbed = Testbed {
             network: SimNetwork::new(Links::default()),
-            config,
-            disks: disks.into(),
+            disks: (1..=self.voters).map(|id| (id, SimDisk::new(id, fsync..fsync))).collect(),
+            setup: self,
             nodes: RefCell::default(),
         };
-        join_all(NODES.map(|id| testbed.start(id))).await;
+        join_all(testbed.ids().map(|id| testbed.start(id))).await;
 
         // A node's first write also opens its session.
-        for id in NODES {
+        for id in testbed.ids() {
             testbed.at(id).send(Request::Write { bytes: 0 }).await.unwrap();
         }
-        testbed.set_round_trip(hardware.round_trip);
+        testbed.set_round_trip(round_trip);
         SimRuntime::sleep(Duration::from_secs(3)).await;
-
-        let result = test(&testbed).await;
-        NODES.into_iter().for_each(|id| testbed.kill(id));
-        result
-    });
-    assert_eq!(stats.panics, []);
-    result.unwrap()
+        testbed
+    }
 }
 
 /// Starts `work` on `host` immediately, and returns a future for its result.
@@ -128,12 +152,19 @@ pub(crate) async fn time_until(condition: impl Fn() -> bool) -> Duration {
 }
 
 impl Testbed {
+    fn ids(&self) -> impl Iterator<Item = Host> + use<> {
+        1..=self.setup.voters
+    }
+
     pub(crate) async fn start(&self, id: Host) {
         let disk = self.disks[&id].clone();
         let network = self.network.clone();
-        let builder = Node::<Counter>::builder(id)
-            .peers(NODES.map(|id| (id, address(id))))
-            .config(self.config.clone());
+        let mut builder = Node::<Counter>::builder(id)
+            .peers(self.ids().map(|id| (id, address(id))))
+            .config(self.setup.config.clone());
+        if let Some(preferred) = self.setup.preferred_leader {
+            builder = builder.prefer_leader(preferred);
+        }
 
         world::boot(id);
         disk.boot();
@@ -159,9 +190,14 @@ impl Testbed {
 
     /// Cuts the links between `id` and the other nodes.
     pub(crate) fn isolate(&self, id: Host) {
-        for other in NODES.into_iter().filter(|other| *other != id) {
+        for other in self.ids().filter(|other| *other != id) {
             self.network.cut_both(id, other);
         }
+    }
+
+    /// Makes every fsync take `factor` times as long.
+    pub(crate) fn slow_disks(&self, factor: u32) {
+        self.disks.values().for_each(|disk| disk.slow(factor));
     }
 
     pub(crate) fn set_round_trip(&self, round_trip: Duration) {
@@ -183,9 +219,22 @@ impl Testbed {
 
     /// Returns the leader, and then the two followers.
     pub(crate) fn roles(&self) -> [Host; 3] {
-        let mut nodes = NODES;
-        nodes.sort_by_key(|id| self.status(*id).role != Role::Leader);
+        self.leader_and_followers().try_into().unwrap()
+    }
+
+    /// Returns the leader with the highest term, and then the other nodes.
+    pub(crate) fn leader_and_followers(&self) -> Vec<Host> {
+        let mut nodes = Vec::from_iter(self.ids());
+        nodes.sort_by_cached_key(|id| {
+            let status = self.status(*id);
+            Reverse((status.role == Role::Leader).then_some(status.term))
+        });
         nodes
+    }
+
+    /// Returns the highest term of any running node.
+    pub(crate) fn term(&self) -> u64 {
+        self.nodes.borrow().keys().map(|id| self.status(*id).term).max().unwrap()
     }
 
     /// Returns a caller in the process of node `id`.
@@ -197,8 +246,11 @@ impl Testbed {
     pub(crate) async fn client(&self) -> Caller {
         let config = ClientConfig::default();
         let transport = self.network.client(HARNESS, "client:1", &config.cluster);
-        let client =
-            Client::<Counter>::with_transport::<SimRuntime>(transport, NODES.map(address), config);
+        let client = Client::<Counter>::with_transport::<SimRuntime>(
+            transport,
+            self.ids().map(address),
+            config,
+        );
         let caller = Caller { host: HARNESS, handle: client.unwrap().into() };
         caller.send(Request::Write { bytes: 0 }).await.unwrap();
         caller
