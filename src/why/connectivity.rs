@@ -434,8 +434,9 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
                  replace`, or use `sixbells members remove` if its replacement is already a voter."
             ),
             code => advice::for_rpc_error(code).unwrap_or(
-                "Check that the machine is up and reachable. If the process is still starting, \
-                 wait for it. If the process is hung or paused, resume or restart it.",
+                "Check that the machine is up, and that no firewall blocks the node's port. If the \
+                 process is still starting, wait for it. If the process is hung or paused, resume \
+                 or restart it.",
             ),
         };
         Some(finding(Cause::MemberDown, summary, evidence, next_step))
