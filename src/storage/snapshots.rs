@@ -479,9 +479,9 @@ impl Write for IncrementalSyncWriter {
     }
 }
 
-/// Ignores `NotFound`. A built and a received snapshot may be published concurrently, and both try
-/// to delete the same predecessor.
-fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
+/// Ignores `NotFound`. For example, a built and a received snapshot may be published concurrently,
+/// and both try to delete the same predecessor.
+pub(crate) fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,

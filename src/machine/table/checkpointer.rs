@@ -25,7 +25,10 @@ use std::{
 
 use super::{
     serde_mode::{FrozenTables, SerdeMode, with_mode},
-    store::{CheckpointError, CheckpointHeader, ScrubCursor, StoredCheckpoint, TableStore},
+    store::{
+        CheckpointError, CheckpointHeader, OpenedStore, ScrubCursor, StoredCheckpoint, TableStore,
+        remove_files,
+    },
 };
 use crate::{
     encoding::payload::NestingLimit,
@@ -116,7 +119,7 @@ impl Checkpointer {
         if !exists {
             return Ok((this, None));
         }
-        let Some((store, checkpoint)) = this.open_store(TABLES_FILE.into())? else {
+        let Some((store, checkpoint)) = this.open_store(TABLES_FILE)? else {
             return Ok((this, None));
         };
         this.set_current(checkpoint.as_ref().map(|StoredCheckpoint { header, .. }| CurrentStore {
@@ -140,20 +143,15 @@ impl Checkpointer {
 
     /// Opens or creates the table file `name`. Returns `None` if the disk has been dropped or does
     /// not support random-access files.
-    fn open_store(
-        &self,
-        name: String,
-    ) -> io::Result<Option<(Arc<TableStore>, Option<StoredCheckpoint>)>> {
+    fn open_store(&self, name: &str) -> io::Result<Option<OpenedStore>> {
         let Some(disk) = self.disk.upgrade() else { return Ok(None) };
-        let file = disk.open_in_place(&name)?;
-        file.map(|file| TableStore::open(&disk, file, name, TEMP_PREFIX, &self.shutting_down))
-            .transpose()
+        TableStore::open(&disk, name, TEMP_PREFIX, &self.shutting_down)
     }
 
     /// Creates an empty table file with a temporary name.
     fn new_store(&self) -> io::Result<Option<Arc<TableStore>>> {
         let name = format!("{TEMP_PREFIX}{}", self.next_sequence.fetch_add(1, Ordering::Relaxed));
-        Ok(self.open_store(name)?.map(|(store, _)| store))
+        Ok(self.open_store(&name)?.map(|(store, _)| store))
     }
 
     /// Whether there are tables on disk, or soon will be.
@@ -198,7 +196,7 @@ impl Checkpointer {
         let had_tables = self.has_tables();
         self.set_current(None);
         match self.disk.upgrade() {
-            Some(disk) if had_tables => disk.remove(TABLES_FILE),
+            Some(disk) if had_tables => remove_files(&*disk, TABLES_FILE),
             _ => Ok(()),
         }
     }

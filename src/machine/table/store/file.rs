@@ -1,8 +1,8 @@
 //! The file behind a [`TableStore`](super::TableStore), the redb database that holds the state's
 //! disk-backed tables.
 //!
-//! [`StoreFile`] manages its name and deletes it if it is temporary. [`RedbBackend`] gives redb
-//! access to its contents.
+//! [`StoreFile`] manages its name and that of its checksum file, and deletes both if they are
+//! temporary. [`RedbBackend`] gives redb access to its contents.
 //!
 //! # Invariants
 //!
@@ -22,14 +22,14 @@ use std::{
 
 use redb::{BackendError, StorageBackend};
 
-use super::{leaf::is_malformed_leaf, space::FileUsage};
+use super::{block_sums::VerifiedFile, space::FileUsage};
 use crate::{
     error::Corruption,
     runtime::{
         sync::{Mutex, MutexGuard},
         throttled_io,
     },
-    storage::{Disk, RandomAccessFile},
+    storage::{Disk, RandomAccessFile, snapshots::ignore_not_found},
 };
 
 /// The number of dirty bytes that triggers an fsync. More would improve throughput, but delay the
@@ -39,10 +39,21 @@ const SYNC_INTERVAL_BYTES: usize = 16 << 20;
 /// The number of bytes truncated per step when deleting a file.
 const TRUNCATE_STEP_BYTES: u64 = 4 << 20;
 
+/// Returns the name of the file that holds the checksums of the table file `name`.
+pub(super) fn sums_name(name: &str) -> String {
+    format!("{name}.sums")
+}
+
+/// Removes the table file `name` and its checksums.
+pub(in crate::machine::table) fn remove_files(disk: &dyn Disk, name: &str) -> io::Result<()> {
+    ignore_not_found(disk.remove(&sums_name(name)))?;
+    disk.remove(name)
+}
+
 /// A store's file. It is deleted on drop if it still has a temporary name.
 pub(super) struct StoreFile {
     disk: Arc<dyn Disk>,
-    handle: Arc<dyn RandomAccessFile>,
+    handle: Arc<VerifiedFile>,
     name: Mutex<String>,
     temp_prefix: &'static str,
 }
@@ -57,16 +68,22 @@ impl StoreFile {
     /// Wraps an open file, which is temporary while its name starts with the given prefix.
     pub(super) fn new(
         disk: &Arc<dyn Disk>,
-        handle: Arc<dyn RandomAccessFile>,
+        handle: Arc<VerifiedFile>,
         name: String,
         temp_prefix: &'static str,
     ) -> Self {
         Self { disk: disk.clone(), handle, name: Mutex::new(name), temp_prefix }
     }
 
-    /// Renames the file and fsyncs the directory.
+    pub(super) fn backend(&self) -> RedbBackend {
+        RedbBackend::new(self.handle.clone())
+    }
+
+    /// Renames the file and its checksums, and fsyncs the directory. If a crash separates the two,
+    /// the checksums are rebuilt.
     pub(super) fn rename(&self, to: &str) -> io::Result<()> {
         let mut name = self.name();
+        ignore_not_found(self.disk.rename(&sums_name(&name), &sums_name(to)))?;
         self.disk.rename(&name, to)?;
         to.clone_into(&mut name);
         self.disk.sync_names()
@@ -122,6 +139,12 @@ impl StoreFile {
 
     /// Converts a redb error, treating invalid or truncated data as corruption.
     pub(super) fn to_io_error(&self, error: impl Into<redb::Error>) -> io::Error {
+        // After a mismatch, redb fails the other readers too, without giving them the cause.
+        if let Some(offset) = self.handle.mismatch() {
+            let reason = "the checksum of a page does not match".into();
+            return Corruption { offset, ..self.corruption(reason) }.into();
+        }
+
         match error.into() {
             redb::Error::Corrupted(reason) => self.corruption(reason).into(),
             redb::Error::Io(error)
@@ -153,7 +176,7 @@ impl Drop for StoreFile {
             .is_ok_and(|left| left > 0)
         {}
         // If this fails, the next startup removes the file.
-        let _ = self.disk.remove(&name);
+        let _ = remove_files(&*self.disk, &name);
     }
 }
 
@@ -196,7 +219,7 @@ pub(super) struct RedbBackend {
 }
 
 impl RedbBackend {
-    pub(super) fn new(file: Arc<dyn RandomAccessFile>) -> Self {
+    fn new(file: Arc<dyn RandomAccessFile>) -> Self {
         Self {
             file,
             unsynced_bytes: AtomicUsize::new(0),
@@ -224,14 +247,7 @@ impl StorageBackend for RedbBackend {
                 self.file.will_read(region * READ_AHEAD_BYTES, READ_AHEAD_BYTES);
             });
         }
-        self.file.read_exact_at(out, offset)?;
-
-        // redb rejects a blank page safely. Returning an error instead would break crash recovery,
-        // which reads the torn pages of an unfinished commit before it discards that commit.
-        if is_malformed_leaf(out) {
-            out.fill(0);
-        }
-        Ok(())
+        Ok(self.file.read_exact_at(out, offset)?)
     }
 
     fn set_len(&self, bytes: u64) -> Result<(), BackendError> {

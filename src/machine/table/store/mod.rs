@@ -16,14 +16,16 @@
 //!
 //! - A checkpoint is one durable transaction, so rows, state and log position change atomically.
 //! - A row that does not survive a round trip fails the whole checkpoint.
-//! - Rows have their own checksums, because redb verifies its checksums only after a crash.
+//! - redb sees only blocks that match their [checksums](block_sums). For those to survive a crash,
+//!   every commit to a complete file is two-phase.
 //! - Any panic inside redb is treated as corruption.
 //! - An incomplete or replaced file is deleted when its store is dropped.
 
+mod block_sums;
 mod file;
-mod leaf;
 mod rows;
 mod space;
+mod sum_file;
 mod writer;
 
 use std::{
@@ -40,7 +42,8 @@ use std::{
 use redb::{Builder, Database, ReadableDatabase, TableDefinition, TableHandle};
 
 use self::{
-    file::{RedbBackend, StoreFile},
+    block_sums::VerifiedFile,
+    file::{StoreFile, sums_name},
     space::FreePages,
 };
 use super::{
@@ -52,10 +55,11 @@ use crate::{
     encoding::{codec, payload::NestingLimit},
     error_code::CodedError,
     runtime::sync::{Mutex, MutexGuard},
-    storage::{Disk, RandomAccessFile, SnapshotMeta, SnapshotState},
+    storage::{Disk, SnapshotMeta, SnapshotState},
 };
 
 pub(super) use self::{
+    file::remove_files,
     rows::{DiskTable, StoredRow, encode_row},
     writer::{CheckpointError, CheckpointWriter},
 };
@@ -124,6 +128,9 @@ pub(crate) struct StoredCheckpoint {
     pub(super) state: Vec<u8>,
 }
 
+/// A store that has just been opened, and its checkpoint if it has one.
+pub(super) type OpenedStore = (Arc<TableStore>, Option<StoredCheckpoint>);
+
 /// Runs a redb operation. redb panics on corrupt pages, so a panic becomes a corruption error.
 fn catch_redb_panic<T, E: Into<redb::Error>>(
     operation: impl FnOnce() -> Result<T, E>,
@@ -135,19 +142,52 @@ fn catch_redb_panic<T, E: Into<redb::Error>>(
 }
 
 impl TableStore {
-    /// Opens or initializes the database, and returns its checkpoint if it has one.
+    /// Opens or creates the table file `name`, and rebuilds its checksums if necessary. Returns
+    /// `None` if the disk does not support random-access files.
     pub(super) fn open(
         disk: &Arc<dyn Disk>,
-        file: Arc<dyn RandomAccessFile>,
-        name: String,
+        name: &str,
         temp_prefix: &'static str,
         shutting_down: &Arc<AtomicBool>,
-    ) -> io::Result<(Arc<Self>, Option<StoredCheckpoint>)> {
-        let backend = RedbBackend::new(file.clone());
-        let database = catch_redb_panic(|| {
-            Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(backend)
-        });
-        let file = StoreFile::new(disk, file, name, temp_prefix);
+    ) -> io::Result<Option<OpenedStore>> {
+        let Some(data) = disk.open_in_place(name)? else { return Ok(None) };
+        let sums = disk.open_in_place(&sums_name(name))?.ok_or(io::ErrorKind::Unsupported)?;
+        let mut builder = Builder::new();
+        builder.set_cache_size(CACHE_BYTES);
+
+        if let Some(handle) = VerifiedFile::from_stamped(&data, &sums)?.map(Arc::new) {
+            let file = StoreFile::new(disk, handle.clone(), name.into(), temp_prefix);
+            match Self::from_file(file, &builder, shutting_down) {
+                // The checksum may be what is corrupt, so let the integrity check decide.
+                Err(error) if handle.mismatch().is_some() => tracing::warn!("{error}"),
+                opened => return opened.map(Some),
+            }
+        }
+
+        let bytes = data.length()?;
+        if bytes > 0 {
+            tracing::info!(bytes, "verifying the whole table file to rebuild its checksums");
+            disk.sync_names()?;
+        }
+        let handle = Arc::new(VerifiedFile::rebuild(&data, &sums)?);
+        let file = StoreFile::new(disk, handle.clone(), name.into(), temp_prefix);
+        builder.set_check_integrity_on_open(true);
+        let (store, checkpoint) = Self::from_file(file, &builder, shutting_down)?;
+
+        // The check discards redb's saved allocator state, so a crash would repeat the full scan.
+        if checkpoint.is_some() {
+            catch_redb_panic(|| store.commit_empty()).map_err(|e| store.to_io_error(e))?;
+        }
+        handle.stamp()?;
+        Ok(Some((store, checkpoint)))
+    }
+
+    fn from_file(
+        file: StoreFile,
+        builder: &Builder,
+        shutting_down: &Arc<AtomicBool>,
+    ) -> io::Result<OpenedStore> {
+        let database = catch_redb_panic(|| builder.create_with_backend(file.backend()));
         let database = database.map_err(|e| file.to_io_error(e))?;
         let store = Self {
             database: Some(database),
@@ -170,6 +210,8 @@ impl TableStore {
         let transaction = self.database().begin_read()?;
         for table in transaction.list_tables()? {
             if let Ok(table_id) = table.name().parse() {
+                // This reads the root page. If that failed later, serde would erase the error code.
+                transaction.open_table(TableDefinition::<RawBytes, RawBytes>::new(table.name()))?;
                 self.table_versions().insert(table_id, TableVersion::default());
             }
         }
@@ -202,6 +244,13 @@ impl TableStore {
             header: CheckpointHeader { meta, is_received },
             state: rest.to_vec(),
         })
+    }
+
+    /// Commits an empty transaction, which releases freed pages and saves the allocator state.
+    fn commit_empty(&self) -> Result<(), redb::Error> {
+        let mut transaction = self.database().begin_write()?;
+        transaction.set_quick_repair(true);
+        Ok(transaction.commit()?)
     }
 
     fn database(&self) -> &Database {
@@ -311,7 +360,7 @@ impl TableStore {
     }
 
     /// Inserts one batch in its own transaction, because redb's memory use grows with the number of
-    /// pages in a transaction.
+    /// pages in a transaction. A one-phase commit is enough, because a restart deletes the file.
     fn insert_batch(
         &self,
         table_id: u64,

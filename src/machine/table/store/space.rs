@@ -175,10 +175,8 @@ impl TableStore {
 
     /// Counts the bytes of the pages that are in use. It reads the whole file.
     fn count_used_bytes(&self) -> Result<u64, redb::Error> {
-        // Commit an empty transaction to release the pages that the last checkpoint freed.
-        let mut empty_txn = self.database().begin_write()?;
-        empty_txn.set_quick_repair(true);
-        empty_txn.commit()?;
+        // Release the pages that the last checkpoint freed.
+        self.commit_empty()?;
         let stats = self.database().begin_write()?.stats()?;
         Ok(stats.allocated_pages() * stats.page_size() as u64)
     }

@@ -1,5 +1,7 @@
 //! Tests that a table behaves like a `BTreeMap`, across checkpoints and restarts.
 
+mod block_sums;
+mod crash_disk;
 mod disks;
 
 use std::{collections::BTreeMap, ops::Bound, path::Path};

@@ -236,9 +236,9 @@ impl SimDisk {
         state.fs.flip_bit(|name| match name.contains('/') {
             // Skip the log's spare files, which are reused without being read.
             true => name.ends_with(".wal") || name.ends_with("/format"),
-            // Table rows are read on demand rather than at startup.
+            // Table rows and their checksums are read on demand rather than at startup.
             false => {
-                name != TABLES_FILE
+                !name.starts_with(TABLES_FILE)
                     && !name.starts_with("temporary")
                     && (parse_snapshot_name(name).is_none() || newest.as_deref() == Some(name))
             }
