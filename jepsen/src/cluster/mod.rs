@@ -357,7 +357,7 @@ impl Cluster {
         Ok(self.admin_client()?.trace(request).await?)
     }
 
-    fn admin_client(&self) -> anyhow::Result<AdminClient> {
+    pub(crate) fn admin_client(&self) -> anyhow::Result<AdminClient> {
         let addresses = self.members.values().map(|member| member.address.to_string());
         tls::connect_admin(self.secret.as_deref(), addresses, &self.name)
     }

@@ -1,8 +1,9 @@
 //! The `damage` subcommand, which tests how a node handles corrupt files.
 //!
 //! It kills a node under load, corrupts copies of its data directory, and starts a node on each
-//! copy. Odd seeds use a node that has on-disk tables. For each kind of file, it prints how often
-//! the node detected the corruption, truncated unacknowledged data, was unaffected, or misbehaved.
+//! copy. Odd seeds use a node that has on-disk tables, and half of those lose one page write. For
+//! each kind of file, it prints how often the node detected the corruption, truncated
+//! unacknowledged data, was unaffected, or misbehaved.
 //!
 //! If any node misbehaves, the command exits with 1 and keeps that node's directory.
 
@@ -61,6 +62,8 @@ pub(crate) struct DamageArgs {
 struct KilledNode {
     name: Name,
     directory: Directory,
+    /// The directory before the table rows got their final values, if there are any rows.
+    earlier: Option<Directory>,
     intact: RecoveredState,
     /// The number of table rows.
     rows: i64,
@@ -156,9 +159,14 @@ async fn kill_under_load(
 ) -> anyhow::Result<KilledNode> {
     let cluster = Cluster::start(Plan { nodes: 1, mode: Mode::Strong, engine }, folder).await?;
     cluster.serves(Duration::from_secs(30)).await?;
+    let mut earlier = None;
     if rows > 0 {
-        let command = Command::Put { key: 0, count: rows, value: ROW };
-        cluster.client(1).await?.write(Numbered { number: u64::MAX, command }).await?;
+        // Rewrite the rows until pages are reused, so that a lost write leaves valid, stale rows.
+        for value in ROW - 4..ROW {
+            flush_rows(&cluster, rows, value).await?;
+        }
+        earlier = Some(Directory::read(&folder.node_data(1))?);
+        flush_rows(&cluster, rows, ROW).await?;
     }
 
     let deadline = Instant::now() + LOAD_DURATION + Duration::from_secs(1);
@@ -199,24 +207,42 @@ async fn kill_under_load(
         rows == 0 || folder.node_data(1).join("tables").is_file(),
         "the node did not write its tables to disk"
     );
-    let victim = KilledNode { name, directory, intact, rows, acknowledged };
+    let victim = KilledNode { name, directory, earlier, intact, rows, acknowledged };
     let lost = victim.acknowledged.iter().find(|number| !victim.intact.order.contains(number));
     ensure!(lost.is_none(), "the killed node lost command {lost:?}, which it had acknowledged");
     Ok(victim)
+}
+
+/// Sets the rows `0..rows` to `value`, and waits until they are in the table file.
+async fn flush_rows(cluster: &Cluster, rows: i64, value: i64) -> anyhow::Result<()> {
+    let command = Command::Put { key: 0, count: rows, value };
+    let number = u64::MAX - value.unsigned_abs();
+    cluster.client(1).await?.write(Numbered { number, command }).await?;
+    Ok(cluster.admin_client()?.snapshot().await?)
 }
 
 fn run_case(
     victim: &KilledNode,
     dir: &Path,
     seed: u64,
-) -> anyhow::Result<(PathBuf, crate::nemesis::corruption::Damage, Outcome)> {
-    let (file, damage) = victim.directory.write_damaged(dir, seed)?;
+) -> anyhow::Result<(PathBuf, String, Outcome)> {
+    let (file, damage) = match &victim.earlier {
+        Some(earlier) if seed % 4 == 3 => {
+            let (file, offset) = victim.directory.write_with_lost_page(earlier, dir, seed)?;
+            (file, format!("the write of the page at offset {offset} lost"))
+        }
+        _ => {
+            let (file, damage) = victim.directory.write_damaged(dir, seed)?;
+            (file, damage.to_string())
+        }
+    };
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let found = runtime.block_on(start_with_rows(&victim.name, dir, victim.rows));
     drop(runtime);
     let outcome = match found {
         Ok((_, Some(key))) => {
-            Outcome::Wrong(format!("row {key} is missing or has the wrong value"))
+            Outcome::Wrong(format!("a lookup or scan at key {key} has a wrong result"))
         }
         found => judge(&found.map(|(state, _)| state), &victim.intact, &victim.acknowledged, dir),
     };

@@ -42,6 +42,12 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum length of a copied range: larger than a torn write, and smaller than a file.
 const RANGE_MAX: usize = 4 << 10;
 
+/// The size of a write that a disk can lose.
+const PAGE_BYTES: usize = 4 << 10;
+
+/// The distance between the first keys of range scans. Every page has more rows than this.
+const KEYS_PER_SCAN: usize = 10;
+
 /// An in-memory copy of a node's data directory.
 #[derive(Debug)]
 pub struct Directory {
@@ -180,9 +186,45 @@ impl Directory {
             return Ok((chosen.name.clone(), damage));
         }
     }
+
+    /// Writes a copy to `dir` in which one page of the tables or of their checksums is as it was in
+    /// `earlier`. Returns that file and the page's offset.
+    pub(crate) fn write_with_lost_page(
+        &self,
+        earlier: &Self,
+        dir: &Path,
+        seed: u64,
+    ) -> io::Result<(PathBuf, usize)> {
+        let mut written = Vec::new();
+        for old in &earlier.files {
+            if old.name.with_extension("") == Path::new("tables")
+                && let Some(new) = self.files.iter().find(|new| new.name == old.name)
+            {
+                let offsets = (0..new.bytes.len()).step_by(PAGE_BYTES);
+                let changed = offsets.filter(|offset| old.page(*offset) != new.page(*offset));
+                written.extend(changed.map(|offset| (old, new, offset)));
+            }
+        }
+        let chosen = written.choose(&mut SmallRng::seed_from_u64(seed));
+        let &(old, new, offset) = chosen.ok_or(io::ErrorKind::NotFound)?;
+
+        let mut bytes = new.bytes.clone();
+        bytes.splice(offset..bytes.len().min(offset + PAGE_BYTES), old.page(offset));
+        self.write(dir)?;
+        FileCopy { name: new.name.clone(), bytes, length: new.length }.write(dir)?;
+        Ok((new.name.clone(), offset))
+    }
 }
 
 impl FileCopy {
+    /// Returns the page at `offset`, with zeros beyond the end of the file.
+    fn page(&self, offset: usize) -> Vec<u8> {
+        let rest = self.bytes.get(offset..).unwrap_or_default();
+        let mut page = rest[..rest.len().min(PAGE_BYTES)].to_vec();
+        page.resize(PAGE_BYTES, 0);
+        page
+    }
+
     fn write(&self, dir: &Path) -> io::Result<()> {
         let path = dir.join(&self.name);
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
@@ -236,8 +278,8 @@ pub async fn start(name: &Name, dir: &Path) -> anyhow::Result<RecoveredState> {
 /// The value that [`start_with_rows`] expects in every row. It is also the row's padding in bytes.
 pub const ROW: i64 = 100;
 
-/// Like [`start`], but also reads the table rows `0..rows`, and returns the first key whose row is
-/// missing or wrong.
+/// Like [`start`], but also reads the table rows `0..rows` with lookups and range scans. Returns
+/// the first key whose lookup or scan has a wrong result.
 ///
 /// # Errors
 /// See [`start`].
@@ -279,6 +321,13 @@ pub async fn start_with_rows(
                 return Some((order, Some(key)));
             }
         }
+        for from in (0..rows).step_by(KEYS_PER_SCAN) {
+            let scan = read_with_retry(Question::Machine(Query::Rows(from))).await;
+            let Answer::Machine(machine::Answer::List(found)) = scan else { return None };
+            if !is_complete_scan(&found, from, rows) {
+                return Some((order, Some(from)));
+            }
+        }
         Some((order, None))
     };
 
@@ -288,6 +337,14 @@ pub async fn start_with_rows(
     };
     node.shutdown().await;
     found.map(|(order, wrong_key)| (RecoveredState { vote, order }, wrong_key))
+}
+
+/// Whether the result of [`Query::Rows`] has exactly the rows `from..end` below `end`. The table of
+/// the odd keys comes first.
+fn is_complete_scan(found: &[i64], from: i64, end: i64) -> bool {
+    let keys =
+        [1, 0].into_iter().flat_map(|parity| (from..end).filter(move |key| key % 2 == parity));
+    found.chunks(2).filter(|row| row[0] < end).eq(keys.map(|key| [key, ROW]))
 }
 
 /// Classifies the result of starting on a corrupt copy, by comparing it with the state from an
