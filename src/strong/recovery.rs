@@ -15,7 +15,10 @@ use crate::{
     command::{applier::Applier, proposal::ProposalKind, trailer::IncompatibleState},
     encoding::payload::Encoding,
     error::{Corruption, StartError},
-    machine::{erased::MachineVtable, table::Checkpointer},
+    machine::{
+        erased::MachineVtable,
+        table::{Checkpointer, with_normalized_rows},
+    },
     runtime::Runtime,
     storage::{
         Disk, Identity, LogState, LogStore, SnapshotFile, SnapshotOrigin, SnapshotStore, data_dir,
@@ -73,7 +76,8 @@ pub(super) fn recover<R: Runtime>(
     check_log(&**disk, &identity, &log_state, snapshot.as_ref())?;
 
     let schema_check = StartupSchemaCheck::read(machine, &**disk)?;
-    let applier = schema_check.configure_applier(Applier::new((machine.create)()));
+    let initial_state = with_normalized_rows(machine.encoding, machine.create);
+    let applier = schema_check.configure_applier(Applier::new(initial_state));
     let checkpointer = Arc::new(checkpointer);
     let state = match &checkpoint {
         Some(checkpoint) => {

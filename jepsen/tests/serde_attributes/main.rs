@@ -5,6 +5,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test should panic on an unexpected result")]
 
+mod cluster;
 mod node;
 mod registry;
 mod simulation;

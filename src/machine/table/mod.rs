@@ -68,8 +68,8 @@ pub(crate) use self::{
     serde_mode::{
         FrozenTables, is_opening_checkpoint, listing_stored_rows, nesting_limit,
         with_cached_hashes, with_cloned_tables, with_empty_clones, with_fingerprints,
-        with_reopened_tables, with_sampled_rows, with_tables_as_maps, with_tables_hashed,
-        without_loading_rows,
+        with_normalized_rows, with_reopened_tables, with_sampled_rows, with_tables_as_maps,
+        with_tables_hashed, without_loading_rows,
     },
     store::{CheckpointHeader, ScrubCursor, StoredCheckpoint, TableStore},
     stored_rows::StoredRows,
@@ -120,6 +120,8 @@ pub use self::{
 ///   guard that borrows the table mutably and writes the value back when dropped.
 /// - **Only serialized data is kept.** A `#[serde(skip)]` field resets to its default at different
 ///   times on different members, so `apply` must not depend on it.
+/// - **A strong-mode node stores a value as it deserializes.** If your `Deserialize` lower-cases a
+///   field, a read returns it in lower case right after the write.
 /// - **Keys are ordered by their serialized form.** This matches `BTreeMap` for numbers, strings,
 ///   sequences, tuples, and structs and enums that derive `Ord`. However, an enum with explicit
 ///   discriminants sorts in declaration order, a `PathBuf` sorts as a string, and `Reverse` has no
@@ -171,7 +173,7 @@ impl<V: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> ErasedValu
         encoding: Encoding,
         nesting: NestingLimit,
     ) -> Result<Vec<u8>, EncodeError> {
-        with_plain_mode(|| value_check::write_row(self, encoding, nesting))
+        with_plain_mode(|| value_check::rows::encode(self, encoding, nesting))
     }
 }
 
@@ -192,6 +194,13 @@ fn decode_value<V: Clone + DeserializeOwned + 'static>(row_value: &RowValue) -> 
             })
         }
     }
+}
+
+/// Returns the value to store for a write. In a strong-mode node, that is the value that the row
+/// will have after its flush.
+fn normalize<V: Serialize + DeserializeOwned + 'static>(value: V) -> V {
+    let Some(encoding) = serde_mode::normalizing_encoding() else { return value };
+    with_plain_mode(|| value_check::rows::normalized(&value, encoding)).unwrap_or(value)
 }
 
 /// Returns a row's hash and its approximate size in memory.
@@ -257,6 +266,7 @@ where
 
     /// Inserts, replaces or removes a row, given the hash of the previous row, if any.
     fn put(&mut self, key: Vec<u8>, old_hash: Option<u64>, new: Option<V>) {
+        let new = new.map(normalize);
         let len_delta = i64::from(new.is_some()) - i64::from(old_hash.is_some());
         let (hash, bytes) =
             new.as_ref().map_or((0, 0), |value| Self::row_hash_and_size(&key, value));

@@ -98,7 +98,7 @@ where
             TableRepr::CheckedMap => self.write_map(serializer, usize::MAX, |entry| {
                 let checked = serde_mode::with_plain_mode(|| {
                     payload::check_row(entry, encoding)?;
-                    value_check::check_exported_row(&entry.1, encoding)
+                    value_check::rows::encode(&entry.1, encoding, NestingLimit::State).map(drop)
                 });
                 checked.map_err(|cause| {
                     let key = key::encode(&entry.0).unwrap_or_default();

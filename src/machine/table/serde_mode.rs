@@ -19,7 +19,7 @@ use super::{
     store::{CheckpointWriter, TableStore},
     stored_rows::StoredRows,
 };
-use crate::encoding::payload::{NestingLimit, hasher::ListOrder};
+use crate::encoding::payload::{Encoding, NestingLimit, hasher::ListOrder};
 
 /// How tables behave in serde and `Clone` on this thread.
 #[derive(Default)]
@@ -27,6 +27,8 @@ pub(super) enum SerdeMode {
     /// A table is an ordinary map.
     #[default]
     Plain,
+    /// Like `Plain`, but a write stores the row as it will be read back from this encoding.
+    Normalizing(Encoding),
     /// Cloning a table freezes its memtable for a checkpoint.
     Freezing(FrozenTables),
     /// A table serializes as its ID, because the checkpoint stores its rows separately.
@@ -121,6 +123,19 @@ pub(crate) fn with_tables_hashed<T>(work: impl FnOnce() -> T) -> (T, bool) {
 /// Runs `work` in the default mode, isolated from any operation in progress on this thread.
 pub(crate) fn with_tables_as_maps<T>(work: impl FnOnce() -> T) -> T {
     with_plain_mode(work)
+}
+
+/// Runs `work`, which changes a strong-mode state, so that a flush will not change its rows.
+pub(crate) fn with_normalized_rows<T>(encoding: Encoding, work: impl FnOnce() -> T) -> T {
+    with_mode(SerdeMode::Normalizing(encoding), work).0
+}
+
+/// Returns the encoding for which this thread normalizes the rows that it writes, if it does.
+pub(super) fn normalizing_encoding() -> Option<Encoding> {
+    access_mode(|mode| match mode {
+        SerdeMode::Normalizing(encoding) => Some(*encoding),
+        _ => None,
+    })
 }
 
 /// Whether this thread is opening a checkpoint, whose rows stay on disk without being decoded.

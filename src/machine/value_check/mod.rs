@@ -1,23 +1,24 @@
 //! Checks that a value is the same after it has been serialized and deserialized.
 //!
 //! [`payload::write`] rejects what the encoding cannot represent. This module covers what a type's
-//! own `Deserialize` does. It decodes the value again, as often as [`schedule`] requires, and
-//! compares the copy with the original:
+//! own `Deserialize` does. It decodes every table row again, and other values as often as
+//! [`schedule`] requires. It then compares the copy with the original:
 //!
-//! | The copy | Command, query or table row | Response or query result |
-//! |---|---|---|
-//! | Cannot be decoded | Rejected | The caller fails to decode it |
-//! | Is an `untagged` variant with other fields | Rejected | Warning |
-//! | Differs in another way, which may be intended | Warning | Warning |
+//! | The copy | Command or query | Response or query result | Table row |
+//! |---|---|---|---|
+//! | Cannot be decoded | Rejected | The caller fails to decode it | Rejected |
+//! | Is an `untagged` variant with other fields | Rejected | Warning | Rejected |
+//! | Differs in another way, which may be intended | Warning | Warning | [Replaced](rows) |
 //!
 //! # Invariants
 //!
-//! - A check never changes the encoded bytes, and never affects the outcome of `apply`.
+//! - Checking a message never changes the encoded bytes, and never affects the outcome of `apply`.
 //! - Only the sender checks a command, so whatever is in a log can be replayed.
 //! - Warnings name fields and variants, but contain no map keys or values.
 
 mod debug_diff;
 mod outline;
+pub(super) mod rows;
 mod schedule;
 #[cfg(test)]
 mod tests;
@@ -36,7 +37,7 @@ use crate::{
     encoding::{
         codec::CodecError,
         payload::{
-            self, EncodeError, Encoding, NestingLimit, Payload, VersionedCommand,
+            self, EncodeError, Encoding, Payload, VersionedCommand,
             field_hashes::in_field,
             hasher::{ListOrder, digest},
             short_type_name,
@@ -118,34 +119,6 @@ pub(super) fn write_result<T: Message>(
     Ok(bytes)
 }
 
-/// Encodes a row for a table's file.
-pub(super) fn write_row<T: Serialize + DeserializeOwned + 'static>(
-    row: &T,
-    encoding: Encoding,
-    nesting: NestingLimit,
-) -> Result<Vec<u8>, EncodeError> {
-    let bytes = payload::write_row(row, encoding, nesting)?;
-
-    let schedule = Schedule::next(row);
-    if schedule.is_due(bytes.len()) {
-        let changes = catch_failure(&|| Ok(serialized_changes(row, &payload::read_row(&bytes)?)));
-        let subject = Subject { role: "table row", name: type_name::<T>() };
-        subject.judge(changes, schedule.record, encoding)?;
-    }
-    Ok(bytes)
-}
-
-/// Checks a row that is about to be streamed into a snapshot or a backup.
-pub(super) fn check_exported_row<T: Serialize + DeserializeOwned + 'static>(
-    row: &T,
-    encoding: Encoding,
-) -> Result<(), EncodeError> {
-    if Schedule::next(row).record.is_trusted() {
-        return Ok(());
-    }
-    write_row(row, encoding, NestingLimit::State).map(drop)
-}
-
 /// Returns how `message` differs from what `bytes` decode to, or why decoding fails.
 #[inline(never)]
 fn message_changes<T: Message>(message: &T, bytes: &[u8]) -> Result<Vec<Change>, String> {
@@ -167,11 +140,9 @@ fn serialized_changes<T: Serialize>(original: &T, copy: &T) -> Vec<Change> {
 }
 
 /// Runs a comparison. A `Deserialize` that panics must not stop the node that checks a response.
-fn catch_failure(
-    compare: &dyn Fn() -> Result<Vec<Change>, CodecError>,
-) -> Result<Vec<Change>, String> {
+fn catch_failure<T>(compare: &dyn Fn() -> Result<T, CodecError>) -> Result<T, String> {
     match catch_panic(compare) {
-        Ok(changes) => changes.map_err(|error| error.to_string()),
+        Ok(result) => result.map_err(|error| error.to_string()),
         Err(_message) => Err("its `Deserialize` panicked".into()),
     }
 }
@@ -193,12 +164,7 @@ impl Subject {
     ) -> Result<(), EncodeError> {
         let changes = changes.map_err(|cause| {
             record.distrust();
-            let reason = format!("the serialized value cannot be read back: {cause}");
-            let error = EncodeError::new(self.name, encoding, reason);
-            match encoding {
-                Encoding::MessagePack => error.with_remedy(UNREADABLE_REMEDY),
-                Encoding::Bincode => error,
-            }
+            self.unreadable(&cause, encoding)
         })?;
 
         for change in &changes {
@@ -214,6 +180,15 @@ impl Subject {
 
         self.warn(&changes);
         Ok(())
+    }
+
+    fn unreadable(self, cause: &str, encoding: Encoding) -> EncodeError {
+        let reason = format!("the serialized value cannot be read back: {cause}");
+        let error = EncodeError::new(self.name, encoding, reason);
+        match encoding {
+            Encoding::MessagePack => error.with_remedy(UNREADABLE_REMEDY),
+            Encoding::Bincode => error,
+        }
     }
 
     fn warn(self, changes: &[Change]) {

@@ -1,4 +1,4 @@
-//! Decides which values are decoded again to check them.
+//! Decides which messages are decoded again to check them.
 //!
 //! Every value is checked unless its type is [plain](Transparency::Plain). The tracer cannot see
 //! a skipped field, so plain types still get *spot checks*: the first few values of each variant,
@@ -38,7 +38,7 @@ pub(super) struct TypeRecord {
 impl TypeRecord {
     /// Whether the type's values need only spot checks.
     #[inline]
-    pub(super) fn is_trusted(&self) -> bool {
+    fn is_trusted(&self) -> bool {
         self.is_trusted.load(Ordering::Relaxed)
     }
 

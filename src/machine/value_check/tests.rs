@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use serde::{Deserialize, Deserializer};
 
 use super::*;
-use crate::{machine::table::Table, types::time::Time};
+use crate::{encoding::payload::NestingLimit, machine::table::Table, types::time::Time};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(untagged)]
@@ -67,8 +67,8 @@ fn rejected_row_of_a_plain_type_is_rejected_on_every_retry() {
     }
 
     for _ in 0..100 {
-        write_row(&Row::Pending, Encoding::MessagePack, NestingLimit::State).unwrap_err();
-        write_row(&Row::Stored, Encoding::MessagePack, NestingLimit::State).unwrap();
+        rows::encode(&Row::Pending, Encoding::MessagePack, NestingLimit::State).unwrap_err();
+        rows::encode(&Row::Stored, Encoding::MessagePack, NestingLimit::State).unwrap();
     }
 }
 
@@ -120,6 +120,30 @@ fn order_of_hash_collections_is_not_a_change() {
     let map: imbl::HashMap<u16, imbl::HashSet<u16>> =
         (0..20_u16).map(|key| (key, set.clone())).collect();
     assert_eq!(changes(&map), []);
+}
+
+#[test]
+fn row_with_a_hash_map_or_a_skipped_field_is_not_replaced() {
+    #[derive(Serialize, Deserialize)]
+    struct Row {
+        counts: imbl::HashMap<u16, u16>,
+        #[serde(skip)]
+        _cache: u8,
+    }
+
+    let row = Row { counts: (0..50_u16).map(|key| (key, key)).collect(), _cache: 1 };
+    for encoding in [Encoding::MessagePack, Encoding::Bincode] {
+        assert!(rows::normalized(&row, encoding).is_none());
+    }
+}
+
+#[test]
+fn row_with_an_unrecognized_hash_set_can_be_saved() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(transparent)]
+    struct Tags(imbl::HashSet<u16>);
+
+    rows::encode(&Tags((0..50_u16).collect()), Encoding::MessagePack, NestingLimit::State).unwrap();
 }
 
 #[test]

@@ -49,7 +49,10 @@ use crate::{
     handle::backend::query_error,
     machine::{
         erased::{StateReader, catch_panic},
-        table::{CheckpointHeader, Checkpointer, FrozenTables, StoredCheckpoint, TableStore},
+        table::{
+            CheckpointHeader, Checkpointer, FrozenTables, StoredCheckpoint, TableStore,
+            with_normalized_rows,
+        },
     },
     runtime::{
         Instant, Runtime,
@@ -796,7 +799,10 @@ impl<R: Runtime> ReplicatedState<R> {
         assert!(last < Some(id), "no entry is applied twice: {id} comes after {last:?}");
         let outcomes = match payload {
             EntryPayload::Blank => Vec::new(),
-            EntryPayload::Normal(batch) => self.apply_batch(id, &batch, running_call)?,
+            EntryPayload::Normal(batch) => {
+                let encoding = self.applier.copy_encoding();
+                with_normalized_rows(encoding, || self.apply_batch(id, &batch, running_call))?
+            }
             EntryPayload::Membership(membership) => {
                 let removed = self.membership.nodes().map(|(node, _)| *node);
                 let removed = removed.filter(|node| membership.get_node(node).is_none());

@@ -4,5 +4,6 @@ mod divergence;
 mod encodings;
 mod skip;
 mod state_types;
+mod table_rows;
 mod tables;
 mod timers;

@@ -1,0 +1,167 @@
+//! Tests that members agree on a table's rows, whenever each of them flushes.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use sixbells::{Config, Environment, Node, StateMachine, Table, storage::OsDisk};
+use tempfile::TempDir;
+use tokio::time::sleep;
+
+use crate::support::{cluster::with_retries, hosts::Hosts};
+
+const HASH_ENTRIES: u64 = 10;
+
+/// The newtype hides the conversion from the schema tracer, which takes this type for plain.
+#[derive(Clone, Serialize, Deserialize)]
+struct Email(#[serde(deserialize_with = "parse_email")] String);
+
+/// Lower-cases an address, removes one trailing dot, and rejects spaces.
+fn parse_email<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    let email = String::deserialize(deserializer)?;
+    if email.contains(' ') {
+        return Err(de::Error::custom("an address has no spaces"));
+    }
+    Ok(email.strip_suffix('.').unwrap_or(&email).to_lowercase())
+}
+
+fn fail_if_set<S: Serializer>(is_set: &bool, serializer: S) -> Result<S::Ok, S::Error> {
+    if *is_set { Err(ser::Error::custom("broken")) } else { serializer.serialize_bool(false) }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Users {
+    emails: Table<u64, Email>,
+    #[serde(serialize_with = "fail_if_set")]
+    is_broken: bool,
+}
+
+impl Default for Users {
+    fn default() -> Self {
+        Self { emails: [(0, Email("Root@X".into()))].into(), is_broken: false }
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Command {
+    Insert(u64, String),
+    Append(u64, String),
+    Remove(u64),
+    SetBroken(bool),
+    Ping,
+}
+
+impl StateMachine for Users {
+    type Command = Command;
+    type Response = ();
+    type Query = u64;
+    type Answer = Option<String>;
+
+    fn apply(&mut self, command: Command) {
+        match command {
+            Command::Insert(id, email) => drop(self.emails.insert(id, Email(email))),
+            Command::Append(id, suffix) => self.emails.get_mut(&id).unwrap().0.push_str(&suffix),
+            Command::Remove(id) => drop(self.emails.remove(&id)),
+            Command::SetBroken(is_broken) => self.is_broken = is_broken,
+            Command::Ping => {}
+        }
+    }
+
+    fn query(&self, id: u64) -> Option<String> {
+        Some(self.emails.get(&id)?.0)
+    }
+}
+
+/// Three nodes with their tables on disk.
+struct Fixture {
+    nodes: BTreeMap<u64, Node<Users>>,
+    hosts: Hosts,
+    dir: TempDir,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let config =
+            Config { state_hash_entries: HASH_ENTRIES, log_keep_entries: 1, ..Config::default() };
+        let hosts = Hosts::new(3, config);
+        let mut fixture = Self { nodes: BTreeMap::new(), hosts, dir: tempfile::tempdir().unwrap() };
+        for id in 1..=3 {
+            fixture.start(id).await;
+        }
+        fixture.read(1, 0).await;
+        fixture
+    }
+
+    async fn start(&mut self, id: u64) {
+        let disk = Arc::new(OsDisk::open(&self.dir.path().join(id.to_string())).unwrap());
+        let environment = Environment { disk, ..self.hosts.environment(id) };
+        self.nodes.insert(id, self.hosts.builder(id).start_on(environment).await.unwrap());
+    }
+
+    async fn write(&self, command: Command) {
+        self.nodes[&1].handle().write(command).await.unwrap();
+    }
+
+    async fn read(&self, node: u64, id: u64) -> Option<String> {
+        with_retries(async || self.nodes[&node].handle().read(id).await).await
+    }
+
+    async fn assert_row(&self, id: u64, expected: &str) {
+        for node in self.nodes.keys() {
+            assert_eq!(self.read(*node, id).await.as_deref(), Some(expected), "node {node}");
+        }
+    }
+
+    /// Writes until `condition` holds for every node, because only writes make a hash due.
+    async fn write_until(&self, condition: impl Fn(&Node<Users>) -> bool) {
+        for _ in 0..20 * HASH_ENTRIES {
+            if self.nodes.values().all(&condition) {
+                return;
+            }
+            self.write(Command::Ping).await;
+            sleep(Duration::from_millis(10)).await;
+        }
+        panic!("{:?}", self.nodes.values().map(Node::status).collect::<Vec<_>>());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn normalized_row_is_the_same_before_and_after_its_flush() {
+    let fixture = Fixture::new().await;
+    fixture.write(Command::Insert(1, "Ann@X".into())).await;
+    fixture.assert_row(1, "ann@x").await;
+    fixture.nodes[&3].snapshot().await.unwrap();
+    fixture.assert_row(0, "root@x").await;
+
+    fixture.write(Command::Append(1, ".ORG".into())).await;
+    fixture.assert_row(1, "ann@x.org").await;
+    fixture.nodes[&2].snapshot().await.unwrap();
+
+    let last = fixture.nodes[&2].status().last_log_index;
+    fixture.write_until(|node| node.status().agreed > last).await;
+}
+
+#[test]
+fn table_outside_a_node_keeps_rows_as_inserted() {
+    assert_eq!(Users::default().query(0).unwrap(), "Root@X");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_unsaveable_row_among_many_is_refused_and_can_be_removed() {
+    let fixture = Fixture::new().await;
+
+    // The first cannot be decoded, and the second changes each time that it is.
+    for (inserted, held) in [("a b", "a b"), ("a...", "a..")] {
+        let inserts = (0..100).map(|id| Command::Insert(id, "ann@x".into()));
+        fixture.nodes[&1].handle().write_many(inserts.collect::<Vec<_>>()).await;
+        fixture.write(Command::Insert(50, inserted.into())).await;
+        fixture.assert_row(50, held).await;
+
+        let error = fixture.nodes[&2].snapshot().await.unwrap_err().to_string();
+        assert!(error.contains("cannot be saved"), "{error}");
+        fixture.assert_row(50, held).await;
+
+        fixture.write(Command::Remove(50)).await;
+        assert_eq!(fixture.read(2, 50).await, None);
+        fixture.nodes[&2].snapshot().await.unwrap();
+    }
+}
