@@ -131,7 +131,7 @@ error_codes! {
     42 Skipped "skipped";
     /// A command, key, query or query result exceeds its size limit.
     43 TooLarge "too-large";
-    /// The state machine returned a query result that cannot be serialized.
+    /// The state machine produced a query result or a table row that cannot be serialized.
     44 Unserializable "unserializable";
 
     // Fatal errors and warnings of a member.

@@ -45,7 +45,7 @@ use super::{
 use crate::{
     encoding::codec,
     error::Corruption,
-    error_code::ErrorCode,
+    error_code::{CodedError, ErrorCode},
     runtime::{
         Runtime, low_priority, spawn,
         sync::{Mutex, MutexGuard},
@@ -400,7 +400,8 @@ impl SnapshotStore {
     /// space that the log needs.
     fn abort_write(&self, name: &str, error: &io::Error) -> io::Error {
         let _ = self.disk.remove(name);
-        io::Error::new(error.kind(), format!("{}: {error}", self.disk.path(name).display()))
+        let path = format!("{}: ", self.disk.path(name).display());
+        io::Error::new(error.kind(), CodedError::from_io(error).with_prefix(path))
     }
 
     /// Starts receiving a snapshot. Each `file_id` gets its own temporary file.

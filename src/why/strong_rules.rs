@@ -505,6 +505,11 @@ fn snapshot_stuck(view: &ClusterView<'_>) -> Vec<Finding> {
                 }
                 ErrorCode::Unreadable => advice::for_cause(Cause::ReleasesDiffer),
                 ErrorCode::Damaged => &check_disk,
+                ErrorCode::Unserializable => {
+                    "Replace or remove the row with a command, and keep the other voters running \
+                     until then. The sending node's log has the row's key. See \
+                     docs/tables.md#rows-that-cannot-be-read-back."
+                }
                 _ => {
                     "Check that the receiving node has free disk space for twice the size of \
                      the state, and check the network between the two nodes."

@@ -22,7 +22,10 @@ impl<S: SnapshotState> SnapshotState for WithTableRows<S> {
     }
 
     fn save(&self, out: &mut dyn Write) -> io::Result<()> {
-        with_mode(SerdeMode::Exporting, || self.0.save(out)).0
+        match with_mode(SerdeMode::Exporting { rejection: None }, || self.0.save(out)) {
+            (_, SerdeMode::Exporting { rejection: Some(error) }) => Err(error),
+            (saved, _) => saved,
+        }
     }
 
     fn into_read_back_check(self) -> io::Result<ReadBackCheck> {

@@ -19,8 +19,7 @@ use serde::{
 use super::{
     Table, hash_and_size, key,
     layers::TableLayers,
-    read_lock,
-    rejected_row::{self, describe_key},
+    read_lock, rejected_row,
     serde_mode::{self, SerdeMode},
     store::{self, TableStore},
     stored_rows::StoredRows,
@@ -69,7 +68,8 @@ where
                 // Key the table by the address of the live table that it was frozen from, or else
                 // by its own. All clones of one frozen table then get one ID, and are stored once.
                 let identity = layers.identity(Arc::as_ptr(&self.layers).addr());
-                TableRepr::Id(writer.register_table(identity, &layers, encoding, describe_key::<K>))
+                let report_row = rejected_row::report::<K, V>;
+                TableRepr::Id(writer.register_table(identity, &layers, encoding, report_row))
             }
             SerdeMode::Hashing { order, .. } => TableRepr::Hash(*order),
             SerdeMode::Fingerprinting => {
@@ -86,7 +86,7 @@ where
                 TableRepr::Id(0)
             }
             SerdeMode::Sampling(rows) => TableRepr::Map(*rows),
-            SerdeMode::Exporting => TableRepr::CheckedMap,
+            SerdeMode::Exporting { .. } => TableRepr::CheckedMap,
             _ => TableRepr::Map(usize::MAX),
         });
 
@@ -102,7 +102,12 @@ where
                 });
                 checked.map_err(|cause| {
                     let key = key::encode(&entry.0).unwrap_or_default();
-                    ser::Error::custom(rejected_row::report(&describe_key::<K>(&key), &cause))
+                    let rejection = rejected_row::report::<K, V>(&key, &cause);
+                    let error = ser::Error::custom(&rejection);
+                    serde_mode::access_mode(|mode| {
+                        *mode = SerdeMode::Exporting { rejection: Some(rejection) };
+                    });
+                    error
                 })
             }),
         }

@@ -11,7 +11,7 @@
 //!   a `BTreeMap`.
 //! - Rows always use the default mode, so a table nested in a row is an ordinary map.
 
-use std::{cell::RefCell, collections::BTreeSet, sync::Arc};
+use std::{cell::RefCell, collections::BTreeSet, io, sync::Arc};
 
 use super::{
     checkpointer::TableImport,
@@ -41,8 +41,9 @@ pub(super) enum SerdeMode {
     /// A table serializes at most this many rows, as a sample of its schema.
     Sampling(usize),
     /// A table serializes as a map, and checks that each row survives a round trip, because an
-    /// exported snapshot is not read back as a whole.
-    Exporting,
+    /// exported snapshot is not read back as a whole. `rejection` keeps a failed row's error code,
+    /// which serde would erase.
+    Exporting { rejection: Option<io::Error> },
     /// A table serializes as its row count and the sum of its row hashes, and deserializes from a
     /// map into a placeholder that holds only those. Deserializing a table sets `saw_table`.
     Hashing { order: ListOrder, saw_table: bool },

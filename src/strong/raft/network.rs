@@ -243,8 +243,14 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
             log_pin.pin_after(index(&file));
             // If the snapshot is only a checkpoint of on-disk tables, write it out as a file.
             let file = shared.store.materialize_snapshot(file).await;
-            let file =
-                file.map_err(|e| overloaded("disk", format!("cannot write a snapshot: {e}")))?;
+            let file = file.map_err(|cause| {
+                let error = overloaded("disk", format!("cannot write a snapshot: {cause}"));
+                match ErrorCode::from_io(&cause) {
+                    code @ ErrorCode::Unserializable => error.or_code(code),
+                    // The code of a disk error would be blamed on the receiver.
+                    _ => error,
+                }
+            })?;
 
             let total_bytes = file.bytes;
             let sent = transfer

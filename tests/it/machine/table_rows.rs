@@ -3,11 +3,14 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
-use sixbells::{Config, Environment, Node, StateMachine, Table, storage::OsDisk};
+use sixbells::{Config, Environment, Node, StateMachine, Table, storage::OsDisk, why::Cause};
 use tempfile::TempDir;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::support::{cluster::with_retries, hosts::Hosts};
+use crate::support::{
+    cluster::{eventually, with_retries},
+    hosts::Hosts,
+};
 
 const HASH_ENTRIES: u64 = 10;
 
@@ -164,4 +167,35 @@ async fn one_unsaveable_row_among_many_is_refused_and_can_be_removed() {
         assert_eq!(fixture.read(2, 50).await, None);
         fixture.nodes[&2].snapshot().await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn why_names_the_table_whose_row_blocks_a_snapshot_transfer() {
+    let mut fixture = Fixture::new().await;
+    fixture.nodes.remove(&3).unwrap().shutdown().await;
+    let last = fixture.nodes[&1].status().last_log_index.unwrap();
+    fixture.write_until(|node| node.status().last_log_index > Some(last + 20)).await;
+    for node in fixture.nodes.values() {
+        node.snapshot().await.unwrap();
+        eventually("the log is purged", || node.status().purged.is_some_and(|id| id.index > last))
+            .await;
+    }
+    fixture.write(Command::Insert(1, "a b".into())).await;
+    fixture.start(3).await;
+
+    let diagnose = async {
+        loop {
+            let mut findings = fixture.nodes[&1].why().await.findings.into_iter();
+            match findings.find(|finding| finding.cause == Cause::SnapshotStuck) {
+                Some(stuck) => return stuck,
+                None => sleep(Duration::from_secs(1)).await,
+            }
+        }
+    };
+    let stuck = timeout(Duration::from_secs(60), diagnose).await.unwrap();
+    assert!(stuck.evidence[0].contains("`Table<u64, Email>`"), "{stuck:?}");
+    assert!(stuck.next.contains("remove the row") && !stuck.next.contains("disk"), "{stuck:?}");
+
+    fixture.write(Command::Insert(1, "ab".into())).await;
+    fixture.assert_row(1, "ab").await;
 }

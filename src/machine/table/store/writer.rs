@@ -25,7 +25,7 @@ use crate::{
         layers::{TableLayers, TableVersion},
         memtable::{ErasedValue, KeyRange},
         merge::RowValue,
-        rejected_row::{self, DescribeKey},
+        rejected_row::ReportRow,
     },
     runtime::yield_thread,
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -54,7 +54,7 @@ struct TableWrite {
     layers: TableLayers,
     encoding: Encoding,
     nesting: NestingLimit,
-    describe_key: DescribeKey,
+    report_row: ReportRow,
     table_id: u64,
     /// Whether the table must be written in full, because it builds on no table in the file.
     needs_full_rewrite: bool,
@@ -85,7 +85,7 @@ impl CheckpointWriter {
         identity: usize,
         layers: &TableLayers,
         encoding: Encoding,
-        describe_key: DescribeKey,
+        report_row: ReportRow,
     ) -> u64 {
         // A placeholder comes from decoding the state to verify it. It has an ID but no rows.
         if let Some(table_id) = layers.placeholder_id.or(self.assigned_ids.get(&identity).copied())
@@ -111,7 +111,7 @@ impl CheckpointWriter {
             layers: layers.clone(),
             encoding,
             nesting: self.nesting,
-            describe_key,
+            report_row,
             table_id,
             needs_full_rewrite,
         });
@@ -261,7 +261,7 @@ fn write_table(
         value
             .encode_value(encoding, pending.nesting)
             .map(|value| encode_row(key, &value))
-            .map_err(|cause| rejected_row::report(&(pending.describe_key)(key), &cause))
+            .map_err(|cause| (pending.report_row)(key, &cause))
             .map_err(TableWriteError::Encode)
     };
 
