@@ -113,6 +113,8 @@ struct StateHashesInner {
     recent: BTreeMap<u64, Arc<StateHash>>,
     /// The last index at which the hash matched another member's.
     last_matched_index: Option<u64>,
+    /// The index of the latest attempt, if it failed.
+    failed_index: Option<u64>,
     /// Whether a hash, or the pause after it, is in progress.
     is_busy: bool,
     /// How many times the interval has been doubled.
@@ -184,6 +186,7 @@ impl StateHashes {
             match low_priority::<R, _>(move || StateHash::of(&state)).await.and_then(|hash| hash) {
                 Ok(hash) => hashes.record(index, hash),
                 Err(error) => {
+                    hashes.lock().failed_index = Some(index);
                     tracing::warn!(
                         index,
                         error = error.to_string(),
@@ -234,11 +237,22 @@ impl StateHashes {
     }
 
     fn record(&self, index: u64, hash: StateHash) {
-        let recent = &mut self.lock().recent;
+        let StateHashesInner { recent, failed_index, .. } = &mut *self.lock();
+        *failed_index = None;
         recent.insert(index, Arc::new(hash));
         while recent.len() > RECENT_HASHES_MAX {
             recent.pop_first();
         }
+    }
+
+    /// Returns a warning if the latest hash failed. It omits the cause, which may quote the
+    /// application's data.
+    pub(crate) fn failure_warning(&self) -> Option<String> {
+        let index = self.lock().failed_index?;
+        Some(format!(
+            "cannot hash the state at index {index}, so divergence goes undetected. To find the \
+             cause, search this node's log for `failed to hash the state`"
+        ))
     }
 
     /// Waits for a new hash, or for [`wake`](Self::wake).

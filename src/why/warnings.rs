@@ -41,6 +41,8 @@ pub(crate) enum WarningKind {
     SharedState,
     /// Equal states serialize a sequence in different orders.
     UnstableOrder,
+    /// The latest attempt to hash the state failed.
+    StateHashFailed,
     /// This application version cannot decode a log entry or a peer's snapshot.
     Undecodable,
     /// There is no leader, because too few members can be reached.
@@ -101,7 +103,9 @@ impl From<WarningKind> for why::Cause {
             WarningKind::StateDiffers => Self::StateDiffers,
             WarningKind::Undecodable => Self::ReleasesDiffer,
             WarningKind::NoLeader => Self::NoMajority,
-            WarningKind::SharedState | WarningKind::UnstableOrder => Self::Other,
+            WarningKind::SharedState
+            | WarningKind::UnstableOrder
+            | WarningKind::StateHashFailed => Self::Other,
             WarningKind::HighLatency => Self::SlowNetwork,
             WarningKind::PeerMismatch(_) => Self::PeersDiffer,
             WarningKind::CopiedDisk(_) | WarningKind::LostEntries(_) => Self::CopiedDisk,

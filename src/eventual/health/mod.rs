@@ -66,6 +66,7 @@ impl<R: Runtime> HealthReporter<R> {
         let _ = self.store.with_replica(|replica| {
             let log = replica.tentative();
             monitor.poll(&log.current().applier, log.stats.applies, warnings);
+            warnings.set(WarningKind::StateHashFailed, log.hashes().failure_warning());
             Ok(())
         });
         if !had_warned && has_warned() {

@@ -132,6 +132,7 @@ impl<R: Runtime> EventualHealth<R> {
             (WarningKind::SnapshotFailed, ErrorCode::Unknown),
             (WarningKind::SharedState, ErrorCode::Unknown),
             (WarningKind::UnstableOrder, ErrorCode::Unknown),
+            (WarningKind::StateHashFailed, ErrorCode::Unknown),
             (WarningKind::Undecodable, ErrorCode::Unreadable),
             (WarningKind::Settings, ErrorCode::Unknown),
             (WarningKind::UnsupportedTimer, ErrorCode::Misconfigured),

@@ -78,6 +78,10 @@ impl<R: Runtime> ConsistencyChecker<R> {
         let mut last_compared = None;
         let mut expected_mismatches = ExpectedMismatches::default();
         while !self.ctx.is_closed() {
+            self.ctx
+                .warnings
+                .set(WarningKind::StateHashFailed, self.state_hashes.failure_warning());
+
             let Some((index, local)) =
                 self.state_hashes.newest().filter(|(index, _)| last_compared != Some(*index))
             else {

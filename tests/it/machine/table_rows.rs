@@ -3,7 +3,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
-use sixbells::{Config, Environment, Node, StateMachine, Table, storage::OsDisk, why::Cause};
+use sixbells::{
+    Config, Environment, Node, StateMachine, Table, runtime::TokioRuntime, storage::OsDisk,
+    why::Cause,
+};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
@@ -198,4 +201,34 @@ async fn why_names_the_table_whose_row_blocks_a_snapshot_transfer() {
 
     fixture.write(Command::Insert(1, "ab".into())).await;
     fixture.assert_row(1, "ab").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_state_hash_is_a_warning_until_a_hash_succeeds() {
+    let has_warning = |node: &Node<Users>| node.status().warnings.concat().contains("cannot hash");
+    let fixture = Fixture::new().await;
+
+    fixture.write(Command::SetBroken(true)).await;
+    fixture.write_until(has_warning).await;
+
+    fixture.write(Command::SetBroken(false)).await;
+    fixture.write_until(|node| !has_warning(node)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_state_hash_is_a_warning_in_eventual_mode() {
+    let hosts = Hosts::new(1, Config { state_hash_entries: HASH_ENTRIES, ..Config::default() });
+    let node = hosts
+        .builder::<Users>(1)
+        .start_eventual_with::<TokioRuntime>(hosts.environment(1))
+        .await
+        .unwrap();
+    for is_broken in [true, false] {
+        for _ in 0..5 * HASH_ENTRIES {
+            node.handle().write(Command::SetBroken(is_broken)).await.unwrap();
+            sleep(Duration::from_millis(100)).await;
+        }
+        let has_warning = || node.status().warnings.concat().contains("cannot hash");
+        eventually("the warning follows the hash", || has_warning() == is_broken).await;
+    }
 }
