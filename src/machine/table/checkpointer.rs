@@ -159,6 +159,11 @@ impl Checkpointer {
         self.has_tables.load(Ordering::SeqCst)
     }
 
+    /// Returns the size of the last checkpoint outside the tables, which the next one will rewrite.
+    pub(crate) fn state_bytes(&self) -> u64 {
+        self.current().as_ref().map_or(0, |current| current.store.state_bytes())
+    }
+
     /// Returns the error that has made the tables unreadable, if any.
     pub(crate) fn fatal_error(&self) -> Option<CodedError> {
         self.current().as_ref().and_then(|current| current.store.fatal_error())

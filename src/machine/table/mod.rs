@@ -136,7 +136,7 @@ pub use self::{
 ///   schema evolution rules.
 ///
 /// # Performance
-/// Changes are buffered in memory and flushed every 16 MiB or every few seconds. After a crash,
+/// Changes are buffered in memory and flushed at least every 16 MiB. After a crash,
 /// unflushed changes are replayed from the log. A read goes to disk unless its page is cached, and
 /// every write reads the previous value. Cloning a table is cheap.
 ///

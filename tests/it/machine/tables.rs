@@ -173,6 +173,34 @@ async fn graceful_restart_replays_no_entries() {
     node.shutdown().await;
 }
 
+/// Every checkpoint rewrites all idempotency keys, so it must wait for as many bytes of changes.
+#[tokio::test(start_paused = true)]
+async fn small_changes_do_not_rewrite_a_larger_state() {
+    let dir = tempfile::tempdir().unwrap();
+    let hosts = Hosts::new(1, Config { command_bytes_max: 4 << 20, ..Config::default() });
+    let disk = Arc::new(OsDisk::open(dir.path()).unwrap());
+    let environment = Environment { disk, ..hosts.environment(1) };
+    let node = hosts.builder::<after::Shop>(1).start_on(environment).await.unwrap();
+    let shop = node.handle();
+
+    // Store about 1.6 MB of keys.
+    for batch in 0..60 {
+        let keys = (0..100).map(|nth| format!("{batch:0125}{nth:0125}"));
+        let writes = keys.map(|key| shop.write_once(key, Command::Cancel(0)));
+        futures_util::future::try_join_all(writes).await.unwrap();
+    }
+    node.snapshot().await.unwrap();
+    let checkpoint = node.status().snapshot;
+
+    shop.write(Command::Take(1, "x".repeat(1_200_000))).await.unwrap();
+    tokio::time::sleep(std::time::Duration::from_secs(30)).await;
+    assert_eq!(node.status().snapshot, checkpoint);
+
+    shop.write(Command::Take(2, "x".repeat(1_200_000))).await.unwrap();
+    eventually("the changes are flushed", || node.status().snapshot > checkpoint).await;
+    node.shutdown().await;
+}
+
 /// A lagging member receives the state as a snapshot file and loads it into its own tables.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run by .ci/run"]

@@ -35,7 +35,7 @@ use std::{
     panic::{self, AssertUnwindSafe},
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -90,6 +90,8 @@ pub(crate) struct TableStore {
     /// modified the table.
     table_versions: Mutex<BTreeMap<u64, TableVersion>>,
     free_pages: Mutex<FreePages>,
+    /// The size of the last checkpoint's state outside the tables.
+    state_bytes: AtomicU64,
     /// The first error that made the file unreadable.
     fatal_error: OnceLock<CodedError>,
     /// Set at shutdown, to abort a checkpoint in progress.
@@ -193,6 +195,7 @@ impl TableStore {
             database: Some(database),
             table_versions: Mutex::default(),
             free_pages: Mutex::default(),
+            state_bytes: AtomicU64::new(0),
             fatal_error: OnceLock::new(),
             shutting_down: shutting_down.clone(),
             file,
@@ -200,6 +203,7 @@ impl TableStore {
 
         let checkpoint = catch_redb_panic(|| store.load_table_ids_and_checkpoint())
             .map_err(|e| store.to_io_error(e))?;
+        store.state_bytes.store(checkpoint.as_ref().map_or(0, Vec::len) as u64, Ordering::Relaxed);
         let checkpoint = checkpoint.map(|bytes| store.decode_checkpoint(&bytes)).transpose()?;
         Ok((Arc::new(store), checkpoint))
     }
@@ -263,6 +267,10 @@ impl TableStore {
 
     fn table_versions(&self) -> MutexGuard<'_, BTreeMap<u64, TableVersion>> {
         self.table_versions.lock()
+    }
+
+    pub(super) fn state_bytes(&self) -> u64 {
+        self.state_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the error that has made the file unreadable, if any.

@@ -142,6 +142,7 @@ impl CheckpointWriter {
             TableWriteError::Disk(error) => CheckpointError::Fatal(store.mark_failed(error)),
         })?;
         store.free_pages().on_checkpoint(estimate);
+        store.state_bytes.store(state.len() as u64, Ordering::Relaxed);
         *store.table_versions() = table_versions;
         for table in &tables {
             let rows =

@@ -159,6 +159,7 @@ impl<R: Runtime> StateMachineStore<R> {
         log: Arc<dyn LogStore>,
         shared: Arc<SharedHandles<R>>,
     ) -> Self {
+        shared.compaction.throttle.set_state_bytes(state.checkpointer.state_bytes());
         Self {
             state,
             snapshots,
@@ -384,6 +385,7 @@ impl<R: Runtime> StateMachineStore<R> {
     /// meanwhile.
     fn on_new_snapshot(&self, file: &SnapshotFile) {
         self.shared.compaction.on_snapshot(file.bytes);
+        self.shared.compaction.throttle.set_state_bytes(self.state.checkpointer.state_bytes());
         self.shared.warnings.clear(WarningKind::DiskFull);
         self.shared.warnings.clear(WarningKind::SnapshotFailed);
         self.replace_current_snapshot(file);

@@ -19,8 +19,8 @@ use crate::runtime::sync::{Mutex, MutexGuard};
 /// more to replay after a crash.
 const CHECKPOINT_BYTES: u64 = 16 << 20;
 
-/// The dirty size at which a checkpoint is due if the last one was a while ago. This keeps crash
-/// recovery short except under peak load.
+/// The lowest dirty size at which a checkpoint is due if the last one was a while ago. This keeps
+/// crash recovery short except under peak load.
 const SMALL_CHECKPOINT_BYTES: u64 = 1 << 20;
 /// The minimum interval before such a small checkpoint.
 const SMALL_INTERVAL_US: u64 = 5_000_000;
@@ -53,6 +53,8 @@ struct WriteThrottleInner {
     dirty_bytes: u64,
     /// The bytes that the running checkpoint is writing.
     flushing_bytes: u64,
+    /// The size of the last checkpoint outside the tables.
+    state_bytes: u64,
     /// The start, end and duration of the last checkpoint.
     started_us: u64,
     ended_us: u64,
@@ -80,17 +82,17 @@ impl WriteThrottle {
                 (inner.next_batch_us.max(now_us) + cost_us).min(now_us + DELAY_MAX_US);
         }
         let crossed = |threshold| before < threshold && inner.dirty_bytes >= threshold;
-        inner.flushing_bytes == 0 && (crossed(SMALL_CHECKPOINT_BYTES) || crossed(CHECKPOINT_BYTES))
+        inner.flushing_bytes == 0 && (crossed(inner.small_threshold()) || crossed(CHECKPOINT_BYTES))
     }
 
     /// The time until a checkpoint is due, or `None` if too little is dirty or one is running.
     pub(in crate::strong) fn checkpoint_due_in(&self, now_us: u64) -> Option<Duration> {
-        let WriteThrottleInner { dirty_bytes, flushing_bytes, ended_us, duration_us, .. } =
-            *self.lock();
+        let inner = *self.lock();
+        let WriteThrottleInner { dirty_bytes, flushing_bytes, ended_us, duration_us, .. } = inner;
         match dirty_bytes {
             _ if flushing_bytes > 0 => None,
             CHECKPOINT_BYTES.. => Some(Duration::ZERO),
-            SMALL_CHECKPOINT_BYTES.. => {
+            _ if dirty_bytes >= inner.small_threshold() => {
                 let due_us = ended_us + SMALL_INTERVAL_US.max(SMALL_INTERVAL_FACTOR * duration_us);
                 Some(Duration::from_micros(due_us.saturating_sub(now_us)))
             }
@@ -130,6 +132,11 @@ impl WriteThrottle {
         inner.ended_us = now_us;
     }
 
+    /// Records the size of the last checkpoint outside the tables.
+    pub(in crate::strong) fn set_state_bytes(&self, bytes: u64) {
+        self.lock().state_bytes = bytes;
+    }
+
     /// How long the leader should wait before proposing the next batch.
     pub(in crate::strong) fn batch_delay(&self, now_us: u64) -> Duration {
         let WriteThrottleInner { flushing_bytes, next_batch_us, .. } = *self.lock();
@@ -145,6 +152,12 @@ impl WriteThrottle {
 }
 
 impl WriteThrottleInner {
+    /// The dirty size at which a small checkpoint is worth rewriting the state outside the tables,
+    /// which includes all idempotency keys.
+    fn small_threshold(&self) -> u64 {
+        self.state_bytes.clamp(SMALL_CHECKPOINT_BYTES, CHECKPOINT_BYTES)
+    }
+
     /// The running checkpoint's throughput if it finished now. A small checkpoint counts as
     /// `CHECKPOINT_BYTES`, because its fixed costs would make the throughput look too low.
     fn rate_if_finished(&self, now_us: u64) -> u64 {
@@ -216,6 +229,20 @@ mod tests {
         assert_eq!(throttle.checkpoint_due_in(0), None);
         throttle.on_checkpoint_end(SECOND, true);
         assert_eq!(throttle.checkpoint_due_in(SECOND), now, "it became due meanwhile");
+    }
+
+    #[test]
+    fn threshold_follows_the_state_outside_the_tables() {
+        for (state_bytes, threshold) in [(3 << 20, 3 << 20), (1 << 30, CHECKPOINT_BYTES)] {
+            let throttle = WriteThrottle::default();
+            throttle.set_state_bytes(state_bytes);
+            assert!(!throttle.add_dirty(threshold - 1, 0));
+            assert_eq!(throttle.checkpoint_due_in(9 * SECOND), None);
+            assert!(throttle.is_worth_checkpointing(), "a shutdown still saves the changes");
+
+            assert!(throttle.add_dirty(1, 0));
+            assert_eq!(throttle.checkpoint_due_in(9 * SECOND), Some(Duration::ZERO));
+        }
     }
 
     /// The write rate follows the checkpoint throughput as it drops from 20 MB/s to 5 MB/s, and no
