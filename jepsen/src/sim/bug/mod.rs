@@ -66,7 +66,8 @@ impl BugSpec {
             insist: true,
             ..PlanConstraints::of(self.mode)
         };
-        let mut plan = Plan::draw(seed, &constraints);
+        // A cancelled call has no result that could reveal the bug.
+        let mut plan = Plan { cancels: false, ..Plan::draw(seed, &constraints) };
         (self.tune_plan)(&mut plan);
         plan
     }

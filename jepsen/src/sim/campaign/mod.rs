@@ -44,6 +44,7 @@ const BATCH_SEEDS: u64 = 100;
 
 /// Coverage points that a thorough sweep must hit, in addition to every fault kind.
 const REQUIRED_COVERAGE: &[&str] = &[
+    "a client cancelled an operation",
     "a disk was full",
     "a failed fsync lost a sector",
     "sectors were written out of order",

@@ -18,7 +18,7 @@ use self::history::{CLIENT_ID_BASE, Record};
 use super::{
     Host, Observation, OpOutcome, SimRuntime,
     cluster::{self, Cluster, observer::Subject, upgrade::OldVersion},
-    plan::{Plan, RoutingPolicy},
+    plan::{Plan, RoutingPolicy, variation},
     world::{self, Stream, runtime::reference_time},
 };
 use crate::{
@@ -45,6 +45,8 @@ pub(crate) struct SimClient<S: StateMachine> {
     current_index: usize,
     token: Token,
     old_version: Option<OldVersion<S>>,
+    /// When to cancel the next operation, measured from its start.
+    cancel_after: Option<Duration>,
 }
 
 impl<S: StateMachine> Clone for Clients<S> {
@@ -161,7 +163,15 @@ impl<S: StateMachine> Clients<S> {
         let clients = (0..first).map(client).collect();
 
         let old_version = self.cluster.old_version();
-        SimClient { host, routing, clients, current_index: 0, token: Token::default(), old_version }
+        SimClient {
+            host,
+            routing,
+            clients,
+            current_index: 0,
+            token: Token::default(),
+            old_version,
+            cancel_after: None,
+        }
     }
 
     /// Returns the operations whose responses differ from those in the final `order`.
@@ -217,6 +227,9 @@ impl<S: StateMachine> Clients<S> {
         deadline: Duration,
     ) {
         let mut rng = world::draw(Stream::Load, |rng| SmallRng::seed_from_u64(rng.random()));
+        // A separate stream, so that cancellations do not shift the draws for operations.
+        let mut cancel_rng =
+            SmallRng::seed_from_u64(variation::root(plan.seed) ^ (client.host << 32));
         let mut process = client.host;
         for _ in 0..plan.operations {
             SimRuntime::sleep(rng.random_range(Duration::ZERO..=plan.think)).await;
@@ -228,6 +241,11 @@ impl<S: StateMachine> Clients<S> {
             let op = generator.next_at(&mut rng, reference_time());
             let keyed = plan.keyed > 0 && rng.random_range(0..plan.keyed) == 0;
             let key = keyed.then(|| rng.random::<u128>().to_be_bytes().to_vec());
+            if plan.cancels && cancel_rng.random_bool(0.1) {
+                // From less than a round trip to more than a failover.
+                client.cancel_after =
+                    Some(Duration::from_millis(1 << cancel_rng.random_range(0..12)));
+            }
 
             match self.perform(&mut client, process, op.clone(), key).await {
                 (_, Some(result)) => generator.observe(&op, &result),
@@ -250,12 +268,24 @@ impl<S: StateMachine> Clients<S> {
         let host = client.host;
         let route = (node, client.routing);
         let number = self.record.invoke(host, process, op.clone(), route);
-        let result = match op {
-            Op::Write(command) => {
-                client.write(Numbered { number, command }, key).await.map(OpResult::Response)
+
+        let cancel_after = client.cancel_after.take();
+        let call = async {
+            match op {
+                Op::Write(command) => {
+                    client.write(Numbered { number, command }, key).await.map(OpResult::Response)
+                }
+                Op::Read(query) => client.read(query).await.map(OpResult::Answer),
             }
-            Op::Read(query) => client.read(query).await.map(OpResult::Answer),
         };
+        let result = match cancel_after {
+            None => call.await,
+            Some(delay) => SimRuntime::timeout(delay, call).await.unwrap_or_else(|_elapsed| {
+                world::reach("a client cancelled an operation");
+                Err(Error::Unknown("the caller cancelled the operation".into()))
+            }),
+        };
+
         let op_result = result.as_ref().ok().cloned();
         (self.record.complete(host, number, result), op_result)
     }

@@ -86,6 +86,9 @@ pub struct Plan {
     /// Each node's preferred leader.
     #[serde(default)]
     pub prefers: std::collections::BTreeMap<u64, u64>,
+    /// Whether clients cancel some of their calls, as a caller with its own timeout does.
+    #[serde(default)]
+    pub cancels: bool,
 }
 
 /// The [`Config`] settings that vary between plans.
@@ -258,6 +261,7 @@ impl Plan {
             calm: Vec::new(),
             watched: false,
             prefers: [].into(),
+            cancels: false,
         };
         if plan.mode == Mode::Eventual {
             // Stay clear of these limits. If the final order evicts a session, its acknowledged
@@ -267,6 +271,9 @@ impl Plan {
         }
 
         plan.generate_faults(rng, constraints);
+        // A separate stream, so that adding a fault kind does not change which seeds cancel.
+        plan.cancels =
+            !plan.steps.is_empty() && SmallRng::seed_from_u64(seed ^ 0x6361_6e63).random_bool(0.3);
         plan
     }
 

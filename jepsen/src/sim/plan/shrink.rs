@@ -71,6 +71,7 @@ impl<F: Fn(&Plan) -> bool> Shrinker<F> {
     }
 
     fn reduce_parameters(&mut self) {
+        self.try_change(|plan| plan.cancels = false);
         let end = self.best.steps.iter().map(|step| step.at + step.lasting).max();
         self.try_change(|plan| plan.active = end.unwrap_or_default() + Duration::from_secs(1));
         while self.try_change(|plan| plan.clients = (plan.clients / 2).max(1)) {}
