@@ -183,8 +183,8 @@ async fn small_changes_do_not_rewrite_a_larger_state() {
     let node = hosts.builder::<after::Shop>(1).start_on(environment).await.unwrap();
     let shop = node.handle();
 
-    // Store about 1.6 MB of keys.
-    for batch in 0..60 {
+    // A checkpoint holds each key twice, so these take about 1.6 MB.
+    for batch in 0..30 {
         let keys = (0..100).map(|nth| format!("{batch:0125}{nth:0125}"));
         let writes = keys.map(|key| shop.write_once(key, Command::Cancel(0)));
         futures_util::future::try_join_all(writes).await.unwrap();
