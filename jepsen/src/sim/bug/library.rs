@@ -102,19 +102,20 @@ fn few_sessions(plan: &mut Plan) {
     plan.limits.sessions_max = 3;
 }
 
-/// Repeatedly pauses the leader and partitions it from its peers, which then elect a new one. The
-/// old leader resumes unaware of the election, with client requests and stale responses waiting.
+/// Repeatedly pauses the leader, until its peers have elected a new one that cannot call it. The
+/// old leader resumes with client requests waiting, and only the replies to its heartbeats can tell
+/// it of the election.
 fn paused_leaders(plan: &mut Plan) {
     high_load(plan);
     plan.roaming = true;
     plan.limits.heartbeat = Duration::from_millis(50);
-    plan.limits.election_timeout = Duration::from_millis(150)..Duration::from_millis(300);
+    // The pause must end within five election timeouts, or the old leader would fall silent.
+    plan.limits.election_timeout = Duration::from_millis(300)..Duration::from_millis(400);
     // This must exceed the pause, or earlier RPCs would time out before their responses are read.
     plan.limits.append_timeout = Duration::from_secs(2);
     let round = |at| {
-        // Partition after the in-flight responses have arrived, but before an election starts.
-        let cut = Fault::Partition(PartitionShape::Alone(FaultTarget::Leader));
-        [step(at, 1_700, Fault::Pause(FaultTarget::Leader)), step(at + 100, 2_000, cut)]
+        let deaf = Fault::Refusal(PartitionShape::Deaf(FaultTarget::Leader));
+        [step(at, 1_700, Fault::Pause(FaultTarget::Leader)), step(at + 100, 2_000, deaf)]
     };
     plan.steps = (1_000..12_000).step_by(3_000).flat_map(round).collect();
 }
