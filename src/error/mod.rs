@@ -241,6 +241,14 @@ impl Error {
         Error::refused(ErrorCode::Panicked, message)
     }
 
+    /// Puts `cause` in front of the message of an `Unknown` or `Unavailable` error.
+    pub(crate) fn with_cause(mut self, cause: &str) -> Self {
+        if let Error::Unknown(string) | Error::Unavailable(string) = &mut self {
+            *string = format!("{cause}; {string}");
+        }
+        self
+    }
+
     /// Appends the request ID to errors that `sixbells trace` can help to diagnose.
     pub(crate) fn with_request_id(self, request_id: u128) -> Self {
         let variant = match &self {

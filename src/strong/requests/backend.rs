@@ -25,6 +25,7 @@ use crate::{
     telemetry::trace_context::new_request_id,
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::RequestId,
+    why::warnings::WarningKind,
 };
 
 impl<R: Runtime> Strong<R> {
@@ -179,7 +180,12 @@ impl<R: Runtime> Backend for Strong<R> {
                 self.ctx.state.panic.append_to_error(error.or_code(code))
             }
             Error::Unknown(_) | Error::Unavailable(_) if self.ctx.live_leader().is_none() => {
-                error.or_code(ErrorCode::NoLeader)
+                // A timeout alone would not tell the caller that this node is cut off.
+                let error = error.or_code(ErrorCode::NoLeader);
+                match self.ctx.warnings.message(WarningKind::NoLeader) {
+                    Some(cause) if !error.is_applied_without_response() => error.with_cause(&cause),
+                    _ => error,
+                }
             }
             error => error,
         }
