@@ -116,8 +116,24 @@ fn leader_port_blocked(view: &ClusterView<'_>) -> Option<Finding> {
         Cause::BrokenLink,
         format!("No follower can send requests to the leader, node {leader}."),
         evidence,
-        &format!("{check} The leader hands over within seconds if another voter can take over."),
+        &with_last_resort(view, leader, check),
     ))
+}
+
+/// Extends `advice` about the unreachable `node`, if it is a leader that the others could replace.
+/// With a wrong MTU, neither its report nor its entries arrive, but it does not hand over.
+fn with_last_resort(view: &ClusterView<'_>, node: u64, advice: &str) -> String {
+    let running = view
+        .reports
+        .iter()
+        .filter(|report| view.voters.contains(&report.status.id) && report.status.fault.is_none());
+    if view.leader_id != Some(node) || running.count() < view.quorum_size() {
+        return advice.to_owned();
+    }
+    format!(
+        "{advice} If writes keep failing on every other member, stop node {node}, so that they \
+         elect a new leader."
+    )
 }
 
 /// Finds followers that receive messages from the leader but cannot send requests to it.
@@ -136,7 +152,7 @@ pub(super) fn outbound_blocked(view: &ClusterView<'_>) -> Vec<Finding> {
         let (unreachable, reasons): (Vec<u64>, Vec<_>) = failed.unzip();
         let evidence = unreachable.iter().zip(&reasons);
         let next = advice::for_rpc_errors(reasons.iter().map(|reason| reason.fact));
-        let next = next.unwrap_or("Check that node's routing and firewall.");
+        let next = next.unwrap_or("Check that node's routing and firewall, and the firewall in front of the leader's port.");
 
         unreachable.contains(&leader).then(|| {
             finding(
@@ -404,6 +420,10 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
             } else {
                 format_nodes(&[observer])
             };
+            let check = advice::for_rpc_error(code).unwrap_or(
+                "Check the path between the queried node and the unreachable node for firewalls, \
+                 packet loss and a wrong MTU, and check whether the unreachable node is overloaded.",
+            );
             return Some(finding(
                 Cause::BrokenLink,
                 format!(
@@ -411,10 +431,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
                      reach it."
                 ),
                 evidence,
-                advice::for_rpc_error(code).unwrap_or(
-                    "Check the network path between the queried node and the unreachable node, \
-                     and whether the unreachable node is overloaded.",
-                ),
+                &with_last_resort(view, node, check),
             ));
         }
 

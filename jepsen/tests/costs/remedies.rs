@@ -178,7 +178,9 @@ fn leader_does_not_hand_over_to_a_follower_without_a_majority() {
 
         testbed.at(leader).load(WRITE, ms(500), 20).await;
         let refusal = transfer(testbed, leader, follower).await.unwrap_err();
+        let why = why(testbed, follower).await.to_string();
 
+        assert!(why.contains("the leader's port") && !why.contains("stop node"), "{why}");
         assert_eq!(refusal.code(), ErrorCode::NotNow, "{refusal}");
         assert_eq!(testbed.term(), term);
     });
@@ -247,6 +249,7 @@ fn why_names_a_leader_that_no_follower_can_call() {
         let [finding] = &why.findings[..] else { panic!("{why}") };
         assert!(finding.summary.contains(&format!("the leader, node {leader}")), "{why}");
         assert!(finding.next.contains("the leader's port"), "{why}");
+        assert!(finding.next.contains(&format!("stop node {leader}")), "{why}");
     });
 }
 
@@ -262,12 +265,15 @@ fn follower_cut_from_a_working_leader_names_that_leader() {
             cut_from.iter().for_each(|node| testbed.network.cut_both(follower, *node));
             SimRuntime::sleep(ms(10_000)).await;
 
+            let error = testbed.at(follower).send(WRITE).await.unwrap_err();
             let ready = world::on(follower, || testbed.node(follower).ready());
             let why = why(testbed, follower).await;
             let warnings = testbed.status(follower).warnings.concat();
 
             assert!(ready.to_string().contains(&format!("the leader, node {leader}")), "{ready}");
+            assert!(error.to_string().contains(&format!("the leader, node {leader}")), "{error}");
             assert_eq!(why.leader(), Some(leader), "{why}");
+            assert!(why.to_string().contains("wrong MTU"), "{why}");
             assert!(!warnings.contains("no leader") && !warnings.contains("RECOVER"), "{warnings}");
         }
     });
