@@ -38,7 +38,7 @@ use crate::{
     encoding::codec,
     error::{Corruption, Error, StartError},
     error_code::{CodedError, ErrorCode},
-    machine::table::Checkpointer,
+    machine::table::{Checkpointer, TABLES_FILE},
     runtime::{BoxFuture, Instant, Runtime, sync::Mutex},
     status::strong::{Member, Status},
     storage::{
@@ -240,6 +240,10 @@ impl Repair {
             let log = log.clone();
             let patched = R::blocking(move || log.lock().patch(&bytes)).await;
             patched.and_then(|patched| patched).map_err(|e| e.to_string())?;
+        }
+
+        if inspection.checkpoint.is_err() && self.corruption.file == self.disk.path(TABLES_FILE) {
+            return Err(format!("a corrupt table file cannot be repaired. {REPLACE_ADVICE}"));
         }
 
         let file = match inspection.snapshot_repair() {

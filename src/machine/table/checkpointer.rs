@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// The name of the current table file.
-const TABLES_FILE: &str = "tables";
+pub(crate) const TABLES_FILE: &str = "tables";
 
 /// The name prefix of incomplete or replaced files, which are removed at startup.
 const TEMP_PREFIX: &str = "temporary-tables-";

@@ -62,7 +62,7 @@ use crate::{
 };
 
 pub(crate) use self::{
-    checkpointer::{CheckpointOutcome, Checkpointer},
+    checkpointer::{CheckpointOutcome, Checkpointer, TABLES_FILE},
     export::WithTableRows,
     layers::take_dirty_bytes,
     serde_mode::{

@@ -334,4 +334,8 @@ async fn corruption_found_by_scrub_stops_node() {
         reason.contains(&file.display().to_string()) && reason.contains("checksum"),
         "{reason}"
     );
+
+    node.shutdown().await;
+    let error = builder::<after::Shop>(dir.path()).start().await.unwrap_err();
+    assert!(error.to_string().contains("Replace this node"), "{error}");
 }
