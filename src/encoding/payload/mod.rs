@@ -120,6 +120,7 @@ fn remedy_message(encoding: Encoding) -> &'static str {
     match encoding {
         Encoding::MessagePack => {
             "If a field has `skip_serializing_if`, give it a matching `#[serde(default)]`. \
+             If `Deserialize` normalizes a field, normalize that field before you use the value. \
              MessagePack cannot represent `Some(None)`, `Some(())`, or a 128-bit integer inside \
              `tag`, `untagged` or `flatten`. For such a value, change the field's type, or set \
              `StateMachine::ENCODING` to `Encoding::Bincode` in a new cluster"

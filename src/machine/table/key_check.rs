@@ -43,9 +43,12 @@ fn find_problem<K: Ord + DeserializeOwned>(
         Ok(decoded) => decoded,
         Err(error) => return Some(format!("it cannot be read back ({error}), so iterators panic")),
     };
+    if decoded != *key {
+        return Some("a key changes when it is read back; normalize it before you use it".into());
+    }
+
     let decode = |bytes: &Option<EncodedKey>| key::decode::<K>(bytes.as_ref()?).ok();
-    let is_ordered = decoded == *key
-        && decode(below).is_none_or(|below| below < *key)
+    let is_ordered = decode(below).is_none_or(|below| below < *key)
         && decode(above).is_none_or(|above| above > *key);
     (!is_ordered).then(|| {
         "its `Ord` order differs from its serialized order, so ranges and iterators will not \
