@@ -18,7 +18,7 @@ use crate::support::{
 const HASH_ENTRIES: u64 = 10;
 
 /// The newtype hides the conversion from the schema tracer, which takes this type for plain.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Email(#[serde(deserialize_with = "parse_email")] String);
 
 /// Lower-cases an address, removes one trailing dot, and rejects spaces.
@@ -147,6 +147,12 @@ async fn normalized_row_is_the_same_before_and_after_its_flush() {
 }
 
 #[test]
+#[should_panic(expected = "normalize it before")]
+fn key_that_changes_when_it_is_read_is_reported() {
+    Table::new().insert(Email("Ann@X".into()), ());
+}
+
+#[test]
 fn table_outside_a_node_keeps_rows_as_inserted() {
     assert_eq!(Users::default().query(0).unwrap(), "Root@X");
 }
@@ -201,6 +207,26 @@ async fn why_names_the_table_whose_row_blocks_a_snapshot_transfer() {
 
     fixture.write(Command::Insert(1, "ab".into())).await;
     fixture.assert_row(1, "ab").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_that_meets_a_corrupt_page_names_the_file() {
+    let mut fixture = Fixture::new().await;
+    let inserts = (0..100).map(|id| Command::Insert(id, format!("{id:0>300}@x")));
+    assert!(fixture.nodes[&1].handle().write_many(inserts).await.iter().all(Result::is_ok));
+    fixture.read(3, 0).await;
+    fixture.nodes[&3].snapshot().await.unwrap();
+    fixture.nodes.remove(&3).unwrap().shutdown().await;
+
+    let file = fixture.dir.path().join("3/tables");
+    let mut bytes = std::fs::read(&file).unwrap();
+    let offset = bytes.windows(5).position(|text| text == b"057@x").unwrap();
+    bytes[offset] ^= 1;
+    std::fs::write(&file, bytes).unwrap();
+    fixture.start(3).await;
+
+    let error = fixture.nodes[&3].backup(fixture.dir.path().join("backup")).await.unwrap_err();
+    assert!(error.to_string().contains(&file.display().to_string()), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

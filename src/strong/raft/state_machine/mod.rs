@@ -322,7 +322,12 @@ impl<R: Runtime> StateMachineStore<R> {
         let written = low_priority::<R, _>(move || {
             snapshots.export(captured.meta(), WithTableRows(captured))
         });
-        let file = written.await.and_then(|written| written)?;
+        // A corrupt page makes the export panic, and only the store knows the cause.
+        let file =
+            written.await.map_err(|panic| match self.state.checkpointer.fatal_error() {
+                Some(cause) => io::Error::other(cause.text),
+                None => panic,
+            })??;
         tracing::info!(last = %format_optional(file.meta.last), bytes = file.bytes, "snapshot written for transfer");
         self.replace_current_snapshot(&file);
 
