@@ -4,11 +4,12 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use sixbells::{
-    Config, Environment, Node, StateMachine, Table, runtime::TokioRuntime, storage::OsDisk,
+    Config, Environment, Node, StateMachine, Table,
+    runtime::{AsyncRuntime, TokioRuntime},
+    storage::OsDisk,
     why::Cause,
 };
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
 
 use crate::support::{
     cluster::{eventually, with_retries},
@@ -124,7 +125,7 @@ impl Fixture {
                 return;
             }
             self.write(Command::Ping).await;
-            sleep(Duration::from_millis(10)).await;
+            TokioRuntime::sleep(Duration::from_millis(10)).await;
         }
         panic!("{:?}", self.nodes.values().map(Node::status).collect::<Vec<_>>());
     }
@@ -197,11 +198,11 @@ async fn why_names_the_table_whose_row_blocks_a_snapshot_transfer() {
             let mut findings = fixture.nodes[&1].why().await.findings.into_iter();
             match findings.find(|finding| finding.cause == Cause::SnapshotStuck) {
                 Some(stuck) => return stuck,
-                None => sleep(Duration::from_secs(1)).await,
+                None => TokioRuntime::sleep(Duration::from_secs(1)).await,
             }
         }
     };
-    let stuck = timeout(Duration::from_secs(60), diagnose).await.unwrap();
+    let stuck = TokioRuntime::timeout(Duration::from_secs(60), diagnose).await.unwrap();
     assert!(stuck.evidence[0].contains("`Table<u64, Email>`"), "{stuck:?}");
     assert!(stuck.next.contains("remove the row") && !stuck.next.contains("disk"), "{stuck:?}");
 
@@ -252,7 +253,7 @@ async fn failed_state_hash_is_a_warning_in_eventual_mode() {
     for is_broken in [true, false] {
         for _ in 0..5 * HASH_ENTRIES {
             node.handle().write(Command::SetBroken(is_broken)).await.unwrap();
-            sleep(Duration::from_millis(100)).await;
+            TokioRuntime::sleep(Duration::from_millis(100)).await;
         }
         let has_warning = || node.status().warnings.concat().contains("cannot hash");
         eventually("the warning follows the hash", || has_warning() == is_broken).await;

@@ -12,7 +12,7 @@ use sixbells::{
 };
 
 use crate::support::{
-    cluster::{addr, eventually, with_retries},
+    cluster::{addr, eventually, sleep_secs, with_retries},
     hosts::Hosts,
     real_time,
 };
@@ -193,7 +193,7 @@ async fn small_changes_do_not_rewrite_a_larger_state() {
     let checkpoint = node.status().snapshot;
 
     shop.write(Command::Take(1, "x".repeat(1_200_000))).await.unwrap();
-    tokio::time::sleep(std::time::Duration::from_secs(30)).await;
+    sleep_secs(30).await;
     assert_eq!(node.status().snapshot, checkpoint);
 
     shop.write(Command::Take(2, "x".repeat(1_200_000))).await.unwrap();
