@@ -78,7 +78,7 @@ pub(crate) struct HandshakeResponse {
     pub(crate) cluster_id: u64,
     /// The number of operations that each of the caller's recent incarnations reported accepting.
     pub(crate) caller_op_counts: Vec<(ReplicaId, u64)>,
-    /// The responder's version vector.
+    /// The responder's version vector, or an empty one if the caller is the responder itself.
     pub(crate) version_vector: VersionVector,
     /// The highest protocol version that the responder understands.
     pub(crate) protocol_version: u16,
@@ -160,12 +160,19 @@ impl<R: Runtime> HandshakeService<R> {
             // Injected bug: lets a retired disk rejoin.
             let is_caller_retired =
                 replica.is_retired(disk_id) && !bug_injected(Bug::RetiredReturns);
+            // A node calls itself every second, and its own copy replicates none of its writes.
+            let version_vector =
+                if node == self.ctx.identity.node && disk_id == self.ctx.identity.disk {
+                    VersionVector::new()
+                } else {
+                    replica.version_vector().clone()
+                };
             Ok(HandshakeResponse {
                 app_version: Some(self.ctx.machine.app_version),
                 initial_app_version: log.initial_app_version(),
                 cluster_id: log.cluster_id(),
                 caller_op_counts: replica.op_counts_of(node),
-                version_vector: replica.version_vector().clone(),
+                version_vector,
                 protocol_version: PROTOCOL_VERSION,
                 uptime_ms: self.ctx.wall_clock.uptime_ms().unsigned_abs(),
                 author: replica.author(),

@@ -238,6 +238,29 @@ async fn majority_restarted_after_forced_recovery_stops() {
     assert_eq!(cluster.nodes[&3].read_stable(&()), Ok(97));
 }
 
+/// The node is still a member, so it also asks itself which of its writes the members have.
+#[tokio::test(start_paused = true)]
+async fn retired_disk_reports_its_unreplicated_writes() {
+    let mut cluster = EventualCluster::start_paused().await;
+    cluster.pay(3, 1).await.unwrap();
+    cluster.converge().await;
+    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.pay(3, 10).await.unwrap();
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.network.heal();
+
+    let retired_disk = cluster.storage.insert(3, NodeStorage::default()).unwrap();
+    cluster.start_node(3).await;
+    cluster.pay(3, 1).await.unwrap();
+    cluster.converge().await;
+    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.storage.insert(3, retired_disk);
+    cluster.start_node(3).await;
+
+    let reason = cluster.nodes[&3].stopped().await;
+    assert!(reason.contains("might not have been replicated"), "{reason}");
+}
+
 /// Both sides continue without each other. The losing side must still be able to list all its
 /// unreplicated writes, including those that a snapshot would normally purge from the log.
 #[tokio::test]
