@@ -15,7 +15,7 @@ use super::{
         receipt::{ReceiptId, ReceiptOutcome, ReceiptRequest},
         token::Token,
     },
-    sync::receiver::{SendOnceExt, SyncRequest, SyncRequestExt},
+    sync::message::{SendOnceExt, StagingExt, SyncRequest, SyncRequestExt, SyncResponse},
 };
 use crate::{
     command::{applier::Outcome, proposal::Proposal},
@@ -41,6 +41,8 @@ pub(crate) const MESSAGES: &[MessageFuzzer] = &[
     MessageFuzzer::new::<(SyncRequest, SyncRequestExt, SendOnceExt)>(),
     MessageFuzzer::new::<RelayRequest>(),
     MessageFuzzer::new::<Result<RelayResponse, Error>>(),
+    MessageFuzzer::new::<(SyncRequest, SyncRequestExt, SendOnceExt, StagingExt)>(),
+    MessageFuzzer::new::<Result<SyncResponse, Error>>(),
 ];
 
 type PaxosReply = Result<PaxosResponse, Error>;

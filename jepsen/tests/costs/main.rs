@@ -3,10 +3,12 @@
 //! A fast disk and loopback hide both costs. These tests run on the simulator's clock, so their
 //! results are the same on every machine. Add `--nocapture` to see them.
 //!
-//! `link_graphs` and `remedies` measure the downtime that lasting faults cost.
+//! `link_graphs` and `remedies` measure the downtime that lasting faults cost, and `eventual_merge`
+//! the work that follows a partition in eventual mode.
 
 #![cfg(test)]
 
+mod eventual_merge;
 mod link_graphs;
 mod remedies;
 mod testbed;

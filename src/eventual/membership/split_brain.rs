@@ -47,8 +47,8 @@ use crate::{
         },
         store::ReplicaStore,
         sync::{
+            message::{SyncMessage, SyncRequest, SyncRequestExt},
             peer_errors::GRACE_PERIOD,
-            receiver::{SyncRequest, SyncRequestExt},
         },
     },
     runtime::{Instant, Runtime},
@@ -329,9 +329,13 @@ impl<R: Runtime> SplitBrainResolver<R> {
                 // The last request has no operations, and announces that this node is leaving.
                 is_draining: last.is_none(),
             };
-            let sync_request = SyncRequest { digest: digest.clone(), operations };
-            let sync_request = sync_request
-                .to_message(Some(&ext).filter(|_| protocol_version >= SYNC_EXT_PROTOCOL));
+            let sync_request = SyncMessage {
+                request: SyncRequest { digest: digest.clone(), operations },
+                ext: (protocol_version >= SYNC_EXT_PROTOCOL).then_some(ext),
+                send_once: None,
+                staging: None,
+            }
+            .encode();
 
             let result = rpc::read_reply::<SyncDigest>(
                 &self.ctx.call_peer(peer, sync_request, SURRENDER_RPC_TIMEOUT).await?,

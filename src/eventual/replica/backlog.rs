@@ -7,6 +7,8 @@
 //! because it cannot reach one of them. Such a replica stops advancing the closed timestamp in its
 //! digests. Finality then stalls on its peers too, and they reach their own limits.
 
+use std::ops::Add;
+
 use super::{Replica, hlc::HlcTimestamp};
 use crate::{
     config::Config,
@@ -38,7 +40,7 @@ impl Volume {
         Self { count: count as u64, bytes: u64::MAX }
     }
 
-    pub(super) fn add_operation(&mut self, bytes: u64) {
+    pub(crate) fn add_operation(&mut self, bytes: u64) {
         self.count += 1;
         self.bytes += bytes;
     }
@@ -57,7 +59,22 @@ impl Volume {
     }
 }
 
+impl Add for Volume {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { count: self.count + other.count, bytes: self.bytes + other.bytes }
+    }
+}
+
 impl Replica {
+    /// Returns how much one peer may stage. All peers together get as much as the local backlog.
+    pub(crate) fn stage_capacity(&self) -> Volume {
+        let peers = self.peers.len().max(1) as u64;
+        let Volume { count, bytes } = self.config.backlog_max;
+        Volume { count: count.div_ceil(peers), bytes: bytes.div_ceil(peers) }
+    }
+
     /// Returns a warning while the backlog leaves no room for another local write.
     pub(crate) fn backlog_warning(&self) -> Option<CodedError> {
         let Volume { count, bytes } = self.config.backlog_max;

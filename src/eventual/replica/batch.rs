@@ -2,7 +2,7 @@
 //!
 //! A node sends its own operations, and omits those of other members, who send them directly. It
 //! passes another member's operation on if the peer has asked for that member's operations, or if
-//! the operation is overdue.
+//! the operation is overdue. It also omits the operations that the peer has staged.
 //!
 //! # Invariants
 //!
@@ -37,6 +37,8 @@ pub(in crate::eventual) struct Batch {
     pub(in crate::eventual) operations: Vec<Operation>,
     /// In ascending order of position.
     pub(in crate::eventual) dependencies: Vec<Dependency>,
+    /// Whether further operations did not fit.
+    pub(in crate::eventual) has_more: bool,
 }
 
 /// Decides when the operations that one peer is missing become overdue.
@@ -124,16 +126,18 @@ impl Replica {
     /// Like [`batch_for`](Self::batch_for), if every operation is overdue.
     #[cfg(test)]
     pub(crate) fn next_batch_for(&mut self, node: u64, bytes_max: usize) -> Vec<Operation> {
-        self.batch_for(node, bytes_max, u64::MAX).operations
+        self.batch_for(node, bytes_max, u64::MAX, &VersionVector::new()).operations
     }
 
     /// Returns the next durable operations to send to a peer, in arrival order, up to about
-    /// `bytes_max`. The first `overdue_count` operations in arrival order are never omitted.
+    /// `bytes_max`. The first `overdue_count` operations in arrival order are omitted only if the
+    /// peer has `staged` them.
     pub(in crate::eventual) fn batch_for(
         &mut self,
         node: u64,
         bytes_max: usize,
         overdue_count: u64,
+        staged: &VersionVector,
     ) -> Batch {
         let mut batch = Batch::default();
         let Some(peer) = self.peers.get(&node) else { return batch };
@@ -155,9 +159,12 @@ impl Replica {
                 // Move the cursor only past operations that the peer has, because this batch may be
                 // lost.
                 cursor += u64::from(cursor == position);
-            } else if position >= overdue_count && is_sent_by_author(operation.author.node) {
+            } else if contains_op(staged, operation.author, operation.sequence)
+                || position >= overdue_count && is_sent_by_author(operation.author.node)
+            {
                 omitted.insert(operation.author, operation.sequence);
             } else if bytes > bytes_max {
+                batch.has_more = true;
                 break;
             } else {
                 let position = batch.operations.len();
@@ -178,14 +185,17 @@ impl Replica {
         batch
     }
 
-    /// Returns how many operations at the start of a batch have all their dependencies here, or
-    /// `None` if all of them do.
-    pub(in crate::eventual) fn ready_count(&self, dependencies: &[Dependency]) -> Option<usize> {
-        dependencies
-            .iter()
-            .find(|dependency| {
-                !contains_op(&self.version_vector, dependency.author, dependency.sequence)
-            })
-            .map(|dependency| dependency.position)
+    /// Returns how many operations at the start of a batch have all their dependencies here or among
+    /// the `staged` operations, or `None` if all of them do.
+    pub(in crate::eventual) fn ready_count(
+        &self,
+        dependencies: &[Dependency],
+        staged: Option<&VersionVector>,
+    ) -> Option<usize> {
+        let is_missing = |&&Dependency { author, sequence, .. }: &&Dependency| {
+            !contains_op(&self.version_vector, author, sequence)
+                && !staged.is_some_and(|staged| contains_op(staged, author, sequence))
+        };
+        dependencies.iter().find(is_missing).map(|dependency| dependency.position)
     }
 }

@@ -217,6 +217,12 @@ impl Replica {
         Ok(self.arrivals.range(before..).cloned().collect())
     }
 
+    /// Returns about how many commands merging `operations` would apply, unless they commute.
+    pub(crate) fn merge_cost(&self, operations: &[Operation]) -> u64 {
+        let earliest = operations.iter().map(|it| (it.timestamp, it.author)).min();
+        operations.len() as u64 + earliest.map_or(0, |key| self.tentative.replay_count(key))
+    }
+
     /// Prepares the replay that `operations` require, so that it can run on another thread. Returns
     /// `None` if it would apply fewer than `min_commands` commands.
     pub(crate) fn prepare_replay(

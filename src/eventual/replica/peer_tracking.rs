@@ -140,6 +140,11 @@ impl Replica {
             .is_some_and(|peer| peer.disk_id != 0 && peer.handshake_author == author)
     }
 
+    /// Returns whether the latest digest from the node of `author` came from that incarnation.
+    pub(crate) fn is_latest_run(&self, author: ReplicaId) -> bool {
+        self.peers.get(&author.node).is_some_and(|peer| peer.author == author)
+    }
+
     /// Returns the disks that peers have replaced since the last call.
     pub(crate) fn take_lost_disks(&mut self) -> Vec<LostDisk> {
         let mut lost_disks = Vec::new();

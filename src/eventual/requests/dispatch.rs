@@ -160,7 +160,7 @@ impl<R: Runtime> Eventual<R> {
                 rpc::reply(id, &Box::pin(self.handle_admin_op(op)).await)
             }
             EventualRequest::Sync { body } => {
-                rpc::reply(id, &self.receiver.handle_sync(message.request, body).await)
+                self.receiver.handle_sync(id, message.request, body).await
             }
             EventualRequest::Relay(request) => {
                 rpc::reply(id, &Box::pin(self.relay.handle_relay(*request, deadline)).await)

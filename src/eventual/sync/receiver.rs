@@ -1,41 +1,47 @@
-//! The sync request of anti-entropy replication, and its handler.
+//! The receiving side of anti-entropy replication.
 //!
-//! Every build understands [`SyncRequest`]. The extensions [`SyncRequestExt`] and
-//! [`SendOnceExt`] are appended only for peers whose protocol version supports them.
+//! A request's operations are merged at once if that is cheap. Otherwise they are
+//! [staged](super::stage), and a task merges them later.
 //!
 //! # Invariants
 //!
-//! - Received operations are durable before the response is sent.
+//! - Received operations are durable or staged before the response is sent.
 //! - An operation waits for the operations that its request omits. If they do not arrive in time,
 //!   or the request has to wait too often, the rest of it is dropped. The response then tells the
 //!   sender to include them.
 //! - Long replays run in the background, so client requests do not wait for them. They run one at a
 //!   time and always complete, even if the sender has timed out.
+//! - The lock of the stages is taken before that of the replica.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 
+use super::{
+    digest_base::{self, DigestBase},
+    message::{Delivery, SendOnceExt, StagingExt, SyncMessage, SyncRequestExt, SyncResponse},
+    stage::Stage,
+};
 use crate::{
-    compat::protocol_version::{self, RELAY_PROTOCOL, Versions},
-    encoding::codec,
     error::Error,
     eventual::{
         context::EventualContext,
-        log::{Operation, response::LoggedResponse},
-        replica::{
-            Replica, batch::Dependency, digest::SyncDigest,
-            tentative_log::background_replay::BackgroundReplay,
-        },
-        requests::dispatch::decode_request,
+        replica::{Replica, batch::Dependency, tentative_log::background_replay::BackgroundReplay},
         store::{FsyncReceiver, ReplicaStore},
     },
-    runtime::{self, Instant, Runtime},
-    status::eventual::VersionVector,
+    runtime::{self, Instant, Runtime, sync::Mutex},
+    status::eventual::{ReplicaId, VersionVector},
     test_hooks::buggify::{BuggifyPoint, buggify},
-    transport::{Kind, Message},
+    transport::{Message, rpc},
+    types::ids::RequestId,
 };
 
 /// The maximum number of parts in which a request is applied. Each part can force a replay.
@@ -44,96 +50,51 @@ const PARTS_MAX: usize = 4;
 /// Replays of at least this many commands run on another thread.
 const BACKGROUND_REPLAY_MIN: u64 = 2_000;
 
-/// A sync request: the sender's digest, and operations that the receiver is missing.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(in crate::eventual) struct SyncRequest {
-    pub(in crate::eventual) digest: SyncDigest,
-    pub(in crate::eventual) operations: Vec<Operation>,
+/// A sender has fallen silent if it sends no operation for this many `append_timeout`s. On a slow
+/// link, the batch after a lost one arrives about two of them late.
+const SILENCE_TIMEOUTS: u32 = 4;
+
+/// The operations of a request that have not been merged or staged yet.
+struct Incoming {
+    rest: Delivery,
+    /// The number of operations that the request had.
+    total: usize,
+    dependencies: Vec<Dependency>,
+    /// `None` if the sender's build does not support staging.
+    staging: Option<StagingExt>,
 }
 
-/// The fields that protocol version 11 added to a sync request.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(in crate::eventual) struct SyncRequestExt {
-    /// The tentative response to each operation, where known.
-    pub(in crate::eventual) responses: Vec<Option<LoggedResponse>>,
-    /// For each author, how far its revocation notices have been acknowledged.
-    pub(in crate::eventual) acked_notices: VersionVector,
-    /// Whether the sender has stopped accepting writes because it is leaving.
-    pub(in crate::eventual) is_draining: bool,
+/// The next operations of a request whose dependencies are all here.
+enum Part {
+    /// There are none.
+    Empty,
+    Staged,
+    /// They are cheap enough to merge before the response.
+    Ready(Delivery),
 }
 
-/// The fields that protocol version 13 added to a sync request.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(in crate::eventual) struct SendOnceExt {
-    /// The operations that the request omits, because their authors send them directly.
-    pub(in crate::eventual) dependencies: Vec<Dependency>,
-    /// The members whose operations the sender asks the receiver to pass on.
-    pub(in crate::eventual) wanted_members: BTreeSet<u64>,
-    /// Whether the request comes through a relay, so that the sender's operations do not.
-    pub(in crate::eventual) is_relayed: bool,
+/// Where the operations to merge come from.
+#[derive(Clone)]
+enum Source {
+    /// A request that is being handled, whose other fields take effect with the operations.
+    Request { acked_notices: VersionVector, is_draining: bool },
+    /// A stage. The other fields of its requests took effect when they arrived.
+    Stage { is_backlog: bool },
 }
 
-impl SyncRequest {
-    /// Encodes the request without a [`SendOnceExt`]. The header word tells the receiver which
-    /// extensions follow, and is 0 if there are none.
-    pub(in crate::eventual) fn to_message(&self, ext: Option<&SyncRequestExt>) -> Message {
-        let header = protocol_version::pack_versions(RELAY_PROTOCOL - 1, 0);
-        let (request, body) = match ext {
-            Some(ext) => (header, codec::encode(&(self, ext))),
-            None => (0, codec::encode(self)),
-        };
-        Message { kind: Kind::Sync, request, body: body.into() }
-    }
-
-    /// Encodes the request with both extensions.
-    pub(in crate::eventual) fn to_send_once_message(
-        &self,
-        ext: &SyncRequestExt,
-        send_once: &SendOnceExt,
-    ) -> Message {
-        let body = codec::encode(&(self, ext, send_once)).into();
-        Message { kind: Kind::Sync, request: protocol_version::REQUEST_HEADER, body }
-    }
-}
-
-/// Decodes a sync request and the extensions that its header word announces.
-fn decode_sync_request(
-    header: u128,
-    body: &Bytes,
-) -> Result<(SyncRequest, SyncRequestExt, SendOnceExt), Error> {
-    if header == 0 {
-        return Ok((decode_request(body)?, SyncRequestExt::default(), SendOnceExt::default()));
-    }
-    if Versions::from_header(header).requester < RELAY_PROTOCOL {
-        let (sync_request, ext) = decode_request(body)?;
-        return Ok((sync_request, ext, SendOnceExt::default()));
-    }
-    decode_request(body)
-}
-
-/// Removes the first `count` operations from a request, and returns them as a request of their own.
-fn split_off_front(
-    sync_request: &mut SyncRequest,
-    ext: &mut SyncRequestExt,
-    count: usize,
-) -> (SyncRequest, SyncRequestExt) {
-    let operations = sync_request.operations.drain(..count).collect();
-    let responses = ext.responses.drain(..count.min(ext.responses.len())).collect();
-    (
-        SyncRequest { digest: sync_request.digest.clone(), operations },
-        SyncRequestExt { responses, acked_notices: ext.acked_notices.clone(), ..*ext },
-    )
-}
-
-/// Checks that this replica may accept a sync request.
-fn check_sync_request(replica: &Replica, sync_request: &SyncRequest) -> Result<(), Error> {
+/// Checks that this replica may accept operations or a digest from their sender.
+fn check_delivery(replica: &Replica, delivery: &Delivery, source: &Source) -> Result<(), Error> {
     if replica.awaits_first_handshake() {
         return Err(Error::Unavailable(
             "this node is new and has not heard from its peers yet".into(),
         ));
     }
-    replica.check_same_members(&sync_request.digest)?;
-    replica.check_sync_sender(&sync_request.digest, &sync_request.operations)
+    // If the sender has lost its disk, the members may finalize without its staged operations.
+    if matches!(source, Source::Stage { .. }) && !replica.is_latest_run(delivery.digest.author()) {
+        return Err(Error::Unavailable("the sender has restarted".into()));
+    }
+    replica.check_same_members(&delivery.digest)?;
+    replica.check_sync_sender(&delivery.digest, &delivery.operations)
 }
 
 /// Merges the operations that peers send into the replica.
@@ -142,8 +103,14 @@ pub(in crate::eventual) struct SyncReceiver<R: Runtime> {
     store: Arc<ReplicaStore<R>>,
     /// Serializes the merging of peers' operations.
     merge_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Notified when a peer's operations have been applied.
+    /// Whether a background replay holds `merge_lock`.
+    is_replaying: AtomicBool,
+    /// Notified when a peer's operations or its digest have been applied.
     operations_arrived: Notify,
+    /// The stages, by sender. Each has a task that merges it and then removes it.
+    stages: Mutex<BTreeMap<ReplicaId, Stage>>,
+    /// Each peer's latest base, by node ID.
+    bases: Mutex<BTreeMap<u64, Arc<DigestBase>>>,
 }
 
 impl<R: Runtime> SyncReceiver<R> {
@@ -151,92 +118,227 @@ impl<R: Runtime> SyncReceiver<R> {
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
     ) -> Self {
-        Self { ctx, store, merge_lock: Arc::default(), operations_arrived: Notify::new() }
+        Self {
+            ctx,
+            store,
+            merge_lock: Arc::default(),
+            is_replaying: AtomicBool::new(false),
+            operations_arrived: Notify::new(),
+            stages: Mutex::default(),
+            bases: Mutex::default(),
+        }
     }
 
-    /// Handles a sync request, and returns our digest once its operations are durable.
+    /// Handles a sync request, and responds in the format that the sender's build expects.
     pub(in crate::eventual) async fn handle_sync(
         self: &Arc<Self>,
+        id: RequestId,
         header: u128,
         body: &Bytes,
-    ) -> Result<SyncDigest, Error> {
-        let (mut sync_request, mut ext, send_once) = decode_sync_request(header, body)?;
-        let SendOnceExt { dependencies, wanted_members, is_relayed } = send_once;
-        let config = &self.ctx.config;
-        let deadline = R::Instant::now() + config.heartbeat.min(config.append_timeout / 4);
-        let total = sync_request.operations.len();
-        let mut fsyncs = Vec::new();
+    ) -> Message {
+        let mut message = match SyncMessage::decode(header, body) {
+            Ok(message) => message,
+            Err(error) => return rpc::reply::<()>(id, &Err(error)),
+        };
+        let sender = message.request.digest.node_id;
+        let known = self.bases.lock().get(&sender).cloned();
+        let base = match digest_base::expand_request(&mut message, known) {
+            Ok(base) => base,
+            Err(error) => return rpc::reply::<()>(id, &Err(error)),
+        };
+
+        match (self.receive(message).await, base) {
+            (Ok(mut response), Some(base)) => {
+                base.shorten_response(&mut response);
+                let mut bases = self.bases.lock();
+                bases.retain(|node, _| response.digest.members.contains(node));
+                bases.insert(sender, base);
+                rpc::reply(id, &Ok(response))
+            }
+            (result, _) => rpc::reply(id, &result.map(|response| response.digest)),
+        }
+    }
+
+    /// Merges or stages a request's operations, and returns once the merged ones are durable.
+    async fn receive(self: &Arc<Self>, message: SyncMessage) -> Result<SyncResponse, Error> {
+        let SyncMessage { request, ext, send_once, staging } = message;
+        let SyncRequestExt { responses, acked_notices, is_draining } = ext.unwrap_or_default();
+        let SendOnceExt { dependencies, wanted_members, is_relayed } =
+            send_once.unwrap_or_default();
+        let source = Source::Request { acked_notices, is_draining };
+        let sender = request.digest.author();
+        let total = request.operations.len();
+        let mut incoming =
+            Incoming { rest: Delivery::new(request, responses), total, dependencies, staging };
 
         // Apply each part as soon as it is ready. Waiting for all of a request's dependencies could
         // deadlock, because two requests may each contain operations that the other one needs.
-        loop {
+        let config = &self.ctx.config;
+        let deadline = R::Instant::now() + config.heartbeat.min(config.append_timeout / 4);
+        let mut fsyncs = Vec::new();
+        while fsyncs.len() < PARTS_MAX {
             let arrived = self.operations_arrived.notified();
-            let ready = self.store.replica().ready_count(&dependencies).unwrap_or(total).min(total);
-            let count = ready.saturating_sub(total - sync_request.operations.len());
-            if count == 0 && ready < total && R::timeout_at(deadline, arrived).await.is_ok() {
+            let part = self.take_part(&mut incoming, &source)?;
+            let is_done = incoming.rest.operations.is_empty();
+            let is_empty = matches!(part, Part::Empty);
+            if is_empty && !is_done && R::timeout_at(deadline, arrived).await.is_ok() {
                 continue;
             }
 
-            let (part, part_ext) = split_off_front(&mut sync_request, &mut ext, count);
-            fsyncs.push(if count == 0 {
-                self.apply_sync_request(part, part_ext, None)?
-            } else {
-                self.merge_operations(part, part_ext).await?
+            fsyncs.push(match part {
+                Part::Ready(delivery) => self.merge(delivery, source.clone()).await?,
+                Part::Empty | Part::Staged => {
+                    self.apply(incoming.rest.split_off_front(0), source.clone(), None)?
+                }
             });
-            if count == 0 || ready == total || fsyncs.len() == PARTS_MAX {
+            if is_empty || is_done {
                 break;
             }
         }
-
         for fsync_rx in fsyncs {
             self.store.wait_for_fsync(fsync_rx).await?;
         }
 
-        let sender = sync_request.digest.node_id;
+        // Read the stage first. If it is merged in between, the digest has its operations.
+        let (staged, is_full) = match self.stages.lock().get(&sender) {
+            Some(stage) => (stage.staged().clone(), stage.is_full()),
+            None => (VersionVector::new(), false),
+        };
         let clock = &self.ctx.wall_clock;
         self.store.with_replica(|replica| {
-            replica.set_wanted_members(sender, wanted_members);
+            replica.set_wanted_members(sender.node, wanted_members);
             if !is_relayed {
-                replica.record_direct_request(sender, clock.uptime_ms());
+                replica.record_direct_request(sender.node, clock.uptime_ms());
             }
-            Ok(replica.next_digest(clock.now_ms()))
+            Ok(SyncResponse { digest: replica.next_digest(clock.now_ms()), staged, is_full })
         })
     }
 
-    /// Applies a request's operations under the merge lock, replaying in the background if needed.
-    async fn merge_operations(
+    /// Takes the operations whose dependencies are here, and stages them if their merge should wait.
+    ///
+    /// This holds the lock of the stages throughout. Otherwise a stage could be dropped after it has
+    /// satisfied a dependency, and an operation would be merged before one that its author had seen.
+    fn take_part(
         self: &Arc<Self>,
-        sync_request: SyncRequest,
-        ext: SyncRequestExt,
+        incoming: &mut Incoming,
+        source: &Source,
+    ) -> Result<Part, Error> {
+        let sender = incoming.rest.digest.author();
+        let mut stages = self.stages.lock();
+        let replica = self.store.replica();
+
+        let staged = stages.get(&sender).map(Stage::staged);
+        let ready = replica.ready_count(&incoming.dependencies, staged).unwrap_or(usize::MAX);
+        let taken = incoming.total - incoming.rest.operations.len();
+        let count = ready.min(incoming.total).saturating_sub(taken);
+        let has_more = incoming.staging.is_some_and(|staging| staging.has_more);
+        if count == 0 {
+            if let Some(stage) = stages.get_mut(&sender) {
+                stage.on_request(&incoming.rest.digest, has_more);
+            }
+            return Ok(Part::Empty);
+        }
+
+        let delivery = incoming.rest.split_off_front(count);
+        let should_wait = has_more
+            || stages.contains_key(&sender)
+            || self.is_replaying.load(Ordering::Relaxed)
+            || replica.merge_cost(&delivery.operations) >= BACKGROUND_REPLAY_MIN;
+        if incoming.staging.is_none() || !should_wait {
+            return Ok(Part::Ready(delivery));
+        }
+
+        check_delivery(&replica, &delivery, source)?;
+        let now_ms = self.ctx.wall_clock.uptime_ms();
+        let stage = stages.entry(sender).or_insert_with(|| {
+            runtime::spawn::<R>(self.clone().stage_loop(sender));
+            Stage::new(delivery.digest.clone(), replica.stage_capacity(), now_ms)
+        });
+        stage.on_request(&delivery.digest, has_more);
+        stage.push(delivery, replica.version_vector(), now_ms);
+        Ok(Part::Staged)
+    }
+
+    /// Merges the stage of `sender` whenever that is due, until it is empty or a merge is refused.
+    async fn stage_loop(self: Arc<Self>, sender: ReplicaId) {
+        while let Some((delivery, source)) = self.next_staged(sender).await {
+            let merged = match self.merge(delivery, source).await {
+                Ok(fsync_rx) => self.store.wait_for_fsync(fsync_rx).await,
+                Err(error) => Err(error),
+            };
+
+            let mut stages = self.stages.lock();
+            match stages.get_mut(&sender) {
+                Some(stage) if merged.is_ok() && stage.has_waiting() => stage.end_merge(),
+                // After a refusal, the waiting operations lack their predecessors, so they go too.
+                // The sender learns the reason when it sends them again.
+                _ => return drop(stages.remove(&sender)),
+            }
+        }
+    }
+
+    /// Waits until the merge of the stage of `sender` is due, and takes its waiting operations.
+    async fn next_staged(&self, sender: ReplicaId) -> Option<(Delivery, Source)> {
+        let silence = self.ctx.config.append_timeout.saturating_mul(SILENCE_TIMEOUTS);
+        let silence_ms = i64::try_from(silence.as_millis()).unwrap_or(i64::MAX);
+        loop {
+            let arrived = self.operations_arrived.notified();
+            let delay_ms = {
+                let mut stages = self.stages.lock();
+                let stage = stages.get_mut(&sender)?;
+                let now_ms = self.ctx.wall_clock.uptime_ms();
+                let delay_ms = stage.merge_delay_ms(&self.store.replica(), silence_ms, now_ms);
+                let Some(delay_ms) = delay_ms else {
+                    let source = Source::Stage { is_backlog: stage.is_backlog() };
+                    return Some((stage.start_merge(), source));
+                };
+                delay_ms
+            };
+            // Decide again after the next request, or once the sender has fallen silent.
+            let _ = R::timeout(Duration::from_millis(delay_ms.unsigned_abs()), arrived).await;
+        }
+    }
+
+    /// Applies operations under the merge lock, replaying in the background if needed.
+    async fn merge(
+        self: &Arc<Self>,
+        delivery: Delivery,
+        source: Source,
     ) -> Result<FsyncReceiver, Error> {
         let guard = self.merge_lock.clone().lock_owned().await;
+        // The merges of a backlog follow each other without a pause. Under the replica lock, even
+        // short ones would keep clients and the sender waiting.
+        let is_backlog = matches!(source, Source::Stage { is_backlog: true });
         let min_commands =
-            if buggify(BuggifyPoint::SmallBatch) { 1 } else { BACKGROUND_REPLAY_MIN };
+            if is_backlog || buggify(BuggifyPoint::SmallBatch) { 1 } else { BACKGROUND_REPLAY_MIN };
         let replay = self.store.with_replica(|replica| {
-            Ok(check_sync_request(replica, &sync_request)
-                .map(|()| replica.prepare_replay(&sync_request.operations, min_commands)))
+            Ok(check_delivery(replica, &delivery, &source)
+                .map(|()| replica.prepare_replay(&delivery.operations, min_commands)))
         })??;
         let Some(replay) = replay else {
-            return self.apply_sync_request(sync_request, ext, None);
+            return self.apply(delivery, source, None);
         };
 
         let this = self.clone();
         let (sender, receiver) = oneshot::channel();
+        self.is_replaying.store(true, Ordering::Relaxed);
         runtime::spawn::<R>(async move {
             // If the background replay fails, the inline replay hits the same failure and handles
             // it.
             let replayed = R::blocking(move || replay.run()).await.ok().flatten();
-            drop(sender.send(this.apply_sync_request(sync_request, ext, replayed)));
+            let applied = this.apply(delivery, source, replayed);
+            this.is_replaying.store(false, Ordering::Relaxed);
+            drop(sender.send(applied));
             drop(guard);
         });
         receiver.await.map_err(|_dropped| Error::Stopped("it was shut down".into()))?
     }
 
-    /// Applies and logs a sync request. Returns a receiver for the fsync.
-    fn apply_sync_request(
+    /// Applies and logs a delivery. Returns a receiver for the fsync.
+    fn apply(
         &self,
-        sync_request: SyncRequest,
-        ext: SyncRequestExt,
+        delivery: Delivery,
+        source: Source,
         replayed: Option<BackgroundReplay>,
     ) -> Result<FsyncReceiver, Error> {
         let node = self.ctx.identity.node;
@@ -244,15 +346,15 @@ impl<R: Runtime> SyncReceiver<R> {
         let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
 
         self.store.with_replica(|replica| {
-            if let Err(refused) = check_sync_request(replica, &sync_request) {
+            if let Err(refused) = check_delivery(replica, &delivery, &source) {
                 return Ok(Err(refused));
             }
 
-            let ids: Vec<_> =
-                sync_request.operations.iter().map(|o| (o.author, o.sequence)).collect();
-            let mut responses = ids.into_iter().zip(ext.responses);
+            let Delivery { digest, operations, responses } = delivery;
+            let ids: Vec<_> = operations.iter().map(|o| (o.author, o.sequence)).collect();
+            let mut responses = ids.into_iter().zip(responses);
             let mut received = Vec::new();
-            for operation in replica.receive_with_replay(sync_request.operations, replayed)? {
+            for operation in replica.receive_with_replay(operations, replayed)? {
                 let id = (operation.author, operation.sequence);
                 let mut logged =
                     responses.find(|(other, _)| *other == id).and_then(|(_, logged)| logged);
@@ -269,8 +371,10 @@ impl<R: Runtime> SyncReceiver<R> {
                 received.push((operation, logged));
             }
 
-            replica.on_request_digest(sync_request.digest, ext.is_draining)?;
-            log.merge_acks(ext.acked_notices);
+            if let Source::Request { acked_notices, is_draining } = source {
+                replica.on_request_digest(digest, is_draining)?;
+                log.merge_acks(acked_notices);
+            }
             log.append_remote(received, self.store.flush_callback(replica, fsync_tx));
             Ok(Ok(()))
         })??;

@@ -3,8 +3,9 @@
 //! Each peer has its own task, with one size-limited request in flight, so after startup a slow
 //! or unreachable peer cannot delay the others. A request carries our digest and a
 //! [batch](crate::eventual::replica::batch) of operations that the peer is missing. The response is
-//! the peer's digest. If the direct link is down, the digests go through a
-//! [relay](crate::eventual::relay), and the peer gets the operations from its neighbours.
+//! the peer's digest, and the operations that it has [staged](super::stage). If the direct link is
+//! down, the digests go through a [relay](crate::eventual::relay), and the peer gets the operations
+//! from its neighbours.
 //!
 //! Local writes wake the tasks immediately. Otherwise they run every
 //! [`Config::heartbeat`](crate::Config::heartbeat), because finality needs fresh closed timestamps
@@ -17,7 +18,7 @@ use std::{
     pin::pin,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -25,11 +26,15 @@ use futures_util::future::select;
 use tokio::sync::Notify;
 
 use super::{
+    digest_base::{self, DigestBase},
+    message::{
+        SendOnceExt, StagingExt, SyncMessage, SyncRequest, SyncRequestExt, SyncResponse,
+        VectorEncoding,
+    },
     peer_errors::PeerErrorLog,
-    receiver::{SendOnceExt, SyncRequest, SyncRequestExt},
 };
 use crate::{
-    compat::protocol_version::{RELAY_PROTOCOL, SYNC_EXT_PROTOCOL},
+    compat::protocol_version::{RELAY_PROTOCOL, STAGING_PROTOCOL, SYNC_EXT_PROTOCOL},
     error::Error,
     error_code::ErrorCode,
     eventual::{
@@ -57,20 +62,24 @@ use crate::{
 /// the operations of its sender.
 const OVERDUE_HEARTBEATS: u32 = 4;
 
-/// A sync request that is not encoded yet, so that the encoding does not hold the replica lock.
-struct OutgoingRequest {
-    request: SyncRequest,
-    ext: Option<SyncRequestExt>,
-    send_once: Option<SendOnceExt>,
+/// What a replication task remembers between its exchanges with a peer.
+struct LinkState {
+    window: SendWindow,
+    timer: OverdueTimer,
+    /// The base that the peer has acknowledged.
+    base: Option<DigestBase>,
+    /// The operations that the peer has staged, according to its latest response.
+    staged: VersionVector,
+    /// Whether the peer takes no more operations for now.
+    is_full: bool,
 }
 
-impl OutgoingRequest {
-    fn into_message(self) -> Message {
-        match (&self.ext, &self.send_once) {
-            (Some(ext), Some(send_once)) => self.request.to_send_once_message(ext, send_once),
-            (ext, _) => self.request.to_message(ext.as_ref()),
-        }
-    }
+/// Decodes the response to a request with the given base, or from a build that has no bases.
+fn read_response(reply: &Message, base: Option<&DigestBase>) -> Result<SyncResponse, Error> {
+    let Some(base) = base else { return rpc::read_reply::<SyncDigest>(reply).map(Into::into) };
+    let mut response: SyncResponse = rpc::read_reply(reply)?;
+    base.expand_response(&mut response);
+    Ok(response)
 }
 
 /// Returns how many operations in arrival order must be sent to `node` even if another member
@@ -87,6 +96,7 @@ pub(in crate::eventual) struct SyncSender<R: Runtime> {
     handshakes: Arc<HandshakeService<R>>,
     snapshots: Arc<SnapshotService<R>>,
     relay: Arc<RelayService<R>>,
+    next_base_id: AtomicU64,
 }
 
 impl<R: Runtime> SyncSender<R> {
@@ -98,7 +108,7 @@ impl<R: Runtime> SyncSender<R> {
         snapshots: Arc<SnapshotService<R>>,
         relay: Arc<RelayService<R>>,
     ) -> Self {
-        Self { ctx, store, prober, handshakes, snapshots, relay }
+        Self { ctx, store, prober, handshakes, snapshots, relay, next_base_id: AtomicU64::new(0) }
     }
 
     /// Replicates to one peer, and maintains the route to it for as long.
@@ -117,14 +127,18 @@ impl<R: Runtime> SyncSender<R> {
         let mut is_connected = false;
         let mut retried_mismatch = false;
         let mut is_first_attempt = self.store.replica().peer_awaiting_first_attempt().is_some();
-        let mut window = SendWindow::new(&self.ctx.config);
-        let mut timer = OverdueTimer::new(self.overdue_ms());
+        let mut link = LinkState {
+            window: SendWindow::new(&self.ctx.config),
+            timer: OverdueTimer::new(self.overdue_ms()),
+            base: None,
+            staged: VersionVector::new(),
+            is_full: false,
+        };
         let mut errors = PeerErrorLog::<R>::default();
 
         while self.ctx.ensure_running().is_ok() && self.is_current_replicator(replicator) {
             is_connected &= !replicator.needs_handshake.swap(false, Ordering::Relaxed);
-            let result =
-                self.replicate_once(node, peer, is_connected, &mut window, &mut timer).await;
+            let result = self.replicate_once(node, peer, is_connected, &mut link).await;
 
             // Before the first write, also try through a relay. This peer may be the only one that
             // knows that our disk is retired, or was rolled back.
@@ -136,8 +150,8 @@ impl<R: Runtime> SyncSender<R> {
                 }
             }
 
-            // The memberships differ. Retry once with a handshake, which reconciles them, before
-            // marking the peer as unreachable.
+            // The memberships differ, or the peer has restarted and lost our base. Retry once with a
+            // handshake, which resolves both, before marking the peer as unreachable.
             if is_connected
                 && !retried_mismatch
                 && result.as_ref().is_err_and(|error| error.code() == ErrorCode::Invalid)
@@ -206,10 +220,11 @@ impl<R: Runtime> SyncSender<R> {
         node: u64,
         peer: &Peer,
         is_connected: bool,
-        window: &mut SendWindow,
-        timer: &mut OverdueTimer,
+        link: &mut LinkState,
     ) -> Result<bool, Error> {
+        let LinkState { window, timer, base, staged, is_full } = link;
         if !is_connected {
+            *base = None;
             self.handshakes.handshake(node, peer).await?;
         }
 
@@ -229,18 +244,22 @@ impl<R: Runtime> SyncSender<R> {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let bytes_max = if buggify(BuggifyPoint::SmallBatch) { 1 } else { bytes_max };
         let sent_uptime_ms = self.ctx.wall_clock.uptime_ms();
-        let (outgoing, durable_count, is_draining) = self.store.with_replica(|replica| {
-            let batch = if may_send && !is_relayed {
-                replica.batch_for(node, bytes_max, overdue_count(replica, node, timer))
+        let (mut message, durable_count, is_draining) = self.store.with_replica(|replica| {
+            let batch = if may_send && !is_relayed && !*is_full {
+                replica.batch_for(node, bytes_max, overdue_count(replica, node, timer), staged)
             } else {
-                Batch::default()
+                // Unless this is a relay, a batch may follow, which a merge should wait for.
+                Batch { has_more: !is_relayed, ..Batch::default() }
             };
-            let outgoing = self.build_request(replica, node, batch, is_relayed);
-            Ok((outgoing, replica.durable_count(), replica.is_draining()))
+            let message = self.build_request(replica, node, batch, is_relayed);
+            Ok((message, replica.durable_count(), replica.is_draining()))
         })?;
-        let last_sent = outgoing.request.operations.last().map(|last| (last.author, last.sequence));
+
+        // If the exchange fails, the next one drops the base, which the peer may never have received.
+        *base = digest_base::shorten_request(&mut message, base.take());
+        let last_sent = message.request.operations.last().map(|last| (last.author, last.sequence));
         let sent = last_sent.is_some();
-        let request = outgoing.into_message();
+        let request = message.encode();
 
         if buggify(BuggifyPoint::NewsWait) {
             buggify::random_delay::<R>().await;
@@ -256,13 +275,17 @@ impl<R: Runtime> SyncSender<R> {
         let reply = reply?;
 
         let received_uptime_ms = self.ctx.wall_clock.uptime_ms();
-        let digest: SyncDigest = rpc::read_reply(&reply)?;
+        let response = read_response(&reply, base.as_ref())?;
+        let digest = response.digest;
+        *staged = response.staged;
+        *is_full = response.is_full;
         if self.store.with_replica(|replica| Ok(replica.needs_handshake(node, digest.author())))? {
             self.handshakes.handshake(node, peer).await?;
         }
 
         let is_incomplete = last_sent.is_some_and(|(author, sequence)| {
             !contains_op(&digest.version_vector, author, sequence)
+                && !contains_op(staged, author, sequence)
         });
         if is_incomplete {
             timer.suspend_omission(received_uptime_ms);
@@ -289,7 +312,9 @@ impl<R: Runtime> SyncSender<R> {
                 replica.record_leave_ack(node, is_relayed);
             }
             let overdue_count = overdue_count(replica, node, timer);
-            Ok(Ok(sent && !replica.batch_for(node, 0, overdue_count).operations.is_empty()))
+            Ok(Ok(sent
+                && !*is_full
+                && !replica.batch_for(node, 0, overdue_count, staged).operations.is_empty()))
         })?;
 
         self.ctx.finality_wakeup.notify_one();
@@ -316,8 +341,8 @@ impl<R: Runtime> SyncSender<R> {
         node: u64,
         batch: Batch,
         is_relayed: bool,
-    ) -> OutgoingRequest {
-        let Batch { operations, dependencies } = batch;
+    ) -> SyncMessage {
+        let Batch { operations, dependencies, has_more } = batch;
         let ext = replica.peer_supports(node, SYNC_EXT_PROTOCOL).then(|| SyncRequestExt {
             responses: operations.iter().map(|o| replica.response_of(o).cloned()).collect(),
             acked_notices: self.store.log().map(|log| log.acked_notices()).unwrap_or_default(),
@@ -328,8 +353,12 @@ impl<R: Runtime> SyncSender<R> {
             let wanted_members = replica.silent_members(silent_since_ms);
             SendOnceExt { dependencies, wanted_members, is_relayed }
         });
+        let staging = replica.peer_supports(node, STAGING_PROTOCOL).then(|| {
+            let id = self.next_base_id.fetch_add(1, Ordering::Relaxed);
+            StagingExt { has_more, vectors: VectorEncoding::NewBase(id) }
+        });
         let digest = replica.next_digest(self.ctx.wall_clock.now_ms());
-        OutgoingRequest { request: SyncRequest { digest, operations }, ext, send_once }
+        SyncMessage { request: SyncRequest { digest, operations }, ext, send_once, staging }
     }
 
     fn overdue_ms(&self) -> i64 {

@@ -2,7 +2,7 @@
 //!
 //! Its tests pause tokio's clock, and the nodes' wall clocks follow that clock.
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{cell::Cell, collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
@@ -209,6 +209,11 @@ impl EventualCluster {
     }
 }
 
+thread_local! {
+    /// The time that blocking work, such as a background replay, takes on a [`PausedRuntime`].
+    pub(crate) static BLOCKING_DELAY: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
 /// A tokio runtime whose wall clock advances with tokio's paused clock, and is `LAG_SECS` behind.
 #[derive(Debug)]
 pub(crate) struct PausedRuntime<const LAG_SECS: u64 = 0>;
@@ -228,6 +233,10 @@ impl<const LAG_SECS: u64> Runtime for PausedRuntime<LAG_SECS> {
     async fn blocking<T: Send + 'static>(
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
+        let delay = BLOCKING_DELAY.get();
+        if !delay.is_zero() {
+            TokioRuntime::sleep(delay).await;
+        }
         TokioRuntime::blocking(work).await
     }
 

@@ -406,6 +406,14 @@ impl TentativeLog {
         }
     }
 
+    /// Returns how many operations a rollback would reapply to insert an operation at `key`.
+    pub(crate) fn replay_count(&self, key: OrderKey) -> u64 {
+        if self.entries.last_key_value().is_none_or(|(last, _)| *last < key) {
+            return 0;
+        }
+        self.current.op_count.saturating_sub(self.checkpoint_before(key).1.op_count)
+    }
+
     /// Recomputes the state after `count` operations, if the last of them is in this log and has a
     /// timestamp at or below `up_to`, and every operation in the log can be decoded.
     pub(crate) fn state_at(

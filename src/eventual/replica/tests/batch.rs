@@ -1,7 +1,9 @@
 //! Tests of the operations that a batch omits.
 
 use super::safety::{NOW, accept, replicas};
-use crate::eventual::replica::batch::OverdueTimer;
+use crate::{eventual::replica::batch::OverdueTimer, status::eventual::VersionVector};
+
+const NONE_STAGED: VersionVector = VersionVector::new();
 
 #[test]
 fn operation_waits_for_those_that_its_batch_omits() {
@@ -10,15 +12,31 @@ fn operation_waits_for_those_that_its_batch_omits() {
     let foreign = accept(&mut one, NOW).unwrap();
     two.receive(vec![foreign.clone()]).unwrap();
     let second = accept(&mut two, NOW).unwrap();
-    let batch = two.batch_for(3, usize::MAX, 0);
+    let batch = two.batch_for(3, usize::MAX, 0, &NONE_STAGED);
     assert_eq!(batch.operations, [first.clone(), second.clone()]);
-    assert_eq!(three.ready_count(&batch.dependencies), Some(1));
+    assert_eq!(three.ready_count(&batch.dependencies, None), Some(1));
     three.receive(vec![foreign.clone()]).unwrap();
-    assert_eq!(three.ready_count(&batch.dependencies), None);
+    assert_eq!(three.ready_count(&batch.dependencies, None), None);
 
-    let overdue = two.batch_for(3, usize::MAX, 2);
+    let overdue = two.batch_for(3, usize::MAX, 2, &NONE_STAGED);
     assert_eq!(overdue.operations, [first, foreign, second]);
     assert_eq!(overdue.dependencies, []);
+}
+
+/// The receiver may drop its stage at any time, so a batch must name what it builds on.
+#[test]
+fn staged_operations_are_omitted_as_dependencies() {
+    let [mut one, mut two, three] = replicas(100);
+    let foreign = accept(&mut one, NOW).unwrap();
+    two.receive(vec![foreign.clone()]).unwrap();
+    let own = accept(&mut two, NOW).unwrap();
+    let staged = VersionVector::from([(foreign.author, foreign.sequence)]);
+
+    let batch = two.batch_for(3, usize::MAX, u64::MAX, &staged);
+
+    assert_eq!(batch.operations, [own]);
+    assert_eq!(three.ready_count(&batch.dependencies, Some(&staged)), None);
+    assert_eq!(three.ready_count(&batch.dependencies, None), Some(0));
 }
 
 #[test]
@@ -55,6 +73,10 @@ fn operations_of_a_silent_member_are_passed_on_at_once() {
     three.record_direct_request(2, 20);
     for (since_ms, expected) in [(10, vec![]), (11, vec![foreign])] {
         two.set_wanted_members(3, three.silent_members(since_ms));
-        assert_eq!(two.batch_for(3, usize::MAX, 0).operations, expected, "since {since_ms}");
+        assert_eq!(
+            two.batch_for(3, usize::MAX, 0, &NONE_STAGED).operations,
+            expected,
+            "since {since_ms}"
+        );
     }
 }
