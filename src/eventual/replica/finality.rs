@@ -108,7 +108,9 @@ impl Replica {
     /// Applies a finality record, which must already be durable.
     pub(crate) fn finalize(&mut self, finality: FinalityRecord) -> Result<(), ReplicaError> {
         self.finality = finality;
-        Ok(self.tentative.finalize_up_to(self.finality.final_up_to)?)
+        self.tentative.finalize_up_to(self.finality.final_up_to)?;
+        self.fold_history();
+        Ok(())
     }
 
     /// Returns whether operations have become final without this former member's disk.

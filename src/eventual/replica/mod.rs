@@ -31,6 +31,7 @@ pub(super) mod batch;
 mod clock_skew;
 pub(super) mod digest;
 mod finality;
+pub(super) mod history_summary;
 pub(super) mod hlc;
 pub(super) mod peer;
 mod peer_tracking;
@@ -49,6 +50,7 @@ use self::{
     backlog::Volume,
     clock_skew::HlcOffsetBackoff,
     digest::{SyncDigest, contains_op, covers},
+    history_summary::HistorySummary,
     hlc::{HlcTimestamp, HybridClock},
     peer::PeerReplica,
     state_hashes::{PeerStateHashes, tag_state_hash},
@@ -146,6 +148,8 @@ pub(crate) struct Replica {
     tentative: TentativeLog,
     /// The version vector of all operations here, durable or not.
     version_vector: VersionVector,
+    /// The same operations in the short form that tokens use.
+    summary: HistorySummary,
     /// The operations that peers may still need, in arrival order.
     arrivals: VecDeque<Operation>,
     /// The tentative responses to those operations, where known.
@@ -279,6 +283,7 @@ impl Replica {
     /// Adds a local or received operation to the version vector, and queues it for peers.
     fn register_and_queue(&mut self, operation: Operation) {
         self.version_vector.insert(operation.author, operation.sequence);
+        self.summary.list(operation.author);
         self.arrivals.push_back(operation);
     }
 
@@ -394,6 +399,8 @@ impl Replica {
                     *last_sequence = (*last_sequence).max(*sequence);
                 }
             }
+            self.summary = HistorySummary::new(&self.version_vector);
+            self.fold_history();
         }
         self.activate_closed_timestamps();
         Ok(())

@@ -9,6 +9,7 @@ use super::{
     FenceReason, OperationSource, Replica, ReplicaConfig, ReplicaError,
     clock_skew::HlcOffsetBackoff,
     digest::contains_op,
+    history_summary::HistorySummary,
     hlc::{HlcTimestamp, HybridClock},
     peer::PeerReplica,
     state_hashes::PeerStateHashes,
@@ -87,6 +88,7 @@ impl Replica {
             config,
             clock: HybridClock::new(metadata.ceiling),
             version_vector: final_prefix.covered.clone(),
+            summary: HistorySummary::new(&final_prefix.covered),
             compacted_vector: final_prefix.covered.clone(),
             durable_vector: final_prefix.covered.clone(),
             tentative: TentativeLog::new(

@@ -3,10 +3,17 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    eventual::replica::{Replica, digest::contains_op, hlc::HlcTimestamp},
-    status::eventual::{VersionVector, pairs},
+    eventual::replica::{
+        Replica, digest::contains_op, history_summary::FinalCut, hlc::HlcTimestamp,
+    },
+    status::eventual::{ReplicaId, VersionVector, pairs},
     test_hooks::injected_bugs::{Bug, bug_injected},
 };
+
+/// Marks the entry of a token whose node ID and incarnation are the count and the timestamp of a
+/// [`FinalCut`]. Tokens are stored by applications and passed on by older builds, so they cannot get
+/// a new field. Those builds find this entry satisfied, and check only the others.
+const CUT_SEQUENCE: u64 = 0;
 
 /// A causal token: the operations and the latest timestamp that a session has observed.
 ///
@@ -15,7 +22,8 @@ use crate::{
 /// [`Error::NotYet`](crate::Error::NotYet).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// The operations (writes) that the session has observed.
+    /// The operations (writes) that the session has observed. An entry with [`CUT_SEQUENCE`] stands
+    /// for a [`FinalCut`].
     #[serde(with = "pairs")]
     seen: VersionVector,
     /// The highest hybrid logical clock (HLC) timestamp that the session has observed.
@@ -23,13 +31,20 @@ pub struct Token {
 }
 
 impl Token {
-    /// Advances the token to cover everything that `replica` has.
+    /// Advances the token to cover everything that `replica` has, which must include everything that
+    /// the token covers already.
     pub(in crate::eventual) fn observe_replica(&mut self, replica: &Replica) {
-        for (author, sequence) in replica.version_vector() {
-            let seen = self.seen.entry(*author).or_default();
-            *seen = (*seen).max(*sequence);
+        let (cut, listed) = replica.summarize_history();
+        self.seen = listed;
+        if let Some(FinalCut { timestamp, count }) = cut {
+            self.seen.insert(ReplicaId { node: count, incarnation: timestamp.0 }, CUT_SEQUENCE);
         }
         self.stamp = self.stamp.max(replica.last_timestamp());
+    }
+
+    fn cut(&self) -> Option<FinalCut> {
+        let (entry, _) = self.seen.iter().find(|(_, sequence)| **sequence == CUT_SEQUENCE)?;
+        Some(FinalCut { timestamp: HlcTimestamp(entry.incarnation), count: entry.node })
     }
 
     /// Advances the timestamp to that of `other`, without adding its operations.
@@ -68,6 +83,13 @@ impl Token {
                 "this node has not yet received operation {sequence} of {author}, which the \
                  session has already seen"
             ));
+        }
+        if self.cut().is_some_and(|cut| !replica.has_cut(cut)) {
+            return Some(
+                "this node has not yet received all the final operations that the session has \
+                 already seen"
+                    .into(),
+            );
         }
         let ahead_ms = self.stamp.wall_ms().saturating_sub(physical_ms);
         (self.stamp > replica.last_timestamp() && ahead_ms > ahead_max_ms)

@@ -11,5 +11,6 @@ mod new_node;
 mod notices;
 mod receipts;
 mod relay;
+mod restarts;
 mod storage;
 mod values;

@@ -21,6 +21,7 @@ pub(crate) const OLDER_PROTOCOL: u16 = 12;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Traffic {
     sent: Arc<Mutex<Vec<Message>>>,
+    reply_bytes: Arc<Mutex<u64>>,
     /// The (caller, target) pairs whose RPCs are blocked. As with a firewall, RPCs in the opposite
     /// direction still get their responses.
     pub(crate) blocked: Arc<Mutex<BTreeSet<(u64, u64)>>>,
@@ -41,6 +42,13 @@ impl Traffic {
     pub(crate) fn requests(&self, kind: Kind) -> Vec<Message> {
         let all = self.sent.lock().unwrap();
         all.iter().filter(|message| message.kind == kind).cloned().collect()
+    }
+
+    /// Returns the size of the bodies of all requests and replies.
+    pub(crate) fn total_bytes(&self) -> u64 {
+        let requests = self.sent.lock().unwrap();
+        let request_bytes: u64 = requests.iter().map(|request| request.body.len() as u64).sum();
+        request_bytes + *self.reply_bytes.lock().unwrap()
     }
 }
 
@@ -120,7 +128,9 @@ impl Transport for RecordingTransport {
                     .await;
             }
             if self.duplicate_kind != Some(request.kind) {
-                return self.inner.call(to, lane, request, timeout).await;
+                let reply = self.inner.call(to, lane, request, timeout).await?;
+                *self.traffic.reply_bytes.lock().unwrap() += reply.body.len() as u64;
+                return Ok(reply);
             }
             // A duplicated request to open a session opens two sessions, so its responses differ.
             let opens_session = request.kind == Kind::Propose && request.body.get(1) == Some(&0);

@@ -650,6 +650,11 @@ impl TentativeLog {
         Ok((&self.base_state, &self.base_prefix))
     }
 
+    /// Returns the sort key of the last final operation.
+    pub(super) fn frontier(&self) -> Option<OrderKey> {
+        self.last_final_key
+    }
+
     /// Returns the number of final operations.
     pub(crate) fn final_count(&self) -> u64 {
         self.final_count

@@ -130,6 +130,31 @@ fn token_requires_all_its_operations() {
     assert_eq!(missing(&remote), None);
 }
 
+/// A node whose disk was rolled back can have an author's latest run without its earlier ones.
+#[test]
+fn token_requires_its_folded_operations_but_not_their_finality() {
+    let [mut local, mut lagging] = replicas(100);
+    let template = accept(&mut replicas::<1>(100)[0], NOW).unwrap();
+    let runs = Vec::from_iter((1..=8).map(|run| Operation {
+        author: ReplicaId { node: 2, incarnation: 10 + run },
+        timestamp: HlcTimestamp::from_wall_ms(NOW + run),
+        ..template.clone()
+    }));
+    local.receive(runs.clone()).unwrap();
+    let final_up_to = HlcTimestamp::from_wall_ms(NOW + 8);
+    local.finalize(FinalityRecord { final_up_to, ..FinalityRecord::default() }).unwrap();
+
+    let mut token = Token::default();
+    token.observe_replica(&local);
+    assert_eq!(local.summarize_history().1.len(), 1, "only the last run is listed");
+
+    lagging.receive(runs[1..].to_vec()).unwrap();
+    let missing = token.not_ready_reason(&lagging, NOW, AHEAD_MAX_MS);
+    assert!(missing.unwrap().contains("final operations"));
+    lagging.receive(runs[..1].to_vec()).unwrap();
+    assert_eq!(token.not_ready_reason(&lagging, NOW, AHEAD_MAX_MS), None);
+}
+
 /// If the delayed request counted, two members could each rely on the other's copy and both leave.
 #[test]
 fn delayed_request_does_not_end_draining() {
