@@ -1,11 +1,11 @@
 //! Exponential backoff for incoming snapshots after the disk fills up.
 //!
-//! The sender retries every few seconds. Each attempt could transfer gigabytes in vain and use up
+//! A leader retries about once a second. Each attempt could transfer gigabytes in vain and use up
 //! space that the log needs. Only a write reveals whether there is enough space, so some attempts
 //! must go through. The number rejected in between roughly doubles after each failure, up to
 //! [`REJECTIONS_MAX`].
 
-/// Maximum number of consecutive rejections, which amounts to a few minutes.
+/// Maximum number of consecutive rejections, which amounts to about a minute.
 const REJECTIONS_MAX: u32 = 63;
 
 /// Counts down the transfers to reject before the next attempt.

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use openraft::SnapshotPolicy;
 
-use super::pipeline::RESEND_INTERVAL;
 use crate::{config::Config, error::StartError, storage::Identity};
 
 pub(crate) fn raft_config(
@@ -34,8 +33,6 @@ pub(crate) fn raft_config(
         state_machine_channel_size: Some(1 << 20),
         // Disable openraft's automatic purging in favour of our own log retention.
         max_in_snapshot_log_to_keep: u64::MAX,
-        // Three equal delays make the backoff constant. By default it would grow to a second.
-        backoff: Some(format!("{0}ms {0}ms {0}ms", RESEND_INTERVAL.as_millis())),
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
         ..openraft::Config::default()

@@ -7,7 +7,7 @@
 
 use std::{
     future::Future,
-    mem,
+    iter, mem,
     pin::pin,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
@@ -23,7 +23,7 @@ use openraft::{
     },
     base::BoxStream,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
-    network::{RPCOption, RaftNetworkFactory, v2::RaftNetworkV2},
+    network::{Backoff, RPCOption, RaftNetworkFactory, v2::RaftNetworkV2},
     raft::{
         AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
         TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -33,7 +33,7 @@ use openraft::{
 use super::{
     match_index::MatchIndexGuard,
     peer_client::{RaftNetworkContext, RaftPeerClient},
-    pipeline::ReplicationPipeline,
+    pipeline::{RESEND_INTERVAL, ReplicationPipeline},
     pre_vote::PreVoteGuard,
     slow_vote::SlowDiskElection,
     state_machine::StateMachineStore,
@@ -110,10 +110,20 @@ impl<R: Runtime> RaftNetworkFactory<TypeConfig<R>> for RaftClientFactory<R> {
     async fn new_heartbeat_client(&mut self, target: u64, member: &Member) -> RaftPeerClient<R> {
         self.client(target, member, Lane::Control)
     }
+
+    async fn new_snapshot_client(&mut self, target: u64, member: &Member) -> RaftPeerClient<R> {
+        self.client(target, member, Lane::Snapshot)
+    }
 }
 
 impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
     type SnapshotData = SnapshotFile;
+
+    /// Retries replication at a constant interval, so that a returning follower catches up at once.
+    /// A snapshot is costly to send, so it keeps openraft's backoff, which grows to a second.
+    fn backoff(&self) -> Option<Backoff> {
+        (self.append_lane != Lane::Snapshot).then(|| Backoff::new(iter::repeat(RESEND_INTERVAL)))
+    }
 
     async fn append_entries(
         &mut self,

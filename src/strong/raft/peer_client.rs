@@ -57,11 +57,11 @@ pub(super) struct RaftNetworkContext<R: Runtime> {
     pub(super) store: StateMachineStore<R>,
 }
 
-/// A Raft RPC client for one peer. Replication and heartbeats use separate clients.
+/// A Raft RPC client for one peer. Replication, heartbeats and snapshots use separate clients.
 pub(crate) struct RaftPeerClient<R: Runtime> {
     pub(super) target_id: u64,
     pub(super) peer: Peer,
-    /// `Lane::Log` for replication, or `Lane::Control` for heartbeats.
+    /// `Lane::Log` for replication, `Lane::Control` for heartbeats, or `Lane::Snapshot`.
     pub(super) append_lane: Lane,
     pub(super) window: Mutex<SendWindow>,
     group_commits: AtomicBool,

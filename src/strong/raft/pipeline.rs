@@ -67,7 +67,7 @@ const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(1);
 /// the meantime.
 const RESENDS_MAX: u32 = 4;
 
-/// The time between attempts to reach a follower. openraft's own backoff is set to this too.
+/// The time between attempts to replicate to a follower, both here and in openraft.
 pub(super) const RESEND_INTERVAL: Duration = Duration::from_millis(200);
 
 type Request<R> = AppendEntriesRequest<TypeConfig<R>>;
