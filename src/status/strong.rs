@@ -61,7 +61,7 @@ pub struct Status {
     pub id: u64,
     /// The node's role.
     pub role: Role,
-    /// The leader, if this node knows one.
+    /// The leader, if this node knows one and is in contact with it in both directions.
     pub leader: Option<u64>,
     /// The node's current term.
     pub term: u64,

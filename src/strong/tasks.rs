@@ -5,13 +5,13 @@
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
-use futures_util::future::{join4, join5};
+use futures_util::future::join5;
 use tokio::sync::oneshot;
 
 use super::{
     Strong,
     context::liveness::leader_timeout,
-    health::{connectivity::OneWayLink, metrics, replication::ReplicationMonitor},
+    health::{metrics, replication::ReplicationMonitor},
     leader::{
         clock_sync::{SkewTrend, WaitFor},
         preference::LeaderPreference,
@@ -116,8 +116,9 @@ impl<R: Runtime> Strong<R> {
             self.split_brain_detector.split_brain_loop(),
             self.change_feed.backfill_loop(),
         );
-        let loops = join4(
+        let loops = join5(
             loops,
+            self.health.leader_link_loop(),
             self.snapshots.scrub_loop(),
             self.reads.staleness_bound_loop(),
             self.membership.resume_join_loop(),
@@ -127,16 +128,15 @@ impl<R: Runtime> Strong<R> {
 
     /// Runs periodic maintenance, about once every two election timeouts.
     ///
-    /// Each tick samples the peers' wall clocks and asks the leader whether it still has a quorum.
-    /// During the first minute, and whenever there is no leader, it also checks whether this node
-    /// was removed. It also expires idle transfers, prunes schemas and watches, and updates the
-    /// warnings about leadership. On the leader, it ends with `leader_tick`.
+    /// Each tick samples the peers' wall clocks. During the first minute, and whenever there is no
+    /// leader, it checks whether this node was removed. It also expires idle transfers, prunes
+    /// schemas and watches, and updates the warnings about leadership. On the leader, it ends with
+    /// `leader_tick`.
     ///
     /// The loop ends if a table read has failed, which stops the node.
     async fn tick_loop(&self) {
         let startup_end = R::Instant::now() + STARTUP_REMOVAL_CHECK;
         let mut leading_since = BTreeMap::new();
-        let mut one_way_link = OneWayLink::default();
         let mut skew_trend = SkewTrend::default();
         let mut preference = LeaderPreference::default();
         let mut state_monitor = StateMonitor::new();
@@ -153,7 +153,6 @@ impl<R: Runtime> Strong<R> {
                 self.lifecycle.stop_if_removed(just_started).await;
             }
 
-            let appends_before = self.ctx.stats.lag.append_count();
             R::sleep(leader_timeout(&self.ctx.config)).await;
 
             self.snapshots.expire_transfers().await;
@@ -165,7 +164,6 @@ impl<R: Runtime> Strong<R> {
             let all_support_time = self.clock_sync.sync_clocks(WaitFor::All).await;
             self.clock_sync.update_time_ahead_warning(&mut skew_trend);
 
-            self.health.check_leader_link(appends_before, &mut one_way_link).await;
             match self.ctx.live_leader() {
                 None => {
                     leading_since.clear();

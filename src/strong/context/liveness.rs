@@ -38,6 +38,8 @@ struct LeaderObservation<R: Runtime> {
     last_contact: R::Instant,
     /// Whether a remote leader last reported that it has a quorum.
     has_quorum: bool,
+    /// Whether this node's calls to a remote leader fail, although its heartbeats arrive.
+    is_one_way: bool,
     /// On the leader, the last round-trip time to a majority.
     round_trip: Duration,
     /// When the round-trip time last did not exceed `round_trip_max`.
@@ -74,6 +76,27 @@ impl<R: Runtime> LeaderLiveness<R> {
                 observed.has_quorum && R::Instant::now() < observed.last_contact + self.timeout
             })
             .then_some(leader)
+    }
+
+    /// The live leader, unless this node cannot call it. The status reports this one, because a
+    /// client would otherwise keep waiting for a follower that cannot serve it.
+    pub(in crate::strong) fn usable_leader(
+        &self,
+        metrics: &RaftMetrics<TypeConfig<R>>,
+    ) -> Option<u64> {
+        let leader = self.live_leader(metrics)?;
+        let is_one_way = self
+            .lock()
+            .as_ref()
+            .is_some_and(|observed| observed.leader == leader && observed.is_one_way);
+        if is_one_way { None } else { Some(leader) }
+    }
+
+    /// Records whether calls to the current leader fail, although its heartbeats arrive.
+    pub(in crate::strong) fn set_one_way(&self, is_one_way: bool) {
+        if let Some(observed) = self.lock().as_mut() {
+            observed.is_one_way = is_one_way;
+        }
     }
 
     /// Records whether the leader of `term` reported having a quorum.
@@ -135,6 +158,7 @@ impl<R: Runtime> LeaderLiveness<R> {
             term,
             last_contact: now,
             has_quorum: true,
+            is_one_way: false,
             round_trip: Duration::ZERO,
             last_fast_rtt_at: now,
         });

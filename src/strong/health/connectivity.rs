@@ -20,7 +20,10 @@ use crate::{
     runtime::Runtime,
     status::report::Recovery,
     strong::{
-        context::{cluster_view::Leader, liveness::round_trip_max},
+        context::{
+            cluster_view::Leader,
+            liveness::{leader_timeout, round_trip_max},
+        },
         raft::types::to_peer,
     },
     transport::{Peer, RpcError},
@@ -44,7 +47,7 @@ type RttResult = Result<Duration, CodedError>;
 /// Detects that this node receives messages from the leader but cannot connect to it. The condition
 /// persists across leader changes until an RPC succeeds.
 #[derive(Debug, Default)]
-pub(in crate::strong) struct OneWayLink {
+struct OneWayLink {
     /// When the first RPC could not be sent.
     failing_since: Option<Duration>,
     /// The last error, once the failures have lasted for [`ONE_WAY_WARN_AFTER`].
@@ -55,7 +58,7 @@ impl OneWayLink {
     /// Records the result of an RPC to the leader, and returns the error if the link is one-way.
     ///
     /// `result` is `None` if no leader is known. `is_receiving` is whether the leader's messages
-    /// arrived during this tick.
+    /// arrived since the previous RPC.
     fn observe(
         &mut self,
         result: Option<Result<(), RpcError>>,
@@ -181,14 +184,23 @@ impl<R: Runtime> HealthMonitor<R> {
         leader.filter(|leader| *leader != node_id)
     }
 
+    /// Checks the link to the leader periodically. This is not part of the tick, whose other calls
+    /// would each have to time out first.
+    pub(in crate::strong) async fn leader_link_loop(&self) {
+        let mut link = OneWayLink::default();
+        loop {
+            let appends_before = self.ctx.stats.lag.append_count();
+            R::sleep(leader_timeout(&self.ctx.config)).await;
+            self.check_leader_link(appends_before, &mut link).await;
+        }
+    }
+
     /// Polls the leader, and warns if the link to it is one-way. `appends_before` is the number of
-    /// `AppendEntries` requests that had been received at the start of the tick.
-    pub(in crate::strong) async fn check_leader_link(
-        &self,
-        appends_before: u64,
-        link: &mut OneWayLink,
-    ) {
+    /// `AppendEntries` requests that had been received by the end of the previous check.
+    async fn check_leader_link(&self, appends_before: u64, link: &mut OneWayLink) {
+        let leader_before = self.ctx.live_leader();
         let result = self.poll_leader_quorum().await;
+        let is_lost = matches!(&result, Some(Err(error)) if error.was_sent());
         let is_receiving = self.ctx.stats.lag.append_count() > appends_before;
         let text =
             link.observe(result, is_receiving, Duration::from_micros(self.ctx.stats.now_us()));
@@ -199,6 +211,11 @@ impl<R: Runtime> HealthMonitor<R> {
                  {error}"
             )
         });
+
+        // One lost RPC is enough to send clients elsewhere, because their requests would hang. But
+        // an RPC that was lost in a partition says nothing about the link after it has healed.
+        let stayed_alive = leader_before.is_some() && leader_before == self.ctx.live_leader();
+        self.ctx.liveness.set_one_way(stayed_alive && (is_lost || text.is_some()));
         self.ctx.warnings.set(WarningKind::LeaderUnreachable, text);
     }
 

@@ -69,7 +69,7 @@ impl<R: Runtime> HealthMonitor<R> {
             cluster: self.ctx.identity.cluster.clone(),
             id: self.ctx.identity.node,
             role: role(metrics.state, fault.is_some()),
-            leader: self.ctx.liveness.live_leader(&metrics),
+            leader: self.ctx.liveness.usable_leader(&metrics),
             term: metrics.current_term,
             last_log_index: last,
             committed: log_id(&metrics.local_committed),

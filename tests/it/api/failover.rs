@@ -60,25 +60,61 @@ enum Fault {
     FrozenProcess,
     NoQuorum,
     ClientCut,
+    /// As `ClientCut`, and the first follower's calls to the leader time out.
+    FollowerCallsDropped,
+    /// As `ClientCut`, and the first follower's calls to the leader are refused.
+    FollowerCallsRefused,
 }
 
+const FAULTS: [Fault; 6] = [
+    Fault::SilentHost,
+    Fault::FrozenProcess,
+    Fault::NoQuorum,
+    Fault::ClientCut,
+    Fault::FollowerCallsDropped,
+    Fault::FollowerCallsRefused,
+];
+
 impl Fault {
-    fn inject(self, cluster: &Cluster, node: u64) {
-        if self != Fault::ClientCut {
-            cluster.isolate(node);
-        }
+    /// Injects the fault at the leader, which is the first of `nodes`. `links` is the traffic
+    /// between the nodes.
+    fn inject(self, cluster: &Cluster, nodes: &[u64], links: &Traffic) {
+        let leader = nodes[0];
         match self {
-            Fault::SilentHost | Fault::ClientCut => {
-                cluster.network.isolate("client", &[&addr(node)]);
+            Fault::SilentHost => {
+                cluster.isolate(leader);
+                cut_client_from(cluster, leader);
             }
-            Fault::FrozenProcess => cluster.network.cut(&addr(node), "client"),
-            Fault::NoQuorum => {}
+            Fault::FrozenProcess => {
+                cluster.isolate(leader);
+                cluster.network.cut(&addr(leader), "client");
+            }
+            Fault::NoQuorum => cluster.isolate(leader),
+            Fault::ClientCut => cut_client_from(cluster, leader),
+            Fault::FollowerCallsDropped => {
+                cut_client_from(cluster, leader);
+                links.dropped.lock().unwrap().insert((nodes[1], leader));
+            }
+            Fault::FollowerCallsRefused => {
+                cut_client_from(cluster, leader);
+                links.blocked.lock().unwrap().insert((nodes[1], leader));
+            }
         }
     }
 
-    fn limit(self) -> Duration {
-        if self == Fault::NoQuorum { QUORUM_LIMIT } else { SILENCE_LIMIT }
+    fn limit(self, call: Call) -> Duration {
+        match self {
+            Fault::SilentHost | Fault::FrozenProcess | Fault::ClientCut => SILENCE_LIMIT,
+            Fault::NoQuorum => QUORUM_LIMIT,
+            // A backup waits for each of the two nodes in turn.
+            _ if matches!(call, Call::Backup) => SILENCE_LIMIT + QUORUM_LIMIT,
+            Fault::FollowerCallsDropped | Fault::FollowerCallsRefused => QUORUM_LIMIT,
+        }
     }
+}
+
+fn cut_client_from(cluster: &Cluster, node: u64) {
+    cluster.network.isolate("client", &[&addr(node)]);
 }
 
 fn connect(cluster: &Cluster, nodes: &[u64], traffic: &Traffic) -> Client<Ledger> {
@@ -90,7 +126,16 @@ fn connect(cluster: &Cluster, nodes: &[u64], traffic: &Traffic) -> Client<Ledger
 
 /// Starts three nodes, and returns their IDs with the leader's first.
 async fn start_cluster() -> (Cluster, Vec<u64>) {
-    let cluster = Cluster::start(3, Config::default()).await;
+    start_cluster_with(Traffic::default()).await
+}
+
+async fn start_cluster_with(links: Traffic) -> (Cluster, Vec<u64>) {
+    let mut cluster = Cluster::new(3, Config::default());
+    cluster.wrap_transport = Arc::new(move |id, transport| {
+        Arc::new(RecordingTransport::new(transport, &links, None).with_caller(id))
+    });
+    cluster.start_all().await;
+
     let leader = cluster.leader().await;
     cluster.increment(leader, WATCHED, 0).await.unwrap();
     let nodes = [vec![leader], cluster.others(leader)].concat();
@@ -165,25 +210,26 @@ impl Caller {
 /// Injects `fault` at the leader, and describes the calls that fail or are late. The clients are
 /// configured with `listed` addresses.
 async fn failed_calls(fault: Fault, patience: Duration, listed: usize) -> Vec<String> {
-    let (cluster, nodes) = start_cluster().await;
+    let links = Traffic::default();
+    let (cluster, nodes) = start_cluster_with(links.clone()).await;
     let mut callers = Vec::new();
     for call in CALLS {
         let client = connect(&cluster, &nodes[..listed], &Traffic::default());
         callers.push(Caller::new(call, client).await);
     }
 
-    fault.inject(&cluster, nodes[0]);
+    fault.inject(&cluster, &nodes, &links);
     let calls = join_all(callers.iter_mut().map(async |caller| {
-        complete_within(fault.limit(), patience, async || caller.call().await).await
+        complete_within(fault.limit(caller.call), patience, async || caller.call().await).await
     }));
-    let (results, written) = tokio::join!(calls, cluster.increment(nodes[1], WATCHED, 1));
+    let (results, written) = tokio::join!(calls, cluster.increment(nodes[2], WATCHED, 1));
     written.unwrap();
 
     let mut failed = Vec::new();
     for (Caller { call, keys, .. }, result) in callers.into_iter().zip(results) {
         let cell = format!("{call:?}, {fault:?}, cancelled after {patience:?}");
         for key in keys {
-            let applied = cluster.node(nodes[1]).handle().read(key).await.unwrap();
+            let applied = cluster.node(nodes[2]).handle().read(key).await.unwrap();
             assert!(applied <= 1, "{cell}: applied {applied} times");
         }
         if result != Some(Ok(())) {
@@ -196,7 +242,7 @@ async fn failed_calls(fault: Fault, patience: Duration, listed: usize) -> Vec<St
 #[tokio::test(start_paused = true)]
 async fn every_call_leaves_a_failed_node() {
     let mut failed = Vec::new();
-    for fault in [Fault::SilentHost, Fault::FrozenProcess, Fault::NoQuorum, Fault::ClientCut] {
+    for fault in FAULTS {
         for patience in PATIENCES {
             failed.extend(failed_calls(fault, patience, 3).await);
         }
@@ -214,7 +260,7 @@ async fn cancelled_calls_move_to_discovered_members() {
 #[tokio::test(start_paused = true)]
 async fn cancelled_first_call_gets_past_a_silent_address() {
     let (cluster, nodes) = start_cluster().await;
-    Fault::ClientCut.inject(&cluster, nodes[0]);
+    cut_client_from(&cluster, nodes[0]);
     let client = connect(&cluster, &nodes, &Traffic::default());
     let read = complete_within(SILENCE_LIMIT, ms(100), async || client.read(WATCHED).await);
     assert_eq!(read.await, Some(Ok(0)));
@@ -226,7 +272,7 @@ async fn infrequent_cancelled_calls_leave_a_silent_node() {
     let (cluster, nodes) = start_cluster().await;
     let client = connect(&cluster, &nodes, &Traffic::default());
     client.write(Command::Add(1, 1)).await.unwrap();
-    Fault::ClientCut.inject(&cluster, nodes[0]);
+    cut_client_from(&cluster, nodes[0]);
 
     for call in 0..5 {
         let written = TokioRuntime::timeout(ms(100), client.write(Command::Add(1, 1))).await;
@@ -284,7 +330,7 @@ async fn writes_are_forwarded_only_while_the_leader_is_unreachable() {
     };
     assert_eq!(count_forwarded_writes().await, 0);
 
-    Fault::ClientCut.inject(&cluster, nodes[0]);
+    cut_client_from(&cluster, nodes[0]);
     client.write(Command::Add(1, 1)).await.unwrap();
     assert_eq!(count_forwarded_writes().await, 10);
 

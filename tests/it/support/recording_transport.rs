@@ -25,6 +25,8 @@ pub(crate) struct Traffic {
     /// The (caller, target) pairs whose RPCs are blocked. As with a firewall, RPCs in the opposite
     /// direction still get their responses.
     pub(crate) blocked: Arc<Mutex<BTreeSet<(u64, u64)>>>,
+    /// Like `blocked`, but the RPCs time out, as with a firewall that drops packets.
+    pub(crate) dropped: Arc<Mutex<BTreeSet<(u64, u64)>>>,
     /// The (caller, target) pairs whose RPCs fail because the certificate is rejected.
     pub(crate) untrusted: Arc<Mutex<BTreeSet<(u64, u64)>>>,
     /// The extra latency of the RPCs of each (caller, target) pair.
@@ -100,6 +102,12 @@ impl Transport for RecordingTransport {
         if link.is_some_and(|link| self.traffic.blocked.lock().unwrap().contains(&link)) {
             let (to, reason) = (to.addr.clone(), "blocked by a firewall".to_owned());
             return Box::pin(async { Err(CallError::NotSent { to, reason }) });
+        }
+        if link.is_some_and(|link| self.traffic.dropped.lock().unwrap().contains(&link)) {
+            return Box::pin(async move {
+                TokioRuntime::sleep(timeout).await;
+                Err(RpcError::lost(to, "timed out").error)
+            });
         }
         if request.kind == Kind::Probe {
             self.traffic.handshakes.lock().unwrap().extend(link);
