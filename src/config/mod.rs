@@ -141,7 +141,10 @@ pub struct Config {
     /// [`snapshot_bytes`](Self::snapshot_bytes) is reached first. Default: 50,000.
     ///
     /// An entry usually holds one command. Under load, up to 64 KiB of commands are batched into
-    /// one entry. In eventual mode, this setting counts final operations.
+    /// one entry.
+    ///
+    /// In eventual mode, this setting counts final operations. A node that has fewer new ones also
+    /// takes a snapshot after logging its clock this many times, which it does twice a second.
     pub snapshot_entries: u64,
 
     /// The total size of applied commands that triggers a snapshot. Default: 64 MiB.

@@ -303,11 +303,17 @@ struct OperationLogState {
     first_index: u64,
     /// The estimated size of the operations appended since the last purge.
     bytes_since_purge: u64,
+    /// The number of ceilings that were recovered at startup or appended since.
+    ceiling_count: u64,
 }
 
 impl OperationLogState {
     /// Records an entry as a possible purge point, and counts its size.
     fn track_entry(&mut self, id: LogId, entry: &OperationLogEntry) {
+        if matches!(entry, OperationLogEntry::Ceiling(_)) {
+            self.ceiling_count += 1;
+        }
+
         let operation = entry.operation();
         match operation {
             Some(operation) => {
@@ -413,6 +419,12 @@ impl OperationLog {
     /// Returns the estimated size of the operations appended since the last purge.
     pub(crate) fn bytes_since_purge(&self) -> u64 {
         self.state().bytes_since_purge
+    }
+
+    /// Returns the number of ceilings that were recovered at startup or appended since. Unlike
+    /// other entries, they accumulate even on an idle node.
+    pub(crate) fn ceiling_count(&self) -> u64 {
+        self.state().ceiling_count
     }
 
     /// Returns the last logged hash of the final state.

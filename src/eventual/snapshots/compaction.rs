@@ -8,6 +8,8 @@
 //! - A snapshot contains only final operations, so nothing in it can be revoked.
 //! - An operation is compacted only once it is in a durable snapshot and every peer has reported
 //!   having it. Only new members and those that lost their disk need a snapshot.
+//! - An idle node keeps logging ceilings. They count towards the next snapshot, because a single
+//!   operation that no snapshot covers would otherwise keep them all in the log.
 //! - A member that already has all of a snapshot's operations does not install it.
 //! - Snapshots do not record revocations. After a node installs one, it reports the outcomes of the
 //!   writes in it as unknown, never as confirmed.
@@ -49,11 +51,27 @@ const COMPACTION_BATCH: u64 = 512;
 /// How often a failed snapshot is retried without new writes, so that its warning can clear.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The totals of the final operations at earlier snapshots.
+/// The running totals that make a snapshot due.
+#[derive(Clone, Copy, Default, PartialEq)]
+struct LogTotals {
+    finalized: Volume,
+    ceilings: u64,
+}
+
+impl LogTotals {
+    /// Returns whether the log has grown enough since `start` for a snapshot.
+    fn is_snapshot_due(self, start: Self, threshold: Volume) -> bool {
+        let finalized = self.finalized.since(start.finalized);
+        let ceilings = self.ceilings.saturating_sub(start.ceilings);
+        finalized.reaches(threshold) || (finalized.count > 0 && ceilings >= threshold.count)
+    }
+}
+
+/// The totals at earlier snapshots.
 #[derive(Default)]
 struct SnapshotHistory {
-    last_attempt: Volume,
-    last_success: Volume,
+    last_attempt: LogTotals,
+    last_success: LogTotals,
 }
 
 /// Takes, sends and installs snapshots.
@@ -76,8 +94,7 @@ impl<R: Runtime> SnapshotService<R> {
         Self { ctx, store, health, state_hashes, snapshot_receiver }
     }
 
-    /// Takes a snapshot whenever enough operations have become final, and compacts the log. Runs
-    /// until the node stops.
+    /// Takes a snapshot whenever one is due, and compacts the log. Runs until the node stops.
     pub(in crate::eventual) async fn compaction_loop(self: Arc<Self>) {
         let mut history = SnapshotHistory::default();
         let mut retry_at = R::Instant::now() + RETRY_INTERVAL;
@@ -100,7 +117,7 @@ impl<R: Runtime> SnapshotService<R> {
         }
     }
 
-    /// Takes a snapshot if enough operations have become final since the last attempt.
+    /// Takes a snapshot if the log has grown enough since the last attempt.
     async fn snapshot_if_due(&self, history: &mut SnapshotHistory) -> Result<(), Error> {
         let config = &self.ctx.config;
         let mut threshold = Volume { count: config.snapshot_entries, bytes: config.snapshot_bytes };
@@ -109,17 +126,19 @@ impl<R: Runtime> SnapshotService<R> {
             // Snapshots of a large state must not cost more disk writes than the log does.
             threshold.bytes = threshold.bytes.max(latest.bytes);
             // The latest snapshot may come from a peer, or from an earlier run.
-            start.count = start.count.max(latest.meta.last.map_or(0, |last| last.index));
+            let covered_count = latest.meta.last.map_or(0, |last| last.index);
+            start.finalized.count = start.finalized.count.max(covered_count);
         }
 
         // A snapshot may be requested before it is due, for example to replace a corrupt one.
         let is_requested = self.health.take_snapshot_request();
+        let ceilings = self.store.log().map_or(0, |log| log.ceiling_count());
         let captured = self.store.with_replica(|replica| {
-            let finalized = replica.tentative().final_volume();
-            if !is_requested && !finalized.since(start).reaches(threshold) {
+            let totals = LogTotals { finalized: replica.tentative().final_volume(), ceilings };
+            if !is_requested && !totals.is_snapshot_due(start, threshold) {
                 return Ok(None);
             }
-            history.last_attempt = finalized;
+            history.last_attempt = totals;
             let (state, final_prefix) = replica.final_state()?;
             Ok(Some((state.capture_guarded(), final_prefix.clone())))
         })?;
@@ -142,13 +161,9 @@ impl<R: Runtime> SnapshotService<R> {
             self.state_hashes.log_state_hash(count, &hash);
         }
 
-        let Some(file) = self.store.snapshot() else { return Ok(()) };
         let may_be_overruled =
             self.ctx.membership().members.may_be_overruled(self.ctx.wall_clock.now_ms());
-        // The snapshot format comes from strong mode. Eventual mode reuses its `membership` field
-        // to describe which operations the snapshot includes; see `snapshot_meta`.
-        let final_prefix: FinalPrefix = codec::decode(&file.meta.membership)
-            .map_err(|e| Error::Stopped(format!("failed to decode the local snapshot: {e}")))?;
+        let final_prefix = self.snapshot_prefix()?;
 
         let compact_batch = || {
             self.store.with_replica(|replica| {
@@ -170,6 +185,15 @@ impl<R: Runtime> SnapshotService<R> {
             yield_now().await;
         }
         Ok(())
+    }
+
+    /// Returns which operations the latest snapshot includes: none, if there is no snapshot.
+    fn snapshot_prefix(&self) -> Result<FinalPrefix, Error> {
+        let Some(file) = self.store.snapshot() else { return Ok(FinalPrefix::default()) };
+        // The snapshot format comes from strong mode. Eventual mode reuses its `membership` field;
+        // see `snapshot_meta`.
+        codec::decode(&file.meta.membership)
+            .map_err(|e| Error::Stopped(format!("failed to decode the local snapshot: {e}")))
     }
 
     /// Writes a snapshot in the background. On failure, raises a warning and returns `false`.

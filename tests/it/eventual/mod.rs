@@ -6,6 +6,7 @@ mod client;
 mod decommission;
 mod faults;
 mod finality;
+mod idle;
 mod merge;
 mod new_node;
 mod notices;
