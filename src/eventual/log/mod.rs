@@ -41,7 +41,7 @@ use self::{
 };
 use super::{
     membership::{paxos::AcceptorState, state::EventualMembership},
-    replica::hlc::HlcTimestamp,
+    replica::{digest::contains_op, hlc::HlcTimestamp},
 };
 use crate::{
     command::applier::Outcome,
@@ -296,20 +296,35 @@ struct OperationLogState {
     records_peer_responses: bool,
     /// The incarnation since which this log has recorded all local responses.
     responses_complete_since: Option<u64>,
-    /// The entries at which a purge may end, in log order. Each operation is listed with its author
-    /// and sequence number. Consecutive other entries share one item: the last one's ID and `None`.
-    purge_points: VecDeque<(LogId, Option<(ReplicaId, u64)>)>,
+    /// The entries at which a purge may end, in log order. Each operation is one. Of consecutive
+    /// other entries, only the last is.
+    purge_points: VecDeque<PurgePoint>,
     /// Index of the first entry.
     first_index: u64,
+    /// The total size of the entries that were recovered at startup or appended since.
+    end_offset: u64,
+    /// The part of `end_offset` that has been purged.
+    first_offset: u64,
     /// The estimated size of the operations appended since the last purge.
     bytes_since_purge: u64,
     /// The number of ceilings that were recovered at startup or appended since.
     ceiling_count: u64,
 }
 
+/// An entry at which a purge may end.
+#[derive(Clone, Copy, Debug)]
+struct PurgePoint {
+    id: LogId,
+    /// The log's `end_offset` after this entry.
+    end_offset: u64,
+    /// The author and sequence number, if the entry is an operation.
+    operation: Option<(ReplicaId, u64)>,
+}
+
 impl OperationLogState {
-    /// Records an entry as a possible purge point, and counts its size.
-    fn track_entry(&mut self, id: LogId, entry: &OperationLogEntry) {
+    /// Records an entry as a possible purge point, and counts the size of its `record`.
+    fn track_entry(&mut self, record: &Record, entry: &OperationLogEntry) {
+        self.end_offset += record.payload.len() as u64;
         if matches!(entry, OperationLogEntry::Ceiling(_)) {
             self.ceiling_count += 1;
         }
@@ -320,14 +335,48 @@ impl OperationLogState {
                 self.bytes_since_purge += operation.payload.len() as u64 + OPERATION_OVERHEAD_BYTES;
             }
             // Consecutive entries without an operation share one purge point.
-            None => drop(self.purge_points.pop_back_if(|(_, operation)| operation.is_none())),
+            None => drop(self.purge_points.pop_back_if(|point| point.operation.is_none())),
         }
-        self.purge_points.push_back((id, operation.map(|it| (it.author, it.sequence))));
+        let operation = operation.map(|it| (it.author, it.sequence));
+        self.purge_points.push_back(PurgePoint {
+            id: record.id,
+            end_offset: self.end_offset,
+            operation,
+        });
+    }
+
+    /// Returns whether a purge up to `up_to` would remove enough to be worth its cost.
+    fn is_purge_worthwhile(&self, up_to: PurgePoint, removes_operations: bool) -> bool {
+        let purged_entries = up_to.id.index + 1 - self.first_index;
+        let frees_space = removes_operations && self.bytes_since_purge >= PURGE_BYTES_MIN;
+        if purged_entries < PURGE_ENTRIES_MIN as u64 && !frees_space {
+            return false;
+        }
+
+        // A purge must append all retained revocations again, because the removed prefix may hold
+        // their only copy. It pays off only if it removes four times as many entries or bytes. A
+        // purge therefore usually waits until large notices have been acknowledged.
+        let rewritten_entries = (self.feed.len() + self.outbox.iter().len()) as u64;
+        let rewritten_bytes = (self.feed.payload_bytes() + self.outbox.payload_bytes()) as u64
+            + rewritten_entries * REVOCATION_OVERHEAD_BYTES;
+        let purged_bytes = up_to.end_offset - self.first_offset;
+        purged_entries >= 4 * rewritten_entries || purged_bytes >= 4 * rewritten_bytes
+    }
+
+    /// Returns whether this log recorded all responses of `author`. `local` is this node's current
+    /// incarnation.
+    fn has_all_responses_of(&self, author: ReplicaId, local: ReplicaId) -> bool {
+        author.node == local.node
+            && self.responses_complete_since <= Some(author.incarnation)
+            && author.incarnation <= local.incarnation
     }
 }
 
 /// The estimated overhead per operation, including its response.
 const OPERATION_OVERHEAD_BYTES: u64 = 256;
+
+/// The estimated size of a logged revocation, without its command and response.
+const REVOCATION_OVERHEAD_BYTES: u64 = 96;
 
 /// The minimum number of entries that a purge must remove, unless the operations are large.
 const PURGE_ENTRIES_MIN: usize = 256;
@@ -493,9 +542,7 @@ impl OperationLog {
 
     /// Returns whether this log recorded all responses of `author`, even if they were purged since.
     pub(crate) fn has_all_responses_of(&self, author: ReplicaId) -> bool {
-        author.node == self.author.node
-            && self.state().responses_complete_since <= Some(author.incarnation)
-            && author.incarnation <= self.author.incarnation
+        self.state().has_all_responses_of(author, self.author)
     }
 
     fn append_entries(&self, entries: &[OperationLogEntry], on_durable: FlushCallback) {
@@ -505,8 +552,9 @@ impl OperationLog {
             // There are no terms in this mode, so the field records the writing incarnation.
             let id = LogId { term: self.author.incarnation, index: state.next_index };
             state.next_index += 1;
-            state.track_entry(id, entry);
-            records.push(Record { id, payload: codec::encode_tagged(entry).into() });
+            let record = Record { id, payload: codec::encode_tagged(entry).into() };
+            state.track_entry(&record, entry);
+            records.push(record);
         }
         drop(state);
         self.store.append(records, on_durable);
@@ -516,37 +564,21 @@ impl OperationLog {
     /// worthwhile. Those operations must be in a durable snapshot and on every peer.
     pub(crate) fn purge(&self, compacted: &VersionVector) {
         let mut state = self.state();
-        let is_purgeable = |operation: &Option<(ReplicaId, u64)>| {
-            operation.is_none_or(|(author, sequence)| {
-                compacted.get(&author).is_some_and(|up_to| sequence <= *up_to)
-            })
+        let is_purgeable = |point: &&PurgePoint| {
+            point
+                .operation
+                .is_none_or(|(author, sequence)| contains_op(compacted, author, sequence))
         };
-        let purgeable_count =
-            state.purge_points.iter().take_while(|(_, operation)| is_purgeable(operation)).count();
-        let Some(&(up_to, _)) =
-            purgeable_count.checked_sub(1).and_then(|last| state.purge_points.get(last))
-        else {
-            return;
-        };
-
-        // A purge must append all retained revocations again, because the removed prefix may hold
-        // their only copy. It pays off only if it removes at least four entries per revocation, or
-        // one operation per two revocations.
-        let retained_revocations = state.feed.len() + state.outbox.iter().len();
-        let purged_entries =
-            usize::try_from(up_to.index + 1 - state.first_index).unwrap_or(usize::MAX);
-        let purged_operations =
-            state.purge_points.range(..purgeable_count).filter(|(_, it)| it.is_some()).count();
-        let frees_space = purged_operations > 0 && state.bytes_since_purge >= PURGE_BYTES_MIN;
-        if (purged_entries < PURGE_ENTRIES_MIN && !frees_space)
-            || (purged_entries < 4 * retained_revocations
-                && 2 * purged_operations < retained_revocations)
-        {
+        let purgeable_count = state.purge_points.iter().take_while(is_purgeable).count();
+        let mut purgeable = state.purge_points.range(..purgeable_count);
+        let Some(&up_to) = purgeable.clone().next_back() else { return };
+        if !state.is_purge_worthwhile(up_to, purgeable.any(|point| point.operation.is_some())) {
             return;
         }
 
         state.purge_points.drain(..purgeable_count);
-        state.first_index = up_to.index + 1;
+        state.first_index = up_to.id.index + 1;
+        state.first_offset = up_to.end_offset;
         state.bytes_since_purge = 0;
         shrink_if_sparse(&mut state.purge_points);
 
@@ -567,7 +599,7 @@ impl OperationLog {
         drop(state);
 
         self.append_entries(&rewritten, ignore_flush_result());
-        self.store.purge(up_to, ignore_flush_result());
+        self.store.purge(up_to.id, ignore_flush_result());
     }
 
     fn state(&self) -> MutexGuard<'_, OperationLogState> {

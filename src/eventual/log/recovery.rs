@@ -53,7 +53,7 @@ pub(super) fn recover(
         next_index = last.id.index + 1;
         for record in records {
             let entry: OperationLogEntry = codec::decode_tagged(&record.payload)?;
-            state.track_entry(record.id, &entry);
+            state.track_entry(&record, &entry);
             recovered.metadata.apply(&entry);
             replay_entry(
                 entry,
@@ -123,8 +123,9 @@ fn replay_entry(
             state.outbox.insert(revocation);
         }
         OperationLogEntry::Outbox(outbox_state) => {
-            // Only builds that record peers' responses write this entry.
+            state.outbox.ack(outbox_state.acked_up_to.clone());
             state.outbox.state = outbox_state;
+            // Only builds that record peers' responses write this entry.
             state.records_peer_responses = true;
         }
         OperationLogEntry::Operation(operation) => recovered.operations.push(operation),

@@ -13,6 +13,8 @@
 //! - Consumers get only durable notices, so a crash never invalidates a number that they saved.
 //! - A response whose notice may have been evicted is never reported as confirmed; see
 //!   [`RevocationFeed::may_have_evicted`].
+//! - Only acknowledged notices lose their commands, oldest first. Such a notice is never delivered
+//!   again, but its outcome can still be looked up.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +22,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    command::applier::Outcome, eventual::replica::hlc::HlcTimestamp, status::eventual::ReplicaId,
+    command::applier::Outcome,
+    eventual::replica::hlc::HlcTimestamp,
+    status::eventual::{ReplicaId, VersionVector},
 };
 
 /// The number of notices retained. It equals the default limit on tentative operations, because one
@@ -31,6 +35,14 @@ pub(super) const NOTICES_MAX: usize = 100_000;
 /// default limit on the size of tentative operations. It is not configurable, because a feed infers
 /// from its size that it may have evicted notices, and must still do so after a restart.
 pub(super) const NOTICE_BYTES_MAX: usize = 256 << 20;
+
+/// The total size above which acknowledged notices lose their commands. Up to this size, a consumer
+/// can read its notices again, for example because it saves its position only now and then.
+const REREADABLE_BYTES_MAX: usize = 8 << 20;
+
+/// Replaces the command of an acknowledged notice. It is stored, so it cannot change. Like the
+/// prefix of a MessagePack payload, it starts with an impossible bincode length or variant index.
+const DROPPED_COMMAND: &[u8] = b"\xff6BDC\xff\xff\xff\xc1";
 
 /// The range of a new feed's first number, and of the gap before a later run's first number. They
 /// keep the numbers exact in JavaScript for over 100,000 runs that have notices.
@@ -63,6 +75,12 @@ impl RevocationNotice {
     pub(super) fn payload_len(&self) -> usize {
         self.command.len() + self.outcome.response_len()
     }
+
+    /// Drops the command, and updates `payload_bytes`, a total that includes this notice.
+    pub(super) fn drop_command(&mut self, payload_bytes: &mut usize) {
+        *payload_bytes = *payload_bytes - self.command.len() + DROPPED_COMMAND.len();
+        self.command = Bytes::from_static(DROPPED_COMMAND);
+    }
 }
 
 /// A bounded feed of notices, indexed by number and by operation.
@@ -77,6 +95,8 @@ pub(crate) struct RevocationFeed {
     by_operation: BTreeMap<(ReplicaId, u64), u64>,
     /// The highest notice number that a consumer has acknowledged.
     acked_number: u64,
+    /// The highest number whose notice has lost its command, or 0.
+    dropped_number: u64,
     payload_bytes: usize,
 }
 
@@ -111,6 +131,12 @@ impl RevocationFeed {
 
     /// Adds a numbered notice, and evicts the oldest if there are too many.
     pub(crate) fn insert(&mut self, notice: RevocationNotice) {
+        if notice.command == DROPPED_COMMAND {
+            // The log may also have older notices, which were evicted with their commands.
+            while self.drop_next_command(notice.number) {}
+            self.dropped_number = self.dropped_number.max(notice.number);
+        }
+
         self.by_operation.insert((notice.author, notice.sequence), notice.number);
         self.payload_bytes += notice.payload_len();
         // After a purge, the log can contain a notice twice.
@@ -135,8 +161,37 @@ impl RevocationFeed {
         Some(oldest)
     }
 
+    /// Returns whether the feed is large, and has acknowledged notices with commands.
+    pub(super) fn has_commands_to_drop(&self) -> bool {
+        self.payload_bytes > REREADABLE_BYTES_MAX && self.dropped_number < self.acked_number
+    }
+
+    /// Drops the commands of the oldest acknowledged notices, until the feed is small. The caller
+    /// must first record the [`possibly_evicted`](Self::possibly_evicted) operations, because the
+    /// feed may no longer be full afterwards.
+    pub(super) fn drop_acked_commands(&mut self) {
+        while self.has_commands_to_drop() && self.drop_next_command(self.acked_number) {}
+    }
+
+    /// Drops the oldest command, unless its number is above `max_number`. Returns whether it did.
+    fn drop_next_command(&mut self, max_number: u64) -> bool {
+        match self.by_number.range_mut(self.dropped_number + 1..).next() {
+            Some((number, notice)) if *number <= max_number => {
+                notice.drop_command(&mut self.payload_bytes);
+                self.dropped_number = *number;
+                true
+            }
+            _ => false,
+        }
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.by_number.len()
+    }
+
+    /// Returns the total size of the commands and their responses.
+    pub(super) fn payload_bytes(&self) -> usize {
+        self.payload_bytes
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &RevocationNotice> {
@@ -144,20 +199,20 @@ impl RevocationFeed {
     }
 
     /// Returns up to `max` notices after `number`, where 0 means from the beginning. Returns fewer
-    /// if they would exceed `BATCH_BYTES_MAX`. Fails if the next notice may have been evicted, or
-    /// if `number` comes from another disk or was lost in a rollback.
+    /// if they would exceed `BATCH_BYTES_MAX`. Fails if the next notice may have been evicted or
+    /// has lost its command, or if `number` comes from another disk or was lost in a rollback.
     pub(crate) fn read_after(
         &self,
         number: u64,
         max: usize,
     ) -> Result<Vec<RevocationNotice>, String> {
         let first = self.by_number.first_key_value().map_or(0, |(number, _)| *number);
-        let last = self.last_number();
+        let start = first.saturating_sub(1).max(self.dropped_number);
         // A full feed may have evicted notices, so it cannot be read from the beginning.
-        let from_start = number == 0 && !self.is_full();
-        let is_known = self.by_number.contains_key(&number) || first.checked_sub(1) == Some(number);
+        let from_start = number == 0 && !self.is_full() && self.dropped_number == 0;
+        let is_known = number == start || (number > start && self.by_number.contains_key(&number));
         if !from_start && !is_known {
-            return Err(match last {
+            return Err(match self.last_number() {
                 0 => format!(
                     "has no revocations yet, so it cannot resume after revocation {number}. That \
                      number must have come from a different data directory. To start over, resume \
@@ -165,10 +220,9 @@ impl RevocationFeed {
                 ),
                 _ => format!(
                     "cannot resume after revocation {number}, because it was discarded, or the \
-                     disk was replaced or rolled back. Only revocations {first} to {last} are \
-                     available. To continue, resume from {}, and skip the receipts that you have \
-                     already processed",
-                    first - 1
+                     disk was replaced or rolled back. Only the revocations after {start} are \
+                     available. To continue, resume from {start}, and skip the receipts that you \
+                     have already processed"
                 ),
             });
         }
@@ -202,12 +256,25 @@ impl RevocationFeed {
     }
 
     /// Returns whether a notice for the operation that `node` accepted at `timestamp` may have been
-    /// evicted.
+    /// evicted. Once commands have been dropped, the outbox has the answer for earlier evictions.
     pub(crate) fn may_have_evicted(&self, node: u64, timestamp: HlcTimestamp) -> bool {
         // Each node's notices are evicted in timestamp order, so none is missing after the oldest
         // one that remains.
         let oldest = || self.iter().find(|notice| notice.author.node == node);
         self.is_full() && oldest().is_none_or(|oldest| timestamp <= oldest.timestamp)
+    }
+
+    /// Returns the operations in `accepted` whose notices may have been evicted. `accepted` must
+    /// list incarnations of one disk, so that their order is that of their timestamps.
+    pub(super) fn possibly_evicted(&self, mut accepted: VersionVector) -> VersionVector {
+        if !self.is_full() {
+            return VersionVector::new();
+        }
+        if let Some(oldest) = self.iter().find(|notice| accepted.contains_key(&notice.author)) {
+            accepted.retain(|author, _| *author < oldest.author);
+            accepted.insert(oldest.author, oldest.sequence);
+        }
+        accepted
     }
 
     /// Returns whether the feed is at capacity, so that notices may have been evicted.
@@ -245,7 +312,7 @@ mod tests {
             );
         }
         feed.mark_durable();
-        assert!(feed.read_after(3, usize::MAX).unwrap_err().contains("Only revocations 6 to"));
+        assert!(feed.read_after(3, usize::MAX).unwrap_err().contains("revocations after 5 are"));
         assert!(feed.read_after(0, usize::MAX).unwrap_err().contains("resume from 5"));
         assert_eq!(
             feed.read_after(5, usize::MAX)

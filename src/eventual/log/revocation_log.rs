@@ -11,8 +11,8 @@ use super::{
     revocation_outbox::{LostDisk, RevocationBatch, RevocationOutbox},
 };
 use crate::{
-    eventual::{membership::state::EventualMembership, replica::digest::merge_into},
-    status::eventual::VersionVector,
+    eventual::membership::state::EventualMembership,
+    status::eventual::{ReplicaId, VersionVector},
     storage::{FlushCallback, ignore_flush_result},
     telemetry::metric,
 };
@@ -34,6 +34,22 @@ impl OperationLogState {
         metric::REVOKED.add(notices.len() as u64);
         notices.iter().for_each(|notice| self.feed.insert(notice.clone()));
         notices.into_iter().map(OperationLogEntry::Notice).collect()
+    }
+
+    /// Acknowledges the feed's notices up to `number`, and drops commands that are no longer
+    /// needed. `local` is this node's incarnation, and `version_vector` is its version vector.
+    fn ack_notices(&mut self, number: u64, local: ReplicaId, version_vector: &VersionVector) {
+        self.outbox.ack(self.feed.ack(number));
+        if !self.feed.has_commands_to_drop() {
+            return;
+        }
+
+        // The feed infers evictions from its size, which is about to shrink. Without these marks,
+        // a response whose notice was evicted would then be reported as confirmed.
+        let mut accepted = version_vector.clone();
+        accepted.retain(|author, _| self.has_all_responses_of(*author, local));
+        self.outbox.mark_local_unknown(self.feed.possibly_evicted(accepted));
+        self.feed.drop_acked_commands();
     }
 }
 
@@ -185,17 +201,14 @@ impl OperationLog {
     /// Merges the acknowledgements that a peer reported.
     pub(crate) fn merge_acks(&self, acked: VersionVector) {
         if !acked.is_empty() {
-            self.update_outbox_state(|state| {
-                merge_into(&mut state.outbox.state.acked_up_to, acked);
-            });
+            self.update_outbox_state(|state| state.outbox.ack(acked));
         }
     }
 
-    /// Acknowledges this node's notices up to `number`.
-    pub(crate) fn ack_notices(&self, number: u64) {
-        self.update_outbox_state(|state| {
-            merge_into(&mut state.outbox.state.acked_up_to, state.feed.ack(number));
-        });
+    /// Acknowledges this node's notices up to `number`. `version_vector` is this node's version
+    /// vector.
+    pub(crate) fn ack_notices(&self, number: u64, version_vector: &VersionVector) {
+        self.update_outbox_state(|state| state.ack_notices(number, self.author, version_vector));
     }
 }
 
@@ -208,24 +221,36 @@ mod tests {
     use super::*;
     use crate::{
         command::applier::Outcome,
-        eventual::{log::revocation_outbox::RevokedResponse, replica::hlc::HlcTimestamp},
-        status::eventual::ReplicaId,
+        eventual::{
+            log::{revocation_feed::NOTICES_MAX, revocation_outbox::RevokedResponse},
+            replica::hlc::HlcTimestamp,
+        },
     };
 
     const AUTHOR: ReplicaId = ReplicaId { node: 1, incarnation: 7 };
+
+    fn new_state() -> OperationLogState {
+        let outbox = RevocationOutbox::new(AUTHOR.node);
+        OperationLogState { outbox, ..OperationLogState::default() }
+    }
+
+    fn notice(author: ReplicaId, sequence: u64, command: Bytes) -> RevocationNotice {
+        let timestamp = HlcTimestamp(sequence);
+        RevocationNotice {
+            number: 0,
+            author,
+            sequence,
+            timestamp,
+            command,
+            outcome: Outcome::Expired,
+        }
+    }
 
     /// Revokes local writes of 1 MiB each, in one batch.
     fn revoke(state: &mut OperationLogState, sequences: RangeInclusive<u64>) {
         let command = Bytes::from(vec![0; 1 << 20]);
         let revoked = sequences.map(|sequence| RevokedResponse {
-            notice: RevocationNotice {
-                number: 0,
-                author: AUTHOR,
-                sequence,
-                timestamp: HlcTimestamp(sequence),
-                command: command.clone(),
-                outcome: Outcome::Expired,
-            },
+            notice: notice(AUTHOR, sequence, command.clone()),
             command_id: sequence.to_string().into(),
             is_duplicate: false,
         });
@@ -238,8 +263,7 @@ mod tests {
 
     #[test]
     fn large_revocations_are_evicted_and_never_reported_as_confirmed() {
-        let outbox = RevocationOutbox::new(AUTHOR.node);
-        let mut state = OperationLogState { outbox, ..OperationLogState::default() };
+        let mut state = new_state();
         revoke(&mut state, 1..=1_000);
         assert_eq!((state.feed.len(), state.outbox.iter().len()), (1_000, 1_000));
 
@@ -257,5 +281,55 @@ mod tests {
         assert!(recovered.read_after(0, 1).is_err());
         assert_eq!(recovered.read_after(744, 1).unwrap()[0].sequence, 745);
         assert_eq!(std::iter::from_fn(|| recovered.evict_if_too_large()).count(), 10);
+    }
+
+    #[test]
+    fn only_acknowledged_notices_lose_their_commands() {
+        let mut state = new_state();
+        revoke(&mut state, 1..=30);
+        let version_vector = VersionVector::from([(AUTHOR, 30)]);
+
+        state.ack_notices(10, AUTHOR, &version_vector);
+        assert_eq!(
+            (state.feed.payload_bytes() >> 20, state.outbox.payload_bytes() >> 20),
+            (20, 20)
+        );
+        assert_eq!(state.feed.read_after(10, 1).unwrap()[0].command.len(), 1 << 20);
+
+        // The latest notices can be read again, also after a restart.
+        state.ack_notices(30, AUTHOR, &version_vector);
+        assert_eq!((state.feed.payload_bytes() >> 20, state.outbox.payload_bytes() >> 20), (7, 0));
+        let mut recovered = RevocationFeed::default();
+        state.feed.iter().for_each(|notice| recovered.insert(notice.clone()));
+        recovered.start_run(7);
+        for feed in [&state.feed, &recovered] {
+            assert_eq!(feed.read_after(23, 1).unwrap()[0].command.len(), 1 << 20);
+            assert!(feed.read_after(22, 1).unwrap_err().contains("resume from 23"));
+            assert!(feed.read_after(0, 1).unwrap_err().contains("resume from 23"));
+            assert!((1..=30).all(|sequence| feed.get(AUTHOR, sequence).is_some()));
+        }
+        assert!(!state.outbox.is_unknown(AUTHOR, 1), "nothing was evicted");
+    }
+
+    /// Only the feed's size tells that notices were evicted because of their number.
+    #[test]
+    fn evicted_notice_is_not_confirmed_after_the_feed_has_shrunk() {
+        let mut state = new_state();
+        state.feed.start_run(7);
+        let earlier_run = ReplicaId { incarnation: AUTHOR.incarnation - 1, ..AUTHOR };
+        state.publish_notices(vec![notice(earlier_run, 1, Bytes::new())]);
+        let small = NOTICES_MAX as u64;
+        state.publish_notices((1..=small).map(|n| notice(AUTHOR, n, Bytes::new())).collect());
+        assert!(state.feed.get(earlier_run, 1).is_none());
+
+        // Large notices displace the small ones, and are acknowledged.
+        revoke(&mut state, small + 1..=small + 300);
+        revoke(&mut state, small + 301..=small + 301);
+        let last_number = state.feed.iter().last().unwrap().number;
+        state.ack_notices(last_number, AUTHOR, &[(earlier_run, 1), (AUTHOR, small + 302)].into());
+
+        assert!(!state.feed.may_have_evicted(AUTHOR.node, HlcTimestamp(1)), "it is no longer full");
+        assert!(state.outbox.is_unknown(earlier_run, 1) && state.outbox.is_unknown(AUTHOR, small));
+        assert!(!state.outbox.is_unknown(AUTHOR, small + 302), "a later write is confirmed");
     }
 }

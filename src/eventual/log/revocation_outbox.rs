@@ -13,7 +13,8 @@
 //!   successor: the member with the lowest ID, not counting the one that restarted.
 //! - If a successor is removed or loses its disk, its own successor also takes over the notices
 //!   that it had taken over.
-//! - A successor skips notices that are known to have been acknowledged.
+//! - A successor skips notices that are known to have been acknowledged, so the outbox drops their
+//!   commands.
 //! - A retried command produces one notice, even if several nodes accepted it.
 //! - If a response was never replicated to this node, or its record was evicted, this node reports
 //!   its outcome as unknown and never as confirmed.
@@ -142,7 +143,7 @@ impl RevocationOutbox {
     }
 
     /// Stores a revocation, evicting the oldest if there are too many. Returns whether it was new.
-    pub(super) fn insert(&mut self, revoked: RevokedResponse) -> bool {
+    pub(super) fn insert(&mut self, mut revoked: RevokedResponse) -> bool {
         let id = (revoked.notice.author, revoked.notice.sequence);
         if self.revoked.contains_key(&id) {
             return false;
@@ -151,6 +152,9 @@ impl RevocationOutbox {
             self.by_command.insert(revoked.command_id.clone(), id);
         }
         self.payload_bytes += revoked.notice.payload_len();
+        if contains_op(&self.state.acked_up_to, revoked.notice.author, revoked.notice.sequence) {
+            revoked.notice.drop_command(&mut self.payload_bytes);
+        }
         self.revoked.insert(id, revoked);
         self.insertion_order.push_back(id);
         if self.insertion_order.len() > NOTICES_MAX {
@@ -171,6 +175,22 @@ impl RevocationOutbox {
         // a notice for it when it was recorded. The outcome therefore becomes unknown.
         if oldest.notice.author.node != self.node_id || oldest.is_duplicate {
             merge_into(&mut self.state.unknown_up_to, [id]);
+        }
+    }
+
+    /// Records that each author's notices have been acknowledged up to the given operation, and
+    /// drops their commands.
+    pub(super) fn ack(&mut self, acked: impl IntoIterator<Item = OperationId>) {
+        for (author, sequence) in acked {
+            let watermark = self.state.acked_up_to.entry(author).or_default();
+            if sequence <= *watermark {
+                continue;
+            }
+            let newly_acked = (author, *watermark + 1)..=(author, sequence);
+            for (_, revoked) in self.revoked.range_mut(newly_acked) {
+                revoked.notice.drop_command(&mut self.payload_bytes);
+            }
+            *watermark = sequence;
         }
     }
 
@@ -199,6 +219,11 @@ impl RevocationOutbox {
     /// nothing.
     pub(crate) fn is_unknown(&self, author: ReplicaId, sequence: u64) -> bool {
         contains_op(&self.state.unknown_up_to, author, sequence)
+    }
+
+    /// Returns the total size of the commands and their responses.
+    pub(super) fn payload_bytes(&self) -> usize {
+        self.payload_bytes
     }
 
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &RevokedResponse> {

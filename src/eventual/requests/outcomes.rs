@@ -152,8 +152,8 @@ impl<R: Runtime> ReceiptService<R> {
     pub(in crate::eventual) fn acknowledge_notices(&self, number: u64) {
         if let Some(log) = self.store.log() {
             // If the node has stopped, the listing that follows reports it.
-            let _ = self.store.with_replica(|_| {
-                log.ack_notices(number);
+            let _ = self.store.with_replica(|replica| {
+                log.ack_notices(number, replica.version_vector());
                 Ok(())
             });
         }

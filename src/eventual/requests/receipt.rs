@@ -232,8 +232,8 @@ impl<S: StateMachine> RevokedAnswers<S> {
     /// # Errors
     /// This call is always safe to retry. It returns [`Error::Refused`] if the next notice is
     /// unavailable, because a node retains only the latest 100,000 notices and about 256 MiB, or
-    /// because its data directory was replaced or rolled back. The message includes the number to
-    /// resume from.
+    /// 8 MiB once they are acknowledged, or because its data directory was replaced or rolled back.
+    /// The message includes the number to resume from.
     ///
     /// If a notice cannot be decoded as this application's types, the call returns an error, and
     /// the next call continues after that notice. To read it later, stop consuming, and resume from

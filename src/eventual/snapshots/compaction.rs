@@ -175,7 +175,8 @@ impl<R: Runtime> SnapshotService<R> {
                 let must_retain = |log: &OperationLog| {
                     may_be_overruled && log.bytes_since_purge() < self.ctx.config.log_keep_bytes
                 };
-                if let Some(log) = self.store.log().filter(|log| !must_retain(log)) {
+                // Purge only after the last batch, because each purge rewrites the revocations.
+                if !has_more && let Some(log) = self.store.log().filter(|log| !must_retain(log)) {
                     log.purge(&compacted);
                 }
                 Ok(has_more)

@@ -3,6 +3,7 @@
 mod admin;
 mod basics;
 mod client;
+mod conflicts;
 mod decommission;
 mod faults;
 mod finality;
