@@ -136,6 +136,8 @@ pub(crate) struct MachineVtable {
     pub(crate) reencode_command: fn(&[u8]) -> Result<Bytes, CodecError>,
     pub(crate) reencode_query: fn(&[u8]) -> Result<Bytes, CodecError>,
     pub(crate) app_schema: fn() -> &'static AppSchema,
+    /// Traces the schema of the response type, which is slow.
+    pub(crate) response_schema: fn() -> Schema,
     /// Whether two encoded commands decode to the same value.
     pub(crate) commands_equal: fn(&[u8], &[u8]) -> bool,
     /// Checks that the initial state survives a round trip in `encoding`.
@@ -157,6 +159,7 @@ impl<S: StateMachine> TypedMachine<S> {
         reencode_command: |command| reencode(&Self::decode_command(command)?, command),
         reencode_query: |query| reencode(&Self::decode_query(query)?, query),
         app_schema: Self::traced_schema,
+        response_schema: Schema::of::<S::Response>,
         commands_equal: payload::decode_equal::<S::Command>,
         check_initial_state: || payload::write(&S::default(), S::ENCODING).map(drop),
         shard: None,

@@ -124,18 +124,24 @@ pub struct Schema {
 }
 
 impl Type {
-    /// Whether a set occurs in this type, without following references to named types.
-    fn has_set(&self) -> bool {
+    /// Whether this type or a part of it matches, without following references to named types or
+    /// looking at a map's keys.
+    fn contains(&self, is_match: fn(&Type) -> bool) -> bool {
         match self {
-            Type::Set(_) => true,
-            Type::Maybe(inner) | Type::List(inner) | Type::Defaulted(inner) => inner.has_set(),
-            Type::Map(_, value) => value.has_set(),
+            _ if is_match(self) => true,
+            Type::Maybe(inner)
+            | Type::List(inner)
+            | Type::Set(inner)
+            | Type::Defaulted(inner)
+            | Type::Map(_, inner) => inner.contains(is_match),
             Type::Table(key, row, stored_key) => {
-                [key, row, stored_key].iter().any(|ty| ty.has_set())
+                [key, row, stored_key].iter().any(|ty| ty.contains(is_match))
             }
-            Type::Tuple(types) => types.iter().any(Type::has_set),
-            Type::Fields(fields) => fields.values().any(|field| field.value_type.has_set()),
-            Type::Variants(variants) => variants.values().any(Type::has_set),
+            Type::Tuple(types) => types.iter().any(|ty| ty.contains(is_match)),
+            Type::Fields(fields) => {
+                fields.values().any(|field| field.value_type.contains(is_match))
+            }
+            Type::Variants(variants) => variants.values().any(|ty| ty.contains(is_match)),
             Type::Any | Type::Plain(_) | Type::Named(_) | Type::Tagged(..) => false,
         }
     }
@@ -144,7 +150,17 @@ impl Type {
 impl Schema {
     /// Whether a set of any kind occurs anywhere in the schema.
     pub(crate) fn has_set(&self) -> bool {
-        self.root.has_set() || self.types.values().any(Type::has_set)
+        self.contains(|ty| matches!(ty, Type::Set(_)))
+    }
+
+    /// Whether a value may contain a hash map or set, so that equal values may be encoded
+    /// differently. A schema does not tell those from ordered maps and sets.
+    pub(crate) fn may_be_unordered(&self) -> bool {
+        self.has_opaque_type() || self.contains(|ty| matches!(ty, Type::Set(_) | Type::Map(..)))
+    }
+
+    fn contains(&self, is_match: fn(&Type) -> bool) -> bool {
+        self.root.contains(is_match) || self.types.values().any(|ty| ty.contains(is_match))
     }
 
     /// Creates a schema from a file written by the test kit's earlier tracer, which recorded less

@@ -43,6 +43,8 @@ pub(crate) enum WarningKind {
     UnstableOrder,
     /// The latest attempt to hash the state failed.
     StateHashFailed,
+    /// In eventual mode, the replay at startup changed a response that was already final.
+    ChangedResponse,
     /// This application version cannot decode a log entry or a peer's snapshot.
     Undecodable,
     /// There is no leader, because too few members can be reached.
@@ -105,7 +107,8 @@ impl From<WarningKind> for why::Cause {
             WarningKind::NoLeader => Self::NoMajority,
             WarningKind::SharedState
             | WarningKind::UnstableOrder
-            | WarningKind::StateHashFailed => Self::Other,
+            | WarningKind::StateHashFailed
+            | WarningKind::ChangedResponse => Self::Other,
             WarningKind::HighLatency => Self::SlowNetwork,
             WarningKind::PeerMismatch(_) => Self::PeersDiffer,
             WarningKind::CopiedDisk(_) | WarningKind::LostEntries(_) => Self::CopiedDisk,
