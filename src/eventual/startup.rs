@@ -136,7 +136,6 @@ impl LogReplay<'_> {
             }
         };
 
-        warn_if_response_changed(&replica);
         Ok((replica, initial_app_version))
     }
 
@@ -176,29 +175,6 @@ fn replica_config(config: &Config) -> ReplicaConfig {
         clock_skew_max_ms: i64::try_from(config.clock_ahead_max.as_millis()).unwrap_or(i64::MAX),
         state_hash_entries: config.state_hash_entries,
     }
-}
-
-/// Logs a final response that the replay at startup did not reproduce. Refusing to start would lock
-/// a program out of its own data.
-fn warn_if_response_changed(replica: &Replica) {
-    let Some((author, sequence)) = replica.changed_response() else { return };
-    let applier = &replica.tentative().current().applier;
-    if applier.clone_check().is_shared() {
-        tracing::warn!(
-            "replaying the log changed a final response. The likely cause is that clones of the \
-             state share mutable data; see docs/runbook.md#shared-state"
-        );
-        return;
-    }
-
-    tracing::warn!(
-        node = author.node,
-        "replaying operation {sequence} of {author} changed a response that is already final. If \
-         the response contains a `HashMap` or `HashSet`, use an ordered collection instead. If \
-         `apply` has changed, gate the new behaviour on `at.release()`, and raise `RELEASE` above \
-         {}; see docs/upgrades.md",
-        applier.effective_app_version()
-    );
 }
 
 /// Logs that there is no state hash, which an operation count of 0 stands for.

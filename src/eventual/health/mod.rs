@@ -2,6 +2,7 @@
 //!
 //! These modules collect observations. [`why`](crate::why) turns them into a diagnosis.
 
+mod changed_response;
 mod disk_space;
 pub(super) mod monitor;
 mod probes;
@@ -29,11 +30,13 @@ pub(crate) struct HealthReporter<R: Runtime> {
 }
 
 impl<R: Runtime> HealthReporter<R> {
+    /// Creates the reporter of a node that has just replayed its log, and reports on that replay.
     pub(super) fn new(
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         health: Arc<EventualHealth<R>>,
     ) -> Self {
+        changed_response::report(&store.replica(), ctx.machine, &health.warnings);
         Self { ctx, store, health }
     }
 

@@ -133,6 +133,7 @@ impl<R: Runtime> EventualHealth<R> {
             (WarningKind::SharedState, ErrorCode::Unknown),
             (WarningKind::UnstableOrder, ErrorCode::Unknown),
             (WarningKind::StateHashFailed, ErrorCode::Unknown),
+            (WarningKind::ChangedResponse, ErrorCode::Unknown),
             (WarningKind::Undecodable, ErrorCode::Unreadable),
             (WarningKind::Settings, ErrorCode::Unknown),
             (WarningKind::UnsupportedTimer, ErrorCode::Misconfigured),

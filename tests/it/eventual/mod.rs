@@ -2,6 +2,7 @@
 
 mod admin;
 mod basics;
+mod changed_apply;
 mod client;
 mod conflicts;
 mod decommission;
