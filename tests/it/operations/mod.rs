@@ -1,6 +1,7 @@
 //! Tests what operators rely on: the admin server, diagnostics, logs and deployment files.
 
 pub(crate) mod admin;
+mod aging;
 mod config_docs;
 mod deploy;
 mod deploy_logging;

@@ -1,0 +1,302 @@
+//! Tests that a cluster's costs do not grow with its age, in either mode.
+//!
+//! A cluster ages through restarts, short-lived clients, membership changes and idle time, while
+//! its state keeps the same size. The limits are so low that the young cluster reaches them.
+
+use std::{
+    collections::BTreeMap,
+    io::{Seek, SeekFrom},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use sixbells::{
+    Client, ClientConfig, Config, Environment, Error, EventualNode, Handle, Mode, Node, StartError,
+    runtime::{AsyncRuntime, TokioRuntime},
+    storage::{Disk, LogStore},
+    transport::{
+        BoxFuture, CallError, Lane, Message, Peer, Service, Transport, memory::MemoryNetwork,
+    },
+};
+
+use crate::support::{
+    cluster::{Command, Ledger, NodeStorage, addr, sleep_secs, with_retries},
+    eventual_cluster::{IDS, PausedRuntime},
+};
+
+/// The age of the old cluster, in rounds. The young cluster has lived through one.
+const OLD_AGE: u64 = 10;
+
+const CLIENTS_PER_ROUND: u64 = 6;
+const IDLE_SECS_PER_ROUND: u64 = 100;
+
+/// Each round restarts every member, and adds and removes another.
+const EVENTS_PER_ROUND: u64 = 3 + 2;
+
+/// The bytes that a node may keep forever for each restart or membership change.
+const BYTES_PER_EVENT_MAX: u64 = 256;
+
+/// The size of a record's header in the write-ahead log.
+const RECORD_OVERHEAD_BYTES: u64 = 34;
+
+/// The writes in one measurement. They are enough for every node to compact its log.
+const MEASURED_WRITES: u64 = 180;
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+
+#[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
+async fn costs_do_not_grow_with_age_in_strong_mode() {
+    let (young, old) = costs_when_young_and_old(Mode::Strong).await;
+    assert_disk_use_has_not_grown(young, old);
+    assert_bytes_sent_per_write_have_not_grown(young, old);
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
+async fn costs_do_not_grow_with_age_in_eventual_mode() {
+    let (young, old) = costs_when_young_and_old(Mode::Eventual).await;
+    assert_disk_use_has_not_grown(young, old);
+    assert_bytes_sent_per_write_have_not_grown(young, old);
+}
+
+fn assert_disk_use_has_not_grown(young: Costs, old: Costs) {
+    let events = (OLD_AGE - 1) * EVENTS_PER_ROUND;
+    let limit = young.peak_disk_bytes * 3 / 2 + events * BYTES_PER_EVENT_MAX;
+    assert!(old.peak_disk_bytes <= limit, "disk use exceeds {limit}: {young:?}, then {old:?}");
+}
+
+fn assert_bytes_sent_per_write_have_not_grown(young: Costs, old: Costs) {
+    let limit = young.bytes_sent_per_write * 3 / 2;
+    assert!(old.bytes_sent_per_write <= limit, "traffic exceeds {limit}: {young:?}, then {old:?}");
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Costs {
+    /// The most that one node has stored, in its log and its files.
+    peak_disk_bytes: u64,
+    /// The size of all nodes' requests and replies, including heartbeats.
+    bytes_sent_per_write: u64,
+}
+
+async fn costs_when_young_and_old(mode: Mode) -> (Costs, Costs) {
+    let mut cluster = AgingCluster::start(mode).await;
+    cluster.age(1).await;
+    let young = cluster.measure().await;
+
+    cluster.age(OLD_AGE - 1).await;
+    let old = cluster.measure().await;
+
+    println!("{mode:?} mode: {young:?}, then {old:?}");
+    (young, old)
+}
+
+enum AnyNode {
+    Strong(Node<Ledger>),
+    Eventual(EventualNode<Ledger>),
+}
+
+impl AnyNode {
+    fn handle(&self) -> Handle<Ledger> {
+        match self {
+            Self::Strong(node) => node.handle(),
+            Self::Eventual(node) => node.handle(),
+        }
+    }
+
+    async fn add(&self, id: u64) -> Result<(), Error> {
+        match self {
+            Self::Strong(node) => node.add(id, addr(id)).await,
+            Self::Eventual(node) => node.add(id, addr(id)).await,
+        }
+    }
+
+    async fn remove(&self, id: u64) -> Result<(), Error> {
+        match self {
+            Self::Strong(node) => node.remove(id).await,
+            Self::Eventual(node) => node.remove(id).await,
+        }
+    }
+
+    async fn shutdown(&self) {
+        match self {
+            Self::Strong(node) => node.shutdown().await,
+            Self::Eventual(node) => node.shutdown().await,
+        }
+    }
+}
+
+/// Three permanent members, and at times a fourth.
+struct AgingCluster {
+    mode: Mode,
+    network: MemoryNetwork,
+    storage: BTreeMap<u64, NodeStorage>,
+    nodes: BTreeMap<u64, AnyNode>,
+    bytes_sent: Arc<AtomicU64>,
+    /// The last ID that a node or a client has taken.
+    last_id: u64,
+}
+
+impl AgingCluster {
+    async fn start(mode: Mode) -> Self {
+        let mut cluster = Self {
+            mode,
+            network: MemoryNetwork::default(),
+            storage: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            bytes_sent: Arc::default(),
+            last_id: 3,
+        };
+        for id in IDS {
+            cluster.start_node(id).await;
+        }
+        cluster
+    }
+
+    async fn start_node(&mut self, id: u64) {
+        let NodeStorage { disk, log } = self.storage.entry(id).or_default().clone();
+        let network = self.network.clone();
+        let bytes_sent = self.bytes_sent.clone();
+        let environment = Environment {
+            disk: Arc::new(disk),
+            log: Arc::new(log),
+            transport: Box::new(move |identity| {
+                let inner = network.node::<PausedRuntime>(addr(id), identity);
+                Arc::new(CountingTransport { inner, bytes_sent })
+            }),
+        };
+
+        let mut builder = Node::builder(id).config(Config {
+            // Rare heartbeats make idle time cheap to simulate.
+            heartbeat: Duration::from_millis(400),
+            election_timeout: Duration::from_millis(1_200)..Duration::from_secs(2),
+            snapshot_entries: 40,
+            log_keep_entries: 10,
+            sessions_max: CLIENTS_PER_ROUND,
+            ..Config::default()
+        });
+        if self.mode == Mode::Eventual || IDS.contains(&id) {
+            builder = builder.peers(
+                IDS.into_iter().chain([id]).map(|id| (id, addr(id))).collect::<BTreeMap<_, _>>(),
+            );
+        }
+
+        let node = if self.mode == Mode::Eventual {
+            AnyNode::Eventual(
+                builder.start_eventual_with::<PausedRuntime>(environment).await.unwrap(),
+            )
+        } else {
+            AnyNode::Strong(builder.start_with::<PausedRuntime>(environment).await.unwrap())
+        };
+        self.nodes.insert(id, node);
+    }
+
+    /// Ages the cluster by `rounds`. The idle time comes last and in one piece, so that no write
+    /// triggers a compaction before the measurement.
+    async fn age(&mut self, rounds: u64) {
+        for _ in 0..rounds {
+            for id in IDS {
+                self.nodes.remove(&id).unwrap().shutdown().await;
+                self.start_node(id).await;
+                write(&self.nodes[&id].handle()).await;
+            }
+            for _ in 0..CLIENTS_PER_ROUND {
+                write(&self.new_client().into()).await;
+            }
+            self.add_and_remove_member().await;
+        }
+        sleep_secs(rounds * IDLE_SECS_PER_ROUND).await;
+    }
+
+    fn new_client(&mut self) -> Client<Ledger> {
+        self.last_id += 1;
+        let transport = self.network.client::<TokioRuntime>(addr(self.last_id), "sixbells");
+        let config = ClientConfig { mode: self.mode, ..ClientConfig::default() };
+        Client::with_transport::<TokioRuntime>(transport, IDS.map(addr), config).unwrap()
+    }
+
+    async fn add_and_remove_member(&mut self) {
+        self.last_id += 1;
+        let id = self.last_id;
+        self.start_node(id).await;
+        with_retries(async || self.nodes[&1].add(id).await).await;
+        write(&self.nodes[&id].handle()).await;
+
+        self.nodes.remove(&id).unwrap().shutdown().await;
+        self.storage.remove(&id);
+        with_retries(async || self.nodes[&1].remove(id).await).await;
+    }
+
+    /// Writes through each node in turn, for at least one compaction cycle.
+    async fn measure(&self) -> Costs {
+        let purged_before = IDS.map(|id| self.storage[&id].log.state().purged);
+        self.bytes_sent.store(0, Relaxed);
+
+        let mut peak_disk_bytes = 0;
+        for (_, id) in (0..MEASURED_WRITES).zip(IDS.into_iter().cycle()) {
+            peak_disk_bytes = peak_disk_bytes.max(disk_bytes(&self.storage[&id]));
+            write(&self.nodes[&id].handle()).await;
+            TokioRuntime::sleep(WRITE_INTERVAL).await;
+        }
+
+        for (id, before) in IDS.into_iter().zip(purged_before) {
+            assert_ne!(self.storage[&id].log.state().purged, before, "node {id} did not compact");
+        }
+
+        let bytes_sent_per_write = self.bytes_sent.load(Relaxed) / MEASURED_WRITES;
+        Costs { peak_disk_bytes, bytes_sent_per_write }
+    }
+}
+
+/// Writes a command that leaves the state at the same size, and that is safe to repeat.
+async fn write(handle: &Handle<Ledger>) {
+    with_retries(async || handle.write(Command::Add(0, 0)).await).await;
+}
+
+fn disk_bytes(NodeStorage { disk, log }: &NodeStorage) -> u64 {
+    let records = log.read(0..u64::MAX, u64::MAX).unwrap();
+    let mut bytes: u64 =
+        records.iter().map(|record| record.payload.len() as u64 + RECORD_OVERHEAD_BYTES).sum();
+
+    for name in disk.names().unwrap() {
+        // The node may have removed the file since it was listed.
+        if let Ok(mut file) = disk.open(&name) {
+            bytes += file.seek(SeekFrom::End(0)).unwrap();
+        }
+    }
+    bytes
+}
+
+/// Adds up the sizes of the requests that reach a peer, and of their replies.
+#[derive(Debug)]
+struct CountingTransport {
+    inner: Arc<dyn Transport>,
+    bytes_sent: Arc<AtomicU64>,
+}
+
+impl Transport for CountingTransport {
+    fn call<'a>(
+        &'a self,
+        to: &'a Peer,
+        lane: Lane,
+        request: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Message, CallError>> {
+        Box::pin(async move {
+            let request_bytes = request.body.len();
+            let reply = self.inner.call(to, lane, request, timeout).await?;
+            self.bytes_sent.fetch_add((request_bytes + reply.body.len()) as u64, Relaxed);
+            Ok(reply)
+        })
+    }
+
+    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
+        self.inner.listen(service)
+    }
+
+    fn close(&self) {
+        self.inner.close();
+    }
+}
