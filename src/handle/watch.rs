@@ -118,6 +118,7 @@ impl<S: StateMachine> fmt::Debug for Watch<S> {
 }
 
 /// An applied command and its response, yielded by [`Changes`].
+#[derive(Clone)]
 #[non_exhaustive]
 pub struct Change<S: StateMachine> {
     /// The position in the command sequence. Save it after processing the change, so that you can

@@ -5,7 +5,7 @@
 
 use std::{
     fmt,
-    ops::{Add, Sub},
+    ops::{Add, AddAssign, Sub},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -81,6 +81,12 @@ impl Add<Duration> for Time {
     }
 }
 
+impl AddAssign<Duration> for Time {
+    fn add_assign(&mut self, duration: Duration) {
+        *self = *self + duration;
+    }
+}
+
 impl Sub<Duration> for Time {
     type Output = Time;
 
@@ -101,5 +107,12 @@ impl Sub for Time {
 impl From<Time> for SystemTime {
     fn from(time: Time) -> Self {
         UNIX_EPOCH + Duration::from_millis(time.0)
+    }
+}
+
+impl From<SystemTime> for Time {
+    /// Rounds down to a millisecond. A time before the Unix epoch becomes the epoch.
+    fn from(time: SystemTime) -> Self {
+        Time(time.duration_since(UNIX_EPOCH).map_or(0, millis))
     }
 }

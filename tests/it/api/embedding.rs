@@ -45,6 +45,16 @@ async fn run_until_finishes_requests_and_ends_streams() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn changes_can_be_broadcast() {
+    let node = Node::<Ledger>::in_memory().await.unwrap();
+    node.handle().write(Command::Add(1, 5)).await.unwrap();
+
+    let (sender, mut receiver) = tokio::sync::broadcast::channel(1);
+    sender.send(node.handle().changes(0).next().await.unwrap()).unwrap();
+    assert_eq!(receiver.recv().await.unwrap().response, 5);
+}
+
+#[tokio::test(start_paused = true)]
 async fn shutdown_from_another_task_is_not_a_fault() {
     let node = Node::<Ledger>::in_memory().await.unwrap();
     assert_eq!(tokio::join!(node.run_until(pending::<()>()), node.shutdown()).0, Ok(()));

@@ -1,6 +1,10 @@
 //! Tests cluster time and state machine timers (`due` and `tick`).
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
@@ -215,4 +219,15 @@ async fn always_due_timer_fires_at_most_every_10_ms() {
         "{count} times in {elapsed:?}"
     );
     node.shutdown().await;
+}
+
+#[test]
+fn time_converts_from_system_time_and_saturates() {
+    let mut time = Time::from(UNIX_EPOCH + Duration::from_micros(5_999));
+    time += Duration::from_secs(1);
+    assert_eq!(time.as_millis(), 1_005);
+
+    time += Duration::MAX;
+    assert_eq!(time.as_millis(), u64::MAX);
+    assert_eq!(Time::from(UNIX_EPOCH - Duration::from_secs(1)).as_millis(), 0);
 }
