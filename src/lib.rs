@@ -70,7 +70,7 @@
 //! | Add, remove or replace members | [`Node`], [`AdminClient`] |
 //! | Shard the state across clusters | [`Grouped`], [`Groups`] |
 //! | Tune limits and timeouts | [`Config`], [`ClientConfig`] |
-//! | Handle errors | [`Error`], [`Refusal`] |
+//! | Handle errors | [`Error`], [`ErrorCode`], [`Refusal`] |
 //! | Accept writes during a partition | [`Builder::start_eventual`], [`EventualNode`] |
 //! | Test your request handlers | [`Node::in_memory`] |
 //! | Test with deterministic simulation | `sim::Test` in the `sixbells-jepsen` crate |
@@ -154,6 +154,7 @@ pub use encoding::payload::Encoding;
 #[doc(hidden)]
 pub use encoding::payload::encode;
 pub use error::{Corruption, Error, Refusal, StartError, stop_reason::StopReason};
+pub use error_code::ErrorCode;
 pub use eventual::{
     EventualSession, Receipt, ReceiptId, RevokedAnswer, RevokedAnswers, Settled, Token,
     UnreplicatedWrite, unreplicated_writes,

@@ -12,8 +12,8 @@ use std::{
 use futures_util::{FutureExt, StreamExt};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use sixbells::{
-    Client, ClientConfig, Config, Environment, Error, EventualNode, Handle, Node, StateMachine,
-    facts::ErrorCode,
+    Client, ClientConfig, Config, Environment, Error, ErrorCode, EventualNode, Handle, Node,
+    StateMachine,
     runtime::TokioRuntime,
     storage::{MemoryDisk, MemoryLog},
     transport::memory::MemoryNetwork,
