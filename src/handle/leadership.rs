@@ -8,7 +8,6 @@
 
 use std::{
     fmt, io,
-    marker::PhantomData,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
@@ -18,7 +17,10 @@ use std::{
 use bytes::Bytes;
 use futures_util::stream::{Stream, StreamExt, unfold};
 
-use super::backend::{decode_response, versioned_command};
+use super::{
+    Handle,
+    backend::{decode_response, versioned_command},
+};
 use crate::{encoding::payload::Payload, error::Error, machine::StateMachine, runtime::BoxFuture};
 
 /// The leadership operations of a strong-mode node, independent of its runtime type.
@@ -135,17 +137,24 @@ pub struct Lead<S> {
     node: Arc<dyn LeadershipBackend>,
     term_guard: TermGuard,
     fencing_token: u64,
-    machine: PhantomData<fn() -> S>,
+    handle: Handle<S>,
 }
 
 impl<S: StateMachine> Lead<S> {
-    pub(crate) fn new(node: Arc<dyn LeadershipBackend>, run: &LeaderTaskRun) -> Self {
-        Self {
-            node,
-            term_guard: run.term_guard(),
-            fencing_token: run.fencing_token,
-            machine: PhantomData,
-        }
+    pub(crate) fn new(
+        node: Arc<dyn LeadershipBackend>,
+        handle: Handle<S>,
+        run: &LeaderTaskRun,
+    ) -> Self {
+        Self { node, term_guard: run.term_guard(), fencing_token: run.fencing_token, handle }
+    }
+
+    /// Returns this node's [`Handle`], for the task's reads and watches.
+    ///
+    /// **Its writes are not fenced.** They are forwarded to the next leader, and can be applied
+    /// after this run has ended. Use [`write`](Self::write) instead.
+    pub fn handle(&self) -> Handle<S> {
+        self.handle.clone()
     }
 
     /// Returns a fencing token that increases each time the leader task starts on any node.
@@ -242,12 +251,11 @@ impl<S: StateMachine> Lead<S> {
 
 impl<S> Clone for Lead<S> {
     fn clone(&self) -> Self {
-        let Self { node, term_guard, fencing_token: token, machine } = self;
         Self {
-            node: node.clone(),
-            term_guard: term_guard.clone(),
-            fencing_token: *token,
-            machine: *machine,
+            node: self.node.clone(),
+            term_guard: self.term_guard.clone(),
+            fencing_token: self.fencing_token,
+            handle: self.handle.clone(),
         }
     }
 }

@@ -290,7 +290,7 @@ impl<S: StateMachine> Node<S> {
         while let Some(run) = node.wait_for_leadership().await {
             let term_guard = run.term_guard();
             let run_ended = node.wait_for_run_end(&term_guard);
-            let work = pin!(work(Lead::new(node.clone(), &run)));
+            let work = pin!(work(Lead::new(node.clone(), self.handle(), &run)));
             // A run is one period of leadership. If `work` finishes first, wait for the run to end,
             // so that `work` is not restarted within it.
             if let Either::Left(((), run_ended)) = select(work, run_ended).await {

@@ -343,3 +343,24 @@ async fn leader_task_restarts_after_cancelled_transfer() {
     let task = leader.while_leading(|guard| tracker.run_task(id, guard));
     assert!(matches!(select(pin!(task), pin!(scenario)).await, Either::Right(_)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn handle_of_a_leader_task_is_not_fenced() {
+    let cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    let tracker = &TaskTracker::default();
+    let task = cluster.node(leader).while_leading(|lead| tracker.run_task(leader, lead));
+
+    let scenario = async {
+        let lead = tracker.wait_for_task(leader).await;
+        assert_eq!(lead.write(Command::Add(7, 1)).await, Ok(1));
+        assert_eq!(lead.handle().read(7).await, Ok(1));
+
+        cluster.node(leader).transfer_leadership(cluster.others(leader)[0]).await.unwrap();
+
+        let fenced = lead.write(Command::Add(7, 10)).await;
+        assert!(matches!(fenced, Err(Error::NotLeader { .. })), "{fenced:?}");
+        assert_eq!(lead.handle().write(Command::Add(7, 1)).await, Ok(2));
+    };
+    assert!(matches!(select(pin!(task), pin!(scenario)).await, Either::Right(_)));
+}
