@@ -22,7 +22,8 @@ pub enum Content {
     /// Opens a client session, which deduplicates retries.
     Open,
     /// A cluster-wide setting: the encoding, the application version, or a node's status as a
-    /// permanent learner.
+    /// permanent learner. At the start of a batch, it usually repeats the current setting, only to
+    /// give `tick` a position of its own.
     Agreement,
     /// The start of a leader task, which issues its fencing token. See
     /// [`Node::while_leading`](crate::Node::while_leading).

@@ -76,7 +76,8 @@ impl At {
         Self { release: app_version, index, client: client.map(intern), time, order: sequence }
     }
 
-    /// Returns a sequence number that increases with each command and is identical on every member.
+    /// Returns a sequence number that increases with each command and each
+    /// [`tick`](StateMachine::tick), and is identical on every member.
     ///
     /// In strong mode, use it for fencing tokens and IDs. Unlike a counter in your state, it keeps
     /// increasing after a restore or forced recovery. It resets only when a cluster starts from

@@ -16,12 +16,16 @@
 //! - An outcome is returned only after this node has committed and applied the entry.
 //! - A caller that times out after its proposal was queued gets `Unknown`, because the proposal may
 //!   still commit.
+//! - A command never shares its position, and thus its `At::order`, with a `tick`.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use openraft::{alias::CommittedLeaderIdOf, errors::ClientWriteError, raft::ClientWriteResult};
+use openraft::{
+    alias::CommittedLeaderIdOf, async_runtime::watch::WatchReceiver, errors::ClientWriteError,
+    raft::ClientWriteResult,
+};
 use tokio::sync::oneshot;
 
 use super::{dispatch::decode_error, inflight_dedup::InflightDedup};
@@ -49,6 +53,7 @@ use crate::{
         not_leader,
         raft::{
             errors,
+            state::StateSummary,
             types::{self, TypeConfig},
         },
         shared::{
@@ -134,11 +139,18 @@ impl<R: Runtime> Proposer<R> {
     }
 
     /// Hands a batch to openraft as one entry, without waiting for it to commit.
-    async fn submit_to_raft(&self, inflight: InflightBatch, time: Option<Time>) {
+    async fn submit_to_raft(&self, mut inflight: InflightBatch, time: Option<Time>) {
+        // A leader task's writes may be appended only in the term of that task.
+        let mut term = inflight.required_term();
+        if let (Some(_), Some(version)) = (time, self.ctx.state.version()) {
+            match self.term_without_timers(&inflight) {
+                // In any other term, another leader's commands may have set a timer.
+                Some(current) if term.is_none_or(|term| term == current) => term = Some(current),
+                _ => inflight.reserve_tick_position(version),
+            }
+        }
         let batch = inflight.encode(time);
 
-        // A leader task's writes may be appended only in the term of that task.
-        let term = inflight.required_term();
         let stats = self.ctx.stats.clone();
         let arrived_us = inflight.arrived_us();
         let proposed_us = self.ctx.stats.now_us();
@@ -170,6 +182,20 @@ impl<R: Runtime> Proposer<R> {
                 self.ctx.raft.write(batch).responder(callback).with_leader(leader).await
             }
         };
+    }
+
+    /// Returns the current term if `inflight` cannot fire a timer when it is appended in that term:
+    /// this node has applied every earlier entry, and its state has no timer.
+    fn term_without_timers(&self, inflight: &InflightBatch) -> Option<u64> {
+        if !inflight.is_alone_in_flight() {
+            return None;
+        }
+        let applied = self.ctx.state.with_cached_summary(StateSummary::applied).ok()??;
+        let metrics = self.ctx.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let is_caught_up =
+            metrics.current_term == applied.term && metrics.last_log_index <= Some(applied.index);
+        (is_caught_up && self.ctx.state.next_timer().is_none()).then_some(applied.term)
     }
 
     /// Proposes on this node, which must be the leader, and waits for the outcome.
@@ -452,9 +478,11 @@ impl<R: Runtime> Proposer<R> {
         encoded: Vec<Bytes>,
         deadline: R::Instant,
     ) -> Result<BatchOutcomes, Error> {
-        if !(1..=PROPOSALS_MAX).contains(&encoded.len()) {
+        // One position in the entry is reserved for `tick`.
+        if !(1..PROPOSALS_MAX).contains(&encoded.len()) {
             return Err(Error::invalid(format!(
-                "a batch must contain 1 to {PROPOSALS_MAX} commands"
+                "a batch must contain 1 to {} commands",
+                PROPOSALS_MAX - 1
             )));
         }
 

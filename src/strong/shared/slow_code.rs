@@ -40,11 +40,11 @@ pub(in crate::strong) fn check_apply<R: Runtime>(
     if timing.tick > timing.apply {
         return report_slow_call(warnings, "tick", "", 1, timing.tick);
     }
-    let names = batch.proposals().map(|proposal| variant_name(proposal.command()).to_owned());
-    let names: Vec<String> = names.collect::<BTreeSet<_>>().into_iter().take(NAMES_MAX).collect();
     // Internal proposals, such as opening a session, carry no command.
-    let calls = batch.proposals().filter(|proposal| !proposal.command().is_empty()).count();
-    report_slow_call(warnings, "apply", &names.join("` or `"), calls, timing.apply);
+    let commands = || batch.proposals().filter(|proposal| !proposal.command().is_empty());
+    let names = commands().map(|proposal| variant_name(proposal.command()).to_owned());
+    let names: Vec<String> = names.collect::<BTreeSet<_>>().into_iter().take(NAMES_MAX).collect();
+    report_slow_call(warnings, "apply", &names.join("` or `"), commands().count(), timing.apply);
 }
 
 /// Reports a slow query.

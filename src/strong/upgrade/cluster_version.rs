@@ -9,7 +9,8 @@
 //! - Nothing is proposed until the version is known.
 //! - A version is proposed only if every member can decode the entry. For an unreachable member,
 //!   the version that it reported during the bootstrap counts.
-//! - A cluster whose first command was logged without a version stays unversioned.
+//! - A cluster whose first command was logged without a version keeps [`ClusterVersion::LEGACY`]'s
+//!   encoding.
 
 use bytes::Bytes;
 

@@ -6,14 +6,16 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    At, Node, StateMachine, Time,
+    At, Config, Node, StateMachine, Time,
     runtime::{AsyncRuntime, Runtime, TokioRuntime},
 };
 
 use crate::support::{
-    cluster::{Wait, with_retries},
+    cluster::{Wait, eventually, with_retries},
+    hosts::Hosts,
     real_time,
 };
 
@@ -230,4 +232,79 @@ fn time_converts_from_system_time_and_saturates() {
     time += Duration::MAX;
     assert_eq!(time.as_millis(), u64::MAX);
     assert_eq!(Time::from(UNIX_EPOCH - Duration::from_secs(1)).as_millis(), 0);
+}
+
+/// Records the `At::order` of every call. Each command sets a timer that is due at once.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Journal {
+    orders: Vec<u64>,
+    due: Option<Time>,
+}
+
+impl StateMachine for Journal {
+    const RELEASE: u32 = 1;
+    type Command = u64;
+    /// The command, and the time at which it was applied.
+    type Response = (u64, Time);
+    type Query = ();
+    type Answer = Vec<u64>;
+
+    fn apply(&mut self, command: u64) -> (u64, Time) {
+        self.apply_at(command, &At::default())
+    }
+
+    fn apply_at(&mut self, command: u64, at: &At) -> (u64, Time) {
+        self.orders.push(at.order());
+        self.due = Some(at.time());
+        (command, at.time())
+    }
+
+    fn due(&self) -> Option<Time> {
+        self.due
+    }
+
+    fn tick(&mut self, at: &At) {
+        self.orders.push(at.order());
+        self.due = None;
+    }
+
+    fn query(&self, (): ()) -> Vec<u64> {
+        self.orders.clone()
+    }
+}
+
+/// Starts three nodes, and waits until all of them are ready.
+async fn start_journals(hosts: &Hosts) -> Vec<Node<Journal>> {
+    let nodes = join_all((1..=3).map(|id| hosts.start(id))).await;
+    eventually("the nodes are ready", || nodes.iter().all(|node| node.ready().is_ok())).await;
+    nodes
+}
+
+/// Applications use `At::order` as an ID, so a shared one would overwrite a row.
+#[tokio::test(start_paused = true)]
+async fn tick_and_command_never_share_an_order() {
+    let hosts = Hosts::new(3, Config::default());
+    let nodes = start_journals(&hosts).await;
+    let leader = nodes.iter().find(|node| node.status().leader == Some(node.status().id));
+    let journal = leader.unwrap().handle();
+    hosts.network.delay(Duration::from_millis(20));
+
+    // The leader knows of the timer when it proposes the next command.
+    for command in 0..5 {
+        assert_eq!(journal.write(command).await.unwrap().0, command);
+    }
+
+    // The leader knows of no timer, because the command that sets one is still in flight.
+    TokioRuntime::sleep(Duration::from_secs(1)).await;
+    let pipelined = (0..5).map(async |command| {
+        TokioRuntime::sleep(Duration::from_millis(5 * command)).await;
+        assert_eq!(journal.write(command).await.unwrap().0, command);
+    });
+    join_all(pipelined).await;
+
+    for node in &nodes {
+        let orders = node.handle().read(()).await.unwrap();
+        assert!(orders.len() >= 19, "a tick follows every command: {orders:?}");
+        assert!(orders.is_sorted_by(|earlier, later| earlier < later), "{orders:?}");
+    }
 }

@@ -11,7 +11,7 @@ use crate::support::cluster::{NodeStorage, addr};
 
 /// An in-memory network, and a disk for each node ID. The test owns the nodes.
 pub(crate) struct Hosts {
-    network: MemoryNetwork,
+    pub(crate) network: MemoryNetwork,
     storage: RefCell<BTreeMap<u64, NodeStorage>>,
     initial_members: u64,
     config: Config,

@@ -716,7 +716,8 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 self.shared.state_hashes.spawn_hash::<R>(id.index, state);
                 self.shared.state_hashes.wait_if_replaying::<R>().await;
             }
-            commands += outcomes.len() as u64;
+            commands +=
+                outcomes.iter().filter(|outcome| **outcome != Outcome::NoResult).count() as u64;
             applied_range = Some((applied_range.map_or(id.index, |(first, _)| first), id.index));
 
             let outcomes = match responder {

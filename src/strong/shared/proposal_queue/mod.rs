@@ -19,7 +19,12 @@ use std::{collections::VecDeque, mem, sync::Arc};
 use tokio::sync::{Notify, oneshot};
 
 use crate::{
-    command::{applier::Outcome, batch::ProposalBatch, proposal::Proposal},
+    command::{
+        applier::Outcome,
+        batch::ProposalBatch,
+        proposal::{Proposal, ProposalKind},
+        version::ClusterVersion,
+    },
     error::Error,
     handle::leadership::TermGuard,
     runtime::sync::{Mutex, MutexGuard},
@@ -89,10 +94,13 @@ struct Submission {
 pub(in crate::strong) struct InflightBatch {
     queue: Arc<ProposalQueue>,
     submissions: Vec<Submission>,
+    /// Precedes the submissions in the entry. See
+    /// [`reserve_tick_position`](Self::reserve_tick_position).
+    no_op: Option<Proposal>,
 }
 
 impl ProposalQueue {
-    /// Queues a submission. It must fit in a frame and have at most
+    /// Queues a submission. It must fit in a frame and have fewer than
     /// [`PROPOSALS_MAX`](crate::command::batch::PROPOSALS_MAX) proposals.
     pub(in crate::strong) fn submit(
         &self,
@@ -211,7 +219,7 @@ impl ProposalQueue {
             return None;
         }
         queue.batches_in_flight += 1;
-        Some(InflightBatch { queue: self.clone(), submissions })
+        Some(InflightBatch { queue: self.clone(), submissions, no_op: None })
     }
 
     /// Closes the queue and fails the waiting submissions.
@@ -256,15 +264,39 @@ impl InflightBatch {
         self.submissions.iter().any(|submission| submission.timestamp == Timestamp::Always)
     }
 
+    /// Whether every earlier batch has its result.
+    pub(in crate::strong) fn is_alone_in_flight(&self) -> bool {
+        self.queue.lock().batches_in_flight == 1
+    }
+
+    /// Keeps commands out of the entry's first position, which is the `At::order` of a `tick` that
+    /// the entry's timestamp fires.
+    ///
+    /// The position is filled with a repetition of the cluster's `version`. That has no effect, and
+    /// every build that supports timestamps can apply it.
+    pub(in crate::strong) fn reserve_tick_position(&mut self, version: ClusterVersion) {
+        let first = self.proposals().next().map(Proposal::kind);
+        if matches!(first, Some(ProposalKind::Session { .. } | ProposalKind::Keyed { .. })) {
+            // No client request is involved, so the request ID is 0.
+            self.no_op = Some(Proposal::new(0, ProposalKind::SetVersion(version), &[]));
+        }
+    }
+
+    /// The proposals of the entry, in order.
+    fn proposals(&self) -> impl Iterator<Item = &Proposal> {
+        let submitted = self.submissions.iter().flat_map(|submission| &submission.proposals);
+        self.no_op.iter().chain(submitted)
+    }
+
     /// Encodes the proposals as the payload of one log entry, with an optional timestamp.
     pub(in crate::strong) fn encode(&self, time: Option<Time>) -> ProposalBatch {
-        let proposals = self.submissions.iter().flat_map(|submission| &submission.proposals);
-        ProposalBatch::new(&proposals.collect::<Vec<_>>(), time)
+        ProposalBatch::new(&self.proposals().collect::<Vec<_>>(), time)
     }
 
     /// Sends each submission its share of the batch's result.
     pub(in crate::strong) fn complete(mut self, result: WriteResult) {
-        let mut result = result.map(|(id, outcomes)| (id, outcomes.into_iter()));
+        let no_ops = usize::from(self.no_op.is_some());
+        let mut result = result.map(|(id, outcomes)| (id, outcomes.into_iter().skip(no_ops)));
         for Submission { proposals, responder, .. } in mem::take(&mut self.submissions) {
             let share = match &mut result {
                 Ok((id, outcomes)) => Ok((*id, outcomes.by_ref().take(proposals.len()).collect())),
