@@ -166,8 +166,9 @@ fn count_commands<R: Runtime>(
     required_request_id: Option<RequestId>,
 ) -> Option<u64> {
     let EntryPayload::Normal(batch) = to_entry::<R>(record).ok()?.payload else { return None };
-    let is_command =
-        |proposal: &Proposal| !matches!(proposal.kind(), ProposalKind::OpenSession { .. });
+    let is_command = |proposal: &Proposal| {
+        !matches!(proposal.kind(), ProposalKind::OpenSession { .. } | ProposalKind::SetVersion(_))
+    };
     let commands = || batch.proposals().filter(is_command);
     required_request_id
         .is_none_or(|required_request_id| {
