@@ -355,6 +355,11 @@ impl SchemaRegistry {
         self.history().member_fingerprints().get(&member_id).copied()
     }
 
+    /// Returns the oldest recent application version that this node or a member has run.
+    pub(crate) fn oldest_app_version(&self) -> Option<u32> {
+        self.history().oldest_app_version()
+    }
+
     /// Returns the command schema fingerprint of an application version, if known.
     pub(crate) fn app_version_fingerprint(&self, app_version: u32) -> Option<u64> {
         self.history().app_version_fingerprint(app_version)

@@ -273,6 +273,11 @@ impl SchemaHistory {
         self.version_fingerprints.range(..app_version).any(|(_, known)| *known == fingerprint)
     }
 
+    /// Returns the oldest recent application version that this node or a member has run.
+    pub(crate) fn oldest_app_version(&self) -> Option<u32> {
+        self.version_fingerprints.keys().next().copied()
+    }
+
     pub(crate) fn app_version_fingerprint(&self, app_version: u32) -> Option<u64> {
         self.version_fingerprints.get(&app_version).copied()
     }

@@ -93,9 +93,8 @@ impl<R: Runtime> VersionGate<R> {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
         let mut peers = membership.nodes().map(|(node, _)| *node).filter(|node| *node != node_id);
-        // Only builds that can decode timestamps report their wall clock. If every peer has
-        // reported one, timestamp this entry, which also enables timestamps for the cluster.
-        let result = if peers.all(|node| self.ctx.clock.has_sample(node)) {
+        // A timestamp on this entry enables timestamps for the cluster.
+        let result = if peers.all(|node| self.supports_timestamps(node)) {
             self.proposals.submit_timestamped(proposals, now_us)
         } else {
             self.proposals.submit(proposals, now_us)
@@ -112,17 +111,33 @@ impl<R: Runtime> VersionGate<R> {
         Ok(version)
     }
 
+    /// Whether a member is known to decode timestamps. Only such builds report their wall clock or
+    /// their schema. The schema is stored on disk, so it also counts after this node has restarted.
+    fn supports_timestamps(&self, node: u64) -> bool {
+        self.ctx.clock.has_sample(node) || self.ctx.schemas.member_fingerprint(node).is_some()
+    }
+
+    /// A lower bound on the application version of a member that has not responded since this node
+    /// started, or `None` if it may not support versions.
+    fn assumed_app_version(&self, node: u64) -> Option<u32> {
+        if self.ctx.schemas.member_fingerprint(node).is_some() {
+            // Do not assume a version that no member has run. Its schema would be unknown, so no
+            // command could be downgraded to it.
+            return self.ctx.schemas.oldest_app_version();
+        }
+        // Only builds that support versions assign a cluster ID.
+        (self.ctx.cluster_meta.cluster_id() != 0).then_some(0)
+    }
+
     /// The lowest application version of any member, or `None` if one does not support versions.
     async fn lowest_app_version(&self) -> Option<u32> {
         let polled = self.poll_app_versions().await;
         let cached = self.schema_checker.reported_app_versions();
-        // For a member that did not respond, use the version that it last reported. That is missing
-        // if this node has restarted since the bootstrap and has not reached the member again. Only
-        // recent builds assign a cluster ID, so if the cluster has one, assume that the member
-        // supports versions, and count its application version as 0.
-        let fallback = (self.ctx.cluster_meta.cluster_id() != 0).then_some(0);
+        // For a member that did not respond, use the version that it last reported.
         let app_versions = polled.into_iter().map(|(node, app_version)| {
-            app_version.or_else(|| cached.get(&node).copied().unwrap_or(fallback))
+            app_version.or_else(|| {
+                cached.get(&node).copied().unwrap_or_else(|| self.assumed_app_version(node))
+            })
         });
         // `None` sorts first, so one member without version support makes the result `None`.
         app_versions.min().flatten()

@@ -14,7 +14,7 @@ use sixbells::{
 };
 
 use crate::support::{
-    cluster::{Wait, eventually, with_retries},
+    cluster::{Wait, eventually, sleep_secs, with_retries},
     hosts::Hosts,
     real_time,
 };
@@ -306,5 +306,27 @@ async fn tick_and_command_never_share_an_order() {
         let orders = node.handle().read(()).await.unwrap();
         assert!(orders.len() >= 19, "a tick follows every command: {orders:?}");
         assert!(orders.is_sorted_by(|earlier, later| earlier < later), "{orders:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_command_has_a_time_after_a_restart_with_a_member_down() {
+    let hosts = Hosts::new(3, Config::default());
+    let started = wall_time();
+    let nodes = start_journals(&hosts).await;
+    // The members exchange their schemas at each maintenance tick.
+    sleep_secs(3).await;
+
+    join_all(nodes.iter().map(Node::shutdown)).await;
+    let nodes: [Node<Journal>; 2] = [hosts.start(1).await, hosts.start(2).await];
+
+    let journal = nodes[0].handle();
+    let (_, time) = with_retries(async || journal.write_once("first", 1).await).await;
+    assert!(time >= started, "{time}");
+    assert_eq!(nodes[0].status().release, Journal::RELEASE);
+
+    let mut wait = Wait::new("the timer fires");
+    while journal.read(()).await.unwrap().len() < 2 {
+        wait.tick().await;
     }
 }
