@@ -154,9 +154,13 @@ impl Runtime for TokioRuntime {
 
     #[expect(clippy::disallowed_methods, reason = "this module is the runtime")]
     fn wall() -> Duration {
-        clock_skew::skewed_wall_time(
-            SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
-        )
+        // A test that pauses tokio's clock runs ahead of real time, and the wall clock must follow.
+        // Otherwise this is zero, because tokio's clock is read first.
+        let virtual_now = tokio::time::Instant::now().into_std();
+        let ahead = virtual_now.saturating_duration_since(std::time::Instant::now());
+
+        let system_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        clock_skew::skewed_wall_time(system_time + ahead)
     }
 }
 

@@ -330,3 +330,14 @@ async fn first_command_has_a_time_after_a_restart_with_a_member_down() {
         wait.tick().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn timer_follows_the_paused_clock() {
+    let node = Node::<Leases>::in_memory().await.unwrap();
+    node.handle().write(acquire("a", 30_000)).await.unwrap();
+
+    sleep_secs(29).await;
+    assert_eq!(node.handle().read(()).await, Ok((1, 0)));
+    sleep_secs(2).await;
+    assert_eq!(node.handle().read(()).await, Ok((0, 1)));
+}
