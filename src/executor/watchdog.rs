@@ -102,6 +102,12 @@ pub(crate) fn recently_blocked() -> bool {
     })
 }
 
+/// Whether this thread may block while it waits for user code: the watchdog guards the thread, and
+/// user code has been fast. The application's threads have no watchdog.
+pub(crate) fn may_block() -> bool {
+    WATCHDOG.with(|watchdog| watchdog.get().is_some()) && !recently_blocked()
+}
+
 /// Counts a call as finished on drop, even if it panicked.
 struct UserCallGuard<'a>(&'a AtomicU64);
 

@@ -44,6 +44,9 @@ enum OnKeyReuse {
 /// writes wait for one for up to `Config::request_timeout`. Clones are cheap and share the node's
 /// session.
 ///
+/// A read runs [`StateMachine::query`] on the caller's thread. A slow query, such as one that reads
+/// uncached [`Table`](crate::Table) rows, blocks that thread.
+///
 /// The guarantees below apply to strong mode. See [`EventualNode`](crate::EventualNode) for the
 /// weaker guarantees of eventual mode.
 ///

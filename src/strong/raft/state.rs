@@ -45,7 +45,7 @@ use crate::{
         panic::{PANICKED, PanicMessage},
     },
     error_code::{CodedError, ErrorCode},
-    executor::watchdog::{SlowQueryPermit, acquire_query_permit, recently_blocked, run_user_code},
+    executor::watchdog::{SlowQueryPermit, acquire_query_permit, may_block, run_user_code},
     handle::backend::query_error,
     machine::{
         erased::{StateReader, catch_panic},
@@ -340,6 +340,7 @@ impl<R: Runtime> SharedState<R> {
             return;
         }
         self.fail(ErrorCode::Unknown.with_message("it was shut down, and its tables are closed"));
+        let _notify = NotifyOnDrop(&self.changed);
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         let fresh = ReplicatedState::new(state.applier.to_initial_state());
         let old = mem::replace(&mut *state, fresh);
@@ -379,10 +380,10 @@ impl<R: Runtime> SharedState<R> {
 
     /// Waits for a permit to run a query. Permits limit concurrency only while user code is slow.
     ///
-    /// In that case, this first waits asynchronously for the write lock to be released, because
-    /// each query would otherwise block a thread on it.
+    /// In that case, and on the application's threads, this first waits asynchronously for the
+    /// write lock to be released, because each query would otherwise block a thread on it.
     pub(in crate::strong) async fn query_permit(&self) -> SlowQueryPermit {
-        while recently_blocked() {
+        while !may_block() {
             let changed = self.changed.notified();
             if !matches!(self.state.try_read(), Err(TryLockError::WouldBlock)) {
                 break;

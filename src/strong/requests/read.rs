@@ -177,13 +177,12 @@ impl<R: Runtime> ReadService<R> {
         if !self.staleness.is_within(max_age, self.read_clocks()) {
             return Ok(None);
         }
-        // Query permits limit how many queries run at once while user code is slow. They are needed
-        // only then, so avoid the timer otherwise.
+        // Permits are scarce only while user code is slow, so avoid the timer otherwise.
         let _permit = if recently_blocked() {
             let permit = R::timeout_at(deadline, self.ctx.state.query_permit()).await;
             permit.map_err(|_elapsed| query_expired())?
         } else {
-            None
+            self.ctx.state.query_permit().await
         };
         self.fence.check_read()?;
         let result = self.run_query_timed(client_request, query).0?;

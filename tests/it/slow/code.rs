@@ -9,8 +9,13 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
-use sixbells::{At, Client, ClientConfig, Node, StateMachine, Table, Time, why::Cause};
+use sixbells::{
+    At, Client, ClientConfig, Node, StateMachine, Table, Time,
+    runtime::{AsyncRuntime, TokioRuntime},
+    why::Cause,
+};
 use tempfile::TempDir;
 use tracing::instrument::WithSubscriber;
 
@@ -102,6 +107,61 @@ async fn query_that_waits_for_slow_apply_is_not_reported() {
     };
     tokio::join!(handle.write(Command::Rebuild { ms: 500 }), read).0.unwrap();
     assert!(!node.status().to_string().contains("`query` took"), "{}", node.status());
+}
+
+/// A state machine whose command `true` blocks until [`IS_STUCK`] is cleared, or for a minute.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Stuck(u64);
+
+static IS_STUCK: AtomicBool = AtomicBool::new(false);
+
+impl StateMachine for Stuck {
+    type Command = bool;
+    type Response = ();
+    type Query = ();
+    type Answer = u64;
+
+    fn apply(&mut self, blocks: bool) {
+        IS_STUCK.store(blocks, Ordering::Relaxed);
+        for _ in (0..6_000).take_while(|_| IS_STUCK.load(Ordering::Relaxed)) {
+            block_thread(10);
+        }
+        self.0 += 1;
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.0
+    }
+}
+
+/// A read that blocked its thread would stall the application's other tasks and its timeouts.
+#[tokio::test]
+async fn local_reads_wait_for_slow_apply_without_blocking_the_caller() {
+    let dir = TempDir::new().unwrap();
+    let builder = real_time::builder::<Stuck>(1).peers([(1, "127.0.0.1:0")]);
+    let node = builder.data_dir(dir.path()).start().await.unwrap();
+    let handle = node.handle();
+    handle.write(false).await.unwrap();
+    assert_eq!(handle.read_within(real_time::TIMEOUT, ()).await, Ok(1));
+
+    let write = TokioRuntime::spawn(handle.write(true));
+    eventually("`apply` is stuck", || IS_STUCK.load(Ordering::Relaxed)).await;
+
+    let mut reads = [
+        handle.read_local(()).boxed(),
+        handle.read_within(real_time::TIMEOUT, ()).boxed(),
+        handle.read_with_age(()).map(|aged| Ok(aged?.answer)).boxed(),
+    ];
+    for read in &mut reads {
+        let result = TokioRuntime::timeout(Duration::from_millis(20), read).await;
+        assert!(result.is_err(), "the read blocked until `apply` returned: {result:?}");
+    }
+
+    IS_STUCK.store(false, Ordering::Relaxed);
+    for read in reads {
+        assert_eq!(read.await, Ok(2));
+    }
+    write.await.unwrap().unwrap();
 }
 
 /// A state machine with slow queries that return how many queries have started.
