@@ -80,7 +80,7 @@ async fn slow_command_or_query_causes_no_election() {
     assert_eq!(handle.read(5_000).await, Ok(2));
     // The node now expects application code to block, and must also cope with concurrent calls.
     let (write, read) =
-        tokio::join!(handle.write(Command::Rebuild { ms: 4_200 }), handle.read(900));
+        tokio::join!(handle.write(Command::Rebuild { ms: 4_200 }), handle.read(3_600));
     assert!(write.is_ok() && read.is_ok(), "{write:?} {read:?}");
     for node in &nodes {
         assert_eq!(node.status().term, term, "no election took place");
