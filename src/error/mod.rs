@@ -198,6 +198,11 @@ impl Error {
         Error::refused(ErrorCode::Invalid, text.to_string())
     }
 
+    /// Creates the error of a node that `fault` has stopped.
+    pub(crate) fn stopped(fault: CodedError) -> Self {
+        Error::from_coded(Error::Stopped, fault)
+    }
+
     /// Creates an error of the given variant from a code and a message.
     pub(crate) fn from_coded(
         variant: fn(String) -> Self,

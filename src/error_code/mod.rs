@@ -17,7 +17,8 @@
 //! - An undetermined cause is [`ErrorCode::Unknown`]. A missing response alone does not imply a
 //!   cause.
 //! - An older client cannot find a request ID in front of a code that it does not know. `NoLeader`,
-//!   `ShutDown` and `TooLarge` are therefore added to an error only in the caller's process.
+//!   `ShutDown` and `TooLarge` are therefore added to the error of a write only in the
+//!   caller's process.
 
 pub(crate) mod suffix;
 

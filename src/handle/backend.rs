@@ -85,6 +85,11 @@ pub(crate) trait Backend: Send + Sync + fmt::Debug + 'static {
     /// Sleeps on the backend's runtime, whose clock may be simulated.
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()>;
 
+    /// Adds the cause to a `Stopped` error, and leaves any other error unchanged.
+    fn annotate_if_stopped(&self, error: Error) -> Error {
+        if matches!(error, Error::Stopped(_)) { self.annotate_error(error) } else { error }
+    }
+
     /// Returns the cluster's name.
     fn cluster_name(&self) -> &str;
 

@@ -226,7 +226,8 @@ impl<S: StateMachine> Node<S> {
     /// Returns `Overloaded` if there is not enough disk space, or `Stopped` if the node has
     /// stopped.
     pub async fn snapshot(&self) -> Result<(), Error> {
-        self.running.control.snapshot().await
+        let control = &self.running.control;
+        control.snapshot().await.map_err(|error| control.annotate_if_stopped(error))
     }
 
     /// Writes an online backup of the cluster's state to `path`.

@@ -178,7 +178,7 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
         let description = op.audit_description();
         let result = self.control.execute_admin(op).await;
         description.inspect(|description| audit::log_local_op(description, &result));
-        result
+        result.map_err(|error| self.control.annotate_if_stopped(error))
     }
 
     /// Writes a backup, and records it in the audit log.
@@ -189,7 +189,7 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
     ) -> Result<Backup, Error> {
         let result = self.control.backup(path.to_owned(), progress).await;
         audit::log_local_op(&format!("write a backup to {path:?}"), &result);
-        result
+        result.map_err(|error| self.control.annotate_if_stopped(error))
     }
 }
 

@@ -7,6 +7,7 @@ use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver};
 use super::{NodeContext, liveness::leader_timeout};
 use crate::{
     error::Error,
+    error_code::ErrorCode,
     runtime::{Instant, Runtime},
     status::strong::Member,
     strong::raft::types::TypeConfig,
@@ -38,6 +39,11 @@ impl<R: Runtime> NodeContext<R> {
     /// The current leader, if the failure detector considers it alive.
     pub(in crate::strong) fn live_leader(&self) -> Option<u64> {
         self.liveness.live_leader(&self.raft.metrics().borrow_watched())
+    }
+
+    /// The error for an operation that was not executed because it found no leader in time.
+    pub(in crate::strong) fn no_leader_error(&self) -> Error {
+        Error::Unavailable(self.no_leader_reason()).or_code(ErrorCode::NoLeader)
     }
 
     /// Explains why an operation that needs a majority cannot proceed.

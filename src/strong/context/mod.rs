@@ -101,9 +101,7 @@ impl<R: Runtime> NodeContext<R> {
 
     /// Returns `Stopped` if the node was closed or has hit a fatal error.
     pub(super) fn ensure_running(&self) -> Result<(), Error> {
-        if let Some(reason) = self.state.fault() {
-            return Err(Error::Stopped(reason));
-        }
+        self.state.ensure_usable()?;
         if self.closing.load(Ordering::Relaxed) {
             return Err(Error::Stopped("it was shut down or dropped".into()));
         }

@@ -70,6 +70,7 @@ impl<R: Runtime> MembershipService<R> {
         op: AdminRequest,
         deadline: R::Instant,
     ) -> Result<(), Error> {
+        self.ctx.ensure_running()?;
         let retry_deadline = self.ctx.request_deadline(deadline);
         loop {
             let result = match self.ctx.leader() {
@@ -82,7 +83,8 @@ impl<R: Runtime> MembershipService<R> {
                         Select2::First(result) => result,
                         Select2::Second(()) => Err(Error::Unknown(format!(
                             "node {id} received the admin operation, but is no longer the leader"
-                        ))),
+                        ))
+                        .or_code(ErrorCode::NoLeader)),
                     }
                 }
                 Leader::Remote(..) | Leader::Unknown => Err(Error::NotLeader { leader: None }),
@@ -91,7 +93,7 @@ impl<R: Runtime> MembershipService<R> {
             match result {
                 Err(Error::NotLeader { .. }) if self.ctx.back_off(retry_deadline).await => {}
                 Err(Error::NotLeader { .. }) => {
-                    return Err(Error::Unavailable(self.ctx.no_leader_reason()));
+                    return Err(self.ctx.no_leader_error());
                 }
                 result => return result,
             }
@@ -430,7 +432,7 @@ impl<R: Runtime> MembershipService<R> {
                         "the membership change has not been committed yet: {}",
                         self.ctx.no_leader_reason()
                     );
-                    return Err(Error::Unknown(reason));
+                    return Err(Error::Unknown(reason).or_code(ErrorCode::Deadline));
                 }
             }
         }

@@ -54,7 +54,7 @@ impl<R: Runtime> MembershipService<R> {
             Ok(result) => self.ctx.result_or_stopped(result).map(drop),
             // `Unavailable` promises that the request had no effect. That holds even if the marker
             // commits later, because the marker alone does not change the membership.
-            Err(_elapsed) => Err(Error::Unavailable(self.ctx.no_leader_reason())),
+            Err(_elapsed) => Err(self.ctx.no_leader_error()),
         }
     }
 

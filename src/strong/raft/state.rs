@@ -354,6 +354,14 @@ impl<R: Runtime> SharedState<R> {
         self.fault.get().map(|reason| reason.text.clone())
     }
 
+    /// Returns `Stopped`, with the fault's code, if the state is unusable.
+    pub(in crate::strong) fn ensure_usable(&self) -> Result<(), Error> {
+        match self.fault.get() {
+            Some(reason) => Err(Error::stopped(reason.clone())),
+            None => Ok(()),
+        }
+    }
+
     pub(in crate::strong) fn fault_code(&self) -> Option<ErrorCode> {
         // A panic poisons the lock at once, but `fault` is set only after the panic has been
         // recorded on disk. A table I/O error also panics, and must not be reported as `Panicked`.
@@ -371,11 +379,11 @@ impl<R: Runtime> SharedState<R> {
         f: impl FnOnce(&StateSummary<R>) -> T,
     ) -> Result<T, Error> {
         let summary = self.summary.lock();
-        match self.fault() {
-            None if self.state.is_poisoned() => Err(state_panicked_error()),
-            Some(reason) => Err(Error::Stopped(reason)),
-            None => Ok(f(&summary)),
+        self.ensure_usable()?;
+        if self.state.is_poisoned() {
+            return Err(state_panicked_error());
         }
+        Ok(f(&summary))
     }
 
     /// Waits for a permit to run a query. Permits limit concurrency only while user code is slow.
@@ -403,15 +411,12 @@ impl<R: Runtime> SharedState<R> {
         f: impl FnOnce(&ReplicatedState<R>) -> T,
     ) -> Result<T, Error> {
         run_user_code(|| {
-            let state = self.state.read().map_err(|_poisoned| {
-                self.fault().map_or_else(state_panicked_error, Error::Stopped)
-            })?;
+            let state = self.state.read();
             // Check under the lock, or a mutation could fail halfway between the check and the
             // read.
-            match self.fault() {
-                Some(reason) => Err(Error::Stopped(reason)),
-                None => Ok(f(&state)),
-            }
+            self.ensure_usable()?;
+            let state = state.map_err(|_poisoned| state_panicked_error())?;
+            Ok(f(&state))
         })
     }
 
@@ -455,7 +460,7 @@ impl<R: Runtime> SharedState<R> {
             None => panic::resume_unwind(panic),
             Some(reason) => {
                 self.fail(reason.clone());
-                Err(Error::Stopped(reason.text))
+                Err(Error::stopped(reason))
             }
         })
     }

@@ -83,7 +83,10 @@ impl<R: Runtime> LeadershipBackend for Strong<R> {
         term_guard: &'a TermGuard,
         command: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<Bytes, Error>> {
-        Box::pin(self.writes.write_as_leader(term_guard, command))
+        Box::pin(async move {
+            let result = self.writes.write_as_leader(term_guard, command).await;
+            result.map_err(|error| self.annotate_if_stopped(error))
+        })
     }
 }
 
@@ -169,9 +172,7 @@ impl<R: Runtime> Backend for Strong<R> {
 
     fn annotate_error(&self, error: Error) -> Error {
         match error {
-            Error::NotLeader { leader: None } => {
-                Error::Unavailable(self.ctx.no_leader_reason()).or_code(ErrorCode::NoLeader)
-            }
+            Error::NotLeader { leader: None } => self.ctx.no_leader_error(),
             Error::Stopped(_) => {
                 let code = match self.lifecycle.fault_code() {
                     ErrorCode::Unknown if self.ctx.is_closed() => ErrorCode::ShutDown,

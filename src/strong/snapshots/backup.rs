@@ -111,7 +111,7 @@ impl<R: Runtime> SnapshotService<R> {
                 Err(Error::NotLeader { .. } | Error::Unknown(_))
                     if self.ctx.back_off(deadline).await => {}
                 Err(Error::NotLeader { .. } | Error::Unknown(_)) => {
-                    return Err(Error::Unavailable(self.ctx.no_leader_reason()));
+                    return Err(self.ctx.no_leader_error());
                 }
                 ready => break ready?,
             }

@@ -1,10 +1,10 @@
 //! Tests the codes and HTTP statuses of the errors that a service meets most often.
 
 use serde::{Deserialize, Serialize};
-use sixbells::{Config, Error, EventualNode, Handle, Node, StateMachine};
+use sixbells::{Config, Error, ErrorCode, EventualNode, Handle, Node, StateMachine};
 
 use crate::support::{
-    cluster::{Cluster, Command, Ledger, sleep_secs, with_retries},
+    cluster::{Cluster, Command, Ledger, addr, sleep_secs, with_retries},
     hosts::Hosts,
 };
 
@@ -99,4 +99,48 @@ async fn client_reports_a_code_without_a_quorum() {
     sleep_secs(5).await;
     let error = client.read(1).await.unwrap_err();
     assert_ne!(error.code().name(), "unknown", "{error:?}");
+}
+
+/// Runs every operation on `node`, and asserts that each fails with the `expected` code.
+async fn assert_operations_fail_with(node: &Node<Ledger>, expected: ErrorCode) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut results = vec![
+        ("read", node.handle().read(1).await.map(drop)),
+        ("add", node.add(4, addr(4)).await),
+        ("add_reader", node.add_reader(4, addr(4)).await),
+        ("remove", node.remove(3).await),
+        ("if_members", node.if_members([1, 2, 3]).remove(3).await),
+        ("replace", node.replace(3, 4, addr(4)).await),
+        ("transfer_leadership", node.transfer_leadership(3).await),
+        ("backup", node.backup(dir.path().join("backup")).await.map(drop)),
+    ];
+    // A snapshot needs no leader, and a write that is forwarded to a silent leader times out.
+    if expected != ErrorCode::NoLeader {
+        results.push(("write", node.handle().write(Command::Add(1, 1)).await.map(drop)));
+        results.push(("snapshot", node.snapshot().await));
+    }
+
+    results.retain(|(_, result)| result.as_ref().map_err(Error::code) != Err(expected));
+    assert!(results.is_empty(), "expected the code `{expected}`: {results:#?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_operation_reports_the_code_of_its_cause() {
+    for cause in [ErrorCode::NoLeader, ErrorCode::ShutDown, ErrorCode::Panicked] {
+        for is_leader in [true, false] {
+            let cluster = Cluster::start(3, Config::default()).await;
+            let leader = cluster.leader().await;
+            let id = if is_leader { leader } else { cluster.others(leader)[0] };
+            cluster.increment(id, 1, 1).await.unwrap();
+
+            match cause {
+                ErrorCode::NoLeader => cluster.isolate(id),
+                ErrorCode::ShutDown => cluster.node(id).shutdown().await,
+                _ => drop(cluster.node(id).handle().write(Command::Panic).await.unwrap_err()),
+            }
+            sleep_secs(3).await;
+
+            assert_operations_fail_with(cluster.node(id), cause).await;
+        }
+    }
 }
