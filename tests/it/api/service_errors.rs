@@ -1,7 +1,12 @@
 //! Tests the codes and HTTP statuses of the errors that a service meets most often.
 
+use std::{pin::pin, time::Duration};
+
 use serde::{Deserialize, Serialize};
-use sixbells::{Config, Error, ErrorCode, EventualNode, Handle, Node, StateMachine};
+use sixbells::{
+    Config, Error, ErrorCode, EventualNode, Handle, Node, StateMachine,
+    runtime::{AsyncRuntime, TokioRuntime},
+};
 
 use crate::support::{
     cluster::{Cluster, Command, Ledger, addr, sleep_secs, with_retries},
@@ -80,6 +85,23 @@ async fn timeout_quorum_loss_and_size_limit_have_codes() {
         let error = result.unwrap_err();
         assert_eq!(code_and_status(&error), ("no-leader", 503), "{error:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn isolated_leader_does_not_report_overload() {
+    let cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    cluster.increment(leader, 1, 1).await.unwrap();
+    cluster.isolate(leader);
+    sleep_secs(3).await;
+
+    // The write is not polled for a while, so its last retry starts after the deadline.
+    let mut write = pin!(cluster.increment(leader, 1, 1));
+    TokioRuntime::timeout(Duration::from_millis(2), &mut write).await.unwrap_err();
+    TokioRuntime::sleep(cluster.config.request_timeout).await;
+
+    let error = write.await.unwrap_err();
+    assert_eq!(code_and_status(&error), ("no-leader", 503), "{error:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -176,9 +176,16 @@ impl<R: Runtime> WriteService<R> {
         // The first indefinite error. That attempt may have been applied, so its error overrides a
         // later definite one.
         let mut first_indefinite = None;
+        let mut is_retry = false;
         loop {
             let error = match attempt().await {
                 Ok(response) => return Ok(response),
+                // The search for a leader has used up the time, which is no sign of overload.
+                Err(error @ Error::Overloaded(_))
+                    if is_retry && error.code() == ErrorCode::Deadline =>
+                {
+                    Error::NotLeader { leader: None }
+                }
                 Err(error) => error,
             };
 
@@ -195,6 +202,7 @@ impl<R: Runtime> WriteService<R> {
                 {
                     resend.revoke();
                 }
+                is_retry = true;
                 continue;
             }
 
