@@ -390,8 +390,13 @@ pub enum StartError {
         source: io::Error,
     },
 
-    /// The data directory is locked by another process. Sharing it would corrupt the log.
-    #[error("{} is in use by another process", .0.display())]
+    /// The data directory is locked by another node, in this or another process. Sharing it would
+    /// corrupt the log.
+    #[error(
+        "{} is in use by another process, or by an earlier node in this one. Stop that process, or \
+         call `shutdown` on that node and drop its `Handle`s and `Table` clones",
+        .0.display()
+    )]
     Locked(PathBuf),
 
     /// The directory contains data in an unsupported format, written by a different version or

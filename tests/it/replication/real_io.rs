@@ -207,6 +207,7 @@ async fn locked_or_mismatched_data_dir_is_rejected() {
     add(&node, 5).await;
     let locked = cluster.builder(1).listen("127.0.0.1:0").start().await.unwrap_err();
     assert!(matches!(locked, StartError::Locked(_)), "{locked}");
+    assert!(locked.to_string().contains("drop its `Handle`s"), "{locked}");
     node.shutdown().await;
 
     let dir = cluster.file("1");
