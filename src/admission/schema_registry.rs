@@ -150,6 +150,7 @@ impl StartupSchemaCheck {
                  state from those members"
             );
         }
+        warn_of_unversioned_fields(&self.comparison.unversioned_fields);
         log_opaque_parts(self.machine);
 
         let registry = SchemaRegistry {
@@ -166,6 +167,20 @@ impl StartupSchemaCheck {
         registry.update_schemas_differ(&registry.history());
         Ok(Arc::new(registry))
     }
+}
+
+/// Warns that old and new members may compute different states. This cannot be an error, because a
+/// field that only stores a new field of a command is harmless.
+fn warn_of_unversioned_fields(fields: &BTreeSet<String>) {
+    if fields.is_empty() {
+        return;
+    }
+    tracing::warn!(
+        "the state has gained `{}`, but `StateMachine::RELEASE` is unchanged. If `apply` or `tick` \
+         fills a new field, the members will diverge. In that case, increase `RELEASE` and fill \
+         the field only once `at.release()` has reached it; see docs/upgrades.md#add-a-field",
+        Vec::from_iter(fields.iter().map(String::as_str)).join("`, `")
+    );
 }
 
 /// Names the types whose changes are checked only if the application version increases.

@@ -263,9 +263,9 @@ pub trait StateMachine:
     /// was created with.
     const ENCODING: Encoding = Encoding::MessagePack;
 
-    /// The application version. Increment it when the behaviour of `apply` changes, and when you
-    /// change anything inside a type that uses serde's `tag`, `untagged` or `flatten`. See
-    /// [`docs/upgrades.md`] for rolling upgrades.
+    /// The application version. Increment it when the behaviour of `apply` or `tick` changes, even
+    /// if only to fill a new field. Also increment it when you change anything inside a type that
+    /// uses serde's `tag`, `untagged` or `flatten`. See [`docs/upgrades.md`] for rolling upgrades.
     ///
     /// [`docs/upgrades.md`]: https://docs.rs/crate/sixbells/latest/source/docs/upgrades.md
     #[doc(alias = "version")]

@@ -61,6 +61,8 @@ pub(crate) struct StoredSchemaComparison {
     pub(crate) removed_fields: BTreeSet<String>,
     /// State fields whose values this node loses by rolling back. Other members may keep them.
     pub(crate) lost_fields: BTreeSet<String>,
+    /// State fields that this upgrade adds without increasing the application version.
+    pub(crate) unversioned_fields: BTreeSet<String>,
     /// Why this version's command schema is incompatible with the previous one. It prevents startup
     /// only if the cluster uses MessagePack, because the checks do not apply to bincode.
     rejection: Option<String>,
@@ -165,6 +167,13 @@ impl SchemaHistory {
                 matches!(diff.harm, Incompatibility::Gone(_)) && diff.refusal(&may_lose).is_none()
             });
             comparison.removed_fields.extend(removed.map(|diff| diff.place));
+
+            if current.app_version == previous.app_version {
+                let differences = previous.state.differences(&current.state).into_iter();
+                let added =
+                    differences.filter(|diff| matches!(diff.harm, Incompatibility::Gone(_)));
+                comparison.unversioned_fields.extend(added.map(|diff| diff.place));
+            }
         }
         removed_fields.extend(comparison.removed_fields.iter().cloned());
         comparison

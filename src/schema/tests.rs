@@ -337,3 +337,21 @@ fn stored_values_are_checked_only_when_the_version_increases() {
         assert_eq!(comparison.trusts_state_values, !is_checked, "release {release}");
     }
 }
+
+#[test]
+fn new_state_field_is_reported_once_unless_the_version_increases() {
+    fn with_state<S: DeserializeOwned>(release: u32) -> AppSchema {
+        AppSchema::new(release, &[], [Schema::default(), Schema::default(), Schema::of::<S>()])
+    }
+    let reported = |versions: &[AppSchema]| {
+        let mut history = SchemaHistory::default();
+        let comparisons = versions.iter().map(|version| history.record_start(version));
+        comparisons.flat_map(|comparison| comparison.unversioned_fields).collect::<Vec<_>>()
+    };
+    let first = || with_state::<first::C>(0);
+
+    let upgrade_and_restart = [first(), with_state::<more::C>(0), with_state::<more::C>(0)];
+    assert_eq!(reported(&upgrade_and_restart), ["C::Pay.fee"]);
+    assert!(reported(&[first(), with_state::<more::C>(1)]).is_empty());
+    assert!(reported(&[first(), with_state::<fewer::C>(0), first()]).is_empty(), "a rollback");
+}

@@ -9,6 +9,7 @@ use sixbells::{At, Config, Error, Refusal, StateMachine};
 use crate::support::{
     cluster::{addr, eventually, with_retries},
     hosts::Hosts,
+    logging,
 };
 
 mod old {
@@ -178,4 +179,53 @@ async fn offline_learner_does_not_delay_upgrade() {
     with_retries(async || voter.handle().write_once("noted", pay(10, Some("thanks"))).await).await;
     let reason = hosts.start::<old::Shop>(2).await.stopped().await;
     assert!(reason.contains("upgraded to application version 4"), "{reason}");
+}
+
+/// Version 3 with a new state field. `apply` fills it, which requires a higher `RELEASE`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Shop {
+    paid: BTreeMap<u32, u64>,
+    #[serde(default)]
+    commands: u64,
+}
+
+impl StateMachine for Shop {
+    const RELEASE: u32 = old::Shop::RELEASE;
+    type Command = old::Command;
+    type Response = u64;
+    type Query = u32;
+    type Answer = u64;
+
+    fn apply(&mut self, _command: old::Command) -> u64 {
+        self.commands += 1;
+        self.commands
+    }
+
+    fn query(&self, _account: u32) -> u64 {
+        self.commands
+    }
+}
+
+#[test]
+fn new_state_field_without_a_new_release_is_logged_once() {
+    // The schema check runs on a blocking thread, so capture the log of those.
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let log = logging::isolated(tracing_subscriber::fmt().with_writer(file.reopen().unwrap()));
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .on_thread_start(move || std::mem::forget(tracing::dispatcher::set_default(&log)))
+        .build()
+        .unwrap();
+
+    runtime.block_on(async {
+        let hosts = hosts(1);
+        hosts.start::<old::Shop>(1).await.shutdown().await;
+        for _ in 0..2 {
+            hosts.start::<Shop>(1).await.shutdown().await;
+        }
+    });
+
+    let log = std::fs::read_to_string(file.path()).unwrap();
+    assert_eq!(log.matches("the state has gained `Shop.commands`").count(), 1, "{log}");
 }
