@@ -1,8 +1,8 @@
 //! A rolling upgrade with schema evolution: `cargo run --example upgrade`.
 //!
 //! Upgrades three nodes, one at a time, from application version (`RELEASE`) 1 to 2, which adds a
-//! command field and charges a fee. The example first shows how sixbells rejects two incompatible
-//! changes. All nodes share one process here.
+//! command field and charges a fee. The example first shows how sixbells rejects a renamed field,
+//! and a new command that only one node knows. All nodes share one process here.
 
 #![expect(
     clippy::disallowed_methods,
@@ -79,7 +79,9 @@ mod release_2 {
         }
 
         fn apply_at(&mut self, Command::Deposit { to, amount, note }: Command, at: &At) -> u64 {
+            // This needs no check, because no command has a note until every node is upgraded.
             self.notes.extend(note);
+            // Anything that old nodes would do differently must wait for the new release.
             let fee = u64::from(at.release() >= 2);
             let balance = self.accounts.entry(to).or_default();
             *balance += amount.saturating_sub(fee);
@@ -93,7 +95,7 @@ mod release_2 {
 }
 
 /// Defines a variant of release 1 that changes `Command` without incrementing `RELEASE`.
-macro_rules! mistake {
+macro_rules! variant {
     ($name:ident { $($fields:tt)* }) => {
         mod $name {
             use super::{BTreeMap, Deserialize, Serialize, StateMachine};
@@ -128,8 +130,8 @@ macro_rules! mistake {
     };
 }
 
-mistake!(renamed { Deposit { to: String, #[serde(default)] cents: u64 } });
-mistake!(forgotten { Deposit { to: String, amount: u64 }, Bonus { to: String } });
+variant!(renamed { Deposit { to: String, #[serde(default)] cents: u64 } });
+variant!(extended { Deposit { to: String, amount: u64 }, Bonus { to: String } });
 
 impl renamed::Command {
     fn credit(self) -> (String, u64) {
@@ -138,7 +140,7 @@ impl renamed::Command {
     }
 }
 
-impl forgotten::Command {
+impl extended::Command {
     fn credit(self) -> (String, u64) {
         match self {
             Self::Deposit { to, amount } => (to, amount),
@@ -176,13 +178,13 @@ async fn main() -> anyhow::Result<()> {
         error.ok_or_else(|| anyhow::anyhow!("the renamed field was not detected"))?
     );
 
-    let node = start::<forgotten::Bank>(dir.path(), 1).await?;
+    let node = start::<extended::Bank>(dir.path(), 1).await?;
     while node.transfer_leadership(1).await.is_err() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let error = node.handle().write(forgotten::Command::Bonus { to: "ada".into() }).await.err();
+    let error = node.handle().write(extended::Command::Bonus { to: "ada".into() }).await.err();
     println!(
-        "adding a command without incrementing `RELEASE` is rejected: {}",
+        "a new command is rejected until every node knows it: {}",
         error.ok_or_else(|| anyhow::anyhow!("the new command was not detected"))?
     );
 
