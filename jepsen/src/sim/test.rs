@@ -119,8 +119,11 @@ use super::{
     cluster::upgrade::OldVersion,
     nemesis::fault::{Fault, FaultTarget, Kind, PartitionShape},
     plan::{Plan, PlanConstraints, Step, shrink::shrink},
-    run::{RunResult, run_inspected},
-    scenarios::rolling_upgrade::check_upgrade,
+    run::{RunResult, phases::ExtraSteps, run_inspected},
+    scenarios::{
+        rolling_upgrade::check_upgrade,
+        upgrade_under_load::{LoadAfterUpgrade, schedule_upgrades},
+    },
     summary::{Condition, Summary},
 };
 use crate::{
@@ -244,6 +247,10 @@ impl<S: StateMachine> Test<S> {
 
     /// Tests a rolling upgrade from `M` to `S` under load and faults.
     ///
+    /// Every seed upgrades the nodes one by one while the clients run. After the faults have
+    /// healed and the new version is active, the clients run again for a third of the
+    /// [duration](Self::lasting).
+    ///
     /// `M` is the state machine of your previous application version. Keep a copy of it and its
     /// types in a test module.
     ///
@@ -285,11 +292,20 @@ impl<S: StateMachine> Test<S> {
                 Err(error) => panic!("SIXBELLS_PLAN: {error}"),
             }
         } else if let Some(seed) = env_u64("SIXBELLS_SEED") {
-            self.replay(&draw_plan(seed, &self.constraints));
+            self.replay(&self.plan(seed));
         } else {
             let count = env_u64("SIXBELLS_SEEDS").unwrap_or(seeds.end.saturating_sub(seeds.start));
             self.sweep(seeds.start..seeds.start.saturating_add(count));
         }
+    }
+
+    /// Generates the plan for `seed`, with the upgrade if this test has one.
+    fn plan(&self, seed: u64) -> Plan {
+        let mut plan = draw_plan(seed, &self.constraints);
+        if self.old_version.is_some() {
+            schedule_upgrades(&mut plan);
+        }
+        plan
     }
 
     /// Runs one plan, and adds it to `summary` if it passes.
@@ -299,7 +315,9 @@ impl<S: StateMachine> Test<S> {
         summary: &Mutex<Summary>,
         trace: Option<Box<dyn FnMut(String)>>,
     ) -> RunResult {
-        run_inspected(self.old_version, None, plan, &self.suite, None, trace, &|run, timeline| {
+        let load = LoadAfterUpgrade { plan, suite: &self.suite };
+        let steps = self.old_version.is_some().then_some(&load as &dyn ExtraSteps<S>);
+        run_inspected(self.old_version, steps, plan, &self.suite, None, trace, &|run, timeline| {
             let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
             summary.add_run(run);
             summary.add_conditions(&self.sometimes, run, timeline);
@@ -343,12 +361,12 @@ impl<S: StateMachine> Test<S> {
         let results = seeds::each(
             seeds,
             seeds::cores(),
-            |seed| failing_oracle(&draw_plan(seed, &self.constraints)),
+            |seed| failing_oracle(&self.plan(seed)),
             |_, failure| failure.is_some(),
         );
 
         if let Some((seed, failure)) = results.iter().find(|(_, failure)| failure.is_some()) {
-            let plan = draw_plan(*seed, &self.constraints);
+            let plan = self.plan(*seed);
             let minimized = shrink(&plan, SHRINK_ATTEMPTS, |plan| failing_oracle(plan) == *failure);
             panic!("{}", self.report(&minimized));
         }

@@ -615,3 +615,20 @@ fn detects_behaviour_change_not_gated_on_release() {
     let message = panic_message(upgrade::<true>);
     assert!(message.contains("change that is not gated on `At::release`"), "{message}");
 }
+
+/// The default faults must not keep a test of a few seeds from reaching the new version.
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn every_seed_runs_commands_under_the_new_version() {
+    for seed in 0..4 {
+        // Each payment goes to a new account, so the response shows whether the fee was charged.
+        Test::<shop::New<false>>::new(|rng| {
+            Op::Write(shop::NewCommand::Pay { to: rng.random(), amount: 1, note: None })
+        })
+        .upgrade_from::<shop::Old>()
+        .clients(1)
+        .sometimes("the fee takes the whole payment", |_, paid| *paid == 0)
+        .lasting(Duration::from_secs(2))
+        .simulate(seed..seed + 1);
+    }
+}

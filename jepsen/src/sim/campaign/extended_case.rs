@@ -18,7 +18,7 @@ use crate::{
             shrink::shrink,
             slow::{SlowKind, SlowPlan},
         },
-        run::{RunResult, phases::AfterSetup},
+        run::{RunResult, phases::ExtraSteps},
         scenarios::{
             join::JoinPlan,
             large_values::{self, LargeValues},
@@ -137,7 +137,7 @@ impl ExtendedCase {
     }
 }
 
-impl AfterSetup<Workbench> for ExtendedCase {
+impl ExtraSteps<Workbench> for ExtendedCase {
     fn after_setup<'a>(
         &'a self,
         cluster: &'a Arc<Cluster<Workbench>>,

@@ -29,7 +29,7 @@ use super::{
     cluster::upgrade::OldVersion,
     nemesis::fault::Kind,
     plan::{Plan, PlanConstraints, shrink, slow::SlowKind, variation},
-    run::{RunResult, phases::AfterSetup, run_inspected},
+    run::{RunResult, phases::ExtraSteps, run_inspected},
 };
 use crate::{
     machine::{Workbench, previous_version::Before},
@@ -205,7 +205,7 @@ impl Case {
 
     fn run_with(
         &self,
-        extra_step: Option<&dyn AfterSetup<Workbench>>,
+        extra_step: Option<&dyn ExtraSteps<Workbench>>,
         log: Option<Box<dyn FnMut(String)>>,
     ) -> RunResult {
         let injected = self.planted.as_deref().and_then(BugSpec::named);

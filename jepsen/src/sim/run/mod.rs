@@ -31,7 +31,7 @@ use std::{
 
 use sixbells::{At, Mode, StateMachine, Time};
 
-use self::phases::{AfterSetup, FinalState, RunArtifacts, run_phases};
+use self::phases::{ExtraSteps, FinalState, RunArtifacts, run_phases};
 use super::{
     Host, Observation, Replica,
     bug::Bug,
@@ -266,7 +266,7 @@ pub fn run_from<S: StateMachine>(
 /// that has passed all checks.
 pub(super) fn run_inspected<S: StateMachine>(
     old_version: Option<OldVersion<S>>,
-    extra_step: Option<&dyn AfterSetup<S>>,
+    extra_step: Option<&dyn ExtraSteps<S>>,
     plan: &Plan,
     suite: &Suite<S>,
     bug: Option<Bug>,
@@ -348,7 +348,7 @@ struct CheckInputs {
 
 fn simulate_from<S: StateMachine>(
     old_version: Option<OldVersion<S>>,
-    extra_step: Option<&dyn AfterSetup<S>>,
+    extra_step: Option<&dyn ExtraSteps<S>>,
     plan: &Plan,
     suite: &Suite<S>,
     bug: Option<Bug>,

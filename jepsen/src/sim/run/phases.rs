@@ -85,14 +85,27 @@ pub(crate) struct RunArtifacts {
     pub(crate) leader_tasks: LeaderTaskWorkload,
 }
 
-/// An extra step between the setup and the safety phase, for a specific state machine.
-pub(crate) trait AfterSetup<S: StateMachine> {
-    /// Runs the step. An error describes the check that failed.
+/// Extra steps that a particular test adds to a run. An error describes the check that failed.
+pub(crate) trait ExtraSteps<S: StateMachine> {
+    /// Runs between the setup and the safety phase.
     fn after_setup<'a>(
         &'a self,
-        cluster: &'a Arc<Cluster<S>>,
-        clients: &'a mut Clients<S>,
-    ) -> LocalBoxFuture<'a, Result<(), String>>;
+        _cluster: &'a Arc<Cluster<S>>,
+        _clients: &'a mut Clients<S>,
+    ) -> LocalBoxFuture<'a, Result<(), String>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Runs in strong mode, once the healed cluster has converged. A step that writes must update
+    /// `replicas`.
+    fn after_healing<'a>(
+        &'a self,
+        _cluster: &'a Arc<Cluster<S>>,
+        _clients: &'a mut Clients<S>,
+        _replicas: &'a mut Vec<Replica>,
+    ) -> LocalBoxFuture<'a, Result<(), String>> {
+        Box::pin(async { Ok(()) })
+    }
 }
 
 /// Runs all phases. An error describes the liveness check or scenario that failed.
@@ -101,7 +114,7 @@ pub(crate) async fn run_phases<S: StateMachine>(
     suite: &Suite<S>,
     bug: Option<Bug>,
     old_version: Option<OldVersion<S>>,
-    extra_step: Option<&dyn AfterSetup<S>>,
+    extra_step: Option<&dyn ExtraSteps<S>>,
     record: &Record<S>,
 ) -> Result<(FinalState, RunArtifacts), String> {
     if old_version.is_some() {
@@ -156,6 +169,9 @@ pub(crate) async fn run_phases<S: StateMachine>(
     let mut final_state = match plan.mode {
         Mode::Strong => {
             let mut replicas = strong_liveness_phase(&cluster, plan, suite, &mut clients).await?;
+            if let Some(step) = extra_step {
+                step.after_healing(&cluster, &mut clients, &mut replicas).await?;
+            }
             if lasting_faults::is_planned(plan) {
                 let watch = plan.watched.then_some(&artifacts.client_mirror);
                 lasting_faults::run_scenario(
@@ -463,7 +479,9 @@ async fn strong_liveness_phase<S: StateMachine>(
     wait_for_replicas(cluster).await
 }
 
-async fn wait_for_replicas<S: StateMachine>(cluster: &Cluster<S>) -> Result<Vec<Replica>, String> {
+pub(crate) async fn wait_for_replicas<S: StateMachine>(
+    cluster: &Cluster<S>,
+) -> Result<Vec<Replica>, String> {
     eventually("the replicas have not converged", async || {
         convergence::strong_replicas(cluster).await
     })
