@@ -20,6 +20,7 @@ pub(super) struct Summary {
     reads: u64,
     failed: u64,
     unknown: u64,
+    ticks: usize,
     /// How often each fault fired, by name.
     faults: BTreeMap<&'static str, u64>,
     /// How often each condition held, by name.
@@ -27,9 +28,14 @@ pub(super) struct Summary {
 }
 
 impl Summary {
-    /// Adds the operations and faults of a run.
-    pub(super) fn add_run<S: StateMachine>(&mut self, run: &RunRecord<S>) {
+    /// Adds the operations, timer ticks and faults of a run.
+    pub(super) fn add_run<S: StateMachine>(
+        &mut self,
+        run: &RunRecord<S>,
+        timeline: &ApplyTimeline,
+    ) {
         self.seeds += 1;
+        self.ticks += timeline.tick_count();
         for entry in &run.entries {
             match (entry.end(), &entry.op) {
                 (OpOutcome::Ok, Op::Write(_)) => self.writes += 1,
@@ -77,12 +83,13 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seeds, writes, reads, failed, unknown, faults, conditions } = self;
+        let Self { seeds, writes, reads, failed, unknown, ticks, faults, conditions } = self;
         writeln!(f, "  seeds: {seeds}")?;
         writeln!(
             f,
             "  operations: {writes} writes, {reads} reads, {failed} failed, {unknown} unknown"
         )?;
+        writeln!(f, "  timer ticks: {ticks}")?;
         let faults: Vec<_> = faults.iter().map(|(name, count)| format!("{count} {name}")).collect();
         let faults = if faults.is_empty() { "none".into() } else { faults.join(", ") };
         writeln!(f, "  faults: {faults}")?;

@@ -274,7 +274,8 @@ impl<S: StateMachine> Test<S> {
     /// Runs one simulation per seed, in parallel on all cores. [Environment
     /// variables](self#environment-variables) can override `seeds`.
     ///
-    /// On success, this prints a summary of the operations and faults to standard error.
+    /// On success, this prints a summary of the operations, timer ticks and faults to standard
+    /// error.
     ///
     /// # Panics
     ///
@@ -319,7 +320,7 @@ impl<S: StateMachine> Test<S> {
         let steps = self.old_version.is_some().then_some(&load as &dyn ExtraSteps<S>);
         run_inspected(self.old_version, steps, plan, &self.suite, None, trace, &|run, timeline| {
             let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
-            summary.add_run(run);
+            summary.add_run(run, timeline);
             summary.add_conditions(&self.sometimes, run, timeline);
         })
     }

@@ -632,3 +632,135 @@ fn every_seed_runs_commands_under_the_new_version() {
         .simulate(seed..seed + 1);
     }
 }
+
+/// Two versions of a job scheduler that combines a table, a periodic timer and IDs from
+/// `At::order`. The new version adds a field that `apply` and `tick` fill.
+mod scheduler {
+    use std::time::Duration;
+
+    use serde::{Deserialize, Serialize};
+    use sixbells::{At, StateMachine, Table, Time};
+
+    /// Shorter than the minimum interval between timer entries, so that commands fire timers too.
+    const PERIOD: Duration = Duration::from_millis(4);
+
+    pub(super) trait Job:
+        Clone + Default + Serialize + serde::de::DeserializeOwned + Send + Sync + 'static
+    {
+        const RELEASE: u32;
+        fn new(is_periodic: bool, at: &At) -> Self;
+    }
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    #[serde(rename = "Job")]
+    pub(super) struct Old {
+        is_periodic: bool,
+    }
+
+    impl Job for Old {
+        const RELEASE: u32 = 1;
+
+        fn new(is_periodic: bool, _at: &At) -> Self {
+            Self { is_periodic }
+        }
+    }
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    #[serde(rename = "Job")]
+    pub(super) struct New {
+        pub(super) is_periodic: bool,
+        #[serde(default)]
+        pub(super) created: Option<Time>,
+    }
+
+    impl Job for New {
+        const RELEASE: u32 = 2;
+
+        fn new(is_periodic: bool, at: &At) -> Self {
+            Self { is_periodic, created: (at.release() >= 2).then(|| at.time()) }
+        }
+    }
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    #[serde(bound = "")]
+    pub(super) struct Scheduler<J: Job> {
+        pub(super) jobs: Table<u64, J>,
+        pub(super) job_count: usize,
+        next_run: Time,
+        runs_left: u8,
+    }
+
+    impl<J: Job> Scheduler<J> {
+        fn add_job(&mut self, is_periodic: bool, at: &At) {
+            self.jobs.insert(at.order(), J::new(is_periodic, at));
+            self.job_count += 1;
+        }
+    }
+
+    impl<J: Job> StateMachine for Scheduler<J> {
+        const RELEASE: u32 = J::RELEASE;
+        /// Adds a job, and repeats it this many times.
+        type Command = u8;
+        /// The job's ID.
+        type Response = u64;
+        type Query = ();
+        type Answer = usize;
+
+        fn apply(&mut self, repeats: u8) -> u64 {
+            self.apply_at(repeats, &At::default())
+        }
+
+        fn apply_at(&mut self, repeats: u8, at: &At) -> u64 {
+            self.add_job(false, at);
+            self.next_run = at.time() + PERIOD;
+            self.runs_left = repeats;
+            at.order()
+        }
+
+        fn due(&self) -> Option<Time> {
+            (self.runs_left > 0).then_some(self.next_run)
+        }
+
+        fn tick(&mut self, at: &At) {
+            self.add_job(true, at);
+            self.next_run += PERIOD;
+            self.runs_left -= 1;
+        }
+
+        fn query(&self, (): ()) -> usize {
+            self.jobs.len()
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn tables_timers_ids_and_an_upgrade_work_together() {
+    Test::<scheduler::Scheduler<scheduler::New>>::new(|rng| {
+        if rng.random_bool(0.7) { Op::Write(rng.random_range(0..6)) } else { Op::Read(()) }
+    })
+    .upgrade_from::<scheduler::Scheduler<scheduler::Old>>()
+    .invariant("no job is overwritten", |state| state.jobs.len() == state.job_count)
+    .sometimes("a tick fills the new field", |state, id| {
+        let previous = state.jobs.range(..*id).next_back();
+        previous.is_some_and(|(_, job)| job.is_periodic && job.created.is_some())
+    })
+    .nodes([3])
+    .clients(3)
+    .lasting(Duration::from_secs(3))
+    .simulate(0..crate::seed_count(2, 8));
+}
+
+#[test]
+fn summary_counts_timer_ticks() {
+    let test = Test::<scheduler::Scheduler<scheduler::New>>::new(|_| Op::Write(1))
+        .nodes([1])
+        .clients(1)
+        .sometimes("the summary is in the panic message", |_, _| false)
+        .lasting(Duration::from_secs(1));
+
+    let message = panic_message(|| test.simulate(0..1));
+
+    let (_, ticks) = message.split_once("timer ticks: ").expect(&message);
+    assert!(!ticks.starts_with('0'), "{message}");
+}

@@ -56,6 +56,11 @@ impl ApplyTimeline {
         self.commands.get(position).copied().unwrap_or_default()
     }
 
+    /// Returns the number of timer ticks.
+    pub(crate) fn tick_count(&self) -> usize {
+        self.ticks.values().map(Vec::len).sum()
+    }
+
     /// Returns the ticks between the command at `position` and the previous command.
     pub(crate) fn ticks_before(&self, position: usize) -> &[At] {
         self.ticks.get(&position).map_or(&[], Vec::as_slice)
