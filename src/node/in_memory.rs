@@ -7,7 +7,7 @@ use crate::{
     config::mode::Mode,
     error::StartError,
     machine::StateMachine,
-    runtime::TokioRuntime,
+    runtime::{Runtime, TokioRuntime},
     storage::{MemoryDisk, MemoryLog},
     transport::memory::MemoryNetwork,
 };
@@ -26,7 +26,7 @@ impl<S: StateMachine> Node<S> {
     /// Returns [`StartError::Config`] if the initial state cannot be serialized and read back.
     #[doc(alias = "test", alias = "mock", alias = "ephemeral")]
     pub async fn in_memory() -> Result<Self, StartError> {
-        builder().start_on(environment()).await
+        start_as_send(|| builder().start_on(environment())).await
     }
 }
 
@@ -37,8 +37,21 @@ impl<S: StateMachine> EventualNode<S> {
     /// See [`Node::in_memory`].
     pub async fn in_memory() -> Result<Self, StartError> {
         let (setup, machine) = builder::<S>().into_parts(Mode::Eventual)?;
-        Ok(Self::from_running(setup.start_eventual_on_tokio(machine, environment()).await?))
+        let start = move || setup.start_eventual_on_tokio(machine, environment());
+        start_as_send(start).await.map(Self::from_running)
     }
+}
+
+/// Polls a startup future on a blocking thread of the current runtime, because the compiler cannot
+/// prove that it is `Send`. The node's tasks still run on that runtime.
+///
+/// The startup must not sleep, because a paused clock does not advance during blocking work.
+async fn start_as_send<T: Send + 'static, F: Future<Output = Result<T, StartError>>>(
+    start: impl FnOnce() -> F + Send + 'static,
+) -> Result<T, StartError> {
+    let runtime = tokio::runtime::Handle::current();
+    let started = TokioRuntime::blocking(move || runtime.block_on(start())).await;
+    started.map_err(|error| StartError::io("start the node", error))?
 }
 
 fn builder<S: StateMachine>() -> Builder<S> {

@@ -14,7 +14,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use sixbells::{
     Client, ClientConfig, Config, Environment, Error, ErrorCode, EventualNode, Handle, Node,
     StateMachine,
-    runtime::TokioRuntime,
+    runtime::{AsyncRuntime, TokioRuntime},
     storage::{MemoryDisk, MemoryLog},
     transport::memory::MemoryNetwork,
 };
@@ -42,6 +42,18 @@ async fn run_until_finishes_requests_and_ends_streams() {
     assert_eq!((written, stopped), (Ok(2), Ok(())));
     assert!(matches!(values[..], [Err(Error::Stopped(_))]), "{values:?}");
     assert!(matches!(changes[..], [Ok(_), .., Err(Error::Stopped(_))]), "{changes:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn in_memory_nodes_start_in_spawned_tasks() {
+    // A cancelled start has no effect on the next one.
+    drop(Node::<Ledger>::in_memory().now_or_never());
+
+    let strong = TokioRuntime::spawn(Node::<Ledger>::in_memory()).await.unwrap().unwrap();
+    let eventual = TokioRuntime::spawn(EventualNode::<Ledger>::in_memory()).await.unwrap().unwrap();
+    for handle in [strong.handle(), eventual.handle()] {
+        assert_eq!(handle.write(Command::Add(1, 5)).await, Ok(5));
+    }
 }
 
 #[tokio::test(start_paused = true)]
