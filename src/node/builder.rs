@@ -323,8 +323,11 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// The restore is complete once the cluster has formed and
     /// [`Status::restoring`](crate::Status::restoring) is `None`. If the node stops earlier,
-    /// restart it with the backup. After that, this option is ignored, so it is safe to leave it
-    /// set.
+    /// restart it with the backup.
+    ///
+    /// **Remove this call after the restore.** It applies to every start on an empty directory, so
+    /// a node that loses its disk may restore the backup again, and a new node cannot join. Prefer
+    /// `sixbells restore` or [`Backup::stage`](crate::storage::Backup::stage), which apply once.
     pub fn restore(mut self, backup: impl AsRef<Path>) -> Self {
         self.setup.restore_from = Some(backup.as_ref().to_owned());
         self

@@ -224,7 +224,8 @@ impl Startup {
         }
 
         if backup.is_some() && !self.peers.contains_key(&self.new_identity.node) {
-            let reason = "restore: `peers` must list the new members, including this node";
+            let reason = "restore: `peers` must list the new members, including this node. If \
+                this node should join an existing cluster, remove the call to `restore`";
             return Err(StartError::Config(reason.into()));
         }
         // A conditional request is ignored later, with a warning.

@@ -32,7 +32,7 @@ use crate::{
 /// How long a `ForeignContact` counts as evidence. A live member reconnects within seconds. A node
 /// reports a contact to its peers for half of this time, and they keep the report for another half,
 /// so no report outlasts the contact.
-const CONTACT_TTL_US: u64 = 30_000_000;
+pub(super) const CONTACT_TTL_US: u64 = 30_000_000;
 
 /// The time allowed for another member to restart. It is used in several ways:
 ///

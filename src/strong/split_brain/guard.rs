@@ -9,7 +9,7 @@ use std::sync::Arc;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::{
-    fence::{ForeignContact, SplitBrainFence},
+    fence::{CONTACT_TTL_US, ForeignContact, SplitBrainFence},
     rules::AccidentalBootstrap,
 };
 use crate::{
@@ -98,7 +98,10 @@ impl<R: Runtime> SplitBrainGuard<R> {
                     "node {node_id} has lost its data and formed a cluster of its own: {evidence}. \
                      Stop node {node_id}, and replace it with a node that has an empty data \
                      directory, a new ID and no `peers`. To keep the new cluster of node {node_id} \
-                     instead, stop node {from}'s cluster"
+                     instead, as after a deliberate restore, stop node {from} and the rest of its \
+                     cluster. Node {node_id} serves again once it has run for {} s without contact \
+                     from them",
+                    CONTACT_TTL_US / 1_000_000
                 )
             }
             (true, false) => {

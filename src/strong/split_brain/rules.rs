@@ -17,7 +17,7 @@
 //!   leader and the fork has confirmed that it rejects writes.
 //! - If a member of an older cluster contacts a cluster that was bootstrapped on empty disks, the
 //!   bootstrap was probably an accident. While that contact lasts, the new cluster rejects writes
-//!   and non-local reads, unless it is a multi-node cluster that is already in use.
+//!   and non-local reads, unless it is a multi-node cluster that was restored or is already in use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -105,7 +105,8 @@ pub(crate) struct AccidentalBootstrap {
     /// Whether it was created by a restore or a forced recovery.
     pub(crate) is_restored: bool,
     /// Whether it is a single node that formed the cluster alone. Such a node bootstraps before
-    /// any peer can warn it.
+    /// any peer can warn it, and from a backup if its code still calls `Builder::restore`. A
+    /// force-recovered node does not count.
     pub(crate) is_single_node: bool,
     /// Whether it has been written to and is no longer new. A node that joined after the bootstrap
     /// always assumes so.
@@ -118,7 +119,7 @@ impl AccidentalBootstrap {
     pub(crate) fn must_fence(self) -> bool {
         // Injected bug `EmptyServes`: treat an unused cluster as being in use.
         let is_unused = !self.is_in_use && !bug_injected(Bug::EmptyServes);
-        !self.is_restored && (self.is_single_node || is_unused)
+        self.is_single_node || (is_unused && !self.is_restored)
     }
 }
 
@@ -326,7 +327,8 @@ mod tests {
         };
         assert!(must_fence(false, false, false) && must_fence(false, true, true));
         assert!(!must_fence(false, false, true), "a stale node must not stop a cluster in use");
-        assert!(!must_fence(true, true, false), "a stale node must not stop a restore");
+        assert!(!must_fence(true, false, false), "a stale node must not stop a larger restore");
+        assert!(must_fence(true, true, true), "a single node can restore by accident");
     }
 
     /// Members that reject this node, for example because its secret is wrong, are not lost.

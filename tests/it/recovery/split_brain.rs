@@ -238,20 +238,29 @@ async fn ambiguous_split_brain_fences_both_clusters_until_one_stops() {
     assert_eq!(deployment.increment("n3", 1, 1).await, 3);
 }
 
-/// A cluster grows from one node to three, and the first node is then wiped. Its peer list still
-/// names only itself, so it bootstraps a second cluster, which must not serve requests.
-#[tokio::test(start_paused = true)]
-async fn wiped_seed_node_does_not_serve_as_new_cluster() {
+/// The `peers` of a node that forms a cluster alone.
+const ALONE: [(u64, &str); 1] = [(1, "n1")];
+
+/// Grows a cluster from node 1 to three nodes, and writes once.
+async fn grow_cluster() -> Deployment {
     let mut deployment = Deployment::default();
-    deployment.start(1, "n1", &[(1, "n1")]).await;
+    deployment.start(1, "n1", &ALONE).await;
     for (id, addr) in &PEERS[1..] {
         deployment.start(*id, addr, &[]).await;
         deployment.nodes["n1"].add(*id, *addr).await.unwrap();
     }
     deployment.increment("n2", 1, 1).await;
+    deployment
+}
+
+/// A cluster grows from one node to three, and the first node is then wiped. Its peer list still
+/// names only itself, so it bootstraps a second cluster, which must not serve requests.
+#[tokio::test(start_paused = true)]
+async fn wiped_seed_node_does_not_serve_as_new_cluster() {
+    let mut deployment = grow_cluster().await;
     deployment.stop("n1").await;
     deployment.storage.remove("n1");
-    deployment.start(1, "n1", &[(1, "n1")]).await;
+    deployment.start(1, "n1", &ALONE).await;
     eventually("the node warns", || deployment.has_warning("n1", "node 1 has lost its data")).await;
     let wiped = deployment.nodes["n1"].handle();
     assert!(matches!(wiped.write(Command::Add(1, 1)).await, Err(Error::Unavailable(_))));
@@ -260,6 +269,38 @@ async fn wiped_seed_node_does_not_serve_as_new_cluster() {
     assert!(!readiness.is_ok() && readiness.to_string().contains("lost its data"), "{readiness}");
     assert!(deployment.nodes["n1"].alive().is_ok());
     assert_eq!(deployment.increment("n3", 1, 1).await, 2);
+}
+
+/// The founder's code still calls `restore`, so it restores the backup when it loses its disk.
+#[tokio::test(start_paused = true)]
+async fn restored_single_node_is_fenced_until_the_old_cluster_stops() {
+    let mut deployment = grow_cluster().await;
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup");
+    deployment.nodes["n1"].backup(&backup).await.unwrap();
+
+    deployment.stop("n1").await;
+    deployment.storage.remove("n1");
+    deployment.start_with(1, "n1", &ALONE, |builder| builder.restore(&backup)).await.unwrap();
+
+    eventually("the node warns", || deployment.has_warning("n1", "a second cluster")).await;
+    let error = deployment.nodes["n1"].handle().write(Command::Add(1, 1)).await.unwrap_err();
+    assert!(error.is_definite() && error.to_string().contains("deliberate restore"), "{error}");
+    assert_eq!(deployment.increment("n3", 1, 1).await, 2);
+
+    // The operator decides to keep the restored node instead.
+    deployment.stop("n2").await;
+    deployment.stop("n3").await;
+    eventually("the fence lifts", || deployment.nodes["n1"].ready().is_ok()).await;
+    assert_eq!(deployment.increment("n1", 1, 10).await, 11);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_node_is_told_to_drop_a_leftover_restore() {
+    let mut deployment = Deployment::default();
+    let started = deployment.start_with(4, "n4", &[], |builder| builder.restore("backup")).await;
+    let error = started.unwrap_err().to_string();
+    assert!(error.contains("remove the call to `restore`"), "{error}");
 }
 
 /// Two members move at once, and must learn each other's address through the third.

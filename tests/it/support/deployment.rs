@@ -4,7 +4,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use sixbells::{
-    Config, Environment, Node, StartError, runtime::TokioRuntime, transport::memory::MemoryNetwork,
+    Builder, Config, Environment, Node, StartError, runtime::TokioRuntime,
+    transport::memory::MemoryNetwork,
 };
 
 use crate::support::cluster::{Command, Ledger, NodeStorage};
@@ -31,6 +32,17 @@ impl Deployment {
         peers: &[(u64, &str)],
         lost: &[u64],
     ) -> Result<(), StartError> {
+        self.start_with(id, node_addr, peers, |builder| builder.recover(lost.iter().copied())).await
+    }
+
+    /// Starts a node with the settings that `configure` adds.
+    pub(crate) async fn start_with(
+        &mut self,
+        id: u64,
+        node_addr: &'static str,
+        peers: &[(u64, &str)],
+        configure: impl FnOnce(Builder<Ledger>) -> Builder<Ledger>,
+    ) -> Result<(), StartError> {
         let NodeStorage { disk, log } = self.storage.entry(node_addr.into()).or_default().clone();
         let network = self.network.clone();
         let environment = Environment {
@@ -40,8 +52,7 @@ impl Deployment {
         };
         let peers = peers.iter().map(|(id, addr)| (*id, *addr));
         let builder = Node::<Ledger>::builder(id).peers(peers).config(Config::default());
-        let builder = builder.recover(lost.iter().copied());
-        self.nodes.insert(node_addr.into(), builder.start_on(environment).await?);
+        self.nodes.insert(node_addr.into(), configure(builder).start_on(environment).await?);
         Ok(())
     }
 
