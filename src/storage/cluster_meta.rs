@@ -8,6 +8,9 @@
 //!   random bits. The node presents it and the cluster ID in every handshake (see `HandshakeInfo`).
 //! - The *bootstrap commitment* is the node's promise to form a new cluster with certain peers.
 //!
+//! Two further files exist only on nodes that need them. "former" describes the cluster from before
+//! a forced recovery, and "fenced" keeps a sole founder's split-brain fence up across restarts.
+//!
 //! # Invariants
 //!
 //! - The incarnation is durable before a peer sees it, and increases with every boot from this
@@ -36,6 +39,8 @@ use crate::{
 const CLUSTER_META_FILE: &str = "belonging";
 /// The file that holds the `PreviousCluster`.
 const PREVIOUS_CLUSTER_FILE: &str = "former";
+/// The file that holds the ID of the node whose contact fenced this one.
+const FENCED_FILE: &str = "fenced";
 
 /// The addresses of the initial members, by node ID.
 pub(crate) type Peers = BTreeMap<u64, String>;
@@ -68,6 +73,8 @@ pub(crate) struct ClusterMeta {
     pub(crate) addr: Option<String>,
     stored: Mutex<StoredClusterMeta>,
     previous: Mutex<Option<PreviousCluster>>,
+    /// The contents of `FENCED_FILE`, if it exists.
+    fenced_by: Mutex<Option<u64>>,
     /// The lock serializes file updates. `None` once the node has stopped.
     disk: tokio::sync::Mutex<Option<Arc<dyn Disk>>>,
     /// The incarnation of this process, or 0 if this boot could not be persisted.
@@ -97,6 +104,12 @@ impl ClusterMeta {
         let mut stored: StoredClusterMeta =
             atomic_file::read(&*disk, CLUSTER_META_FILE)?.unwrap_or_default();
         let previous = Mutex::new(atomic_file::read(&*disk, PREVIOUS_CLUSTER_FILE)?);
+        let fenced_by = atomic_file::read(&*disk, FENCED_FILE).unwrap_or_else(|error| {
+            // The next contact raises the fence again, so the file is not worth a failed start.
+            tracing::warn!(%error, "ignoring the file `{FENCED_FILE}`, which can be deleted");
+            None
+        });
+
         stored.boot_count = stored.boot_count.saturating_add(1);
         let incarnation = match atomic_file::write(&*disk, CLUSTER_META_FILE, &stored) {
             Ok(()) => u64::from(stored.boot_count) << 16 | nonce,
@@ -105,7 +118,8 @@ impl ClusterMeta {
             Err(error) => return Err(atomic_file::write_error(&*disk, CLUSTER_META_FILE, error)),
         };
         let disk = tokio::sync::Mutex::new(Some(disk));
-        Ok(Self { peers, addr, stored: Mutex::new(stored), previous, disk, incarnation })
+        let fenced_by = Mutex::new(fenced_by);
+        Ok(Self { peers, addr, stored: Mutex::new(stored), previous, fenced_by, disk, incarnation })
     }
 
     /// Reads the cluster ID and the boot counter, without counting a boot.
@@ -241,6 +255,28 @@ impl ClusterMeta {
 
     fn lock_previous(&self) -> MutexGuard<'_, Option<PreviousCluster>> {
         self.previous.lock()
+    }
+
+    /// Returns the node of another cluster whose contact has fenced this sole founder, if any.
+    pub(crate) fn fenced_by(&self) -> Option<u64> {
+        *self.fenced_by.lock()
+    }
+
+    /// Durably records that the fence was raised by a contact from node `fenced_by`, or that it has
+    /// lifted. Does nothing once the node has stopped.
+    pub(crate) async fn set_fenced_by<R: Runtime>(&self, fenced_by: Option<u64>) -> io::Result<()> {
+        let guard = self.disk.lock().await;
+        let Some(disk) = guard.clone() else { return Ok(()) };
+        let update = move || match fenced_by {
+            Some(node) => atomic_file::write(&*disk, FENCED_FILE, &node),
+            None => match disk.remove(FENCED_FILE) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+                _ => disk.sync_names(),
+            },
+        };
+        R::blocking(update).await??;
+        *self.fenced_by.lock() = fenced_by;
+        Ok(())
     }
 
     /// Releases the disk. Later updates fail.

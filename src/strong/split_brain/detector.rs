@@ -4,7 +4,7 @@
 //! is the job of `SplitBrainGuard`. The parent module defines the terms, and lists what each side
 //! of a split brain does.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 
@@ -82,12 +82,18 @@ impl<R: Runtime> SplitBrainDetector<R> {
         loop {
             // The membership is empty for a moment after startup.
             if self.ctx.membership().voter_ids().next().is_none() {
-                R::sleep(self.ctx.config.heartbeat).await;
+                self.sleep_unless_fenced(self.ctx.config.heartbeat).await;
                 continue;
             }
             self.detect_split_brain().await;
-            R::sleep(leader_timeout(&self.ctx.config)).await;
+            self.split_brain_guard.persist_fence().await;
+            self.sleep_unless_fenced(leader_timeout(&self.ctx.config)).await;
         }
+    }
+
+    /// Sleeps for `duration`, or until the read-write fence goes up and has to be persisted.
+    async fn sleep_unless_fenced(&self, duration: Duration) {
+        let _ = R::timeout(duration, self.fence.read_write_fence_raised.notified()).await;
     }
 
     /// Runs one split-brain check, and stops the node or updates the fence as needed.

@@ -22,6 +22,8 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
+use tokio::sync::Notify;
+
 use super::rules::ForkedCluster;
 use crate::{
     error::Error,
@@ -104,6 +106,8 @@ pub(crate) struct SplitBrainFence {
     write_fence: Mutex<Option<(String, u64)>>,
     /// Why both reads and writes are fenced.
     read_write_fence: Mutex<Option<String>>,
+    /// Notified when the read-write fence goes up, so that it is persisted without delay.
+    pub(super) read_write_fence_raised: Notify,
     /// The members that now belong to a fork.
     forked_members: Mutex<BTreeSet<u64>>,
     /// When a fork first claimed that this node was removed.
@@ -299,6 +303,9 @@ impl SplitBrainFence {
     pub(super) fn set_read_write_fence(&self, reason: Option<String>) {
         let mut read_write_fence = self.read_write_fence.lock();
         self.may_be_up.fetch_or(reason.is_some(), Ordering::Relaxed);
+        if read_write_fence.is_none() && reason.is_some() {
+            self.read_write_fence_raised.notify_one();
+        }
         *read_write_fence = reason;
     }
 

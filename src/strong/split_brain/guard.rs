@@ -32,7 +32,39 @@ impl<R: Runtime> SplitBrainGuard<R> {
         ctx: &Arc<NodeContext<R>>,
         fence: &Arc<SplitBrainFence>,
     ) -> Arc<Self> {
-        Arc::new(Self { ctx: ctx.clone(), fence: fence.clone() })
+        let guard = Self { ctx: ctx.clone(), fence: fence.clone() };
+        guard.resume_fence();
+        Arc::new(guard)
+    }
+
+    /// Raises the fence that was up when this node last stopped, as if the contact had just been
+    /// repeated. Otherwise the node would accept writes until the older cluster reconnects.
+    fn resume_fence(&self) {
+        let Some(from) = self.ctx.cluster_meta.fenced_by() else { return };
+        let to = self.ctx.identity.node;
+        let contact = ForeignContact { from, to, at_us: self.ctx.stats.now_us() };
+        self.fence.record_direct_contact(contact);
+        self.fence.set_read_write_fence(Some(sole_founder_reason(to, contact)));
+    }
+
+    /// Records on disk whether this node is a fenced sole founder, if that has changed.
+    pub(super) async fn persist_fence(&self) {
+        let contact = self.fence.recent_contact(self.ctx.stats.now_us());
+        let fenced_by = match contact {
+            Some(contact) if self.is_single_node() => Some(contact.from),
+            _ => None,
+        };
+        if fenced_by.is_some() == self.ctx.cluster_meta.fenced_by().is_some() {
+            return;
+        }
+        if let Err(error) = self.ctx.cluster_meta.set_fenced_by::<R>(fenced_by).await {
+            tracing::debug!(%error, "failed to record the split-brain fence; will retry");
+        }
+    }
+
+    /// Whether this node formed its cluster alone, and is still its only member.
+    fn is_single_node(&self) -> bool {
+        self.ctx.cluster_meta.is_sole_founder() && self.ctx.membership().nodes().count() == 1
     }
 
     /// Handles a handshake from a peer that expected this node ID on a different disk.
@@ -67,10 +99,12 @@ impl<R: Runtime> SplitBrainGuard<R> {
         let now_us = self.ctx.stats.now_us();
         let membership = self.ctx.membership();
         // Ignore contacts unless this node is a member. Until then it serves nothing anyway, and
-        // the bootstrap raises its own warnings.
-        let contact =
-            self.fence.recent_contact(now_us).filter(|_| membership.get_node(&node_id).is_some());
-        let Some(ForeignContact { from, to, .. }) = contact else {
+        // the bootstrap raises its own warnings. The membership is also empty for a moment after a
+        // restart, which must not lift a resumed fence.
+        if membership.get_node(&node_id).is_none() {
+            return false;
+        }
+        let Some(contact) = self.fence.recent_contact(now_us) else {
             self.fence.set_read_write_fence(None);
             return false;
         };
@@ -79,8 +113,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
             // Only a restore or a forced recovery makes the log index jump this far.
             is_restored: self.ctx.raft.metrics().borrow_watched().last_log_index
                 >= Some(INDEX_BUMP),
-            is_single_node: self.ctx.cluster_meta.is_sole_founder()
-                && membership.nodes().count() == 1,
+            is_single_node: self.is_single_node(),
             // The first write commits a cluster version, so a version shows that the cluster has
             // been written to. A node that was added after the bootstrap may not have applied that
             // entry yet, so it assumes that the cluster is in use.
@@ -88,22 +121,10 @@ impl<R: Runtime> SplitBrainGuard<R> {
                 || self.ctx.state.version().is_some() && !self.fence.is_new_cluster(now_us),
         };
 
-        let evidence = format!(
-            "node {from} belongs to a second cluster with the same name, in which node {to} has a \
-             different data directory"
-        );
+        let from = contact.from;
+        let evidence = describe_contact(contact);
         let text = match (bootstrap.must_fence(), bootstrap.is_single_node) {
-            (true, true) => {
-                format!(
-                    "node {node_id} has lost its data and formed a cluster of its own: {evidence}. \
-                     Stop node {node_id}, and replace it with a node that has an empty data \
-                     directory, a new ID and no `peers`. To keep the new cluster of node {node_id} \
-                     instead, as after a deliberate restore, stop node {from} and the rest of its \
-                     cluster. Node {node_id} serves again once it has run for {} s without contact \
-                     from them",
-                    CONTACT_TTL_US / 1_000_000
-                )
-            }
+            (true, true) => sole_founder_reason(node_id, contact),
             (true, false) => {
                 let members = format_list(membership.nodes().map(|(node, _)| node));
                 format!(
@@ -227,4 +248,25 @@ impl<R: Runtime> SplitBrainGuard<R> {
             self.fence.forked_members().remove(&node)
         };
     }
+}
+
+fn describe_contact(ForeignContact { from, to, .. }: ForeignContact) -> String {
+    format!(
+        "node {from} belongs to a second cluster with the same name, in which node {to} has a \
+         different data directory"
+    )
+}
+
+/// Explains why `contact` has fenced the single-node cluster of `node_id`, and what to do.
+fn sole_founder_reason(node_id: u64, contact: ForeignContact) -> String {
+    format!(
+        "node {node_id} has lost its data and formed a cluster of its own: {}. Stop node \
+         {node_id}, and replace it with a node that has an empty data directory, a new ID and no \
+         `peers`. To keep the new cluster of node {node_id} instead, as after a deliberate \
+         restore, stop node {} and the rest of its cluster. Node {node_id} serves again once it \
+         has run for {} s without contact from them",
+        describe_contact(contact),
+        contact.from,
+        CONTACT_TTL_US / 1_000_000
+    )
 }

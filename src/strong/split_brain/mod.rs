@@ -29,6 +29,7 @@
 //! - Fenced requests are rejected before they are proposed, so the error is definite.
 //! - A recovered node accepts no writes before its first check. It may have stopped because of a
 //!   split brain, and then been restarted.
+//! - A node that bootstrapped alone and was fenced restarts fenced.
 //! - What one member detects spreads to the others in its probe responses.
 //! - The fence lifts once the other cluster is gone.
 

@@ -1,11 +1,12 @@
 //! Tests split-brain handling after a forced recovery or the loss of disks. Once the two resulting
 //! clusters can reach each other, at most one of them acknowledges writes.
 
-use std::time::Duration;
+use std::{io::Write, time::Duration};
 
 use sixbells::{
     Error,
     runtime::{AsyncRuntime, TokioRuntime},
+    storage::Disk,
 };
 
 use crate::support::{
@@ -269,6 +270,59 @@ async fn wiped_seed_node_does_not_serve_as_new_cluster() {
     assert!(!readiness.is_ok() && readiness.to_string().contains("lost its data"), "{readiness}");
     assert!(deployment.nodes["n1"].alive().is_ok());
     assert_eq!(deployment.increment("n3", 1, 1).await, 2);
+}
+
+/// After a restart, the real cluster may take seconds to connect to the wiped founder again.
+#[tokio::test(start_paused = true)]
+async fn wiped_seed_node_restarts_fenced_until_contact_has_ceased() {
+    let mut deployment = grow_cluster().await;
+    deployment.stop("n1").await;
+    deployment.storage.remove("n1");
+    deployment.start(1, "n1", &ALONE).await;
+    eventually("the node warns", || deployment.has_warning("n1", "has lost its data")).await;
+
+    deployment.network.isolate("n1", &["n2", "n3"]);
+    for _ in 0..2 {
+        deployment.stop("n1").await;
+        deployment.start(1, "n1", &ALONE).await;
+        assert_founder_is_fenced(&deployment).await;
+        sleep_secs(20).await;
+        assert_founder_is_fenced(&deployment).await;
+    }
+
+    // Once the fence has lifted, a restart does not bring it back.
+    sleep_secs(15).await;
+    assert_eq!(deployment.increment("n1", 1, 10).await, 10);
+    deployment.stop("n1").await;
+    deployment.start(1, "n1", &ALONE).await;
+    assert_eq!(deployment.increment("n1", 1, 10).await, 20);
+}
+
+async fn assert_founder_is_fenced(deployment: &Deployment) {
+    let error = deployment.nodes["n1"].handle().write(Command::Add(1, 1)).await.unwrap_err();
+    assert!(error.is_definite() && error.to_string().contains("has lost its data"), "{error}");
+}
+
+/// Restarts a single-node cluster with `marker` as its `fenced` file.
+async fn restart_with_fence_marker(marker: &[u8]) -> Deployment {
+    let mut deployment = Deployment::default();
+    deployment.start(1, "n1", &ALONE).await;
+    deployment.increment("n1", 1, 1).await;
+    deployment.stop("n1").await;
+
+    deployment.storage["n1"].disk.create("fenced").unwrap().write_all(marker).unwrap();
+    deployment.start(1, "n1", &ALONE).await;
+    deployment
+}
+
+#[tokio::test(start_paused = true)]
+async fn released_fence_marker_is_honoured_unless_corrupt() {
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/688ae7e/fenced.tar.gz");
+    let tar = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap();
+    assert_founder_is_fenced(&restart_with_fence_marker(&tar.stdout).await).await;
+
+    let deployment = restart_with_fence_marker(&tar.stdout[1..]).await;
+    assert_eq!(deployment.increment("n1", 1, 1).await, 2);
 }
 
 /// The founder's code still calls `restore`, so it restores the backup when it loses its disk.
