@@ -58,7 +58,7 @@ causes! {
     ReleasesDiffer "releases-differ";
     /// A member has stopped because of a fault.
     NodeStopped "node-stopped";
-    /// A member restarted without its data.
+    /// A member restarted without its data, or its data directory was deleted while it was running.
     LostDisk "lost-disk";
     /// A node was started from a copied or rolled-back data directory.
     CopiedDisk "copied-disk";

@@ -107,6 +107,11 @@ impl Identity {
         atomic_file::read(disk, IDENTITY_FILE)
     }
 
+    /// Returns whether the identity file is known not to exist. Other errors prove nothing.
+    pub(crate) fn is_missing(disk: &dyn Disk) -> bool {
+        disk.open(IDENTITY_FILE).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
+    }
+
     /// Writes the identity file durably.
     pub(crate) fn write(&self, disk: &dyn Disk) -> Result<(), StartError> {
         atomic_file::write(disk, IDENTITY_FILE, self)

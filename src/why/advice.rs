@@ -10,6 +10,11 @@ use crate::{error_code::ErrorCode, status::cause::Cause};
 pub(super) fn for_cause(cause: Cause) -> &'static str {
     match cause {
         Cause::TwoClusters => "Decide which cluster to keep, and stop the nodes of the other one.",
+        Cause::LostDisk => {
+            "Take a backup before you stop any node. If a majority of the voters still have their \
+             data directories, replace the others with `sixbells members replace`. Otherwise, \
+             restore the backup into a new cluster."
+        }
         Cause::PeersDiffer => "Give all initial members the same `peers`, then restart them.",
         Cause::NotAMember => {
             "If the node that is not a member should join, add it with an ID that has never been \

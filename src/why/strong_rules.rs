@@ -833,6 +833,8 @@ fn is_warning_explained(view: &ClusterView<'_>, existing: &[Finding], cause: Cau
             .any(|finding| matches!(finding.cause, Cause::ChangeWaiting | Cause::MemberBehind)),
         // An expiring certificate is a separate problem from a rejected one.
         Cause::Certificates => false,
+        // A running node without its directory is a separate problem from one that restarted empty.
+        Cause::LostDisk => false,
         cause => existing.iter().any(|finding| finding.cause == cause),
     }
 }

@@ -33,6 +33,8 @@ pub(crate) enum WarningKind {
     DiskFull,
     /// The disk is nearly full. Used in eventual mode, whose status has no field for free space.
     LowDiskSpace,
+    /// The data directory has disappeared while the node was running.
+    DataDirDeleted,
     /// Taking or verifying a snapshot failed, for a reason other than a full disk.
     SnapshotFailed,
     /// This node's state differs from a voter's, and it is not known which is wrong.
@@ -102,6 +104,7 @@ impl From<WarningKind> for why::Cause {
             WarningKind::Settings | WarningKind::LoneFounder | WarningKind::UnsupportedTimer => {
                 Self::Other
             }
+            WarningKind::DataDirDeleted => Self::LostDisk,
             WarningKind::StateDiffers => Self::StateDiffers,
             WarningKind::Undecodable => Self::ReleasesDiffer,
             WarningKind::NoLeader => Self::NoMajority,

@@ -14,12 +14,13 @@ use crate::{
         APPLY_BACKLOG_AFTER, APPLY_BLOCKED_AFTER, DISK_LIVENESS_TIMEOUT, DISK_STALL_TIMEOUT,
         Health, disk_stall_message,
     },
+    storage::Identity,
     strong::shared::stats::{SAMPLE_POLL_INTERVAL, SampleInputs},
     telemetry::{metric, process},
     why::warnings::WarningKind,
 };
 
-/// How often to measure free disk space.
+/// How often to measure free disk space, and to check that the data directory exists.
 const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl<R: Runtime> HealthMonitor<R> {
@@ -43,19 +44,16 @@ impl<R: Runtime> HealthMonitor<R> {
 
     /// The liveness check. It fails only for a problem on this node, never because a peer is down.
     pub(crate) fn alive(&self) -> Health {
-        self.node_health(DISK_LIVENESS_TIMEOUT)
+        Health::default().with_check("node", self.node_problem(DISK_LIVENESS_TIMEOUT))
     }
 
     /// Checks that the node is running, that its disk has not been stalled for `stall_timeout`, and
     /// that `apply` is not blocked.
-    fn node_health(&self, stall_timeout: Duration) -> Health {
+    fn node_problem(&self, stall_timeout: Duration) -> Option<String> {
         let stopped = self.ctx.ensure_running().err().map(|error| error.to_string());
-        Health::default().with_check(
-            "node",
-            stopped
-                .or_else(|| disk_stall_message(self.ctx.log_stall_time(), stall_timeout))
-                .or_else(|| self.ctx.apply_lag().liveness_problem()),
-        )
+        stopped
+            .or_else(|| disk_stall_message(self.ctx.log_stall_time(), stall_timeout))
+            .or_else(|| self.ctx.apply_lag().liveness_problem())
     }
 
     /// The readiness check: whether this node can serve requests.
@@ -84,7 +82,12 @@ impl<R: Runtime> HealthMonitor<R> {
         };
         let applied = status.applied.map_or(0, |id| id.index);
         let behind = lag.check(applied, self.ctx.stats.now_us());
-        self.node_health(DISK_STALL_TIMEOUT)
+        // A deleted directory must not fail liveness, because a restart would lose the state.
+        let node_problem = self
+            .node_problem(DISK_STALL_TIMEOUT)
+            .or_else(|| self.ctx.warnings.message(WarningKind::DataDirDeleted));
+        Health::default()
+            .with_check("node", node_problem)
             .with_check("leader", leader_problem)
             .with_check("member", member_problem)
             .with_check("caught up", behind.map(|behind| behind.to_string()))
@@ -124,21 +127,39 @@ impl<R: Runtime> HealthMonitor<R> {
         }
     }
 
-    /// Polls free disk space. This has its own loop, so that a hung file system blocks nothing
-    /// else.
+    /// Polls free disk space, and whether the data directory still exists. This has its own loop,
+    /// so that a hung file system blocks nothing else.
     #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
     pub(in crate::strong) async fn disk_space_loop(&self) {
         while let Some(disk) = self.ctx.disk.upgrade() {
-            match R::blocking(move || disk.free()).await {
-                Ok(Some(free_bytes)) => {
+            let polled = R::blocking(move || (disk.free(), Identity::is_missing(&*disk))).await;
+            let (free_bytes, is_deleted) = polled.unwrap_or((None, false));
+            self.set_deleted_warning(is_deleted);
+            match free_bytes {
+                Some(free_bytes) => {
                     self.ctx.stats.set_disk_free(free_bytes);
                     metric::DISK_FREE.set(free_bytes as f64);
                 }
                 // An in-memory disk has no capacity to report.
-                _ if self.ctx.stats.disk_free_bytes().is_none() => return,
-                _ => {}
+                None if !is_deleted && self.ctx.stats.disk_free_bytes().is_none() => return,
+                None => {}
             }
             R::sleep(DISK_SPACE_INTERVAL).await;
         }
+    }
+
+    /// Warns while the data directory is gone. The log's open files still accept writes, so nothing
+    /// else would notice.
+    fn set_deleted_warning(&self, is_deleted: bool) {
+        if !is_deleted {
+            return self.ctx.warnings.clear(WarningKind::DataDirDeleted);
+        }
+        let text = format!(
+            "the data directory of node {} was deleted or moved, so a restart would lose its data",
+            self.ctx.identity.node
+        );
+        let advice = "keep the node running, because its memory may hold the last copy. To save \
+            the state, stop the writes, create the directory again, and run `sixbells backup FILE`";
+        self.ctx.warnings.raise_with_advice(WarningKind::DataDirDeleted, text, Some(advice.into()));
     }
 }

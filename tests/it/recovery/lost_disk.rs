@@ -1,14 +1,20 @@
 //! Tests a node that restarts under its old ID with an empty disk. It has lost its votes and the
-//! entries that it acknowledged, so it must not count toward any quorum.
+//! entries that it acknowledged, so it must not count toward any quorum. Also tests a node whose
+//! data directory is deleted while it runs.
 
 use std::{sync::Arc, time::Duration};
 
 use sixbells::{
     Config, Error, Role, StartError,
+    storage::Disk,
     transport::{BoxFuture, CallError, Lane, Message, Peer, Service, Transport},
+    why::Cause,
 };
 
-use crate::support::cluster::{Cluster, NodeStorage, addr, sleep_secs};
+use crate::support::{
+    cluster::{Cluster, NodeStorage, addr, eventually, sleep_secs, wait_for_finding},
+    faulty_disk::{DiskFaults, FaultyDisk},
+};
 
 /// An injected bug: a transport that does not verify the peer's disk ID.
 #[derive(Debug)]
@@ -129,4 +135,31 @@ async fn wiped_first_node_does_not_bootstrap_second_cluster() {
     assert_eq!(cluster.increment(2, 1, 1).await, Ok(8));
     assert_eq!(cluster.status(1).voters.len(), 0);
     assert!(matches!(cluster.increment(1, 1, 1).await, Err(Error::Unavailable(_))));
+}
+
+/// The node must stay alive, because its memory may hold the last copy of the data.
+#[tokio::test(start_paused = true)]
+async fn deleted_data_directory_fails_readiness_but_not_liveness() {
+    // A node monitors only a disk that reports its free space, as a real one does.
+    let faults = DiskFaults::default();
+    faults.report_free(1 << 40);
+    let mut cluster = Cluster::new(3, Config::default());
+    cluster.wrap_disk = Box::new(move |_, disk| Arc::new(FaultyDisk(disk, faults.clone())));
+    cluster.start_all().await;
+    cluster.increment(1, 1, 1).await.unwrap();
+    eventually("node 2 is ready", || cluster.node(2).ready().is_ok()).await;
+
+    let disk = &cluster.storage[&2].disk;
+    for name in disk.names().unwrap() {
+        disk.remove(&name).unwrap();
+    }
+
+    eventually("node 2 is not ready", || !cluster.node(2).ready().is_ok()).await;
+    let why = wait_for_finding(async || cluster.node(1).why().await, "backup").await;
+    assert_eq!(why.findings[0].cause, Cause::LostDisk);
+    assert!(why.findings[0].summary.contains("data directory of node 2"), "{why}");
+    assert!(cluster.node(2).alive().is_ok() && cluster.node(1).ready().is_ok());
+    assert_eq!(cluster.increment(2, 1, 1).await, Ok(2));
+    let dir = tempfile::tempdir().unwrap();
+    cluster.node(2).backup(dir.path().join("backup")).await.unwrap();
 }
