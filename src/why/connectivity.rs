@@ -258,15 +258,31 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
 }
 
 /// Returns the forced-recovery instructions for the survivor with the most up-to-date log.
-fn recovery_instructions(view: &ClusterView<'_>) -> Option<String> {
+pub(super) fn recovery_instructions(view: &ClusterView<'_>) -> Vec<String> {
     let candidates = view
         .reports
         .iter()
         .filter_map(|report| Some((report.status.id, report.recovery_params()?)));
     // Between equally recent logs, prefer a node that is not a read replica.
-    let (node, recovery) =
-        candidates.max_by_key(|(node, recovery)| (recovery.last, !view.is_read_replica(*node)))?;
-    Some(recovery.instructions(&format!("node {node}")))
+    let best =
+        candidates.max_by_key(|(node, recovery)| (recovery.last, !view.is_read_replica(*node)));
+    let Some((node, recovery)) = best else { return Vec::new() };
+
+    // A survivor suggests no setting if it has moved, or has not noticed the quorum loss yet.
+    let mut lines = Vec::new();
+    for report in view.reports {
+        if report.recovery_params().is_none()
+            && report.status.last_log_index > Some(recovery.last.index)
+        {
+            lines.push(format!(
+                "node {} has a longer log than node {node}, but suggests no recovery setting. \
+                 Check again before you choose a survivor",
+                report.status.id
+            ));
+        }
+    }
+    lines.push(recovery.instructions(&format!("node {node}")));
+    lines
 }
 
 /// Returns the error code if messages from `from` do not arrive at `to`, and no other rule explains

@@ -292,7 +292,16 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
             &format!("If the old disk still exists, restart node {node} with it. {otherwise}"),
         )
     });
-    lost.collect()
+    let mut findings: Vec<Finding> = lost.collect();
+
+    // `quorum_lost` gives the recovery setting, but only if a voter does not respond at all.
+    if let Some(last) = findings.last_mut()
+        && view.live_voter_count() < view.quorum_size()
+        && connectivity::quorum_lost(view).is_empty()
+    {
+        last.evidence.extend(connectivity::recovery_instructions(view));
+    }
+    findings
 }
 
 /// Finds running members that are low on disk space.

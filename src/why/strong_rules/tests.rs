@@ -506,6 +506,41 @@ fn quorum_loss_includes_recovery_instructions() {
     assert_eq!(why(&survivors, &[down(1), down(3)]).who_leads(), "The cluster has no leader");
 }
 
+/// A supervisor restarts the lost nodes on empty disks, so they respond to the admin command.
+#[test]
+fn recovery_instructions_appear_once_if_lost_nodes_restart_empty() {
+    let mut reports = healthy();
+    clear_leader(&mut reports);
+    fail_rpcs(&mut reports[0], &[2, 3], ErrorCode::OtherDisk);
+    reports[0].recovery = Some(Recovery { lost: vec![2, 3], last: LogId { term: 5, index: 900 } });
+    for wiped in &mut reports[1..] {
+        wiped.status.applied = None;
+        wiped.status.last_log_index = None;
+        wiped.status.voters.clear();
+    }
+
+    let rejected = [2, 3].map(|node| unreachable_with(node, ErrorCode::OtherDisk));
+    for text in [why(&reports, &[]).to_string(), why(&reports[..1], &rejected).to_string()] {
+        assert_eq!(text.matches("node 1 with SIXBELLS_RECOVER=2,3@5.900").count(), 1, "{text}");
+    }
+}
+
+#[test]
+fn recovery_instructions_mention_a_longer_log_without_a_setting() {
+    let mut survivors = healthy()[..2].to_vec();
+    clear_leader(&mut survivors);
+    for report in &mut survivors {
+        let another = report.status.voters[&1].clone();
+        report.status.voters.extend([4, 5].map(|node| (node, another.clone())));
+    }
+    let last = LogId { term: 5, index: 900 };
+    survivors[0].recovery = Some(Recovery { lost: vec![3, 4, 5], last });
+    survivors[1].status.last_log_index = Some(920);
+
+    let text = why(&survivors, &[down(3), down(4), down(5)]).to_string();
+    assert!(text.contains("node 2 has a longer log than node 1"), "{text}");
+}
+
 /// Node 3 restarts with different TLS settings. It must not be diagnosed as hung.
 #[test]
 fn tls_mismatch_is_not_member_down() {
