@@ -154,8 +154,18 @@ impl<R: Runtime> HealthMonitor<R> {
         let has_moved = self.ctx.changed_address().is_some() || self.has_stale_address().await;
         let recovery = presumed_lost(&rtts, has_moved).zip(last);
         let recovery = recovery.map(|(lost, last)| Recovery { lost, last });
+        // Another survivor may have a longer log. Learners are not probed, so any of them may.
+        let may_have_other_survivors = |lost: &[u64]| {
+            let membership = self.ctx.membership();
+            membership.nodes().any(|(id, _)| *id != self.ctx.identity.node && !lost.contains(id))
+        };
         let advice = match (&recovery, last.filter(|_| has_moved)) {
-            (Some(suggested), _) => Some(suggested.instructions("one surviving node")),
+            (Some(suggested), _) if may_have_other_survivors(&suggested.lost) => Some(
+                "if those voters are permanently lost, read docs/recovery.md, and run `sixbells \
+                 why`, which names the survivor with the most up-to-date log"
+                    .into(),
+            ),
+            (Some(suggested), _) => Some(suggested.instructions("this node")),
             (None, Some(last)) => Some(format!(
                 "this node has moved to a new address, and other members may have moved too. To \
                  reconnect the cluster, restart each member with the new addresses of all members \

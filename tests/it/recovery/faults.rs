@@ -167,3 +167,31 @@ async fn handle_fails_after_node_stops() {
     assert!(matches!(after_shutdown.write(Command::Add(1, 1)).await, Err(Error::Stopped(_))));
     assert!(matches!(after_shutdown.read(1).await, Err(Error::Stopped(_))));
 }
+
+/// Following the warning of the survivor with the shorter log would lose acknowledged writes.
+#[tokio::test(start_paused = true)]
+async fn only_a_sole_survivor_offers_its_own_recovery_setting() {
+    let mut cluster = Cluster::start(5, Config::default()).await;
+    cluster.increment(1, 1, 1).await.unwrap();
+    cluster.converged_value(1).await;
+    cluster.node(1).transfer_leadership(2).await.unwrap();
+    cluster.crash(1).await;
+    cluster.increment(2, 1, 1).await.unwrap();
+
+    for lost in 3..=5 {
+        cluster.crash(lost).await;
+    }
+    cluster.start_node(1).await;
+
+    let warnings = |cluster: &Cluster, id| cluster.status(id).warnings.join("\n");
+    for id in [1, 2] {
+        eventually("the node warns", || warnings(&cluster, id).contains("quorum lost")).await;
+        assert!(!warnings(&cluster, id).contains("SIXBELLS_RECOVER="), "node {id}");
+    }
+    let why = cluster.node(1).why().await.to_string();
+    assert!(why.contains("restart node 2 with SIXBELLS_RECOVER=3,4,5@"), "{why}");
+
+    cluster.crash(1).await;
+    let has_setting = || warnings(&cluster, 2).contains("SIXBELLS_RECOVER=1,3,4,5@");
+    eventually("the sole survivor offers its setting", has_setting).await;
+}
