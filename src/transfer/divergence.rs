@@ -69,7 +69,9 @@ impl Divergence<'_> {
         // `DIVERGED` lists the likely causes, and ends in "or a HashMap".
         let reason = format!(
             "after {position}, this node's state differs from that of node {node}{}; {DIVERGED} \
-             that `apply` iterates over",
+             that `apply` iterates over. Another cause is an upgrade that changed what `apply` or \
+             `tick` does, such as filling a new field, without a new `RELEASE` and a check of \
+             `at.release()`",
             in_field(&field)
         );
 

@@ -52,7 +52,8 @@ const RECENT_SECONDS: usize = 10;
 
 type Rule = fn(&ClusterView<'_>) -> Vec<Finding>;
 
-const RULES: [Rule; 20] = [
+const RULES: [Rule; 21] = [
+    no_state_has_a_majority,
     node_stopped,
     lost_disk,
     full_disk,
@@ -142,6 +143,32 @@ fn replacement_advice(view: &ClusterView<'_>, id: u64) -> String {
     }
 }
 
+/// Detects that so many voters have stopped with a diverged state that the rest are no majority.
+fn no_state_has_a_majority(view: &ClusterView<'_>) -> Vec<Finding> {
+    let has_diverged =
+        |node: &u64| view.stopped.get(node).is_some_and(|fault| fault.fact == ErrorCode::Diverged);
+    let diverged: Vec<u64> = view.voters.iter().copied().filter(has_diverged).collect();
+    if diverged.is_empty() || view.voters.len() - diverged.len() >= view.quorum_size() {
+        return Vec::new();
+    }
+
+    let mut evidence = vec![format!("stopped after diverging: {}", format_nodes(&diverged))];
+    // `quorum_lost` gives the recovery setting, but only if a voter does not respond at all.
+    if connectivity::quorum_lost(view).is_empty() {
+        evidence.extend(connectivity::recovery_instructions(view));
+    }
+    vec![finding(
+        Cause::StateDiffers,
+        "No state has a majority of the voters, so the cluster is unavailable.".into(),
+        evidence,
+        "Fix the cause, and restart the members. If the stopped ones refuse to start, force a \
+         recovery on the member whose state you want to keep: (1) note its recovery setting; (2) \
+         stop all members, and copy their data directories; (3) delete its `diverged` file, if it \
+         has one; (4) start it with SIXBELLS_RECOVER; (5) add nodes with new IDs and empty data \
+         directories.",
+    )]
+}
+
 /// Finds members that have stopped, and derives the cause from their error code.
 fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
     let faults = view.stopped.iter().filter_map(|(id, fault)| {
@@ -152,7 +179,8 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
                 format!("Node {id} has diverged from the other members' state, so it"),
                 &format!(
                     "Fix the nondeterminism in `apply`, such as `HashMap` iteration, a clock or a \
-                     random number, and restart node {id}. If it does not start, {replace}."
+                     random number, or the upgrade that changed what `apply` does. Then restart \
+                     node {id}. If it does not start, {replace}."
                 ),
             ),
             ErrorCode::DiskFull => (

@@ -264,6 +264,19 @@ fn keeps_a_diverged_member_while_the_others_disagree() {
 }
 
 #[test]
+fn forced_recovery_is_advised_only_if_diverged_voters_leave_no_majority() {
+    let mut reports = healthy();
+    clear_leader(&mut reports);
+    reports[1].status.fault = Some(DIVERGED.into());
+    let next = top_finding(&reports[..2], &[down(3)]).next;
+    assert!(!next.contains("force a recovery"), "node 3 only has to be started: {next}");
+
+    reports[2].status.fault = Some(DIVERGED.into());
+    let next = top_finding(&reports, &[]).next;
+    assert!(next.contains("force a recovery") && next.contains("`diverged`"), "{next}");
+}
+
+#[test]
 fn reports_stop_reason() {
     let mut reports = healthy();
     reports[2].status.fault = Some(format!("after entry 9, the state here differs; {DIVERGED}"));

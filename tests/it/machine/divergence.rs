@@ -8,10 +8,11 @@ use sixbells::{
     Config, Environment, Error, Node, Role, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::memory::MemoryNetwork,
+    why::Cause,
 };
 
 use crate::support::{
-    cluster::{Cluster, NodeStorage, addr, eventually, sleep_secs},
+    cluster::{Cluster, NodeStorage, addr, eventually, sleep_secs, wait_for_why},
     hosts::Hosts,
 };
 
@@ -323,4 +324,71 @@ async fn correct_follower_outlasts_a_wrong_leader_while_a_voter_is_down() {
     }
     let why = nodes[0].why().await.to_string();
     assert!(why.contains("the state of node 2 differs from that of node 1"), "{why}");
+}
+
+/// Gives three voters three different states. The followers lose the tie against the leader, node
+/// 1, and stop.
+async fn cluster_without_a_majority_state(hosts: &Hosts) -> [Node<Correct>; 3] {
+    // Without latency, one follower would stop before the other could ask for its hash.
+    hosts.network.delay(Duration::from_millis(10));
+    let nodes = [
+        hosts.start(1).await,
+        start_as::<Fees<1, 0>>(hosts, 2).await,
+        start_as::<Fees<2, 0>>(hosts, 3).await,
+    ];
+    assert_eq!(stopped_by_comparison(&nodes, 1).await, [2, 3]);
+    nodes
+}
+
+#[tokio::test(start_paused = true)]
+async fn why_leads_to_a_forced_recovery_if_no_state_has_a_majority() {
+    let hosts = hosts(3);
+    let nodes = cluster_without_a_majority_state(&hosts).await;
+    let fault = nodes[1].status().fault.unwrap();
+    assert!(fault.contains("an upgrade") && fault.contains("`RELEASE`"), "{fault}");
+
+    let has_setting = |why: &sixbells::Why| why.to_string().contains("SIXBELLS_RECOVER=2,3@");
+    let why = wait_for_why(async || nodes[0].why().await, has_setting).await;
+    assert_eq!(why.findings[0].cause, Cause::StateDiffers);
+    assert!(why.findings[0].next.contains("force a recovery"), "{why}");
+
+    // Keep the state of the member that still runs.
+    for node in &nodes {
+        node.shutdown().await;
+    }
+    let survivor = hosts.builder::<Correct>(1).recover([2, 3]);
+    let survivor = survivor.start_on(hosts.environment(1)).await.unwrap();
+    let added = hosts.start::<Correct>(4).await;
+    survivor.add(4, addr(4)).await.unwrap();
+    assert_eq!(added.handle().read(()).await, Ok(0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn forced_recovery_can_keep_the_state_of_a_stopped_member() {
+    let hosts = hosts(3);
+    let nodes = cluster_without_a_majority_state(&hosts).await;
+    for node in &nodes {
+        node.shutdown().await;
+    }
+
+    let recover = || hosts.builder::<Fees<1, 0>>(2).recover([1, 3]);
+    let error = recover().start_on(hosts.environment(2)).await.unwrap_err().to_string();
+    assert!(error.contains("docs/runbook.md#state-differs"), "{error}");
+    let environment = hosts.environment(2);
+    environment.disk.remove("diverged").unwrap();
+    let survivor = recover().start_on(environment).await.unwrap();
+    let kept = survivor.handle().read(()).await.unwrap();
+    assert!(kept > 0, "this is not the state of node 2");
+
+    // The new cluster grows, and passes its next comparison.
+    let added = [hosts.start::<Fees<1, 0>>(4).await, hosts.start(5).await];
+    survivor.add(4, addr(4)).await.unwrap();
+    survivor.add(5, addr(5)).await.unwrap();
+    let writes = 20;
+    for _ in 0..writes {
+        survivor.handle().write(()).await.unwrap();
+    }
+    eventually("the states match", || added.iter().all(|node| node.status().agreed.is_some()))
+        .await;
+    assert_eq!(added[1].handle().read(()).await, Ok(kept + writes));
 }
