@@ -33,8 +33,10 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
             "Check DNS, routing, firewalls, packet loss and the MTU between these nodes."
         }
         Cause::StateDiffers => {
-            "Start any voters that are down, so that the next comparison can decide. Fix the \
-             nondeterminism in `apply`, or roll back the version that introduced it."
+            "Compare the members' states with local reads, and move leadership to a correct one \
+             with `sixbells members transfer`. Only then start or add a voter, so that the next \
+             comparison can decide: the voter may copy the leader's state, even if that is wrong. \
+             Fix the nondeterminism in `apply`, or the upgrade that changed what it does."
         }
         Cause::ChangeWaiting => "Fix the reported cause. The node retries by itself.",
         Cause::FullDisk => "Free disk space on that node.",

@@ -454,6 +454,11 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
         let summary = member_down_summary(view, node);
 
         let next_step = match code {
+            // The node may catch up from the leader's snapshot, and so decide the comparison.
+            _ if view.undecided_comparison().is_some() => &format!(
+                "The members' states differ, so move leadership to a member with the correct state \
+                 before you bring node {node} back."
+            ),
             // A replacement needs a majority.
             ErrorCode::NotListening if view.live_voter_count() < view.quorum_size() => {
                 "Start the node again."

@@ -120,15 +120,12 @@ fn queried_node_removed(view: &ClusterView<'_>) -> Option<Finding> {
 /// Advises replacing a member that cannot run, unless there is no majority to do that, or the
 /// member may have the only correct state.
 fn replacement_advice(view: &ClusterView<'_>, id: u64) -> String {
-    let running = view.reports.iter().filter(|report| report.status.fault.is_none());
-    let mut warnings = running.flat_map(|report| &report.troubles);
-
     if view.live_voter_count() < view.quorum_size() {
         format!(
             "keep the data directory of node {id} and follow the runbook, because no majority is \
              known to be running"
         )
-    } else if let Some(warning) = warnings.find(|warning| warning.cause == Cause::StateDiffers) {
+    } else if let Some(warning) = view.undecided_comparison() {
         format!(
             "keep the data directory of node {id}, because the running members disagree too: {}",
             warning.text
@@ -872,6 +869,8 @@ fn is_warning_explained(view: &ClusterView<'_>, existing: &[Finding], cause: Cau
         Cause::Certificates => false,
         // A running node without its directory is a separate problem from one that restarted empty.
         Cause::LostDisk => false,
+        // An undecided comparison needs its own advice, even if another member has stopped.
+        Cause::StateDiffers => false,
         cause => existing.iter().any(|finding| finding.cause == cause),
     }
 }

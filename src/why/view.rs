@@ -8,7 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::finding::{Finding, UnreachableMember};
 use crate::{
     error_code::{CodedError, ErrorCode},
-    status::{cause::Cause, report::Report, strong::QUORUM_ACK_TIMEOUT},
+    status::{
+        cause::Cause,
+        report::{MemberWarning, Report},
+        strong::QUORUM_ACK_TIMEOUT,
+    },
 };
 
 /// The reports, and what the diagnostic rules derive from them in common.
@@ -126,6 +130,13 @@ impl<'a> ClusterView<'a> {
     /// If `node_id` is replaying its log at startup, returns the number of entries left.
     pub(super) fn replay_entries_left(&self, node_id: u64) -> Option<u64> {
         self.reports.iter().filter_map(|report| report.replaying.get(&node_id).copied()).min()
+    }
+
+    /// Returns a running member's warning about a state comparison that no majority has settled.
+    pub(super) fn undecided_comparison(&self) -> Option<&MemberWarning> {
+        let running = self.reports.iter().filter(|report| report.status.fault.is_none());
+        let mut warnings = running.flat_map(|report| &report.troubles);
+        warnings.find(|warning| warning.cause == Cause::StateDiffers)
     }
 
     /// Counts the voters that are reachable, running and still have their data.

@@ -261,6 +261,7 @@ fn keeps_a_diverged_member_while_the_others_disagree() {
 
     let next = top_finding(&reports, &[]).next;
     assert!(next.contains(text) && !next.contains("replace"), "{next}");
+    assert!(why(&reports, &[]).to_string().contains("members transfer"));
 }
 
 #[test]

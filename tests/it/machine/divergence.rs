@@ -324,6 +324,38 @@ async fn correct_follower_outlasts_a_wrong_leader_while_a_voter_is_down() {
     }
     let why = nodes[0].why().await.to_string();
     assert!(why.contains("the state of node 2 differs from that of node 1"), "{why}");
+    assert!(why.contains("members transfer") && !why.contains("Start node 3"), "{why}");
+}
+
+/// Node 3 needs a snapshot, and so takes the side of whichever node leads when it returns.
+#[tokio::test(start_paused = true)]
+async fn moving_leadership_first_lets_the_correct_state_win_an_undecided_vote() {
+    let config = Config {
+        state_hash_entries: 10,
+        snapshot_entries: 10,
+        log_keep_entries: 1,
+        ..Config::default()
+    };
+    let hosts = Hosts::new(3, config);
+    let nodes =
+        [start_as::<Fees<1, 0>>(&hosts, 1).await, hosts.start(2).await, hosts.start(3).await];
+    nodes[0].transfer_leadership(1).await.unwrap();
+    nodes[2].shutdown().await;
+    for _ in 0..25 {
+        nodes[0].handle().write(()).await.unwrap();
+    }
+    let advises_transfer = |why: &sixbells::Why| why.to_string().contains("members transfer");
+    wait_for_why(async || nodes[0].why().await, advises_transfer).await;
+
+    nodes[0].transfer_leadership(2).await.unwrap();
+    let returned = hosts.start::<Correct>(3).await;
+    assert_eq!(returned.handle().read(()).await, Ok(0));
+    for _ in 0..10 {
+        nodes[1].handle().write(()).await.unwrap();
+    }
+
+    eventually("node 1 stops", || nodes[0].status().fault.is_some()).await;
+    assert_eq!(nodes[1].handle().read(()).await, Ok(0));
 }
 
 /// Gives three voters three different states. The followers lose the tie against the leader, node
