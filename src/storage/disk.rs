@@ -18,7 +18,7 @@ use std::{
     fmt,
     fs::{self, File},
     io::{self, Read, Seek, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -200,7 +200,13 @@ impl Disk for OsDisk {
 
     fn shorten(&self, name: &str, bytes: u64) -> io::Result<u64> {
         let file = File::options().write(true).open(self.dir.join(name))?;
-        let remaining = file.metadata()?.len().saturating_sub(bytes);
+        let metadata = file.metadata()?;
+        // Truncation would destroy a copy that is a hard link. Removing this name frees no blocks,
+        // so it is fast anyway.
+        if metadata.nlink() > 1 {
+            return Ok(0);
+        }
+        let remaining = metadata.len().saturating_sub(bytes);
         file.set_len(remaining)?;
         file.sync_all()?;
         Ok(remaining)

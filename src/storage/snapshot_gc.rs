@@ -170,6 +170,19 @@ mod tests {
     }
 
     #[test]
+    fn hard_link_to_a_retired_file_keeps_its_contents() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, open_files) = with_file(OsDisk::open(dir.path()).unwrap(), LARGE);
+        std::fs::hard_link(disk.path("old"), disk.path("kept")).unwrap();
+
+        open_files.retire(&*disk, "old").unwrap();
+        delete_retired(&Arc::downgrade(&disk)).unwrap();
+
+        assert_eq!(disk.names().unwrap(), ["kept"]);
+        assert_eq!(disk.path("kept").metadata().unwrap().len(), LARGE);
+    }
+
+    #[test]
     fn small_file_is_deleted_immediately() {
         let (disk, open_files) = with_file(MemoryDisk::default(), TRUNCATE_STEP_BYTES);
         open_files.retire(&*disk, "old").unwrap();
