@@ -45,8 +45,8 @@ impl NodeSetup {
     fn volatile_data_dir(&self) -> Option<String> {
         let dir = self.data_dir.as_ref().filter(|dir| is_volatile(dir))?;
         Some(format!(
-            "the data directory {} is on tmpfs, so a reboot erases its data. Stop the node, and \
-             move the directory to a disk",
+            "the data directory {} is on tmpfs or ramfs, so a reboot erases its data. Stop the \
+             node, and move the directory to a disk",
             dir.display()
         ))
     }

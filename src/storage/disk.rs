@@ -152,6 +152,8 @@ pub(super) fn create_private_dir(dir: &Path) -> io::Result<()> {
         // The parent may be traversable but not readable (mode 711). A journaling file system
         // persists a new directory's name along with the directory, so sync that instead.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => sync_dir(dir),
+        // The parent of a mount point may be on a file system without fsync, such as squashfs.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => sync_dir(dir),
         synced => synced,
     })
 }
@@ -170,9 +172,10 @@ impl DiskFile for File {
 /// Whether `dir` is on a file system that keeps its files only in memory.
 #[cfg(target_os = "linux")]
 pub(crate) fn is_volatile(dir: &Path) -> bool {
-    /// The type of tmpfs in `statfs(2)`.
+    // The file system types in `statfs(2)`.
     const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
-    rustix::fs::statfs(dir).is_ok_and(|stats| stats.f_type == TMPFS_MAGIC)
+    const RAMFS_MAGIC: rustix::fs::FsWord = 0x8584_58f6_u32 as rustix::fs::FsWord;
+    rustix::fs::statfs(dir).is_ok_and(|stats| [TMPFS_MAGIC, RAMFS_MAGIC].contains(&stats.f_type))
 }
 
 /// Always `false`, because only Linux commonly mounts directories in memory.
@@ -245,6 +248,10 @@ impl Disk for OsDisk {
 
     fn free(&self) -> Option<u64> {
         let stats = rustix::fs::statvfs(&self.dir).ok()?;
+        // A file system without a size limit, such as ramfs, reports no blocks at all.
+        if stats.f_blocks == 0 {
+            return None;
+        }
         Some(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 }
@@ -326,5 +333,27 @@ impl Disk for MemoryDisk {
 
     fn path(&self, name: &str) -> PathBuf {
         PathBuf::from("(memory)").join(name)
+    }
+}
+
+/// procfs stands in for file systems that a test cannot mount.
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+
+    /// Like squashfs, procfs rejects the fsync of a directory.
+    #[test]
+    fn parent_directory_need_not_support_fsync() {
+        let dir = tempfile::tempdir().unwrap();
+        let opened = File::open(dir.path()).unwrap();
+        OsDisk::open(Path::new(&format!("/proc/self/fd/{}", opened.as_raw_fd()))).unwrap();
+    }
+
+    /// Like ramfs, procfs reports a size of zero blocks.
+    #[test]
+    fn file_system_without_a_size_is_not_full() {
+        assert_eq!(OsDisk::inspect_if_unused(Path::new("/proc")).unwrap().free(), None);
     }
 }
