@@ -125,7 +125,7 @@ pub(super) fn stays_locked(path: &Path) -> bool {
 }
 
 /// Retries `attempt` until it succeeds, or the limit that `timeout` gives for its error expires.
-fn retry<T, E>(
+pub(super) fn retry<T, E>(
     mut attempt: impl FnMut() -> Result<T, E>,
     timeout: impl Fn(&E) -> Duration,
 ) -> Result<T, E> {

@@ -19,11 +19,18 @@ use std::{
     os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
+
+use rustix::io::Errno;
 
 #[cfg(target_os = "linux")]
 use super::aligned_buf::BLOCK_BYTES;
 use super::page_cache;
+use crate::storage::lock::retry;
+
+/// How long to wait for a free file descriptor. Meanwhile, the node behaves as on a slow disk.
+const DESCRIPTOR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A file with positional reads and writes. Its methods may be called concurrently.
 pub trait RandomAccessFile: Send + Sync + fmt::Debug {
@@ -194,19 +201,20 @@ impl RandomAccessFile for OsFile {
 
 impl FileSystem for OsFiles {
     fn open(&self, file: &Path, mode: OpenMode) -> io::Result<Arc<dyn RandomAccessFile>> {
-        let opened = match mode {
+        let opened = wait_for_descriptor(|| match mode {
             OpenMode::Whole => File::open(file),
             OpenMode::Existing => open_without_readahead(file, &mut OpenOptions::new()),
             OpenMode::Created => {
                 open_without_readahead(file, OpenOptions::new().create(true).truncate(false))
             }
             OpenMode::Blocks => open_direct(file),
-        };
+        });
         Ok(Arc::new(OsFile(opened?)))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        dir.read_dir()?.map(|entry| entry.map(|entry| entry.path())).collect()
+        let entries = wait_for_descriptor(|| dir.read_dir())?;
+        entries.map(|entry| entry.map(|entry| entry.path())).collect()
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
@@ -242,7 +250,16 @@ impl FileSystem for OsFiles {
 pub(in crate::storage) fn sync_dir(dir: &Path) -> io::Result<()> {
     // The parent of a relative path may be the empty path.
     let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-    File::open(dir)?.sync_all()
+    wait_for_descriptor(|| File::open(dir))?.sync_all()
+}
+
+/// Retries `open` while there is no free file descriptor. The application may cause such a shortage
+/// for a moment, and an error in the log would stop the node.
+fn wait_for_descriptor<T>(open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    retry(open, |error| match Errno::from_io_error(error) {
+        Some(Errno::MFILE | Errno::NFILE) => DESCRIPTOR_TIMEOUT,
+        _ => Duration::ZERO,
+    })
 }
 
 /// Opens a file with read-ahead disabled. Readers request everything they need in one call, and an

@@ -176,3 +176,37 @@ fn leftover_segments_are_recycled() {
     records.drain(..1);
     assert_eq!(log.read(1..u64::MAX, u64::MAX).unwrap(), records);
 }
+
+/// The application may briefly use up the process's file descriptors.
+#[test]
+#[expect(clippy::disallowed_methods, reason = "the shortage must last for some real time")]
+fn rotation_waits_for_a_free_file_descriptor() {
+    use std::{env, fs::File, process::Command, thread, time::Duration};
+
+    use rustix::process::{Resource, Rlimit, setrlimit};
+
+    // The limit affects every thread, so run this test alone in a child process.
+    const IS_CHILD: &str = "SIXBELLS_TEST_CHILD";
+    if env::var_os(IS_CHILD).is_none() {
+        let mut child = Command::new(env::current_exe().unwrap());
+        child.arg("rotation_waits_for_a_free_file_descriptor").env(IS_CHILD, "1");
+        let output = String::from_utf8(child.output().unwrap().stdout).unwrap();
+        assert!(output.contains("ok. 1 passed"), "{output}");
+        return;
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let log = start(dir.path()).engine;
+    setrlimit(Resource::Nofile, Rlimit { current: Some(64), maximum: Some(64) }).unwrap();
+    let hoard: Vec<File> = std::iter::from_fn(|| File::open("/dev/null").ok()).collect();
+    let release = thread::spawn(move || {
+        thread::sleep(Duration::from_millis(300));
+        drop(hoard);
+    });
+
+    let records: Vec<Record> = (0..100).map(|index| record(1, index, 1024)).collect();
+    append(&log, &records);
+    release.join().unwrap();
+    assert!(segment_paths(dir.path()).len() > 1);
+    assert!(log.read(0..u64::MAX, u64::MAX).unwrap() == records);
+}
