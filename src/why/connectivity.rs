@@ -487,6 +487,10 @@ fn member_down_summary(view: &ClusterView<'_>, node: u64) -> String {
     let spare_voters = view.live_voter_count().saturating_sub(view.quorum_size());
     match spare_voters {
         _ if view.leader_id.is_none() => format!("Node {node} is not responding."),
+        _ if !view.voters.contains(&node) && !view.is_read_replica(node) => format!(
+            "Node {node} is not responding. Writes are not affected, but adding it as a voter is \
+             unfinished."
+        ),
         _ if !view.voters.contains(&node) => {
             format!(
                 "Node {node} is not responding. It is a learner, so writes are not \

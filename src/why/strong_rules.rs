@@ -594,7 +594,7 @@ fn stalled_membership_change(view: &ClusterView<'_>) -> Vec<Finding> {
     )]
 }
 
-/// Finds learners that have caught up but are still waiting for promotion.
+/// Finds learners that are close to the leader's log but are still waiting for promotion.
 fn unpromoted_learners<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = Finding> + 'a {
     let caught_up = |leader: &Report, node| {
         leader.status.lag.get(node).is_some_and(|l| *l < LAG_THRESHOLD_ENTRIES)
@@ -604,19 +604,19 @@ fn unpromoted_learners<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = Fi
         let learners = leader.status.learners.iter();
         // `readers` are the read replicas, which are meant to stay learners.
         let learners = learners.filter(|(node, _)| !leader.status.readers.contains(node));
-        learners.filter(move |(node, _)| caught_up(leader, node) && view.report(**node).is_some())
+        learners
+            .filter(move |(node, _)| caught_up(leader, node) && view.report(**node).is_some())
+            .map(|(node, member)| (node, member, leader.status.lag[node]))
     });
-    learners.map(|(node, member)| {
+    learners.map(|(node, member, lag)| {
         finding(
             Cause::ChangeWaiting,
             format!("Node {node} was added, but has not been promoted to voter."),
-            vec![
-                "the node has caught up, so the membership change must have been interrupted"
-                    .into(),
-            ],
+            vec![format!("the node is {lag} log entries behind the leader")],
             &format!(
-                "Retry the membership change: `sixbells members add {node} {}`. If the node \
-                 replaces another member, retry `sixbells members replace` instead.",
+                "If the membership change is still running, wait for it. Otherwise, retry it: \
+                 `sixbells members add {node} {}`. If the node replaces another member, retry \
+                 `sixbells members replace` instead.",
                 member.addr
             ),
         )

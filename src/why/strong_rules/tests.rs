@@ -473,6 +473,29 @@ fn unpromoted_learner_gets_retry_command() {
     assert!(found.next.contains("`sixbells members add 4 10.0.0.4:7001`"), "{found:?}");
 }
 
+/// A learner on a slow link is only a few large entries behind, while the operation waits for it.
+#[test]
+fn unfinished_change_is_named_but_not_presumed_interrupted() {
+    let mut reports = healthy();
+    reports.push(report(4));
+    for report in &mut reports {
+        report.status.learners.insert(4, Member { addr: "10.0.0.4:7001".into(), disk: 4 });
+    }
+    reports[0].status.lag.insert(4, 40);
+    reports[0].changing_ms = Some(60_000);
+    let text = why(&reports, &[]).to_string();
+    assert!(text.contains("40 log entries") && text.contains("still running"), "{text}");
+
+    // The learner dies.
+    reports.pop();
+    reports[0].changing_ms = None;
+    let found = top_finding(&reports, &[down(4)]);
+    assert!(found.summary.contains("adding it as a voter is unfinished"), "{found:?}");
+
+    reports[0].status.readers.insert(4);
+    assert!(!top_finding(&reports, &[down(4)]).summary.contains("unfinished"));
+}
+
 #[test]
 fn incomplete_bootstrap_names_missing_member() {
     let mut reports = vec![report(1), report(2)];
