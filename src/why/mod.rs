@@ -232,7 +232,7 @@ pub(crate) fn unreachable_from_here(
 impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let members = roster::Roster::new(&self.reports, &self.silent);
-        let responded = members.reports.len() + self.replicas.len();
+        let responded = members.responding_count() + self.replicas.len();
         let total = responded + members.unreachable.len();
         if let Some((index, count)) = shard_name::parse(self.cluster_name()) {
             write!(f, "Group {index} of {count}: ")?;

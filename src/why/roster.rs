@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::{
     finding::{Finding, UnreachableMember},
-    view::{finding, format_nodes},
+    view::{ClusterView, finding, format_nodes},
 };
 use crate::{
     error_code::ErrorCode,
@@ -45,6 +45,16 @@ impl Roster {
             }
         }
         roster
+    }
+
+    /// Counts the members that reported. A node that waits to be added keeps its report, for the
+    /// sake of its warnings, but is no member.
+    pub(super) fn responding_count(&self) -> usize {
+        let view = ClusterView::new(&self.reports, &self.unreachable);
+        let is_waiting = |status: &Status| {
+            view.is_formed() && status.voters.is_empty() && !view.is_member(status.id)
+        };
+        self.reports.iter().filter(|report| !is_waiting(&report.status)).count()
     }
 }
 

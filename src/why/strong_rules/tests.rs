@@ -801,6 +801,19 @@ fn advice_covers_a_replacement_that_is_already_a_voter() {
 }
 
 #[test]
+fn waiting_node_at_the_address_of_a_member_is_not_counted() {
+    let mut stranger = [report(4)];
+    clear_leader(&mut stranger);
+    stranger[0].status.voters.clear();
+    stranger[0].status.applied = None;
+    stranger[0].peers.clear();
+
+    let members = why(&healthy()[..2], &[unreachable_with(3, ErrorCode::OtherNode)]);
+    let text = members.and(why(&stranger, &[])).to_string();
+    assert!(text.contains("Members responding: 2 of 3."), "{text}");
+}
+
+#[test]
 fn node_that_has_not_joined_says_nothing_about_the_leader() {
     let mut reports = [report(4)];
     clear_leader(&mut reports);
