@@ -122,6 +122,19 @@ impl<R: Runtime> Bootstrap<R> {
         Ok(())
     }
 
+    /// Warns if this node has a backup, although the cluster has formed without it. A probe does not
+    /// identify a backup, so it is unknown whether the restored one was the same.
+    pub(super) fn warn_if_backup_unused(&self) {
+        let Some(path) = self.pending_restore().as_ref().map(|restore| restore.path.clone()) else {
+            return;
+        };
+        tracing::warn!(
+            backup = %path.display(),
+            "this node's backup was not restored. If several members have a backup, only that of \
+             the lowest node ID is used. If the backups differ, check that it was the right one"
+        );
+    }
+
     /// Drops the pending restore and its marker file, now that the cluster exists.
     pub(super) async fn finish_restore(&self) {
         let restore = self.pending_restore().take();

@@ -142,7 +142,10 @@ impl<R: Runtime> Bootstrap<R> {
                             .bootstrap_from_backup(members, progress.all_support_fencing)
                             .await
                         {
-                            Ok(()) => break,
+                            Ok(()) => {
+                                self.finish_restore().await;
+                                return Ok(());
+                            }
                             Err(error @ Error::Stopped(_)) => return Err(error),
                             Err(error) => {
                                 self.warn_bootstrap_blocked(
@@ -168,7 +171,8 @@ impl<R: Runtime> Bootstrap<R> {
         }
 
         if !self.ctx.is_closed() {
-            // The cluster now exists, from this node's backup or from another member's.
+            // Another member has formed the cluster.
+            self.warn_if_backup_unused();
             self.finish_restore().await;
         }
         Ok(())

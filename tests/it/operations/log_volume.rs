@@ -13,6 +13,7 @@ use tracing::{
 
 use crate::support::{
     cluster::{Cluster, Command, Ledger, Wait, addr, sleep_secs},
+    deployment::Deployment,
     logging, real_time,
 };
 
@@ -104,4 +105,29 @@ async fn proxy_without_backend_causes_few_connection_warnings() {
 
     let warnings = log.count_lines("failed to connect");
     assert!((1..=2).contains(&warnings), "{warnings} warnings");
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_whose_backup_is_not_restored_warns_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let old = Cluster::start(1, Config::default()).await;
+    for name in ["older.backup", "newer.backup"] {
+        old.increment(1, 1, 1).await.unwrap();
+        old.node(1).backup(dir.path().join(name)).await.unwrap();
+    }
+
+    let log = CapturedLog::new(Level::WARN);
+    let mut new = Deployment::default();
+    let peers = [(1, "n1"), (2, "n2"), (3, "n3")];
+    for (id, node_addr, name) in [(1, "n1", "older.backup"), (2, "n2", "newer.backup")] {
+        let backup = dir.path().join(name);
+        new.start_with(id, node_addr, &peers, |builder| builder.restore(backup)).await.unwrap();
+    }
+    new.start(3, "n3", &peers).await;
+
+    let mut wait = Wait::new("the restore has finished");
+    while new.nodes.values().any(|node| node.status().restoring.is_some()) {
+        wait.tick().await;
+    }
+    assert_eq!((log.count_lines("older.backup"), log.count_lines("newer.backup")), (0, 1));
 }
