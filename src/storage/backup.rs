@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     DiskReader,
     disk::{create_private_dir, create_private_file},
+    identity::IDENTITY_FILE,
     snapshots::{self, ReadPacing},
 };
 use crate::{
@@ -68,6 +69,21 @@ impl Backup {
         let info = open(file)?.info;
         let write_error = |e| StartError::io(format!("write to {}", dir.display()), e);
         create_private_dir(dir).map_err(write_error)?;
+
+        for (name, reason) in [
+            (IDENTITY_FILE, "the data directory already belongs to a node; choose an empty one"),
+            (
+                STAGED_BACKUP,
+                "the data directory already holds a backup; start the node to restore it, or \
+                 delete this file",
+            ),
+        ] {
+            let file = dir.join(name);
+            if file.exists() {
+                return Err(StartError::Foreign { file, reason: reason.into() });
+            }
+        }
+
         // A freshly formatted file system contains `lost+found`, and a failed attempt leaves its
         // partial copy.
         let partial = dir.join("restore.partial");

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{Disk, atomic_file, backup::STAGED_BACKUP, markers::may_precede_identity};
 use crate::{config::mode::Mode, error::StartError};
 
-const IDENTITY_FILE: &str = "identity";
+pub(super) const IDENTITY_FILE: &str = "identity";
 
 /// A node's persistent identity, stored in its data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

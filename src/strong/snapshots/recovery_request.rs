@@ -40,20 +40,24 @@ impl ForceRecovery {
             return false;
         }
 
-        if self.last_log_id.is_some_and(|expected_last| Some(expected_last) != last) {
-            let format_log_id =
-                |id: Option<LogId>| id.map_or("nowhere".into(), |id| id.to_string());
-            tracing::warn!(
-                "{RECOVER_ENV} is ignored, because it specifies {} as the last log entry, but \
-                 the log ends at {}. If you still want to force a recovery, specify the actual \
-                 last entry",
-                format_log_id(self.last_log_id),
-                format_log_id(last)
-            );
-            return false;
+        match (self.last_log_id, last) {
+            (Some(_), None) => {
+                tracing::warn!(
+                    "{RECOVER_ENV} is ignored, because this node has no data. A forced recovery \
+                     needs the data directory of a surviving member"
+                );
+                false
+            }
+            (Some(expected), Some(last)) if expected != last => {
+                tracing::warn!(
+                    "{RECOVER_ENV} is ignored, because it specifies {expected} as the last log \
+                     entry, but the log ends at {last}. If you still want to force a recovery, \
+                     specify the actual last entry"
+                );
+                false
+            }
+            _ => !self.lost_node_ids.is_empty(),
         }
-
-        !self.lost_node_ids.is_empty()
     }
 
     /// Parses a value of [`RECOVER_ENV`] such as `2,3@5.160`: the lost node IDs, then the term and

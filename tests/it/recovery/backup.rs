@@ -250,3 +250,18 @@ async fn node_refuses_to_start_without_backup_after_interrupted_restore() {
     let restarted = new.builder(1).start().await.unwrap();
     assert_eq!(with_retries(async || restarted.handle().read(7).await).await, 6);
 }
+
+#[tokio::test]
+async fn second_restore_says_what_the_directory_already_holds() {
+    let dir = TempDir::new().unwrap();
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/6b5308b/shop.backup");
+    let stage = || sixbells::storage::Backup::stage(fixture, dir.path());
+    stage().unwrap();
+    let error = stage().unwrap_err().to_string();
+    assert!(error.contains("already holds a backup"), "{error}");
+
+    let node = real_time::builder::<Shop>(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path());
+    node.start().await.unwrap().shutdown().await;
+    let error = stage().unwrap_err().to_string();
+    assert!(error.contains("already belongs to a node"), "{error}");
+}
