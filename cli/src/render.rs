@@ -154,7 +154,11 @@ fn row(report: &Report, leader: Option<&Report>) -> [String; 9] {
     let addr = member.map(|member| member.addr.clone());
     let addr = addr.or_else(|| report.peers.get(&status.id).cloned());
     let lag = leader.and_then(|leader| leader.status.lag.get(&status.id));
-    let apply_lag = leader.and_then(|leader| leader.status.apply_lag.get(&status.id));
+    // The leader's `apply_lag` is sampled once per tick, so it would not match the applied column.
+    let apply_lag = match (leader.and_then(|leader| leader.status.committed), status.applied) {
+        (Some(committed), Some(applied)) => Some(committed.index.saturating_sub(applied.index)),
+        _ => None,
+    };
     let last = report.seconds.last();
     let sync = last.and_then(|second| second.sync_p99_us);
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
@@ -172,7 +176,7 @@ fn row(report: &Report, leader: Option<&Report>) -> [String; 9] {
         status.term.to_string(),
         or_dash(status.applied.map(|LogId { index, .. }| index.to_string())),
         or_dash(lag.map(u64::to_string)),
-        or_dash(apply_lag.map(u64::to_string)),
+        or_dash(apply_lag.map(|entries| entries.to_string())),
         or_dash(last.map(|second| second.commands.to_string())),
         #[expect(clippy::cast_precision_loss, reason = "it is shown with one digit")]
         or_dash(sync.map(|us| format!("{:.1} ms", us as f64 / 1e3))),
@@ -247,7 +251,11 @@ mod tests {
     #[test]
     fn status_shows_apply_lag() {
         let mut why = diagnosis(10);
-        why.reports[0].status.apply_lag.insert(1, 1081);
+        let leader = &mut why.reports[0].status;
+        leader.committed = Some(LogId { term: 2, index: 1100 });
+        leader.applied = Some(LogId { term: 2, index: 19 });
+        // The leader's own sample is older than `applied`.
+        leader.apply_lag.insert(1, 1095);
         let text = status(&why);
         let column = |line, cell| text.lines().nth(line).unwrap().find(cell).unwrap();
         assert_eq!(column(0, "apply lag"), column(1, "1081"));
