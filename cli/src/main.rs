@@ -16,6 +16,7 @@ use std::{
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use serde::Serialize;
 use sixbells::{AdminClient, Error, StartError, Why, storage::Backup};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Inspect, diagnose and administer a sixbells cluster.
 ///
@@ -319,8 +320,20 @@ async fn run(cli: &Cli) -> anyhow::Result<u8> {
         Command::Backup { file } => {
             let progress = render::Progress::default();
             let on_progress = |written, total| progress.update(written, total);
-            let backup = cli.cluster.connect()?.backup(file, on_progress).await?;
+            let cluster = cli.cluster.connect()?;
+            // Catch the signals, because only dropping the download removes its partial file.
+            let mut interrupt = signal(SignalKind::interrupt())?;
+            let mut terminate = signal(SignalKind::terminate())?;
+            let backup = tokio::select! {
+                backup = cluster.backup(file, on_progress) => Some(backup?),
+                _ = interrupt.recv() => None,
+                _ = terminate.recv() => None,
+            };
             progress.end();
+            let Some(backup) = backup else {
+                eprintln!("sixbells: interrupted; run the backup again");
+                return Ok(INTERRUPTED);
+            };
             cli.print(&backup, || format!("{}: {backup}\n", file.display()))?;
         }
         Command::Restore { file, data_dir } => {
