@@ -555,7 +555,7 @@ impl<R: Runtime> SharedState<R> {
 
     /// Captures the state for a snapshot. Returns `None` while the state is ahead of openraft's
     /// applied index, or is waiting to be replaced after an undecodable entry.
-    pub(super) fn capture_for_snapshot(&self) -> io::Result<Option<ReplicatedState<R>>> {
+    pub(in crate::strong) fn capture_for_snapshot(&self) -> io::Result<Option<ReplicatedState<R>>> {
         // `guarded` makes saving fail if later commands leak into the clone through shared data.
         let captured = self.capture_with(Applier::guarded)?;
         Ok(self.covered.is_empty().then_some(captured))
