@@ -12,9 +12,10 @@ use crate::{
     command::version::ClusterVersion,
     error::Error,
     error_code::ErrorCode,
-    runtime::{BoxFuture, Instant, Runtime},
+    machine::table::WithTableRows,
+    runtime::{BoxFuture, Instant, Runtime, low_priority},
     status::health::DISK_STALL_TIMEOUT,
-    storage::{Backup, SnapshotFile, SnapshotReader},
+    storage::{Backup, Identity, SnapshotFile, SnapshotReader},
     strong::raft::{
         errors, state::StateSummary, state_machine::StateMachineStore, types::log_id_from_raft,
     },
@@ -119,7 +120,7 @@ impl<R: Runtime> SnapshotService<R> {
 
         loop {
             // An existing snapshot is enough if it covers the requested entry.
-            if must_cover.is_none()
+            let needs_snapshot = must_cover.is_none()
                 || self
                     .ctx
                     .raft
@@ -128,12 +129,16 @@ impl<R: Runtime> SnapshotService<R> {
                     .snapshot
                     .as_ref()
                     .map(log_id_from_raft::<R>)
-                    < must_cover
-            {
-                self.snapshot().await?;
-            }
+                    < must_cover;
+            let snapshot = if needs_snapshot { self.snapshot().await } else { Ok(()) };
+            let file = match snapshot {
+                Ok(()) => self.current_snapshot_file().await?,
+                // Tables cannot be checkpointed once their file is deleted, but can still be read.
+                Err(_) if self.is_data_dir_deleted().await => Some(self.export_state().await?),
+                Err(error) => return Err(error),
+            };
 
-            let Some(file) = self.current_snapshot_file().await? else { continue };
+            let Some(file) = file else { continue };
             let SnapshotFile { meta, bytes, .. } = &file;
             let info = Backup {
                 cluster: self.ctx.identity.cluster.clone(),
@@ -148,6 +153,24 @@ impl<R: Runtime> SnapshotService<R> {
                 Err(error) => return Err(snapshot_read_error(&error)),
             }
         }
+    }
+
+    async fn is_data_dir_deleted(&self) -> bool {
+        let Some(disk) = self.ctx.disk.upgrade() else { return false };
+        R::blocking(move || Identity::is_missing(&*disk)).await.unwrap_or(false)
+    }
+
+    /// Writes the applied state to a temporary file, without taking a snapshot.
+    async fn export_state(&self) -> Result<SnapshotFile, Error> {
+        let snapshots = self.state_machine_store().await?.snapshots;
+        let export = async {
+            let captured = self.ctx.state.capture_for_snapshot()?;
+            let captured =
+                captured.ok_or_else(|| io::Error::other("the state is being replaced"))?;
+            low_priority::<R, _>(move || snapshots.export(captured.meta(), WithTableRows(captured)))
+                .await?
+        };
+        export.await.map_err(|e| Error::Unavailable(format!("cannot write a snapshot: {e}")))
     }
 
     /// Returns the current snapshot as a file. A snapshot that exists only as a checkpoint of the

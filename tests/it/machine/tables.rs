@@ -149,6 +149,29 @@ async fn map_migrates_to_table() {
     restored.shutdown().await;
 }
 
+/// Follows the runbook. The open `tables` file and the node's memory hold the only copy.
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_saves_tables_whose_data_directory_was_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let (data, backup) = (dir.path().join("data"), dir.path().join("shop.backup"));
+    let node = builder::<after::Shop>(&data).start().await.unwrap();
+    place_orders(&node.handle(), 0..3).await;
+    node.snapshot().await.unwrap();
+    place_orders(&node.handle(), 3..5).await;
+    let expected = node.handle().read(0).await.unwrap();
+
+    // Rename first, because the node may create a file while the directory is being emptied.
+    std::fs::rename(&data, dir.path().join("trash")).unwrap();
+    std::fs::remove_dir_all(dir.path().join("trash")).unwrap();
+    std::fs::create_dir(&data).unwrap();
+    node.backup(&backup).await.unwrap();
+    node.shutdown().await;
+
+    let restored = builder::<after::Shop>(&dir.path().join("new")).restore(&backup);
+    let restored = restored.start().await.unwrap();
+    assert_eq!(with_retries(async || restored.handle().read(0).await).await, expected);
+}
+
 /// Shutdown writes a checkpoint, so that a rolling upgrade does not spend time replaying the log.
 #[tokio::test(start_paused = true)]
 async fn graceful_restart_replays_no_entries() {
