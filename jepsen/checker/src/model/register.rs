@@ -53,6 +53,10 @@ impl Register {
         Self { nil_unknown: true, ..self }
     }
 
+    pub(super) fn starts_with_empty_string(&self) -> bool {
+        self.resolve(self.initial) == Value::from("")
+    }
+
     fn resolve(&self, datum: Datum) -> Value {
         self.dictionary.value(datum)
     }

@@ -81,6 +81,23 @@ fn only_explicit_refusals_are_checked() {
 }
 
 #[test]
+fn refused_put_if_absent_is_checked_if_a_missing_key_reads_as_the_empty_string() {
+    let refusal = "cas [nil 2] :result false";
+    for (before, code, part) in [
+        ("put 1; delete nil", 1, "false refusal"),
+        ("put 1; cas [1 nil]", 1, "false refusal"),
+        // The key is present, although a read cannot show that.
+        ("put \"\"", 0, "holds"),
+        ("delete nil; put \"\"", 0, "holds"),
+    ] {
+        check(&records(&format!("{before}; {refusal}; get \"\"")), "kv").assert_verdict(code, part);
+    }
+
+    // The key may have been loaded with its initial value.
+    check(&records(&format!("{refusal}; delete nil")), "kv --initial 0").assert_verdict(0, "holds");
+}
+
+#[test]
 fn register_model_of_the_library_ignores_refusals() {
     let text = records("put 1; cas [1 2] :result false; put 1; get 1");
     let history = Operations::parse("history", &text, Format::Auto).unwrap();

@@ -25,6 +25,8 @@ pub struct KeyValue {
     is_versioned: bool,
     has_refusals: bool,
     has_deletes: bool,
+    /// Whether an update stores the initial value itself, as opposed to nil.
+    stores_initial: bool,
 }
 
 /// A parsed operation on a [`KeyValue`].
@@ -47,7 +49,7 @@ pub struct KeyValueState {
 enum Request {
     Get,
     Update { condition: Pattern, change: Change },
-    Refused { condition: Pattern, change: Change },
+    Refused { condition: Pattern, change: Change, expects_missing: bool },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -75,7 +77,13 @@ impl Pattern {
 impl KeyValue {
     /// Creates a key without versions, which has the initial value and options of `register`.
     pub fn new(register: Register) -> Self {
-        Self { register, is_versioned: false, has_refusals: false, has_deletes: false }
+        Self {
+            register,
+            is_versioned: false,
+            has_refusals: false,
+            has_deletes: false,
+            stores_initial: false,
+        }
     }
 
     /// Creates a key whose version counts its writes. A missing or deleted key has version 0.
@@ -88,10 +96,18 @@ impl KeyValue {
     }
 
     /// Whether a store may refuse `condition` even in a state that matches it. The model cannot
-    /// tell a deleted key from one that holds an initial value such as 0, but a store can.
-    fn is_ambiguous(&self, condition: Pattern) -> bool {
+    /// tell a missing key from one that holds an initial value such as 0, but a store can.
+    /// `expects_missing` is set if the expected value was recorded as nil.
+    fn is_ambiguous(&self, condition: Pattern, expects_missing: bool) -> bool {
         let initial = self.initial_value();
-        self.has_deletes && initial != Datum::NIL && condition.value == Some(initial)
+        if initial == Datum::NIL || condition.value != Some(initial) {
+            return false;
+        }
+        if !expects_missing {
+            return self.has_deletes;
+        }
+        // Keys may have been loaded with their initial value, but `""` stands for a missing key.
+        self.stores_initial || self.has_deletes && !self.register.starts_with_empty_string()
     }
 
     fn update_words(&self, condition: Pattern, change: Change) -> Words {
@@ -140,8 +156,8 @@ impl Model for KeyValue {
         output: Option<&KeyValueOutput>,
     ) -> Option<KeyValueState> {
         let next = match input.0 {
-            Request::Refused { condition, .. }
-                if condition.matches(state) && !self.is_ambiguous(condition) =>
+            Request::Refused { condition, expects_missing, .. }
+                if condition.matches(state) && !self.is_ambiguous(condition, expects_missing) =>
             {
                 return None;
             }
@@ -223,7 +239,7 @@ impl Model for KeyValue {
                 self.register.words(&super::RegisterInput::Read, returned.value.as_ref())
             }
             Request::Update { condition, change } => self.update_words(condition, change),
-            Request::Refused { condition, change } => {
+            Request::Refused { condition, change, .. } => {
                 let noun = self.update_words(condition, change).noun;
                 Words { verb: format!("was refused a {noun}"), noun: format!("refused {noun}") }
             }

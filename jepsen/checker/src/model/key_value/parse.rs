@@ -33,15 +33,18 @@ impl HistoryModel for KeyValue {
                 }
             }
         };
-        self.has_deletes |= change == Change::Delete
-            || *input.as_pair().map_or(input, |(_, new)| new) == Value::Nil;
+        let writes_nil = *input.as_pair().map_or(input, |(_, new)| new) == Value::Nil;
+        self.has_deletes |= change == Change::Delete || writes_nil;
 
         let condition = Pattern { value: expected, version: expected_version };
         if held == Some(false) {
             self.has_refusals = true;
-            return Ok((KeyValueInput(Request::Refused { condition, change }), None));
+            let expects_missing = input.as_pair().is_some_and(|(old, _)| *old == Value::Nil);
+            let request = Request::Refused { condition, change, expects_missing };
+            return Ok((KeyValueInput(request), None));
         }
 
+        self.stores_initial |= !writes_nil && change == Change::Put(self.initial_value());
         let output = output(&action, Pattern { value: None, version });
         Ok((KeyValueInput(Request::Update { condition, change }), output))
     }
