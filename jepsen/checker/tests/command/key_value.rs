@@ -148,6 +148,18 @@ fn versions_count_the_writes_of_a_key() {
 }
 
 #[test]
+fn compare_and_delete_resets_the_version() {
+    for (operations, code, part) in [
+        ("put 5 :version 0; cas [5 nil]; get nil :version 0; put 6 :new-version 1", 0, "holds"),
+        ("put 5; cas [5 nil] :type :info; put 6 :version 0", 0, "holds"),
+        ("put 5; cas [5 nil]; put 6 :new-version 3", 1, "version mismatch"),
+        ("put 5 :version 0; cas [5 nil] :result false", 1, "was refused a cas from 5 to nil"),
+    ] {
+        check(&records(operations), "versioned-kv").assert_verdict(code, part);
+    }
+}
+
+#[test]
 fn many_unknown_outcomes_do_not_hide_a_wrong_version() {
     let timeouts: String = (100..140).map(|value| format!("put {value} :type :info; ")).collect();
     for (version, code, part) in [(30, 0, "holds"), (42, 1, "version mismatch")] {

@@ -114,11 +114,15 @@ impl KeyValue {
         let guard = condition
             .version
             .map_or(String::new(), |version| format!(" conditional on version {version}"));
-        let Change::Put(value) = change else {
-            return Words {
-                verb: format!("deleted the key{guard}"),
-                noun: format!("delete{guard}"),
-            };
+        let value = match change {
+            Change::Put(value) => value,
+            Change::Delete if condition.value.is_some() => self.initial_value(),
+            Change::Delete => {
+                return Words {
+                    verb: format!("deleted the key{guard}"),
+                    noun: format!("delete{guard}"),
+                };
+            }
         };
 
         let value = self.value_words(value);

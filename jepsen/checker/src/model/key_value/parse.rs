@@ -16,12 +16,18 @@ impl HistoryModel for KeyValue {
             action.value = &Value::Nil;
         }
 
+        let writes_nil = *input.as_pair().map_or(input, |(_, new)| new) == Value::Nil;
         let (expected, change) = if action.is_delete() {
             action.check_delete()?;
             (None, Change::Delete)
         } else {
             match self.register.read(&action)? {
                 (RegisterInput::Write(new), _) => (None, Change::Put(new)),
+                (RegisterInput::Cas(expected, new), _)
+                    if writes_nil && new == self.initial_value() =>
+                {
+                    (Some(expected), Change::Delete)
+                }
                 (RegisterInput::Cas(expected, new), _) => (Some(expected), Change::Put(new)),
                 (RegisterInput::Read, mut seen) => {
                     // Go clients return the empty string for a missing key.
@@ -33,7 +39,6 @@ impl HistoryModel for KeyValue {
                 }
             }
         };
-        let writes_nil = *input.as_pair().map_or(input, |(_, new)| new) == Value::Nil;
         self.has_deletes |= change == Change::Delete || writes_nil;
 
         let condition = Pattern { value: expected, version: expected_version };
