@@ -106,6 +106,23 @@ impl Budget {
         Self { bytes: 0, steps: 0, steps_max, ..*self }
     }
 
+    /// Runs `search` with this budget, but for at most `steps` further steps. Returns `None` if
+    /// that limit stopped it, in which case the budget can still be used.
+    pub(crate) fn run_for<T>(
+        &mut self,
+        steps: u64,
+        search: impl FnOnce(&mut Self) -> Result<T, Exhausted>,
+    ) -> Option<Result<T, Exhausted>> {
+        let steps_max = self.steps_max;
+        self.steps_max = steps_max.min(self.steps.saturating_add(steps));
+        let result = search(self);
+        self.steps_max = steps_max;
+        match result {
+            Err(Exhausted::Steps(limit)) if limit < steps_max => None,
+            result => Some(result),
+        }
+    }
+
     /// Returns the number of steps taken.
     pub fn steps_taken(&self) -> u64 {
         self.steps
@@ -179,6 +196,14 @@ mod tests {
         assert!(!is_expired(&explained(HOUR, HOUR)));
         assert!(is_expired(&explained(HOUR, Duration::ZERO)));
         assert!(is_expired(&explained(Duration::ZERO, HOUR)));
+    }
+
+    #[test]
+    fn limited_runs_count_against_the_step_limit() {
+        let endless = |budget: &mut Budget| (0..).try_for_each(|_| budget.poll());
+        let mut budget = Budget::new(HOUR, 0).steps(10);
+        assert_eq!(budget.run_for(6, endless), None);
+        assert_eq!(budget.run_for(6, endless), Some(Err(Exhausted::Steps(10))));
     }
 
     #[test]

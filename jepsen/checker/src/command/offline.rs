@@ -5,7 +5,7 @@
 
 use super::counter::OffsetCounter;
 use super::evidence::Evidence;
-use crate::budget::Budget;
+use crate::budget::{Budget, Exhausted};
 use crate::call::Call;
 use crate::faults::FaultInterval;
 use crate::history::{Clock, Operation, Value};
@@ -312,7 +312,7 @@ impl ModelVisitor for CheckVisitor<'_> {
             check: OfflineCheck { clock, faults, mut budget, with_linearization, explain, .. },
             operations,
         } = self;
-        let linearizable::LocatedVerdict { verdict, subject: culprit } =
+        let linearizable::LocatedVerdict { mut verdict, subject: culprit, limits } =
             linearizable::check_operations_and_locate(
                 &mut model,
                 operations,
@@ -320,6 +320,9 @@ impl ModelVisitor for CheckVisitor<'_> {
                 faults,
                 &mut budget,
             )?;
+        if let Verdict::Unknown { why } = &mut verdict {
+            *why += limits_hint(&limits);
+        }
 
         let mut results = CheckResults {
             culprit,
@@ -343,6 +346,19 @@ impl ModelVisitor for CheckVisitor<'_> {
         let details = serde_json::json!({ "methods": results.methods });
         results.checks.push(Check { name, verdict: verdict.into(), details });
         Ok(results)
+    }
+}
+
+/// Names the options that raise the `limits` that a check reached.
+fn limits_hint(limits: &[Exhausted]) -> &'static str {
+    let needs_time = limits.iter().any(|limit| matches!(limit, Exhausted::Time(_)));
+    let needs_memory =
+        limits.iter().any(|limit| matches!(limit, Exhausted::Memory(_) | Exhausted::Room));
+    match (needs_time, needs_memory) {
+        (true, true) => "; --timeout and --memory raise the limits",
+        (true, false) => "; --timeout raises the limit",
+        (false, true) => "; --memory raises the limit",
+        (false, false) => "",
     }
 }
 

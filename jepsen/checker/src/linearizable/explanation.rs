@@ -166,6 +166,7 @@ impl Explainer<'_> {
         LocatedVerdict {
             verdict: Verdict::Violation { explanation, method },
             subject: subject.map(|call| call.history_index as usize),
+            limits: Vec::new(),
         }
     }
 

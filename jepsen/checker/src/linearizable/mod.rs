@@ -15,7 +15,7 @@
 //!
 //! The checker first drops failed calls. Among *crashed* calls (those with an unknown outcome), it
 //! also drops reads, and writes that no call observed. It then partitions the history by object and
-//! checks the smallest objects first, under one shared budget.
+//! searches the undecided objects in turn, with growing shares of one budget.
 //!
 //! A call that is known to have taken effect is *completed*. Two calls are *tied* if one process
 //! invoked the second in the clock tick in which the first returned.
@@ -75,7 +75,7 @@ pub use object::{Contradiction, Decision, NEVER, Object, ObjectCall, Piece};
 pub(crate) use stream::DEFAULT_BATCH_SIZE;
 pub use stream::Stream;
 
-use crate::budget::Budget;
+use crate::budget::{Budget, Exhausted};
 use crate::faults::FaultInterval;
 use crate::history::{Clock, Operation};
 use crate::model::HistoryModel;
@@ -108,11 +108,14 @@ pub(crate) struct LocatedVerdict {
     pub(crate) verdict: Verdict,
     /// The call that a violation is mainly about, numbered like [`Explanation::culprits`].
     pub(crate) subject: Option<usize>,
+    /// The limits that made the verdict unknown.
+    #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only the CLI has options"))]
+    pub(crate) limits: Vec<Exhausted>,
 }
 
 impl From<Verdict> for LocatedVerdict {
     fn from(verdict: Verdict) -> Self {
-        Self { verdict, subject: None }
+        Self { verdict, subject: None, limits: Vec::new() }
     }
 }
 

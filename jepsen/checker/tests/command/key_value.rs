@@ -286,3 +286,17 @@ fn unsupported_notation_is_rejected_with_its_remedy() {
         check(&history, model).assert_verdict(254, part);
     }
 }
+
+#[test]
+fn unknown_verdict_names_the_undecided_keys_and_the_option_to_raise() {
+    let one_key = records("put 1 :type :info; put 2; put 1; cas [2 3] :result false; get 1");
+    let history: String =
+        (1..=7).map(|key| one_key.replace(":key 7", &format!(":key {key}"))).collect();
+    let run = check(&history, "kv --memory 0");
+    run.assert_verdict(2, "0 MiB at key 1 (5 operations, 1 with an unknown outcome), at key 2 (");
+    run.assert_verdict(2, "and at 2 more keys; try fewer clients");
+    run.assert_verdict(2, "--memory raises the limit");
+
+    let history = records(&["put 1; put 2; cas [1 3] :result false"; 50].join("; "));
+    check(&history, "kv --timeout 0").assert_verdict(2, "--timeout raises the limit");
+}

@@ -34,10 +34,16 @@ fn intractable_key_does_not_hide_violation_on_another() {
     let wrong =
         (0..60).map(|i| call(2, 60, 0, Some(0), 20 * i)).chain([call(2, 60, 0, Some(7), 1200)]);
     let calls: Vec<_> = hard.chain(wrong).collect();
-    let mut budget = Budget::new(Duration::from_secs(60), 2 << 20);
-    let verdict = check(&calls, &Keyed::of("numbers", model), &mut budget);
-    let Verdict::Violation { explanation, .. } = verdict else { panic!("{verdict:?}") };
-    assert!(explanation.culprits.iter().all(|call| *call > 40), "{explanation}");
+
+    // The hard key would use up the memory of the first budget, and the steps of the second.
+    let model = Keyed::of("numbers", model);
+    let little_memory = Budget::new(Duration::MAX, 2 << 20);
+    let few_steps = Budget::new(Duration::MAX, 1 << 30).steps(300_000);
+    for budget in [little_memory, few_steps] {
+        let verdict = check(&calls, &model, &mut budget.explaining_for(Duration::ZERO));
+        let Verdict::Violation { explanation, .. } = verdict else { panic!("{verdict:?}") };
+        assert!(explanation.culprits.iter().all(|call| *call > 40), "{explanation}");
+    }
 }
 
 /// The search visits few states, but each holds a long queue.

@@ -1,10 +1,11 @@
 //! Chooses an algorithm for each object, and combines the results into a verdict.
 //!
 //! The fast algorithms (log order and zones) run on all objects first. The remaining objects are
-//! then checked from smallest to largest, so that one hard object cannot exhaust the budget before
-//! an easy violation is found. After a violation, [`earliest`] looks for an earlier one.
+//! then searched in [`rounds`], so that one hard object cannot exhaust the budget before an easy
+//! violation is found. After a violation, [`earliest`] looks for an earlier one.
 
 mod earliest;
+mod rounds;
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -13,19 +14,17 @@ use std::thread;
 
 use super::erased::{CallMeta, CallSpan, ErasedHistory, TypedHistory};
 use super::explanation::{Context, Explainer};
-use super::machine::to_u32;
 use super::object::{Contradiction, NEVER, Piece};
 use super::partition::{self, Partitions};
 use super::register_op::RegisterOp;
 use super::zones::buffers::ZoneBuffers;
 use super::{
-    LocatedVerdict, Method, Order, Verdict, Witness, failure_point, general, key_value, log_order,
-    register, shrink, ties,
+    LocatedVerdict, Method, Order, Verdict, failure_point, general, key_value, log_order, register,
+    shrink, ties,
 };
 use crate::budget::{Budget, Exhausted};
 use crate::call::Call;
 use crate::model::Model;
-use crate::plural::counted;
 
 /// The minimum number of calls for which multiple threads are worthwhile.
 const PARALLEL_MIN: usize = 50_000;
@@ -135,7 +134,7 @@ impl HistoryChecker<'_> {
 
         let ops = partition::register_ops(self.history, &self.partitions);
         let mut found: Vec<Option<Order>> = vec![None; self.partitions.object_count()];
-        let mut hard: Vec<(u64, u32)> = Vec::new();
+        let mut hard: Vec<usize> = Vec::new();
 
         // Run the fast algorithms on every object before starting any slow one.
         let has_log_indexes = self.partitions.has_log_indexes;
@@ -157,46 +156,15 @@ impl HistoryChecker<'_> {
                             !matches!(zones, Some(register::RegisterResult::Order(_)))
                         })
                         .map(|(other, _)| *other)
-                        .chain(hard.iter().map(|(_, other)| *other as usize))
+                        .chain(hard)
                         .collect();
                     return self.explain_earliest(object, proof, method, unverified, budget);
                 }
-                None => hard.push((self.partitions.calls_of(object).len() as u64, to_u32(object))),
+                None => hard.push(object),
             }
         }
 
-        // Check the smallest objects first, because they all share one budget.
-        hard.sort_unstable();
-        let mut buffers = ZoneBuffers::default();
-        let mut undecided = None;
-        for (_, object) in hard {
-            let object = object as usize;
-            let ops = match &ops {
-                Some(ops) if !self.partitions.has_ties(object) => {
-                    Some(&ops[self.partitions.range(object)])
-                }
-                _ => None,
-            };
-            match self.check_slow(&self.subhistory(object), ops, &mut buffers, budget) {
-                Ok(ObjectResult::Order(order, method)) => {
-                    found[object] = Some(self.to_history_order(object, order, method));
-                }
-                Ok(ObjectResult::Violation(proof, method)) => {
-                    let unverified =
-                        objects.into_iter().filter(|other| found[*other].is_none()).collect();
-                    return self.explain_earliest(object, proof, method, unverified, budget);
-                }
-                Err(why) => {
-                    undecided.get_or_insert_with(|| self.explain_unknown(object, why));
-                }
-            }
-        }
-
-        if let Some(why) = undecided {
-            return Verdict::Unknown { why }.into();
-        }
-        let witness = Witness { orders: found.into_iter().flatten().collect() };
-        Verdict::Linearizable { witness }.into()
+        self.search_in_rounds(hard, ops.as_deref(), found, budget)
     }
 
     /// Returns the object's log order if it is a valid linearization.
@@ -417,17 +385,5 @@ impl HistoryChecker<'_> {
         };
         let key = self.history.format_key(object);
         explainer.explain(key, method)
-    }
-
-    fn explain_unknown(&self, object: usize, why: Exhausted) -> String {
-        let size = self.partitions.calls_of(object).len();
-        let key = self.history.format_key(object);
-        let key = key.map_or(String::new(), |key| format!(" at key {key}"));
-        let first = self.partitions.calls_of(object).first();
-        let advice = match first.and_then(|call| self.history.effect(*call)) {
-            Some(_) => "try fewer clients, fewer operations per key, or unique values",
-            None => "try fewer clients or fewer operations per key",
-        };
-        format!("{why}{key} ({}); {advice}", counted(size, "operation"))
     }
 }
