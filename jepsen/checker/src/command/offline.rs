@@ -9,7 +9,7 @@ use crate::budget::{Budget, Exhausted};
 use crate::call::Call;
 use crate::faults::FaultInterval;
 use crate::history::{Clock, Operation, Value};
-use crate::linearizable::{self, Verdict};
+use crate::linearizable::{self, Progress, Verdict};
 use crate::model::{
     Action, AddAndGetCounter, AppendList, Calls, Counter, FencedMutex, HistoryModel, KeyValue,
     Keyed, Model, Mutex, Queue, Register, Set,
@@ -221,6 +221,7 @@ pub(super) struct OfflineCheck<'a> {
     pub(super) clock: Clock,
     pub(super) faults: &'a [FaultInterval],
     pub(super) budget: Budget,
+    pub(super) progress: &'a Progress,
     /// Whether to return the linearization, for `--html`.
     pub(super) with_linearization: bool,
     /// Whether to format the first steps of the linearization, for `--explain`.
@@ -309,7 +310,10 @@ impl ModelVisitor for CheckVisitor<'_> {
 
     fn visit<M: HistoryModel + 'static>(self, mut model: M) -> Self::Result {
         let Self {
-            check: OfflineCheck { clock, faults, mut budget, with_linearization, explain, .. },
+            check:
+                OfflineCheck {
+                    clock, faults, mut budget, progress, with_linearization, explain, ..
+                },
             operations,
         } = self;
         let linearizable::LocatedVerdict { mut verdict, subject: culprit, limits } =
@@ -319,6 +323,7 @@ impl ModelVisitor for CheckVisitor<'_> {
                 clock,
                 faults,
                 &mut budget,
+                progress,
             )?;
         if let Verdict::Unknown { why } = &mut verdict {
             *why += limits_hint(&limits);

@@ -54,6 +54,7 @@ mod machine;
 pub(crate) mod object;
 mod partition;
 mod precheck;
+mod progress;
 mod race;
 mod register;
 mod register_op;
@@ -72,6 +73,7 @@ pub use dispatch::{check, check_in};
 pub use explanation::Context;
 pub(crate) use footprint::ALLOCATION_BYTES;
 pub use object::{Contradiction, Decision, NEVER, Object, ObjectCall, Piece};
+pub(crate) use progress::Progress;
 pub(crate) use stream::DEFAULT_BATCH_SIZE;
 pub use stream::Stream;
 
@@ -212,7 +214,8 @@ pub fn check_operations<M: HistoryModel>(
     faults: &[FaultInterval],
     budget: &mut Budget,
 ) -> Result<Verdict, OpError> {
-    Ok(check_operations_and_locate(model, operations, clock, faults, budget)?.verdict)
+    let progress = &Progress::default();
+    Ok(check_operations_and_locate(model, operations, clock, faults, budget, progress)?.verdict)
 }
 
 pub(crate) fn check_operations_and_locate<M: HistoryModel>(
@@ -221,6 +224,7 @@ pub(crate) fn check_operations_and_locate<M: HistoryModel>(
     clock: Clock,
     faults: &[FaultInterval],
     budget: &mut Budget,
+    progress: &Progress,
 ) -> Result<LocatedVerdict, OpError> {
     let (calls, sources) = model.calls(operations)?;
     let node = |call: usize| {
@@ -228,7 +232,7 @@ pub(crate) fn check_operations_and_locate<M: HistoryModel>(
         operation.and_then(Operation::node).map(ToOwned::to_owned)
     };
     let context = Context { clock, node: &node, faults };
-    let mut located = dispatch::check_and_locate(&calls, model, &context, budget);
+    let mut located = dispatch::check_and_locate(&calls, model, &context, budget, progress);
 
     match &mut located.verdict {
         Verdict::Linearizable { witness } => {

@@ -23,6 +23,7 @@ use crate::history::{
     ProcessNames, Skipped, SmolStr, TimeField, Value,
 };
 use crate::junit::{self, Undecided};
+use crate::linearizable::Progress;
 use crate::page::Page;
 use crate::plural::counted;
 use crate::report::{self, Check, Exit, Report};
@@ -43,6 +44,7 @@ use super::{BadArguments, is_user_error, refusals, stale_junit, versions};
 
 mod isolation;
 mod options;
+mod progress;
 mod time_scale;
 mod unsupported;
 
@@ -534,16 +536,20 @@ impl CheckArgs {
 
         let model = self.model_config(paired.keyed);
         let hints = Hints { model: &model, clock, operations, unknown_fields };
-        let mut results = OfflineCheck {
+        let progress = &Progress::default();
+        let check = OfflineCheck {
             model: model.clone(),
             clock,
             faults: &faults::bands(events, clock),
             budget: self.budget(),
+            progress,
             with_linearization: self.html.is_some(),
             explain: self.explain,
-        }
-        .run(operations)
-        .map_err(|error| hints.add_to_error(error))?;
+        };
+        let print = |elapsed| progress::print(&paired.name, progress, elapsed, self.timeout);
+        let mut results =
+            progress::report_while(progress::INTERVAL, print, || check.run(operations))
+                .map_err(|error| hints.add_to_error(error))?;
         hints.add_to(&mut results.checks);
         results.evidence = Evidence::from_operations(&model, operations);
         Ok(results)

@@ -66,6 +66,7 @@ impl HistoryChecker<'_> {
         mut unverified: Vec<usize>,
         budget: &Budget,
     ) -> LocatedVerdict {
+        self.progress.on_violation();
         let whole = self.subhistory(object);
         let mut search = EarliestSearch {
             checker: self,

@@ -19,8 +19,8 @@ use super::partition::{self, Partitions};
 use super::register_op::RegisterOp;
 use super::zones::buffers::ZoneBuffers;
 use super::{
-    LocatedVerdict, Method, Order, Verdict, failure_point, general, key_value, log_order, register,
-    shrink, ties,
+    LocatedVerdict, Method, Order, Progress, Verdict, failure_point, general, key_value, log_order,
+    register, shrink, ties,
 };
 use crate::budget::{Budget, Exhausted};
 use crate::call::Call;
@@ -49,7 +49,7 @@ pub fn check_in<M: Model>(
     context: &Context<'_>,
     budget: &mut Budget,
 ) -> Verdict {
-    check_and_locate(calls, model, context, budget).verdict
+    check_and_locate(calls, model, context, budget, &Progress::default()).verdict
 }
 
 pub(super) fn check_and_locate<M: Model>(
@@ -57,10 +57,11 @@ pub(super) fn check_and_locate<M: Model>(
     model: &M,
     context: &Context<'_>,
     budget: &mut Budget,
+    progress: &Progress,
 ) -> LocatedVerdict {
     match TypedHistory::new(calls, model) {
         Ok((typed, partitions)) => {
-            HistoryChecker { history: &typed, context, partitions }.check(budget)
+            HistoryChecker { history: &typed, context, partitions, progress }.check(budget)
         }
         Err(why) => Verdict::Unknown { why }.into(),
     }
@@ -71,6 +72,7 @@ struct HistoryChecker<'a> {
     history: &'a dyn ErasedHistory,
     context: &'a Context<'a>,
     partitions: Partitions,
+    progress: &'a Progress,
 }
 
 /// The result for one object. Calls are identified by their index in the object.
@@ -132,6 +134,7 @@ impl HistoryChecker<'_> {
             return Verdict::Unknown { why }.into();
         }
 
+        self.progress.on_start(objects.len());
         let ops = partition::register_ops(self.history, &self.partitions);
         let mut found: Vec<Option<Order>> = vec![None; self.partitions.object_count()];
         let mut hard: Vec<usize> = Vec::new();
@@ -149,6 +152,7 @@ impl HistoryChecker<'_> {
             match by_log.or_else(|| self.convert_zone_result(object, ops.as_deref()?, zones)) {
                 Some(ObjectResult::Order(order, method)) => {
                     found[object] = Some(self.to_history_order(object, order, method));
+                    self.progress.on_valid_object();
                 }
                 Some(ObjectResult::Violation(proof, method)) => {
                     let unverified = remaining

@@ -64,6 +64,7 @@ impl HistoryChecker<'_> {
                     Some(Err(limit)) => undecided.push((object, limit)),
                     Some(Ok(ObjectResult::Order(order, method))) => {
                         found[object] = Some(self.to_history_order(object, order, method));
+                        self.progress.on_valid_object();
                     }
                     Some(Ok(ObjectResult::Violation(proof, method))) => {
                         let objects = self.partitions.objects();
