@@ -8,9 +8,12 @@ use std::time::Duration;
 use sixbells_checker::budget::Budget;
 use sixbells_checker::call::Call;
 use sixbells_checker::datum::Datum;
-use sixbells_checker::linearizable::{Verdict, check};
+use sixbells_checker::generate::Shape;
+use sixbells_checker::history::pairing::pair_owned;
+use sixbells_checker::history::{Clock, Operation};
+use sixbells_checker::linearizable::{Verdict, check, check_operations};
 use sixbells_checker::model::{
-    Keyed, KeyedInput, Queue, QueueInput, Register, RegisterInput, Spec,
+    HistoryModel, Keyed, KeyedInput, Queue, QueueInput, Register, RegisterInput, Spec,
 };
 
 /// Key 1 has forty concurrent calls, too many to search. Key 2 has a longer, sequential history
@@ -105,4 +108,26 @@ fn known_violation_is_reported_without_time_to_find_the_earliest() {
         let Verdict::Violation { explanation, .. } = verdict else { panic!("{verdict:?}") };
         assert_eq!(explanation.culprits, [culprit]);
     }
+}
+
+/// Checks within a number of steps, which unlike a time limit does not depend on the machine.
+fn check_in_steps(mut model: impl HistoryModel, operations: &[Operation], steps: u64) -> Verdict {
+    let budget = Budget::new(Duration::MAX, 200 << 20).explaining_for(Duration::ZERO);
+    let budget = &mut budget.steps(steps);
+    check_operations(&mut model, operations, Clock::Nanoseconds, &[], budget).expect("a history")
+}
+
+#[test]
+fn stale_read_among_repeated_values_and_many_timeouts_is_found() {
+    let shape = Shape {
+        values: Some(20),
+        mix: [40, 40, 20],
+        crash: 0.1,
+        stale: true,
+        seed: 66,
+        ..Shape::default()
+    };
+    let (_, operations) = pair_owned(shape.events().expect("valid settings")).expect("pairs");
+    let verdict = check_in_steps(Register::with_cas(), &operations, 20_000_000);
+    assert!(matches!(verdict, Verdict::Violation { .. }), "{verdict:?}");
 }

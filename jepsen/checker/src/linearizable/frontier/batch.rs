@@ -69,7 +69,7 @@ impl<const L: usize, const N: usize> FrontierPass<'_, '_, L, N> {
                 unlinearized,
                 optional,
                 crashed_used,
-                crashed_total: 0,
+                crashed_total: crashed_used.count(),
                 last_step: ROOT,
             });
         }

@@ -36,7 +36,7 @@ impl<const L: usize, const N: usize> FrontierConfig<L, N> {
     /// The states must be equal. Every write that is optional in `other` must be optional here.
     /// Every call that `other` has yet to linearize must still be available here, unless it is a
     /// read. No call that `other` has linearized may be outstanding here. Finally, this
-    /// configuration must have used no more crashed calls.
+    /// configuration must have used no more crashed calls, of each counted group and in total.
     pub(super) fn dominates(&self, other: &Self, pending: &BitSet<L>, reads: &BitSet<L>) -> bool {
         let done = pending.without(&self.unlinearized).without(&self.optional);
         let other_done = pending.without(&other.unlinearized).without(&other.optional);
@@ -45,6 +45,7 @@ impl<const L: usize, const N: usize> FrontierConfig<L, N> {
             && other.unlinearized.intersection(&done).is_subset(reads)
             && other_done.intersection(&self.unlinearized).is_empty()
             && self.crashed_used.is_subset(&other.crashed_used)
+            && self.crashed_total <= other.crashed_total
     }
 
     /// A heuristic cost, where lower is more promising: few crashed calls used, few calls left to

@@ -31,6 +31,7 @@ mod crashed;
 mod in_flight;
 mod pass;
 mod path;
+mod visited;
 
 use std::collections::BTreeMap;
 
@@ -70,17 +71,9 @@ pub(super) struct Frontier<'a, 'm> {
     spans: Vec<(u32, u32)>,
     tie_predecessors: &'a BTreeMap<u32, u32>,
     max_in_flight: usize,
-    /// Up to two strategies that take turns. Counting crashed calls lazily is better at refuting,
-    /// and counting all of them from the start is better at finding linearizations.
-    strategies: Vec<Strategy>,
-    current: usize,
-}
-
-/// The parameters for one strategy's next pass.
-struct Strategy {
     crashed: CrashedCalls,
+    /// The beam width of the next pass.
     width: usize,
-    /// The number of steps that this strategy has used.
     steps_used: u64,
 }
 
@@ -96,33 +89,29 @@ impl<'a, 'm> Frontier<'a, 'm> {
         tie_predecessors: &'a BTreeMap<u32, u32>,
     ) -> Self {
         let (events, spans) = sorted_events(calls);
-        let lazy = CrashedCalls::new(calls, &spans, &machine);
-        let mut counted = lazy.clone();
-        let all: Vec<u32> = (0..to_u32(counted.groups.len())).collect();
-        counted.start_counting(&all);
-        let mut strategies = Vec::new();
-        if machine.is_finite() && counted.bit_count() > 0 {
-            strategies.push(Strategy { crashed: lazy, width: INITIAL_WIDTH, steps_used: 0 });
+        let mut crashed = CrashedCalls::new(calls, &spans, &machine);
+        // An unlimited supply of calls could lead to ever new states.
+        if !machine.is_finite() {
+            let all: Vec<u32> = (0..to_u32(crashed.groups.len())).collect();
+            crashed.start_counting(&all);
         }
-        if strategies.is_empty() || counted.bit_count() <= COUNTED_CRASHES_MAX {
-            strategies.push(Strategy { crashed: counted, width: INITIAL_WIDTH, steps_used: 0 });
-        }
-        let in_flight = peak_in_flight(calls, &events, 0);
+        let max_in_flight = peak_in_flight(calls, &events, 0);
         Self {
             machine,
             calls,
             events,
             spans,
             tie_predecessors,
-            max_in_flight: in_flight,
-            strategies,
-            current: 0,
+            max_in_flight,
+            crashed,
+            width: INITIAL_WIDTH,
+            steps_used: 0,
         }
     }
 
-    /// Returns the steps used by the least-used strategy, which runs next.
+    /// Returns the steps used by all passes so far.
     pub(super) fn steps_used(&self) -> u64 {
-        self.strategies.iter().map(|strategy| strategy.steps_used).min().unwrap_or(u64::MAX)
+        self.steps_used
     }
 
     /// Returns the state machine's memory to the budget.
@@ -136,27 +125,9 @@ impl<'a, 'm> Frontier<'a, 'm> {
         steps: u64,
         budget: &mut Budget,
     ) -> Result<SearchResult, Exhausted> {
-        self.current = (0..self.strategies.len())
-            .min_by_key(|turn| self.strategies[*turn].steps_used)
-            .unwrap_or(0);
-        let (pass, steps_left) = match self.run_pass(steps, budget) {
-            Err(Exhausted::Memory(_)) if self.strategies.len() > 1 => {
-                (PassResult::OverCapacity, steps)
-            }
-            result => result?,
-        };
-        self.strategies[self.current].steps_used += steps - steps_left;
+        let (pass, steps_left) = self.run_pass(steps, budget)?;
+        self.steps_used += steps - steps_left;
 
-        if matches!(pass, PassResult::OverCapacity) {
-            self.strategies.remove(self.current);
-            return Ok(if self.strategies.is_empty() {
-                SearchResult::OverCapacity
-            } else {
-                SearchResult::Unfinished
-            });
-        }
-
-        let strategy = &mut self.strategies[self.current];
         let paths = match pass {
             PassResult::OverCapacity => return Ok(SearchResult::OverCapacity),
             PassResult::OutOfSteps => return Ok(SearchResult::Unfinished),
@@ -165,7 +136,7 @@ impl<'a, 'm> Frontier<'a, 'm> {
                 return Ok(SearchResult::Refuted { until: self.calls[call as usize].returned });
             }
             PassResult::Stuck { truncated: true, .. } => {
-                strategy.width = strategy.width.saturating_mul(WIDTH_GROWTH);
+                self.width = self.width.saturating_mul(WIDTH_GROWTH);
                 return Ok(SearchResult::Unfinished);
             }
             PassResult::Finished(paths) => paths,
@@ -175,7 +146,7 @@ impl<'a, 'm> Frontier<'a, 'm> {
         let spans = &self.spans;
         let tie_predecessors = self.tie_predecessors;
         let builder =
-            LinearizationBuilder { calls, spans, tie_predecessors, crashed: &strategy.crashed };
+            LinearizationBuilder { calls, spans, tie_predecessors, crashed: &self.crashed };
         // If every path overuses crashed calls, start counting as few groups as possible.
         let mut fewest: Option<Vec<u32>> = None;
         for path in paths {
@@ -191,7 +162,7 @@ impl<'a, 'm> Frontier<'a, 'm> {
                 }
             }
         }
-        strategy.crashed.start_counting(&fewest.unwrap_or_default());
+        self.crashed.start_counting(&fewest.unwrap_or_default());
         Ok(SearchResult::Unfinished)
     }
 
@@ -201,8 +172,7 @@ impl<'a, 'm> Frontier<'a, 'm> {
         steps: u64,
         budget: &mut Budget,
     ) -> Result<(PassResult, u64), Exhausted> {
-        let bits = self.strategies[self.current].crashed.bit_count();
-        match (self.max_in_flight, bits) {
+        match (self.max_in_flight, self.crashed.bit_count()) {
             (0..=64, 0) => self.run_pass_sized::<1, 0>(steps, budget),
             (0..=64, 1..=128) => self.run_pass_sized::<1, 2>(steps, budget),
             (0..=64, 129..=512) => self.run_pass_sized::<1, 8>(steps, budget),
@@ -216,10 +186,10 @@ impl<'a, 'm> Frontier<'a, 'm> {
         steps: u64,
         budget: &mut Budget,
     ) -> Result<(PassResult, u64), Exhausted> {
-        let Strategy { crashed, width, .. } = &self.strategies[self.current];
+        let crashed = &self.crashed;
         let input =
             PassInput { calls: self.calls, tie_predecessors: self.tie_predecessors, crashed };
-        FrontierPass::<L, N>::new(&mut self.machine, input, *width, steps)
+        FrontierPass::<L, N>::new(&mut self.machine, input, self.width, steps)
             .execute(&self.events, budget)
     }
 }

@@ -2,10 +2,14 @@
 //!
 //! An invocation adds its call to every configuration. A return expands each configuration until
 //! the returning call is linearized, and then prunes the resulting frontier.
+//!
+//! Configurations are expanded in order of the number of crashed calls that they used. Of several
+//! paths to one configuration, the pass therefore keeps the one with the fewest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use hashbrown::HashSet;
+use hashbrown::hash_set::Entry;
 use rustc_hash::FxBuildHasher;
 
 use super::super::footprint::{table_bytes, vec_bytes};
@@ -15,6 +19,7 @@ use super::config::{FrontierConfig, SortKey, split_optional, truncate_beam};
 use super::crashed::CrashedCalls;
 use super::in_flight::InFlightCalls;
 use super::path::{Linearized, PathTree, ROOT};
+use super::visited::Visited;
 use crate::budget::{Budget, Exhausted};
 use crate::collection::sort_by_u64_key;
 
@@ -81,10 +86,12 @@ pub(super) struct FrontierPass<'a, 'm, const L: usize, const N: usize> {
     /// Deduplicates the candidates.
     emitted: HashSet<FrontierConfig<L, N>, FxBuildHasher>,
     /// The intermediate configurations already queued at this event.
-    visited: HashSet<(bool, FrontierConfig<L, N>), FxBuildHasher>,
+    visited: Visited<L, N>,
     /// The configurations to expand, each with a flag that is set if its last step was an
-    /// unobserved blind write.
+    /// unobserved blind write. They have all used the same number of crashed calls.
     queue: Vec<(bool, FrontierConfig<L, N>)>,
+    /// The previous contents of `queue`, which have used one crashed call less.
+    cheaper: Vec<(bool, FrontierConfig<L, N>)>,
     paths: PathTree,
     event: u32,
     /// Whether a limit has discarded any configuration, which makes a failure inconclusive.
@@ -124,8 +131,9 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
             candidates: Vec::new(),
             sort_keys: Vec::new(),
             emitted: HashSet::default(),
-            visited: HashSet::default(),
+            visited: Visited::default(),
             queue: Vec::new(),
+            cheaper: Vec::new(),
             paths: PathTree::default(),
             event: 0,
             truncated: false,
@@ -198,12 +206,13 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
     /// Updates the memory charged to the budget.
     fn charge(&mut self, budget: &mut Budget) -> Result<(), Exhausted> {
         let emitted = &self.emitted;
-        let visited = &self.visited;
         let sets = table_bytes::<FrontierConfig<L, N>>(emitted.len(), emitted.capacity())
-            + table_bytes::<(bool, FrontierConfig<L, N>)>(visited.len(), visited.capacity());
+            + self.visited.bytes();
         // The frontier is copied while it is being expanded.
-        let lists =
-            2 * vec_bytes(&self.configs) + vec_bytes(&self.candidates) + vec_bytes(&self.queue);
+        let lists = 2 * vec_bytes(&self.configs)
+            + vec_bytes(&self.candidates)
+            + vec_bytes(&self.queue)
+            + vec_bytes(&self.cheaper);
         let bytes = self.paths.bytes() + sets + lists;
         budget.give(self.charged_bytes);
         self.charged_bytes = bytes;
@@ -293,7 +302,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
         let slot = self.slots[call as usize];
         self.candidates.clear();
         clear_or_replace(&mut self.emitted);
-        clear_or_replace(&mut self.visited);
+        self.visited.clear();
         let configs = std::mem::take(&mut self.configs);
         let mut to_expand = Vec::new();
         for config in &configs {
@@ -306,37 +315,87 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
             }
         }
         self.configs = configs;
-        for config in to_expand {
-            self.expand(config, slot, budget)?;
-        }
+        self.expand_cheapest_first(to_expand, slot, budget)?;
         let had_ties = !self.window.constrained().is_empty();
         self.window.remove(slot);
         self.prune(budget)?;
         if had_ties { self.linearize_all_reads(budget) } else { Ok(()) }
     }
 
-    /// Finds all minimal extensions of `config` that linearize the call in `slot`.
-    fn expand(
+    /// Finds all minimal extensions of `roots` that linearize the call in `slot`, in order of the
+    /// number of crashed calls used.
+    fn expand_cheapest_first(
         &mut self,
-        config: FrontierConfig<L, N>,
+        mut roots: Vec<FrontierConfig<L, N>>,
+        slot: usize,
+        budget: &mut Budget,
+    ) -> Result<(), Exhausted> {
+        if !roots.is_sorted_by_key(|root| root.crashed_total) {
+            sort_by_u64_key(&mut roots, |root| root.crashed_total.into());
+        }
+        let mut expansions_left = self.width.saturating_mul(EXPANSION_FACTOR * roots.len());
+        let mut roots = roots.into_iter().peekable();
+
+        self.cheaper.clear();
+        loop {
+            let next_total = self.cheaper.first().map(|(_, config)| config.crashed_total + 1);
+            let Some(total) = next_total.or(roots.peek().map(|root| root.crashed_total)) else {
+                return Ok(());
+            };
+
+            self.queue.clear();
+            while let Some(root) = roots.next_if(|root| root.crashed_total == total) {
+                let start = self.queue.len();
+                self.enqueue(false, root);
+                self.expand_completed(start, slot, budget)?;
+            }
+
+            for index in 0..self.cheaper.len() {
+                if expansions_left == 0 || self.steps_left == 0 {
+                    self.truncated = true;
+                    break;
+                }
+                let (unobserved_write, config) = self.cheaper[index];
+                let start = self.queue.len();
+                self.expand_crashed(config, unobserved_write, slot, budget)?;
+                self.expand_completed(start, slot, budget)?;
+                expansions_left = expansions_left.saturating_sub(1 + self.queue.len() - start);
+            }
+
+            if !self.crashed.groups.is_empty() {
+                std::mem::swap(&mut self.cheaper, &mut self.queue);
+            }
+        }
+    }
+
+    fn enqueue(&mut self, unobserved_write: bool, config: FrontierConfig<L, N>) {
+        if self.visited.insert(unobserved_write, config) {
+            self.queue.push((unobserved_write, config));
+        }
+    }
+
+    /// Extends the queued configurations from index `start` on with completed calls, until the call
+    /// in `slot` is linearized.
+    fn expand_completed(
+        &mut self,
+        start: usize,
         slot: usize,
         budget: &mut Budget,
     ) -> Result<(), Exhausted> {
         let max_candidates = self.candidates.len().saturating_add(self.width);
         let max_expansions = self.width.saturating_mul(EXPANSION_FACTOR);
 
-        self.queue.clear();
-        self.queue.push((false, config));
-        let mut index = 0;
+        let mut index = start;
         while let Some(&(unobserved_write, config)) = self.queue.get(index) {
-            index += 1;
             if self.candidates.len() >= max_candidates
-                || index > max_expansions
+                || index - start >= max_expansions
                 || self.steps_left == 0
             {
                 self.truncated = true;
+                self.queue.truncate(index);
                 break;
             }
+            index += 1;
             self.charge(budget)?;
 
             let available = config.unlinearized.union(&config.optional).without(&self.window.reads);
@@ -354,7 +413,6 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
                 let linearized = Linearized::Call(self.window.call(other));
                 self.apply(next, class, linearized, slot, budget)?;
             }
-            self.expand_crashed(config, unobserved_write, slot, &available, budget)?;
         }
         Ok(())
     }
@@ -365,9 +423,9 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
         config: FrontierConfig<L, N>,
         unobserved_write: bool,
         slot: usize,
-        available: &BitSet<L>,
         budget: &mut Budget,
     ) -> Result<(), Exhausted> {
+        let available = config.unlinearized.union(&config.optional).without(&self.window.reads);
         for group in 0..self.crashed.groups.len() {
             let class = self.crashed.groups[group].class;
             let invoked = self.crashed_invoked[group];
@@ -418,10 +476,9 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
         let was_unlinearized = self.was_unlinearized(&config, slot, &linearized);
         let state = self.machine.step(config.state, class, budget)?;
         let overwrites = self.machine.is_blind_write(class);
+        let is_crashed = matches!(linearized, Linearized::CrashedGroup(_));
         // A crashed call that leaves the state unchanged can be omitted.
-        let no_effect = state == config.state
-            && !overwrites
-            && matches!(linearized, Linearized::CrashedGroup(_));
+        let no_effect = state == config.state && !overwrites && is_crashed;
         if state == NO_ID || no_effect {
             return Ok(());
         }
@@ -443,17 +500,14 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
         let unlinearized = config.unlinearized.contains(slot);
         let optional = config.optional.contains(slot);
         // Emit only if this step linearized or absorbed the returning call. Any other step can wait
-        // for a later event.
-        if !unlinearized && (was_unlinearized || !optional) {
+        // for a later event. So can a crashed write that absorbed it, because the returning write
+        // can then be linearized in its place.
+        if !unlinearized && (was_unlinearized && !is_crashed || !optional) {
             self.emit(config, slot);
         }
 
-        let expandable = unlinearized || optional;
-        if expandable
-            && !self.visited.contains(&(false, config))
-            && self.visited.insert((unobserved_write, config))
-        {
-            self.queue.push((unobserved_write, config));
+        if unlinearized || optional {
+            self.enqueue(unobserved_write, config);
         }
         Ok(())
     }
@@ -476,9 +530,13 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
     /// Adds a configuration in which the call in `slot` is linearized to the next frontier.
     fn emit(&mut self, mut config: FrontierConfig<L, N>, slot: usize) {
         config.optional = config.optional.without(&BitSet::singleton(slot));
-        if self.emitted.insert(config) {
-            self.candidates.push(config);
+        match self.emitted.entry(config) {
+            Entry::Vacant(entry) => drop(entry.insert()),
+            Entry::Occupied(entry) if entry.get().crashed_total <= config.crashed_total => return,
+            // Pruning will drop the earlier candidate, whose path used more crashed calls.
+            Entry::Occupied(_) => drop(self.emitted.replace(config)),
         }
+        self.candidates.push(config);
     }
 
     /// Builds the next frontier: drops dominated configurations, then applies the beam width.
