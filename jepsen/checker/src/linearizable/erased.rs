@@ -13,7 +13,7 @@ use super::partition::Partitions;
 use super::register_op::RegisterOp;
 use crate::call::Call;
 use crate::datum::Datum;
-use crate::model::{Effect, Model, ValueAccess, Words};
+use crate::model::{Distinctions, Effect, Model, ValueAccess, Words};
 
 /// The model-independent fields of a call.
 #[derive(Clone, Copy, Debug)]
@@ -72,8 +72,13 @@ pub(super) trait ErasedHistory {
     /// Whether the model accepts every output when the calls are replayed in `order`.
     fn accepts(&self, calls: &[CallSpan], order: &[u32]) -> bool;
 
-    /// Returns a new state space for an object, and the classes of its calls.
-    fn state_space(&self, calls: &[CallSpan]) -> (Box<dyn StateSpace + '_>, ClassifiedCalls);
+    /// Returns a new state space for an object, and the classes of its calls. With
+    /// `distinctions`, it merges the states that the calls cannot tell apart.
+    fn state_space<'s>(
+        &'s self,
+        calls: &[CallSpan],
+        distinctions: Option<&'s Distinctions>,
+    ) -> (Box<dyn StateSpace + 's>, ClassifiedCalls);
 
     /// The value before the first write.
     fn initial_value(&self) -> Datum;
@@ -183,8 +188,13 @@ impl<M: Model> ErasedHistory for TypedHistory<'_, M> {
         true
     }
 
-    fn state_space(&self, calls: &[CallSpan]) -> (Box<dyn StateSpace + '_>, ClassifiedCalls) {
-        let (states, classes) = InternedStates::new(self.model, &self.object(calls));
+    fn state_space<'s>(
+        &'s self,
+        calls: &[CallSpan],
+        distinctions: Option<&'s Distinctions>,
+    ) -> (Box<dyn StateSpace + 's>, ClassifiedCalls) {
+        let (mut states, classes) = InternedStates::new(self.model, &self.object(calls));
+        states.distinctions = distinctions;
         (Box::new(states), classes)
     }
 

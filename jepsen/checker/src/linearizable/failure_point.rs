@@ -66,7 +66,7 @@ pub(super) fn find(
     tie_predecessors: &BTreeMap<u32, u32>,
     budget: &Budget,
 ) -> Option<FailurePoint> {
-    let (mut states, ClassifiedCalls { effects, calls }) = history.state_space(calls);
+    let (mut states, ClassifiedCalls { effects, calls }) = history.state_space(calls, None);
     let mut sweep = Sweep {
         machine: Machine::for_model(effects, &mut *states),
         calls: &calls,

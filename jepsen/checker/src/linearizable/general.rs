@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use super::erased::{CallSpan, ErasedHistory};
 use super::frontier::SearchResult;
-use super::machine::Machine;
+use super::machine::{Machine, TimedCall};
 use super::object::{Contradiction, Decision};
-use super::{Method, key_value, race, tie_refinement, verify};
+use super::{Method, key_value, race, sole_writer, tie_refinement, verify};
 use crate::budget::{Budget, Exhausted};
 
 /// The result for a general model. Calls are identified by their index in the object.
@@ -57,18 +57,36 @@ pub(super) fn search(
     tie_predecessors: &BTreeMap<u32, u32>,
     budget: &mut Budget,
 ) -> Result<(ModelResult, Method), Exhausted> {
-    let merged = key_value::merge_unobserved_puts(history, calls);
-    let searched = merged.as_deref().unwrap_or(calls);
-    let (mut dfs, classes) = history.state_space(searched);
-    let (mut bfs, _) = history.state_space(searched);
-    let dfs = Machine::for_model(classes.effects.clone(), &mut *dfs);
-    let bfs = Machine::for_model(classes.effects, &mut *bfs);
     let is_valid = |order: &[u32]| verify::model_order(order, history, calls, tie_predecessors);
-    let (outcome, method) =
-        race::run(dfs, bfs, &classes.calls, tie_predecessors, &is_valid, budget)?;
+    let (outcome, method) = with_machines(history, calls, |dfs, bfs, timed| {
+        race::run(dfs, bfs, timed, tie_predecessors, &is_valid, budget)
+    })?;
     Ok(match outcome {
         SearchResult::Order(order) => (ModelResult::Order(order), method),
         SearchResult::Refuted { until } => (ModelResult::Refuted { until }, method),
         SearchResult::Unfinished | SearchResult::OverCapacity => return Err(Exhausted::Room),
     })
+}
+
+/// Passes `run` a machine for each of the two searches, and the calls to search. The shortcuts for
+/// a key are applied, none of which changes the set of linearizations.
+pub(super) fn with_machines<T>(
+    history: &dyn ErasedHistory,
+    calls: &[CallSpan],
+    run: impl FnOnce(Machine<'_>, Machine<'_>, &[TimedCall]) -> T,
+) -> T {
+    let distinctions = key_value::distinctions(history, calls);
+    let distinctions = distinctions.as_ref();
+    let merged = distinctions.map(|known| key_value::merge_unobserved_puts(history, calls, known));
+    let searched = merged.as_deref().unwrap_or(calls);
+    let (mut dfs, mut classes) = history.state_space(searched, distinctions);
+    let (mut bfs, _) = history.state_space(searched, distinctions);
+    if let Some(ops) = key_value::value_ops(history, calls) {
+        let initial = history.initial_value().bits();
+        sole_writer::complete_observed_writes(&mut classes.calls, &ops, initial);
+    }
+
+    let dfs = Machine::for_model(classes.effects.clone(), &mut *dfs);
+    let bfs = Machine::for_model(classes.effects, &mut *bfs);
+    run(dfs, bfs, &classes.calls)
 }

@@ -11,7 +11,7 @@ use rustc_hash::FxBuildHasher;
 use super::footprint::{table_bytes, vec_bytes};
 use super::machine::{ClassifiedCalls, NO_ID, StateSpace, TimedCall, to_u32};
 use super::object::Object;
-use crate::model::Model;
+use crate::model::{Distinctions, Model};
 
 /// Assigns consecutive IDs to distinct values, starting at 0.
 #[derive(Debug)]
@@ -54,6 +54,8 @@ pub(super) struct InternedStates<'a, M: Model> {
     model: &'a M,
     classes: Vec<CallClass<'a, M>>,
     states: Interner<M::State>,
+    /// If set, each step leads to a canonical state.
+    pub(super) distinctions: Option<&'a Distinctions>,
     /// The heap memory owned by the states, in bytes.
     heap_bytes: usize,
 }
@@ -84,7 +86,8 @@ impl<'a, M: Model> InternedStates<'a, M> {
             classes.calls.push(TimedCall { class, invoked: call.invoked, returned: call.returned });
         }
         let states = Interner::default();
-        let mut interned = Self { model, classes: interner.values, states, heap_bytes: 0 };
+        let mut interned =
+            Self { model, classes: interner.values, states, distinctions: None, heap_bytes: 0 };
         interned.intern(model.initial());
         (interned, classes)
     }
@@ -108,8 +111,17 @@ impl<'a, M: Model> InternedStates<'a, M> {
 impl<M: Model> StateSpace for InternedStates<'_, M> {
     fn step(&mut self, state: u32, class: u32) -> u32 {
         let (input, output) = self.classes[class as usize];
-        let next = self.model.step(self.state(state), input, output);
-        next.map_or(NO_ID, |next| self.intern(next))
+        let Some(mut next) = self.model.step(self.state(state), input, output) else {
+            return NO_ID;
+        };
+        if let Some(distinctions) = self.distinctions {
+            self.model.canonicalize(&mut next, distinctions);
+        }
+        self.intern(next)
+    }
+
+    fn is_finite(&self) -> bool {
+        self.distinctions.is_some()
     }
 
     fn format_state(&self, state: u32) -> String {

@@ -23,6 +23,9 @@ pub(super) trait StateSpace {
     /// Returns the state after a call of `class`, or [`NO_ID`] if the call is impossible.
     fn step(&mut self, state: u32, class: u32) -> u32;
 
+    /// Whether the number of states is known to stay finite even if calls repeat without limit.
+    fn is_finite(&self) -> bool;
+
     /// Formats a state for explanations.
     fn format_state(&self, state: u32) -> String;
 
@@ -73,6 +76,11 @@ impl<'a> Machine<'a> {
 
     /// Whether the state space is known to stay finite even if calls repeat without limit.
     pub(super) fn is_finite(&self) -> bool {
+        self.model.as_ref().is_none_or(|model| model.states.is_finite())
+    }
+
+    /// Whether the state is a single value, which [`effect`](Self::effect) describes completely.
+    pub(super) fn is_register(&self) -> bool {
         self.model.is_none()
     }
 

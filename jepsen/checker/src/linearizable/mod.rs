@@ -59,6 +59,7 @@ mod race;
 mod register;
 mod register_op;
 mod shrink;
+mod sole_writer;
 mod stream;
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,7 @@
 //!
 //! Operation values are `[key value]`, and [`Model::key`] lets each key be checked separately.
 
-use super::{Action, Effect, HistoryModel, Model, Read, ValueAccess, Words};
+use super::{Action, Distinctions, Effect, HistoryModel, Model, Read, ValueAccess, Words};
 use crate::datum::{Datum, Dictionary};
 use crate::history::{Outcome, Value};
 use crate::linearizable::{Decision, Object};
@@ -106,6 +106,10 @@ impl<M: Model> Model for Keyed<M> {
 
     fn value_access(&self, input: &Self::Input, output: Option<&M::Output>) -> Option<ValueAccess> {
         self.inner.value_access(&input.input, output)
+    }
+
+    fn canonicalize(&self, state: &mut M::State, distinctions: &Distinctions) {
+        self.inner.canonicalize(state, distinctions);
     }
 
     fn initial_value(&self) -> Datum {

@@ -47,7 +47,7 @@ pub use queue::{Line, Queue, QueueInput, QueueOutput};
 pub use register::{Register, RegisterInput};
 pub use set::{Elements, Set, SetInput, SetOutput};
 pub use spec::Spec;
-pub(crate) use value_access::{AccessKind, ValueAccess};
+pub(crate) use value_access::{AccessKind, Distinctions, ValueAccess};
 
 use crate::OpError;
 use crate::call::Call;
@@ -117,6 +117,11 @@ pub trait Model {
     ) -> Option<ValueAccess> {
         None
     }
+
+    /// Replaces a state of [`KeyValue`] with the one that stands for all states that the calls
+    /// cannot tell from it. Not part of the public API.
+    #[doc(hidden)]
+    fn canonicalize(&self, _state: &mut Self::State, _distinctions: &Distinctions) {}
 
     /// The value that can be observed before the first write.
     fn initial_value(&self) -> Datum {

@@ -1,6 +1,7 @@
 //! Describes calls that access one value, but that an [`Effect`] cannot describe completely.
 
 use super::Effect;
+use crate::collection::Map;
 use crate::datum::Datum;
 
 /// What a call does to the value of a key. The checker uses this to apply its register algorithms
@@ -23,4 +24,16 @@ pub(crate) enum AccessKind {
     Put,
     Delete,
     Refusal { expected: Option<Datum> },
+}
+
+/// The values and versions that the calls of one key can tell apart. Merging all other states
+/// leaves finitely many, even if a search repeats a write without limit.
+#[derive(Clone, Debug)]
+pub struct Distinctions {
+    /// The values that some call reads or compares with.
+    pub(crate) observed: Map<Datum, ()>,
+    /// A value that stands for all others, if any other is written.
+    pub(crate) unobserved: Option<Datum>,
+    /// The version that stands for all higher ones too.
+    pub(crate) version_max: u64,
 }

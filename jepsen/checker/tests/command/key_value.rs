@@ -168,6 +168,29 @@ fn many_unknown_outcomes_do_not_hide_a_wrong_version() {
     }
 }
 
+/// Each round has a timed-out put that is read, and timed-out updates that nothing observes. A
+/// search that tracks their combinations runs out of memory.
+#[test]
+fn late_violation_is_found_after_many_timeouts() {
+    let round = |round: u32| {
+        format!(
+            "delete nil; put {round}0 :type :info; get {round}0 :version 1; put {round}1 :type :info; \
+             put {round}2 :version {} :type :info; delete nil :type :info; put {round}3; \
+             put {round}4 :version 0 :result false; ",
+            round % 6
+        )
+    };
+    let rounds: String = (1..=30).map(round).collect();
+    for (end, code, part) in [
+        ("put 5 :new-version 4; get 5 :version 4", 0, "holds"),
+        ("put 5 :new-version 4; get 5 :version 5", 1, "version mismatch on key 7"),
+        ("put 5; get 10 :version 1", 1, "of key 7: process"),
+    ] {
+        check(&records(&format!("{rounds}{end}")), "versioned-kv --memory 4 --timeout 600")
+            .assert_verdict(code, part);
+    }
+}
+
 #[test]
 fn versions_are_checked_only_on_request() {
     let history = records("put 5 :version 0; put 6 :version 0; get 6");

@@ -74,7 +74,7 @@ impl CrashedCalls {
     /// observes its value has returned, and for as long as any other group that observes its value
     /// is useful.
     fn compute_expiry(&mut self, calls: &[TimedCall], spans: &[(u32, u32)], machine: &Machine<'_>) {
-        if !machine.is_finite() {
+        if !machine.is_register() {
             return;
         }
         let mut last_seen = LastObserved::default();

@@ -18,9 +18,10 @@
 //! 6. *Beam search.* Only the most promising configurations are kept, and the beam grows fourfold
 //!    after each failed pass. A narrow beam usually suffices for a valid history. A failed pass
 //!    proves a violation only if the beam never discarded anything.
-//! 7. *Lazy counting*, for registers. Each class of crashed calls starts as an unlimited supply. If
-//!    there is no linearization even then, there is none at all. If the linearization overuses a
-//!    class, later passes count that class. This is counterexample-guided abstraction refinement.
+//! 7. *Lazy counting*, for registers and keys. Each class of crashed calls starts as an unlimited
+//!    supply. If there is no linearization even then, there is none at all. If the linearization
+//!    with the fewest crashed calls overuses a class, later passes count that class. This is
+//!    counterexample-guided abstraction refinement.
 //!
 //! The caller is responsible for verifying the resulting linearization.
 

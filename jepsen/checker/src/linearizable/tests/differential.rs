@@ -193,10 +193,12 @@ fn all_verdicts(ops: &[RegisterOp], replay: &str) -> Vec<(&'static str, bool)> {
     let model = opaque_model();
     let history = to_calls(ops);
     let (typed, _) = TypedHistory::new(&history, &model).unwrap();
-    let (mut states, ClassifiedCalls { effects, calls }) = typed.state_space(&to_call_spans(ops));
+    let (mut states, ClassifiedCalls { effects, calls }) =
+        typed.state_space(&to_call_spans(ops), None);
     let result = run_frontier(Machine::for_model(effects, &mut *states), &calls);
     verdicts.push(("opaque frontier", verified_verdict(&result, ops, "opaque frontier", replay)));
-    let (mut states, ClassifiedCalls { effects, calls }) = typed.state_space(&to_call_spans(ops));
+    let (mut states, ClassifiedCalls { effects, calls }) =
+        typed.state_space(&to_call_spans(ops), None);
     let result = run_depth_first(Machine::for_model(effects, &mut *states), &calls);
     verdicts.push(("opaque search", verified_verdict(&result, ops, "opaque search", replay)));
     verdicts

@@ -7,10 +7,8 @@
 //! Otherwise it needs the general searches, which [`ValueAccess`] speeds up.
 
 mod parse;
-#[cfg(test)]
-mod tests;
 
-use super::{AccessKind, Effect, Model, Register, ValueAccess, Words};
+use super::{AccessKind, Distinctions, Effect, Model, Register, ValueAccess, Words};
 use crate::datum::Datum;
 
 /// One key of a key-value store, for history files. Wrap it in [`Keyed`](super::Keyed) for a whole
@@ -204,9 +202,11 @@ impl Model for KeyValue {
 
         Some(match input.0 {
             Request::Get => read,
-            Request::Refused { condition, .. } => {
-                ValueAccess { kind: AccessKind::Refusal { expected: condition.value }, ..read }
-            }
+            Request::Refused { condition, .. } => ValueAccess {
+                kind: AccessKind::Refusal { expected: condition.value },
+                expected_version: condition.version,
+                ..read
+            },
             Request::Update { condition, change } => {
                 let (kind, value) = match change {
                     Change::Put(value) => (AccessKind::Put, value),
@@ -221,6 +221,15 @@ impl Model for KeyValue {
                 }
             }
         })
+    }
+
+    fn canonicalize(&self, state: &mut KeyValueState, distinctions: &Distinctions) {
+        state.version = state.version.min(distinctions.version_max);
+        if let Some(unobserved) = distinctions.unobserved
+            && !distinctions.observed.contains_key(&state.value)
+        {
+            state.value = unobserved;
+        }
     }
 
     fn initial_value(&self) -> Datum {

@@ -5,11 +5,12 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::KeyValue;
 use crate::budget::Budget;
 use crate::history::{Clock, Operation, Outcome, Value};
-use crate::linearizable::{Verdict, check_operations};
-use crate::model::Register;
+use crate::linearizable::erased::{CallSpan, TypedHistory};
+use crate::linearizable::frontier::{Frontier, SearchResult};
+use crate::linearizable::{Verdict, check_operations, general, partition, ties, verify};
+use crate::model::{HistoryModel, KeyValue, Register};
 
 /// The values written since the last delete.
 type Store = Vec<i64>;
@@ -82,7 +83,7 @@ impl TestCall {
 fn random_history(rng: &mut SmallRng, features: Features) -> Vec<TestCall> {
     let functions = if features == Features::Deletes { 4 } else { 6 };
     let distinct_values = [2, 100][rng.random_range(0..2)];
-    let crash_rate = [0.0, 0.15, 0.4][rng.random_range(0..3)];
+    let crash_rate = [0.0, 0.15, 0.4, 0.6][rng.random_range(0..4)];
     let spread = rng.random_range(1..=4);
     let mut states = vec![Store::new()];
     let mut calls: Vec<TestCall> = Vec::new();
@@ -139,6 +140,40 @@ fn is_linearizable(calls: &[TestCall], store: &Store) -> bool {
     })
 }
 
+/// Runs the frontier search alone, because the depth-first search wins the race on small histories.
+/// Returns `None` if the search ignored a tie of a crashed call, which it may.
+fn frontier_accepts(model: &mut KeyValue, operations: &[Operation]) -> Option<bool> {
+    let (calls, _) = model.calls(operations).unwrap();
+    let (history, partitions) = TypedHistory::new(&calls, model).unwrap();
+    let indexes = partitions.calls_of(0);
+    let ranks = ties::rank(&partition::times(&history, indexes));
+    let ties = &ranks.tie_predecessors;
+    let spans: Vec<CallSpan> = std::iter::zip(indexes, &ranks.spans)
+        .map(|(&call, &(invoked, returned))| CallSpan { call, invoked, returned })
+        .collect();
+
+    let result = general::with_machines(&history, &spans, |_, machine, timed| {
+        let budget = &mut Budget::new(Duration::MAX, 1 << 28);
+        let mut frontier = Frontier::new(machine, timed, ties);
+        loop {
+            match frontier.attempt(u64::MAX, budget).unwrap() {
+                SearchResult::Unfinished => {}
+                result => return result,
+            }
+        }
+    });
+
+    let has_crashed_tie = ties.keys().any(|second| !spans[*second as usize].is_completed());
+    match result {
+        SearchResult::Refuted { .. } => Some(false),
+        SearchResult::Order(order) if verify::model_order(&order, &history, &spans, ties) => {
+            Some(true)
+        }
+        SearchResult::Order(_) if has_crashed_tie => None,
+        other => panic!("the frontier search returned {other:?} for {operations:#?}"),
+    }
+}
+
 fn compare_with_brute_force(features: Features) {
     let first = std::env::var("SIXBELLS_SEED").map_or(0, |seed| seed.parse().unwrap());
     let cases = crate::test_scale::case_count(2000, 40_000);
@@ -157,7 +192,13 @@ fn compare_with_brute_force(features: Features) {
 
         let budget = &mut Budget::new(Duration::MAX, 1 << 28);
         let verdict = check_operations(&mut model, &operations, Clock::Nanoseconds, &[], budget);
-        match (verdict, is_linearizable(&calls, &Store::new())) {
+        let expected = is_linearizable(&calls, &Store::new());
+        assert_ne!(
+            frontier_accepts(&mut model, &operations),
+            Some(!expected),
+            "{calls:#?}\nreplay with SIXBELLS_SEED={seed}"
+        );
+        match (verdict, expected) {
             (Ok(Verdict::Linearizable { .. }), true) => valid += 1,
             (Ok(Verdict::Violation { .. }), false) => {}
             (verdict, _) => panic!("{verdict:?}\n{calls:#?}\nreplay with SIXBELLS_SEED={seed}"),
