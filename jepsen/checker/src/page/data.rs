@@ -153,7 +153,7 @@ pub(super) fn json(page: &Page<'_>, metadata: &FileMetadata) -> String {
     }
 
     let mut strings = StringTable::default();
-    let lanes = lanes::assign(operations);
+    let lanes = lanes::assign(operations, &metadata.names);
     let mut columns = encode_columns(operations, origin, &lanes, &mut strings);
     if !metadata.fields.is_empty() {
         columns.fields = operations

@@ -6,6 +6,10 @@
 //!
 //! Processes are grouped only if the whole history follows that rule, so that every non-initial
 //! process has a predecessor that crashed before it started. Otherwise, each gets its own lane.
+//!
+//! In a history with one record per operation, the parser names the successors of client `w1`
+//! `w1#2`, `w1#3` and so on. The IDs of named processes mean nothing, so they are grouped by name.
+//!
 //! Every process is in exactly one lane, and lanes are sorted by their first process.
 
 use std::collections::BTreeMap;
@@ -24,8 +28,9 @@ struct ProcessLifetime {
     crashed: bool,
 }
 
-/// Returns the process IDs of each lane, in chronological order.
-pub(super) fn assign(operations: &[Operation]) -> Vec<Vec<u64>> {
+/// Returns the process IDs of each lane, in chronological order. `names` has the names of the
+/// processes that have one.
+pub(super) fn assign(operations: &[Operation], names: &BTreeMap<u64, String>) -> Vec<Vec<u64>> {
     let mut lifetimes: BTreeMap<u64, ProcessLifetime> = BTreeMap::new();
     for operation in operations {
         let invoked = operation.invoked;
@@ -37,6 +42,9 @@ pub(super) fn assign(operations: &[Operation]) -> Vec<Vec<u64>> {
         });
         lifetime.last = invoked.max(lifetime.last);
         lifetime.crashed = crashed;
+    }
+    if !names.is_empty() {
+        return group_by_name(&lifetimes, names);
     }
     let Some(workers) = infer_worker_count(&lifetimes) else {
         return lifetimes.keys().map(|process| vec![*process]).collect();
@@ -53,6 +61,29 @@ pub(super) fn assign(operations: &[Operation]) -> Vec<Vec<u64>> {
             lanes.len() - 1
         });
         lanes[lane].push(*process);
+    }
+    lanes
+}
+
+/// Puts each process named `client#n` in the lane of its predecessor, if that one crashed.
+fn group_by_name(
+    lifetimes: &BTreeMap<u64, ProcessLifetime>,
+    names: &BTreeMap<u64, String>,
+) -> Vec<Vec<u64>> {
+    let mut lanes: Vec<Vec<u64>> = Vec::new();
+    // The lane of each crashed process, by the name that its successor would have.
+    let mut awaited: Map<String, (usize, String)> = Map::default();
+    // Names get their IDs in order of appearance, so a predecessor is visited first.
+    for (process, lifetime) in lifetimes {
+        let name = names.get(process).cloned().unwrap_or_else(|| process.to_string());
+        let (lane, client) = awaited.remove(&name).unwrap_or_else(|| {
+            lanes.push(Vec::new());
+            (lanes.len() - 1, name)
+        });
+        lanes[lane].push(*process);
+        if lifetime.crashed {
+            awaited.insert(format!("{client}#{}", lanes[lane].len() + 1), (lane, client));
+        }
     }
     lanes
 }
@@ -93,7 +124,7 @@ mod tests {
             };
             worker.complete(end, None, None);
         }
-        assign(&pairing::pair(&recorder.events()).unwrap().1)
+        assign(&pairing::pair(&recorder.events()).unwrap().1, &BTreeMap::new())
     }
 
     #[test]
