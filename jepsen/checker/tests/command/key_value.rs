@@ -323,3 +323,30 @@ fn unknown_verdict_names_the_undecided_keys_and_the_option_to_raise() {
     let history = records(&["put 1; put 2; cas [1 3] :result false"; 50].join("; "));
     check(&history, "kv --timeout 0").assert_verdict(2, "--timeout raises the limit");
 }
+
+/// The two writes are concurrent, so only the versions show that `x` is the older value.
+#[test]
+fn read_of_an_old_version_is_a_stale_read_and_shows_both_writers() {
+    let history = |last_version: u64| {
+        format!(
+            r#"{{:call 10 :return 65 :key 7 :f :put :value "x" :new-version 1}}
+               {{:call 30 :return 99 :key 7 :f :put :value "y" :new-version 2}}
+               {{:call 50 :return 60 :key 7 :f :get :value "y" :version 2}}
+               {{:call 70 :return 80 :key 7 :f :get :value "x" :version {last_version}}}
+            "#
+        )
+    };
+    let timed_out_delete = "{:call 1 :return 2 :key 7 :f :delete :type :info}";
+    for (extra, reason) in [("", "not deleted in between"), (timed_out_delete, "no order of")] {
+        let run = check(&(history(1) + extra), "versioned-kv --html p.html");
+        run.assert_verdict(1, "stale read of key 7");
+        run.assert_verdict(1, reason);
+
+        let page = run.file("p.html");
+        let culprits = page.split_once(r#""culprits":["#).unwrap().1.split_once(']').unwrap().0;
+        assert_eq!(culprits.split(',').count(), 4, "{}", run.output);
+        assert!(run.output.contains(r#"wrote "y""#) && !run.output.contains("related"));
+    }
+
+    check(&history(3), "versioned-kv").assert_verdict(1, "version mismatch");
+}

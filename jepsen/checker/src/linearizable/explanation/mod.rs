@@ -14,6 +14,8 @@
 //! object's whole history, not just from the counterexample. Otherwise a claim such as "no process
 //! wrote 17" could be false.
 
+mod key_value;
+
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -123,10 +125,19 @@ impl Explainer<'_> {
             sorted.iter().map(|(.., index)| self.call_at(*index)).collect();
 
         let direct = self.explain_directly(&counterexample);
-        let needs_related = direct.is_none();
-        let Reasoning { subject, anomaly, sentence, mentioned } = direct
+        let mut needs_related = direct.is_none();
+        let mut reasoning = direct
             .or_else(|| self.explain_failure_point(&counterexample))
             .unwrap_or_else(|| self.explain_generically(&counterexample));
+        if needs_related
+            && let Some(read) = reasoning.subject
+            && let Some(stale) = self.explain_old_version(read, &counterexample)
+        {
+            counterexample.clone_from(&stale.mentioned);
+            reasoning = stale;
+            needs_related = false;
+        }
+        let Reasoning { subject, anomaly, sentence, mentioned } = reasoning;
         if anomaly == Some(Anomaly::FutureRead) && counterexample.len() == 1 {
             // The write is not part of the shortest invalid prefix, but the user needs to see it.
             counterexample.clone_from(&mentioned);
@@ -137,7 +148,12 @@ impl Explainer<'_> {
         };
 
         // For a large counterexample, list only the calls that the sentence mentions.
-        let listed = if counterexample.len() <= LISTED_MAX { &counterexample } else { &mentioned };
+        let listed = if counterexample.len() <= LISTED_MAX {
+            self.add_writers(&mut counterexample);
+            &counterexample
+        } else {
+            &mentioned
+        };
         let mut operations: Vec<String> =
             listed.iter().map(|e| self.format_with_faults(*e)).collect();
         if needs_related {
