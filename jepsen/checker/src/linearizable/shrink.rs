@@ -28,6 +28,9 @@ const INITIAL_STEPS: u64 = 4_000_000;
 /// takes much longer is probably linearizable.
 const STEPS_FACTOR: u64 = 4;
 const STEPS_MIN: u64 = 20_000;
+/// Shrinking gives up after this many steps without a removal. A violation that depends on how many
+/// crashed writes were used up needs nearly the whole history, and would use up the time limit.
+const FRUITLESS_STEPS_MAX: u64 = 3 * INITIAL_STEPS;
 
 /// A zone counterexample larger than this is a compare-and-set chain, which cannot be shrunk.
 const ZONE_COUNTEREXAMPLE_MAX: usize = 64;
@@ -199,18 +202,23 @@ type RefuteFn<'a> = dyn FnMut(&BTreeSet<u32>, &mut Budget) -> Option<BTreeSet<u3
 fn minimize(mut kept: BTreeSet<u32>, refute: &mut RefuteFn<'_>, budget: &Budget) -> Vec<u32> {
     let mut granularity = 2;
     let mut steps = INITIAL_STEPS;
-    while kept.len() > 1 && budget.look().is_ok() {
+    let mut fruitless_steps = 0;
+    while kept.len() > 1 && fruitless_steps < FRUITLESS_STEPS_MAX && budget.look().is_ok() {
         let call_indexes: Vec<u32> = kept.iter().copied().collect();
         granularity = granularity.min(call_indexes.len());
         let size = call_indexes.len().div_ceil(granularity);
         let smaller = call_indexes.chunks(size).find_map(|chunk| {
             budget.look().ok()?;
             let rest = without(&kept, chunk);
-            if rest.is_empty() {
+            if rest.is_empty() || fruitless_steps >= FRUITLESS_STEPS_MAX {
                 return None;
             }
             let mut sub_budget = budget.steps(steps);
-            let found = refute(&rest, &mut sub_budget)?;
+            let Some(found) = refute(&rest, &mut sub_budget) else {
+                fruitless_steps += sub_budget.steps_taken();
+                return None;
+            };
+            fruitless_steps = 0;
             steps = sub_budget.steps_taken().saturating_mul(STEPS_FACTOR).max(STEPS_MIN);
             Some(found)
         });
