@@ -35,9 +35,6 @@ use peers::Peers;
 use rows::{BenchWorkload, Row, to_peer_args};
 use simulation::Size;
 
-/// The number of seeds in a multi-seed row.
-const SEEDS: usize = 20;
-
 type BoxError = Box<dyn Error>;
 
 /// The measurements of one row, by seed.
@@ -155,7 +152,7 @@ fn run_row(kind: &BenchWorkload) -> Result<RowResult, BoxError> {
             let read = || Operations::read(path.path(), Format::Edn).map_err(BoxError::from);
             single_seed(shape.seed, measure_parse_and_check(read)?, None)
         }
-        BenchWorkload::Seeds(shape) => measure_seeds(shape)?,
+        BenchWorkload::Seeds(shape, count) => measure_seeds(shape, *count)?,
         BenchWorkload::Bank(size, stale) => {
             let calls = bank::calls(*size, *stale);
             let limited = || {
@@ -178,23 +175,13 @@ fn run_row(kind: &BenchWorkload) -> Result<RowResult, BoxError> {
     })
 }
 
-/// Measures [`SEEDS`] seeds, skipping those in which an injected stale read is still linearizable.
-fn measure_seeds(shape: &Shape) -> Result<RowResult, BoxError> {
+/// Measures the seeds from 1 to `count`. An injected stale read may leave a history linearizable.
+fn measure_seeds(shape: &Shape, count: u64) -> Result<RowResult, BoxError> {
     let mut results = Vec::new();
-    let mut peer_args = None;
-    for seed in 1.. {
-        let shape = Shape { seed, ..shape.clone() };
-        let measured = measure_registers(&shape)?;
-        if shape.stale && measured.verdict == VerdictKind::Linearizable {
-            continue;
-        }
-        peer_args.get_or_insert_with(|| to_peer_args(&shape));
-        results.push((seed, measured));
-        if results.len() == SEEDS {
-            break;
-        }
+    for seed in 1..=count {
+        results.push((seed, measure_registers(&Shape { seed, ..shape.clone() })?));
     }
-    Ok(RowResult { results, peer_args })
+    Ok(RowResult { results, peer_args: Some(to_peer_args(&Shape { seed: 1, ..shape.clone() })) })
 }
 
 fn operations(shape: &Shape) -> Result<Vec<Operation>, BoxError> {

@@ -25,8 +25,8 @@ pub(crate) enum BenchWorkload {
     Text(Shape),
     /// Registers, from an EDN file.
     File(Shape),
-    /// One register, with many seeds.
-    Seeds(Shape),
+    /// One register, with this number of seeds.
+    Seeds(Shape, u64),
     /// A bank, and whether to inject a stale read.
     Bank(Size, bool),
     /// A queue.
@@ -46,7 +46,11 @@ const BANK: Size = Size { operations: 2000, clients: 10, seed: 1 };
 pub(crate) fn rows() -> Vec<Row> {
     let row = |name, target, kind| Row { name, target, kind };
     let calls = |name, target, shape| row(name, target, BenchWorkload::Calls(shape));
-    let seeds = |name, target, shape| row(name, target, BenchWorkload::Seeds(shape));
+    let seeds = |name, target, shape: Shape| {
+        // Most injected stale reads are not violations, so those rows need more seeds.
+        let count = if shape.stale { 100 } else { 20 };
+        row(name, target, BenchWorkload::Seeds(shape, count))
+    };
     vec![
         calls("unique, 1,000 ops, 20 clients", "1 ms", Shape::UNIQUE),
         calls(
