@@ -360,17 +360,19 @@ impl<R: Runtime> Eventual<R> {
     }
 
     /// Runs periodic maintenance until the node stops: checks for a duplicate of this node,
-    /// contacts removed members, settles the cluster ID and application version, expires
+    /// contacts a removed member, settles the cluster ID and application version, expires
     /// abandoned backups, and updates the gauges.
     async fn maintenance_loop(self: Arc<Self>, local_addr: String) {
         let mut state_monitor = StateMonitor::new();
+        let mut pass = 0;
         while self.ctx.ensure_running().is_ok() {
             R::sleep(MAINTENANCE_INTERVAL).await;
             self.reporter.check_state(&mut state_monitor);
             if let Err(error) = self.prober.check_duplicate_node(&local_addr).await {
                 self.ctx.halt(ErrorCode::Replaced.with_message(error.to_string()));
             }
-            self.handshakes.contact_removed_members().await;
+            self.handshakes.contact_removed_member(pass).await;
+            pass = pass.wrapping_add(1);
             self.handshakes.ensure_cluster_id().await;
             self.versions.propose_app_version_upgrade().await;
             self.backups.expire_idle();

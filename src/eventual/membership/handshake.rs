@@ -308,18 +308,21 @@ impl<R: Runtime> HandshakeService<R> {
         Ok(())
     }
 
-    /// Exchanges memberships with removed nodes. One that was partitioned may still be running
+    /// Exchanges memberships with one removed node. A node that was partitioned may still be running
     /// without knowing of its removal, and may even have force-removed this node.
-    pub(in crate::eventual) async fn contact_removed_members(&self) {
+    ///
+    /// Successive values of `pass` take the removed nodes in turn, because their number only grows.
+    pub(in crate::eventual) async fn contact_removed_member(&self, pass: usize) {
         let removed = self.ctx.membership().members.removed.clone();
-        for (node, addr) in removed {
-            let peer = Peer { addr, node: Some(node), disk: None };
-            if let Ok(Some(response)) = self.prober.send_handshake(&peer, HANDSHAKE_TIMEOUT).await
-                && cluster_ids_compatible(response.cluster_id, self.store.cluster_id())
-            {
-                // A fatal error has already stopped this node. Otherwise the next pass retries.
-                let _ = self.membership.adopt_membership(response.members).await;
-            }
+        let index = pass % removed.len().max(1);
+        let Some((node, addr)) = removed.into_iter().nth(index) else { return };
+
+        let peer = Peer { addr, node: Some(node), disk: None };
+        if let Ok(Some(response)) = self.prober.send_handshake(&peer, HANDSHAKE_TIMEOUT).await
+            && cluster_ids_compatible(response.cluster_id, self.store.cluster_id())
+        {
+            // A fatal error has already stopped this node. Otherwise a later pass retries.
+            let _ = self.membership.adopt_membership(response.members).await;
         }
     }
 

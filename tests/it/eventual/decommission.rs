@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use sixbells::{
     Config, Environment, Error, EventualNode, Node, Refusal, Settled, StartError, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
-    transport::memory::MemoryNetwork,
+    transport::{Kind, memory::MemoryNetwork},
     unreplicated_writes,
 };
 
@@ -259,6 +259,29 @@ async fn retired_disk_reports_its_unreplicated_writes() {
 
     let reason = cluster.nodes[&3].stopped().await;
     assert!(reason.contains("might not have been replicated"), "{reason}");
+}
+
+/// Machines are replaced over the years, and their node IDs are never used again.
+#[tokio::test(start_paused = true)]
+async fn handshakes_do_not_grow_with_the_number_of_removed_members() {
+    let cluster = EventualCluster::start_paused().await;
+    let node = &cluster.nodes[&1];
+    cluster.pay(1, 1).await.unwrap();
+    for id in 4..=9 {
+        retry_until_accepted(async || node.add(id, format!("gone:{id}")).await).await;
+        retry_until_accepted(async || node.remove(id).await).await;
+    }
+    cluster.converge().await;
+
+    cluster.traffic.handshakes.lock().unwrap().clear();
+    let before = cluster.traffic.requests(Kind::Probe).len();
+    TokioRuntime::sleep(Duration::from_secs(20)).await;
+
+    // Each second, each node calls itself and one removed member.
+    let handshakes = cluster.traffic.requests(Kind::Probe).len() - before;
+    assert!(handshakes <= 3 * 2 * 21, "{handshakes} handshakes");
+    let contacted = cluster.traffic.handshakes.lock().unwrap();
+    assert!((4..=9).all(|id| contacted.contains(&(1, id))), "{contacted:?}");
 }
 
 /// Both sides continue without each other. The losing side must still be able to list all its
