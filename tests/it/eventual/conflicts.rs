@@ -13,6 +13,7 @@ use sixbells::{
 use crate::support::{
     cluster::{NodeStorage, eventually, sleep_secs, with_retries},
     eventual_cluster::{ADDRS, IDS, PausedRuntime},
+    real_time,
 };
 
 const MIB: usize = 1 << 20;
@@ -140,4 +141,29 @@ async fn acknowledged_notices_lose_their_commands_but_stay_revoked() {
     // A consumer that starts over learns that it has missed notices.
     let error = nodes[2].revoked_answers(0).next().await.unwrap_err();
     assert!(matches!(&error, Error::Refused(reason) if reason.contains("resume from")), "{error}");
+}
+
+/// The fixture's node has acknowledged 80 large notices, and has purged its log since. It is the only
+/// remaining member.
+#[tokio::test]
+async fn released_log_with_dropped_commands_is_readable() {
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/8bd3e31/notices.tar.gz");
+    let dir = tempfile::tempdir().unwrap();
+    let mut tar = std::process::Command::new("tar");
+    assert!(tar.args(["xzf", archive, "-C"]).arg(dir.path()).status().unwrap().success());
+    let receipts = std::fs::read(dir.path().join("receipts.json")).unwrap();
+    let receipts: Vec<ReceiptId> = serde_json::from_slice(&receipts).unwrap();
+
+    let builder = real_time::builder::<Revisions>(1).data_dir(dir.path().join("notices"));
+    let node = builder.peers([(1, "127.0.0.1:0")]).start_eventual().await.unwrap();
+
+    assert_eq!(receipts.len(), 80);
+    for receipt in receipts {
+        assert!(matches!(node.settled(receipt).await, Ok(Settled::Revoked(Some(_)))));
+    }
+    let last_dropped = 703_232_362_348_351;
+    assert!(node.revoked_answers(last_dropped - 1).next().await.is_err());
+    let oldest_kept = node.revoked_answers(last_dropped).next().await.unwrap();
+    assert_eq!(oldest_kept.command.len(), COMMAND_BYTES);
+    node.shutdown().await;
 }
