@@ -56,9 +56,12 @@ use crate::{
     error_code::ErrorCode,
     eventual::Token,
     executor::require_runtime,
-    handle::backend::{
-        Aged, Backend, BatchResults, TimedBatch, WaitTimer, bounded_staleness_unsupported,
-        encode_prefix, timed,
+    handle::{
+        backend::{
+            Aged, Backend, BatchResults, TimedBatch, WaitTimer, bounded_staleness_unsupported,
+            encode_prefix, timed,
+        },
+        pending_poll::SpawnFn,
     },
     runtime::{
         BoxFuture, Instant, Runtime,
@@ -553,6 +556,12 @@ impl<R: Runtime> Backend for ClientCore<R> {
             Mode::Strong => Box::pin(self.read_bounded_staleness(age, query)),
             Mode::Eventual => Box::pin(async { Err(bounded_staleness_unsupported()) }),
         }
+    }
+
+    fn poll_spawner(&self) -> Option<SpawnFn> {
+        // Without a runtime, the poll reports that in the caller's task.
+        require_runtime::<R>().ok()?;
+        Some(|task| drop(R::spawn(task)))
     }
 
     fn watch<'a>(

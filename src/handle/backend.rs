@@ -8,6 +8,7 @@ use std::{fmt, time::Duration};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
+use super::pending_poll::SpawnFn;
 use crate::{
     command::proposal::IdempotencyKey,
     encoding::{
@@ -84,6 +85,12 @@ pub(crate) trait Backend: Send + Sync + fmt::Debug + 'static {
 
     /// Sleeps on the backend's runtime, whose clock may be simulated.
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()>;
+
+    /// Returns how to start a [`PendingPoll`](super::pending_poll::PendingPoll), or `None` if polls
+    /// run in the caller's task, as they do on a local node.
+    fn poll_spawner(&self) -> Option<SpawnFn> {
+        None
+    }
 
     /// Adds the cause to a `Stopped` error, and leaves any other error unchanged.
     fn annotate_if_stopped(&self, error: Error) -> Error {

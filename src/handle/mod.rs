@@ -9,6 +9,7 @@
 pub(crate) mod backend;
 pub(crate) mod groups;
 pub(crate) mod leadership;
+pub(crate) mod pending_poll;
 pub(crate) mod stream;
 pub(crate) mod watch;
 mod write_many;

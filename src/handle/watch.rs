@@ -16,16 +16,21 @@ use futures_util::Stream;
 
 use super::{
     backend::{Backend, WaitTimer, decode_query_result, decode_response},
+    pending_poll::PendingPoll,
     stream,
 };
 use crate::{
     error::Error,
     error_code::ErrorCode,
     machine::StateMachine,
-    status::watch::{AppliedCommand, WatchCursor},
+    runtime::BoxFuture,
+    status::watch::{AppliedCommand, WatchCursor, WatchEvent},
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::{text::format_list, time::Time},
 };
+
+/// The result of a poll, with the ID of the cluster that the backend was connected to by then.
+type Polled<T> = Result<(T, u64), Error>;
 
 /// A subscription to a query's result, returned by [`Handle::watch`](crate::Handle::watch).
 pub struct Watch<S: StateMachine> {
@@ -36,6 +41,7 @@ pub struct Watch<S: StateMachine> {
     cluster_id: u64,
     last_result: Option<S::Answer>,
     timer: WaitTimer,
+    pending: PendingPoll<Polled<WatchEvent>>,
 }
 
 impl<S: StateMachine> Watch<S> {
@@ -47,6 +53,7 @@ impl<S: StateMachine> Watch<S> {
             cluster_id: 0,
             last_result: None,
             timer: WaitTimer::default(),
+            pending: PendingPoll::default(),
         }
     }
 
@@ -55,7 +62,8 @@ impl<S: StateMachine> Watch<S> {
     /// The first result reflects every previously acknowledged write. Results never go back in
     /// time, even after a failover. A slow caller may skip intermediate results, but always sees
     /// the latest one. This method is cancel safe, so it can be used in `tokio::select!`.
-    /// Cancelling it does not keep the watch from noticing that its node has failed.
+    /// Cancelling it does not keep the watch from noticing that its node has failed. A client's
+    /// request stays in flight, and the next call gets its result.
     ///
     /// # Errors
     /// If the error [is retryable](Error::is_retryable), call `next` again to resume. Otherwise the
@@ -65,9 +73,9 @@ impl<S: StateMachine> Watch<S> {
             // Do not send a cursor to a cluster that did not issue it.
             let event = match check_same_cluster(self.cluster_id, self.backend.cluster_id()) {
                 Err(replaced) if self.cursor.is_some() => Err(replaced),
-                _ => self.backend.watch(&self.query, self.cursor, &mut self.timer).await,
+                _ => self.poll().await,
             };
-            let event = match event {
+            let (event, cluster_id) = match event {
                 // The cluster that issued the cursor has been replaced, so start over.
                 // Injected bug: keeps the stale cursor, so the watch never resumes.
                 Err(error)
@@ -76,6 +84,7 @@ impl<S: StateMachine> Watch<S> {
                         && !bug_injected(Bug::WatchDeaf) =>
                 {
                     self.cursor = None;
+                    self.pending = PendingPoll::default();
                     continue;
                 }
                 event => event.map_err(|error| self.backend.annotate_read_error(error))?,
@@ -83,7 +92,7 @@ impl<S: StateMachine> Watch<S> {
 
             let next: S::Answer = decode_query_result(&event.query_result)?;
             self.cursor = Some(event.cursor);
-            self.cluster_id = self.backend.cluster_id();
+            self.cluster_id = cluster_id;
 
             // Compare decoded values, because equal ones may encode differently (`HashSet`).
             if self.last_result.as_ref() != Some(&next) {
@@ -91,6 +100,22 @@ impl<S: StateMachine> Watch<S> {
                 return Ok(next);
             }
         }
+    }
+
+    async fn poll(&mut self) -> Polled<WatchEvent> {
+        let Self { backend, query, cursor, timer, pending, .. } = self;
+        let Some(spawn) = backend.poll_spawner() else {
+            return Ok((backend.watch(query, *cursor, timer).await?, backend.cluster_id()));
+        };
+
+        let start = || -> BoxFuture<'static, _> {
+            let (backend, query, cursor) = (backend.clone(), query.clone(), *cursor);
+            Box::pin(async move {
+                let event = backend.watch(&query, cursor, &mut WaitTimer::default()).await?;
+                Ok((event, backend.cluster_id()))
+            })
+        };
+        pending.wait(spawn, start).await
     }
 
     /// Converts this into a stream of the results of [`next`](Self::next).
@@ -150,6 +175,7 @@ pub struct Changes<S> {
     cluster_id: u64,
     buffered: std::vec::IntoIter<AppliedCommand>,
     timer: WaitTimer,
+    pending: PendingPoll<Polled<Vec<AppliedCommand>>>,
     machine: PhantomData<fn() -> S>,
 }
 
@@ -161,8 +187,26 @@ impl<S: StateMachine> Changes<S> {
             after_position: from,
             buffered: Vec::new().into_iter(),
             timer: WaitTimer::default(),
+            pending: PendingPoll::default(),
             machine: PhantomData,
         }
+    }
+
+    async fn poll(&mut self) -> Polled<Vec<AppliedCommand>> {
+        let Self { backend, timer, pending, .. } = self;
+        let position = self.after_position;
+        let Some(spawn) = backend.poll_spawner() else {
+            return Ok((backend.changes(position, timer).await?, backend.cluster_id()));
+        };
+
+        let start = || -> BoxFuture<'static, _> {
+            let backend = backend.clone();
+            Box::pin(async move {
+                let changes = backend.changes(position, &mut WaitTimer::default()).await?;
+                Ok((changes, backend.cluster_id()))
+            })
+        };
+        pending.wait(spawn, start).await
     }
 
     /// Converts this into a stream of the results of [`next`](Self::next).
@@ -186,10 +230,11 @@ impl<S: StateMachine> Changes<S> {
                 Some(next) => break next,
                 None => {
                     check_same_cluster(self.cluster_id, self.backend.cluster_id())?;
-                    let more = self.backend.changes(self.after_position, &mut self.timer).await;
-                    let more = more.map_err(|error| self.backend.annotate_read_error(error))?;
+                    let polled = self.poll().await;
+                    let (more, cluster_id) =
+                        polled.map_err(|error| self.backend.annotate_read_error(error))?;
                     self.buffered = more.into_iter();
-                    self.cluster_id = self.backend.cluster_id();
+                    self.cluster_id = cluster_id;
                 }
             }
         };

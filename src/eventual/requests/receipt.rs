@@ -28,6 +28,7 @@ use crate::{
     },
     handle::{
         backend::{Backend, decode_response, versioned_command},
+        pending_poll::PendingPoll,
         stream,
     },
     machine::StateMachine,
@@ -197,6 +198,7 @@ pub struct RevokedAnswers<S> {
     /// The number of the last notice consumed, or 0 to start from the beginning.
     last_number: u64,
     buffered: std::vec::IntoIter<RevocationNotice>,
+    pending: PendingPoll<Result<Vec<RevocationNotice>, Error>>,
     machine: PhantomData<fn() -> S>,
 }
 
@@ -213,8 +215,23 @@ impl<S: StateMachine> RevokedAnswers<S> {
             addr,
             last_number: after,
             buffered: Vec::new().into_iter(),
+            pending: PendingPoll::default(),
             machine: PhantomData,
         }
+    }
+
+    async fn poll(&mut self) -> Result<Vec<RevocationNotice>, Error> {
+        let Self { backend, addr, pending, .. } = self;
+        let after = self.last_number;
+        let Some(spawn) = backend.poll_spawner() else {
+            return backend.next_notices(addr.as_deref(), after).await;
+        };
+
+        let start = || -> BoxFuture<'static, _> {
+            let (backend, addr) = (backend.clone(), addr.clone());
+            Box::pin(async move { backend.next_notices(addr.as_deref(), after).await })
+        };
+        pending.wait(spawn, start).await
     }
 
     /// Converts this into a stream of the results of [`next`](Self::next).
@@ -242,11 +259,7 @@ impl<S: StateMachine> RevokedAnswers<S> {
         let notice = loop {
             match self.buffered.next() {
                 Some(notice) => break notice,
-                None => {
-                    let more =
-                        self.backend.next_notices(self.addr.as_deref(), self.last_number).await?;
-                    self.buffered = more.into_iter();
-                }
+                None => self.buffered = self.poll().await?.into_iter(),
             }
         };
         let RevocationNotice { number, author, sequence, timestamp, command, outcome } = notice;

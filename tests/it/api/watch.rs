@@ -1,6 +1,7 @@
 //! Tests watches and the change feed, through both handles and clients.
 
 use std::{
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -8,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all, select};
 use serde::{Deserialize, Serialize};
 use sixbells::{
     Change, Client, ClientConfig, Config, Environment, Error, Node, Refusal, StateMachine, Watch,
@@ -355,4 +356,34 @@ async fn idle_watches_do_not_reevaluate_query() {
     let (events, queries) = tokio::join!(join_all((0..WATCHERS).map(watch)), write);
     assert!(events.into_iter().all(|events| events == Ok(1)));
     assert!(queries < 10, "{queries} queries in a minute without a change");
+}
+
+/// Calls `next` until it succeeds, and cancels each call after 50 ms.
+async fn next_despite_cancellation<T>(mut next: impl AsyncFnMut() -> Result<T, Error>) -> T {
+    for _ in 0..200 {
+        let tick = pin!(TokioRuntime::sleep(Duration::from_millis(50)));
+        if let Either::Left((result, _)) = select(pin!(next()), tick).await {
+            return result.unwrap();
+        }
+    }
+    panic!("no call completed");
+}
+
+/// A `select!` loop with a frequent tick cancels every call before its response arrives.
+#[tokio::test(start_paused = true)]
+async fn client_feeds_progress_if_calls_are_cancelled_within_a_round_trip() {
+    let cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    cluster.increment(leader, KEY, 1).await.unwrap();
+    cluster.network.delay(Duration::from_millis(60));
+    let client = client(&cluster);
+
+    let mut watch = client.watch(KEY);
+    assert_eq!(next_despite_cancellation(async || watch.next().await).await, 1);
+    let mut changes = client.changes(watch.position());
+    cluster.increment(leader, KEY, 1).await.unwrap();
+
+    assert_eq!(next_despite_cancellation(async || watch.next().await).await, 2);
+    let change = next_despite_cancellation(async || changes.next().await).await;
+    assert_eq!(change.position, watch.position());
 }
