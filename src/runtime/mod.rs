@@ -154,13 +154,15 @@ impl Runtime for TokioRuntime {
 
     #[expect(clippy::disallowed_methods, reason = "this module is the runtime")]
     fn wall() -> Duration {
-        // A test that pauses tokio's clock runs ahead of real time, and the wall clock must follow.
-        // Otherwise this is zero, because tokio's clock is read first.
+        // The wall clock must follow tokio's clock if a test pauses that. Otherwise, the two
+        // instants differ only by the time between the readings.
         let virtual_now = tokio::time::Instant::now().into_std();
-        let ahead = virtual_now.saturating_duration_since(std::time::Instant::now());
+        let real_now = std::time::Instant::now();
+        let ahead = virtual_now.saturating_duration_since(real_now);
+        let behind = real_now.saturating_duration_since(virtual_now);
 
         let system_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        clock_skew::skewed_wall_time(system_time + ahead)
+        clock_skew::skewed_wall_time((system_time + ahead).saturating_sub(behind))
     }
 }
 

@@ -341,3 +341,16 @@ async fn timer_follows_the_paused_clock() {
     sleep_secs(2).await;
     assert_eq!(node.handle().read(()).await, Ok((0, 1)));
 }
+
+/// Otherwise a timer would fire late by however long the test had run.
+#[tokio::test(start_paused = true)]
+#[expect(clippy::disallowed_methods, reason = "real time must pass while the clock is paused")]
+async fn real_time_does_not_move_the_paused_wall_clock() {
+    // Reading the clocks takes time too, which can only add to a reading.
+    let read_wall = || (0..100).map(|_| TokioRuntime::wall()).min().unwrap();
+    let before = read_wall();
+
+    std::thread::sleep(Duration::from_millis(100));
+
+    assert!(read_wall().abs_diff(before) < Duration::from_millis(50));
+}
