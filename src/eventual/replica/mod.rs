@@ -117,6 +117,15 @@ pub(crate) enum OperationStatus {
     Final,
 }
 
+/// The work of merging some operations.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct MergeCost {
+    /// The commands to apply or reapply.
+    pub(crate) commands: u64,
+    /// How far the earliest operation is behind this node's HLC.
+    pub(crate) late_ms: u64,
+}
+
 /// Where the operations to insert come from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OperationSource {
@@ -221,10 +230,15 @@ impl Replica {
         Ok(self.arrivals.range(before..).cloned().collect())
     }
 
-    /// Returns about how many commands merging `operations` would apply, unless they commute.
-    pub(crate) fn merge_cost(&self, operations: &[Operation]) -> u64 {
-        let earliest = operations.iter().map(|it| (it.timestamp, it.author)).min();
-        operations.len() as u64 + earliest.map_or(0, |key| self.tentative.replay_count(key))
+    /// Estimates the work of merging `operations`, unless they commute.
+    pub(crate) fn merge_cost(&self, operations: &[Operation]) -> MergeCost {
+        let Some(earliest) = operations.iter().map(|it| (it.timestamp, it.author)).min() else {
+            return MergeCost::default();
+        };
+        MergeCost {
+            commands: operations.len() as u64 + self.tentative.replay_count(earliest),
+            late_ms: self.clock.last().wall_ms().saturating_sub(earliest.0.wall_ms()),
+        }
     }
 
     /// Prepares the replay that `operations` require, so that it can run on another thread. Returns

@@ -34,7 +34,10 @@ use crate::{
     error::Error,
     eventual::{
         context::EventualContext,
-        replica::{Replica, batch::Dependency, tentative_log::background_replay::BackgroundReplay},
+        replica::{
+            MergeCost, Replica, batch::Dependency,
+            tentative_log::background_replay::BackgroundReplay,
+        },
         store::{FsyncReceiver, ReplicaStore},
     },
     runtime::{self, Instant, Runtime, sync::Mutex},
@@ -49,6 +52,12 @@ const PARTS_MAX: usize = 4;
 
 /// Replays of at least this many commands run on another thread.
 const BACKGROUND_REPLAY_MIN: u64 = 2_000;
+
+/// A merge of at least this many commands belongs to a backlog if its operations are
+/// [`BACKLOG_LATE_MS`] late. A replay takes no longer than its commands took the first time, so the
+/// other merges are short even if `apply` is slow.
+const BACKLOG_COMMANDS_MIN: u64 = 100;
+const BACKLOG_LATE_MS: u64 = 250;
 
 /// A sender has fallen silent if it sends no operation for this many `append_timeout`s. On a slow
 /// link, the batch after a lost one arrives about two of them late.
@@ -240,10 +249,12 @@ impl<R: Runtime> SyncReceiver<R> {
         }
 
         let delivery = incoming.rest.split_off_front(count);
-        let should_wait = has_more
+        let MergeCost { commands, late_ms } = replica.merge_cost(&delivery.operations);
+        let is_backlog = has_more || commands >= BACKLOG_COMMANDS_MIN && late_ms >= BACKLOG_LATE_MS;
+        let should_wait = is_backlog
+            || commands >= BACKGROUND_REPLAY_MIN
             || stages.contains_key(&sender)
-            || self.is_replaying.load(Ordering::Relaxed)
-            || replica.merge_cost(&delivery.operations) >= BACKGROUND_REPLAY_MIN;
+            || self.is_replaying.load(Ordering::Relaxed);
         if incoming.staging.is_none() || !should_wait {
             return Ok(Part::Ready(delivery));
         }
@@ -255,6 +266,9 @@ impl<R: Runtime> SyncReceiver<R> {
             Stage::new(delivery.digest.clone(), replica.stage_capacity(), now_ms)
         });
         stage.on_request(&delivery.digest, has_more);
+        if is_backlog {
+            stage.mark_backlog();
+        }
         stage.push(delivery, replica.version_vector(), now_ms);
         Ok(Part::Staged)
     }
@@ -306,8 +320,8 @@ impl<R: Runtime> SyncReceiver<R> {
         source: Source,
     ) -> Result<FsyncReceiver, Error> {
         let guard = self.merge_lock.clone().lock_owned().await;
-        // The merges of a backlog follow each other without a pause. Under the replica lock, even
-        // short ones would keep clients and the sender waiting.
+        // If `apply` is slow, even a short backlog would keep clients and the sender waiting for the
+        // replica lock.
         let is_backlog = matches!(source, Source::Stage { is_backlog: true });
         let min_commands =
             if is_backlog || buggify(BuggifyPoint::SmallBatch) { 1 } else { BACKGROUND_REPLAY_MIN };

@@ -36,7 +36,7 @@ pub(super) struct Stage {
     capacity: Volume,
     /// Whether the sender's latest request announced more operations.
     expects_more: bool,
-    /// Whether any request did, which means that the sender is working through a backlog.
+    /// Whether any of the operations belong to a backlog, as opposed to the current load.
     is_backlog: bool,
     /// This node's uptime when the latest operation arrived.
     last_arrival_ms: i64,
@@ -89,7 +89,10 @@ impl Stage {
     pub(super) fn on_request(&mut self, digest: &SyncDigest, has_more: bool) {
         self.waiting.digest.clone_from(digest);
         self.expects_more = has_more;
-        self.is_backlog |= has_more;
+    }
+
+    pub(super) fn mark_backlog(&mut self) {
+        self.is_backlog = true;
     }
 
     pub(super) fn staged(&self) -> &VersionVector {

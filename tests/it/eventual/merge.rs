@@ -83,6 +83,28 @@ async fn busy_receiver_does_not_look_like_a_slow_link() {
     cluster.assert_converges_to(98).await;
 }
 
+/// With a slow `apply`, even this replay would keep clients waiting for seconds.
+#[tokio::test(start_paused = true)]
+async fn one_early_write_is_merged_in_the_background() {
+    let cluster = EventualCluster::start_paused().await;
+    for id in [1, 2] {
+        cluster.pay(id, 1).await.unwrap();
+        cluster.converge().await;
+    }
+    cluster.network.isolate("a:1", &["b:2", "c:3"]);
+    cluster.pay(2, 1).await.unwrap();
+    TokioRuntime::sleep(Duration::from_secs(1)).await;
+    let handle = cluster.nodes[&1].handle();
+    try_join_all((0..300).map(|_| handle.write(0))).await.unwrap();
+
+    BLOCKING_DELAY.set(REPLAY_TIME);
+    cluster.network.heal();
+    TokioRuntime::sleep(REPLAY_TIME / 2).await;
+
+    assert_eq!(cluster.funds(1).await, 98, "reads are served during the replay");
+    cluster.assert_converges_to(97).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn nodes_merge_and_keep_serving_under_load() {
     let cluster = partitioned_cluster(Config::default(), BACKLOG).await;

@@ -48,13 +48,9 @@ impl TentativeLog {
 
         let reapplied_count = self.current.op_count.checked_sub(start_state.op_count)?;
         let incoming_count = incoming.len() as u64;
-        // Late operations that commute with the later ones need no replay. Expect that if the last
-        // attempt succeeded and there are few enough pairs to test.
-        let may_commute = self.commute_misses == 0
-            && (1..=COMMUTE_PAIRS_MAX as u64).contains(&(reapplied_count * incoming_count));
         if reapplied_count + incoming_count < min_commands
-            || may_commute
             || self.undecodable.is_some()
+            || self.may_commute(incoming, reapplied_count)
         {
             return None;
         }
@@ -71,6 +67,23 @@ impl TentativeLog {
             copy.entries.insert((*timestamp, *author), TentativeEntry::new(*sequence, proposal));
         }
         Some(BackgroundReplay(copy))
+    }
+
+    /// Returns whether `incoming` probably commutes with the `reapplied_count` later operations, and
+    /// so needs no replay. A wrong guess costs a replay under the replica lock.
+    fn may_commute(&self, incoming: &[&Operation], reapplied_count: u64) -> bool {
+        let pairs = reapplied_count * incoming.len() as u64;
+        if self.commute_misses > 0 || !(1..=COMMUTE_PAIRS_MAX as u64).contains(&pairs) {
+            return false;
+        }
+
+        // One pair is enough to tell a state machine whose commands never commute.
+        let late = incoming.first().map(|it| Proposal::from_bytes(it.payload.clone()));
+        let (Some(Ok(late)), Some((_, last))) = (late, self.entries.last_key_value()) else {
+            return false;
+        };
+        let pair = [(late.command(), true), (last.proposal.command(), false)];
+        self.current.applier.machine().commutes(&pair)
     }
 
     /// Adopts a completed replay and returns its last sort key, or `None` if it is stale. The new
