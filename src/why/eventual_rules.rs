@@ -463,8 +463,9 @@ fn stalled_link(waiting: &EventualStatus, blocker: &EventualStatus, ms: u64) -> 
             ms / 1_000,
             waiting.tentative
         )],
-        "Check the network and firewalls between these nodes, in both directions. Also check that \
-         the bandwidth between them exceeds the write rate.",
+        "If a partition has just ended, wait for the nodes to merge their tentative writes. \
+         Otherwise, check the network and firewalls between these nodes, in both directions, and \
+         that the bandwidth between them exceeds the write rate.",
     )
 }
 

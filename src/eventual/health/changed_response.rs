@@ -41,7 +41,9 @@ pub(super) fn report<R: Runtime>(
              collection instead. {remedy}"
         );
     } else {
-        let text = format!("{change}, so this node's final state may have changed too. {remedy}");
+        let text = format!(
+            "{change}, so this node's final state may have changed too. Stop the deployment. {remedy}"
+        );
         warnings.raise(WarningKind::ChangedResponse, text);
     }
 }
