@@ -26,6 +26,7 @@ use crate::{
         cause::Cause,
         health::{DISK_STALL_TIMEOUT, LOW_DISK_BYTES},
         report::{Report, SnapshotProgress, StatsSample},
+        strong::{QUORUM_ACK_TIMEOUT, Status},
     },
 };
 
@@ -52,7 +53,8 @@ const RECENT_SECONDS: usize = 10;
 
 type Rule = fn(&ClusterView<'_>) -> Vec<Finding>;
 
-const RULES: [Rule; 21] = [
+const RULES: [Rule; 22] = [
+    two_leaders,
     no_state_has_a_majority,
     node_stopped,
     lost_disk,
@@ -138,6 +140,39 @@ fn replacement_advice(view: &ClusterView<'_>, id: u64) -> String {
              `sixbells members replace`"
         )
     }
+}
+
+/// Detects two leaders whose quorums have no voter in common. Their clusters do not contact each
+/// other, so only a caller that asks both can tell.
+fn two_leaders(view: &ClusterView<'_>) -> Vec<Finding> {
+    let Some(leader) = view.leader.map(|report| &report.status) else { return Vec::new() };
+    let mut warnings = view.reports.iter().flat_map(|report| &report.troubles);
+    if warnings.any(|warning| warning.cause == Cause::TwoClusters) {
+        // That warning has more specific advice.
+        return Vec::new();
+    }
+
+    let shares_a_disk = |other: &Status| {
+        let mut voters = other.voters.iter();
+        voters.any(|(node, voter)| leader.voters.get(node).is_some_and(|it| it.disk == voter.disk))
+    };
+    let mut statuses = view.reports.iter().map(|report| &report.status);
+    let Some(rival) =
+        statuses.find(|other| other.leads_a_quorum(QUORUM_ACK_TIMEOUT) && !shares_a_disk(other))
+    else {
+        return Vec::new();
+    };
+
+    let evidence = [leader, rival].map(|status| {
+        let voters = Vec::from_iter(status.voters.keys().copied());
+        format!("node {} leads a cluster of {}", status.id, format_nodes(&voters))
+    });
+    vec![finding(
+        Cause::TwoClusters,
+        "Two clusters with the same name are accepting writes.".into(),
+        evidence.into(),
+        "Stop the clients. Decide which cluster to keep, and stop the nodes of the other one.",
+    )]
 }
 
 /// Detects that so many voters have stopped with a diverged state that the rest are no majority.

@@ -5,7 +5,7 @@ use crate::{
     compat::legacy_messages::{DIVERGED, ENTRIES_LOST},
     status::{
         report::{MemberWarning, Recovery, SnapshotSendFailure},
-        strong::{Member, Role, Status},
+        strong::{Member, Role},
     },
     types::{ids::LogId, time::Time},
     why::Why,
@@ -262,6 +262,19 @@ fn keeps_a_diverged_member_while_the_others_disagree() {
     let next = top_finding(&reports, &[]).next;
     assert!(next.contains(text) && !next.contains("replace"), "{next}");
     assert!(why(&reports, &[]).to_string().contains("members transfer"));
+}
+
+/// Node 1 was restored on a new disk, and the other two have since removed it.
+#[test]
+fn leaders_without_a_common_disk_are_two_clusters() {
+    let mut reports = healthy()[..2].to_vec();
+    reports[1].status.role = Role::Leader;
+    reports[1].status.quorum_ack_age_ms = Some(40);
+    assert!(!causes(&reports, &[]).contains(&Cause::TwoClusters), "one was just deposed");
+
+    reports[0].status.voters = [(1, Member { addr: "10.0.0.1:7001".into(), disk: 99 })].into();
+    reports[1].status.voters.remove(&1);
+    assert!(causes(&reports, &[]).contains(&Cause::TwoClusters));
 }
 
 #[test]
