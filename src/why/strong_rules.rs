@@ -225,7 +225,7 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
                 format!("Node {id} found corrupt data on its disk, so it"),
                 &format!(
                     "Restart node {id}: it may be able to repair its log or snapshot from its \
-                     peers. If it stops again, {replace}."
+                     peers, or to rebuild the checksums of its tables. If it stops again, {replace}."
                 ),
             ),
             ErrorCode::Repairing => {

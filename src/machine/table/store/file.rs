@@ -146,7 +146,11 @@ impl StoreFile {
         }
 
         match error.into() {
-            redb::Error::Corrupted(reason) => self.corruption(reason).into(),
+            redb::Error::Corrupted(reason) => self
+                .corruption(format!(
+                    "the table file is corrupt at an unknown offset (redb: {reason})"
+                ))
+                .into(),
             redb::Error::Io(error)
                 if matches!(
                     error.kind(),
