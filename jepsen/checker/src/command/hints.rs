@@ -186,10 +186,9 @@ impl Hints<'_> {
         if ![Value::Nil, Value::from("")].contains(seen) && *seen != self.model.initial {
             return None;
         }
-        let failed = self
-            .visible_to(observer)
-            .rfind(|other| other.outcome == Outcome::Fail && Access::of(other) == Access::Remove)?;
-        Some(self.format_failed(failed))
+        // If the last delete may have taken effect, it explains the missing key by itself.
+        let last = self.visible_to(observer).rfind(|other| Access::of(other) == Access::Remove)?;
+        (last.outcome == Outcome::Fail).then(|| self.format_failed(last))
     }
 
     /// Looks for the reason why `observer` had a version above the number of writes to its key.

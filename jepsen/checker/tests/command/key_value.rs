@@ -261,6 +261,14 @@ fn value_of_a_delete_is_not_ignored() {
     }
 }
 
+/// The later delete explains the missing key, and no delete can bring a value back.
+#[test]
+fn failed_delete_is_not_blamed_after_one_that_succeeded() {
+    let operations = "delete nil :type :fail; put 1; delete nil; get nil; get 1";
+    let output = check(&records(operations), "kv").output;
+    assert!(output.contains("invalid") && !output.contains("recorded as `fail`"), "{output}");
+}
+
 #[test]
 fn recording_mistakes_get_a_hint() {
     for (operations, model, part) in [
