@@ -110,7 +110,8 @@ impl SimNetwork {
         if let (Some(service), Arrival::Rejected(reason)) = (service, &arrival)
             && reason.fact == ErrorCode::OtherDisk
         {
-            service.mistaken(envelope.caller);
+            // The node reads its own clock, which may differ from that of the harness.
+            world::on(envelope.link.to, || service.mistaken(envelope.caller));
         }
 
         match arrival {
