@@ -78,6 +78,17 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     fault: &Fault,
 ) -> Result<(), String> {
     let members: Vec<Host> = cluster.voters().into_iter().collect();
+    let knows_addresses = |node: &Host| {
+        let status = cluster.status(*node)?;
+        let mut voters = status.voters.iter();
+        voters.all(|(node, member)| member.addr == cluster.address_of(*node)).then_some(())
+    };
+    // If an earlier move is not recorded yet, that member's address is no better than a new one.
+    eventually("the members have not recorded an earlier address change", async || {
+        members.iter().try_for_each(knows_addresses)
+    })
+    .await?;
+
     let unmoved = match *fault {
         Fault::MoveMost(fault_target) => {
             resolve_target(cluster, fault_target).filter(|node| members.contains(node))
@@ -91,11 +102,6 @@ pub(crate) async fn run_scenario<S: StateMachine>(
         }
     }
 
-    let knows_addresses = |node: &Host| {
-        let status = cluster.status(*node)?;
-        let mut voters = status.voters.iter();
-        voters.all(|(node, member)| member.addr == cluster.address_of(*node)).then_some(())
-    };
     eventually(
         "members that changed address at the same time have not rediscovered each other",
         async || members.iter().try_for_each(knows_addresses),
