@@ -194,8 +194,8 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             let result = external
                 .run_on_host(async move { client.changes(saved_position).next().await.map(drop) })
                 .await;
-            // Retry if the cluster seems unavailable, because a message may have been dropped.
-            result.filter(|result| !matches!(result, Err(Error::Unavailable(_))))
+            // Retry as a consumer would, because a message or a connection may have been lost.
+            result.filter(|result| !result.as_ref().is_err_and(Error::is_retryable))
         };
         match poll_until(CLIENT_TIMEOUT, "", resume_feed).await.ok() {
             Some(Err(error)) if error.refusal().is_some() => Ok(()),
