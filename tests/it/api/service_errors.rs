@@ -149,7 +149,9 @@ async fn assert_operations_fail_with(node: &Node<Ledger>, expected: ErrorCode) {
 #[tokio::test(start_paused = true)]
 async fn every_operation_reports_the_code_of_its_cause() {
     for cause in [ErrorCode::NoLeader, ErrorCode::ShutDown, ErrorCode::Panicked] {
-        for is_leader in [true, false] {
+        // Only the leader is sure to panic. It may stop before a follower learns of the commit.
+        let roles: &[bool] = if cause == ErrorCode::Panicked { &[true] } else { &[true, false] };
+        for &is_leader in roles {
             let cluster = Cluster::start(3, Config::default()).await;
             let leader = cluster.leader().await;
             let id = if is_leader { leader } else { cluster.others(leader)[0] };
