@@ -484,7 +484,7 @@ fn code_fences(text: &str) -> impl Iterator<Item = &str> {
 
 #[test]
 fn every_rust_block_in_the_manual_is_compiled() {
-    let doctests = fs::read_to_string(root().join("tests/manual/lib.rs")).unwrap();
+    let doctests = fs::read_to_string(root().join("tests/docs/lib.rs")).unwrap();
     let mut problems = BTreeSet::new();
     for (page, text) in manual() {
         let page = page.strip_prefix(root()).unwrap().to_str().unwrap();
@@ -497,7 +497,7 @@ fn every_rust_block_in_the_manual_is_compiled() {
             } else if fence.contains("ignore") {
                 problems.insert(format!("{page}: a code block is marked `ignore`"));
             } else if fence.starts_with("rust") && !is_included {
-                problems.insert(format!("{page}: add this page to tests/manual/lib.rs"));
+                problems.insert(format!("{page}: add this page to tests/docs/lib.rs"));
             }
         }
     }
@@ -506,9 +506,9 @@ fn every_rust_block_in_the_manual_is_compiled() {
 
 #[test]
 fn the_manual_is_compiled_against_the_state_machine_in_the_tutorial() {
-    let machine = fs::read_to_string(root().join("tests/manual/tickets.rs")).unwrap();
+    let machine = fs::read_to_string(root().join("tests/docs/tickets.rs")).unwrap();
     let tutorial = fs::read_to_string(root().join("docs/tutorial.md")).unwrap();
-    assert!(tutorial.contains(&machine), "docs/tutorial.md differs from tests/manual/tickets.rs");
+    assert!(tutorial.contains(&machine), "docs/tutorial.md differs from tests/docs/tickets.rs");
 }
 
 #[test]
