@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn released_schema_history_round_trips() {
         let archive =
-            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/6b5308b/strong-wal.tar.gz");
+            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/6b5308b/strong-wal.tar.gz");
         let tar =
             std::process::Command::new("tar").args(["xzOf", archive, "strong-wal/types"]).output();
         let disk = MemoryDisk::default();

@@ -1,8 +1,8 @@
 //! Tests that data written by released builds can still be read in full.
 //!
-//! Each directory in `tests/released` is named after the commit that wrote it. To add fixtures for
+//! Each directory in `tests/compat/data` is named after the commit that wrote it. To add fixtures for
 //! a new format, run
-//! `SIXBELLS_KEEP=$PWD/tests/released/<commit> cargo test --test it data_of_this_release`.
+//! `SIXBELLS_KEEP=$PWD/tests/compat/data/<commit> cargo test --test it data_of_this_release`.
 
 use std::{future::pending, path::Path, pin::pin, process::Command as Program};
 
@@ -18,7 +18,7 @@ use crate::support::{
 };
 
 /// The directory that holds the fixtures of released builds.
-const FIXTURES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released");
+const FIXTURES_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data");
 
 /// The environment variable that names a directory in which to save this build's fixtures.
 const SAVE_DIR_VAR: &str = "SIXBELLS_KEEP";

@@ -147,7 +147,7 @@ async fn acknowledged_notices_lose_their_commands_but_stay_revoked() {
 /// remaining member.
 #[tokio::test]
 async fn released_log_with_dropped_commands_is_readable() {
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/8bd3e31/notices.tar.gz");
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/8bd3e31/notices.tar.gz");
     let dir = tempfile::tempdir().unwrap();
     let mut tar = std::process::Command::new("tar");
     assert!(tar.args(["xzf", archive, "-C"]).arg(dir.path()).status().unwrap().success());

@@ -398,7 +398,7 @@ async fn skips_of_every_release_are_readable() {
         }
         tar("czf", &Path::new(&kept).join(FIXTURE), dir.path());
     }
-    let releases = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released"));
+    let releases = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data"));
     let files = releases.unwrap().map(|release| release.unwrap().path().join(FIXTURE));
     let files: Vec<_> = files.filter(|file| file.is_file()).collect();
     assert!(!files.is_empty());

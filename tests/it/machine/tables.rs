@@ -290,7 +290,7 @@ async fn tables_of_every_release_are_readable() {
         tar(&["czf"], &Path::new(&kept).join(FIXTURE), dir.path());
     }
 
-    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
+    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat/data");
     let releases = std::fs::read_dir(released).unwrap().map(|release| release.unwrap().path());
     let kept: Vec<_> =
         releases.map(|path| path.join(FIXTURE)).filter(|path| path.is_file()).collect();

@@ -127,7 +127,7 @@ async fn client_downloads_backup_with_progress() {
 #[tokio::test]
 async fn restore_migrates_bincode_data_to_message_pack() {
     let dir = TempDir::new().unwrap();
-    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/bff0375");
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat/data/bff0375");
     let mut tar = Program::new("tar");
     let tar = tar.arg("xzf").arg(fixtures.join("strong-wal.tar.gz")).arg("-C").arg(dir.path());
     assert!(tar.status().unwrap().success());
@@ -254,7 +254,7 @@ async fn node_refuses_to_start_without_backup_after_interrupted_restore() {
 #[tokio::test]
 async fn second_restore_says_what_the_directory_already_holds() {
     let dir = TempDir::new().unwrap();
-    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/6b5308b/shop.backup");
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/6b5308b/shop.backup");
     let stage = || sixbells::storage::Backup::stage(fixture, dir.path());
     stage().unwrap();
     let error = stage().unwrap_err().to_string();

@@ -317,7 +317,7 @@ async fn restart_with_fence_marker(marker: &[u8]) -> Deployment {
 
 #[tokio::test(start_paused = true)]
 async fn released_fence_marker_is_honoured_unless_corrupt() {
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/5261c24/fenced.tar.gz");
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/5261c24/fenced.tar.gz");
     let tar = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap();
     assert_founder_is_fenced(&restart_with_fence_marker(&tar.stdout).await).await;
 

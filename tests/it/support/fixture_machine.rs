@@ -1,4 +1,4 @@
-//! The state machine of the fixtures in `tests/released`, which every later build must be able to
+//! The state machine of the fixtures in `tests/compat/data`, which every later build must be able to
 //! read. Its type, field and variant names are stored in those fixtures.
 use std::collections::BTreeMap;
 
