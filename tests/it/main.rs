@@ -5,12 +5,12 @@
 mod api;
 mod bad_input;
 mod compat;
+mod degraded;
 mod eventual;
 mod machine;
 mod membership;
 mod operations;
 mod recovery;
 mod replication;
-mod slow;
 mod support;
 mod tidy;
