@@ -125,6 +125,11 @@ impl Clone for RestorePending {
 }
 
 impl<S: StateMachine, W: Witness> Subject<S, W> {
+    /// Returns the number of commands applied.
+    pub(crate) fn position(&self) -> u64 {
+        self.position
+    }
+
     /// Returns the bytes by which states are compared.
     pub(crate) fn comparable(machine: &S) -> Vec<u8> {
         if W::compares_content::<S>() {

@@ -79,8 +79,8 @@ pub struct Plan {
     /// The admin operations and scenarios to run on the healed cluster, in order.
     pub calm: Vec<Fault>,
     /// Whether the run also tests watches and change feeds (with a
-    /// [`Mirror`](crate::client::watcher::Mirror)), leader tasks and bounded-staleness reads.
-    /// Strong mode only.
+    /// [`Mirror`](crate::client::watcher::Mirror)), leader tasks, and embedded reads that are
+    /// linearizable or have a staleness bound. Strong mode only.
     #[serde(default)]
     pub watched: bool,
     /// Each node's preferred leader.

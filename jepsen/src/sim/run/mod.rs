@@ -452,7 +452,8 @@ fn check_run<S: StateMachine>(
     inputs: &CheckInputs,
 ) -> FinalCheckResult {
     let CheckInputs { contexts, artifacts } = inputs;
-    let RunArtifacts { backups, client_mirror, node_mirror, leader_tasks } = artifacts;
+    let RunArtifacts { backups, client_mirror, node_mirror, leader_tasks, embedded_reads } =
+        artifacts;
     let RunRecord { entries, order, rest: final_state, .. } = run_record;
     let operations = typed(entries);
     if plan.mode == Mode::Eventual {
@@ -463,6 +464,10 @@ fn check_run<S: StateMachine>(
 
     if let Err(message) = check_replay(suite, entries, order, contexts, &final_state.replicas) {
         return (Some(("invariant", message)), Vec::new());
+    }
+
+    if let Err(message) = embedded_reads.check() {
+        return (Some(("linearizable", message)), Vec::new());
     }
 
     let mut watch_checks = 0;

@@ -44,7 +44,10 @@ use crate::{
             operator_fuzz::scenario::{self, Pace},
             split_brain,
         },
-        workload::{change_feed, leader_tasks::LeaderTaskWorkload, stale_reads},
+        workload::{
+            change_feed, embedded_reads::EmbeddedReads, leader_tasks::LeaderTaskWorkload,
+            stale_reads,
+        },
         world,
     },
 };
@@ -83,6 +86,7 @@ pub(crate) struct RunArtifacts {
     /// The changes that the consumers on the nodes received.
     pub(crate) node_mirror: Mirror,
     pub(crate) leader_tasks: LeaderTaskWorkload,
+    pub(crate) embedded_reads: EmbeddedReads,
 }
 
 /// Extra steps that a particular test adds to a run. An error describes the check that failed.
@@ -155,6 +159,7 @@ pub(crate) async fn run_phases<S: StateMachine>(
     if plan.watched {
         change_feed::spawn(&cluster, &artifacts.node_mirror, plan.nodes, deadline);
         artifacts.leader_tasks.spawn(&cluster, record, &suite.generator, plan.nodes, deadline);
+        artifacts.embedded_reads.spawn(&cluster, plan, deadline);
         if plan.has_steady_clocks() {
             stale_reads::spawn(&cluster, record, &suite.generator, plan.nodes, deadline);
         }

@@ -4,5 +4,6 @@
 //! [`crate::workload`].
 
 pub(crate) mod change_feed;
+pub(crate) mod embedded_reads;
 pub(crate) mod leader_tasks;
 pub(crate) mod stale_reads;
