@@ -87,6 +87,12 @@ pub trait Runtime:
     #[doc(alias = "wall_clock")]
     fn wall() -> Duration;
 
+    /// Lets the other ready tasks run, so that their requests can join the caller's batch. The
+    /// default wakes the task at once, which suits an executor with a single queue.
+    fn yield_now() -> impl Future<Output = ()> + Send {
+        yield_now()
+    }
+
     /// Returns a random number in `0..bound`, or 0 if `bound` is 0.
     fn random_below(bound: u64) -> u64 {
         if bound == 0 { 0 } else { Self::thread_rng().random_range(0..bound) }
@@ -150,6 +156,11 @@ impl Runtime for TokioRuntime {
 
     async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         run_low_priority(erase_work(work)).await.map(downcast_result)
+    }
+
+    /// A task that woke itself would run before the tasks that other threads have woken.
+    async fn yield_now() {
+        tokio::task::yield_now().await;
     }
 
     #[expect(clippy::disallowed_methods, reason = "this module is the runtime")]

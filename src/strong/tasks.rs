@@ -73,6 +73,8 @@ impl<R: Runtime> Strong<R> {
 
     /// Runs the loops that never return. Most share one task. All are dropped when the node closes.
     async fn run_loops(self: Arc<Self>) {
+        let _reads = spawn_scoped::<R>(self.barrier.clone().shared_read_index_loop());
+
         // Watches get their own task because they wait for the state lock, which a blocked `apply`
         // holds.
         let node = self.clone();

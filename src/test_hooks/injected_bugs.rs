@@ -191,6 +191,8 @@ pub enum Bug {
     NoRelay,
     /// In eventual mode, an operation becomes final before every member has stored it.
     FinalBeforeStored,
+    /// A read shares a read index whose fetch started before the read did.
+    ReadJoinsLate,
 }
 
 #[cfg(any(test, feature = "plant"))]

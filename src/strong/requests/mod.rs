@@ -16,6 +16,7 @@ pub(super) mod propose;
 pub(super) mod raft_rpc;
 pub(super) mod read;
 pub(super) mod read_barrier;
+mod read_batcher;
 mod read_rounds;
 mod running_queries;
 pub(super) mod staleness;

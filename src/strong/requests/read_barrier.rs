@@ -2,7 +2,8 @@
 //!
 //! The leader notes its commit index, and confirms with a majority that it is still the leader.
 //! This node then waits until it has applied that index. Linearizable reads, backups and membership
-//! changes all start with a barrier.
+//! changes all start with a barrier. Concurrent barriers share a read index ([`ReadBatcher`]), and
+//! then each waits for `apply` until its own deadline.
 //!
 //! The barrier fails if the leader's split-brain fence covers reads, which it does if this cluster
 //! was bootstrapped by accident while the real one exists.
@@ -20,6 +21,7 @@ use openraft::{
 
 use super::{
     hedge::hedged,
+    read_batcher::ReadBatcher,
     read_rounds::{DISTANT_ROUND_TRIP, ReadRounds},
 };
 use crate::{
@@ -48,6 +50,7 @@ use crate::{
 pub(in crate::strong) struct ReadBarrier<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     fence: Arc<SplitBrainFence>,
+    batcher: ReadBatcher<R>,
     rounds: ReadRounds,
 }
 
@@ -56,7 +59,12 @@ impl<R: Runtime> ReadBarrier<R> {
         ctx: &Arc<NodeContext<R>>,
         fence: &Arc<SplitBrainFence>,
     ) -> Arc<Self> {
-        Arc::new(Self { ctx: ctx.clone(), fence: fence.clone(), rounds: ReadRounds::default() })
+        Arc::new(Self {
+            ctx: ctx.clone(),
+            fence: fence.clone(),
+            batcher: ReadBatcher::new(),
+            rounds: ReadRounds::default(),
+        })
     }
 
     /// Waits until this node has applied everything that was committed when the call started.
@@ -66,13 +74,8 @@ impl<R: Runtime> ReadBarrier<R> {
         deadline: R::Instant,
     ) -> Result<(), Error> {
         self.ctx.ensure_running()?;
-        let read_index = match self.ctx.leader() {
-            Leader::Local => self.read_index(deadline).await?,
-            Leader::Remote(leader_id, member) => {
-                self.request_read_index(leader_id, &member, request_id, deadline).await?
-            }
-            Leader::Unknown => return Err(Error::NotLeader { leader: None }),
-        };
+        let fetch_alone = || self.fetch_read_index(request_id, deadline);
+        let read_index = self.batcher.read_index(request_id, deadline, fetch_alone).await?;
 
         // Injected bug `ReadPointSkipped`: do not wait for the read index to be applied.
         if bug_injected(Bug::ReadPointSkipped) {
@@ -83,8 +86,11 @@ impl<R: Runtime> ReadBarrier<R> {
             buggify::random_delay::<R>().await;
         }
 
+        if self.has_applied(read_index)? {
+            return Ok(());
+        }
         let mut applied = self.ctx.watch_applied();
-        while self.ctx.state.with_cached_summary(|state| state.applied() < Some(read_index))? {
+        while !self.has_applied(read_index)? {
             match R::timeout_at(deadline, applied.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_closed)) => {
@@ -100,6 +106,34 @@ impl<R: Runtime> ReadBarrier<R> {
             }
         }
         Ok(())
+    }
+
+    fn has_applied(&self, log_id: LogId) -> Result<bool, Error> {
+        self.ctx.state.with_cached_summary(|state| state.applied() >= Some(log_id))
+    }
+
+    /// Fetches the read indexes that concurrent barriers share.
+    pub(in crate::strong) async fn shared_read_index_loop(self: Arc<Self>) {
+        let fetch = |request_id, deadline| {
+            let barrier = self.clone();
+            async move { barrier.fetch_read_index(request_id, deadline).await }
+        };
+        self.batcher.fetch_loop(fetch).await;
+    }
+
+    /// Gets a read index from the leader, which may be this node.
+    async fn fetch_read_index(
+        &self,
+        request_id: RequestId,
+        deadline: R::Instant,
+    ) -> Result<LogId, Error> {
+        match self.ctx.leader() {
+            Leader::Local => self.read_index(deadline).await,
+            Leader::Remote(leader_id, member) => {
+                self.request_read_index(leader_id, &member, request_id, deadline).await
+            }
+            Leader::Unknown => Err(Error::NotLeader { leader: None }),
+        }
     }
 
     /// Confirms with a majority that this node is the leader, and returns the read index.

@@ -1,5 +1,6 @@
 //! Tests elections, log replication and snapshots in strong mode.
 
+mod embedded_requests;
 mod lagging_members;
 mod leadership;
 mod raft_safeguards;

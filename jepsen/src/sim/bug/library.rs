@@ -16,6 +16,15 @@ use crate::sim::{
 
 fn unchanged(_plan: &mut Plan) {}
 
+/// Keeps writing while the nodes run bursts of embedded reads.
+fn reads_during_writes(plan: &mut Plan) {
+    high_load(plan);
+    plan.active = Duration::from_secs(4);
+    plan.think = Duration::from_millis(10);
+    plan.operations = 400;
+    plan.watched = true;
+}
+
 /// Shortens the safety phase, for bugs that only a scenario before or after it exposes.
 fn short_safety_phase(plan: &mut Plan) {
     plan.active = Duration::from_secs(2);
@@ -89,8 +98,8 @@ fn many_snapshots_and_retries(plan: &mut Plan) {
     plan.limits.sessions_max = 1_000;
 }
 
-/// Enables watches, change feeds, leader tasks and bounded-staleness reads. Frequent snapshots make
-/// the nodes discard old changes quickly.
+/// Enables watches, change feeds, leader tasks and embedded reads. Frequent snapshots make the
+/// nodes discard old changes quickly.
 fn with_watches(plan: &mut Plan) {
     many_snapshots(plan);
     high_load(plan);
@@ -209,6 +218,8 @@ bugs! { STRONG Strong:
     "read-point-skipped" Bug::Library(Lib::ReadPointSkipped), 60, &[3, 5],
         &[Kind::Partition, Kind::SlowDisk, Kind::Kill], high_load,
         "a read does not wait until the read index has been applied";
+    "read-joins-late" Bug::Library(Lib::ReadJoinsLate), 40, &[3], &[Kind::SlowDisk], reads_during_writes,
+        "a read joins a read barrier that has already started";
     "lease-read" Bug::Library(Lib::LeaseRead), 300, &[3], &[Kind::Skew], high_load,
         "a leader with a slow clock serves reads after its lease has expired";
     "reply-passes-for-fresh" Bug::Library(Lib::ReplyPassesForFresh), 40, &[3],
