@@ -79,7 +79,10 @@ use openraft::errors::ForwardToLeader;
 
 use self::{
     bootstrap::Bootstrap,
-    context::{NodeContext, liveness::LeaderLiveness, redirect::RedirectingTransport},
+    context::{
+        NodeContext, leader_changes::watch_leader, liveness::LeaderLiveness,
+        redirect::RedirectingTransport,
+    },
     health::{HealthMonitor, consistency_check::ConsistencyChecker, fail_stop::Lifecycle},
     leader::{LeaderService, clock_sync::ClockSync},
     membership::{MembershipService, address_change::AddressTracker},
@@ -191,6 +194,7 @@ impl<R: Runtime> Strong<R> {
             cluster_meta,
             seeds: OnceLock::new(),
             config,
+            leader_changes: watch_leader(&raft),
             raft,
             state: store.state,
             transport,

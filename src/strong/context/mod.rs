@@ -5,6 +5,7 @@
 
 mod applied;
 pub(super) mod cluster_view;
+pub(super) mod leader_changes;
 pub(super) mod liveness;
 mod peer_calls;
 pub(super) mod redirect;
@@ -22,7 +23,9 @@ use futures_util::future::{Either, select};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::oneshot;
 
-use self::{liveness::LeaderLiveness, redirect::RedirectingTransport};
+use self::{
+    leader_changes::LeaderChanges, liveness::LeaderLiveness, redirect::RedirectingTransport,
+};
 use super::{
     Raft,
     raft::{errors, state::SharedState},
@@ -68,6 +71,7 @@ pub(crate) struct NodeContext<R: Runtime> {
     pub(super) compaction: Arc<Compaction>,
     /// The failure detector for the leader.
     pub(super) liveness: Arc<LeaderLiveness<R>>,
+    pub(super) leader_changes: LeaderChanges<R>,
     pub(super) leader_silence: Arc<LeaderSilence>,
     pub(super) warnings: Arc<Warnings<R>>,
     pub(super) stats: Arc<NodeStats<R>>,

@@ -4,7 +4,6 @@ use std::{pin::pin, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use openraft::async_runtime::watch::WatchReceiver;
 use serde::de::DeserializeOwned;
 
 use super::{NodeContext, liveness::round_trip_max};
@@ -33,14 +32,7 @@ impl<R: Runtime> NodeContext<R> {
         request: Message,
         deadline: R::Instant,
     ) -> BoxFuture<'a, Result<T, Error>> {
-        let mut metrics = self.raft.server_metrics();
-        let deposed = async move {
-            while metrics.borrow_watched().current_leader == Some(id) {
-                if metrics.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
+        let deposed = self.wait_until_deposed(id);
         let call = self.call_member(id, member, request, deadline);
         Box::pin(async move {
             match select(pin!(call), pin!(deposed)).await {

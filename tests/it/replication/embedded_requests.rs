@@ -18,7 +18,7 @@ use sixbells::{
     transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, Service, Transport},
 };
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, Command};
 
 type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
 
@@ -63,6 +63,7 @@ impl Transport for SlowReplies {
 /// Three nodes in which key 0 has the value 7.
 struct Setup {
     cluster: Cluster,
+    leader: u64,
     follower: u64,
     slow_calls: Arc<AtomicUsize>,
 }
@@ -79,7 +80,7 @@ impl Setup {
         let leader = cluster.leader().await;
         let follower = cluster.others(leader)[0];
         cluster.increment(follower, 0, 7).await.unwrap();
-        Self { cluster, follower, slow_calls }
+        Self { cluster, leader, follower, slow_calls }
     }
 
     /// Starts eight reads on the follower after `delay`, and returns how long they take.
@@ -151,4 +152,29 @@ async fn blocked_or_cancelled_reads_do_not_delay_the_others() {
         assert!(others.await.iter().all(|value| *value == Ok(7)));
         assert_eq!(TokioInstant::now() - started, REPLY_DELAY, "after {polls} polls");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn appends_do_not_wake_a_forwarded_write() {
+    let setup = Setup::with_slow_replies(Kind::Propose).await;
+    let mut write = pin!(setup.cluster.increment(setup.follower, 0, 1));
+    let mut polls = 0;
+
+    // The writes at the leader run in their own task, so that only the follower wakes this one.
+    let leader = setup.cluster.node(setup.leader).handle();
+    let appends = TokioRuntime::spawn(async move {
+        for _ in 0..40 {
+            leader.write(Command::Add(1, 1)).await.unwrap();
+            TokioRuntime::sleep(REPLY_DELAY / 50).await;
+        }
+    });
+    let value = poll_fn(|context| {
+        polls += 1;
+        write.as_mut().poll(context)
+    })
+    .await;
+    appends.await.unwrap();
+
+    assert_eq!(value, Ok(8));
+    assert!(polls <= 5, "the write was polled {polls} times");
 }
