@@ -169,16 +169,27 @@ pub(crate) fn idempotent_writes() -> anyhow::Result<()> {
     })
 }
 
+fn read(handle: &Handle<Values>) -> BoxFuture<'static, Result<(), Error>> {
+    let handle = handle.clone();
+    Box::pin(async move {
+        handle.read(0).await?.map(drop).ok_or_else(|| Error::Unknown("no value".into()))
+    })
+}
+
 /// Measures linearizable reads of an existing key.
 pub(crate) fn reads() -> anyhow::Result<()> {
     let cluster = Cluster::start(1)?;
     let handle = cluster.leader_handle()?;
-    cluster.measure_requests(batches(), |_| {
-        let handle = handle.clone();
-        Box::pin(async move {
-            handle.read(0).await?.map(drop).ok_or_else(|| Error::Unknown("no value".into()))
-        })
-    })
+    cluster.measure_requests(batches(), |_| read(&handle))
+}
+
+/// Measures linearizable reads at a follower, including the work of the other nodes.
+pub(crate) fn follower_reads() -> anyhow::Result<()> {
+    let cluster = Cluster::start(3)?;
+    cluster.leader_handle()?;
+    let follower = cluster.nodes.iter().find(|node| node.status().role == Role::Follower);
+    let handle = follower.context("there is no follower")?.handle();
+    cluster.measure_requests(batches(), |_| read(&handle))
 }
 
 /// Measures log replay after a restart without a snapshot: decoding, sessions and apply.

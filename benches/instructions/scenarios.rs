@@ -55,6 +55,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ),
     scenario("apply: a node's log, after a restart", nodes::WRITES, nodes::replay),
     scenario("read: linearizable, one node, 64 at once", nodes::WRITES, nodes::reads),
+    scenario("read: linearizable, follower, 64 at once", nodes::WRITES, nodes::follower_reads),
     scenario("client: writes, answered at once", nodes::WRITES, calls::client),
     scenario("frames: requests and replies over TCP", calls::CALLS, calls::frames),
     Scenario {
