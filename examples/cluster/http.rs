@@ -94,15 +94,8 @@ async fn write(
     value: String,
 ) -> Response {
     let is_claim = claim.is_some();
-    let command = match is_claim {
-        true => Command::Claim(key, value),
-        false => Command::Put(key, value),
-    };
-    let result = match once {
-        Some(idempotency_key) => node.handle().write_once(idempotency_key, command).await,
-        None => node.handle().write(command).await,
-    };
-    match result {
+    let command = if is_claim { Command::Claim(key, value) } else { Command::Put(key, value) };
+    match submit(&node, once, command).await {
         Ok(Some(owner)) if is_claim => {
             (StatusCode::CONFLICT, format!("taken: {owner}\n")).into_response()
         }
@@ -110,8 +103,23 @@ async fn write(
     }
 }
 
-async fn delete(State(node): NodeState, Path(key): Path<String>) -> Response {
-    write_response(node.handle().write(Command::Delete(key)).await)
+async fn delete(
+    State(node): NodeState,
+    Path(key): Path<String>,
+    Parameters(WriteParams { once, .. }): Parameters<WriteParams>,
+) -> Response {
+    write_response(submit(&node, once, Command::Delete(key)).await)
+}
+
+async fn submit(
+    node: &RunningNode,
+    idempotency_key: Option<String>,
+    command: Command,
+) -> Result<Option<String>, Error> {
+    match idempotency_key {
+        Some(key) => node.handle().write_once(key, command).await,
+        None => node.handle().write(command).await,
+    }
 }
 
 fn write_response(result: Result<Option<String>, Error>) -> Response {
