@@ -1,4 +1,4 @@
-//! The HTTP API of a node: `GET`, `PUT` and `DELETE` on `/kv/{key}`, plus `/status` and `/metrics`.
+//! The HTTP API of a node. [`USAGE`] lists the routes.
 //!
 //! Errors map to status codes: 503 if the command was definitely not executed, 504 if it may have
 //! been, and 413 if it was too large.
@@ -21,6 +21,16 @@ use crate::{
     kv::{Answer, Command, Query},
     node::RunningNode,
 };
+
+const USAGE: &str = "\
+GET /kv/KEY      read a value; ?local may be stale, and ?stable sees only final writes
+PUT /kv/KEY      store the request's body; ?claim stores it only if the key is absent
+DELETE /kv/KEY   delete a value
+GET /status      the node's status
+GET /metrics     the node's Prometheus metrics
+
+A key may contain slashes. To make a PUT or DELETE safe to retry, add ?once=UNIQUE_ID.
+";
 
 #[derive(Deserialize)]
 struct ReadParams {
@@ -45,9 +55,16 @@ pub(crate) async fn serve(addr: &str, node: Arc<RunningNode>) -> anyhow::Result<
     let listener = tokio::net::TcpListener::bind(addr).await;
     let listener = listener.with_context(|| format!("listen for HTTP on {addr}"))?;
     let routes = Router::new()
-        .route("/kv/{key}", get(read).put(write).delete(delete))
+        .route("/", get(USAGE))
+        .route("/kv/{*key}", get(read).put(write).delete(delete))
         .route("/status", get(async |State(node): NodeState| Json(node.status())))
         .route("/metrics", get(async |State(node): NodeState| node.metrics()))
+        // By default, these responses are empty, which looks like success in curl.
+        .fallback((StatusCode::NOT_FOUND, format!("no such route\n\n{USAGE}")))
+        .method_not_allowed_fallback((
+            StatusCode::METHOD_NOT_ALLOWED,
+            format!("wrong method\n\n{USAGE}"),
+        ))
         .layer(from_fn(propagate_trace))
         .with_state(node);
     Ok(axum::serve(listener, routes).await?)

@@ -30,3 +30,35 @@ fn retry_with_an_idempotency_key_leaves_a_newer_value_alone() {
         }
     }
 }
+
+#[test]
+fn keys_may_contain_slashes() {
+    let sandbox = Sandbox::new();
+    let _node = sandbox.single_node("strong");
+
+    assert_eq!(sandbox.http("PUT /kv/app/db/host", "db1"), (200, "ok, was None\n".into()));
+    assert_eq!(sandbox.http("GET /kv/app/db/host", ""), (200, "db1".into()));
+    assert_eq!(sandbox.http("GET /kv/app%2Fdb%2Fhost", ""), (200, "db1".into()));
+    assert_eq!(sandbox.http("GET /kv/app/db", ""), (404, "no such key\n".into()));
+    assert_eq!(sandbox.http("DELETE /kv/app/db/host", ""), (200, "ok, was Some(\"db1\")\n".into()));
+}
+
+#[test]
+fn root_and_unknown_requests_show_the_usage() {
+    let sandbox = Sandbox::new();
+    let _node = sandbox.single_node("strong");
+
+    for (request, expected) in [
+        ("GET /", 200),
+        ("GET /greeting", 404),
+        ("PUT /kv", 404),
+        ("PUT /kv/", 404),
+        ("POST /kv/greeting", 405),
+        ("PUT /status", 405),
+        ("PUT /", 405),
+    ] {
+        let (status, body) = sandbox.http(request, "");
+        assert_eq!(status, expected, "{request}");
+        assert!(body.contains("PUT /kv/KEY"), "{request}: {body:?}");
+    }
+}
