@@ -7,14 +7,19 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use axum::{
-    Json, Router,
+    Extension, Json, Router,
+    body::to_bytes,
     extract::{Path, Query as Parameters, Request, State},
-    http::{StatusCode, header::AGE},
+    http::{
+        StatusCode,
+        header::{ACCEPT, AGE, CONTENT_LENGTH, CONTENT_TYPE},
+    },
     middleware::{Next, from_fn},
     response::{IntoResponse, Response},
     routing::get,
 };
 use serde::Deserialize;
+use serde_json::{Value, json};
 use sixbells::{Error, within_trace};
 
 use crate::{
@@ -30,6 +35,7 @@ GET /status      the node's status
 GET /metrics     the node's Prometheus metrics
 
 A key may contain slashes. To make a PUT or DELETE safe to retry, add ?once=UNIQUE_ID.
+For responses in JSON, send the header 'Accept: application/json'.
 ";
 
 #[derive(Deserialize)]
@@ -65,6 +71,7 @@ pub(crate) async fn serve(addr: &str, node: Arc<RunningNode>) -> anyhow::Result<
             StatusCode::METHOD_NOT_ALLOWED,
             format!("wrong method\n\n{USAGE}"),
         ))
+        .layer(from_fn(negotiate_json))
         .layer(from_fn(propagate_trace))
         .with_state(node);
     Ok(axum::serve(listener, routes).await?)
@@ -75,6 +82,38 @@ async fn propagate_trace(request: Request, next: Next) -> Response {
     let header = request.headers().get("traceparent").and_then(|header| header.to_str().ok());
     let traceparent = header.unwrap_or_default().to_owned();
     within_trace(&traceparent, next.run(request)).await
+}
+
+/// Responds in JSON if the request accepts it. Handlers return text, and attach the JSON form as an
+/// extension. An error without one becomes `{"error": TEXT}`.
+async fn negotiate_json(request: Request, next: Next) -> Response {
+    let accepted = request.headers().get_all(ACCEPT).iter().flat_map(|header| header.to_str());
+    let wants_json = accepted.flat_map(|header| header.split(',')).any(accepts_json);
+    let response = next.run(request).await;
+    if !wants_json {
+        return response;
+    }
+
+    let (mut head, body) = response.into_parts();
+    let json = match head.extensions.remove::<Value>() {
+        Some(json) => json,
+        None if head.status.is_success() => return Response::from_parts(head, body),
+        None => {
+            let text = to_bytes(body, usize::MAX).await.unwrap_or_default();
+            json!({ "error": String::from_utf8_lossy(&text).trim_end() })
+        }
+    };
+    head.headers.remove(CONTENT_TYPE);
+    head.headers.remove(CONTENT_LENGTH);
+    (head, Json(json)).into_response()
+}
+
+/// Whether one item of an `Accept` header asks for JSON. curl's `*/*` does not.
+fn accepts_json(item: &str) -> bool {
+    let mut fields = item.split(';').map(str::trim);
+    let is_json = fields.next().unwrap_or_default().eq_ignore_ascii_case("application/json");
+    let weight = fields.find_map(|field| field.strip_prefix("q=")?.parse::<f32>().ok());
+    is_json && weight != Some(0.0)
 }
 
 async fn read(
@@ -98,7 +137,9 @@ async fn read(
 
 fn read_response(result: Result<Answer, Error>) -> Response {
     match result {
-        Ok(Answer::Value(Some(value))) => value.into_response(),
+        Ok(Answer::Value(Some(value))) => {
+            (Extension(json!({ "value": value })), value).into_response()
+        }
         Ok(_) => (StatusCode::NOT_FOUND, "no such key\n").into_response(),
         Err(error) => error_response(&error),
     }
@@ -114,7 +155,8 @@ async fn write(
     let command = if is_claim { Command::Claim(key, value) } else { Command::Put(key, value) };
     match submit(&node, once, command).await {
         Ok(Some(owner)) if is_claim => {
-            (StatusCode::CONFLICT, format!("taken: {owner}\n")).into_response()
+            let json = json!({ "error": "taken", "value": owner });
+            (StatusCode::CONFLICT, Extension(json), format!("taken: {owner}\n")).into_response()
         }
         result => write_response(result),
     }
@@ -141,7 +183,10 @@ async fn submit(
 
 fn write_response(result: Result<Option<String>, Error>) -> Response {
     match result {
-        Ok(old_value) => format!("ok, was {old_value:?}\n").into_response(),
+        Ok(previous) => {
+            let json = json!({ "previous": previous });
+            (Extension(json), format!("ok, was {previous:?}\n")).into_response()
+        }
         Err(error) => error_response(&error),
     }
 }

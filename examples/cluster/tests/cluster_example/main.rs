@@ -11,6 +11,7 @@
 
 mod support;
 
+use serde_json::{Value, json};
 use support::Sandbox;
 
 const MODES: [&str; 2] = ["strong", "eventual"];
@@ -60,5 +61,46 @@ fn root_and_unknown_requests_show_the_usage() {
         let (status, body) = sandbox.http(request, "");
         assert_eq!(status, expected, "{request}");
         assert!(body.contains("PUT /kv/KEY"), "{request}: {body:?}");
+    }
+}
+
+#[test]
+fn responses_are_json_if_the_request_accepts_it() {
+    let sandbox = Sandbox::new();
+    let _node = sandbox.single_node("strong");
+    let send = |request: &str, body: &str| {
+        let (status, head, body) = sandbox.http_accepting("application/json", request, body);
+        assert!(head.contains("content-type: application/json"), "{request}: {head}");
+        (status, serde_json::from_str::<Value>(&body).unwrap())
+    };
+
+    assert_eq!(send("PUT /kv/a", "ann"), (200, json!({ "previous": null })));
+    assert_eq!(send("GET /kv/a", ""), (200, json!({ "value": "ann" })));
+    assert_eq!(send("GET /kv/a?local", ""), (200, json!({ "value": "ann" })));
+    assert_eq!(send("PUT /kv/a?claim", "bob"), (409, json!({ "error": "taken", "value": "ann" })));
+    assert_eq!(send("DELETE /kv/a", ""), (200, json!({ "previous": "ann" })));
+    assert_eq!(send("GET /kv/a", ""), (404, json!({ "error": "no such key" })));
+    assert_eq!(send("GET /status", "").1["id"], 1);
+
+    // Errors of the library, of the router and of an extractor.
+    let long_key = format!("PUT /kv/a?once={}", "x".repeat(300));
+    for (request, expected) in [(long_key.as_str(), 413), ("GET /a", 404), ("GET /kv/%FF", 400)] {
+        let (status, body) = send(request, "");
+        assert_eq!(status, expected, "{request}");
+        assert!(body["error"].is_string(), "{request}: {body}");
+    }
+}
+
+#[test]
+fn json_must_be_named_in_the_accept_header() {
+    let sandbox = Sandbox::new();
+    let _node = sandbox.single_node("strong");
+    let delete = |accept| sandbox.http_accepting(accept, "DELETE /kv/a", "").2;
+
+    for accept in ["*/*", "text/html,*/*;q=0.8", "application/json;q=0", "application/json-seq"] {
+        assert_eq!(delete(accept), "ok, was None\n", "{accept}");
+    }
+    for accept in ["text/html, application/json;q=0.9", "Application/JSON; charset=utf-8"] {
+        assert_eq!(delete(accept), r#"{"previous":null}"#, "{accept}");
     }
 }
