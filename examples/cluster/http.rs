@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use anyhow::Context;
 use axum::{
     Extension, Json, Router,
     body::to_bytes,
@@ -21,6 +20,7 @@ use axum::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 use sixbells::{Error, within_trace};
+use tokio::net::TcpListener;
 
 use crate::{
     kv::{Answer, Command, Query},
@@ -57,9 +57,7 @@ struct WriteParams {
 
 type NodeState = State<Arc<RunningNode>>;
 
-pub(crate) async fn serve(addr: &str, node: Arc<RunningNode>) -> anyhow::Result<()> {
-    let listener = tokio::net::TcpListener::bind(addr).await;
-    let listener = listener.with_context(|| format!("listen for HTTP on {addr}"))?;
+pub(crate) async fn serve(listener: TcpListener, node: Arc<RunningNode>) -> anyhow::Result<()> {
     let routes = Router::new()
         .route("/", get(USAGE))
         .route("/kv/{*key}", get(read).put(write).delete(delete))

@@ -89,6 +89,7 @@ async fn main() -> anyhow::Result<()> {
     let mut cluster =
         processes::Cluster::start(dir.path(), dir.is_given(), arguments.port, mode).await?;
     let work = async {
+        cluster.wait_until_started().await?;
         match (mode, arguments.demo) {
             (Mode::Strong, true) => demo::run(&mut cluster).await,
             (Mode::Strong, false) => processes::run_interactive(&mut cluster).await,

@@ -3,7 +3,8 @@
 use std::{path::PathBuf, sync::Arc};
 
 use clap::Args;
-use sixbells::{Error, EventualNode, Handle, LogEngine, Mode, Node, StopReason};
+use sixbells::{Error, EventualNode, Handle, LogEngine, Mode, Node, StartError, StopReason};
+use tokio::net::TcpListener;
 
 use crate::{
     http,
@@ -121,14 +122,39 @@ async fn wait_for_parent_exit() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Opens the HTTP port first, so that the node does not start unless it can serve.
+async fn start(options: &Options) -> anyhow::Result<(TcpListener, Arc<RunningNode>)> {
+    let listener = TcpListener::bind(&options.http).await;
+    let listener =
+        listener.map_err(|source| StartError::Bind { addr: options.http.clone(), source })?;
+    Ok((listener, Arc::new(RunningNode::start(options).await?)))
+}
+
+fn exit_with_startup_error(id: u64, error: &anyhow::Error) -> ! {
+    let advice = match error.downcast_ref() {
+        Some(StartError::Bind { .. }) => "; choose other ports with --port",
+        _ => "",
+    };
+    // Write the line at once, because the other nodes may be failing too.
+    let line = format!("node {id} cannot start: {error}{advice}\n");
+    eprint!("{line}");
+    std::process::exit(1)
+}
+
 pub(crate) async fn run(options: Options) -> anyhow::Result<()> {
-    let node = Arc::new(RunningNode::start(&options).await?);
+    let (listener, node) = match start(&options).await {
+        Ok(started) => started,
+        Err(error) => exit_with_startup_error(options.id, &error),
+    };
+    // The parent process waits for this line.
+    println!("started");
+
     let mut outcome = Ok(());
     let stop = async {
         outcome = tokio::select! {
             result = tokio::signal::ctrl_c() => result.map_err(Into::into),
             result = wait_for_parent_exit() => result,
-            served = http::serve(&options.http, node.clone()) => served,
+            served = http::serve(listener, node.clone()) => served,
         };
     };
     node.run_until(stop).await?;

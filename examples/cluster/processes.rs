@@ -9,6 +9,7 @@ use std::{
 use anyhow::Context;
 use sixbells::{Client, ClientConfig, Mode};
 use tokio::{
+    io::AsyncReadExt,
     process::{Child, Command},
     signal::unix::{SignalKind, signal},
     sync::mpsc,
@@ -136,7 +137,22 @@ impl Cluster {
         }
         // The node exits when this pipe closes, so it cannot outlive the parent process.
         command.stdin(Stdio::piped()).kill_on_drop(true);
+        command.stdout(Stdio::piped());
         command.spawn().with_context(|| format!("start node {id}"))
+    }
+
+    /// Waits until every node has opened its ports and its data directory.
+    pub(crate) async fn wait_until_started(&mut self) -> anyhow::Result<()> {
+        for (id, child) in (1..).zip(self.children.iter_mut().flatten()) {
+            let stdout = child.stdout.as_mut().context("the node has no stdout")?;
+            if stdout.read(&mut [0; 16]).await? == 0 {
+                anyhow::bail!(
+                    "node {id} did not start ({}); see its error above",
+                    child.wait().await?
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Simulates a crash with SIGKILL, and waits for the process to exit.
@@ -147,12 +163,11 @@ impl Cluster {
         Ok(child.kill().await?)
     }
 
-    /// Fails if a node has exited unexpectedly, for example because its port is already in use.
+    /// Fails if a node has exited unexpectedly. The node prints the reason itself.
     pub(crate) fn check_running(&mut self) -> anyhow::Result<()> {
         for (id, child) in (1..).zip(&mut self.children) {
             if let Some(exit) = child.as_mut().and_then(|child| child.try_wait().transpose()) {
-                let (port, status) = (id + u64::from(self.port) - 1, exit?);
-                anyhow::bail!("node {id} exited ({status}); is port {port} already in use?");
+                anyhow::bail!("node {id} exited ({}); see any error above", exit?);
             }
         }
         Ok(())

@@ -12,7 +12,7 @@
 mod support;
 
 use serde_json::{Value, json};
-use support::Sandbox;
+use support::{Sandbox, listen};
 
 const MODES: [&str; 2] = ["strong", "eventual"];
 
@@ -102,5 +102,38 @@ fn json_must_be_named_in_the_accept_header() {
     }
     for accept in ["text/html, application/json;q=0.9", "Application/JSON; charset=utf-8"] {
         assert_eq!(delete(accept), r#"{"previous":null}"#, "{accept}");
+    }
+}
+
+#[test]
+fn startup_failure_names_the_port_that_is_in_use() {
+    // The RPC port of node 1, the HTTP port of node 2 and the admin port of node 3.
+    for (mode, offset) in [("strong", 0), ("strong", 4), ("strong", 8), ("eventual", 4)] {
+        let sandbox = Sandbox::new();
+        let _taken = listen(sandbox.port + offset).unwrap();
+
+        let (success, output) = sandbox.cluster(&format!("--mode {mode}")).finish();
+
+        assert!(!success, "{output}");
+        let named: Vec<u16> =
+            (0..9).filter(|offset| output.contains(&(sandbox.port + offset).to_string())).collect();
+        assert_eq!(named, [offset], "{output}");
+        assert!(output.contains("--port"), "{output}");
+    }
+}
+
+#[test]
+fn startup_failure_in_the_wrong_mode_does_not_blame_a_port() {
+    for (created_in, started_in) in [("strong", "eventual"), ("eventual", "strong")] {
+        let sandbox = Sandbox::new();
+        let mut node = sandbox.single_node(created_in);
+        assert_eq!(sandbox.http("PUT /kv/a", "b").0, 200);
+        node.kill();
+
+        let (success, output) =
+            sandbox.cluster(&format!("--dir data --mode {started_in}")).finish();
+
+        assert!(!success && output.contains(created_in), "{output}");
+        assert!(!output.contains(" port"), "{output}");
     }
 }
