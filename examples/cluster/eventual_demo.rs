@@ -168,7 +168,7 @@ fn print_instructions(cluster: &Cluster) {
     println!("  curl '{}/kv/seat-1?stable'    # no sale is final yet", cluster.http_addr(1));
     println!("  curl {}/status", cluster.http_addr(1));
     println!("\nTo heal the partition, type here:\n\n  heal\n\nOne sale is then revoked.");
-    println!("Ctrl-C stops all nodes.");
+    cluster.print_how_to_stop();
 }
 
 /// Runs the interactive mode: creates and heals partitions on request.

@@ -86,8 +86,7 @@ async fn main() -> anyhow::Result<()> {
         processes::make_secret(dir.path())?;
     }
     let mode = arguments.mode;
-    let mut cluster =
-        processes::Cluster::start(dir.path(), dir.is_given(), arguments.port, mode).await?;
+    let mut cluster = processes::Cluster::start(&dir, arguments.port, mode).await?;
     let work = async {
         cluster.wait_until_started().await?;
         match (mode, arguments.demo) {

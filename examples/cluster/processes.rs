@@ -50,10 +50,6 @@ impl DataDir {
         }
     }
 
-    pub(crate) fn is_given(&self) -> bool {
-        matches!(self, Self::Given(_))
-    }
-
     pub(crate) fn path(&self) -> &Path {
         match self {
             Self::Given(dir) => dir,
@@ -66,6 +62,7 @@ pub(crate) struct Cluster {
     /// The cluster name, which keeps nodes of different runs on the same ports from connecting.
     name: String,
     dir: PathBuf,
+    keeps_data: bool,
     port: u16,
     mode: Mode,
     pub(crate) links: Links,
@@ -73,21 +70,22 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the nodes. With `given_dir`, the cluster name is fixed so that the data can be
-    /// reused.
-    pub(crate) async fn start(
-        dir: &Path,
-        given_dir: bool,
-        port: u16,
-        mode: Mode,
-    ) -> anyhow::Result<Self> {
+    /// Starts the nodes. With `--dir`, the cluster name is fixed so that the data can be reused.
+    pub(crate) async fn start(dir: &DataDir, port: u16, mode: Mode) -> anyhow::Result<Self> {
         anyhow::ensure!((1..u16::MAX - 9).contains(&port), "--port must be between 1 and 65525");
-        let name = match given_dir {
-            true => "example".into(),
-            false => format!("example-{}", std::process::id()),
+        let keeps_data = matches!(dir, DataDir::Given(_));
+        let name =
+            if keeps_data { "example".into() } else { format!("example-{}", std::process::id()) };
+        let mut cluster = Self {
+            name,
+            dir: dir.path().to_owned(),
+            keeps_data,
+            port,
+            mode,
+            links: Links::default(),
+            children: Vec::new(),
         };
-        let (links, children) = (Links::default(), Vec::new());
-        let mut cluster = Self { name, dir: dir.to_owned(), port, mode, links, children };
+
         if mode == Mode::Eventual {
             cluster.links = Links::open(cluster.ids(), |id| cluster.addr(id)).await?;
         }
@@ -242,31 +240,48 @@ impl Cluster {
         self.dir.display()
     }
 
+    pub(crate) fn print_how_to_stop(&self) {
+        if self.keeps_data {
+            println!("Ctrl-C stops all nodes and keeps their data.");
+        } else {
+            println!(
+                "Ctrl-C stops all nodes and deletes their data. To keep it, start with --dir."
+            );
+        }
+    }
+
     fn print_instructions(&self, leader: u64) {
+        // The commands use the followers, so that they still work once the leader is killed.
+        let first = leader % NODES + 1;
+        let second = first % NODES + 1;
+
         println!("\nThree nodes are running. Node {leader} is the leader.");
         println!("Their data is in {}.\n", self.data_dir());
+
         println!("Send requests to any of them:\n");
-        println!("  curl -X PUT -d hello {}/kv/greeting", self.http_addr(1));
-        println!("  curl {}/kv/greeting", self.http_addr(2));
+        println!("  curl -X PUT -d hello {}/kv/greeting", self.http_addr(first));
+        println!("  curl {}/kv/greeting", self.http_addr(second));
         println!(
             "  curl -i '{}/kv/greeting?local'    # may be stale; see the Age header",
-            self.http_addr(3)
+            self.http_addr(second)
         );
-        println!("  curl {}/status\n", self.http_addr(leader));
+        println!("  curl {}/status\n", self.http_addr(first));
+
         println!("Check the cluster's health and diagnose problems:\n");
-        println!("  http://{}/", self.admin_addr(1));
-        println!("  curl {}/why", self.admin_addr(2));
+        println!("  http://{}/ or http://{}/", self.admin_addr(first), self.admin_addr(second));
+        println!("  curl {}/why", self.admin_addr(first));
         println!(
             "  cargo run --manifest-path cli/Cargo.toml -- why --at {}    # builds the CLI\n",
-            self.addr(3)
+            self.addr(second)
         );
+
         println!("Kill any one node, and the cluster stays available:\n");
         for (id, child) in self.ids().zip(&self.children) {
             let pid = child.as_ref().and_then(Child::id);
             println!("  kill -9 {:<8} # node {id}", pid.map_or("?".into(), |pid| pid.to_string()));
         }
         println!("\nTo restart node 2 from its data directory, type here:\n\n  start 2\n");
-        println!("Ctrl-C stops all nodes.");
+        self.print_how_to_stop();
     }
 
     /// Executes one command from the interactive prompt.

@@ -137,3 +137,28 @@ fn startup_failure_in_the_wrong_mode_does_not_blame_a_port() {
         assert!(!output.contains(" port"), "{output}");
     }
 }
+
+#[test]
+fn banner_links_to_a_page_that_survives_the_leader() {
+    let sandbox = Sandbox::new();
+    let banner = sandbox.cluster("").wait_for("Ctrl-C");
+
+    let leader = (1..=3).find(|id| banner.contains(&format!("Node {id} is the leader"))).unwrap();
+    assert!(banner.contains("http://127.0.0.1:"), "{banner}");
+    for offset in [leader - 1, leader + 5] {
+        assert!(!banner.contains(&sandbox.addr(offset)), "{banner}");
+    }
+}
+
+#[test]
+fn banner_says_whether_ctrl_c_deletes_the_data() {
+    for mode in MODES {
+        let sandbox = Sandbox::new();
+
+        let banner = sandbox.cluster(&format!("--mode {mode}")).wait_for("Ctrl-C");
+        assert!(banner.contains("deletes their data"), "{banner}");
+
+        let banner = sandbox.cluster(&format!("--mode {mode} --dir data")).wait_for("Ctrl-C");
+        assert!(banner.contains("keeps their data"), "{banner}");
+    }
+}
