@@ -46,6 +46,9 @@ pub(crate) async fn run(cluster: &mut Cluster) -> anyhow::Result<()> {
     let leader = cluster.wait_for_leader(&client).await?;
     println!("node {leader} is the leader; {CLIENTS} clients are reading and writing {KEYS} keys");
 
+    // The checker assumes that every key starts out absent.
+    cluster.delete_keys((0..KEYS).map(|key| format!("key-{key}"))).await?;
+
     let recorder = Recorder::new(CLIENTS);
     let load = Arc::new(Load::default());
     let mut clients = tokio::task::JoinSet::new();

@@ -32,6 +32,10 @@ struct Sale {
 pub(crate) async fn run(cluster: &mut Cluster) -> anyhow::Result<()> {
     wait_until_ready(cluster).await?;
     println!("three nodes are running in eventual mode; each accepts writes without coordination");
+
+    cluster.delete_keys((1..=SEATS).map(|number| format!("seat-{number}"))).await?;
+    let other_keys = wait_for_convergence(cluster).await?;
+
     cluster.links.isolate(ISOLATED_NODE);
     println!("partitioned node {ISOLATED_NODE} from nodes 1 and 2");
 
@@ -51,12 +55,12 @@ pub(crate) async fn run(cluster: &mut Cluster) -> anyhow::Result<()> {
 
     cluster.links.heal();
     let healed = Instant::now();
-    let keys = wait_for_convergence(cluster).await?;
+    let owned = wait_for_convergence(cluster).await? - other_keys;
     println!(
         "partition healed; all three nodes converged after {:.0} ms",
         healed.elapsed().as_secs_f64() * 1e3
     );
-    ensure!(keys as u64 == SEATS, "{keys} seats have an owner, but {SEATS} were sold");
+    ensure!(owned as u64 == SEATS, "{owned} seats have an owner, but {SEATS} were sold");
     check_sales(cluster, &sales).await
 }
 

@@ -186,19 +186,37 @@ impl Cluster {
     }
 
     pub(crate) async fn client(&self) -> anyhow::Result<Client<Kv>> {
-        self.connect(self.addrs()).await
+        self.connect(self.addrs(), self.client_config()).await
     }
 
-    async fn connect(&self, addrs: Vec<String>) -> anyhow::Result<Client<Kv>> {
+    /// Deletes the keys that an earlier demo may have left in `--dir`.
+    pub(crate) async fn delete_keys(
+        &self,
+        keys: impl Iterator<Item = String>,
+    ) -> anyhow::Result<()> {
+        // Allow as long as for an election, because these are the cluster's first writes.
+        let config = ClientConfig { deadline: Duration::from_secs(30), ..self.client_config() };
+        let client = self.connect(self.addrs(), config).await?;
+        for result in client.write_many(keys.map(crate::kv::Command::Delete)).await {
+            result?;
+        }
+        Ok(())
+    }
+
+    async fn connect(
+        &self,
+        addrs: Vec<String>,
+        config: ClientConfig,
+    ) -> anyhow::Result<Client<Kv>> {
         #[cfg(feature = "tls")]
         if self.dir.join(SECRET).exists() {
             // Give the client a credential instead of the secret, so it cannot impersonate a node.
             let secret = sixbells::Secret::from_file(self.dir.join(SECRET))?;
             let credential = secret.credential(sixbells::Rights::Write)?;
             let credential: sixbells::Secret = credential.parse()?;
-            return Ok(Client::connect_tls(addrs, self.client_config(), credential).await?);
+            return Ok(Client::connect_tls(addrs, config, credential).await?);
         }
-        Ok(Client::connect(addrs, self.client_config()).await?)
+        Ok(Client::connect(addrs, config).await?)
     }
 
     pub(crate) fn client_config(&self) -> ClientConfig {
@@ -233,7 +251,7 @@ impl Cluster {
 
     /// Connects a client to node `id`.
     pub(crate) async fn client_for(&self, id: u64) -> anyhow::Result<Client<Kv>> {
-        self.connect(vec![self.addr(id)]).await
+        self.connect(vec![self.addr(id)], self.client_config()).await
     }
 
     pub(crate) fn data_dir(&self) -> std::path::Display<'_> {

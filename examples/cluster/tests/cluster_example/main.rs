@@ -162,3 +162,15 @@ fn banner_says_whether_ctrl_c_deletes_the_data() {
         assert!(banner.contains("keeps their data"), "{banner}");
     }
 }
+
+#[test]
+fn demo_passes_twice_in_one_directory() {
+    for mode in MODES {
+        let sandbox = Sandbox::new();
+        for run in ["first", "second"] {
+            let (success, output) =
+                sandbox.cluster(&format!("--mode {mode} --dir data --demo")).finish();
+            assert!(success && output.contains("verdict: "), "{run} run:\n{output}");
+        }
+    }
+}
