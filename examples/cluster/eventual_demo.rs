@@ -14,7 +14,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     kv::{Answer, Command, Kv, Query},
-    processes::{Cluster, stdin_lines},
+    processes::Cluster,
+    terminal::stdin_lines,
 };
 
 const SEATS: u64 = 8;

@@ -12,6 +12,7 @@
 //! The program spawns a copy of itself for each node. Start reading at `kv` and `node`:
 //! - `kv` is the state machine, `node` runs it, and `http` serves its API.
 //! - `processes` supervises the node processes and reports leader changes.
+//! - `terminal` reads the prompt's input and handles signals.
 //! - `demo` is the failover demo.
 //! - `eventual_demo` is the eventual consistency demo, which partitions the network through
 //!   `proxy`.
@@ -28,6 +29,7 @@ mod kv;
 mod node;
 mod processes;
 mod proxy;
+mod terminal;
 
 use std::{io::IsTerminal, path::PathBuf};
 
@@ -81,6 +83,8 @@ async fn main() -> anyhow::Result<()> {
         tracing_subscriber::registry().with(log_layer).with(filter).init();
         return node::run(options).await;
     }
+
+    terminal::allow_running_in_background()?;
     let dir = processes::DataDir::open(arguments.dir)?;
     #[cfg(feature = "tls")]
     if arguments.tls {
@@ -99,7 +103,7 @@ async fn main() -> anyhow::Result<()> {
     };
     let outcome = tokio::select! {
         biased;
-        signalled = processes::shutdown_signal() => signalled,
+        signalled = terminal::shutdown_signal() => signalled,
         result = work => result,
     };
     cluster.kill_all().await;

@@ -9,7 +9,7 @@ use tokio::net::TcpListener;
 use crate::{
     http,
     kv::{Answer, Kv, Query},
-    processes::stdin_lines,
+    terminal::stdin_lines,
 };
 
 #[derive(Args)]

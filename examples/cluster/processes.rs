@@ -11,11 +11,9 @@ use sixbells::{Client, ClientConfig, Mode};
 use tokio::{
     io::AsyncReadExt,
     process::{Child, Command},
-    signal::unix::{SignalKind, signal},
-    sync::mpsc,
 };
 
-use crate::{kv::Kv, proxy::Links};
+use crate::{kv::Kv, proxy::Links, terminal::stdin_lines};
 
 const NODES: u64 = 3;
 
@@ -325,20 +323,6 @@ impl Cluster {
     }
 }
 
-/// Streams lines from stdin. Uses a thread, because a task blocked on stdin would prevent the
-/// runtime from shutting down.
-pub(crate) fn stdin_lines() -> mpsc::Receiver<String> {
-    let (sender, lines) = mpsc::channel(1);
-    std::thread::spawn(move || {
-        for line in std::io::stdin().lines().map_while(Result::ok) {
-            if sender.blocking_send(line).is_err() {
-                return;
-            }
-        }
-    });
-    lines
-}
-
 /// Runs the interactive mode: reports leader changes and restarts nodes on request.
 pub(crate) async fn run_interactive(cluster: &mut Cluster) -> anyhow::Result<()> {
     let client = cluster.client().await?;
@@ -361,17 +345,4 @@ pub(crate) async fn run_interactive(cluster: &mut Cluster) -> anyhow::Result<()>
         }
         previous = current;
     }
-}
-
-/// Waits for SIGINT, SIGTERM or SIGHUP.
-pub(crate) async fn shutdown_signal() -> anyhow::Result<()> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hang_up = signal(SignalKind::hangup())?;
-    tokio::select! {
-        biased;
-        result = tokio::signal::ctrl_c() => result?,
-        _ = terminate.recv() => {}
-        _ = hang_up.recv() => {}
-    }
-    Ok(())
 }

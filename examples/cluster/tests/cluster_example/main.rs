@@ -174,3 +174,50 @@ fn demo_passes_twice_in_one_directory() {
         }
     }
 }
+
+/// `script`, from util-linux, provides the terminal.
+#[cfg(target_os = "linux")]
+#[test]
+fn cluster_serves_as_a_background_job_and_prompts_in_the_foreground() {
+    use std::process::Command;
+
+    if Command::new("script").arg("--version").output().is_err() {
+        eprintln!("skipped: `script` is not installed");
+        return;
+    }
+    // With `tostop`, the terminal also stops a background job that writes to it.
+    for setting in ["-tostop", "tostop"] {
+        let sandbox = Sandbox::new();
+        let job = format!("\"$CLUSTER\" --port {} --mode eventual", sandbox.port);
+        let session = format!("set -m; stty {setting}; {job} & trap 'kill $!' HUP; read line; fg");
+        let mut command = Command::new("script");
+        command.args(["--quiet", "--return", "--command", &session, "/dev/null"]);
+        command.env("SHELL", "/bin/sh").env("CLUSTER", support::example());
+        let mut terminal = sandbox.spawn(command);
+
+        terminal.wait_for("Ctrl-C");
+        assert_eq!(sandbox.http("PUT /kv/a", "b").0, 200);
+
+        // The first line goes to the shell, which then runs `fg`.
+        terminal.type_in("\nhello\n");
+        terminal.wait_for("unknown command");
+
+        terminal.type_in("\x03");
+        let (success, output) = terminal.finish();
+        assert!(success, "{output}");
+        assert_eq!(sandbox.dir().read_dir().unwrap().count(), 0, "Ctrl-C deletes the data");
+    }
+}
+
+#[test]
+fn nodes_exit_when_the_parent_is_killed() {
+    let sandbox = Sandbox::new();
+    let mut cluster = sandbox.cluster("");
+    cluster.wait_for("Ctrl-C");
+
+    cluster.kill();
+
+    for port in sandbox.port..sandbox.port + 9 {
+        assert!(listen(port).is_ok(), "port {port} is still in use");
+    }
+}

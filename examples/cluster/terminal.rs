@@ -1,0 +1,68 @@
+//! Input and signals from the terminal, which also work in a background job (`cluster &`).
+
+use std::{
+    env,
+    io::{IsTerminal, stderr, stdin, stdout},
+    os::unix::process::CommandExt,
+    process::Command,
+    thread,
+    time::Duration,
+};
+
+use anyhow::Context;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::mpsc,
+};
+
+/// Ignores SIGTTIN and SIGTTOU. When a background job uses the terminal, they stop all of its
+/// processes, which would freeze the nodes.
+///
+/// The standard library has no safe way to ignore a signal, but an ignored signal stays ignored
+/// across `exec`. The process therefore executes itself once more, through `sh`.
+pub(crate) fn allow_running_in_background() -> anyhow::Result<()> {
+    const DONE: &str = "SIXBELLS_EXAMPLE_IGNORES_TTY_SIGNALS";
+    let has_terminal = stdin().is_terminal() || stdout().is_terminal() || stderr().is_terminal();
+    if !has_terminal || env::var_os(DONE).is_some() {
+        return Ok(());
+    }
+
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", r#"trap '' TTIN TTOU; exec "$0" "$@""#]).env(DONE, "1");
+    shell.arg(env::current_exe()?).args(env::args_os().skip(1));
+    Err(shell.exec()).context("run /bin/sh")
+}
+
+/// Streams lines from stdin. Uses a thread, because a task blocked on stdin would prevent the
+/// runtime from shutting down.
+pub(crate) fn stdin_lines() -> mpsc::Receiver<String> {
+    let (sender, lines) = mpsc::channel(1);
+    thread::spawn(move || {
+        for line in stdin().lines() {
+            match line {
+                Ok(line) => {
+                    if sender.blocking_send(line).is_err() {
+                        return;
+                    }
+                }
+                // Reads fail while the job is in the background, and work again after `fg`.
+                Err(_) if stdin().is_terminal() => thread::sleep(Duration::from_millis(200)),
+                Err(_) => return,
+            }
+        }
+    });
+    lines
+}
+
+/// Waits for SIGINT, SIGTERM or SIGHUP.
+pub(crate) async fn shutdown_signal() -> anyhow::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut hang_up = signal(SignalKind::hangup())?;
+    tokio::select! {
+        biased;
+        result = tokio::signal::ctrl_c() => result?,
+        _ = terminate.recv() => {}
+        _ = hang_up.recv() => {}
+    }
+    Ok(())
+}
