@@ -76,6 +76,7 @@ impl Bank {
         }
         let remaining =
             balance.checked_sub(amount).ok_or(Refusal::InsufficientFunds { balance })?;
+
         self.balances.insert(from, remaining);
         *self.balances.entry(to).or_default() += amount;
         Ok(())
@@ -91,6 +92,7 @@ async fn main() -> anyhow::Result<()> {
         let opened = bank.write(Command::Open { account, deposit }).await?;
         println!("open account {account} with {deposit}: {opened:?}");
     }
+
     let too_much = Command::Transfer { from: 2, to: 1, amount: 600 };
     println!("pay 600 from account 2: {:?}", bank.write(too_much).await?);
 
@@ -102,6 +104,7 @@ async fn main() -> anyhow::Result<()> {
         let balance = bank.read(Query::Balance(1)).await?;
         println!("payment 4711, attempt {attempt}: {paid:?}; account 1 has {balance:?}");
     }
+
     let total = bank.read(Query::Total).await?;
     println!("total: {total:?}");
     anyhow::ensure!(total == Some(10_500), "the total balance changed");

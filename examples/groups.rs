@@ -119,6 +119,7 @@ impl StateMachine for Bank {
                     return number <= *last;
                 }
                 *last = number;
+
                 // Never refund a refund, or it could bounce between shards forever.
                 match is_refund || self.accounts.contains_key(&to) {
                     true => *self.accounts.entry(to).or_default() += cents,
@@ -171,9 +172,11 @@ async fn delivery_loop(node: &Node<Bank>, bank: &Groups<Bank>, to: u32) {
         let Ok(Answer::Outbox(messages)) = node.handle().read_local(Query::Outbox(to)).await else {
             return;
         };
+
         let received = bank.write_many(messages.iter().copied().map(Command::Receive)).await;
         let delivered =
             messages.into_iter().zip(received).filter(|(_, result)| *result == Ok(true));
+
         // If this write fails, the messages stay in the outbox and are redelivered.
         node.handle().write_many(delivered.map(|(message, _)| Command::Delivered(message))).await;
         sleep(Duration::from_millis(20)).await;
@@ -200,7 +203,9 @@ async fn start_machine(
         let builder = builder
             .prefer_leader(u64::from(index) % 3 + 1)
             .data_dir(dir.join(format!("{machine}-{index}")));
-        let (node, bank) = (Arc::new(builder.start().await?), bank.clone());
+        let node = Arc::new(builder.start().await?);
+
+        let bank = bank.clone();
         let task_node = node.clone();
         let leader_task = async move {
             task_node
@@ -224,25 +229,73 @@ async fn read_totals(bank: &Groups<Bank>) -> Vec<Answer> {
     }
 }
 
-/// Makes payments while killing machines. Returns the initial and final totals in cents.
-async fn run(kills: usize) -> anyhow::Result<(u64, u64)> {
-    let dir = tempfile::tempdir()?;
-    let ports =
-        (0..3 * GROUPS).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
-    let addrs = ports
-        .into_iter()
-        .map(|port| Ok(port.local_addr()?.to_string()))
-        .collect::<std::io::Result<Vec<_>>>()?;
-    let addrs: Vec<Vec<String>> = addrs.chunks(3).map(<[_]>::to_vec).collect();
+/// Returns three free addresses for each shard.
+fn free_addrs() -> std::io::Result<Vec<Vec<String>>> {
+    // The listeners stay open until the end, so that no port is picked twice.
+    let mut listeners = Vec::new();
+    let mut addrs = Vec::new();
+    for _ in 0..3 * GROUPS {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        addrs.push(listener.local_addr()?.to_string());
+        listeners.push(listener);
+    }
+    Ok(addrs.chunks(3).map(<[_]>::to_vec).collect())
+}
+
+async fn connect(addrs: &[Vec<String>]) -> anyhow::Result<Groups<Bank>> {
     let config = ClientConfig {
         cluster: "bank".into(),
         deadline: Duration::from_secs(30),
         ..ClientConfig::default()
     };
     let clients = (0..)
-        .zip(&addrs)
+        .zip(addrs)
         .map(|(index, addrs)| Client::connect(addrs, config.clone().group(index, GROUPS)));
-    let bank = Groups::<Bank>::of(try_join_all(clients).await?)?;
+    Ok(Groups::of(try_join_all(clients).await?)?)
+}
+
+/// Kills the machine that leads the most shards, and returns its index.
+async fn kill_busiest(machines: &mut [Vec<RunningNode>]) -> usize {
+    let leader_count = |index: &usize| {
+        let nodes = machines[*index].iter();
+        nodes.filter(|(node, _)| node.status().role == sixbells::Role::Leader).count()
+    };
+    let victim = (0..machines.len()).max_by_key(leader_count).unwrap_or_default();
+    println!("killing machine {}, which leads {} shards", victim + 1, leader_count(&victim));
+
+    // Dropping a node stops it without a leadership transfer, like a crash.
+    join_all(machines[victim].drain(..).map(|(_, leader_task)| {
+        leader_task.abort();
+        leader_task
+    }))
+    .await;
+    victim
+}
+
+/// Returns the total balance once no payment is under way.
+async fn settled_total(bank: &Groups<Bank>) -> u64 {
+    // A read across shards is not atomic, so wait for two identical reads with empty outboxes.
+    let mut previous = Vec::new();
+    loop {
+        let books = read_totals(bank).await;
+        let settled = books.iter().map(|books| match books {
+            Answer::Books { cents, under_way: 0 } => Some(*cents),
+            _ => None,
+        });
+        if let Some(cents) = settled.sum::<Option<u64>>()
+            && books == previous
+        {
+            return cents;
+        }
+        previous = books;
+    }
+}
+
+/// Makes payments while killing machines. Returns the initial and final totals in cents.
+async fn run(kills: usize) -> anyhow::Result<(u64, u64)> {
+    let dir = tempfile::tempdir()?;
+    let addrs = free_addrs()?;
+    let bank = connect(&addrs).await?;
     let mut machines =
         try_join_all((1..=3).map(|machine| start_machine(machine, &addrs, dir.path(), &bank)))
             .await?;
@@ -252,8 +305,11 @@ async fn run(kills: usize) -> anyhow::Result<(u64, u64)> {
         .await;
     ensure!(opened.iter().all(|result| *result == Ok(true)), "{opened:?}");
     println!("opened {ACCOUNTS} accounts across {GROUPS} shards");
+
     for _ in 0..kills {
+        // Wait until every shard has a leader.
         read_totals(&bank).await;
+
         // Some recipients do not exist, which exercises refunds.
         let payments = (0..400).map(|n| Command::Pay {
             from: n % ACCOUNTS,
@@ -262,48 +318,17 @@ async fn run(kills: usize) -> anyhow::Result<(u64, u64)> {
         });
         let kill = async {
             sleep(Duration::from_millis(40)).await;
-            let leader_count = |victim: &usize| {
-                machines[*victim]
-                    .iter()
-                    .filter(|(node, _)| node.status().role == sixbells::Role::Leader)
-                    .count()
-            };
-            let victim = (0..3).max_by_key(leader_count).unwrap_or_default();
-            println!(
-                "killing machine {}, which leads {} shards",
-                victim + 1,
-                leader_count(&victim)
-            );
-            // Dropping a node stops it without a leadership transfer, like a crash.
-            join_all(machines[victim].drain(..).map(|(_, leader_task)| {
-                leader_task.abort();
-                leader_task
-            }))
-            .await;
-            victim
+            kill_busiest(&mut machines).await
         };
         let (paid, victim) =
             join(join_all(payments.map(|payment| bank.write(payment))), kill).await;
-        println!(
-            "{} payments were accepted",
-            paid.iter().filter(|result| **result == Ok(true)).count()
-        );
+        let accepted = paid.iter().filter(|result| **result == Ok(true)).count();
+        println!("{accepted} payments were accepted");
+
         machines[victim] = start_machine(victim as u64 + 1, &addrs, dir.path(), &bank).await?;
     }
-    // A read across shards is not atomic, so wait for two identical reads with empty outboxes.
-    let mut previous = Vec::new();
-    loop {
-        let books = read_totals(&bank).await;
-        let settled_cents = |books: &Answer| {
-            if let Answer::Books { cents, under_way: 0 } = books { Some(*cents) } else { None }
-        };
-        if let Some(cents) =
-            books.iter().map(settled_cents).sum::<Option<u64>>().filter(|_| books == previous)
-        {
-            return Ok((ACCOUNTS * 10_000, cents));
-        }
-        previous = books;
-    }
+
+    Ok((ACCOUNTS * 10_000, settled_total(&bank).await))
 }
 
 #[tokio::main]

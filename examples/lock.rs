@@ -60,6 +60,7 @@ impl StateMachine for Locks {
                 if let Some(grant) = self.held.get(&lock).filter(|grant| grant.holder != holder) {
                     return Response::HeldBy(grant.clone());
                 }
+
                 // A plain counter would reissue tokens after a restore from backup.
                 self.last_token = at.order().max(self.last_token + 1);
                 let grant = Grant { holder, token: self.last_token, ends: at.time() + lease };
@@ -118,6 +119,7 @@ async fn main() -> anyhow::Result<()> {
     let first = locks.write(acquire("ada")).await?;
     println!("ada requests the lock: {first:?}");
     println!("bob requests the lock: {:?}", locks.write(acquire("bob")).await?);
+
     println!("(ada is paused, and her lease expires)");
     let second = loop {
         match locks.write(acquire("bob")).await? {
@@ -140,6 +142,7 @@ async fn main() -> anyhow::Result<()> {
     let released = locks.write(Command::Release { lock: "report".into(), token: ada }).await?;
     println!("ada releases with her old token: {released:?}");
     anyhow::ensure!(released == Response::Released(false), "ada released bob's lock");
+
     node.shutdown().await;
     Ok(())
 }

@@ -104,16 +104,19 @@ async fn main() -> anyhow::Result<()> {
         return run_node(&dir, rows).await;
     }
     let dir = tempfile::tempdir()?;
+
     for run in ["first", "second"] {
         println!("{run} run:");
         let mut child = Command::new(std::env::current_exe()?);
         let child = child.arg("--serve").arg(dir.path()).args(["--rows", &rows.to_string()]);
         let mut child = child.stdout(Stdio::piped()).spawn()?;
+
         let output =
             BufReader::new(child.stdout.take().context("the child process has no stdout")?);
         for line in output.lines().map_while(Result::ok).take_while(|line| line != "ready") {
             println!("  {line}");
         }
+
         child.kill()?;
         child.wait()?;
         println!("  killed");
@@ -128,21 +131,25 @@ async fn run_node(dir: &Path, rows: u64) -> anyhow::Result<()> {
     let shop = node.handle();
     let (count, shipped, _) = shop.read(0).await?;
     println!("started with {count} orders ({shipped} shipped) in {:.0?}", started.elapsed());
+
     if count < rows {
         insert_orders(&shop, count, rows).await?;
     }
     for id in 0..1_000 {
         shop.write(Change::Ship((shipped + id) % rows)).await?;
     }
+
     let (count, shipped, sample) = shop.read(rows / 2).await?;
     println!("{count} orders ({shipped} shipped); sample: {:?}", sample.first());
     println!("{} MB of memory, {} MB on disk", memory_mb()?, disk_mb(dir)?);
+
     println!("ready");
     std::future::pending().await
 }
 
 async fn insert_orders(shop: &Handle<Shop>, from: u64, rows: u64) -> anyhow::Result<()> {
-    let (started, mut writers) = (Instant::now(), JoinSet::new());
+    let started = Instant::now();
+    let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
         let shop = shop.clone();
         writers.spawn(async move {
@@ -160,9 +167,11 @@ async fn insert_orders(shop: &Handle<Shop>, from: u64, rows: u64) -> anyhow::Res
             anyhow::Ok(())
         });
     }
+
     while let Some(result) = writers.join_next().await {
         result??;
     }
+
     let rate = (rows - from) as f64 / started.elapsed().as_secs_f64();
     println!("inserted {rate:.0} orders/s");
     Ok(())

@@ -73,6 +73,7 @@ struct SharedState {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
+
     let no_shedding = Config { in_flight_max: 1_000_000, ..config() };
     let aggressive = ClientConfig {
         deadline: LATENCY_TARGET,
@@ -85,6 +86,7 @@ async fn main() -> anyhow::Result<()> {
     println!("aggressive retries, a circuit breaker and no load shedding:");
     let storm_goodput =
         run_experiment(&dir.path().join("bad"), 7_301, no_shedding, aggressive, true).await?;
+
     println!("\ndefault retry budget and load shedding, with a deadline:");
     let with_deadline = ClientConfig {
         deadline: LATENCY_TARGET,
@@ -93,6 +95,7 @@ async fn main() -> anyhow::Result<()> {
     };
     let default_goodput =
         run_experiment(&dir.path().join("good"), 7_304, config(), with_deadline, false).await?;
+
     println!(
         "\ngoodput at {OVERLOAD_FACTOR}x load: {storm_goodput:.0}% of peak with aggressive retries, {default_goodput:.0}% \
          with the defaults"
@@ -120,6 +123,7 @@ async fn run_experiment(
         let builder = Node::<Till>::builder(*id).peers(peers.clone()).config(config.clone());
         nodes.push(builder.data_dir(dir.join(id.to_string())).start().await?);
     }
+
     let addrs: Vec<String> = peers.into_iter().map(|(_, addr)| addr).collect();
     let peak = measure_peak(&Client::connect(addrs.clone(), ClientConfig::default()).await?).await;
     println!("  peak throughput: {peak:.0} writes/s");
@@ -127,7 +131,10 @@ async fn run_experiment(
     let client = Client::<Till>::connect(addrs, client_config).await?;
     client.write(0).await?;
     let term = nodes[0].status().term;
-    let (shared, started) = (Arc::new(SharedState::default()), Instant::now());
+
+    // The load is open-loop: requests arrive on schedule, however slowly the cluster responds.
+    let shared = Arc::new(SharedState::default());
+    let started = Instant::now();
     let phases = [(NORMAL_PHASE, 0.5), (OVERLOAD_PHASE, OVERLOAD_FACTOR), (NORMAL_PHASE, 0.5)];
     let (mut tick, mut due) = (started, 0.0);
     for (duration, load) in phases {
@@ -142,12 +149,14 @@ async fn run_experiment(
             sleep_until(tick).await;
         }
     }
+
     // Wait for the requests that are still in flight.
     sleep(LATENCY_TARGET).await;
     let elections = nodes[0].status().term - term;
     for node in &nodes {
         node.shutdown().await;
     }
+
     let responses = shared.responses.lock().unwrap_or_else(PoisonError::into_inner);
     Ok(report_goodput(&responses, peak, elections))
 }
@@ -157,6 +166,7 @@ async fn measure_peak(client: &Client<Till>) -> f64 {
     let done = Arc::new(AtomicU64::new(0));
     // Wait for a leader before measuring.
     while client.write(1).await.is_err() {}
+
     let callers: Vec<_> = (0..256)
         .map(|_| {
             let (client, done) = (client.clone(), done.clone());
@@ -167,10 +177,13 @@ async fn measure_peak(client: &Client<Till>) -> f64 {
             })
         })
         .collect();
+
+    // Let the throughput settle before counting.
     sleep(NORMAL_PHASE / 2).await;
     let before = done.load(Relaxed);
     sleep(NORMAL_PHASE).await;
     let done = done.load(Relaxed) - before;
+
     callers.iter().for_each(tokio::task::JoinHandle::abort);
     done as f64 / NORMAL_PHASE.as_secs_f64()
 }
@@ -200,6 +213,7 @@ async fn send_payment(
                 shared.open_until_ms.store(now + 1_000, Relaxed);
             }
         }
+
         // The caller eventually gives up.
         if arrived.elapsed() > 4 * LATENCY_TARGET {
             return;
@@ -215,6 +229,7 @@ fn report_goodput(responses: &[(Duration, Duration)], peak: f64, elections: u64)
             .filter(|(at, latency)| (from..to).contains(at) && *latency <= LATENCY_TARGET);
         timely.count() as f64 / (to - from).as_secs_f64()
     };
+
     let mut bucket = Duration::ZERO;
     while bucket < NORMAL_PHASE + OVERLOAD_PHASE + NORMAL_PHASE {
         let rate = goodput(bucket, bucket + BUCKET);
@@ -232,6 +247,7 @@ fn report_goodput(responses: &[(Duration, Duration)], peak: f64, elections: u64)
         println!("  {:5.2} s {load} {rate:6.0}/s {bar}", bucket.as_secs_f64());
         bucket += BUCKET;
     }
+
     let storm = NORMAL_PHASE..NORMAL_PHASE + OVERLOAD_PHASE;
     let mut latency: Vec<Duration> = responses
         .iter()
@@ -244,5 +260,6 @@ fn report_goodput(responses: &[(Duration, Duration)], peak: f64, elections: u64)
         "  p99 latency under overload: {:.0} ms; {elections} elections",
         p99.as_secs_f64() * 1e3
     );
+
     100.0 * goodput(NORMAL_PHASE + BUCKET, NORMAL_PHASE + OVERLOAD_PHASE) / peak
 }

@@ -135,6 +135,7 @@ async fn main() -> anyhow::Result<()> {
     println!("Take a job:   curl -X POST 127.0.0.1:8031/take/60    # blocks until there is one");
     println!("Add a job:    curl -X POST 127.0.0.1:8031/put/mow-the-lawn");
     println!("Finish a job: curl -X POST 127.0.0.1:8031/finish/ID/ATTEMPT");
+
     let [put, taker, finish] = [(); 3].map(|()| queue.clone());
     let routes = Router::new()
         .route(
@@ -152,12 +153,14 @@ async fn main() -> anyhow::Result<()> {
                 json_response(finish.write(Command::Finish { id, attempt }).await)
             }),
         );
+
     tokio::select! {
         served = axum::serve(listener, routes).into_future() => served?,
         result = worker_loop("ada", queue.clone(), true) => result?,
         result = worker_loop("bob", queue, false) => result?,
         stop = tokio::signal::ctrl_c() => stop?,
     }
+
     node.shutdown().await;
     Ok(())
 }

@@ -20,6 +20,7 @@ fn main() -> anyhow::Result<()> {
         [rights, file] => (rights.as_str(), file),
         _ => bail!("usage: secret [read|write|administer FILE]"),
     };
+
     let rights = match rights {
         "read" => Rights::Read,
         "write" => Rights::Write,

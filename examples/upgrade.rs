@@ -206,11 +206,13 @@ async fn main() -> anyhow::Result<()> {
         }
         new.push(node);
     }
+
     while new[0].status().release < 2 {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let balance = new[0].handle().write(deposit(Some("for lunch"))).await?;
     println!("release 2 is active: after a deposit with a note and a fee of 1, ada has {balance}");
+
     for node in new {
         node.shutdown().await;
     }

@@ -62,6 +62,7 @@ pub(crate) async fn run(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster.kill(leader).await?;
     let killed = Instant::now();
     println!("killed node {leader} with SIGKILL after {before} acknowledged writes");
+
     let failover = first_write_after(&load, killed).await?;
     println!("failover: first write acknowledged after {:.0} ms", failover.as_secs_f64() * 1e3);
     let successor = cluster.wait_for_leader(&client).await?;
@@ -85,6 +86,7 @@ async fn client_loop(client: Client<Kv>, mut worker: Worker, load: Arc<Load>, nu
         let key = sequence / 2 * 7 % KEYS;
         let name = format!("key-{key}");
         let invoked = Instant::now();
+
         if sequence % 2 == 0 {
             worker.invoke("read", pair(key, Value::Nil));
             let answer = client.read(Query::Get(name)).await;
@@ -103,6 +105,7 @@ async fn client_loop(client: Client<Kv>, mut worker: Worker, load: Arc<Load>, nu
             };
             worker.complete(completion, None, None);
         }
+
         sleep(REQUEST_INTERVAL).await;
     }
 }
@@ -170,10 +173,12 @@ async fn wait_for_convergence(cluster: &Cluster) -> anyhow::Result<usize> {
 fn check_history(recorder: &Recorder) -> anyhow::Result<()> {
     let (clock, operations) = pairing::pair(&recorder.events())
         .map_err(|e| anyhow::anyhow!("the history cannot be read: {e:?}"))?;
+
     let mut budget = Budget::new(Duration::from_secs(60), 1 << 30);
     let mut model = Keyed::kv();
     let verdict = linearizable::check_operations(&mut model, &operations, clock, &[], &mut budget)?;
     let verdict = Verdict::from(verdict);
+
     ensure!(
         matches!(verdict, Verdict::Valid { .. }),
         "the history is {}: {verdict:?}",

@@ -65,28 +65,29 @@ pub(crate) async fn run(cluster: &mut Cluster) -> anyhow::Result<()> {
     check_sales(cluster, &sales).await
 }
 
-async fn sell(client: &Client<Kv>, node_index: String, seller: u64) -> anyhow::Result<Sale> {
+async fn sell(client: &Client<Kv>, seat: String, seller: u64) -> anyhow::Result<Sale> {
     let buyer = format!("a customer of node {seller}");
-    let claim = Command::Claim(node_index.clone(), buyer.clone());
+    let claim = Command::Claim(seat.clone(), buyer.clone());
     let receipt = client.write_with_receipt(claim).await?;
     let taken = &receipt.response;
-    ensure!(taken.is_none(), "node {seller} refused to sell {node_index}: {taken:?} has it");
-    Ok(Sale { seat: node_index, buyer, receipt })
+    ensure!(taken.is_none(), "node {seller} refused to sell {seat}: {taken:?} has it");
+    Ok(Sale { seat, buyer, receipt })
 }
 
 async fn check_sales(cluster: &Cluster, sales: &[Sale]) -> anyhow::Result<()> {
     let client = cluster.client().await?;
     let mut revoked = 0;
-    for Sale { seat: node_index, buyer, receipt } in sales {
-        let sold = client.read_stable(Query::Get(node_index.clone())).await?;
+    for Sale { seat, buyer, receipt } in sales {
+        let sold = client.read_stable(Query::Get(seat.clone())).await?;
         match receipt.settled().await? {
             Settled::Final => ensure!(sold == Answer::Value(Some(buyer.clone())), "{sold:?}"),
             Settled::Revoked(owner) => {
-                println!("{}", revocation_notice(buyer, node_index, owner.flatten()));
+                println!("{}", revocation_notice(buyer, seat, owner.flatten()));
                 revoked += 1;
             }
         }
     }
+
     ensure!(revoked == SEATS, "{revoked} sales were revoked instead of {SEATS}");
     println!(
         "verdict: {} sales acknowledged, {revoked} of them revoked and their customers notified; \
@@ -96,9 +97,9 @@ async fn check_sales(cluster: &Cluster, sales: &[Sale]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn revocation_notice(buyer: &str, node_index: &str, owner: Option<String>) -> String {
+fn revocation_notice(buyer: &str, seat: &str, owner: Option<String>) -> String {
     let owner = owner.unwrap_or_else(|| "another customer".into());
-    format!("  revocation notice for {buyer}: {node_index} was already sold to {owner}")
+    format!("  revocation notice for {buyer}: {seat} was already sold to {owner}")
 }
 
 /// Prints a revocation notice for each sale that `node` revokes.
@@ -106,8 +107,8 @@ async fn revocation_loop(client: Client<Kv>, node: String) {
     let mut revoked = client.revoked_answers_of(node, 0);
     loop {
         match revoked.next().await {
-            Ok(RevokedAnswer { command: Command::Claim(node_index, buyer), response, .. }) => {
-                println!("{}", revocation_notice(&buyer, &node_index, response.flatten()));
+            Ok(RevokedAnswer { command: Command::Claim(seat, buyer), response, .. }) => {
+                println!("{}", revocation_notice(&buyer, &seat, response.flatten()));
             }
             Ok(_) => {}
             // The node is down, so retry later.
@@ -183,6 +184,7 @@ pub(crate) async fn run_interactive(cluster: &mut Cluster) -> anyhow::Result<()>
     for addr in cluster.addrs() {
         tokio::spawn(revocation_loop(cluster.client().await?, addr.to_string()));
     }
+
     let mut lines = stdin_lines();
     while let Some(line) = lines.recv().await {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -202,6 +204,7 @@ pub(crate) async fn run_interactive(cluster: &mut Cluster) -> anyhow::Result<()>
             _ => println!("unknown command: type cut 1, cut 2, cut 3 or heal"),
         }
     }
+
     // Keep the nodes running after stdin closes.
     std::future::pending().await
 }

@@ -90,8 +90,10 @@ async fn main() -> anyhow::Result<()> {
     if arguments.tls {
         processes::make_secret(dir.path())?;
     }
+
     let mode = arguments.mode;
     let mut cluster = processes::Cluster::start(&dir, arguments.port, mode).await?;
+
     let work = async {
         cluster.wait_until_started().await?;
         match (mode, arguments.demo) {
@@ -101,11 +103,13 @@ async fn main() -> anyhow::Result<()> {
             (Mode::Eventual, false) => eventual_demo::run_interactive(&mut cluster).await,
         }
     };
+
     let outcome = tokio::select! {
         biased;
         signalled = terminal::shutdown_signal() => signalled,
         result = work => result,
     };
+
     cluster.kill_all().await;
     outcome
 }

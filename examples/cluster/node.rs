@@ -66,6 +66,7 @@ impl RunningNode {
         if let Some(secret) = &options.secret {
             builder = builder.secret(sixbells::Secret::from_file(secret)?);
         }
+
         Ok(match options.mode {
             Mode::Strong => Self::Strong(builder.start().await?),
             Mode::Eventual => Self::Eventual(builder.start_eventual().await?),

@@ -131,6 +131,7 @@ impl Cluster {
                 command.args(["--route", &format!("{peer}={link}")]);
             }
         }
+
         // The node exits when this pipe closes, so it cannot outlive the parent process.
         command.stdin(Stdio::piped()).kill_on_drop(true);
         command.stdout(Stdio::piped());
@@ -310,11 +311,13 @@ impl Cluster {
             }
             return Ok(());
         };
+
         let child = &mut self.children[usize::try_from(id - 1)?];
         if child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None))) {
             println!("node {id} is already running");
             return Ok(());
         }
+
         self.restart(id)?;
         let child = self.children[usize::try_from(id - 1)?].as_ref();
         let pid = child.and_then(Child::id).unwrap_or_default();
@@ -328,6 +331,7 @@ pub(crate) async fn run_interactive(cluster: &mut Cluster) -> anyhow::Result<()>
     let client = cluster.client().await?;
     let mut previous = Some(cluster.wait_for_leader(&client).await?);
     cluster.print_instructions(previous.unwrap_or_default());
+
     let mut lines = stdin_lines();
     loop {
         tokio::select! {
@@ -335,6 +339,7 @@ pub(crate) async fn run_interactive(cluster: &mut Cluster) -> anyhow::Result<()>
             Some(line) = lines.recv() => cluster.handle_command(&line)?,
             () = tokio::time::sleep(Duration::from_millis(500)) => {}
         }
+
         let current = cluster.current_leader(&client).await;
         match current {
             Some(leader) if previous != current => println!("node {leader} is now the leader"),
