@@ -75,7 +75,7 @@ impl<R: Runtime> ReplicaStore<R> {
     ) -> Self {
         Self {
             ctx,
-            durable_count: Arc::new(AtomicU64::new(replica.arrival_count())),
+            durable_count: Arc::new(AtomicU64::new(replica.arrivals().count())),
             replica: Mutex::new(replica),
             is_rebuild_paused: AtomicBool::new(false),
             storage: Mutex::new(Some(EventualStorage { log: Arc::new(log), snapshots, snapshot })),
@@ -90,7 +90,7 @@ impl<R: Runtime> ReplicaStore<R> {
     ) -> Result<T, Error> {
         self.ctx.ensure_running()?;
         let mut replica = self.replica();
-        replica.mark_durable(self.durable_count.load(Ordering::Acquire));
+        replica.arrivals_mut().mark_durable(self.durable_count.load(Ordering::Acquire));
 
         let result = panic::catch_unwind(AssertUnwindSafe(|| {
             let value = change(&mut replica)?;
@@ -236,7 +236,7 @@ impl<R: Runtime> ReplicaStore<R> {
         replica: &Replica,
         fsync_tx: oneshot::Sender<std::io::Result<()>>,
     ) -> FlushCallback {
-        let arrival_count = replica.arrival_count();
+        let arrival_count = replica.arrivals().count();
         let durable_count = self.durable_count.clone();
         Box::new(move |result| {
             if result.is_ok() {

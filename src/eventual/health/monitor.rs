@@ -78,7 +78,7 @@ impl<R: Runtime> EventualHealth<R> {
         for (node, stored) in replica.stored_vectors() {
             let (operations, since) = match previous.remove(&node) {
                 Some((operations, since)) if !covers(stored, &operations) => (operations, since),
-                _ => (replica.durable_vector().clone(), now),
+                _ => (replica.arrivals().durable_vector().clone(), now),
             };
             awaited.insert(node, (operations, since));
             stall_times.entry(node).and_modify(|stall| *stall = (*stall).max(now - since));

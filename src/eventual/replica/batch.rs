@@ -94,11 +94,6 @@ impl OverdueTimer {
 }
 
 impl Replica {
-    /// Returns the number of durable operations in arrival order, including compacted ones.
-    pub(in crate::eventual) fn durable_count(&self) -> u64 {
-        self.durable_count
-    }
-
     /// Records that a sync request from `node` has arrived over the direct link.
     pub(in crate::eventual) fn record_direct_request(&mut self, node: u64, uptime_ms: i64) {
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -151,10 +146,10 @@ impl Replica {
 
         let mut omitted = VersionVector::new();
         let mut bytes = 0;
-        let start = peer.send_cursor.max(self.compacted_count);
+        let start = peer.send_cursor.max(self.arrivals.compacted_count());
         let mut cursor = start;
-        for position in start..self.durable_count {
-            let Some(operation) = self.arrivals.get(self.arrival_index(position)) else { break };
+        let positions = start..self.arrivals.durable_count();
+        for (position, operation) in positions.zip(self.arrivals.iter_from(start)) {
             if contains_op(&peer.version_vector, operation.author, operation.sequence) {
                 // Move the cursor only past operations that the peer has, because this batch may be
                 // lost.
@@ -174,7 +169,7 @@ impl Replica {
                     author,
                     sequence,
                 }));
-                bytes += operation.wire_size(&self.responses);
+                bytes += operation.wire_size(self.arrivals.responses());
                 batch.operations.push(operation.clone());
             }
         }

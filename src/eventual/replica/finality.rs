@@ -72,16 +72,8 @@ impl Replica {
         let closed_timestamps = self.peers.values().map(|peer| peer.closed_timestamp);
         // Exclude operations awaiting fsync: a read of the final state must not show what a crash
         // could undo.
-        closed_timestamps
-            .fold(self.clock.closed_timestamp().min(self.durable_timestamp()), HlcTimestamp::min)
-    }
-
-    /// Returns the timestamp up to which all operations here are durable.
-    pub(super) fn durable_timestamp(&self) -> HlcTimestamp {
-        let unsynced = self.arrivals.range(self.arrival_index(self.durable_count)..);
-        let before =
-            unsynced.map(|operation| HlcTimestamp(operation.timestamp.0.saturating_sub(1)));
-        before.min().unwrap_or(HlcTimestamp(u64::MAX))
+        let local = self.clock.closed_timestamp().min(self.arrivals.durable_timestamp());
+        closed_timestamps.fold(local, HlcTimestamp::min)
     }
 
     /// Returns the record to persist if more operations can become final.

@@ -5,10 +5,10 @@
 //! own digest. The caller also decides the membership.
 //!
 //! A replica keeps its operations in two orders. [`TentativeLog`] applies them in timestamp order.
-//! Peers receive them in arrival order, and wait for those that a [`batch`] omits, so a replica
-//! that has an operation also has everything that its author had seen. This is Bayou's prefix
-//! property, and it provides causal delivery. An operation is never dropped for having a timestamp
-//! far in the future.
+//! Peers receive them in the order of the [`ArrivalLog`], and wait for those that a [`batch`]
+//! omits, so a replica that has an operation also has everything that its author had seen. This is
+//! Bayou's prefix property, and it provides causal delivery. An operation is never dropped for
+//! having a timestamp far in the future.
 //!
 //! # Terms
 //!
@@ -26,6 +26,7 @@
 //!   assign a timestamp below a finality frontier that it does not know about.
 
 mod accept;
+mod arrival_log;
 pub(super) mod backlog;
 pub(super) mod batch;
 mod clock_skew;
@@ -44,12 +45,13 @@ mod tests;
 
 pub(crate) use self::peer_tracking::{FenceReason, PeerHandshake};
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use self::{
+    arrival_log::ArrivalLog,
     backlog::Volume,
     clock_skew::HlcOffsetBackoff,
-    digest::{SyncDigest, contains_op, covers},
+    digest::{SyncDigest, contains_op, covers, merge_into},
     history_summary::HistorySummary,
     hlc::{HlcTimestamp, HybridClock},
     peer::PeerReplica,
@@ -61,9 +63,8 @@ use self::{
 };
 use super::log::{
     FinalityRecord, Operation,
-    response::{LoggedResponse, LoggedResponses, TentativeResponse},
+    response::{LoggedResponse, TentativeResponse},
     revocation_outbox::RevocationBatch,
-    shrink_if_sparse,
 };
 use crate::{
     command::{
@@ -159,18 +160,7 @@ pub(crate) struct Replica {
     version_vector: VersionVector,
     /// The same operations in the short form that tokens use.
     summary: HistorySummary,
-    /// The operations that peers may still need, in arrival order.
-    arrivals: VecDeque<Operation>,
-    /// The tentative responses to those operations, where known.
-    responses: LoggedResponses,
-    /// The number of operations compacted from the front of `arrivals`.
-    compacted_count: u64,
-    /// The operations compacted from `arrivals`, which peers can only get from a snapshot.
-    compacted_vector: VersionVector,
-    /// The number of durable operations in arrival order, including compacted ones.
-    durable_count: u64,
-    /// The version vector of the durable operations.
-    durable_vector: VersionVector,
+    arrivals: ArrivalLog,
     /// Whether this node is leaving, and rejects writes while it replicates its remaining ones.
     is_draining: bool,
     /// Set if writes are rejected because this node may no longer be a member.
@@ -224,10 +214,10 @@ impl Replica {
         operations: Vec<Operation>,
         replayed: Option<BackgroundReplay>,
     ) -> Result<Vec<Operation>, ReplicaError> {
-        let before = self.arrivals.len();
+        let before = self.arrivals.count();
         self.insert_operations(operations, OperationSource::Peer, replayed)?;
         self.activate_closed_timestamps();
-        Ok(self.arrivals.range(before..).cloned().collect())
+        Ok(self.arrivals.iter_from(before).cloned().collect())
     }
 
     /// Estimates the work of merging `operations`, unless they commute.
@@ -279,7 +269,7 @@ impl Replica {
             if operation.sequence <= last_sequence {
                 // Peers may still need a logged operation that the snapshot covers.
                 if source == OperationSource::Log {
-                    self.arrivals.push_back(operation);
+                    self.arrivals.push(operation);
                 }
                 continue;
             }
@@ -298,44 +288,12 @@ impl Replica {
     fn register_and_queue(&mut self, operation: Operation) {
         self.version_vector.insert(operation.author, operation.sequence);
         self.summary.list(operation.author);
-        self.arrivals.push_back(operation);
-    }
-
-    /// Records that the first `count` operations in arrival order are durable.
-    pub(crate) fn mark_durable(&mut self, count: u64) {
-        while self.durable_count < count {
-            if let Some(operation) = self.arrivals.get(self.arrival_index(self.durable_count)) {
-                let last_sequence = self.durable_vector.entry(operation.author).or_default();
-                *last_sequence = (*last_sequence).max(operation.sequence);
-            }
-            self.durable_count += 1;
-        }
-    }
-
-    /// Returns the version vector of the operations that are durable here.
-    pub(crate) fn durable_vector(&self) -> &VersionVector {
-        &self.durable_vector
-    }
-
-    /// Returns whether every operation here is durable.
-    pub(crate) fn all_durable(&self) -> bool {
-        self.durable_count == self.arrival_count()
-    }
-
-    /// Returns the number of operations in arrival order, including compacted ones.
-    pub(crate) fn arrival_count(&self) -> u64 {
-        self.compacted_count + self.arrivals.len() as u64
-    }
-
-    /// Converts a position in arrival order to an index into `arrivals`.
-    fn arrival_index(&self, arrival: u64) -> usize {
-        usize::try_from(arrival.saturating_sub(self.compacted_count)).unwrap_or(usize::MAX)
+        self.arrivals.push(operation);
     }
 
     /// Drops up to `max` operations that are in the durable `snapshot` and on every peer. Returns
     /// the version vector of all compacted operations, and whether more may be ready.
     pub(crate) fn compact(&mut self, snapshot: &VersionVector, max: u64) -> (VersionVector, bool) {
-        let limit = self.compacted_count + max;
         let replicated_upto = |author: &ReplicaId, up_to: u64| {
             let sequences = self
                 .peers
@@ -348,23 +306,15 @@ impl Replica {
             .iter()
             .map(|(author, up_to)| (*author, replicated_upto(author, *up_to)))
             .collect();
-        while self.arrivals.front().is_some_and(|o| contains_op(&compactable, o.author, o.sequence))
-            && self.compacted_count < self.durable_count.min(limit)
-        {
-            if let Some(Operation { author, sequence, .. }) = self.arrivals.pop_front() {
-                self.compacted_vector.insert(author, sequence);
-                self.responses.remove(&(author, sequence));
-            }
-            self.compacted_count += 1;
-        }
-        shrink_if_sparse(&mut self.arrivals);
-        (self.compacted_vector.clone(), self.compacted_count == limit)
+        let has_more = self.arrivals.compact(&compactable, max);
+        (self.arrivals.compacted_vector().clone(), has_more)
     }
 
     /// Returns whether a peer is missing operations that have been compacted here.
     pub(crate) fn needs_snapshot(&self, node: u64) -> bool {
         self.peers.get(&node).is_some_and(|peer| {
-            peer.has_sent_digest() && !covers(&peer.version_vector, &self.compacted_vector)
+            peer.has_sent_digest()
+                && !covers(&peer.version_vector, self.arrivals.compacted_vector())
         })
     }
 
@@ -377,7 +327,7 @@ impl Replica {
 
     /// Returns the last tentative operation of each local incarnation that a snapshot covers.
     pub(crate) fn local_tentative_in(&self, final_prefix: &FinalPrefix) -> VersionVector {
-        let local = self.arrivals.iter().filter(|o| o.author.node == self.author.node);
+        let local = self.arrivals.iter_from(0).filter(|o| o.author.node == self.author.node);
         let tentative = local.filter(|o| !self.tentative.is_final(o.timestamp, o.author));
         let covered =
             tentative.filter(|o| contains_op(&final_prefix.covered, o.author, o.sequence));
@@ -405,14 +355,8 @@ impl Replica {
             self.clock.observe(timestamp);
         }
         if self.tentative.install_snapshot(state, final_prefix)? {
-            for vector in
-                [&mut self.version_vector, &mut self.durable_vector, &mut self.compacted_vector]
-            {
-                for (author, sequence) in &covered {
-                    let last_sequence = vector.entry(*author).or_default();
-                    *last_sequence = (*last_sequence).max(*sequence);
-                }
-            }
+            self.arrivals.add_snapshot(&covered);
+            merge_into(&mut self.version_vector, covered);
             self.summary = HistorySummary::new(&self.version_vector);
             self.fold_history();
         }
@@ -451,12 +395,12 @@ impl Replica {
     /// Advances the closed timestamp, and returns the digest to send to peers.
     pub(crate) fn next_digest(&mut self, wall_ms: u64) -> SyncDigest {
         self.close_timestamp(wall_ms);
-        let closed = self.clock.closed_timestamp().min(self.durable_timestamp());
+        let closed = self.clock.closed_timestamp().min(self.arrivals.durable_timestamp());
         SyncDigest {
             node_id: self.author.node,
             members: self.members(),
             wall_ms,
-            version_vector: self.durable_vector.clone(),
+            version_vector: self.arrivals.durable_vector().clone(),
             closed_timestamp: self.closed_timestamp_cap().map_or(closed, |cap| closed.min(cap)),
             last_local_op: (
                 self.author,
@@ -536,43 +480,20 @@ impl Replica {
         &mut self,
         operation: &Operation,
     ) -> (Outcome, TentativeResponse) {
-        let Operation { timestamp, author, .. } = *operation;
+        let Operation { timestamp, author, sequence, .. } = *operation;
         let outcome =
             self.tentative.outcome(timestamp, author).cloned().unwrap_or(Outcome::NoResult);
         let response = TentativeResponse::from_outcome(&outcome);
         let app_version = Some(self.tentative.current().applier.running_app_version());
-        self.record_response(operation, LoggedResponse { response: response.clone(), app_version });
+        let logged = LoggedResponse { response: response.clone(), app_version };
+        self.arrivals.record_response((author, sequence), logged);
         (outcome, response)
-    }
-
-    /// Marks a response as coming from `write_once_checked`, so that it is revoked if a different
-    /// command ends up owning its idempotency key. Returns the updated record.
-    pub(crate) fn mark_key_checked(
-        &mut self,
-        operation: &Operation,
-        response: TentativeResponse,
-    ) -> TentativeResponse {
-        let response = TentativeResponse::KeyChecked(Box::new(response));
-        if let Some(logged) = self.responses.get_mut(&(operation.author, operation.sequence)) {
-            logged.response = response.clone();
-        }
-        response
-    }
-
-    /// Records the response that an operation's author returned.
-    pub(crate) fn record_response(&mut self, operation: &Operation, logged: LoggedResponse) {
-        self.responses.insert((operation.author, operation.sequence), logged);
-    }
-
-    /// Returns the response that an operation's author returned, if known.
-    pub(crate) fn response_of(&self, operation: &Operation) -> Option<&LoggedResponse> {
-        self.responses.get(&(operation.author, operation.sequence))
     }
 
     /// Returns the responses that finalizing up to `up_to` would revoke, because the final order
     /// gives different ones.
     pub(crate) fn revocations_up_to(&self, up_to: HlcTimestamp) -> RevocationBatch {
-        self.tentative.revocations_up_to(up_to, &self.responses)
+        self.tentative.revocations_up_to(up_to, self.arrivals.responses())
     }
 
     /// Returns the cluster version according to the tentative state.
@@ -617,6 +538,14 @@ impl Replica {
                 author.node
             ))
         })
+    }
+
+    pub(crate) fn arrivals(&self) -> &ArrivalLog {
+        &self.arrivals
+    }
+
+    pub(crate) fn arrivals_mut(&mut self) -> &mut ArrivalLog {
+        &mut self.arrivals
     }
 
     pub(crate) fn tentative(&self) -> &TentativeLog {

@@ -2,7 +2,7 @@
 //!
 //! This is the remedy for a state whose clones share mutable data: every rollback checkpoint may
 //! then contain later commands. The snapshot is intact, because it was verified when it was saved,
-//! and the replica keeps all later operations in memory, in `arrivals`.
+//! and the replica keeps all later operations in memory, in its arrival log.
 
 use super::{
     Replica, ReplicaError,
@@ -26,7 +26,7 @@ impl Replica {
     ) -> Result<Option<ReplicaState>, ReplicaError> {
         let mut operations: Vec<_> = self
             .arrivals
-            .iter()
+            .iter_from(0)
             .filter(|op| !contains_op(&prefix.covered, op.author, op.sequence))
             .filter(|op| self.tentative.is_final(op.timestamp, op.author))
             .collect();

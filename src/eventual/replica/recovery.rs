@@ -2,11 +2,12 @@
 
 use std::{
     cmp::Ordering,
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
 };
 
 use super::{
     FenceReason, OperationSource, Replica, ReplicaConfig, ReplicaError,
+    arrival_log::ArrivalLog,
     clock_skew::HlcOffsetBackoff,
     digest::contains_op,
     history_summary::HistorySummary,
@@ -46,14 +47,14 @@ impl Replica {
         let RecoveredLog { metadata, operations, responses, revoked, .. } = recovered;
         let keys: Vec<_> = operations.iter().map(|o| (o.timestamp, o.author, o.sequence)).collect();
 
-        replica.lower_compacted_vector(&operations);
+        replica.arrivals.lower_compacted_vector(&operations);
         replica.replay_log(operations)?;
 
         replica.restore_responses(&keys, responses, &metadata);
         replica.changed_response = replica.tentative.find_changed_response(
             node,
             metadata.finality.final_up_to,
-            &replica.responses,
+            replica.arrivals.responses(),
             &revoked,
         );
 
@@ -65,7 +66,7 @@ impl Replica {
         }
         replica.verify_state_hash(&metadata)?;
 
-        replica.mark_durable(replica.arrival_count());
+        replica.arrivals.mark_durable(replica.arrivals.count());
         replica.recovered_vector = replica.version_vector.clone();
         replica.finalize(metadata.finality)?;
         Ok(replica)
@@ -82,6 +83,9 @@ impl Replica {
     ) -> Self {
         let metadata = &recovered.metadata;
         let others = members.iter().filter(|member| **member != node);
+        let mut arrivals = ArrivalLog::default();
+        arrivals.add_snapshot(&final_prefix.covered);
+
         Self {
             author: ReplicaId { node, incarnation: recovered.incarnation },
             disk_id,
@@ -89,17 +93,12 @@ impl Replica {
             clock: HybridClock::new(metadata.ceiling),
             version_vector: final_prefix.covered.clone(),
             summary: HistorySummary::new(&final_prefix.covered),
-            compacted_vector: final_prefix.covered.clone(),
-            durable_vector: final_prefix.covered.clone(),
             tentative: TentativeLog::new(
                 initial,
                 final_prefix,
                 StateHashes::new(config.state_hash_entries),
             ),
-            arrivals: VecDeque::new(),
-            responses: LoggedResponses::new(),
-            compacted_count: 0,
-            durable_count: 0,
+            arrivals,
             is_draining: false,
             write_fence: metadata
                 .replicated_at_exclusion
@@ -116,27 +115,6 @@ impl Replica {
             samples_at_step: None,
             clock_correction_ms: 0,
             offset_backoff: HlcOffsetBackoff::default(),
-        }
-    }
-
-    /// Lets operations that are in both the snapshot and the log be sent individually. That spares
-    /// peers a snapshot, which would hide whether their responses were revoked.
-    fn lower_compacted_vector(&mut self, operations: &[Operation]) {
-        // The first and last sequence numbers of each author's last gapless run.
-        let mut runs: BTreeMap<ReplicaId, (u64, u64)> = BTreeMap::new();
-        for Operation { author, sequence, .. } in operations {
-            let (run_start, run_end) = runs.entry(*author).or_insert((*sequence, *sequence));
-            if *sequence != *run_end + 1 {
-                *run_start = *sequence;
-            }
-            *run_end = *sequence;
-        }
-
-        for (author, compacted) in &mut self.compacted_vector {
-            // This needs a gapless run of operations that reaches the end of the snapshot.
-            if let Some((first, _)) = runs.get(author).filter(|(_, last)| last >= compacted) {
-                *compacted = (*compacted).min(first - 1);
-            }
         }
     }
 
@@ -178,7 +156,7 @@ impl Replica {
                 }
                 logged = LoggedResponse { response, app_version: Some(app_version) };
             }
-            self.responses.insert((author, sequence), logged);
+            self.arrivals.record_response((author, sequence), logged);
         }
     }
 

@@ -166,7 +166,7 @@ impl<R: Runtime> Proposer<R> {
                 (Ok(operation), is_checked) => {
                     let (outcome, mut response) = replica.record_local_response(&operation);
                     if is_checked {
-                        response = replica.mark_key_checked(&operation, response);
+                        response = replica.arrivals_mut().mark_key_checked(&operation, response);
                     }
                     let receipt = ReceiptId::from_operation(&operation);
                     responses.push(response);

@@ -170,7 +170,7 @@ impl<R: Runtime> ReadService<R> {
                 return Ok(Err(reason));
             }
             token.observe_replica(replica);
-            if replica.all_durable() {
+            if replica.arrivals().all_durable() {
                 drop(fsync_tx.send(Ok(())));
             } else {
                 // An empty append is a barrier that completes once all earlier writes are durable.

@@ -380,7 +380,7 @@ impl<R: Runtime> SyncReceiver<R> {
                     logged = None;
                 }
                 if let Some(logged) = &logged {
-                    replica.record_response(&operation, logged.clone());
+                    replica.arrivals_mut().record_response(id, logged.clone());
                 }
                 received.push((operation, logged));
             }

@@ -252,7 +252,7 @@ impl<R: Runtime> SyncSender<R> {
                 Batch { has_more: !is_relayed, ..Batch::default() }
             };
             let message = self.build_request(replica, node, batch, is_relayed);
-            Ok((message, replica.durable_count(), replica.is_draining()))
+            Ok((message, replica.arrivals().durable_count(), replica.is_draining()))
         })?;
 
         // If the exchange fails, the next one drops the base, which the peer may never have received.
@@ -343,8 +343,9 @@ impl<R: Runtime> SyncSender<R> {
         is_relayed: bool,
     ) -> SyncMessage {
         let Batch { operations, dependencies, has_more } = batch;
+        let arrivals = replica.arrivals();
         let ext = replica.peer_supports(node, SYNC_EXT_PROTOCOL).then(|| SyncRequestExt {
-            responses: operations.iter().map(|o| replica.response_of(o).cloned()).collect(),
+            responses: operations.iter().map(|o| arrivals.response_of(o).cloned()).collect(),
             acked_notices: self.store.log().map(|log| log.acked_notices()).unwrap_or_default(),
             is_draining: replica.is_draining(),
         });

@@ -81,7 +81,7 @@ fn sample_peers(replica: &mut Replica, peer_ms: u64, wall_ms: u64) {
 
 /// Writes a command, and returns its time and order number.
 fn write_at(replica: &mut Replica, wall_ms: u64) -> (u64, u64) {
-    let key = replica.arrival_count().to_le_bytes();
+    let key = replica.arrivals.count().to_le_bytes();
     let proposal = Proposal::new(1, ProposalKind::Keyed { key: &key, keys_max: 9 }, &[]);
     let operation = replica.accept(proposal, wall_ms).unwrap().unwrap();
     let Outcome::Response(response) = replica.record_local_response(&operation).0 else {

@@ -68,7 +68,7 @@ fn operations_of_a_silent_member_are_passed_on_at_once() {
     let [mut one, mut two, mut three] = replicas(100);
     let foreign = accept(&mut one, NOW).unwrap();
     two.receive(vec![foreign.clone()]).unwrap();
-    two.mark_durable(1);
+    two.arrivals.mark_durable(1);
     three.record_direct_request(1, 10);
     three.record_direct_request(2, 20);
     for (since_ms, expected) in [(10, vec![]), (11, vec![foreign])] {

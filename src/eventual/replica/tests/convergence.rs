@@ -193,7 +193,7 @@ impl ModelCluster {
             }
             node.disk.synced.push(operation);
         }
-        node.replica.mark_durable(node.disk.synced.len() as u64);
+        node.replica.arrivals.mark_durable(node.disk.synced.len() as u64);
         if let Some(finality) = node.replica.next_finality() {
             node.disk.finality = finality.clone();
             node.replica.finalize(finality).unwrap();
@@ -486,12 +486,12 @@ fn nondeterministic_state_machine_is_detected() {
                 if let Ok(operation) =
                     replicas[at].accept(payment(round * 1_000 + n), wall).unwrap()
                 {
-                    let arrived = replicas[at].arrival_count();
-                    replicas[at].mark_durable(arrived);
+                    let arrived = replicas[at].arrivals.count();
+                    replicas[at].arrivals.mark_durable(arrived);
                     let other = &mut replicas[1 - at];
                     other.receive(vec![operation]).unwrap();
-                    let arrived = other.arrival_count();
-                    other.mark_durable(arrived);
+                    let arrived = other.arrivals.count();
+                    other.arrivals.mark_durable(arrived);
                 }
             }
         }
@@ -512,11 +512,11 @@ fn compaction_keeps_operations_peer_is_missing() {
     local.on_digest(remote.next_digest(1_000)).unwrap();
     local.raise_ceiling(HlcTimestamp::from_wall_ms(2_000));
     let operation = local.accept(payment(1), 1_000).unwrap().unwrap();
-    local.mark_durable(1);
+    local.arrivals.mark_durable(1);
     let snapshot = VersionVector::from([(operation.author, 1)]);
     assert_eq!(local.compact(&snapshot, 9).0, VersionVector::new());
     remote.receive(local.next_batch_for(2, 1_000)).unwrap();
-    remote.mark_durable(1);
+    remote.arrivals.mark_durable(1);
     local.on_digest(remote.next_digest(1_001)).unwrap();
     assert_eq!(local.compact(&snapshot, 9).0, snapshot);
 }

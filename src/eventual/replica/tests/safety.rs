@@ -85,7 +85,7 @@ fn deliver_digest(replica: &mut Replica, digest: SyncDigest) {
 /// Stores the durable operations of `from` on `to`, without telling `from`.
 fn replicate(from: &mut Replica, to: &mut Replica) {
     to.receive(from.next_batch_for(to.author().node, usize::MAX)).unwrap();
-    to.mark_durable(to.arrival_count());
+    to.arrivals.mark_durable(to.arrivals.count());
 }
 
 /// Returns the handshake response of `peer`.
@@ -103,12 +103,12 @@ fn handshake_of(peer: &Replica) -> PeerHandshake {
 
 pub(super) fn accept(replica: &mut Replica, wall_ms: u64) -> Result<Operation, Error> {
     let accepted = accept_unsynced(replica, wall_ms);
-    replica.mark_durable(replica.arrival_count());
+    replica.arrivals.mark_durable(replica.arrivals.count());
     accepted
 }
 
 fn accept_unsynced(replica: &mut Replica, wall_ms: u64) -> Result<Operation, Error> {
-    let key = replica.arrival_count().to_le_bytes();
+    let key = replica.arrivals.count().to_le_bytes();
     let kind = ProposalKind::Keyed { key: &key, keys_max: 100 };
     replica.accept(Proposal::new(1, kind, &codec::encode(&1_u64)), wall_ms).unwrap()
 }
@@ -243,7 +243,7 @@ fn single_replica_finalizes_durable_operations() {
     single.close_timestamp(NOW + 10);
     finalize(&mut single);
     assert_eq!(single.tentative().len(), 1, "what is not synced could still be lost");
-    single.mark_durable(single.arrival_count());
+    single.arrivals.mark_durable(single.arrivals.count());
     single.close_timestamp(NOW + 10);
     finalize(&mut single);
     assert_eq!(single.tentative().len(), 0);
@@ -254,12 +254,12 @@ fn single_replica_finalizes_durable_operations() {
 fn unsynced_operation_is_not_finalized() {
     let [mut one, mut two] = replicas::<2>(10);
     two.receive(vec![accept_unsynced(&mut one, NOW).unwrap()]).unwrap();
-    two.mark_durable(1);
+    two.arrivals.mark_durable(1);
     let closed = two.next_digest(NOW + 400);
     one.next_digest(NOW + 400);
     deliver_digest(&mut one, closed.clone());
     assert_eq!(one.tentative().len(), 1, "a stable read would show a write that a crash can undo");
-    one.mark_durable(one.arrival_count());
+    one.arrivals.mark_durable(one.arrivals.count());
     deliver_digest(&mut one, closed);
     assert_eq!(one.tentative().len(), 0);
 }
@@ -283,9 +283,9 @@ fn closed_timestamp_stays_below_unsynced_operations() {
         deliver_digest(&mut three, other.next_digest(NOW + 20));
     }
     assert_eq!(three.tentative().len(), 1, "the write of node 1 comes before it");
-    two.mark_durable(two.arrival_count());
+    two.arrivals.mark_durable(two.arrivals.count());
     three.receive(vec![written]).unwrap();
-    three.mark_durable(three.arrival_count());
+    three.arrivals.mark_durable(three.arrivals.count());
     replicate(&mut three, &mut restarted);
     deliver_digest(&mut three, restarted.next_digest(NOW + 30));
     deliver_digest(&mut three, two.next_digest(NOW + 30));
@@ -411,9 +411,9 @@ fn undecodable_command_is_retained_and_relayed() {
     let before = accept(&mut new, NOW).unwrap();
     let kind = ProposalKind::Keyed { key: b"gift", keys_max: 9 };
     let undecodable = new.accept(Proposal::new(2, kind, b"gift"), NOW + 1).unwrap().unwrap();
-    new.mark_durable(new.arrival_count());
+    new.arrivals.mark_durable(new.arrivals.count());
     old.receive(vec![before, undecodable.clone()]).unwrap();
-    old.mark_durable(old.arrival_count());
+    old.arrivals.mark_durable(old.arrivals.count());
     let error = accept(&mut old, NOW + 2).unwrap_err();
     assert!(error.is_definite() && error.to_string().contains("node 2"), "{error}");
     assert!(old.read_blocker().is_some(), "reads would miss the later operations");
@@ -585,7 +585,7 @@ fn commuting_operations_are_not_replayed() {
         let kind = ProposalKind::Keyed { key: &key, keys_max: 9_999 };
         let one = Proposal::new(1, kind, &codec::encode(&1_u64));
         let added = replica.accept(one, NOW + ms).unwrap().unwrap();
-        replica.mark_durable(replica.arrival_count());
+        replica.arrivals.mark_durable(replica.arrivals.count());
         added
     };
     for ms in (0..1_000).step_by(4) {
@@ -593,11 +593,11 @@ fn commuting_operations_are_not_replayed() {
         let late = add(&mut two, ms + 1);
         one.receive(vec![late]).unwrap();
         two.receive(both.to_vec()).unwrap();
-        one.mark_durable(one.arrival_count());
-        two.mark_durable(two.arrival_count());
+        one.arrivals.mark_durable(one.arrivals.count());
+        two.arrivals.mark_durable(two.arrivals.count());
     }
     for replica in [&one, &two] {
-        let (stats, all) = (replica.tentative().stats, replica.arrival_count());
+        let (stats, all) = (replica.tentative().stats, replica.arrivals.count());
         assert!(stats.applies <= all + all / 5 && stats.rollbacks == 0, "{stats:?} for {all}");
         let sum = replica.tentative().current().applier.query(&codec::encode(&())).unwrap();
         assert_eq!(codec::decode::<u64>(&sum).unwrap(), all);
@@ -754,7 +754,7 @@ fn operation_is_final_only_once_every_peer_has_synced_it() {
     three.receive(operations.to_vec()).unwrap();
     one.on_handshake(3, handshake_of(&three)).unwrap();
     for synced in 0..=2 {
-        three.mark_durable(synced);
+        three.arrivals.mark_durable(synced);
         deliver_digest(&mut one, three.next_digest(NOW + 9));
         assert_eq!(one.tentative().final_count(), synced);
     }
