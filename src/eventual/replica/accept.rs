@@ -174,10 +174,11 @@ impl Replica {
     /// Returns a peer that this new node must catch up with, and compare clocks with, before it
     /// accepts writes.
     pub(crate) fn peer_pending_initial_sync(&self) -> Option<u64> {
-        let is_joining = self.is_joining();
-        let is_awaited =
-            |peer: &PeerReplica| is_joining && !(peer.has_synced && peer.clock_offset.is_some());
-        self.peers.iter().find(|(_, peer)| is_awaited(peer)).map(|(node, _)| *node)
+        if !self.is_joining() {
+            return None;
+        }
+        let mut nodes = self.peers.keys().copied();
+        nodes.find(|node| !(self.peers[node].has_synced && self.skew.has_sampled(*node)))
     }
 
     /// Returns a retryable error while this node is new and has not caught up with every peer.

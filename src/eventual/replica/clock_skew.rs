@@ -11,7 +11,8 @@
 //!   plus the offset, and [`At::time`](crate::At::time) subtracts it again.
 //!
 //! A *sample* is a peer's clock reading, taken during an RPC. The [wall
-//! clock](crate::eventual::health::wall_clock) detects steps.
+//! clock](crate::eventual::health::wall_clock) detects steps. A parameter called `last_ms` is the
+//! time of the HLC's last timestamp, minus the HLC offset.
 //!
 //! # Invariants
 //!
@@ -19,12 +20,11 @@
 //!   a new sample shows that it is still wrong.
 //! - The HLC offset only grows, and with exponential backoff, so persistently wrong clocks cannot
 //!   exhaust the timestamp range.
-//! - A member proposes an offset only if a majority of clocks agree with its time and every member
-//!   can decode the proposal.
+//! - A member proposes an offset only if a majority of clocks agree with its time.
 
-use super::{Replica, peer::PeerReplica};
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::{
-    compat::protocol_version::HLC_OFFSET_PROTOCOL,
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::clock_offset::ClockOffset,
 };
@@ -45,50 +45,88 @@ const SAMPLE_TOLERANCE_MS: i64 = 2_000;
 /// The maximum HLC offset, about 2,200 years. More would leave too little timestamp range.
 const HLC_OFFSET_MAX_MS: u64 = 1 << 46;
 
-/// Tracks increases of the HLC offset since startup, to back off further proposals.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct HlcOffsetBackoff {
-    /// The highest offset seen so far.
-    hlc_offset_ms: u64,
-    increases: u32,
+/// What is known about one peer's wall clock.
+#[derive(Debug)]
+struct PeerClock {
+    measured: ClockOffset,
+    /// Overrides `measured` when the clock was wrong but may have been fixed since.
+    presumed: Option<ClockOffset>,
+    /// Whether the latest sample agreed with the majority when another clock jumped. Such a sample
+    /// is not overridden by `presumed`.
+    agreed_with_majority: bool,
+}
+
+impl PeerClock {
+    /// Returns a conservative estimate of how far this clock is ahead of ours.
+    fn ahead_ms(&self, wall_ms: u64) -> i64 {
+        self.presumed.unwrap_or(self.measured).proven_skew_ms(wall_ms)
+    }
+}
+
+/// Compares the local wall clock with the peers' clocks, and corrects it.
+#[derive(Debug, Default)]
+pub(super) struct ClockSkew {
+    /// How far timestamps may deviate from the majority's wall-clock time.
+    max_ms: i64,
+    peer_ids: BTreeSet<u64>,
+    /// The clocks of the peers that have been sampled, by node ID.
+    clocks: BTreeMap<u64, PeerClock>,
+    /// The number of samples taken so far.
+    sample_count: u64,
+    /// The value of `sample_count` when the system clock jumped forward, until a newer sample lets
+    /// this node accept the jump.
+    samples_at_step: Option<u64>,
+    /// The correction applied to an implausible wall clock until a peer's clock has been sampled.
+    correction_ms: i64,
+    /// The highest HLC offset seen so far.
+    highest_offset_ms: u64,
+    /// How often it has increased since startup, to back off further proposals.
+    offset_increases: u32,
     /// The wall-clock time at which the last increase was noticed.
     last_increase_ms: u64,
 }
 
-impl Replica {
-    /// Returns the agreed offset of the HLC from wall-clock time.
-    pub(crate) fn hlc_offset_ms(&self) -> u64 {
-        self.tentative.current().applier.hlc_offset_ms()
+impl ClockSkew {
+    pub(super) fn new(max_ms: i64, peer_ids: BTreeSet<u64>) -> Self {
+        Self { max_ms, peer_ids, ..Self::default() }
     }
 
-    /// Returns the physical time for the HLC: the corrected wall-clock time plus the HLC offset.
-    pub(crate) fn hlc_physical_ms(&self, wall_ms: u64) -> u64 {
-        self.corrected_wall_ms(wall_ms).saturating_add(self.hlc_offset_ms())
+    /// Replaces the peers, and forgets the clocks of those that were removed.
+    pub(super) fn set_peers(&mut self, peer_ids: BTreeSet<u64>) {
+        self.clocks.retain(|node, _| peer_ids.contains(node));
+        if peer_ids.is_empty() {
+            // Without peers, the local clock is the only source of time.
+            self.correction_ms = 0;
+        }
+        self.peer_ids = peer_ids;
+    }
+
+    /// Returns whether a peer's clock has been sampled.
+    pub(super) fn has_sampled(&self, node: u64) -> bool {
+        self.clocks.contains_key(&node)
     }
 
     /// Returns the wall-clock time, clamped to the allowed skew around the median of all clocks.
-    pub(crate) fn corrected_wall_ms(&self, wall_ms: u64) -> u64 {
-        if self.peers.values().all(|peer| peer.clock_offset.is_none()) {
-            // No peer has been sampled yet, so use the result of `correct_implausible_clock`.
-            return wall_ms.saturating_add_signed(self.clock_correction_ms);
+    pub(super) fn corrected_wall_ms(&self, wall_ms: u64, last_ms: u64) -> u64 {
+        if self.clocks.is_empty() {
+            // No peer has been sampled yet, so use the result of `correct_if_implausible`.
+            return wall_ms.saturating_add_signed(self.correction_ms);
         }
-        let ahead_ms = self.ahead_of_median_ms(wall_ms);
-        let max_ms = self.config.clock_skew_max_ms;
+        let ahead_ms = self.ahead_of_median_ms(wall_ms, last_ms);
         // Injected bug: trusts a local clock that is far ahead or far behind.
         if bug_injected(if ahead_ms > 0 { Bug::ClockTrusted } else { Bug::SlowClockTrusted }) {
             return wall_ms;
         }
-        wall_ms.saturating_add_signed(ahead_ms.clamp(-max_ms, max_ms) - ahead_ms)
+        wall_ms.saturating_add_signed(ahead_ms.clamp(-self.max_ms, self.max_ms) - ahead_ms)
     }
 
     /// Returns a conservative estimate of how far the local clock is ahead of the median.
-    pub(crate) fn ahead_of_median_ms(&self, wall_ms: u64) -> i64 {
+    pub(super) fn ahead_of_median_ms(&self, wall_ms: u64, last_ms: u64) -> i64 {
         let offsets = self.clock_offsets(wall_ms);
         // An even number of clocks has two medians. Use the earlier one, unless it has jumped back
         // and would stall the HLC.
         let earlier = offsets[(offsets.len() - 1) / 2];
         let later = offsets[offsets.len() / 2];
-        let last_ms = self.clock.last().wall_ms().saturating_sub(self.hlc_offset_ms());
         let is_before = |offset: i64, time_ms| wall_ms.saturating_add_signed(offset) < time_ms;
         let has_gone_back = is_before(earlier.saturating_add(HLC_SLACK_MS), last_ms)
             && !is_before(later.saturating_add(HLC_SLACK_MS), last_ms);
@@ -98,30 +136,32 @@ impl Replica {
         if has_gone_back || was_reset { -later } else { -earlier }
     }
 
-    /// Records that a peer's clock showed `peer_ms` between the local times `sent_ms` and
-    /// `received_ms`. Both must reflect all accepted steps of the local clock.
-    pub(crate) fn record_clock_sample(
+    /// Records a sample of a peer's clock that arrived at `wall_ms`.
+    pub(super) fn record_sample(
         &mut self,
         node: u64,
-        peer_ms: u64,
-        sent_ms: u64,
-        received_ms: u64,
+        new: ClockOffset,
+        wall_ms: u64,
+        last_ms: u64,
     ) {
-        let Some(new) = ClockOffset::from_round_trip(peer_ms, sent_ms, received_ms) else { return };
-        let Some(old) = self.peers.get(&node).map(|peer| peer.clock_offset) else { return };
-        // A sample that contradicts the previous one means that the peer's clock has stepped.
-        if old.is_some_and(|old| old.discrepancy_ms(new) > self.config.clock_skew_max_ms) {
-            self.presume_outliers_fixed(received_ms);
+        if !self.peer_ids.contains(&node) {
+            return;
         }
-        if let Some(peer) = self.peers.get_mut(&node) {
-            peer.clock_offset = Some(old.map_or(new, |old| old.merge(new)));
+        // A sample that contradicts the previous one means that the peer's clock has stepped.
+        if self.clocks.get(&node).is_some_and(|old| old.measured.discrepancy_ms(new) > self.max_ms)
+        {
+            self.presume_outliers_fixed(wall_ms, last_ms);
+        }
+
+        let mut clock = PeerClock { measured: new, presumed: None, agreed_with_majority: false };
+        if let Some(old) = self.clocks.get(&node) {
+            clock.measured = old.measured.merge(new);
             // Keep presuming that the clock was fixed only if the new sample is consistent with
             // that and less precise.
-            peer.presumed_offset =
-                peer.presumed_offset.filter(|presumed| presumed.is_better_than(new));
-            peer.agreed_with_majority = false;
+            clock.presumed = old.presumed.filter(|presumed| presumed.is_better_than(new));
         }
-        self.clock_sample_count += 1;
+        self.clocks.insert(node, clock);
+        self.sample_count += 1;
     }
 
     /// Decides whether to accept a step of the system clock. Returns the step in milliseconds once
@@ -130,11 +170,11 @@ impl Replica {
     /// A backward step is accepted immediately. A forward step waits for a fresh sample from a
     /// peer, because the known offsets may be stale or missing, and the HLC cannot move back after
     /// following a wrong clock.
-    pub(crate) fn accept_clock_step(&mut self, step: Option<i64>) -> Option<i64> {
+    pub(super) fn accept_step(&mut self, step: Option<i64>) -> Option<i64> {
         let is_forward = step.is_some_and(|step_ms| step_ms > 0);
-        if is_forward && !self.peers.is_empty() {
-            let samples_at_step = *self.samples_at_step.get_or_insert(self.clock_sample_count);
-            if self.clock_sample_count <= samples_at_step {
+        if is_forward && !self.peer_ids.is_empty() {
+            let samples_at_step = *self.samples_at_step.get_or_insert(self.sample_count);
+            if self.sample_count <= samples_at_step {
                 return None; // No peer has been sampled since the step.
             }
         }
@@ -143,104 +183,99 @@ impl Replica {
     }
 
     /// Adjusts the peers' offsets after the local clock stepped from `before_ms` by `step_ms`.
-    pub(crate) fn on_clock_step(&mut self, before_ms: u64, step_ms: i64) {
-        if step_ms.saturating_abs() > self.config.clock_skew_max_ms {
-            self.presume_outliers_fixed(before_ms);
+    pub(super) fn on_step(&mut self, before_ms: u64, step_ms: i64, last_ms: u64) {
+        if step_ms.saturating_abs() > self.max_ms {
+            self.presume_outliers_fixed(before_ms, last_ms);
         }
-        self.peers
-            .values_mut()
-            .flat_map(|peer| peer.clock_offset.iter_mut().chain(&mut peer.presumed_offset))
-            .for_each(|o| o.on_local_clock_step(step_ms));
+        for clock in self.clocks.values_mut() {
+            clock.measured.on_local_clock_step(step_ms);
+            clock.presumed.iter_mut().for_each(|presumed| presumed.on_local_clock_step(step_ms));
+        }
     }
 
     /// Called when any clock steps. Presumes that clocks which disagreed with the majority have
     /// been fixed, until a new sample shows otherwise, so that an old error and a new one cannot
     /// form a false majority. A clock that agreed with the majority at an earlier step keeps its
     /// sample.
-    fn presume_outliers_fixed(&mut self, wall_ms: u64) {
-        let median_ms = -self.ahead_of_median_ms(wall_ms);
-        let max_ms = self.config.clock_skew_max_ms.unsigned_abs();
+    fn presume_outliers_fixed(&mut self, wall_ms: u64, last_ms: u64) {
+        let median_ms = -self.ahead_of_median_ms(wall_ms, last_ms);
+        let max_ms = self.max_ms.unsigned_abs();
         let is_outlier = |offset: &i64| offset.abs_diff(median_ms) > max_ms;
         let offsets = self.clock_offsets(wall_ms);
         // Without a majority near the median, there is no telling which clocks are wrong.
         if 2 * offsets.iter().filter(|offset| is_outlier(offset)).count() >= offsets.len() {
             return;
         }
-        for peer in self.peers.values_mut() {
-            let Some(offset) = peer.ahead_ms(wall_ms) else { continue };
-            peer.agreed_with_majority |= !is_outlier(&offset);
-            if !peer.agreed_with_majority {
+        for clock in self.clocks.values_mut() {
+            clock.agreed_with_majority |= !is_outlier(&clock.ahead_ms(wall_ms));
+            if !clock.agreed_with_majority {
                 // Make up an exact sample in which the peer's clock shows the median time.
                 let time_ms = wall_ms.saturating_add_signed(median_ms);
-                peer.presumed_offset = ClockOffset::from_round_trip(time_ms, wall_ms, wall_ms);
+                clock.presumed = ClockOffset::from_round_trip(time_ms, wall_ms, wall_ms);
             }
         }
     }
 
     /// Returns the sorted offsets of all sampled clocks, including 0 for the local one.
     fn clock_offsets(&self, wall_ms: u64) -> Vec<i64> {
-        let offsets = self.peers.values().filter_map(|peer| peer.ahead_ms(wall_ms));
+        let offsets = self.clocks.values().map(|clock| clock.ahead_ms(wall_ms));
         let mut offsets: Vec<i64> = offsets.chain([0]).collect();
         offsets.sort_unstable();
         offsets
     }
 
-    /// Compares the wall clock with the last timestamp, at startup or after a step. If the clock is
-    /// implausible, sets a correction and returns `true`.
-    pub(crate) fn correct_implausible_clock(&mut self, wall_ms: u64) -> bool {
-        let last_ms = self.clock.last().wall_ms().saturating_sub(self.hlc_offset_ms());
+    /// Sets a correction and returns `true` if the wall clock is too far from `last_ms`.
+    pub(super) fn correct_if_implausible(&mut self, wall_ms: u64, last_ms: u64) -> bool {
         let elapsed_ms = wall_ms.cast_signed() - last_ms.cast_signed();
         let is_implausible = !(-HLC_SLACK_MS..PLAUSIBLE_DOWNTIME_MS).contains(&elapsed_ms);
         let needs_correction =
-            is_implausible && last_ms >= EARLIEST_PLAUSIBLE_MS && !self.peers.is_empty();
-        self.clock_correction_ms = if needs_correction { -elapsed_ms } else { 0 };
+            is_implausible && last_ms >= EARLIEST_PLAUSIBLE_MS && !self.peer_ids.is_empty();
+        self.correction_ms = if needs_correction { -elapsed_ms } else { 0 };
         needs_correction
     }
 
-    /// Returns the HLC offset that this member should propose before its next command, if any.
-    pub(crate) fn next_hlc_offset(&mut self, wall_ms: u64) -> Option<u64> {
-        let corrected_ms = self.corrected_wall_ms(wall_ms);
-        let hlc_offset_ms = self.hlc_offset_ms();
-        let backoff = &mut self.offset_backoff;
-        if hlc_offset_ms > backoff.hlc_offset_ms {
-            *backoff = HlcOffsetBackoff {
-                hlc_offset_ms,
-                increases: backoff.increases + 1,
-                last_increase_ms: wall_ms,
-            };
+    /// Returns a higher HLC offset, if one is needed and allowed now. `hlc_ms` is the time of the
+    /// last timestamp, and `hlc_offset_ms` is the current offset.
+    pub(super) fn needed_hlc_offset(
+        &mut self,
+        wall_ms: u64,
+        hlc_ms: u64,
+        hlc_offset_ms: u64,
+    ) -> Option<u64> {
+        let corrected_ms = self.corrected_wall_ms(wall_ms, hlc_ms.saturating_sub(hlc_offset_ms));
+        if hlc_offset_ms > self.highest_offset_ms {
+            self.highest_offset_ms = hlc_offset_ms;
+            self.offset_increases += 1;
+            self.last_increase_ms = wall_ms;
         }
-        let needed_offset_ms = self.clock.last().wall_ms().saturating_sub(corrected_ms);
-        let threshold_ms =
-            self.config.clock_skew_max_ms.saturating_add(HLC_SLACK_MS).unsigned_abs();
+
+        let needed_offset_ms = hlc_ms.saturating_sub(corrected_ms);
+        let threshold_ms = self.max_ms.saturating_add(HLC_SLACK_MS).unsigned_abs();
         // Injected bug: never proposes an offset, so commands keep seeing a time in the future.
         if needed_offset_ms.saturating_sub(hlc_offset_ms) <= threshold_ms
             || bug_injected(Bug::StampsStayAhead)
         {
             return None;
         }
+
         // Wait 250 ms, doubled for each increase so far.
         let is_backing_off =
-            wall_ms.abs_diff(backoff.last_increase_ms) < 250 << backoff.increases.min(32);
+            wall_ms.abs_diff(self.last_increase_ms) < 250 << self.offset_increases.min(32);
         let is_allowed = !is_backing_off
             && corrected_ms >= EARLIEST_PLAUSIBLE_MS
-            && needed_offset_ms <= HLC_OFFSET_MAX_MS
-            && self.cluster_version().is_some()
-            && self.peers.values().all(|peer| peer.protocol_version >= HLC_OFFSET_PROTOCOL);
+            && needed_offset_ms <= HLC_OFFSET_MAX_MS;
         (is_allowed && self.majority_confirms(corrected_ms, wall_ms)).then_some(needed_offset_ms)
     }
 
     /// Returns whether recent samples show a majority of the members' clocks close to `time_ms`.
     fn majority_confirms(&self, time_ms: u64, wall_ms: u64) -> bool {
-        let peer_time = |peer: &PeerReplica| {
-            let clock =
-                peer.clock_offset.filter(|clock| clock.age_ms(wall_ms) <= SAMPLE_TOLERANCE_MS)?;
-            Some(wall_ms.saturating_add_signed(clock.proven_skew_ms(wall_ms)))
-        };
-        let tolerance_ms =
-            self.config.clock_skew_max_ms.saturating_add(SAMPLE_TOLERANCE_MS).unsigned_abs();
-        let clocks = self.peers.values().filter_map(peer_time).chain([wall_ms]);
-        2 * clocks.filter(|peer_time| peer_time.abs_diff(time_ms) <= tolerance_ms).count()
-            > self.peers.len() + 1
+        let tolerance_ms = self.max_ms.saturating_add(SAMPLE_TOLERANCE_MS).unsigned_abs();
+        let samples = self.clocks.values().map(|clock| clock.measured);
+        let recent = samples.filter(|sample| sample.age_ms(wall_ms) <= SAMPLE_TOLERANCE_MS);
+        let times =
+            recent.map(|sample| wall_ms.saturating_add_signed(sample.proven_skew_ms(wall_ms)));
+        let close = times.chain([wall_ms]).filter(|time| time.abs_diff(time_ms) <= tolerance_ms);
+        2 * close.count() > self.peer_ids.len() + 1
     }
 }
 

@@ -42,6 +42,7 @@ mod state_hashes;
 pub(super) mod tentative_log;
 #[cfg(test)]
 mod tests;
+mod time;
 
 pub(crate) use self::peer_tracking::{FenceReason, PeerHandshake};
 
@@ -50,7 +51,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::{
     arrival_log::ArrivalLog,
     backlog::Volume,
-    clock_skew::HlcOffsetBackoff,
+    clock_skew::ClockSkew,
     digest::{SyncDigest, contains_op, covers, merge_into},
     history_summary::HistorySummary,
     hlc::{HlcTimestamp, HybridClock},
@@ -177,14 +178,7 @@ pub(crate) struct Replica {
     /// How many operations this node's recent incarnations accepted, according to its peers.
     reported_op_counts: BTreeMap<ReplicaId, u64>,
     peers: BTreeMap<u64, PeerReplica>,
-    /// The number of peer clock samples taken so far.
-    clock_sample_count: u64,
-    /// The value of `clock_sample_count` when the system clock jumped forward, until a newer sample
-    /// lets this node accept the jump.
-    samples_at_step: Option<u64>,
-    /// The correction applied to an implausible wall clock until a peer's clock has been sampled.
-    clock_correction_ms: i64,
-    offset_backoff: HlcOffsetBackoff,
+    skew: ClockSkew,
 }
 
 impl Replica {

@@ -19,13 +19,12 @@ use super::{
 use crate::{
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
-    types::clock_offset::ClockOffset,
 };
 
 /// The number of incarnations per peer for which operation counts are retained.
 const INCARNATIONS_MAX: usize = 4;
 
-/// The identity, replication progress and clock offset of one peer.
+/// The identity and replication progress of one peer.
 #[derive(Debug, Default)]
 pub(in crate::eventual) struct PeerReplica {
     /// The incarnation in the latest digest, or the default value before the first digest.
@@ -63,13 +62,6 @@ pub(in crate::eventual) struct PeerReplica {
     pending_digests: VecDeque<SyncDigest>,
     /// The number of digests whose closed timestamps have taken effect.
     pub(in crate::eventual) activated_digests: u64,
-    /// The measured offset of the peer's wall clock.
-    pub(in crate::eventual) clock_offset: Option<ClockOffset>,
-    /// Overrides `clock_offset` when the peer's clock was wrong but may have been fixed since.
-    pub(super) presumed_offset: Option<ClockOffset>,
-    /// Whether the latest sample of the peer's clock agreed with the majority when another clock
-    /// jumped. Such a sample is not overridden by `presumed_offset`.
-    pub(super) agreed_with_majority: bool,
     /// The position in our arrival order of the first operation that the peer may be missing.
     pub(in crate::eventual) send_cursor: u64,
     /// The number of consecutive failed exchanges, or `None` before the first attempt.
@@ -107,11 +99,6 @@ impl PeerReplica {
     /// Returns whether the last exchange with the peer succeeded.
     pub(super) fn is_reachable(&self) -> bool {
         self.consecutive_failures == Some(0)
-    }
-
-    /// Returns a conservative estimate of how far the peer's clock is ahead of ours.
-    pub(super) fn ahead_ms(&self, wall_ms: u64) -> Option<i64> {
-        Some(self.presumed_offset.or(self.clock_offset)?.proven_skew_ms(wall_ms))
     }
 
     /// Returns whether `author` is a dead process or a clone (a second process with the node ID),

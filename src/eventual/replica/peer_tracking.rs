@@ -308,10 +308,7 @@ impl Replica {
             self.peers.entry(*node).or_insert_with(PeerReplica::newly_added);
         }
         self.write_fence.take_if(|fence| *fence == FenceReason::Contested);
-        if self.peers.is_empty() {
-            // Without peers, the local clock is the only source of time.
-            self.clock_correction_ms = 0;
-        }
+        self.skew.set_peers(self.peers.keys().copied().collect());
     }
 
     /// Stops accepting writes. The first call lowers the clock's ceiling, the durable upper bound

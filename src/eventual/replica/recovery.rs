@@ -8,7 +8,7 @@ use std::{
 use super::{
     FenceReason, OperationSource, Replica, ReplicaConfig, ReplicaError,
     arrival_log::ArrivalLog,
-    clock_skew::HlcOffsetBackoff,
+    clock_skew::ClockSkew,
     digest::contains_op,
     history_summary::HistorySummary,
     hlc::{HlcTimestamp, HybridClock},
@@ -82,7 +82,7 @@ impl Replica {
         recovered: &RecoveredLog,
     ) -> Self {
         let metadata = &recovered.metadata;
-        let others = members.iter().filter(|member| **member != node);
+        let others = members.iter().copied().filter(|member| *member != node);
         let mut arrivals = ArrivalLog::default();
         arrivals.add_snapshot(&final_prefix.covered);
 
@@ -110,11 +110,8 @@ impl Replica {
             previous_incarnation: recovered.previous_incarnation,
             recovered_vector: VersionVector::new(),
             reported_op_counts: BTreeMap::new(),
-            peers: others.map(|member| (*member, PeerReplica::default())).collect(),
-            clock_sample_count: 0,
-            samples_at_step: None,
-            clock_correction_ms: 0,
-            offset_backoff: HlcOffsetBackoff::default(),
+            skew: ClockSkew::new(config.clock_skew_max_ms, others.clone().collect()),
+            peers: others.map(|member| (member, PeerReplica::default())).collect(),
         }
     }
 

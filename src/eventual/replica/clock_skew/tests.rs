@@ -296,7 +296,7 @@ fn presumed_offset_does_not_drift() {
 fn imprecise_sample_keeps_presumed_offset() {
     let mut replica = replica_with_two_outliers(3_000);
     replica.record_clock_sample(2, NOW + 4_000, NOW, NOW + 8_000);
-    assert_eq!(replica.peers[&2].ahead_ms(NOW + 8_000), Some(0));
+    assert_eq!(replica.skew.clocks[&2].ahead_ms(NOW + 8_000), 0);
     replica.record_clock_sample(2, NOW + HOUR - 3_000, NOW + HOUR, NOW + HOUR);
-    assert_eq!(replica.peers[&2].ahead_ms(NOW + HOUR), Some(-3_000), "a precise sample does");
+    assert_eq!(replica.skew.clocks[&2].ahead_ms(NOW + HOUR), -3_000, "a precise sample does");
 }
