@@ -9,17 +9,14 @@
 //!
 //! - Each [`Outcome`] and the resulting state depend only on the proposals so far.
 //! - A duplicate never reaches the state machine.
-//!
-//! # Serialized state
-//!
-//! A saved state consists of a header, the state machine and a [`StateTrailer`]. The header has
-//! optional tagged sections, followed by the session table. A section is written only once its
-//! feature is in use, so that older builds can read the state until then.
 
 mod copies;
+mod format;
+mod outcome;
+
+pub(crate) use self::outcome::{Outcome, key_reused_error};
 
 use std::{
-    borrow::Cow,
     collections::BTreeSet,
     io,
     panic::{self, AssertUnwindSafe},
@@ -27,35 +24,26 @@ use std::{
 };
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 use super::{
     batch, fencing,
     key_expiry::{ExpiryIndex, KeyRetention},
     proposal::{Proposal, ProposalKind},
     session::{DedupResult, KeyEviction, SessionTable},
-    stored_state,
-    trailer::{IncompatibleState, StateTrailer},
+    trailer::StateTrailer,
     version::{ClusterVersion, too_old_reason},
 };
 use crate::{
     encoding::{
-        codec::{self, CodecError},
-        payload::{
-            Encoding, SKIPPED_RESPONSE, hasher, observed_schema::SchemaSummary, sampler::Sampler,
-        },
+        codec::CodecError,
+        payload::{Encoding, SKIPPED_RESPONSE, observed_schema::SchemaSummary},
     },
-    error::{
-        Error, overloaded,
-        panic::{CommandPanic, PanickedCommand},
-    },
-    error_code::ErrorCode,
+    error::panic::{CommandPanic, PanickedCommand},
     machine::{
         At,
         clone_check::{CloneCheck, CloneGuard},
         erased::DynStateMachine,
     },
-    storage::{ChecksumWriter, ReadBackCheck, SnapshotLayout},
     telemetry::metric,
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::time::Time,
@@ -64,123 +52,6 @@ use crate::{
 /// Whether a proposal is *late*: in eventual mode, it arrived after proposals that follow it in the
 /// order had been applied.
 pub(crate) type IsLate = bool;
-
-/// The result of applying a proposal.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Outcome {
-    /// The state machine's response. For a duplicate, this is the original response.
-    Response(Bytes),
-    /// The ID of a new session, or the fencing token of a new leader task (`Node::while_leading`).
-    Opened(u64),
-    /// Not applied: the session has expired.
-    Expired,
-    /// Not applied: the session has too many commands in flight.
-    WindowFull,
-    /// The proposal changed a cluster setting, and has no result.
-    NoResult,
-    /// Not applied: the idempotency key was used by a different command, which had this response.
-    /// [`for_caller`](Self::for_caller) converts this variant, so it is never sent over the wire.
-    KeyReused(Bytes),
-}
-
-/// Builds the error for an idempotency key that was used by a different command.
-pub(crate) fn key_reused_error() -> Error {
-    Error::refused(
-        ErrorCode::KeyReused,
-        "this idempotency key was already used for a different command. If this is a retry, the \
-         original command has been applied, so do not resend it under a new key",
-    )
-}
-
-/// Builds the error for a retry of a command that an operator skipped.
-fn skipped_error() -> Error {
-    Error::refused(
-        ErrorCode::Skipped,
-        "the command panicked in `apply`, and an operator skipped it. Do not send it again until \
-         `apply` is fixed",
-    )
-}
-
-impl Outcome {
-    /// Whether this is the outcome of a command that an operator skipped because it panicked, or of
-    /// a retry of one.
-    pub(crate) fn is_skipped(&self) -> bool {
-        matches!(self, Self::Response(bytes) | Self::KeyReused(bytes) if bytes == SKIPPED_RESPONSE)
-    }
-
-    /// Like [`for_caller`](Self::for_caller), for one of several outcomes in a reply. It never
-    /// fails, because an error would reject the other commands too. A skipped command therefore
-    /// keeps its `SKIPPED_RESPONSE`, which the receiver turns into an error in `into_response`.
-    pub(crate) fn for_batch_caller(self) -> Self {
-        match self {
-            Outcome::KeyReused(response) => Outcome::Response(response),
-            outcome => outcome,
-        }
-    }
-
-    /// Returns the size in bytes of a `Response`, or 0 for any other variant.
-    pub(crate) fn response_len(&self) -> usize {
-        if let Outcome::Response(bytes) = self { bytes.len() } else { 0 }
-    }
-
-    /// Converts the outcome for the caller that submitted the proposal. A skipped command is always
-    /// an error. A reused key is an error only if `rejects_reuse` is set.
-    pub(crate) fn for_caller(self, rejects_reuse: bool) -> Result<Self, Error> {
-        match self {
-            _ if self.is_skipped() => Err(skipped_error()),
-            Outcome::KeyReused(_) if rejects_reuse => Err(key_reused_error()),
-            outcome => Ok(outcome.for_batch_caller()),
-        }
-    }
-
-    /// Returns a hash for comparing outcomes: a response's length and CRC, or a distinct constant
-    /// for each other variant.
-    pub(crate) fn digest(&self) -> u64 {
-        match self {
-            Outcome::Response(bytes) | Outcome::KeyReused(bytes) => {
-                (bytes.len() as u64) << 32 | u64::from(crc32fast::hash(bytes))
-            }
-            Outcome::Opened(_) => u64::MAX,
-            Outcome::Expired => u64::MAX - 1,
-            Outcome::WindowFull => u64::MAX - 2,
-            Outcome::NoResult => u64::MAX - 3,
-        }
-    }
-
-    /// Returns a command's response, or the corresponding error.
-    pub(crate) fn into_response(self) -> Result<Bytes, Error> {
-        match self {
-            _ if self.is_skipped() => Err(skipped_error()),
-            Outcome::Response(bytes) | Outcome::KeyReused(bytes) => Ok(bytes),
-            Outcome::Expired => Err(Error::SessionExpired),
-            Outcome::WindowFull => {
-                Err(overloaded("session", "too many commands in flight for this session"))
-            }
-            Outcome::Opened(_) | Outcome::NoResult => Err(Error::Unknown(format!(
-                "internal error: a command returned the wrong kind of outcome ({self:?})"
-            ))),
-        }
-    }
-}
-
-/// Tags the header section with the cluster version. An untagged header starts with the number of
-/// sessions, which is never large enough to look like a tag.
-const VERSION_TAG: [u8; 8] = *b"terms\xff\xff\xff";
-
-/// Tags the section with the cluster time and version. It replaces the [`VERSION_TAG`] section.
-const TIME_TAG: [u8; 8] = *b"timed\xff\xff\xff";
-
-/// Tags the section with the last fencing token.
-const TOKEN_TAG: [u8; 8] = *b"token\xff\xff\xff";
-
-/// Tags the section with the expiry index of the idempotency keys.
-const KEY_EXPIRY_TAG: [u8; 8] = *b"aged!\xff\xff\xff";
-
-/// Tags the section with the offset of the hybrid logical clock (HLC).
-const HLC_OFFSET_TAG: [u8; 8] = *b"lead!\xff\xff\xff";
-
-/// Tags the section with the permanent learners.
-const LEARNERS_TAG: [u8; 8] = *b"reads\xff\xff\xff";
 
 /// The consistency mode of an [`Applier`].
 #[derive(Clone, Copy, Debug)]
@@ -746,63 +617,8 @@ impl Applier {
         })
     }
 
-    /// Returns the session table in the form that is saved and compared. In eventual mode, members
-    /// agree on the order of proposals but not on their position numbers, so the positions are
-    /// renumbered from 1.
-    fn canonical_sessions(&self) -> Cow<'_, SessionTable> {
-        match self.mode {
-            ApplyMode::Strong => Cow::Borrowed(&self.sessions),
-            ApplyMode::Eventual { .. } => Cow::Owned(self.sessions.clone().renumbered()),
-        }
-    }
-
-    /// Returns the snapshot format for this state.
-    pub(crate) fn layout(&self) -> SnapshotLayout {
-        if self.version.is_some() { SnapshotLayout::Compressed } else { SnapshotLayout::Plain }
-    }
-
     fn encoding(&self) -> Encoding {
         self.version.unwrap_or(ClusterVersion::LEGACY).encoding
-    }
-
-    /// Serializes the header, the state machine and the trailer.
-    pub(crate) fn save(&self, out: &mut dyn io::Write) -> io::Result<()> {
-        self.save_header(out)?;
-        self.machine.save(self.encoding(), out)?;
-        self.verify_copy()?;
-        match self.version {
-            Some(_) => self.trailer.write(&*self.machine, &self.sessions.fingerprints(), out),
-            None => Ok(()),
-        }
-    }
-
-    /// Serializes the header, including the session table.
-    pub(crate) fn save_header(&self, out: &mut dyn io::Write) -> io::Result<()> {
-        if !self.learner_ids.is_empty() {
-            codec::write(&(LEARNERS_TAG, &*self.learner_ids), out)?;
-        }
-        if self.hlc_offset_ms != 0 {
-            codec::write(&(HLC_OFFSET_TAG, self.hlc_offset_ms), out)?;
-        }
-        if self.key_expiry.is_active() {
-            codec::write(&(KEY_EXPIRY_TAG, &self.key_expiry), out)?;
-        }
-        if self.fencing_token != 0 {
-            codec::write(&(TOKEN_TAG, self.fencing_token), out)?;
-        }
-
-        match (self.cluster_time, &self.version) {
-            (Some(time), version) => codec::write(&(TIME_TAG, time, version), out)?,
-            (None, Some(version)) => codec::write(&(VERSION_TAG, version), out)?,
-            (None, None) => {}
-        }
-
-        if !bug_injected(Bug::SnapshotWithoutSessions) {
-            codec::write(&*self.canonical_sessions(), out)
-        } else {
-            // Injected bug: omits the sessions, so retries are applied again after a restore.
-            codec::write(&SessionTable::default(), out)
-        }
     }
 
     /// Resets the state machine to release its resources, and keeps everything else.
@@ -815,126 +631,6 @@ impl Applier {
         }
     }
 
-    /// Copies the state machine and the trailer of a serialized state, and skips its header.
-    pub(crate) fn copy_machine(
-        saved: &mut dyn io::Read,
-        out: &mut dyn io::Write,
-    ) -> io::Result<()> {
-        let _ = load_header(saved)?;
-        io::copy(saved, out).map(drop)
-    }
-
-    /// Consumes the state, and returns a check that the output of [`save`](Self::save) loads back
-    /// as the same state.
-    pub(crate) fn into_read_back_check(self) -> io::Result<ReadBackCheck> {
-        let check = self.machine.round_trip_check(self.encoding())?;
-        Ok(Box::new(move |saved| {
-            let _ = load_header(saved)?;
-            check(saved)
-        }))
-    }
-
-    /// Adds the path of the offending field to an error from [`load`](Self::load). `reread` must
-    /// read the snapshot or backup a second time.
-    pub(crate) fn with_field_path(
-        &self,
-        error: io::Error,
-        reread: impl FnOnce(&mut dyn FnMut(&mut dyn io::Read) -> io::Result<()>) -> io::Result<()>,
-    ) -> io::Error {
-        if error.kind() != io::ErrorKind::InvalidData || IncompatibleState::is_cause_of(&error) {
-            return error;
-        }
-
-        let mut path = String::new();
-        // Keep the original error even if this second pass fails.
-        let _ = reread(&mut |input| {
-            // Skip the IDs of removed nodes, which precede the state in the file.
-            let _removed_node_ids: BTreeSet<u64> = codec::read(input)?;
-            let version = load_header(input)?.version.unwrap_or(ClusterVersion::LEGACY);
-            path = self.machine.decode_error_path(version.encoding, input);
-            Ok(())
-        });
-
-        match path.as_str() {
-            "" => error,
-            path => io::Error::new(
-                error.kind(),
-                format!(
-                    "{error}, at `{path}`. Run an application version that can read this field; \
-                     see docs/upgrades.md for the schema evolution rules"
-                ),
-            ),
-        }
-    }
-
-    /// Hashes the whole state for comparison between members. This is slow.
-    pub(crate) fn hash(&self) -> io::Result<u64> {
-        if self.version.is_some() {
-            let sessions = self.canonical_sessions();
-            let sessions =
-                hasher::digest(&sessions.hash_input(), hasher::ListOrder::Significant, usize::MAX);
-            let time = self.cluster_time.unwrap_or_default().as_millis().rotate_left(32);
-            return Ok(self.machine.digest()? ^ sessions.map_err(io::Error::other)? ^ time);
-        }
-
-        // This must match the hash computed by builds that predate cluster versions.
-        let mut out = ChecksumWriter::buffered(io::sink());
-        self.save(&mut out)?;
-        let (_, bytes, crc) = ChecksumWriter::finish(out)?;
-        Ok(bytes << 32 | u64::from(crc))
-    }
-
-    /// Replaces the state with one that [`Applier::save`] wrote. On error the state is unchanged.
-    pub(crate) fn load(&mut self, input: &mut dyn io::Read) -> io::Result<()> {
-        let StateHeader {
-            learner_ids: learners,
-            hlc_offset_ms,
-            key_expiry,
-            fencing_token,
-            time,
-            version,
-            sessions,
-        } = load_header(input)?;
-        self.check_app_version(version.unwrap_or(ClusterVersion::LEGACY))?;
-        if time.is_none() && version.is_none() && sessions.len() + sessions.key_count() == 0 {
-            // Nothing has been applied and no encoding has been agreed on. Skip the saved initial
-            // state: it is in bincode, which cannot be decoded if the schema has evolved since.
-            io::copy(input, &mut io::sink())?;
-            self.fencing_token = fencing_token;
-            self.learner_ids = Arc::new(learners);
-            return Ok(());
-        }
-
-        let saved_version = version.unwrap_or(ClusterVersion::LEGACY);
-        let encoding = saved_version.encoding;
-        let checks_values = !self.trailer.trusts_values
-            && encoding == Encoding::MessagePack
-            && self.agreed_app_version(saved_version) < self.machine.app_version();
-        let (machine, sample) = if checks_values {
-            let mut sampler = Sampler::new(input, stored_state::SAMPLE_BYTES);
-            (self.machine.read(encoding, &mut sampler)?, Some(sampler.into_sample()))
-        } else {
-            (self.machine.read(encoding, input)?, None)
-        };
-
-        // `fingerprints` are the hashes of the commands that used each idempotency key.
-        let (trailer, fingerprints) =
-            self.trailer.read(&*machine, sample.as_deref(), encoding, input)?;
-
-        self.machine = machine;
-        self.trailer = trailer;
-        self.clones = self.clones.successor();
-        self.start_clone_check();
-        self.learner_ids = Arc::new(learners);
-        self.hlc_offset_ms = hlc_offset_ms;
-        self.key_expiry = key_expiry;
-        self.fencing_token = fencing_token;
-        self.cluster_time = time;
-        self.version = version;
-        self.sessions = sessions.with_fingerprints(&fingerprints).recount_key_bytes();
-        Ok(())
-    }
-
     pub(crate) fn sessions(&self) -> &SessionTable {
         &self.sessions
     }
@@ -945,71 +641,6 @@ impl Applier {
     }
 }
 
-/// The part of a serialized state that precedes the state machine.
-struct StateHeader {
-    learner_ids: BTreeSet<u64>,
-    hlc_offset_ms: u64,
-    key_expiry: ExpiryIndex,
-    fencing_token: u64,
-    time: Option<Time>,
-    version: Option<ClusterVersion>,
-    sessions: SessionTable,
-}
-
-/// Reads the output of [`Applier::save_header`]. The optional sections have a fixed order, so `tag`
-/// always holds the next eight bytes to interpret.
-fn load_header(input: &mut dyn io::Read) -> io::Result<StateHeader> {
-    let mut learners = BTreeSet::new();
-    let mut hlc_offset_ms = 0;
-    let mut key_expiry = ExpiryIndex::default();
-    let mut fencing_token = 0;
-
-    let mut tag = codec::read(input)?;
-    if tag == LEARNERS_TAG {
-        learners = codec::read(input)?;
-        tag = codec::read(input)?;
-    }
-    if tag == HLC_OFFSET_TAG {
-        hlc_offset_ms = codec::read(input)?;
-        tag = codec::read(input)?;
-    }
-    if tag == KEY_EXPIRY_TAG {
-        key_expiry = codec::read(input)?;
-        tag = codec::read(input)?;
-    }
-    if tag == TOKEN_TAG {
-        fencing_token = codec::read(input)?;
-        tag = codec::read(input)?;
-    }
-
-    let (time, version) = match tag {
-        TIME_TAG => (Some(codec::read(input)?), codec::read(input)?),
-        VERSION_TAG => (None, Some(codec::read(input)?)),
-        tag => {
-            // These bytes are not a tag, but the start of the session table.
-            let sessions = codec::read(&mut io::Read::chain(&tag[..], input))?;
-            return Ok(StateHeader {
-                learner_ids: learners,
-                hlc_offset_ms,
-                key_expiry,
-                fencing_token,
-                time: None,
-                version: None,
-                sessions,
-            });
-        }
-    };
-    Ok(StateHeader {
-        learner_ids: learners,
-        hlc_offset_ms,
-        key_expiry,
-        fencing_token,
-        time,
-        version,
-        sessions: codec::read(input)?,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use serde::{Deserialize, Serialize};
@@ -1017,6 +648,7 @@ mod tests {
     use super::*;
     use crate::{
         command::test_machine::Sum,
+        encoding::codec,
         machine::{StateMachine, erased::TypedMachine},
     };
 
