@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{OrderKey, TentativeEntry, TentativeLog};
+use super::{TentativeEntry, TentativeLog};
 use crate::{
     command::{applier::Outcome, proposal::ProposalKind},
     encoding::{codec, payload::command_fingerprint},
@@ -40,28 +40,29 @@ impl TentativeLog {
         responses: &LoggedResponses,
         corrected_outcomes: &BTreeMap<(ReplicaId, u64), Outcome>,
     ) -> Option<(ReplicaId, u64)> {
-        let entries = self.entries.iter().take_while(|((timestamp, _), _)| *timestamp <= up_to);
-        let mut entries = entries.filter(|((_, author), _)| author.node == node);
-        let differs = |((_, author), entry): &(&OrderKey, &TentativeEntry)| {
-            let Some(replayed @ Outcome::Response(_)) = &entry.outcome else { return false };
-            let recorded = responses
-                .get(&(*author, entry.sequence))
-                .map(|recorded| recorded.response.without_key_check());
-            match (corrected_outcomes.get(&(*author, entry.sequence)), recorded) {
-                (Some(before @ Outcome::Response(_)), _) => {
-                    !TentativeResponse::Full(before.clone()).equals_ignoring_added_fields(replayed)
-                }
-                (
-                    None,
-                    Some(
-                        recorded @ (TentativeResponse::Full(Outcome::Response(_))
-                        | TentativeResponse::Hash(_)),
-                    ),
-                ) => !recorded.equals_ignoring_added_fields(replayed),
-                _ => false,
+        for (&(timestamp, author), entry) in &self.entries {
+            if timestamp > up_to {
+                break;
             }
-        };
-        entries.find(differs).map(|((_, author), entry)| (*author, entry.sequence))
+            if author.node != node {
+                continue;
+            }
+            let Some(replayed @ Outcome::Response(_)) = &entry.outcome else { continue };
+
+            let id = (author, entry.sequence);
+            let corrected = corrected_outcomes.get(&id).cloned().map(TentativeResponse::Full);
+            let recorded = responses.get(&id).map(|logged| logged.response.without_key_check());
+            let Some(earlier) = corrected.as_ref().or(recorded) else { continue };
+
+            let is_from_apply = matches!(
+                earlier,
+                TentativeResponse::Full(Outcome::Response(_)) | TentativeResponse::Hash(_)
+            );
+            if is_from_apply && !earlier.equals_ignoring_added_fields(replayed) {
+                return Some(id);
+            }
+        }
+        None
     }
 
     /// Returns the revocations that finalizing up to `up_to` would cause.
