@@ -434,6 +434,17 @@ impl OperationLog {
         on_durable: FlushCallback,
     ) {
         let first = operations.first().map_or(0, |first| first.sequence);
+        debug_assert!(
+            operations
+                .last()
+                .is_none_or(|last| last.sequence - first + 1 == operations.len() as u64),
+            "local operations are logged without gaps"
+        );
+        debug_assert!(
+            responses.is_empty() || responses.len() == operations.len(),
+            "logged operations and responses line up"
+        );
+
         let mut entries: Vec<OperationLogEntry> =
             operations.into_iter().map(OperationLogEntry::Operation).collect();
         if !responses.is_empty() {

@@ -123,7 +123,9 @@ impl RevocationFeed {
         let new_notices = notices
             .into_iter()
             .filter(|r| !self.by_operation.contains_key(&(r.author, r.sequence)));
-        (self.min_next_number.max(self.last_number() + 1)..)
+        let first_number = self.min_next_number.max(self.last_number() + 1);
+        debug_assert!(first_number > self.durable_number, "a delivered number is never reused");
+        (first_number..)
             .zip(new_notices)
             .map(|(number, notice)| RevocationNotice { number, ..notice })
             .collect()

@@ -157,6 +157,11 @@ impl RevocationOutbox {
         }
         self.revoked.insert(id, revoked);
         self.insertion_order.push_back(id);
+        debug_assert_eq!(
+            self.insertion_order.len(),
+            self.revoked.len(),
+            "each record is queued once"
+        );
         if self.insertion_order.len() > NOTICES_MAX {
             self.evict_oldest();
         }
@@ -170,6 +175,10 @@ impl RevocationOutbox {
         if self.by_command.get(&oldest.command_id) == Some(&id) {
             self.by_command.remove(&oldest.command_id);
         }
+        debug_assert!(
+            self.by_command.len() <= self.revoked.len(),
+            "only retained records are indexed"
+        );
 
         // If another node gave the response, or it was a duplicate, this node's feed was not given
         // a notice for it when it was recorded. The outcome therefore becomes unknown.

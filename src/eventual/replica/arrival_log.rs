@@ -64,6 +64,7 @@ impl ArrivalLog {
 
     /// Records that the first `count` operations are durable.
     pub(crate) fn mark_durable(&mut self, count: u64) {
+        debug_assert!(count <= self.count(), "an operation arrives before it is durable");
         while self.durable_count < count {
             if let Some(operation) = self.operations.get(self.index_of(self.durable_count)) {
                 merge_into(&mut self.durable_vector, [(operation.author, operation.sequence)]);
@@ -101,6 +102,10 @@ impl ArrivalLog {
             && let Some(Operation { author, sequence, .. }) =
                 self.operations.pop_front_if(|it| contains_op(compactable, it.author, it.sequence))
         {
+            debug_assert!(
+                contains_op(&self.durable_vector, author, sequence),
+                "only durable operations are compacted"
+            );
             self.compacted_vector.insert(author, sequence);
             self.responses.remove(&(author, sequence));
             self.compacted_count += 1;

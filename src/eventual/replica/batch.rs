@@ -78,6 +78,7 @@ impl OverdueTimer {
     pub(in crate::eventual) fn on_response(&mut self, sent_ms: i64, durable_count: u64) {
         self.suspended_until_ms.take_if(|until_ms| *until_ms <= sent_ms);
         let (marked_ms, marked_count) = self.mark;
+        debug_assert!(marked_count <= durable_count, "the durable count never decreases");
         if sent_ms - marked_ms >= self.delay_ms {
             self.overdue_count = marked_count;
             self.mark = (sent_ms, durable_count);
@@ -149,6 +150,7 @@ impl Replica {
         let start = peer.send_cursor.max(self.arrivals.compacted_count());
         let mut cursor = start;
         let positions = start..self.arrivals.durable_count();
+        debug_assert!(start <= positions.end, "a send cursor passes only durable operations");
         for (position, operation) in positions.zip(self.arrivals.iter_from(start)) {
             if contains_op(&peer.version_vector, operation.author, operation.sequence) {
                 // Move the cursor only past operations that the peer has, because this batch may be
@@ -162,6 +164,14 @@ impl Replica {
                 batch.has_more = true;
                 break;
             } else {
+                debug_assert!(
+                    contains_op(
+                        self.arrivals.durable_vector(),
+                        operation.author,
+                        operation.sequence
+                    ),
+                    "only durable operations are sent"
+                );
                 let position = batch.operations.len();
                 let dependencies = std::mem::take(&mut omitted).into_iter();
                 batch.dependencies.extend(dependencies.map(|(author, sequence)| Dependency {

@@ -79,6 +79,11 @@ impl Replica {
     /// Returns the record to persist if more operations can become final.
     pub(crate) fn next_finality(&self) -> Option<FinalityRecord> {
         let up_to = self.finality_frontier()?;
+        debug_assert!(
+            up_to <= self.clock.closed_timestamp(),
+            "only closed timestamps become final"
+        );
+
         let peer_disks = self.peers.iter().map(|(node, peer)| (*node, peer.disk_id));
         let mut disks = self.finality.disk_ids.clone();
         let mut retired = self.finality.retired_disk_ids.clone();

@@ -70,6 +70,10 @@ impl Replica {
         needed.retain(|author| self.version_vector.contains_key(author));
 
         let cut = FinalCut { timestamp, count: self.tentative.final_count() };
+        debug_assert!(
+            self.summary.cut.is_none_or(|old| old.timestamp <= timestamp && old.count <= cut.count),
+            "the frontier never moves back"
+        );
         self.summary = HistorySummary { cut: Some(cut), listed: needed };
     }
 }

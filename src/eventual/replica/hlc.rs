@@ -64,6 +64,7 @@ impl HybridClock {
     pub(crate) fn next(&mut self, wall_ms: u64) -> Option<HlcTimestamp> {
         let next = self.peek(wall_ms);
         (next < self.ceiling).then(|| {
+            debug_assert!(next > self.closed, "a closed timestamp is never issued");
             self.last = next;
             next
         })
@@ -105,6 +106,7 @@ impl HybridClock {
     /// Lowers the ceiling, but not below any issued or closed timestamp. Returns the new ceiling.
     pub(crate) fn lower_ceiling(&mut self, ceiling: HlcTimestamp) -> HlcTimestamp {
         self.ceiling = self.ceiling.min(ceiling.max(HlcTimestamp(self.last.0.saturating_add(1))));
+        debug_assert!(self.closed <= self.ceiling, "the ceiling covers the closed timestamp");
         self.ceiling
     }
 

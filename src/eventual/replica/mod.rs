@@ -280,7 +280,8 @@ impl Replica {
 
     /// Adds a local or received operation to the version vector, and queues it for peers.
     fn register_and_queue(&mut self, operation: Operation) {
-        self.version_vector.insert(operation.author, operation.sequence);
+        let previous = self.version_vector.insert(operation.author, operation.sequence);
+        debug_assert_eq!(operation.sequence, previous.unwrap_or(0) + 1, "sequences have no gaps");
         self.summary.list(operation.author);
         self.arrivals.push(operation);
     }

@@ -67,6 +67,7 @@ impl Replica {
     pub(crate) fn next_hlc_offset(&mut self, wall_ms: u64) -> Option<u64> {
         let hlc_ms = self.clock.last().wall_ms();
         let offset_ms = self.skew.needed_hlc_offset(wall_ms, hlc_ms, self.hlc_offset_ms())?;
+        debug_assert!(offset_ms > self.hlc_offset_ms(), "the HLC offset only grows");
 
         // Every member must be able to decode the proposal.
         let is_supported = self.cluster_version().is_some()

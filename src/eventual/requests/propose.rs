@@ -183,6 +183,7 @@ impl<R: Runtime> Proposer<R> {
             .into_iter()
             .map(|result| result.unwrap_or_else(&mut next_accepted_result))
             .collect();
+        debug_assert_eq!(accepted.len(), 0, "every accepted operation is logged");
 
         let (fsync_tx, fsync_rx) = oneshot::channel();
         if let Some(log) = self.store.log()

@@ -127,6 +127,13 @@ impl Stage {
 
     /// Takes the waiting operations. They count as staged until [`end_merge`](Self::end_merge).
     pub(super) fn start_merge(&mut self) -> Delivery {
+        debug_assert_eq!(self.merging_volume.count, 0, "a stage has one merge at a time");
+        debug_assert_eq!(
+            self.waiting.operations.len(),
+            self.waiting.responses.len(),
+            "staged operations and responses line up"
+        );
+
         self.earliest = None;
         self.merging_volume = mem::take(&mut self.waiting_volume);
         let empty = Delivery::empty(self.waiting.digest.clone());

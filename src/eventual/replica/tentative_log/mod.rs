@@ -575,6 +575,7 @@ impl TentativeLog {
             scanned_count = count;
         }
         self.advance_base_to_checkpoint(self.final_count);
+        debug_assert!(self.base_state.op_count <= self.final_count, "the base state is final");
         Ok(())
     }
 
@@ -692,6 +693,10 @@ impl TentativeLog {
         self.base_prefix = final_prefix;
         self.tentative_bytes = self.entries.values().map(TentativeEntry::bytes).sum();
         self.replay(self.base_prefix.frontier)?;
+        debug_assert!(
+            self.undecodable.is_some() || self.current.op_count == self.final_count + self.len(),
+            "the current state is the final state plus the tentative operations"
+        );
         Ok(true)
     }
 
@@ -702,6 +707,7 @@ impl TentativeLog {
 
     /// Replaces the base state with a recomputed one, and derives all other states from it again.
     pub(super) fn replace_base(&mut self, state: ReplicaState) -> Result<(), TentativeLogError> {
+        debug_assert_eq!(state.op_count, self.base_count(), "a rebuild keeps the base operations");
         self.checkpoints.clear();
         self.current = state.capture();
         self.base_state = state;
