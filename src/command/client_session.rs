@@ -249,6 +249,10 @@ impl SequenceGuard {
     /// Returns the session ID, sequence number and current floor to send with the next attempt.
     pub(crate) fn proposal_kind(&self) -> ProposalKind<'static> {
         let mut sequencer = self.session.sequencer();
+        debug_assert!(
+            sequencer.retry_floor() <= self.sequence,
+            "the floor never passes a command that may be retried"
+        );
         let mut sequence = self.sequence;
         if bug_injected(Bug::FreshRetry) {
             // Injected bug: each retry gets a new sequence number, so it is not deduplicated.
@@ -291,7 +295,8 @@ impl Sequencer {
 
     /// Marks a command as finished: it will not be retried.
     fn release(&mut self, sequence: u64) {
-        self.in_flight.remove(sequence);
+        let released = self.in_flight.remove(sequence);
+        debug_assert!(released.is_some(), "a sequence number belongs to one command");
     }
 
     /// Returns the lowest sequence number that is not finished.

@@ -34,6 +34,7 @@ impl<T> SeqMap<T> {
 
     /// Inserts a value. `key` must be greater than all earlier keys.
     pub(crate) fn push(&mut self, key: u64, value: T) {
+        debug_assert!(self.slots.back().is_none_or(|(last, _)| *last < key), "keys ascend");
         self.slots.push_back((key, Some(value)));
         self.len += 1;
     }
@@ -59,6 +60,7 @@ impl<T> SeqMap<T> {
         if self.slots.len() > 2 * self.len + TOMBSTONE_SLACK {
             self.slots.retain(|(_, value)| value.is_some());
         }
+        debug_assert_eq!(self.slots.is_empty(), self.len == 0, "the first slot is live");
         Some(removed)
     }
 

@@ -229,6 +229,10 @@ impl Applier {
         accepted_at: Time,
         proposal: &Proposal,
     ) -> Result<Outcome, CodecError> {
+        debug_assert!(
+            matches!(proposal.kind(), ProposalKind::Session { .. } | ProposalKind::Keyed { .. }),
+            "only commands are applied out of order"
+        );
         let dedup = self.sessions.check_late(position, proposal.kind());
         let new_session_id = position;
         self.execute(position, new_session_id, Some(accepted_at), proposal, dedup)

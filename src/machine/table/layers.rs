@@ -179,6 +179,10 @@ impl TableLayers {
             to = tombstone.to;
         }
         self.active.add_tombstone(KeyRange { from, to });
+        debug_assert!(
+            matches!(self.get_in_memory(key), MemtableLookup::Deleted),
+            "a tombstone hides the removed row"
+        );
     }
 
     /// Returns the first on-disk key, starting at `key`, that no tombstone in `frozen` covers.

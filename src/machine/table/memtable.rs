@@ -168,6 +168,10 @@ impl Memtable {
             // Keep the later end. `None` is unbounded, so it wins.
             to = to.zip(next.to).map(|(one, other)| one.max(other));
         }
+        debug_assert!(
+            self.prev_tombstone(&from).is_none_or(|before| !reaches(&before.to, &from)),
+            "tombstones neither touch nor overlap"
+        );
         self.tombstones.insert(from, to);
     }
 

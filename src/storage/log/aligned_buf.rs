@@ -46,7 +46,9 @@ impl AlignedBuf {
             self.memory.extend_from_slice(&grown.memory[grown.start_offset..]);
             self.capacity = grown.capacity;
         }
-        &self.memory[self.start_offset..]
+        let contents = &self.memory[self.start_offset..];
+        debug_assert_eq!(alignment_offset(contents), 0, "direct I/O needs an aligned address");
+        contents
     }
 
     pub(in crate::storage) fn clear(&mut self) {

@@ -317,6 +317,7 @@ impl CommitQueue {
 
     /// Completes a group that was written successfully.
     pub(in crate::storage) fn complete_group(&self, last_seq: u64, callbacks: Vec<FlushCallback>) {
+        debug_assert!(self.lock().failure.is_none(), "no write succeeds after a failure");
         self.lock().buffer.mark_written(last_seq);
         callbacks.into_iter().for_each(|done| run_callback(done, Ok(())));
         self.lock().buffer.end_group();

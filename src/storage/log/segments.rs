@@ -228,6 +228,7 @@ impl AllocatorWorker {
     fn run_job(&mut self, job: SegmentJob) {
         match job {
             SegmentJob::Allocate { number, bytes } => {
+                debug_assert!(self.pending.is_none(), "one segment is preallocated at a time");
                 match PendingSegment::create(&self.removals.segment_dir, number, bytes) {
                     Ok(file) => self.pending = Some(file),
                     Err(error) => self.report_allocation(Err(error)),
@@ -387,6 +388,7 @@ impl PendingSegment {
 
     /// Fsyncs the segment and durably gives it its final name.
     fn finish(self, SegmentDir { files: fs, dir }: &SegmentDir) -> io::Result<AllocatedSegment> {
+        debug_assert!(self.is_filled(), "a segment gets its name only once it is all zeros");
         let Self { path, file, bytes, unfilled_from, .. } = self;
         // Injected bug: skip the file's fsync.
         if !bug_injected(Bug::LogFileUnsynced) {

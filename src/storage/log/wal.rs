@@ -265,6 +265,10 @@ impl WalWriter {
         location: RecordLocation,
         index: &Mutex<WalIndex>,
     ) {
+        debug_assert!(
+            location.position > self.active_segment.start_position,
+            "a segment starts with a checkpoint"
+        );
         self.end_position = location.end();
         record.apply_to(&mut self.state);
         index.lock().apply(record, location, &self.state);
@@ -303,6 +307,7 @@ impl WalWriter {
             // The buffer starts on a block boundary, so this rewrites the partial last block.
             let bytes = self.buffer.len();
             let offset = self.used_bytes() - bytes as u64;
+            debug_assert!(offset.is_multiple_of(BLOCK_BYTES as u64), "writes start on a block");
             self.file.write_all_at(self.buffer.pad_to_block(), offset)?;
             self.buffer.consume(bytes);
             self.written_position = self.end_position;
@@ -311,6 +316,10 @@ impl WalWriter {
     }
 
     fn sync(&mut self) -> io::Result<()> {
+        debug_assert_eq!(
+            self.written_position, self.end_position,
+            "only written records are synced"
+        );
         let bytes = self.end_position - self.durable_position;
         // If small writes have reached blocks that were not zero-filled in advance, fill the next
         // chunk now, so that the following fsyncs have no metadata to commit.

@@ -156,12 +156,17 @@ impl WriteBuffer {
 
     /// Records that the engine has completed all writes up to sequence number `last_seq`.
     pub(in crate::storage) fn mark_written(&mut self, last_seq: u64) {
+        debug_assert!(
+            (self.written_seq + 1..=self.queued_seq).contains(&last_seq),
+            "groups complete once, in the order of their writes"
+        );
         self.written_seq = last_seq;
         self.evict();
     }
 
     /// Allows the next group to start. Call this after the current group's callbacks have run.
     pub(in crate::storage) fn end_group(&mut self) {
+        debug_assert!(self.group_in_flight, "only the group in flight can end");
         self.group_in_flight = false;
     }
 
@@ -178,6 +183,12 @@ impl WriteBuffer {
                     self.first_index = record.id.index;
                 }
                 for record in records {
+                    debug_assert!(
+                        self.cache
+                            .back()
+                            .is_none_or(|(_, last)| last.id.index + 1 == record.id.index),
+                        "cached entries are contiguous"
+                    );
                     self.cache_bytes += record.payload.len() + ENTRY_OVERHEAD_BYTES;
                     self.queue_bytes += record.payload.len();
                     self.cache.push_back((self.queued_seq, record.clone()));
@@ -206,6 +217,7 @@ impl WriteBuffer {
         while let Some((_, record)) = pop(self) {
             self.cache_bytes -= record.payload.len() + ENTRY_OVERHEAD_BYTES;
         }
+        debug_assert_eq!(self.cache.is_empty(), self.cache_bytes == 0, "the cache size is exact");
     }
 
     /// Evicts the oldest written entries while the cache exceeds its limit.

@@ -171,6 +171,7 @@ impl VerifiedFile {
     }
 
     fn write_sums(&self, blocks: &[u8], offset: u64) -> io::Result<()> {
+        debug_assert!(offset.is_multiple_of(BLOCK_BYTES as u64), "a sum covers one whole block");
         for (number, block) in (in_blocks(offset)..).zip(blocks.chunks_exact(BLOCK_BYTES)) {
             self.sums.set(number, checksum(block))?;
         }

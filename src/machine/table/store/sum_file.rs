@@ -110,6 +110,7 @@ impl SumFile {
 
     fn write_back(&self, slot: &mut Slot) -> io::Result<()> {
         if slot.is_dirty {
+            debug_assert_ne!(slot.page, 0, "sums never overwrite the stamp");
             self.file.write_all_at(slot.sums.as_flattened(), slot.page * PAGE_BYTES)?;
             slot.is_dirty = false;
         }

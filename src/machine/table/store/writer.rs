@@ -105,6 +105,7 @@ impl CheckpointWriter {
             base.map_or((self.next_id, true), |rows| (rows.table_id, false));
         self.next_id += u64::from(needs_full_rewrite);
 
+        debug_assert!(!self.used_ids.contains(&table_id), "two tables never share an ID");
         self.used_ids.insert(table_id);
         self.assigned_ids.insert(identity, table_id);
         self.tables.push(TableWrite {
@@ -234,6 +235,11 @@ fn write_transaction(
                 .insert(table.table_id, table.layers.version_in_checkpoint(checkpoint_seq));
         }
     }
+    debug_assert_eq!(
+        table_versions.len(),
+        used_ids.len(),
+        "the file has exactly the state's tables"
+    );
 
     Ok(catch_redb_panic(move || {
         transaction.open_table(STATE_TABLE)?.insert((), state)?;
