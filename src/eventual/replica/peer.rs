@@ -162,10 +162,8 @@ impl PeerReplica {
             self.pending_digests.clear();
         }
         // Digests can be reordered, so merge instead of overwriting.
-        for (author, sequence) in &digest.version_vector {
-            let last_sequence = self.version_vector.entry(*author).or_default();
-            *last_sequence = (*last_sequence).max(*sequence);
-        }
+        let durable = digest.version_vector.iter().map(|(author, sequence)| (*author, *sequence));
+        merge_into(&mut self.version_vector, durable);
         // Keep the oldest pending digest, and replace the newest.
         self.pending_digests.truncate(1);
         self.pending_digests.push_back(digest);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use super::{
     Replica, ReplicaError,
-    digest::{SyncDigest, contains_op},
+    digest::{SyncDigest, contains_op, merge_into},
     hlc::HlcTimestamp,
     peer::{ClosedTimestampSample, PeerReplica},
 };
@@ -107,10 +107,7 @@ impl Replica {
             )));
         }
 
-        for (author, count) in op_counts {
-            let highest = self.reported_op_counts.entry(author).or_default();
-            *highest = (*highest).max(count);
-        }
+        merge_into(&mut self.reported_op_counts, op_counts);
 
         let members = self.members();
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -234,12 +231,9 @@ impl Replica {
     /// Returns the union of the known version vectors of `members`.
     pub(crate) fn replicated_on(&self, members: &BTreeSet<u64>) -> VersionVector {
         let mut replicated = VersionVector::new();
-        let members = self.peers.iter().filter(|(node, _)| members.contains(node));
-        for (author, sequence) in
-            members.flat_map(|(_, peer)| peer.version_vector.iter().chain(&peer.handshake_vector))
-        {
-            let known = replicated.entry(*author).or_default();
-            *known = (*known).max(*sequence);
+        for (_, peer) in self.peers.iter().filter(|(node, _)| members.contains(node)) {
+            let known = peer.version_vector.iter().chain(&peer.handshake_vector);
+            merge_into(&mut replicated, known.map(|(author, sequence)| (*author, *sequence)));
         }
         replicated
     }
