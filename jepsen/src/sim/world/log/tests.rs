@@ -477,7 +477,7 @@ fn survives_power_failure_during_creation() {
     assert!((100..400).contains(&interrupted), "{interrupted}");
 }
 
-/// The number of seeds to run: `few` by default, or `all` if `SIXBELLS_LONG` is set.
+/// The number of seeds to run: `few` by default, or `all` if `SIXBELLS_LONG` is 1.
 fn seed_count(few: u64, all: u64) -> u64 {
-    if std::env::var_os("SIXBELLS_LONG").is_some() { all } else { few }
+    if std::env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1") { all } else { few }
 }
