@@ -9,9 +9,4 @@
 pub use crate::error_code::{CodedError, ErrorCode};
 
 #[doc(hidden)]
-#[deprecated(note = "renamed to `CodedError`")]
-pub type Explained = CodedError;
-
-// A type alias would not let callers import the variants.
-#[doc(hidden)]
-pub use ErrorCode as Fact;
+pub use crate::deprecated::facts::*;

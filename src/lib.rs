@@ -119,6 +119,7 @@ mod client;
 mod command;
 mod compat;
 mod config;
+mod deprecated;
 mod encoding;
 mod error;
 mod error_code;
@@ -159,9 +160,6 @@ pub use eventual::{
     EventualSession, Receipt, ReceiptId, RevokedAnswer, RevokedAnswers, Settled, Token,
     UnreplicatedWrite, unreplicated_writes,
 };
-#[cfg(any(test, feature = "plant"))]
-#[doc(hidden)]
-pub use fuzz as hostile;
 pub use handle::Handle;
 pub use handle::backend::Aged;
 pub use handle::groups::Groups;
@@ -173,8 +171,6 @@ pub use machine::shard::Grouped;
 pub use machine::table::{Entry, Iter, Table, ValueMut};
 pub use machine::{At, StateMachine};
 pub use node::eventual::EventualNode;
-#[expect(deprecated, reason = "re-exported for backward compatibility")]
-pub use node::setup::Doors;
 pub use node::{
     Node,
     builder::Builder,
@@ -194,17 +190,4 @@ pub use types::time::Time;
 pub use why::Why;
 
 #[doc(hidden)]
-#[deprecated(note = "renamed to `Corruption`")]
-pub type Damage = Corruption;
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `BlockedOn`")]
-pub type Waits = BlockedOn;
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `ReplicaId`")]
-pub type Author = ReplicaId;
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `VersionVector`")]
-pub type Vector = VersionVector;
+pub use crate::deprecated::root::*;

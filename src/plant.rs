@@ -15,10 +15,6 @@ pub use crate::{
     },
 };
 
-// Aliases for code that uses the names from earlier releases.
 #[cfg(any(test, feature = "plant"))]
 #[doc(hidden)]
-pub use self::{
-    BuggifyPoint as Branch, bug_injected as planted, inject_bug as plant,
-    set_buggify_hook as steer, set_clock_skew as set_date_ahead,
-};
+pub use crate::deprecated::plant::*;

@@ -80,6 +80,7 @@ pub mod trial;
 pub mod workload;
 
 mod charts;
+mod deprecated;
 
 #[doc(hidden)]
 pub use sixbells_checker::{faults, history, junit, model, page, report, terminal};
@@ -89,13 +90,5 @@ pub use sixbells_test::store;
 /// The version of the `rand` crate that generators must use.
 pub use rand;
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{
-    checker::{convergence as replicas, eventual::analysis as eventual},
-    client::{journal, load, watcher as mirror},
-    cluster::status_poller as observer,
-    generator as suite,
-    machine::{bank, instrumented as subject},
-    nemesis::{corruption as damage, proxy},
-};
+pub use crate::deprecated::root::*;

@@ -162,12 +162,6 @@ impl ErrorCode {
         CodedError { fact: self, text: text.into() }
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `with_message`")]
-    pub fn because(self, text: impl Into<String>) -> CodedError {
-        self.with_message(text)
-    }
-
     /// Returns the code's number on the wire, where it occupies the frame header's 128-bit request
     /// field. 0 is reserved for older builds, which send no code.
     pub(crate) fn number(self) -> u128 {

@@ -56,10 +56,6 @@ pub struct Environment {
     pub transport: MakeTransport,
 }
 
-/// Deprecated alias of [`Environment`].
-#[deprecated(note = "renamed to `Environment`")]
-pub type Doors = Environment;
-
 impl fmt::Debug for Environment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Environment").field("disk", &self.disk).field("log", &self.log).finish()

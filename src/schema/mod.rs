@@ -47,6 +47,9 @@ pub(crate) use self::{
     trace::Transparency,
 };
 
+#[doc(hidden)]
+pub use crate::deprecated::schema::*;
+
 /// The structure of a type, as far as it affects deserialization.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -211,7 +214,3 @@ fn display_name(type_name: &str) -> String {
         None => type_name.to_owned(),
     }
 }
-
-// The name in earlier releases. A type alias would not let callers import the variants.
-#[doc(hidden)]
-pub use Incompatibility as Harm;

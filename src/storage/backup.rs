@@ -109,12 +109,6 @@ impl Backup {
         copy_durably().map_err(write_error)?;
         Ok(info)
     }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `stage`")]
-    pub fn place(file: impl AsRef<Path>, data_dir: impl AsRef<Path>) -> Result<Self, StartError> {
-        Self::stage(file, data_dir)
-    }
 }
 
 impl fmt::Display for Backup {

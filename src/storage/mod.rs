@@ -59,15 +59,10 @@ pub use self::log::{
     open::{open_log, open_log_sized},
 };
 
+#[doc(hidden)]
+pub use crate::deprecated::storage::*;
+
 /// Returns the callback for a log write whose caller does not wait for the fsync.
 pub(crate) fn ignore_flush_result() -> FlushCallback {
     Box::new(drop)
 }
-
-// A type alias would not let callers import the variants.
-#[doc(hidden)]
-pub use OpenMode as Opening;
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `FlushCallback`")]
-pub type Done = FlushCallback;

@@ -58,6 +58,9 @@ pub(crate) use self::header::{FollowerFlags, RaftHeader};
 pub use self::rights::{RequiredAccess, Rights};
 pub use self::wire::Kind;
 
+#[doc(hidden)]
+pub use crate::deprecated::transport::*;
+
 /// The cluster ID to pass to an RPC that may go to a node of any cluster.
 pub(crate) const ANY_CLUSTER_ID: u64 = 0;
 
@@ -455,15 +458,3 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
         Box::pin(std::future::ready(()))
     }
 }
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `RpcError`")]
-pub type Unanswered = RpcError;
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `HandshakeInfo`")]
-pub type Passport = HandshakeInfo;
-
-// A type alias would not let callers import the variants.
-#[doc(hidden)]
-pub use RequiredAccess as Needs;

@@ -42,6 +42,9 @@ pub use crate::status::{
     report::{MemberWarning, Recovery, Report, SnapshotProgress, SnapshotSendFailure, StatsSample},
 };
 
+#[doc(hidden)]
+pub use crate::deprecated::why::*;
+
 /// A diagnosis of a cluster, and the data it is based on.
 ///
 /// `Display` gives the output of `sixbells why`.
@@ -257,23 +260,3 @@ impl fmt::Display for Why {
         Ok(())
     }
 }
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `UnreachableMember`")]
-pub type Silent = UnreachableMember;
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `StatsSample`")]
-pub type Second = StatsSample;
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `SnapshotSendFailure`")]
-pub type Sending = SnapshotSendFailure;
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `SnapshotProgress`")]
-pub type Copying = SnapshotProgress;
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `MemberWarning`")]
-pub type Trouble = MemberWarning;

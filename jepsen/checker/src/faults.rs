@@ -13,9 +13,8 @@
 
 use crate::history::{Clock, Event, Process, Value};
 
-// Kept for compatibility with released code.
 #[doc(hidden)]
-pub use self::FaultInterval as Band;
+pub use crate::deprecated::faults::*;
 
 /// The maximum length of a fault's description.
 const DETAIL_CHARS_MAX: usize = 200;

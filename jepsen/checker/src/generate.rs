@@ -19,9 +19,8 @@ use rand::{RngExt, SeedableRng};
 
 use crate::history::{Event, EventType, Process, Value};
 
-// Kept for compatibility with released code.
 #[doc(hidden)]
-pub use self::GeneratedHistory as Made;
+pub use crate::deprecated::generate::*;
 
 /// The parameters of a generated history.
 #[derive(Clone, Debug, PartialEq)]

@@ -50,6 +50,7 @@ mod collection;
 #[cfg(feature = "cli")]
 pub mod command;
 pub mod datum;
+mod deprecated;
 pub mod faults;
 pub mod generate;
 pub mod history;
@@ -70,9 +71,10 @@ pub mod time_format;
 pub mod transactions;
 mod verdict;
 
-#[doc(hidden)]
-pub use time_format as moment;
 pub use verdict::{Explanation, OpError, Verdict};
+
+#[doc(hidden)]
+pub use crate::deprecated::root::*;
 
 /// Runs the README's example as a doctest.
 #[cfg(doctest)]

@@ -7,9 +7,8 @@
 use std::ffi::OsStr;
 use std::io::IsTerminal;
 
-// Kept for compatibility with released code.
 #[doc(hidden)]
-pub use self::ColorChoice as Ink;
+pub use crate::deprecated::terminal::*;
 
 /// Whether to colour the output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -34,9 +34,8 @@ use crate::{
     nemesis::Target,
 };
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::Convergence as Rest;
+pub use crate::deprecated::convergence::*;
 
 /// The result of comparing the nodes after the writes have stopped.
 #[derive(Clone, Debug)]

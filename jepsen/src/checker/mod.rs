@@ -9,6 +9,7 @@ pub mod convergence;
 pub mod eventual;
 pub mod replay;
 
-pub use sixbells_checker::{
-    Explanation, OpError, Verdict, budget, call, linearizable, moment, set, stats,
-};
+pub use sixbells_checker::{Explanation, OpError, Verdict, budget, call, linearizable, set, stats};
+
+#[doc(hidden)]
+pub use crate::deprecated::checker::*;

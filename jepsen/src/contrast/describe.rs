@@ -1,13 +1,13 @@
 //! Describes anomalies, commands and faults in plain English.
 
 use sixbells::StateMachine;
+use sixbells_checker::time_format::{duration, moment};
 
 use super::Side;
 use crate::{
     checker::{
         Verdict,
         eventual::{Reordering, Revocation, analysis},
-        moment::{duration, moment},
         replay::{Act, Typed},
     },
     history::{Clock, Value},

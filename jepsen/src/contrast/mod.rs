@@ -37,6 +37,9 @@ use crate::{
     workload::Workload,
 };
 
+#[doc(hidden)]
+pub use crate::deprecated::contrast::*;
+
 /// The parameters of a comparison under a random fault schedule.
 #[derive(Clone, Debug)]
 pub struct Setting {
@@ -62,14 +65,6 @@ pub struct Contrast {
     /// The run in eventual mode.
     pub eventual: Side,
 }
-
-// The former name. This is a re-export because variants cannot be imported through a type alias.
-#[doc(hidden)]
-pub use self::Finding as Outcome;
-
-// Former name, kept for compatibility.
-#[doc(hidden)]
-pub use self::ClientStats as Bill;
 
 /// The verdict of a comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]

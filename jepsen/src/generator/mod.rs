@@ -20,9 +20,8 @@ pub use sixbells_test::generator::*;
 pub use self::op::{Op, OpResult};
 use crate::checker::replay::Typed;
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::OpResult as Told;
+pub use crate::deprecated::generator::*;
 
 /// Generates the operations of one client.
 pub trait Generator<S: StateMachine>: Send {

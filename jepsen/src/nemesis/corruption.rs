@@ -32,9 +32,8 @@ use crate::{
     },
 };
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::RecoveredState as Held;
+pub use crate::deprecated::corruption::*;
 
 /// How long a node may take to serve reads or report an error.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);

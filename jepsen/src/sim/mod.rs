@@ -77,16 +77,5 @@ pub use self::{
     },
 };
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{
-    LoggedEntry as Logged, MessageFault as Mishap, OpOutcome as End, OpResult as Told,
-    campaign::{corpus, pair_coverage as pairs, seeds},
-    client::history as record,
-    cluster::{backups, observer as witness, process, upgrade},
-    invariants::{observation, oracle},
-    nemesis::fault,
-    plan::{shrink, variation},
-    scenarios::operator_fuzz as orders,
-    world::{clock, disk, log, network, runtime},
-};
+pub use crate::deprecated::sim::*;

@@ -56,6 +56,9 @@ use crate::{
     workload::{Action, Evidence, Script},
 };
 
+#[doc(hidden)]
+pub use crate::deprecated::trial::*;
+
 /// How long a new cluster may take to start serving. This allows for a heavily loaded machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause before the load starts, which keeps start-up elections out of the history.
@@ -89,10 +92,6 @@ pub struct Trial {
     /// The time between two steps of the nemesis.
     pub interval: Duration,
 }
-
-/// The former name of [`TrialResult`].
-#[deprecated(note = "renamed to `TrialResult`")]
-pub type Outcome = TrialResult;
 
 /// The result of a trial.
 #[derive(Debug, Default)]

@@ -33,9 +33,8 @@ pub use script::{Action, Evidence, Generator, Reply, Request, Script, failed};
 pub use set::Elements;
 pub use transactions::Transactions;
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::SuiteScript as Suited;
+pub use crate::deprecated::workload::*;
 
 /// A built-in client workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]

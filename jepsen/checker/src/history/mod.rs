@@ -36,10 +36,11 @@ pub(crate) use events::timestamp::UNIX_SECONDS;
 pub use events::value;
 pub use file::{Format, History, InputError, Operations, Skipped};
 pub use formats::{edn, elle, jepsen, jsonl};
-#[doc(hidden)]
-pub use input::stream as each;
 pub use input::{file, follow, stream};
 pub use pairing::{Clock, Operation, Outcome};
 pub use recorder::{Completion, Recorder, Worker};
 pub use smol_str::SmolStr;
 pub use value::Value;
+
+#[doc(hidden)]
+pub use crate::deprecated::history::*;

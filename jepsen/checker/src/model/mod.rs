@@ -55,9 +55,8 @@ use crate::datum::Datum;
 use crate::history::{Operation, Outcome, Value};
 use crate::linearizable::object::{Decision, Object};
 
-// Kept for compatibility with released code.
 #[doc(hidden)]
-pub use self::AddAndGetCounter as AnsweringCounter;
+pub use crate::deprecated::model::*;
 
 /// A sequential specification.
 #[doc(alias = "specification")]

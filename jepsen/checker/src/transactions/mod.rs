@@ -47,9 +47,8 @@ pub use self::level::{Anomaly, Cycle, Fault, Level, Order};
 use self::level::{COMMON_LEVELS, CycleRule};
 use self::order_search::{Isolation, OrderResult};
 
-// Kept for compatibility with released code.
 #[doc(hidden)]
-pub use self::{CycleExplanation as ToldCycle, StepExplanation as ToldStep};
+pub use crate::deprecated::transactions::*;
 
 /// A history of transactions.
 #[doc(alias = "elle", alias = "serializability")]

@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
+use sixbells_checker::time_format::{duration, moment};
 
 use super::{
     DURABILITY, EXACTLY_ONCE, Guarantees, Revocation, Staleness, Visibility, guarantees,
@@ -23,7 +24,6 @@ use super::{
 use crate::{
     checker::{
         Explanation, Verdict,
-        moment::{duration, moment},
         replay::{Typed, debug_truncated},
     },
     history::Clock,

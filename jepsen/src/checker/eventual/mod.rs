@@ -39,6 +39,5 @@ pub use reordering::{Reordering, reorderings};
 pub use revocation::{Revocation, revocations};
 pub use staleness::{Age, Staleness, staleness};
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{SessionViolation as Lapse, Visibility as Sight};
+pub use crate::deprecated::eventual::*;

@@ -9,18 +9,13 @@
 use std::fmt::Debug;
 
 use sixbells::StateMachine;
+use sixbells_checker::time_format::{gap, moment};
 
 use super::{
     Act, Typed,
     log_order::{LogOrderError, UnplacedRead},
 };
-use crate::{
-    checker::{
-        Explanation,
-        moment::{gap, moment},
-    },
-    history::Clock,
-};
+use crate::{checker::Explanation, history::Clock};
 
 /// The size above which a counterexample is not listed in full.
 const LISTED_MAX: usize = 20;

@@ -18,9 +18,8 @@ use super::{
 };
 use crate::workload::Workload;
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::BugSpec as Planted;
+pub use crate::deprecated::bug::*;
 
 macro_rules! bugs {
     ($list:ident $mode:ident: $($name:literal $bug:expr, $budget:literal, $nodes:expr, $faults:expr, $tune_plan:expr,

@@ -16,9 +16,8 @@ use std::{
 
 use sixbells::storage::LogId;
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::BackupFile as Taken;
+pub use crate::deprecated::backups::*;
 
 /// A backup taken during a run. Clones share the file, which is deleted with the last clone.
 #[derive(Clone, Debug)]

@@ -11,9 +11,8 @@ use crate::{
     sim::{Host, Observation, bug::Bug, invariants::state_type::is_user_machine, world},
 };
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::SimObserver as InWorld;
+pub use crate::deprecated::observer::*;
 
 /// State machine hooks that report to the current thread's simulation.
 #[derive(Clone, Copy, Debug, Default)]

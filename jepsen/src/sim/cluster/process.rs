@@ -27,9 +27,8 @@ use crate::sim::{
     world::{disk::SimDisk, log::SimLog, network::SimNetwork},
 };
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::RunningNode as Running;
+pub use crate::deprecated::process::*;
 
 /// The name of every simulated cluster.
 pub const CLUSTER: &str = "simulated";

@@ -16,9 +16,8 @@ use super::{
 };
 use crate::{machine::instrumented::Numbered, sim::SimRuntime};
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::OldVersion as Older;
+pub use crate::deprecated::upgrade::*;
 
 type StartFuture<S> = LocalBoxFuture<'static, Result<RunningNode<S>, StartError>>;
 type StartFn<S> = fn(StartOptions, Environment, Mode) -> StartFuture<S>;

@@ -31,9 +31,8 @@ use super::{
 };
 use crate::machine::{Command, Workbench, instrumented::Numbered};
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{CaseResult as Course, DiagnosisCase as Ailment};
+pub use crate::deprecated::diagnosis::*;
 
 /// How long recovery may take. It exceeds the two minutes for which members report past problems.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);

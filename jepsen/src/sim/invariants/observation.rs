@@ -11,9 +11,8 @@ use sixbells::{
     storage::{LogId, LogState, Vote},
 };
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{LoggedEntry as Logged, OpOutcome as End};
+pub use crate::deprecated::observation::*;
 
 /// The ID of a simulated host, which runs a node, a client or the harness. A node's host ID equals
 /// its node ID.

@@ -11,9 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::sim::scenarios::operator_fuzz::OperatorAction;
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{FaultTarget as Whom, PartitionShape as Cut};
+pub use crate::deprecated::fault::*;
 
 /// The target of a fault. It is resolved to a node when the fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -29,9 +29,8 @@ use super::{
 };
 use crate::{machine::digest::digest, nemesis::Link};
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::FiredFault as Episode;
+pub use crate::deprecated::nemesis::*;
 
 /// A fault that fired, and the interval during which it was active.
 #[derive(Clone, Debug, PartialEq)]
@@ -452,10 +451,6 @@ async fn inject_disk_fault<S: StateMachine>(
     }
     Some(())
 }
-
-// The former name. This is a re-export because variants cannot be imported through a type alias.
-#[doc(hidden)]
-pub use self::Attempt as Outcome;
 
 /// The outcome of an admin operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -28,9 +28,8 @@ use super::{
     world::network::Links,
 };
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{PlanConstraints as Frame, RoutingPolicy as Manner};
+pub use crate::deprecated::plan::*;
 
 /// A scheduled fault.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -61,16 +61,11 @@ use crate::{
     machine::digest::digest,
 };
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::RunRecord as Story;
+pub use crate::deprecated::run::*;
 
 /// How far cluster time may be ahead of the true time. Clock samples can travel over slow links.
 const CLUSTER_TIME_TOLERANCE: Duration = Duration::from_secs(2);
-
-/// The former name of [`RunResult`].
-#[deprecated(note = "renamed to `RunResult`")]
-pub type Outcome = RunResult;
 
 /// The verdict of a run.
 #[derive(Debug)]
@@ -314,17 +309,6 @@ fn check_state_type<S: StateMachine>(
     // Other checks report a panic outside `apply`, `tick` and `query`.
     let (oracle, sentence) = catch_panic(|| state_type::check(run_record, contexts)).ok()??;
     Some(Violation { oracle, at: run_record.traces.simulated, sentence })
-}
-
-/// The former name of [`simulate`].
-#[deprecated(note = "renamed to `simulate`")]
-pub fn tell<S: StateMachine>(
-    plan: &Plan,
-    suite: &Suite<S>,
-    bug: Option<Bug>,
-    log: Option<Box<dyn FnMut(String)>>,
-) -> RunRecord<S> {
-    simulate(plan, suite, bug, log)
 }
 
 /// Executes a plan and returns its full record, without checking the history. `log` receives the

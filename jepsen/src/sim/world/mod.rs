@@ -48,9 +48,8 @@ use self::{
 };
 use super::{Host, Observation, bug::kind::Bug};
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::RunStats as Traces;
+pub use crate::deprecated::world::*;
 
 /// The host that the harness itself runs on. It is never killed.
 pub const HARNESS: Host = 0;

@@ -43,9 +43,8 @@ use crate::history::formats::jsonl::JsonEventReader;
 use crate::history::formats::syntax::{Format, Syntax};
 use crate::history::{Event, EventType, InputHints, Process, Skipped};
 
-// Kept for compatibility with released code.
 #[doc(hidden)]
-pub use self::TailUpdate as News;
+pub use crate::deprecated::follow::*;
 
 /// The maximum size of one event, generous enough for a read of a large list.
 pub const UNFINISHED_BYTES_MAX: usize = 64 << 20;

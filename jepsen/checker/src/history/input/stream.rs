@@ -24,9 +24,8 @@ use crate::history::formats::syntax::Format;
 use crate::history::pairing::{Clock, Operation, Paired, Pairing};
 use crate::history::{Event, InputHints, Process, Skipped, SmolStr};
 
-// Kept for compatibility with released code.
 #[doc(hidden)]
-pub use self::{StreamSource as Place, StreamedHistory as Taken};
+pub use crate::deprecated::stream::*;
 
 /// The size of each read.
 const CHUNK_BYTES: usize = 1 << 20;

@@ -25,9 +25,8 @@ use smol_str::SmolStr;
 
 use super::{Details, Event, EventType, Process, Value};
 
-// Kept for compatibility with released code.
 #[doc(hidden)]
-pub use self::CompletionData as Ending;
+pub use crate::deprecated::pairing::*;
 
 /// How an operation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -47,12 +47,8 @@ use self::{
 };
 use super::observation::{Observation, Replica};
 
-// Former names, kept for compatibility.
 #[doc(hidden)]
-pub use self::{
-    AppliedOrder as Order, ClusterModel as Ledger, CommittedEntry as Settled, EntrySummary as Held,
-    LogImage as Image, NodeModel as Account, OracleSet as Panel,
-};
+pub use crate::deprecated::oracle::*;
 
 /// A checker for one invariant that must hold throughout a run.
 pub trait Oracle: fmt::Debug {

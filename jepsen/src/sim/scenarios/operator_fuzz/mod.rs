@@ -22,9 +22,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::sim::nemesis::fault::Fault;
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::OperatorAction as Order;
+pub use crate::deprecated::operator_fuzz::*;
 
 /// The members that an action targets. Indexes wrap around.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

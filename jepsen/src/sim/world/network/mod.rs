@@ -52,9 +52,8 @@ use crate::{
     sim::{Host, world},
 };
 
-// Former name, kept for compatibility.
 #[doc(hidden)]
-pub use self::MessageFault as Mishap;
+pub use crate::deprecated::network::*;
 
 /// The network between the hosts of a simulation. Clones refer to the same network.
 #[derive(Clone, Default)]

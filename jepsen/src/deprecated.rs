@@ -1,0 +1,153 @@
+//! Former names of public items, kept so that released programs compile.
+//!
+//! Each module here is named after the module that re-exports its contents with a hidden glob.
+//! Types are renamed with `pub use` if callers may import their variants or use them as values,
+//! which a type alias would not allow. `tests/compat/api` imports every name by its old paths.
+
+#![doc(hidden)]
+
+/// Defines a deprecated function or method that calls its replacement.
+macro_rules! forward {
+    ($old:ident $(<$generic:ident: $bound:ident>)? ($($arg:ident: $type:ty),*)
+        $(-> $output:ty)? => $new:path) => {
+        #[doc(hidden)]
+        #[deprecated = concat!("renamed to `", stringify!($new), "`")]
+        pub fn $old $(<$generic: $bound>)? ($($arg: $type),*) $(-> $output)? {
+            $new($($arg),*)
+        }
+    };
+}
+
+pub(crate) mod root {
+    pub use crate::{
+        checker::{convergence as replicas, eventual::analysis as eventual},
+        client::{journal, load, watcher as mirror},
+        cluster::status_poller as observer,
+        generator as suite,
+        machine::{bank, instrumented as subject},
+        nemesis::{corruption as damage, proxy},
+    };
+}
+
+pub(crate) mod checker {
+    pub use sixbells_checker::time_format as moment;
+}
+
+pub(crate) mod contrast {
+    pub use crate::contrast::{ClientStats as Bill, Finding as Outcome};
+}
+
+pub(crate) mod convergence {
+    pub use crate::checker::convergence::Convergence as Rest;
+}
+
+pub(crate) mod corruption {
+    pub use crate::nemesis::corruption::RecoveredState as Held;
+}
+
+pub(crate) mod eventual {
+    pub use crate::checker::eventual::{SessionViolation as Lapse, Visibility as Sight};
+}
+
+pub(crate) mod generator {
+    pub use crate::generator::OpResult as Told;
+}
+
+pub(crate) mod trial {
+    #[deprecated = "renamed to `TrialResult`"]
+    pub type Outcome = crate::trial::TrialResult;
+}
+
+pub(crate) mod workload {
+    pub use crate::workload::SuiteScript as Suited;
+}
+
+// `sim` and its submodules.
+
+pub(crate) mod sim {
+    pub use crate::sim::{
+        LoggedEntry as Logged, MessageFault as Mishap, OpOutcome as End, OpResult as Told,
+        campaign::{corpus, pair_coverage as pairs, seeds},
+        client::history as record,
+        cluster::{backups, observer as witness, process, upgrade},
+        invariants::{observation, oracle},
+        nemesis::fault,
+        plan::{shrink, variation},
+        scenarios::operator_fuzz as orders,
+        world::{clock, disk, log, network, runtime},
+    };
+}
+
+pub(crate) mod backups {
+    pub use crate::sim::cluster::backups::BackupFile as Taken;
+}
+
+pub(crate) mod bug {
+    pub use crate::sim::bug::BugSpec as Planted;
+}
+
+pub(crate) mod diagnosis {
+    pub use crate::sim::diagnosis::{CaseResult as Course, DiagnosisCase as Ailment};
+}
+
+pub(crate) mod fault {
+    pub use crate::sim::nemesis::fault::{FaultTarget as Whom, PartitionShape as Cut};
+}
+
+pub(crate) mod nemesis {
+    pub use crate::sim::nemesis::{Attempt as Outcome, FiredFault as Episode};
+}
+
+pub(crate) mod network {
+    pub use crate::sim::world::network::MessageFault as Mishap;
+}
+
+pub(crate) mod observation {
+    pub use crate::sim::invariants::observation::{LoggedEntry as Logged, OpOutcome as End};
+}
+
+pub(crate) mod observer {
+    pub use crate::sim::cluster::observer::SimObserver as InWorld;
+}
+
+pub(crate) mod operator_fuzz {
+    pub use crate::sim::scenarios::operator_fuzz::OperatorAction as Order;
+}
+
+pub(crate) mod oracle {
+    pub use crate::sim::invariants::oracle::{
+        AppliedOrder as Order, ClusterModel as Ledger, CommittedEntry as Settled,
+        EntrySummary as Held, LogImage as Image, NodeModel as Account, OracleSet as Panel,
+    };
+}
+
+pub(crate) mod plan {
+    pub use crate::sim::plan::{PlanConstraints as Frame, RoutingPolicy as Manner};
+}
+
+pub(crate) mod process {
+    pub use crate::sim::cluster::process::RunningNode as Running;
+}
+
+pub(crate) mod run {
+    use sixbells::StateMachine;
+
+    pub use crate::sim::run::RunRecord as Story;
+    use crate::sim::run::{RunResult, simulate};
+    use crate::{generator::Suite, sim::Plan, sim::bug::Bug};
+
+    #[deprecated = "renamed to `RunResult`"]
+    pub type Outcome = RunResult;
+
+    forward!(tell<S: StateMachine>(
+        plan: &Plan, suite: &Suite<S>, bug: Option<Bug>, log: Option<Box<dyn FnMut(String)>>
+    ) -> Story<S> => simulate);
+}
+
+pub(crate) mod upgrade {
+    pub use crate::sim::cluster::upgrade::OldVersion as Older;
+}
+
+pub(crate) mod world {
+    pub use crate::sim::world::RunStats as Traces;
+}
