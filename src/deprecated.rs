@@ -42,13 +42,12 @@ pub(crate) mod root {
     alias!(Doors => Environment);
     alias!(Vector => VersionVector);
     alias!(Waits => BlockedOn);
-}
 
-pub(crate) mod facts {
-    use crate::error_code::CodedError;
-    pub use crate::error_code::ErrorCode as Fact;
+    pub mod facts {
+        pub use crate::error_code::{CodedError, ErrorCode, ErrorCode as Fact};
 
-    alias!(Explained => CodedError);
+        alias!(Explained => CodedError);
+    }
 }
 
 #[cfg(any(test, feature = "plant"))]

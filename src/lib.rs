@@ -125,7 +125,6 @@ mod error;
 mod error_code;
 mod eventual;
 mod executor;
-pub mod facts;
 #[cfg(any(test, feature = "plant"))]
 #[doc(hidden)]
 pub mod fuzz;
@@ -155,7 +154,7 @@ pub use encoding::payload::Encoding;
 #[doc(hidden)]
 pub use encoding::payload::encode;
 pub use error::{Corruption, Error, Refusal, StartError, stop_reason::StopReason};
-pub use error_code::ErrorCode;
+pub use error_code::{CodedError, ErrorCode};
 pub use eventual::{
     EventualSession, Receipt, ReceiptId, RevokedAnswer, RevokedAnswers, Settled, Token,
     UnreplicatedWrite, unreplicated_writes,

@@ -30,7 +30,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 macro_rules! error_codes {
     ($($(#[$doc:meta])* $number:literal $code:ident $name:literal;)*) => {
         /// A machine-readable code for the cause of a failure. Match on it instead of parsing error
-        /// messages.
+        /// messages: the names of codes are stable, but messages may change.
+        ///
+        /// A code identifies why an RPC failed, a request was rejected or a node stopped.
+        /// [`CodedError`] pairs it with a message. To diagnose a whole cluster, see
+        /// [`why`](crate::why).
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
         pub enum ErrorCode {

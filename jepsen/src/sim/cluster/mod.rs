@@ -29,9 +29,7 @@ use std::{
     time::Duration,
 };
 
-use sixbells::{
-    Config, Mode, Refusal, StartError, StateMachine, facts::ErrorCode, runtime::AsyncRuntime,
-};
+use sixbells::{Config, ErrorCode, Mode, Refusal, StartError, StateMachine, runtime::AsyncRuntime};
 use tokio::sync::oneshot;
 
 pub use self::process::CLUSTER;

@@ -12,9 +12,8 @@ use std::{
 };
 
 use sixbells::{
-    Builder, Config, Environment, Error, EventualNode, EventualStatus, Handle, Mode, Node,
-    StartError, StateMachine, Status,
-    facts::ErrorCode,
+    Builder, Config, Environment, Error, ErrorCode, EventualNode, EventualStatus, Handle, Mode,
+    Node, StartError, StateMachine, Status,
     runtime::AsyncRuntime,
     storage::{Backup, Identity},
     transport::Transport,

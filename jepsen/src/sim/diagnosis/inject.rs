@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use rand::{RngExt, seq::IndexedRandom};
-use sixbells::{Node, facts::ErrorCode, runtime::AsyncRuntime};
+use sixbells::{ErrorCode, Node, runtime::AsyncRuntime};
 
 use super::{DiagnosisCase, DiagnosisRun, is_serving, load::RetryPolicy};
 use crate::{

@@ -9,7 +9,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use sixbells::{StartError, StateMachine, facts::ErrorCode, runtime::AsyncRuntime};
+use sixbells::{ErrorCode, StartError, StateMachine, runtime::AsyncRuntime};
 use tokio::sync::oneshot;
 
 use crate::{

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::SliceRandom};
-use sixbells::{StateMachine, facts::ErrorCode, runtime::AsyncRuntime};
+use sixbells::{ErrorCode, StateMachine, runtime::AsyncRuntime};
 
 use crate::{
     client::watcher::Mirror,

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use sixbells::{Error, Node, StateMachine, Status, facts::ErrorCode, runtime::AsyncRuntime};
+use sixbells::{Error, ErrorCode, Node, StateMachine, Status, runtime::AsyncRuntime};
 
 use super::{
     Members, OperatorAction, Peers,

@@ -10,8 +10,7 @@ use std::{
 };
 
 use sixbells::{
-    StartError,
-    facts::ErrorCode,
+    ErrorCode, StartError,
     runtime::AsyncRuntime,
     transport::{BoxFuture, CallError, Lane, Message, Peer, RpcError, Service, Transport},
 };

@@ -16,7 +16,7 @@ use std::{
 
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
-use sixbells::facts::ErrorCode;
+use sixbells::ErrorCode;
 
 use crate::{
     nemesis::Link,

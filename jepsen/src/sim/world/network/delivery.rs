@@ -24,8 +24,7 @@ use std::{mem, ops::Range, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::{Either, select};
 use sixbells::{
-    facts::{CodedError, ErrorCode},
-    inspect,
+    CodedError, ErrorCode, inspect,
     runtime::AsyncRuntime,
     storage::Identity,
     transport::{Caller, HandshakeInfo, Kind, Lane, Message, Peer, Request, Turn},

@@ -33,7 +33,7 @@ use std::{
 };
 
 use sixbells::{
-    facts::ErrorCode,
+    ErrorCode,
     storage::Identity,
     transport::{Kind, Lane, Service, Transport},
 };

@@ -6,8 +6,7 @@
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
 use sixbells::{
-    StartError,
-    facts::ErrorCode,
+    ErrorCode, StartError,
     runtime::AsyncRuntime,
     storage::Identity,
     transport::{
