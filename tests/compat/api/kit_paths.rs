@@ -1,7 +1,7 @@
 //! Imports every public item of the test kit at release `5d06927` by its path in that release.
 //!
-//! This file only has to compile. When you move or rename an item, add a hidden re-export to the
-//! kit instead of editing this list.
+//! This file only has to compile. When you move or rename an item, keep the old name in the kit's
+//! `deprecated.rs` instead of editing this list.
 
 #![expect(unused_imports, deprecated, reason = "the imports are the test")]
 
@@ -110,4 +110,33 @@ use sixbells_jepsen::workload::{
     Transactions, Workload, failed,
 };
 
-fn main() {}
+// Former names at the paths that later releases added, and in the modules of the checker.
+use sixbells_jepsen::{
+    checker::{convergence::Rest as _, moment::moment as _},
+    faults::{Band, bands},
+    generator::Told as _,
+    history::each::{Place as _, Taken as _, each as _},
+    history::stream::{Place as _, Taken as _, each as _},
+    history::{follow::News, pairing::Ending},
+    model::AnsweringCounter,
+    nemesis::corruption::Held as _,
+    sim::cluster::{backups::Taken as _, observer::InWorld as _},
+    sim::cluster::{process::Running as _, upgrade::Older as _},
+    sim::invariants::observation::{End as _, Logged as _},
+    sim::invariants::oracle::{
+        Account as _, Held as _, Image as _, Ledger as _, Order as _, Panel as _, Settled as _,
+    },
+    sim::nemesis::fault::{Cut as _, Whom as _},
+    sim::{scenarios::operator_fuzz::Order as _, world::network::Mishap as _},
+    terminal::Ink,
+};
+
+fn main() {
+    type Cluster = sixbells_jepsen::sim::cluster::Cluster<Workbench>;
+    let _ = (Cluster::excuse, Cluster::rotten, Cluster::wanted);
+    let _ = (Bug::plant, Record::<Workbench>::under_way);
+
+    // Importing variants and using unit structs as values must work through the old names too.
+    use sixbells_jepsen::sim::fault::Whom::Leader;
+    let _ = (Leader, InWorld);
+}

@@ -4,10 +4,15 @@
 
 use std::convert::identity;
 
-use sixbells::{facts::Fact::Forbidden, plant, storage::Opening::Whole};
+use sixbells::{
+    facts::Fact::Forbidden,
+    plant,
+    storage::{MemoryLog, Opening::Whole, SteppedLog},
+};
 
 fn main() {
     let _: fn(sixbells::Damage) -> sixbells::Corruption = identity;
+    let _: fn(sixbells::Doors) -> sixbells::Environment = identity;
     let _: fn(sixbells::Waits) -> sixbells::BlockedOn = identity;
     let _: fn(sixbells::Author) -> sixbells::ReplicaId = identity;
     let _: fn(sixbells::Vector) -> sixbells::VersionVector = identity;
@@ -29,6 +34,8 @@ fn main() {
     let _: fn(String, String) -> _ = sixbells::storage::Backup::place;
     let _ = (plant::plant, plant::planted, plant::steer, plant::set_date_ahead);
     let _ = sixbells::hostile::DECODERS;
+    let _ = (sixbells::inspect::unread, sixbells::schema::Schema::unseen, sixbells::Why::and);
+    let _ = (MemoryLog::hold, MemoryLog::release, SteppedLog::keep_files);
 
     // Importing variants and constructing structs must work through the old names too.
     let _ = (Forbidden, Whole);

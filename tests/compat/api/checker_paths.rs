@@ -1,7 +1,8 @@
 //! Imports every public item of the released `sixbells-checker` and `sixbells-test` (commit
 //! `5d06927`) by its released path. This file only has to compile.
 //!
-//! If a move or rename breaks an import, add a hidden re-export instead of editing the import.
+//! If a move or rename breaks an import, keep the old name in the crate's `deprecated.rs` instead
+//! of editing the import.
 
 #![expect(unused_imports, reason = "resolving the imports is the test")]
 
@@ -73,3 +74,19 @@ use sixbells_test::{
     partition::{Link as _, Shape as _, links_of as _},
     store::RunFolder as _,
 };
+
+// Former names at the paths that later releases added.
+use sixbells_checker::history::stream::{Place as _, Taken as _, each as _};
+use sixbells_checker::time_format::moment as _;
+
+fn main() {
+    use sixbells_checker::history::follow::{Follower, Tail};
+    use sixbells_checker::history::{Operation, ProcessNames};
+    use sixbells_checker::{budget::Budget, generate::Shape, model::Register, page::Page};
+    use sixbells_checker::{report::Report, stats::Stats, terminal::Ink, transactions};
+
+    let _ = (Budget::look, Budget::take, Budget::give, Shape::make, Register::beginning_with);
+    let _ = (Follower::others, Tail::look, Operation::end, ProcessNames::in_words);
+    let _ = (Page::of, Report::words, Stats::of, Ink::of_stdout);
+    let _ = (transactions::Transactions::judge, sixbells_test::store::RunFolder::date);
+}
