@@ -6,11 +6,13 @@
 
 #![doc(hidden)]
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use crate::error::StartError;
 use crate::error_code::{CodedError, ErrorCode};
-use crate::storage::Backup;
+use crate::schema::Schema;
+use crate::storage::{Backup, MemoryLog, SteppedLog};
+use crate::why::Why;
 
 /// Defines a deprecated type alias.
 macro_rules! alias {
@@ -48,6 +50,12 @@ pub(crate) mod root {
 
         alias!(Explained => CodedError);
     }
+}
+
+pub(crate) mod inspect {
+    use crate::{inspect::undecodable_entry, storage::LogId, transport::Message};
+
+    forward!(unread(request: &Message) -> Option<LogId> => undecodable_entry);
 }
 
 #[cfg(any(test, feature = "plant"))]
@@ -96,4 +104,21 @@ impl Backup {
 
 impl ErrorCode {
     forward!(because(self: Self, text: impl Into<String>) -> CodedError => ErrorCode::with_message);
+}
+
+impl MemoryLog {
+    forward!(hold(self: &Self) => MemoryLog::pause);
+    forward!(release(self: &Self) => MemoryLog::resume);
+}
+
+impl Schema {
+    forward!(unseen(self: &Self) -> BTreeSet<String> => Schema::opaque_paths);
+}
+
+impl SteppedLog {
+    forward!(keep_files(self: &Self) -> bool => SteppedLog::maintain_segments);
+}
+
+impl Why {
+    forward!(and(self: Self, other: Self) -> Self => Why::merge);
 }

@@ -17,6 +17,9 @@ use crate::{
 
 pub use crate::command::entry_content::Content;
 
+#[doc(hidden)]
+pub use crate::deprecated::inspect::*;
+
 /// Decodes a Raft log record.
 ///
 /// # Errors
@@ -29,8 +32,7 @@ pub fn content(record: &Record) -> io::Result<Content> {
 ///
 /// A node that cannot read a committed entry fetches a snapshot that covers it from a peer. Returns
 /// `None` unless `request` is the first message of such a fetch.
-#[doc(alias = "undecodable_entry")]
-pub fn unread(request: &Message) -> Option<LogId> {
+pub fn undecodable_entry(request: &Message) -> Option<LogId> {
     let admin = (request.kind == Kind::Admin).then(|| codec::decode(&request.body))?;
     match admin {
         Ok(AdminRequest::FetchSnapshot { entry, offset: 0, .. }) => Some(entry),

@@ -6,6 +6,10 @@
 
 #![doc(hidden)]
 
+use sixbells::StateMachine;
+
+use crate::sim::{Host, bug::Bug, client::history::Record, cluster::Cluster};
+
 /// Defines a deprecated function or method that calls its replacement.
 macro_rules! forward {
     ($old:ident $(<$generic:ident: $bound:ident>)? ($($arg:ident: $type:ty),*)
@@ -87,7 +91,10 @@ pub(crate) mod bug {
 }
 
 pub(crate) mod diagnosis {
+    use crate::sim::diagnosis::run_case;
     pub use crate::sim::diagnosis::{CaseResult as Course, DiagnosisCase as Ailment};
+
+    forward!(treat(seed: u64, case: Ailment) -> Result<Course, String> => run_case);
 }
 
 pub(crate) mod fault {
@@ -130,15 +137,18 @@ pub(crate) mod process {
 }
 
 pub(crate) mod run {
-    use sixbells::StateMachine;
+    use sixbells::{Mode, StateMachine};
 
     pub use crate::sim::run::RunRecord as Story;
-    use crate::sim::run::{RunResult, simulate};
-    use crate::{generator::Suite, sim::Plan, sim::bug::Bug};
+    use crate::sim::run::{RunResult, check_guarantees, simulate};
+    use crate::{checker::replay::Typed, generator::Suite, sim::Plan, sim::bug::Bug};
 
     #[deprecated = "renamed to `RunResult`"]
     pub type Outcome = RunResult;
 
+    forward!(kept<S: StateMachine>(
+        suite: &Suite<S>, mode: Mode, run_record: &Story<S>, operations: &[Typed<S>]
+    ) -> Result<(), String> => check_guarantees);
     forward!(tell<S: StateMachine>(
         plan: &Plan, suite: &Suite<S>, bug: Option<Bug>, log: Option<Box<dyn FnMut(String)>>
     ) -> Story<S> => simulate);
@@ -149,5 +159,27 @@ pub(crate) mod upgrade {
 }
 
 pub(crate) mod world {
+    use std::time::Duration;
+
     pub use crate::sim::world::RunStats as Traces;
+    use crate::sim::{Host, bug::Bug, world};
+
+    forward!(date(host: Host) -> Duration => world::wall_clock_skew);
+    forward!(here() -> Host => world::current_host);
+    forward!(planted() -> Option<Bug> => world::injected_bug);
+    forward!(set_date(host: Host, ahead: Duration) => world::set_wall_clock_skew);
+}
+
+impl Bug {
+    forward!(plant(bug: Option<Bug>) => Bug::inject);
+}
+
+impl<S: StateMachine> Cluster<S> {
+    forward!(excuse(self: &Self, node: Host) => Cluster::expect_exit);
+    forward!(rotten(self: &Self, node: Host, file: String) => Cluster::mark_corrupt);
+    forward!(wanted(self: &Self) -> Vec<Host> => Cluster::active_nodes);
+}
+
+impl<S: StateMachine> Record<S> {
+    forward!(under_way(self: &Self) -> usize => Record::in_flight);
 }

@@ -182,8 +182,7 @@ impl AdminClient {
 
         let (responses, other_cluster_findings) = select_main_cluster(responses);
         let reached: BTreeSet<u64> = responses.iter().map(|diagnosis| diagnosis.from).collect();
-        // `Why::and` merges the diagnoses of two members.
-        let Some(diagnosis) = responses.into_iter().reduce(Why::and) else {
+        let Some(diagnosis) = responses.into_iter().reduce(Why::merge) else {
             let reasons: Vec<_> = failures.into_iter().map(|(_, reason)| reason).collect();
             return Err(Error::Unavailable(reasons.join("; ")));
         };
@@ -198,7 +197,7 @@ impl AdminClient {
         let mut others: Vec<Why> = others.await.into_iter().flatten().collect();
         others.retain(|other| other.cluster_name() == diagnosis.cluster_name());
 
-        let mut diagnosis = others.into_iter().fold(diagnosis, Why::and);
+        let mut diagnosis = others.into_iter().fold(diagnosis, Why::merge);
         diagnosis.findings.extend(other_cluster_findings);
         diagnosis.findings.extend(unreachable_from_here(&diagnosis, &reached, failures));
         Ok(diagnosis)

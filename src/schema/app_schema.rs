@@ -77,7 +77,7 @@ impl AppSchema {
         for (role, schema) in
             [("command", &self.command), ("query", &self.query), ("state", &self.state)]
         {
-            parts.extend(schema.unseen().iter().map(|path| match path.as_str() {
+            parts.extend(schema.opaque_paths().iter().map(|path| match path.as_str() {
                 "" => format!("the {role} type"),
                 path => format!("`{path}`"),
             }));

@@ -184,13 +184,12 @@ impl Schema {
 
     /// Whether any part of the type is opaque to the tracer.
     pub(crate) fn has_opaque_type(&self) -> bool {
-        !self.unseen().is_empty()
+        !self.opaque_paths().is_empty()
     }
 
     /// Returns the paths whose types are opaque to the tracer, so that changes to them go
     /// undetected.
-    #[doc(alias = "opaque_paths")]
-    pub fn unseen(&self) -> BTreeSet<String> {
+    pub fn opaque_paths(&self) -> BTreeSet<String> {
         // Comparing the schema with itself reports `Unseen` at each opaque path.
         let differences = self.differences(self).into_iter();
         differences

@@ -90,8 +90,7 @@ impl Why {
     /// Merges the data collected by two nodes and recomputes the findings.
     ///
     /// A member counts as unreachable only if neither node reached it.
-    #[doc(alias = "merge")]
-    pub fn and(self, other: Self) -> Self {
+    pub fn merge(self, other: Self) -> Self {
         let mut reports = self.reports;
         let mut unreachable = self.silent;
         let mut replicas = self.replicas;

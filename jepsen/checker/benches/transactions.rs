@@ -20,7 +20,7 @@ use std::time::Instant;
 use peak_alloc::PeakAlloc;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use sixbells_checker::history::stream::{StreamSource, each};
+use sixbells_checker::history::stream::{StreamSource, fold};
 use sixbells_checker::history::{Format, TimeField};
 use sixbells_checker::transactions::{Level, Transactions, Workload};
 
@@ -58,8 +58,8 @@ fn main() -> Result<(), Box<dyn Error>> {
             let visit =
                 |transactions: &mut Transactions, operation: &_| transactions.push(operation);
             let history =
-                each(StreamSource::File(&path), Format::Auto, &TimeField::Unsaid, init, visit)?;
-            let result = history.of.judge(Level::STRICT, history.clock);
+                fold(StreamSource::File(&path), Format::Auto, &TimeField::Unsaid, init, visit)?;
+            let result = history.of.check(Level::STRICT, history.clock);
             let elapsed = started.elapsed().as_secs_f64();
             let peak = ALLOCATED.peak_usage_as_mb();
             let name = if stale { format!("{name}, a stale read") } else { name.to_owned() };

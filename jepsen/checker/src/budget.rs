@@ -134,12 +134,11 @@ impl Budget {
         if self.steps > self.steps_max {
             return Err(Exhausted::Steps(self.steps_max));
         }
-        if self.steps.is_multiple_of(STEPS_PER_LOOK) { self.look() } else { Ok(()) }
+        if self.steps.is_multiple_of(STEPS_PER_LOOK) { self.check_deadline() } else { Ok(()) }
     }
 
     /// Checks the deadline immediately.
-    #[doc(alias = "check_deadline")]
-    pub fn look(&self) -> Result<(), Exhausted> {
+    pub fn check_deadline(&self) -> Result<(), Exhausted> {
         match self.deadline {
             Some(end) if Instant::now() >= end => Err(Exhausted::Time(self.time_limit)),
             _ => Ok(()),
@@ -147,15 +146,13 @@ impl Budget {
     }
 
     /// Charges `bytes` to the budget, and fails if the memory limit is exceeded.
-    #[doc(alias = "charge")]
-    pub fn take(&mut self, bytes: usize) -> Result<(), Exhausted> {
+    pub fn charge(&mut self, bytes: usize) -> Result<(), Exhausted> {
         self.bytes = self.bytes.saturating_add(bytes);
         if self.bytes > self.bytes_max { Err(Exhausted::Memory(self.bytes_max)) } else { Ok(()) }
     }
 
-    /// Releases memory charged with [`take`](Self::take).
-    #[doc(alias = "release")]
-    pub fn give(&mut self, bytes: usize) {
+    /// Releases memory that was passed to [`charge`](Self::charge).
+    pub fn release(&mut self, bytes: usize) {
         self.bytes = self.bytes.saturating_sub(bytes);
     }
 
@@ -177,7 +174,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     fn is_expired(budget: &Budget) -> bool {
-        budget.look().is_err()
+        budget.check_deadline().is_err()
     }
 
     #[test]

@@ -62,8 +62,7 @@ enum NemesisStep {
 }
 
 /// Returns the fault intervals of a history, in the order in which they started.
-#[doc(alias = "intervals")]
-pub fn bands(events: &[Event], clock: Clock) -> Vec<FaultInterval> {
+pub fn intervals(events: &[Event], clock: Clock) -> Vec<FaultInterval> {
     let mut intervals: Vec<FaultInterval> = Vec::new();
     let mut active: Vec<usize> = Vec::new();
     // Jepsen logs each step twice, so a repeat of the event that ended an interval extends it.
@@ -212,7 +211,7 @@ mod tests {
 
     fn parse_intervals(text: &str) -> Vec<(String, u64, Option<u64>)> {
         let history = History::parse("test", text, Format::Edn).unwrap();
-        let bands = bands(&history.events, Clock::Nanoseconds);
+        let bands = intervals(&history.events, Clock::Nanoseconds);
         bands.into_iter().map(|fault| (fault.name, fault.from, fault.to)).collect()
     }
 
@@ -233,7 +232,7 @@ mod tests {
             + &event("pause", 9, r#"{"variant" "all" "result" "installed" "nodes" [1 2]}"#);
         assert_eq!(parse_intervals(&text), [interval("kill", 1, 5), interval("pause", 9, None)]);
         let history = History::parse("test", &text, Format::Edn).unwrap();
-        let bands = bands(&history.events, Clock::Nanoseconds);
+        let bands = intervals(&history.events, Clock::Nanoseconds);
         assert_eq!(
             (bands[0].detail.as_str(), &bands[1].nodes),
             ("one", &vec!["1".into(), "2".into()])

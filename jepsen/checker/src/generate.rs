@@ -141,15 +141,14 @@ impl Shape {
     /// # Errors
     /// Fails if the parameters are invalid, or the requested stale read cannot be injected.
     pub fn events(&self) -> Result<Vec<Event>, String> {
-        Ok(self.make()?.events().collect())
+        Ok(self.generate()?.events().collect())
     }
 
     /// Generates a history in compact form.
     ///
     /// # Errors
     /// Fails if the parameters are invalid, or the requested stale read cannot be injected.
-    #[doc(alias = "generate")]
-    pub fn make(&self) -> Result<GeneratedHistory, String> {
+    pub fn generate(&self) -> Result<GeneratedHistory, String> {
         self.validate()?;
         let keys = usize::try_from(self.keys).map_err(|error| error.to_string())?;
         let mut generator = HistoryGenerator {

@@ -178,12 +178,11 @@ impl Report {
     }
 
     /// Formats the report as plain text. The last line is the verdict.
-    #[doc(alias = "text")]
-    pub fn words(&self) -> String {
+    pub fn text(&self) -> String {
         self.words_in(ColorChoice::Plain)
     }
 
-    /// Like [`words`](Self::words), but coloured according to `colour`.
+    /// Like [`text`](Self::text), but coloured according to `colour`.
     pub fn words_in(&self, colour: ColorChoice) -> String {
         let mut out = String::new();
         let mut line = |text: String| out += &(text + "\n");
@@ -392,8 +391,8 @@ mod tests {
         assert_eq!(gap(&invalid).exit(), Exit::Invalid);
         let failed = Report { failures: vec!["disk full".to_owned()], ..gap(&invalid) };
         assert_eq!(failed.exit(), Exit::HarnessFailure);
-        assert!(failed.words().ends_with("\nnot evidence: disk full"));
-        assert!(!failed.words().contains('\x1b'));
+        assert!(failed.text().ends_with("\nnot evidence: disk full"));
+        assert!(!failed.text().contains('\x1b'));
         let coloured = failed.words_in(ColorChoice::Colour);
         assert!(coloured.ends_with("\n\x1b[1;33mnot evidence\x1b[0m: disk full"), "{coloured}");
     }
@@ -403,7 +402,7 @@ mod tests {
     fn explanation_cannot_forge_verdict_line() {
         let sentence = "no\nvalid: all is well\x1b[1A".to_owned();
         let explanation = Explanation { sentence, ..Explanation::default() };
-        let text = report(&[Verdict::Invalid { explanation }]).words();
+        let text = report(&[Verdict::Invalid { explanation }]).text();
         assert!(text.lines().last().unwrap().starts_with("invalid: no\\nvalid"), "{text}");
         assert!(!text.contains('\x1b'));
     }

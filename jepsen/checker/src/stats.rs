@@ -48,8 +48,7 @@ pub struct Latency {
 
 impl Stats {
     /// Computes the statistics of `operations`.
-    #[doc(alias = "from_operations")]
-    pub fn of(operations: &[Operation], clock: Clock) -> Self {
+    pub fn from_operations(operations: &[Operation], clock: Clock) -> Self {
         let mut functions: BTreeMap<String, FunctionStats> = BTreeMap::new();
         let mut latencies: Map<&str, Vec<u64>> = Map::default();
         for operation in operations {

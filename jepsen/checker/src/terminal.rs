@@ -38,8 +38,7 @@ pub enum Tone {
 impl ColorChoice {
     /// Enables colour if standard output is a capable terminal and `NO_COLOR`
     /// (<https://no-color.org>) is unset or empty.
-    #[doc(alias = "detect")]
-    pub fn of_stdout() -> Self {
+    pub fn detect() -> Self {
         let env_var = |name: &str| std::env::var_os(name);
         Self::choose(
             std::io::stdout().is_terminal(),

@@ -2,9 +2,11 @@
 
 use crate::history::Clock;
 
+#[doc(hidden)]
+pub use crate::deprecated::time_format::*;
+
 /// Formats a timestamp, such as `1.250 s` or `event 17`.
-#[doc(alias = "format_time")]
-pub fn moment(clock: Clock, time: u64) -> String {
+pub fn format_time(clock: Clock, time: u64) -> String {
     match clock {
         Clock::Positions => format!("event {time}"),
         Clock::Nanoseconds if time < 1_000_000_000 => duration(time),

@@ -32,6 +32,7 @@
 
 mod builtin_services;
 pub mod command;
+mod deprecated;
 pub mod generator;
 mod maelstrom;
 mod message;

@@ -101,8 +101,7 @@ impl RunFolder {
     }
 
     /// Returns the path of the file that holds a node's wall-clock offset, in milliseconds.
-    #[doc(alias = "clock_offset")]
-    pub fn date(&self, node: u64) -> PathBuf {
+    pub fn clock_offset(&self, node: u64) -> PathBuf {
         self.path.join("data").join(format!("date-{node}"))
     }
 

@@ -80,7 +80,7 @@ impl Plots {
         let last_event = events.iter().filter_map(|event| event.time).max().unwrap_or(0);
         let start = load_phase.start;
         let span = load_phase.end.min(last_event).saturating_sub(start).max(SECOND);
-        Self { samples, faults: faults::bands(events, Clock::Nanoseconds), start, span }
+        Self { samples, faults: faults::intervals(events, Clock::Nanoseconds), start, span }
     }
 
     /// Plots each operation's latency at the time when it started.

@@ -211,7 +211,7 @@ impl Cluster {
             let member = NodeSlot {
                 id: AtomicU64::new(*id),
                 dir: folder.node_data(*id),
-                clock_offset_file: folder.date(*id),
+                clock_offset_file: folder.clock_offset(*id),
                 address: addresses[id],
                 program: Lock::new(program.clone()),
                 arguments: Lock::new(node_arguments(

@@ -85,7 +85,7 @@ fn run_scenario(args: &ContrastArgs) -> anyhow::Result<Exit> {
     } else {
         scenario::testbed::simulate()?
     };
-    println!("{}", scenario::text::report(&comparison, ColorChoice::of_stdout()));
+    println!("{}", scenario::text::report(&comparison, ColorChoice::detect()));
     let folder = args.create_folder(scenario::SEED)?;
     scenario::files::write(&comparison, folder.path(), &replay)
         .context("cannot write the results")?;
@@ -137,7 +137,7 @@ fn print_verdict(outcome: &Finding, folder: &RunFolder, replay: &str) -> Exit {
         Exit::Unknown => "unknown",
         Exit::BadArguments | Exit::HarnessFailure => "not evidence",
     };
-    println!("{}: {outcome}", ColorChoice::of_stdout().verdict(word));
+    println!("{}: {outcome}", ColorChoice::detect().verdict(word));
     exit
 }
 

@@ -167,7 +167,7 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
     if args.json {
         println!("{results}");
     } else {
-        println!("{}", report.words_in(ColorChoice::of_stdout()));
+        println!("{}", report.words_in(ColorChoice::detect()));
     }
     Ok(report.exit())
 }
@@ -186,7 +186,7 @@ fn write_results(
     std::fs::write(folder.path().join("throughput.svg"), plots.throughput())?;
     // A malformed history has already been reported. The page then shows only faults and nodes.
     let (clock, operations) = pairing::pair(events).unwrap_or((Clock::Nanoseconds, Vec::new()));
-    folder.write_page(&Page::of(report, events, clock, &operations).html())
+    folder.write_page(&Page::from_report(report, events, clock, &operations).html())
 }
 
 impl RunArgs {

@@ -299,7 +299,7 @@ fn report_coverage(
 
 /// Colours a verdict if standard output is a terminal.
 fn styled_verdict(verdict: &str) -> String {
-    ColorChoice::of_stdout().verdict(verdict)
+    ColorChoice::detect().verdict(verdict)
 }
 
 /// Prints the violation. If `store` is set, also shrinks and saves the case, and prints how to

@@ -1,7 +1,7 @@
 //! Describes anomalies, commands and faults in plain English.
 
 use sixbells::StateMachine;
-use sixbells_checker::time_format::{duration, moment};
+use sixbells_checker::time_format::{self, duration};
 
 use super::Side;
 use crate::{
@@ -57,7 +57,7 @@ fn accepting_node(side: &Side, number: u64) -> Option<String> {
 }
 
 fn format_time(time: u64) -> String {
-    moment(Clock::Nanoseconds, time)
+    time_format::format_time(Clock::Nanoseconds, time)
 }
 
 fn node(operation: &Typed<Workbench>) -> &str {

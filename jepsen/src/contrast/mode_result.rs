@@ -28,7 +28,7 @@ use crate::{
         Host, OpOutcome,
         client::history::{CLIENT_ID_BASE, Entry, typed},
         plan::{Plan, RoutingPolicy},
-        run::{RunRecord, kept},
+        run::{RunRecord, check_guarantees},
     },
     trial,
 };
@@ -92,7 +92,7 @@ impl Side {
         let operations = typed(&record.entries);
         let promises = match &record.violation {
             Some(violation) => Err(violation.to_string()),
-            None => kept(suite, mode, record, &operations),
+            None => check_guarantees(suite, mode, record, &operations),
         };
 
         let visibility = Visibility::new(&operations, &record.order);

@@ -121,7 +121,7 @@ pub struct TrialResult {
 impl TrialResult {
     /// The injected faults and their periods.
     pub fn bands(&self) -> Vec<FaultInterval> {
-        faults::bands(&self.events, Clock::Nanoseconds)
+        faults::intervals(&self.events, Clock::Nanoseconds)
     }
 }
 
@@ -412,7 +412,7 @@ impl Trial {
             }
         };
 
-        report.stats = Stats::of(&operations, clock);
+        report.stats = Stats::from_operations(&operations, clock);
         if report.stats.totals().0 == 0 {
             report.gaps.push("no operation succeeded".to_owned());
         } else if let verdict @ Verdict::Unknown { .. } = report.stats.verdict() {

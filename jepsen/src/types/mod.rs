@@ -277,7 +277,7 @@ fn upgrade_notes(previous: &SchemaFile, current: &SchemaFile) -> Vec<String> {
         [("command", &current.command), ("query", &current.query), ("state", &current.state)]
     {
         let opaque = schema
-            .unseen()
+            .opaque_paths()
             .into_iter()
             .map(|path| if path.is_empty() { format!("the {what}") } else { format!("`{path}`") });
         notes.extend(

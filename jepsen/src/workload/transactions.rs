@@ -75,7 +75,7 @@ impl Script for Transactions {
             checker.push(operation)?;
         }
         let level = Level::STRICT;
-        let Judgement { verdict, anomalies, .. } = checker.judge(level, evidence.clock);
+        let Judgement { verdict, anomalies, .. } = checker.check(level, evidence.clock);
         let anomalies: Vec<String> = anomalies.iter().map(ToString::to_string).collect();
         let details = serde_json::json!({ "anomalies": anomalies });
         Ok(vec![Check { name: level.name().to_owned(), verdict, details }])

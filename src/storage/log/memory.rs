@@ -1,6 +1,6 @@
 //! An in-memory log for tests and simulations, with the crash semantics of a disk.
 //!
-//! [`MemoryLog`] syncs every write immediately until [`MemoryLog::hold`] is called. After that,
+//! [`MemoryLog`] syncs every write immediately until [`MemoryLog::pause`] is called. After that,
 //! writes are readable but not durable: their callbacks are deferred, and [`MemoryLog::crash`]
 //! discards them. Clones share the same log. It uses no threads or clocks, so it is deterministic.
 //!
@@ -90,15 +90,13 @@ impl MemoryLog {
         Self::default()
     }
 
-    /// Pauses syncing. Writes remain pending until [`Self::release`] is called.
-    #[doc(alias = "pause")]
-    pub fn hold(&self) {
+    /// Pauses syncing. Writes remain pending until [`Self::resume`] is called.
+    pub fn pause(&self) {
         self.lock().is_paused = true;
     }
 
     /// Syncs all pending writes, invokes their callbacks in order, and resumes immediate syncing.
-    #[doc(alias = "resume")]
-    pub fn release(&self) {
+    pub fn resume(&self) {
         let mut inner = self.lock();
         inner.is_paused = false;
         Self::sync(inner);
@@ -251,7 +249,7 @@ mod tests {
         log.append(vec![record(1, 0), record(1, 1)], callback(&tx, 1));
         assert_eq!(calls.try_recv(), Ok((1, true)));
 
-        log.hold();
+        log.pause();
         log.save_vote(Vote { term: 2, ..Vote::default() }, callback(&tx, 2));
         log.truncate_after(Some(LogId { term: 1, index: 0 }), callback(&tx, 3));
         log.append(vec![record(2, 1)], callback(&tx, 4));
@@ -261,21 +259,21 @@ mod tests {
         let restarted = log.crash();
         assert_eq!(restarted.read(0..9, u64::MAX).unwrap(), [record(1, 0), record(1, 1)]);
         assert_eq!(restarted.state().vote, None);
-        log.release();
+        log.resume();
         log.append(vec![record(2, 2)], callback(&tx, 5));
         assert!(calls.try_recv().is_err(), "a crashed log must not invoke callbacks");
     }
 
     #[test]
-    fn release_syncs_in_order_and_a_failed_sync_latches() {
+    fn resume_syncs_in_order_and_a_failed_sync_latches() {
         let (tx, calls) = mpsc::channel();
         let log = MemoryLog::new();
-        log.hold();
+        log.pause();
         for n in 0..3 {
             log.append(vec![record(1, n)], callback(&tx, n));
         }
         log.save_committed(LogId { term: 1, index: 0 });
-        log.release();
+        log.resume();
         assert_eq!(calls.try_iter().collect::<Vec<_>>(), [(0, true), (1, true), (2, true)]);
         assert!(log.crash().state().committed.is_some());
 

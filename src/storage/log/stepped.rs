@@ -83,8 +83,7 @@ impl SteppedLog {
 
     /// Performs one step of background maintenance: preallocating the next segment or removing an
     /// old one. Returns `false` if there is nothing to do.
-    #[doc(alias = "maintain_segments")]
-    pub fn keep_files(&self) -> bool {
+    pub fn maintain_segments(&self) -> bool {
         self.0.engine.step()
     }
 }

@@ -611,7 +611,7 @@ fn tls_mismatch_is_not_member_down() {
             why(&outlier, &[unreachable_with(1, code), unreachable_with(2, code)]),
         );
         assert_eq!(minority.who_leads(), "No leader is reachable");
-        for diagnosis in [majority.clone(), minority.clone(), majority.and(minority)] {
+        for diagnosis in [majority.clone(), minority.clone(), majority.merge(minority)] {
             let [found] = &diagnosis.findings[..] else { panic!("{diagnosis}") };
             assert_eq!(found.cause, Cause::Certificates);
             assert!(
@@ -822,7 +822,7 @@ fn waiting_node_at_the_address_of_a_member_is_not_counted() {
     stranger[0].peers.clear();
 
     let members = why(&healthy()[..2], &[unreachable_with(3, ErrorCode::OtherNode)]);
-    let text = members.and(why(&stranger, &[])).to_string();
+    let text = members.merge(why(&stranger, &[])).to_string();
     assert!(text.contains("Members responding: 2 of 3."), "{text}");
 }
 

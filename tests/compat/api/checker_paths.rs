@@ -4,7 +4,7 @@
 //! If a move or rename breaks an import, keep the old name in the crate's `deprecated.rs` instead
 //! of editing the import.
 
-#![expect(unused_imports, reason = "resolving the imports is the test")]
+#![expect(unused_imports, deprecated, reason = "resolving the imports is the test")]
 
 use sixbells_checker::{
     Explanation as _, OpError as _, Verdict as _,

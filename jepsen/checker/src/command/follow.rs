@@ -176,7 +176,7 @@ fn follow_loop(options: &FollowOptions<'_>) -> anyhow::Result<FollowOutcome> {
     let mut last_flush = Instant::now();
 
     loop {
-        let update = tail.look()?;
+        let update = tail.poll()?;
         if tail.keyed() && !options.model.has_keys() {
             return Ok(FollowOutcome::NeedsKeyedModel);
         }
@@ -278,7 +278,7 @@ impl FollowSession {
                 Paired::Ended(number, completion) => {
                     self.latest_time = self.latest_time.max(completion.time);
                     if let Some(mut operation) = self.in_flight.remove(&number) {
-                        operation.end(completion);
+                        operation.complete(completion);
                         self.push(&operation)?;
                     }
                 }

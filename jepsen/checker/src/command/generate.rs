@@ -87,7 +87,7 @@ fn run(args: &GenArgs) -> anyhow::Result<Exit> {
         stale: args.stale == 1,
         seed: args.seed,
     };
-    let history = shape.make().map_err(BadArguments)?;
+    let history = shape.generate().map_err(BadArguments)?;
     let mut out = BufWriter::with_capacity(1 << 16, io::stdout().lock());
     match write(&mut out, &history, args.format).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),

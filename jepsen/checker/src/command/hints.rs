@@ -11,7 +11,7 @@ use super::versions;
 use crate::history::{Clock, FieldKind, Operation, Outcome, SmolStr, Value};
 use crate::model::AddAndGetCounter;
 use crate::report::Check;
-use crate::time_format::moment;
+use crate::time_format::format_time;
 use crate::{OpError, Verdict};
 
 /// The maximum number of conflicting operations to examine. Each costs a pass over the history.
@@ -240,7 +240,7 @@ impl Hints<'_> {
             Value::Nil => String::new(),
             argument => format!(" of {argument}"),
         };
-        let time = moment(self.clock, *invoked);
+        let time = format_time(self.clock, *invoked);
         let error = failed.error().map_or(String::new(), |error| format!(", error: {error:.80}"));
         format!(
             "process {process}'s {f}{argument} (called at {time}{error}) was recorded as `fail`, \

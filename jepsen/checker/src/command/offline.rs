@@ -17,7 +17,7 @@ use crate::model::{
 use crate::page::Step;
 use crate::plural::counted;
 use crate::report::Check;
-use crate::time_format::moment;
+use crate::time_format::format_time;
 use crate::transactions::Workload;
 use crate::{OpError, set};
 use clap::ValueEnum;
@@ -147,7 +147,7 @@ impl ModelConfig {
     /// Builds the model and passes it to `visitor`.
     pub(super) fn with_model<U: ModelVisitor>(&self, visitor: U) -> U::Result {
         let configure = |register: Register| {
-            let register = register.beginning_with(&self.initial);
+            let register = register.with_initial(&self.initial);
             if self.nil_unknown { register.with_nil_unknown() } else { register }
         };
 
@@ -419,9 +419,9 @@ fn format_linearization<'a, M: Model + 'a>(
 ) -> Vec<String> {
     let mut lines = vec!["a valid linearization (`=>` shows the resulting state):".to_owned()];
     for (number, (call, Step { state, .. })) in (1..=EXPLAIN_STEPS_MAX).zip(steps) {
-        let from = moment(clock, call.invoked);
+        let from = format_time(clock, call.invoked);
         let times = match call.returned {
-            Some(returned) => format!("{from} to {}", moment(clock, returned)),
+            Some(returned) => format!("{from} to {}", format_time(clock, returned)),
             None => format!("called at {from}, outcome unknown"),
         };
         let process = call.process;

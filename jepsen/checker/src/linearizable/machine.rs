@@ -122,7 +122,7 @@ impl<'a> Machine<'a> {
     /// Returns the machine's memory to the budget. No more steps may be taken afterwards.
     pub(super) fn release_memory(&mut self, budget: &mut Budget) {
         if let Some(model) = &mut self.model {
-            budget.give(std::mem::take(&mut model.charged_bytes));
+            budget.release(std::mem::take(&mut model.charged_bytes));
             model.transitions = HashMap::default();
             model.states.release_memory();
         }
@@ -137,11 +137,11 @@ impl CachedModel<'_> {
         let next = self.states.step(state, class);
         self.transitions.insert((state, class), next);
         // Replace the previous charge with the current size.
-        budget.give(self.charged_bytes);
+        budget.release(self.charged_bytes);
         let cache_bytes =
             table_bytes::<((u32, u32), u32)>(self.transitions.len(), self.transitions.capacity());
         self.charged_bytes = self.states.bytes() + cache_bytes;
-        budget.take(self.charged_bytes)?;
+        budget.charge(self.charged_bytes)?;
         Ok(next)
     }
 }

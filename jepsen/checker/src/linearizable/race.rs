@@ -97,6 +97,6 @@ pub(super) fn run(
         }
     };
 
-    budget.give(budget.bytes_taken().saturating_sub(bytes_before));
+    budget.release(budget.bytes_taken().saturating_sub(bytes_before));
     result
 }

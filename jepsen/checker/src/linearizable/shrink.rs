@@ -203,12 +203,13 @@ fn minimize(mut kept: BTreeSet<u32>, refute: &mut RefuteFn<'_>, budget: &Budget)
     let mut granularity = 2;
     let mut steps = INITIAL_STEPS;
     let mut fruitless_steps = 0;
-    while kept.len() > 1 && fruitless_steps < FRUITLESS_STEPS_MAX && budget.look().is_ok() {
+    while kept.len() > 1 && fruitless_steps < FRUITLESS_STEPS_MAX && budget.check_deadline().is_ok()
+    {
         let call_indexes: Vec<u32> = kept.iter().copied().collect();
         granularity = granularity.min(call_indexes.len());
         let size = call_indexes.len().div_ceil(granularity);
         let smaller = call_indexes.chunks(size).find_map(|chunk| {
-            budget.look().ok()?;
+            budget.check_deadline().ok()?;
             let rest = without(&kept, chunk);
             if rest.is_empty() || fruitless_steps >= FRUITLESS_STEPS_MAX {
                 return None;

@@ -174,7 +174,7 @@ impl<M: Model> Stream<M> {
             self.exact &= object.frontier.crashed + newly_crashed <= CRASHED_MAX;
             let bytes_before = budget.bytes_taken();
             let result = object.check_batch(&self.model, horizon, budget);
-            budget.give(budget.bytes_taken().saturating_sub(bytes_before));
+            budget.release(budget.bytes_taken().saturating_sub(bytes_before));
             match result? {
                 BatchOutcome::Accepted(checked) => self.checked += checked,
                 BatchOutcome::Stuck(call) => return Ok(Some(call)),

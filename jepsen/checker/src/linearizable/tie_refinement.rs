@@ -57,7 +57,7 @@ pub(super) fn decide(
     let spans = calls.iter().map(|call| (call.invoked, call.returned)).collect();
     let mut ticks = TiedTicks::new(spans, tie_predecessors);
     for _ in 0..BASE_ROUNDS + ticks.ties.len() / TICKS_PER_EXTRA_ROUND {
-        budget.look().ok()?;
+        budget.check_deadline().ok()?;
         let spans = ticks.refined_spans(&ticks.sequences);
         match run(&spans)? {
             Decision::Order(order) if ticks.sequence_violated_ticks(&order) => {}

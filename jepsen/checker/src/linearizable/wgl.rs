@@ -175,7 +175,7 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
     /// Returns the memory of the search and its machine to the budget.
     pub(super) fn release_memory(&mut self, budget: &mut Budget) {
         self.machine.release_memory(budget);
-        budget.give(std::mem::take(&mut self.charged_bytes));
+        budget.release(std::mem::take(&mut self.charged_bytes));
         self.visited = HashSet::default();
     }
 
@@ -245,7 +245,7 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
             let key = (returned, event);
             self.examined += 1;
             if self.examined.is_multiple_of(STEPS_PER_LOOK) {
-                budget.look()?;
+                budget.check_deadline()?;
             }
 
             let is_better = key > tried && best.is_none_or(|(best, _)| key < best);
@@ -354,9 +354,9 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
     /// Updates the memory charged to the budget.
     fn charge(&mut self, budget: &mut Budget) -> Result<(), Exhausted> {
         let visited = table_bytes::<Box<[u64]>>(self.visited.len(), self.visited.capacity());
-        budget.give(self.charged_bytes);
+        budget.release(self.charged_bytes);
         self.charged_bytes = visited + self.memo_bytes;
-        budget.take(self.charged_bytes)?;
+        budget.charge(self.charged_bytes)?;
         // Leave half of the memory for the frontier search, which races against this one.
         if self.charged_bytes > budget.bytes_max() / 2 {
             Err(Exhausted::Memory(budget.bytes_max()))

@@ -41,8 +41,7 @@ impl Register {
     }
 
     /// Sets the initial value.
-    #[doc(alias = "with_initial")]
-    pub fn beginning_with(mut self, initial: &Value) -> Self {
+    pub fn with_initial(mut self, initial: &Value) -> Self {
         self.initial = self.dictionary.datum(initial);
         self
     }

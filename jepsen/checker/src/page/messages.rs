@@ -9,7 +9,7 @@ use std::fmt::Write;
 
 use super::escape;
 use crate::history::Clock;
-use crate::time_format::moment;
+use crate::time_format::format_time;
 
 /// A message in the sequence diagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ fn svg(messages: &[Message]) -> String {
         let text: String = message.text.chars().take(TOOLTIP_CHARS_MAX).collect();
         let title = escape(&text);
         let word = escape(&message.word);
-        let at = escape(&moment(Clock::Nanoseconds, message.sent));
+        let at = escape(&format_time(Clock::Nanoseconds, message.sent));
 
         // A lost message ends halfway, with a cross.
         let (class, x, y) = match received {

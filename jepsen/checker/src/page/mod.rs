@@ -108,14 +108,13 @@ pub struct Page<'a> {
 
 impl<'a> Page<'a> {
     /// Creates the page for `report`, taking faults and node roles from `events`.
-    #[doc(alias = "from_report")]
-    pub fn of(
+    pub fn from_report(
         report: &Report,
         events: &[Event],
         clock: Clock,
         operations: &'a [Operation],
     ) -> Self {
-        let bands = faults::bands(events, clock);
+        let bands = faults::intervals(events, clock);
         let nodes = nodes::lanes(events, clock, &bands);
 
         let finding = match report.exit() {

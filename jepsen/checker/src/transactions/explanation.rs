@@ -11,7 +11,7 @@ use super::{LevelResult, explanation};
 use crate::Explanation;
 use crate::datum::Datum;
 use crate::history::{Clock, Outcome};
-use crate::time_format::moment;
+use crate::time_format::format_time;
 
 /// The maximum number of micro-operations shown per transaction, and of transactions listed when no
 /// valid order exists.
@@ -159,7 +159,7 @@ fn collapse_aux_nodes(cycle: &[Edge]) -> Vec<Edge> {
 /// Formats a transaction: "process 3's transaction (12.204 s to 12.206 s)".
 fn format_txn(history: &TxnHistory, clock: Clock, txn: u32) -> String {
     let txn = &history.txns[txn as usize];
-    let from = moment(clock, txn.invoked);
+    let from = format_time(clock, txn.invoked);
     let interval = match (txn.outcome, txn.returned) {
         // The history has no timestamps.
         (_, 0) => return format!("process {}'s transaction", txn.process),
@@ -167,7 +167,7 @@ fn format_txn(history: &TxnHistory, clock: Clock, txn: u32) -> String {
         (_, NEVER) if has_no_timestamps(history, clock) => "outcome unknown".to_owned(),
         (Outcome::Fail, _) => format!("called at {from}, failed"),
         (_, NEVER) => format!("called at {from}, outcome unknown"),
-        (_, returned) => format!("{from} to {}", moment(clock, returned)),
+        (_, returned) => format!("{from} to {}", format_time(clock, returned)),
     };
     format!("process {}'s transaction ({interval})", txn.process)
 }
@@ -233,7 +233,7 @@ fn explain_edge(
     if label == ORDER {
         let [ended, began] =
             [history.txns[from as usize].returned, history.txns[to as usize].invoked]
-                .map(|time| moment(clock, time));
+                .map(|time| format_time(clock, time));
         let same = history.txns[from as usize].process == history.txns[to as usize].process;
         let prefix = if same { "in the same process, " } else { "" };
         if has_no_timestamps(history, clock) {
@@ -291,7 +291,7 @@ fn explain_edge(
                     let index = if has_no_timestamps(history, clock) {
                         String::new()
                     } else {
-                        format!(" at {}", moment(clock, reader.returned))
+                        format!(" at {}", format_time(clock, reader.returned))
                     };
                     format!(", as read by process {}{index}", reader.process)
                 });

@@ -121,8 +121,7 @@ impl Transactions {
     }
 
     /// Checks the history against `level`.
-    #[doc(alias = "check")]
-    pub fn judge(mut self, level: Level, clock: Clock) -> Judgement {
+    pub fn check(mut self, level: Level, clock: Clock) -> Judgement {
         let history = &mut self.history;
         let count = history.txns.len();
         let unknown = |why: String| Judgement {

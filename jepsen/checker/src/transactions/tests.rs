@@ -15,7 +15,7 @@ fn check_text(text: &str, workload: Workload, level: Level) -> Judgement {
     let Operations { operations, clock, .. } = Operations::parse("h", text, Format::Auto).unwrap();
     let mut transactions = Transactions::new(workload);
     operations.iter().for_each(|operation| transactions.push(operation).unwrap());
-    transactions.judge(level, clock)
+    transactions.check(level, clock)
 }
 
 /// Each line of `VERDICTS.txt` is a test case: `file; workload; level; verdict; source`.

@@ -39,7 +39,7 @@ impl Fixture {
         let report = Report {
             subject: name.to_owned(),
             checks: vec![check],
-            stats: Stats::of(&operations, clock),
+            stats: Stats::from_operations(&operations, clock),
             notes: vec!["served through every node 1043 ms after healing".to_owned()],
             ..Report::default()
         };
@@ -48,7 +48,8 @@ impl Fixture {
 
     /// Renders the HTML report.
     pub(crate) fn html(&self) -> String {
-        let page = Page::of(&self.report, &self.history.events, self.clock, &self.operations);
+        let page =
+            Page::from_report(&self.report, &self.history.events, self.clock, &self.operations);
         Page { order: self.order.clone(), ..page }.html_of(&self.history, &self.cycles)
     }
 }
@@ -142,7 +143,7 @@ pub(crate) fn write_skew() -> Fixture {
     for operation in &scene.operations {
         transactions.push(operation).expect("a well-formed fixture");
     }
-    let result = transactions.judge(Level::STRICT, scene.clock);
+    let result = transactions.check(Level::STRICT, scene.clock);
     let check = Check { verdict: result.verdict, ..scene.report.checks[0].clone() };
     let report = Report { checks: vec![check], ..scene.report };
     Fixture { report, cycles: result.cycles, ..scene }

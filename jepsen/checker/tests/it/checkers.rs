@@ -375,7 +375,8 @@ fn set_checker_detects_lost_and_unexpected_elements() {
 fn stats_verdict_is_unknown_if_a_function_never_succeeded() {
     let failed = Operation { outcome: Outcome::Fail, ..operation(1, "read", 1.into(), 0, Some(5)) };
     let worked = operation(1, "write", 1.into(), 10, Some(15));
-    let verdict = |operations: &[Operation]| Stats::of(operations, Clock::Nanoseconds).verdict();
+    let verdict =
+        |operations: &[Operation]| Stats::from_operations(operations, Clock::Nanoseconds).verdict();
     assert_eq!(verdict(std::slice::from_ref(&failed)).word(), "unknown");
     assert_eq!(verdict(&[failed, worked.clone()]).word(), "unknown");
     assert_eq!(verdict(&[worked]).word(), "valid");

@@ -47,7 +47,7 @@ fn read(text: &str) -> Result<Operations, String> {
 #[cfg(unix)]
 #[test]
 fn streaming_falls_back_on_a_pipe() {
-    use sixbells_checker::history::stream::{StreamSource, each};
+    use sixbells_checker::history::stream::{StreamSource, fold};
     use std::os::fd::AsRawFd;
 
     let (reader, mut writer) = std::io::pipe().unwrap();
@@ -55,7 +55,7 @@ fn streaming_falls_back_on_a_pipe() {
     drop(writer);
     let path = format!("/dev/fd/{}", reader.as_raw_fd());
     let source = StreamSource::File(path.as_ref());
-    let streamed = each(source, Format::Auto, &TimeField::Unsaid, Vec::new, |all, operation| {
+    let streamed = fold(source, Format::Auto, &TimeField::Unsaid, Vec::new, |all, operation| {
         all.push(operation.process);
         Ok(())
     });

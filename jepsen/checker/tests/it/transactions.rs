@@ -188,7 +188,7 @@ fn check_store(store: Store, seed: u64, level: &str) -> Judgement {
     for operation in &history(store, seed) {
         transactions.push(operation).unwrap();
     }
-    transactions.judge(level.parse::<Level>().unwrap(), Clock::Nanoseconds)
+    transactions.check(level.parse::<Level>().unwrap(), Clock::Nanoseconds)
 }
 
 /// Each bug produces the anomalies that the literature predicts, and no violation is reported at

@@ -183,7 +183,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 
     let report =
         test.write_report(&folder, result.err(), quiesced_at, seed, replay, started.elapsed())?;
-    println!("{}", report.words_in(sixbells_checker::terminal::ColorChoice::of_stdout()));
+    println!("{}", report.words_in(sixbells_checker::terminal::ColorChoice::detect()));
     Ok(report.exit())
 }
 

@@ -99,7 +99,7 @@ impl MaelstromTest<'_> {
     ) -> anyhow::Result<Report> {
         let (clock, operations) =
             pairing::pair(&self.events).unwrap_or((Clock::Nanoseconds, Vec::new()));
-        let stats = Stats::of(&operations, clock);
+        let stats = Stats::from_operations(&operations, clock);
         let (ok, fail, info) = stats.totals();
         let mut report = Report {
             subject: folder.path().display().to_string(),
@@ -260,7 +260,7 @@ pub(crate) fn save_artifacts(
     messages: &[TimelineMessage],
 ) -> anyhow::Result<()> {
     let (clock, operations) = pairing::pair(events).unwrap_or((Clock::Nanoseconds, Vec::new()));
-    let page = Page::of(report, events, clock, &operations).html_with_messages(messages);
+    let page = Page::from_report(report, events, clock, &operations).html_with_messages(messages);
     folder
         .write_results(&report.json())
         .and_then(|()| folder.write_history(events))

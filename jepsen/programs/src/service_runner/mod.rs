@@ -131,7 +131,7 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
 
     let events = recorder.events();
     let (clock, operations) = pairing::pair(&events).unwrap_or((Clock::Nanoseconds, Vec::new()));
-    report.stats = Stats::of(&operations, clock);
+    report.stats = Stats::from_operations(&operations, clock);
     let capabilities = file.capabilities();
     if capabilities.reads_are_always_empty(&operations) {
         let reason = "writes succeeded, but no read returned a value: check `path` and `value` \
@@ -173,7 +173,7 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
     if report.exit() == Exit::Valid {
         folder.remove_data().context("cannot remove the nodes' data")?;
     }
-    println!("{}", report.words_in(ColorChoice::of_stdout()));
+    println!("{}", report.words_in(ColorChoice::detect()));
     Ok(report.exit())
 }
 

@@ -105,7 +105,7 @@ impl Workload for TxnWorkload {
                 return vec![check(self.level.name(), verdict, json!({}))];
             }
         }
-        let Judgement { verdict, anomalies, .. } = checker.judge(self.level, history.clock);
+        let Judgement { verdict, anomalies, .. } = checker.check(self.level, history.clock);
         let anomalies: Vec<String> = anomalies.iter().map(ToString::to_string).collect();
         vec![check(self.level.name(), verdict, json!({ "anomalies": anomalies }))]
     }

@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use sixbells_checker::time_format::{duration, moment};
+use sixbells_checker::time_format::{duration, format_time};
 
 use super::{
     DURABILITY, EXACTLY_ONCE, Guarantees, Revocation, Staleness, Visibility, guarantees,
@@ -121,7 +121,7 @@ fn describe_revocation(
         command => debug_truncated(command),
     };
     let node = node.as_deref().map_or(String::new(), |node| format!(" (a client of node {node})"));
-    let at = returned.map_or(String::new(), |at| format!(" at {}", moment(clock, at)));
+    let at = returned.map_or(String::new(), |at| format!(" at {}", format_time(clock, at)));
     let told = format_response(told);
     let settled = format_response(settled);
     format!(
@@ -176,9 +176,9 @@ pub fn notes(operations: &[Typed<Workbench>], order: &[u64], clock: Clock) -> Ve
              first was by process {} at {}, after a read by process {} at {}",
             reordered.len(),
             later.process,
-            moment(clock, later.invoked),
+            format_time(clock, later.invoked),
             earlier.process,
-            moment(clock, earlier.invoked),
+            format_time(clock, earlier.invoked),
         ));
     }
     notes
@@ -196,7 +196,7 @@ fn staleness_notes(
             "; the stalest, by process {} at {}, missed {} writes, the latest of which was \
              acknowledged {} earlier",
             operations[age.read].process,
-            moment(clock, age.called),
+            format_time(clock, age.called),
             age.missed,
             duration(age.since)
         )

@@ -9,7 +9,7 @@
 use std::fmt::Debug;
 
 use sixbells::StateMachine;
-use sixbells_checker::time_format::{gap, moment};
+use sixbells_checker::time_format::{format_time, gap};
 
 use super::{
     Act, Typed,
@@ -177,9 +177,9 @@ impl<S: StateMachine> Explainer<'_, S> {
     fn describe_operation(&self, index: usize) -> String {
         let Typed { process, node, invoked, returned, act, .. } = &self.operations[index];
         let node = node.as_ref().map_or(String::new(), |node| format!("node {node}, "));
-        let from = moment(self.clock, *invoked);
+        let from = format_time(self.clock, *invoked);
         let (completed, interval) = match returned {
-            Some(returned) => (true, format!("{from} to {}", moment(self.clock, *returned))),
+            Some(returned) => (true, format!("{from} to {}", format_time(self.clock, *returned))),
             None => (false, format!("invoked at {from}, outcome unknown")),
         };
         let action = match act {

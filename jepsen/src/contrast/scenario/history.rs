@@ -65,7 +65,7 @@ impl History {
     /// Checks linearizability against `model`.
     pub(super) fn check(&self, mut model: impl HistoryModel) -> Verdict {
         let clock = Clock::Nanoseconds;
-        let bands = faults::bands(&self.events, clock);
+        let bands = faults::intervals(&self.events, clock);
         let mut budget = check_budget();
         match check_operations(&mut model, &self.operations, clock, &bands, &mut budget) {
             Ok(verdict) => verdict.into(),
@@ -84,7 +84,7 @@ impl History {
             }],
             ..Report::default()
         };
-        Page::of(&report, &self.events, Clock::Nanoseconds, &self.operations).html()
+        Page::from_report(&report, &self.events, Clock::Nanoseconds, &self.operations).html()
     }
 }
 

@@ -62,8 +62,7 @@ impl Bug {
 
     /// Injects a library bug into all code on the current thread, replacing the previous one.
     /// `None`, or a bug outside the library, clears it.
-    #[doc(alias = "inject")]
-    pub fn plant(bug: Option<Bug>) {
+    pub fn inject(bug: Option<Bug>) {
         #[cfg(feature = "plant")]
         sixbells::plant::inject_bug(match bug {
             Some(Bug::Library(bug)) => Some(bug),

@@ -154,8 +154,7 @@ impl<S: StateMachine> Record<S> {
 
     /// Returns the number of client operations in flight. Operations issued on a node are excluded,
     /// because they never complete if that node crashes.
-    #[doc(alias = "in_flight")]
-    pub fn under_way(&self) -> usize {
+    pub fn in_flight(&self) -> usize {
         let is_in_flight =
             |entry: &&Entry<S>| entry.client >= CLIENT_ID_BASE && entry.ended.is_none();
         self.lock().iter().filter(is_in_flight).count()

@@ -193,7 +193,7 @@ impl<S: StateMachine> Clients<S> {
 
     /// Returns whether no client operation is in flight.
     pub(crate) fn is_idle(&self) -> bool {
-        self.record.under_way() == 0
+        self.record.in_flight() == 0
     }
 
     /// Spawns one of the plan's clients and returns its host. The client stops at the deadline, or

@@ -49,7 +49,7 @@ impl<S: StateMachine> Cluster<S> {
         let Some(status) = self.status(leader) else { return false };
 
         if !status.voters.contains_key(&lost) && !status.learners.contains_key(&lost) {
-            let mut statuses = self.wanted().into_iter().filter_map(|node| self.status(node));
+            let mut statuses = self.active_nodes().into_iter().filter_map(|node| self.status(node));
             if statuses.any(|other| other.term > status.term) {
                 // This leader has been deposed, and may not know about a recently added member.
                 return false;
@@ -81,9 +81,9 @@ impl<S: StateMachine> Cluster<S> {
         let members = self.voters();
         let lost = self.missing();
         let idle =
-            self.wanted().into_iter().filter(|node| *self.joiner() != Some(*node)).find(|node| {
-                !members.contains(node) && !self.is_initial(*node) && lost != Some(*node)
-            });
+            self.active_nodes().into_iter().filter(|node| *self.joiner() != Some(*node)).find(
+                |node| !members.contains(node) && !self.is_initial(*node) && lost != Some(*node),
+            );
         match idle {
             Some(node) => node,
             None => {

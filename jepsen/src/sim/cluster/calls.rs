@@ -98,16 +98,16 @@ impl<S: StateMachine> Cluster<S> {
     /// aimed at the leader still have a target.
     pub fn leader(&self) -> Option<Host> {
         if self.mode() == Mode::Eventual {
-            return self.wanted().into_iter().find(|node| self.is_up(*node));
+            return self.active_nodes().into_iter().find(|node| self.is_up(*node));
         }
-        let statuses = self.wanted().into_iter().filter_map(|node| self.status(node));
+        let statuses = self.active_nodes().into_iter().filter_map(|node| self.status(node));
         let leaders = statuses.filter(|status| status.leader == Some(status.id));
         leaders.max_by_key(|status| status.term).map(|status| status.id)
     }
 
     /// Returns the voters according to the node with the highest applied log ID.
     pub fn voters(&self) -> BTreeSet<Host> {
-        let statuses = self.wanted().into_iter().filter_map(|node| self.status(node));
+        let statuses = self.active_nodes().into_iter().filter_map(|node| self.status(node));
         let latest = statuses.max_by_key(|status| status.applied);
         latest.map(|status| status.voters.into_keys().collect()).unwrap_or_default()
     }

@@ -321,8 +321,7 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Returns the nodes that have not been retired, whether or not they are currently up.
-    #[doc(alias = "active_nodes")]
-    pub fn wanted(&self) -> Vec<Host> {
+    pub fn active_nodes(&self) -> Vec<Host> {
         self.lock().iter().filter(|(_, s)| !s.retired).map(|(node, _)| *node).collect()
     }
 
@@ -356,16 +355,14 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Allows the node's current process to stop itself without failing the run. A later process
     /// may do so only if the disk is still failing when it starts.
-    #[doc(alias = "expect_exit")]
-    pub fn excuse(&self, node: Host) {
+    pub fn expect_exit(&self, node: Host) {
         if let Some(server) = self.lock().get_mut(&node) {
             server.expected_exit = Some(server.incarnation);
         }
     }
 
     /// Records that `file` on the node's disk is corrupt. The run fails if the node starts anyway.
-    #[doc(alias = "mark_corrupt")]
-    pub fn rotten(&self, node: Host, file: String) {
+    pub fn mark_corrupt(&self, node: Host, file: String) {
         if let Some(server) = self.lock().get_mut(&node) {
             server.corrupt_file = Some(file);
         }
@@ -392,8 +389,8 @@ impl<S: StateMachine> Cluster<S> {
         }
 
         let joins = *self.joiner() == Some(node) && self.missing() != Some(node);
-        let seeds =
-            joins.then(|| self.wanted().into_iter().map(|seed| self.address_of(seed)).collect());
+        let seeds = joins
+            .then(|| self.active_nodes().into_iter().map(|seed| self.address_of(seed)).collect());
 
         let survivor = self.forced_recovery.lock().unwrap_or_else(PoisonError::into_inner);
         let recovery = survivor.as_ref().filter(|(survivor, _)| *survivor == node);
@@ -437,7 +434,7 @@ impl<S: StateMachine> Cluster<S> {
         };
 
         world::reach("a node started");
-        if world::date(node) != Duration::ZERO {
+        if world::wall_clock_skew(node) != Duration::ZERO {
             self.started_with_skew.store(true, Ordering::Relaxed);
         }
         world::boot(node);
@@ -665,7 +662,7 @@ impl<S: StateMachine> Cluster<S> {
                 self.check_statuses();
             }
             SimRuntime::sleep(Duration::from_millis(100)).await;
-            for node in self.wanted() {
+            for node in self.active_nodes() {
                 let (up, due) = {
                     let servers = self.lock();
                     let Some(server) = servers.get(&node) else { continue };

@@ -27,19 +27,19 @@ const DIVERGING_NODE: Host = 2;
 impl Witness for SimObserver {
     fn applied(number: u64, position: u64, chain: u64) {
         world::trace("apply", chain, || format!("operation {number} at position {position}"));
-        let node = world::here();
+        let node = world::current_host();
         world::observe(&Observation::Applied { node, position, command: number, chain });
     }
 
     fn placed(position: u64, at: &At) {
-        let node = world::here();
+        let node = world::current_host();
         let at = *at;
         world::record_applied_time(std::time::Duration::from_millis(at.time().as_millis()));
         world::observe(&Observation::Placed { node, position, at });
     }
 
     fn ticked(position: u64, at: &At) {
-        let node = world::here();
+        let node = world::current_host();
         let at = *at;
         world::observe(&Observation::Ticked { node, position, at });
     }
@@ -49,7 +49,7 @@ impl Witness for SimObserver {
     }
 
     fn restored(position: u64, chain: u64) {
-        world::observe(&Observation::Restored { node: world::here(), position, chain });
+        world::observe(&Observation::Restored { node: world::current_host(), position, chain });
     }
 
     fn sees_order() -> bool {
@@ -61,7 +61,7 @@ impl Witness for SimObserver {
     }
 
     fn boasts() -> bool {
-        world::planted() == Some(Bug::FalseCommuting)
+        world::injected_bug() == Some(Bug::FalseCommuting)
     }
 
     /// Hides `since` in strong mode, where members must work out for themselves whether their peers
@@ -71,8 +71,8 @@ impl Witness for SimObserver {
     }
 
     fn repeats(number: u64) -> bool {
-        world::planted() == Some(Bug::NondeterministicApply)
-            && world::here() == DIVERGING_NODE
+        world::injected_bug() == Some(Bug::NondeterministicApply)
+            && world::current_host() == DIVERGING_NODE
             && number.is_multiple_of(7)
     }
 }

@@ -93,7 +93,7 @@ impl DiagnosisRun {
                 self.cluster.configure(|c| c.snapshot_entries = 1_000_000);
             }
             DiagnosisCase::EventualBehind => {
-                self.nodes.iter().for_each(|n| world::set_date(*n, BASE_CLOCK_OFFSET));
+                self.nodes.iter().for_each(|n| world::set_wall_clock_skew(*n, BASE_CLOCK_OFFSET));
             }
             _ => {}
         }
@@ -149,7 +149,7 @@ impl DiagnosisRun {
             DiagnosisCase::WrongDate => {
                 let hours =
                     world::draw(Stream::Nemesis, |rng| *[1, 5, 24].choose(rng).unwrap_or(&1));
-                world::set_date(node, Duration::from_secs(hours * 3_600));
+                world::set_wall_clock_skew(node, Duration::from_secs(hours * 3_600));
             }
             DiagnosisCase::StrangeApply => world::inject_bug(Some(Bug::NondeterministicApply)),
             DiagnosisCase::FullDisk => {
@@ -222,9 +222,9 @@ impl DiagnosisRun {
             DiagnosisCase::DatesSetBack => self.advance_and_reset_clocks().await?,
             DiagnosisCase::NewerProgram => self.upgrade_all_except(node, other).await?,
             DiagnosisCase::EventualBehind => {
-                world::set_date(node, BASE_CLOCK_OFFSET.saturating_sub(random_skew()));
+                world::set_wall_clock_skew(node, BASE_CLOCK_OFFSET.saturating_sub(random_skew()));
             }
-            DiagnosisCase::EventualAhead => world::set_date(node, random_skew()),
+            DiagnosisCase::EventualAhead => world::set_wall_clock_skew(node, random_skew()),
             DiagnosisCase::EventualAlone => {
                 nodes.iter().for_each(|node| cluster.kill(*node, NEVER));
                 cluster.start(node).await;
@@ -285,14 +285,14 @@ impl DiagnosisRun {
     /// Advances a majority of wall clocks, and resets them once cluster time has followed.
     async fn advance_and_reset_clocks(&self) -> Result<(), String> {
         let majority = || self.nodes.iter().take(self.nodes.len() / 2 + 1);
-        majority().for_each(|node| world::set_date(*node, CLOCK_JUMP));
+        majority().for_each(|node| world::set_wall_clock_skew(*node, CLOCK_JUMP));
         let has_jumped = |node: &Host| {
             let time = self.cluster.status(*node).and_then(|status| status.time);
             time.is_some_and(|time| time + Duration::from_secs(1) > reference_time() + CLOCK_JUMP)
         };
         let followed = async || self.nodes.iter().all(has_jumped).then_some(());
         eventually("cluster time has not followed the majority's wall clocks", followed).await?;
-        majority().for_each(|node| world::set_date(*node, Duration::ZERO));
+        majority().for_each(|node| world::set_wall_clock_skew(*node, Duration::ZERO));
         Ok(())
     }
 
@@ -313,7 +313,7 @@ impl DiagnosisRun {
         while !has_joint_config(leader) {
             SimRuntime::sleep(Duration::from_micros(50)).await;
         }
-        for other in cluster.wanted().into_iter().filter(|other| *other != leader) {
+        for other in cluster.active_nodes().into_iter().filter(|other| *other != leader) {
             cluster.network.cut(other, leader);
         }
         let replicated = async || self.others(leader).all(has_joint_config).then_some(());

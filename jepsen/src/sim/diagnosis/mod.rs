@@ -1,6 +1,6 @@
 //! Tests that `why` diagnoses known faults, and that the runbook's remedies fix them.
 //!
-//! [`treat`] starts a simulated cluster under a steady write load and injects one
+//! [`run_case`] starts a simulated cluster under a steady write load and injects one
 //! [`DiagnosisCase`]. It merges the members' diagnoses as the CLI does, applies the remedy from
 //! `docs/runbook.md`, and waits for the cluster to recover.
 //!
@@ -68,21 +68,20 @@ struct DiagnosisRun {
 /// Runs one case and returns only the cluster's diagnosis.
 ///
 /// # Errors
-/// See [`treat`].
+/// See [`run_case`].
 pub fn examine(seed: u64, case: DiagnosisCase) -> Result<Why, String> {
-    treat(seed, case).map(|result| result.why)
+    run_case(seed, case).map(|result| result.why)
 }
 
 /// Runs one case: injects the fault, collects the diagnosis, and applies the runbook's remedy.
 ///
 /// # Errors
 /// Fails if the cluster does not start, the fault cannot be injected, or no member responds.
-#[doc(alias = "run_case")]
-pub fn treat(seed: u64, case: DiagnosisCase) -> Result<CaseResult, String> {
+pub fn run_case(seed: u64, case: DiagnosisCase) -> Result<CaseResult, String> {
     run_and_check(seed, case).map(|verdict| verdict.result)
 }
 
-/// Like [`treat`], but also checks the diagnosis.
+/// Like [`run_case`], but also checks the diagnosis.
 pub(crate) fn run_and_check(seed: u64, case: DiagnosisCase) -> Result<DiagnosisVerdict, String> {
     let mode = case.mode();
     let plan = fault_free_plan(seed, mode);
@@ -106,13 +105,13 @@ impl DiagnosisRun {
             None,
             BootstrapOptions { old_version: older, backup: None },
         );
-        let mut nodes = cluster.wanted();
+        let mut nodes = cluster.active_nodes();
         nodes.sort_by_cached_key(|_| world::draw(Stream::Nemesis, |rng| rng.random::<u64>()));
         let mut run =
             Self { case, plan, cluster: cluster.clone(), nodes, injected_at: Duration::ZERO };
         run.prepare();
 
-        for node in cluster.wanted() {
+        for node in cluster.active_nodes() {
             let cluster = cluster.clone();
             world::spawn_on(world::HARNESS, async move { cluster.start(node).await });
         }
@@ -142,7 +141,7 @@ impl DiagnosisRun {
     fn nodes_to_query(&self) -> Vec<Host> {
         match self.case {
             DiagnosisCase::Mute => self.nodes.iter().copied().take(1).collect(),
-            _ => self.cluster.wanted(),
+            _ => self.cluster.active_nodes(),
         }
     }
 
@@ -168,7 +167,7 @@ impl DiagnosisRun {
         for request in requests {
             diagnoses.extend(request.await.ok().flatten());
         }
-        diagnoses.into_iter().reduce(Why::and)
+        diagnoses.into_iter().reduce(Why::merge)
     }
 
     /// Writes a no-op through `node`. Returns `None` on failure.
@@ -190,7 +189,7 @@ impl DiagnosisRun {
         let is_healthy = async || {
             // Poll at the pace of a human operator.
             SimRuntime::sleep(Duration::from_secs(2)).await;
-            let why = self.collect_diagnosis(self.cluster.wanted()).await?;
+            let why = self.collect_diagnosis(self.cluster.active_nodes()).await?;
             findings =
                 why.findings.iter().map(|f| format!("{}: {} ", f.cause, f.summary)).collect();
             findings.is_empty().then_some(())
@@ -198,7 +197,7 @@ impl DiagnosisRun {
         poll_until(RECOVERY_TIMEOUT, "`why` still reports a problem", is_healthy)
             .await
             .map_err(|error| format!("{error}: {findings}"))?;
-        for node in self.cluster.wanted() {
+        for node in self.cluster.active_nodes() {
             eventually(&format!("no write succeeds through node {node}"), async || {
                 self.write_noop(node).await
             })
@@ -211,7 +210,7 @@ impl DiagnosisRun {
 /// Whether a leader has a quorum or, in eventual mode, whether all nodes are up.
 fn is_serving(cluster: &Cluster<Workbench>) -> bool {
     if cluster.mode() == Mode::Eventual {
-        return cluster.wanted().into_iter().all(|node| cluster.is_up(node));
+        return cluster.active_nodes().into_iter().all(|node| cluster.is_up(node));
     }
     let status = cluster.leader().and_then(|leader| cluster.status(leader));
     status.is_some_and(|status| status.leads_a_quorum(Duration::from_secs(1)))

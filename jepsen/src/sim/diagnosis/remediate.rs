@@ -54,7 +54,8 @@ impl DiagnosisRun {
             | DiagnosisCase::Latecomer => nemesis::heal(cluster, &self.plan.links),
             DiagnosisCase::StrangeApply => {
                 world::inject_bug(None);
-                let diverged = cluster.wanted().into_iter().find(|node| !cluster.is_up(*node));
+                let diverged =
+                    cluster.active_nodes().into_iter().find(|node| !cluster.is_up(*node));
                 let diverged = diverged.ok_or("no node has stopped")?;
                 cluster.retire(diverged);
                 nemesis::operate(cluster, &Fault::RollingRestart).await;
@@ -77,7 +78,12 @@ impl DiagnosisRun {
             }
             DiagnosisCase::TwoClusters => {
                 // The highest ID belongs to the node that joined after the forced recovery.
-                cluster.wanted().into_iter().max().into_iter().for_each(|n| cluster.retire(n));
+                cluster
+                    .active_nodes()
+                    .into_iter()
+                    .max()
+                    .into_iter()
+                    .for_each(|n| cluster.retire(n));
                 split_brain::replace(cluster, node).await?;
             }
             DiagnosisCase::SecondCopy => disk_swap::stop_clone(cluster),
@@ -113,7 +119,7 @@ impl DiagnosisRun {
                 cluster.use_new_version(node);
                 self.restart(node).await;
             }
-            DiagnosisCase::EventualBehind => world::set_date(node, BASE_CLOCK_OFFSET),
+            DiagnosisCase::EventualBehind => world::set_wall_clock_skew(node, BASE_CLOCK_OFFSET),
         }
         Ok(())
     }
@@ -126,7 +132,7 @@ impl DiagnosisRun {
 
     /// Starts all stopped members on their existing disks.
     pub(super) async fn start_stopped_nodes(&self) {
-        for node in self.cluster.wanted() {
+        for node in self.cluster.active_nodes() {
             self.cluster.start(node).await;
         }
     }

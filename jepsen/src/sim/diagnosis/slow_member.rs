@@ -40,7 +40,7 @@ async fn run(plan: Plan, scenario: SlowMember) -> Result<DiagnosisVerdict, Strin
     let healed = DiagnosisRun {
         case: DiagnosisCase::Healthy,
         plan,
-        nodes: cluster.wanted(),
+        nodes: cluster.active_nodes(),
         cluster: cluster.clone(),
         injected_at: Duration::ZERO,
     };

@@ -16,7 +16,7 @@ pub(crate) async fn eventual_replicas<S: StateMachine>(
     cluster: &Cluster<S>,
 ) -> Option<(Vec<u64>, Vec<Replica>)> {
     let statuses = || {
-        let nodes = cluster.wanted().into_iter();
+        let nodes = cluster.active_nodes().into_iter();
         let statuses: Option<Vec<_>> = nodes.map(|node| cluster.eventual_status(node)).collect();
         let progress: Vec<_> = statuses?.into_iter().map(|s| (s.tentative, s.have)).collect();
         let (_, first) = progress.first()?.clone();
@@ -25,7 +25,7 @@ pub(crate) async fn eventual_replicas<S: StateMachine>(
     let before = statuses()?;
     let mut replicas = Vec::new();
     let mut order = Vec::new();
-    for node in cluster.wanted() {
+    for node in cluster.active_nodes() {
         let (position, chain, machine) = cluster.summary(node).await?;
         let state = digest(&machine);
         replicas.push(Replica { node, position, chain, state, applied: None });

@@ -36,7 +36,7 @@ impl<S: StateMachine> Cluster<S> {
             (EPOCH + world::wall_clock_offset(world::HARNESS) + world::now()).as_millis(),
         )
         .unwrap_or(u64::MAX);
-        let nodes = self.wanted().into_iter().filter(|node| !world::is_paused(*node));
+        let nodes = self.active_nodes().into_iter().filter(|node| !world::is_paused(*node));
         let statuses: Vec<_> = nodes.filter_map(|node| self.eventual_status(node)).collect();
         self.check_final_writes_are_replicated(&statuses);
 

@@ -23,7 +23,7 @@ impl<S: StateMachine> Cluster<S> {
             return;
         }
 
-        let are_all_running = statuses.len() == self.wanted().len();
+        let are_all_running = statuses.len() == self.active_nodes().len();
         for peer in statuses {
             // A new or rolled-back disk is the loss that final writes must survive.
             if are_all_running && statuses.iter().all(|node| missing_count(node, peer) == 0) {

@@ -68,7 +68,7 @@ pub(crate) async fn wait_for_write<S: StateMachine>(
     suite: &Suite<S>,
     clients: &mut Clients<S>,
 ) -> Result<(), String> {
-    wait_for_write_via(suite, clients, &cluster.wanted()).await
+    wait_for_write_via(suite, clients, &cluster.active_nodes()).await
 }
 
 /// Like [`wait_for_write`], but with a client that is given only the addresses of `nodes`.

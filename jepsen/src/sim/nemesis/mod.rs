@@ -89,7 +89,7 @@ pub fn heal<S: StateMachine>(cluster: &Cluster<S>, links: &Links) {
     for node in cluster.all() {
         world::resume(node);
         world::set_clock_rate(node, 1.0);
-        world::set_date(node, Duration::ZERO);
+        world::set_wall_clock_skew(node, Duration::ZERO);
         world::stall_disk(node, Duration::ZERO);
     }
     cluster.heal();
@@ -104,7 +104,7 @@ pub(crate) fn resolve_target<S: StateMachine>(
     match fault_target {
         FaultTarget::Leader => leader,
         FaultTarget::Follower(number) => {
-            let mut others = cluster.wanted();
+            let mut others = cluster.active_nodes();
             others.retain(|node| Some(*node) != leader && cluster.is_up(*node));
             let index = usize::try_from(number).ok()?.checked_rem(others.len())?;
             others.get(index).copied()
@@ -140,7 +140,9 @@ async fn inject<S: StateMachine>(
         Fault::PowerDuring(fault_target, operations) => {
             cluster.disk(resolve_target(cluster, fault_target)?)?.crash_after(operations);
         }
-        Fault::Blackout => cluster.wanted().into_iter().for_each(|n| cluster.power_off(n, ends_at)),
+        Fault::Blackout => {
+            cluster.active_nodes().into_iter().for_each(|n| cluster.power_off(n, ends_at));
+        }
         Fault::Pause(fault_target) => {
             let node = resolve_target(cluster, fault_target)?;
             world::pause(node);
@@ -181,13 +183,14 @@ async fn inject<S: StateMachine>(
         }
         Fault::WrongDate(fault_target, by) => {
             let node = resolve_target(cluster, fault_target)?;
-            if cluster.all().into_iter().any(|other| world::date(other) > Duration::ZERO) {
+            if cluster.all().into_iter().any(|other| world::wall_clock_skew(other) > Duration::ZERO)
+            {
                 // Most wall clocks must be correct, or the nodes cannot tell which to trust.
                 return None;
             }
-            world::set_date(node, by);
+            world::set_wall_clock_skew(node, by);
             SimRuntime::sleep(duration).await;
-            world::set_date(node, Duration::ZERO);
+            world::set_wall_clock_skew(node, Duration::ZERO);
         }
         Fault::RareBranches(mask) => buggify::enable_for(mask, duration).await?,
         Fault::Skew => inject_leader_clock_skew(cluster, duration).await?,
@@ -244,7 +247,7 @@ fn partition_links<S: StateMachine>(
     cut: PartitionShape,
     clients: &[Host],
 ) -> Option<Vec<Link>> {
-    let nodes = cluster.wanted();
+    let nodes = cluster.active_nodes();
     let shuffled = |seed| {
         let mut nodes = nodes.clone();
         nodes.shuffle(&mut SmallRng::seed_from_u64(seed));
@@ -344,7 +347,7 @@ async fn inject_slow_links<S: StateMachine>(
     duration: Duration,
     clients: &[Host],
 ) {
-    let mut others = cluster.wanted();
+    let mut others = cluster.active_nodes();
     others.extend_from_slice(clients);
     let links = links_between(&[node], &others);
     for Link { from, to } in &links {
@@ -361,7 +364,7 @@ async fn inject_connection_resets<S: StateMachine>(
     clients: &[Host],
 ) {
     while world::now() < deadline {
-        let nodes = cluster.wanted();
+        let nodes = cluster.active_nodes();
         for other in nodes.iter().chain(clients).filter(|other| **other != node) {
             cluster.network.reset(node, *other);
         }
@@ -374,7 +377,7 @@ async fn inject_leader_clock_skew<S: StateMachine>(
     duration: Duration,
 ) -> Option<()> {
     let leader = cluster.leader()?;
-    let nodes = cluster.wanted();
+    let nodes = cluster.active_nodes();
     if nodes.len() < 2 {
         return None;
     }
@@ -402,12 +405,12 @@ async fn inject_disk_fault<S: StateMachine>(
     match *fault {
         Fault::SyncFails(fault_target) => {
             let (node, disk) = resolve_disk(fault_target)?;
-            cluster.excuse(node);
+            cluster.expect_exit(node);
             disk.fail_next_sync();
         }
         Fault::DiskFull(fault_target, bytes) => {
             let (node, disk) = resolve_disk(fault_target)?;
-            cluster.excuse(node);
+            cluster.expect_exit(node);
             disk.fill(bytes);
             SimRuntime::sleep(duration).await;
             disk.free();
@@ -426,10 +429,10 @@ async fn inject_disk_fault<S: StateMachine>(
             }
 
             cluster.lose(node);
-            cluster.excuse(node);
+            cluster.expect_exit(node);
             cluster.kill(node, world::now() + duration);
             match disk.rot() {
-                Some(file) => cluster.rotten(node, file),
+                Some(file) => cluster.mark_corrupt(node, file),
                 None => {
                     // There is no file to corrupt. The node is already marked as lost, so wipe it.
                     disk.wipe();
@@ -478,7 +481,7 @@ impl Attempt {
 /// Attempts the admin operation that `fault` describes. Other faults are skipped.
 pub async fn operate<S: StateMachine>(cluster: &Arc<Cluster<S>>, fault: &Fault) -> Attempt {
     match *fault {
-        Fault::Add if cluster.wanted().len() < 8 => {
+        Fault::Add if cluster.active_nodes().len() < 8 => {
             Attempt::from_response(&cluster.add().await, "a node joined")
         }
         Fault::Remove(fault_target) => match resolve_target(cluster, fault_target) {
@@ -493,7 +496,7 @@ pub async fn operate<S: StateMachine>(cluster: &Arc<Cluster<S>>, fault: &Fault) 
         Fault::Transfer(number) => transfer_leadership(cluster, number).await,
         Fault::Snapshots => {
             let mut outcome = Attempt::Done;
-            for node in cluster.wanted() {
+            for node in cluster.active_nodes() {
                 let request = cluster.ask(node, |running| async move { running.snapshot().await });
                 if !matches!(request.await, Some(Ok(()))) {
                     outcome = Attempt::Failed;
@@ -505,7 +508,7 @@ pub async fn operate<S: StateMachine>(cluster: &Arc<Cluster<S>>, fault: &Fault) 
             Some(node) => restart(cluster, &[node]).await,
             None => Attempt::Pointless,
         },
-        Fault::RollingRestart => restart(cluster, &cluster.wanted()).await,
+        Fault::RollingRestart => restart(cluster, &cluster.active_nodes()).await,
         Fault::Upgrade => match cluster.upgrade_next().await {
             UpgradeStep::Restarted { was_graceful: true } => Attempt::Done,
             UpgradeStep::Restarted { was_graceful: false } => Attempt::Failed,

@@ -47,7 +47,7 @@ pub(crate) fn inject(
     match slowdown {
         Slowdown::Bandwidth(rate) => {
             cluster.network.limit_bandwidth(
-                &links_between(&[node], &cluster.wanted()),
+                &links_between(&[node], &cluster.active_nodes()),
                 rate,
                 until,
             );

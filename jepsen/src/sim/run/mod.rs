@@ -360,11 +360,11 @@ fn simulate_from<S: StateMachine>(
     };
 
     let record = Record::<S>::default();
-    Bug::plant(bug);
+    Bug::inject(bug);
     let outcome = catch_panic(|| {
         World::run(settings, run_phases(plan, suite, bug, old_version, extra_step, &record))
     });
-    Bug::plant(None);
+    Bug::inject(None);
     buggify::disable_all();
 
     let mut run_observer = run_observer.take();
@@ -554,8 +554,7 @@ fn check_restored_state<S: StateMachine>(
 ///
 /// # Errors
 /// Names the violated guarantee and describes the violation.
-#[doc(alias = "check_guarantees")]
-pub fn kept<S: StateMachine>(
+pub fn check_guarantees<S: StateMachine>(
     suite: &Suite<S>,
     mode: Mode,
     run_record: &RunRecord<S>,

@@ -337,7 +337,7 @@ async fn final_reads<S: StateMachine>(
     suite: &Suite<S>,
     clients: &mut Clients<S>,
 ) -> Result<(), String> {
-    let mut nodes = cluster.wanted();
+    let mut nodes = cluster.active_nodes();
     nodes.retain(|node| cluster.is_up(*node));
     for _ in 0..nodes.len() {
         let mut client = clients.new_client(&nodes, RoutingPolicy::Sticky);
@@ -360,7 +360,7 @@ async fn eventual_liveness_phase<S: StateMachine>(
 ) -> Result<FinalState, String> {
     let healed_at = world::now();
     eventually("a node is still down", async || {
-        cluster.wanted().into_iter().all(|node| cluster.is_up(node)).then_some(())
+        cluster.active_nodes().into_iter().all(|node| cluster.is_up(node)).then_some(())
     })
     .await?;
     eventually("a client is still waiting for a response", async || {
@@ -375,7 +375,8 @@ async fn eventual_liveness_phase<S: StateMachine>(
     let not_converged = "the replicas have not converged";
     eventually(not_converged, async || convergence::eventual_replicas(cluster).await).await?;
     let converged = world::now() - healed_at;
-    let statuses = cluster.wanted().into_iter().filter_map(|node| cluster.eventual_status(node));
+    let statuses =
+        cluster.active_nodes().into_iter().filter_map(|node| cluster.eventual_status(node));
     let (applies, commands) =
         statuses.fold((0, 0), |(a, c), status| (a + status.applies, c + status.stable));
     let applies = (commands > 0).then(|| applies as f64 / commands as f64);
@@ -390,7 +391,7 @@ async fn eventual_liveness_phase<S: StateMachine>(
         // Collect revocation notices before a scenario that may discard the disk that holds them.
         let preserves_notices = matches!(fault, Fault::Close(_) | Fault::Overruled(_));
         if !preserves_notices {
-            notices.collect(cluster, &cluster.wanted()).await;
+            notices.collect(cluster, &cluster.active_nodes()).await;
         }
 
         let done = match fault {
@@ -423,7 +424,7 @@ async fn eventual_liveness_phase<S: StateMachine>(
         eventually(not_converged, async || convergence::eventual_replicas(cluster).await).await?;
     // A node delivers the notices that it took over only after all members have contacted it.
     SimRuntime::sleep(Duration::from_secs(1)).await;
-    notices.collect(cluster, &cluster.wanted()).await;
+    notices.collect(cluster, &cluster.active_nodes()).await;
     // An isolated node on a rolled-back disk may have its responses revoked without a notice.
     let has_disk_rollback = plan.calm.iter().any(|fault| fault.kind() == Kind::OlderDisk);
     let revoked = if has_disk_rollback {

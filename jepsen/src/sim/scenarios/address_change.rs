@@ -48,7 +48,7 @@ impl<S: StateMachine> Cluster<S> {
     /// Whether `node` is the only member left at an address with which the run's watcher was
     /// created. A client that loses all its addresses before it learns of others cannot recover.
     pub(crate) fn is_last_watched_address(&self, node: Host) -> bool {
-        let in_place = self.wanted().into_iter().filter(|node| {
+        let in_place = self.active_nodes().into_iter().filter(|node| {
             self.is_initial(*node)
                 && self.missing() != Some(*node)
                 && !self.address_changes().contains_key(node)
@@ -58,7 +58,7 @@ impl<S: StateMachine> Cluster<S> {
 
     /// Whether a running node has applied a log entry. Eventual mode has no bootstrap to wait for.
     pub(crate) fn has_formed(&self) -> bool {
-        let mut statuses = self.wanted().into_iter().filter_map(|node| self.status(node));
+        let mut statuses = self.active_nodes().into_iter().filter_map(|node| self.status(node));
         self.mode() == Mode::Eventual || statuses.any(|status| status.applied.is_some())
     }
 

@@ -56,7 +56,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
 
     for skew in [ahead, Duration::ZERO] {
         cluster.kill(node, world::now() + Duration::from_secs(1));
-        world::set_date(node, skew);
+        world::set_wall_clock_skew(node, skew);
         cluster.start(node).await;
         wait_for_write_via(suite, clients, &[node]).await?;
     }

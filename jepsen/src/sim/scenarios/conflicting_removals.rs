@@ -50,7 +50,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
 
     // The node is expected to stop itself.
     cluster.lose(node);
-    cluster.excuse(node);
+    cluster.expect_exit(node);
     cluster.network.mend(&cut);
     let stopped = async || (!cluster.is_up(node)).then_some(());
     eventually("a removed node is still running", stopped).await?;
@@ -90,7 +90,7 @@ pub(crate) fn pick_target_and_peer<S: StateMachine>(
 ) -> Option<(Host, Host)> {
     let fault_target =
         if fault_target == FaultTarget::Leader { FaultTarget::Follower(0) } else { fault_target };
-    let nodes = cluster.wanted();
+    let nodes = cluster.active_nodes();
     let node = resolve_target(cluster, fault_target).filter(|_| nodes.len() >= 3)?;
     Some((node, nodes.into_iter().find(|other| *other != node)?))
 }

@@ -65,7 +65,7 @@ impl RevocationNotices {
             if revoked.iter().all(|operation| notified.contains(operation)) {
                 return Some(());
             }
-            self.collect(cluster, &cluster.wanted()).await;
+            self.collect(cluster, &cluster.active_nodes()).await;
             None
         };
         // After a timeout, the checks at the end of the run describe the operation.
@@ -154,7 +154,7 @@ pub(crate) async fn recover_minority<S: StateMachine>(
     // needs clocks that neither drift nor jump.
     let nodes = pick_target_and_peer(cluster, fault_target).filter(|_| cluster.has_steady_clocks());
     let Some((node, other)) = nodes else { return Ok(()) };
-    let lost: Vec<Host> = cluster.wanted().into_iter().filter(|it| *it != node).collect();
+    let lost: Vec<Host> = cluster.active_nodes().into_iter().filter(|it| *it != node).collect();
 
     let cut = isolate(cluster, node);
     SimRuntime::sleep(Duration::from_secs(1)).await;
@@ -169,7 +169,7 @@ pub(crate) async fn recover_minority<S: StateMachine>(
 
     // The node is expected to stop itself.
     cluster.lose(node);
-    cluster.excuse(node);
+    cluster.expect_exit(node);
     cluster.network.mend(&cut);
     let stopped = async || (!cluster.is_up(node)).then_some(());
     eventually("a force-recovered node has not yielded to the majority", stopped).await?;

@@ -136,7 +136,7 @@ pub(crate) async fn restart_with_disk<S: StateMachine>(
 
 /// Partitions a node from its peers, but not from clients. Returns the links that were cut.
 pub(crate) fn isolate<S: StateMachine>(cluster: &Cluster<S>, node: Host) -> Vec<Link> {
-    let others = cluster.wanted().into_iter().filter(|other| *other != node);
+    let others = cluster.active_nodes().into_iter().filter(|other| *other != node);
     let cut: Vec<Link> = others
         .flat_map(|other| [Link { from: node, to: other }, Link { from: other, to: node }])
         .collect();

@@ -42,7 +42,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     let survivor = *survivor;
 
     let has_ticked = replace_oracles_with_tick_detector(&before[0]);
-    cluster.wanted().into_iter().for_each(|node| cluster.retire(node));
+    cluster.active_nodes().into_iter().for_each(|node| cluster.retire(node));
     cluster.set_forced_recovery(survivor, lost);
     cluster.start(survivor).await;
     eventually("the surviving node has not become leader", async || {
@@ -66,7 +66,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     // Restart a member that was declared lost. It must learn of its removal and stop.
     cluster.reinstate(first_lost);
     eventually("a lost member that returned has not learned of its removal", async || {
-        (!cluster.wanted().contains(&first_lost)).then_some(())
+        (!cluster.active_nodes().contains(&first_lost)).then_some(())
     })
     .await?;
 

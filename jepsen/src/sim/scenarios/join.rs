@@ -94,7 +94,7 @@ impl JoinPlan {
         for Interruption { stage, delay, crash } in self.interruptions {
             let starter = cluster.clone();
             world::spawn_on(world::HARNESS, async move {
-                if starter.wanted().contains(&node) {
+                if starter.active_nodes().contains(&node) {
                     starter.start(node).await;
                 }
             });
@@ -131,7 +131,7 @@ fn interrupt<S: StateMachine>(cluster: &Cluster<S>, node: Host, crash: Crash) {
         Crash::JoinerMoves => return cluster.change_address(node, restart_at),
         Crash::Joiner => vec![node],
         Crash::Leader => Vec::from_iter(cluster.leader()),
-        Crash::All => cluster.wanted(),
+        Crash::All => cluster.active_nodes(),
     };
     for victim in victims {
         cluster.power_off(victim, restart_at);
@@ -147,7 +147,7 @@ pub(crate) async fn wait_until_joined<S: StateMachine>(cluster: &Cluster<S>) -> 
         .any(|kind| matches!(kind, Kind::Add | Kind::Remove | Kind::LostDisk | Kind::Rot));
 
     let has_joined = async || {
-        if !cluster.wanted().contains(&node) {
+        if !cluster.active_nodes().contains(&node) {
             return Some(());
         }
         if cluster.status(node)?.voters.get(&node)?.addr != cluster.address_of(node) {

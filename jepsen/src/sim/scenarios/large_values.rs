@@ -112,7 +112,7 @@ fn with_small_limits(config: Config) -> Config {
 
 async fn restart_with_config(cluster: &Arc<Cluster<Workbench>>, config: Config) {
     cluster.configure(|current| *current = config);
-    for node in cluster.wanted() {
+    for node in cluster.active_nodes() {
         cluster.shut_down(node, world::now()).await;
         cluster.start(node).await;
     }
@@ -126,7 +126,7 @@ async fn check_backlog_is_limited(
     writer: &mut Writer,
     node: Host,
 ) -> Result<(), String> {
-    let peers = cluster.wanted().into_iter().filter(|peer| *peer != node);
+    let peers = cluster.active_nodes().into_iter().filter(|peer| *peer != node);
     let outbound: Vec<_> = peers.map(|to| Link { from: node, to }).collect();
     cluster.network.refuse(outbound.iter().copied());
 

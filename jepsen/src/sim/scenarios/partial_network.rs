@@ -101,7 +101,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     clients: &mut Clients<S>,
     network: PartialNetwork,
 ) -> Result<(), String> {
-    let mut nodes = cluster.wanted();
+    let mut nodes = cluster.active_nodes();
     // Shrinking may have removed nodes from the plan.
     let count = nodes.len();
     if count < 3 {
@@ -141,7 +141,7 @@ async fn check_finality<S: StateMachine>(
     clients: &mut Clients<S>,
     when: &str,
 ) -> Result<(), String> {
-    for node in cluster.wanted() {
+    for node in cluster.active_nodes() {
         let written = wait_for_write_via(suite, clients, &[node]).await;
         written.map_err(|error| format!("{error} on node {node} {when}"))?;
     }
@@ -157,11 +157,11 @@ async fn check_statuses<S: StateMachine>(
         cluster.eventual_status(from).is_some_and(|status| {
             let is_reported =
                 |to: Host| status.relayed.contains_key(&to) == missing.contains(&Link { from, to });
-            cluster.wanted().into_iter().all(is_reported)
+            cluster.active_nodes().into_iter().all(is_reported)
         })
     };
     eventually("a status does not list the relayed members", async || {
-        cluster.wanted().into_iter().all(is_accurate).then_some(())
+        cluster.active_nodes().into_iter().all(is_accurate).then_some(())
     })
     .await
 }

@@ -166,7 +166,7 @@ impl<'a> SlowMemberRun<'a> {
     ) -> Result<Self, String> {
         cluster.network.set_links(Links { loss: 0.0, duplicate: 0.0, ..cluster.baseline_links() });
         wait_until_all_ready(cluster).await?;
-        let mut probe = Writer::new(clients, &cluster.wanted());
+        let mut probe = Writer::new(clients, &cluster.active_nodes());
         probe.write_until_ok(&padded_noop(0)).await?;
 
         let slow_node =
@@ -175,7 +175,7 @@ impl<'a> SlowMemberRun<'a> {
 
         let is_load_stopped = Rc::new(Cell::new(false));
         for _ in 0..WRITERS {
-            let mut writer = Writer::new(clients, &cluster.wanted());
+            let mut writer = Writer::new(clients, &cluster.active_nodes());
             let is_stopped = is_load_stopped.clone();
             world::spawn_on(writer.client.host, async move {
                 while !is_stopped.get() {
@@ -218,7 +218,7 @@ impl<'a> SlowMemberRun<'a> {
     pub(crate) async fn check_health_reports(&self) -> Result<(), String> {
         let acknowledged = self.visible_commands(self.leader()?).await?;
         SimRuntime::sleep(STALE_AFTER).await;
-        for node in self.cluster.wanted() {
+        for node in self.cluster.active_nodes() {
             let health = self.cluster.ask(node, async |node| (node.alive(), node.ready())).await;
             let (alive, ready) = health.ok_or_else(|| format!("node {node} does not respond"))?;
             if !alive.is_ok() || (node != self.slow_node && !ready.is_ok()) {
@@ -312,7 +312,7 @@ impl<'a> SlowMemberRun<'a> {
 }
 
 async fn wait_until_all_ready(cluster: &Cluster<Workbench>) -> Result<(), String> {
-    for node in cluster.wanted() {
+    for node in cluster.active_nodes() {
         let is_ready =
             async || cluster.ask(node, async |node| node.ready()).await?.is_ok().then_some(());
         eventually(&format!("node {node} is not ready"), is_ready).await?;

@@ -296,14 +296,13 @@ pub fn now() -> Duration {
 }
 
 /// Returns the host whose code is currently running.
-#[doc(alias = "current_host")]
-pub fn here() -> Host {
+pub fn current_host() -> Host {
     with_world(|world| world.current_host).unwrap_or(HARNESS)
 }
 
 /// Runs a closure with `host` as the current host.
 pub fn on<T>(host: Host, work: impl FnOnce() -> T) -> T {
-    let previous = here();
+    let previous = current_host();
     set_current_host(host);
     let result = work();
     set_current_host(previous);
@@ -344,13 +343,13 @@ pub fn boot(host: Host) {
 /// Kills a host and drops all its tasks and timer callbacks. If it is the current host, they are
 /// dropped as soon as the running task yields.
 pub fn kill(host: Host) {
-    if here() == host {
+    if current_host() == host {
         with_world(|world| {
             world.alive.remove(&host);
             world.pending_kills.push(host);
         });
     } else {
-        let before = here();
+        let before = current_host();
         tear_down_host(host);
         with_world(|world| world.current_host = before);
     }
@@ -433,14 +432,12 @@ pub fn bump_clock(host: Host, by: Duration) {
 }
 
 /// Sets how far a host's wall clock is ahead of its monotonic clock. Timers are not affected.
-#[doc(alias = "set_wall_clock_skew")]
-pub fn set_date(host: Host, ahead: Duration) {
+pub fn set_wall_clock_skew(host: Host, ahead: Duration) {
     with_world(|world| world.wall_clock_ahead.insert(host, ahead));
 }
 
-/// Returns the wall-clock skew that was set with [`set_date`].
-#[doc(alias = "wall_clock_skew")]
-pub fn date(host: Host) -> Duration {
+/// Returns the wall-clock skew that was set with [`set_wall_clock_skew`].
+pub fn wall_clock_skew(host: Host) -> Duration {
     with_world(|world| world.wall_clock_ahead.get(&host).copied()).flatten().unwrap_or_default()
 }
 
@@ -460,7 +457,7 @@ pub(crate) fn wall_clock_offset(host: Host) -> Duration {
         Mode::Eventual => EVENTUAL_EPOCH_OFFSET
             .saturating_sub(world.wall_clock_behind.get(&host).copied().unwrap_or_default()),
     });
-    epoch_offset.unwrap_or_default() + date(host)
+    epoch_offset.unwrap_or_default() + wall_clock_skew(host)
 }
 
 /// Records the timestamp of the command that the current host is applying.
@@ -551,8 +548,7 @@ pub fn observe(event: &Observation) {
 }
 
 /// Returns the bug injected into the simulator's own components, if any.
-#[doc(alias = "injected_bug")]
-pub fn planted() -> Option<Bug> {
+pub fn injected_bug() -> Option<Bug> {
     with_world(|world| world.settings.planted).flatten()
 }
 

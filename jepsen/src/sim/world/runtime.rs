@@ -49,7 +49,7 @@ const BLOCKING_MAX: Duration = Duration::from_millis(2);
 
 impl Instant for SimInstant {
     fn now() -> Self {
-        Self(EPOCH + world::clock(world::here()).local(world::now()))
+        Self(EPOCH + world::clock(world::current_host()).local(world::now()))
     }
 }
 
@@ -99,7 +99,7 @@ pub struct Sleep {
 impl Sleep {
     /// Sleeps for `duration`, as measured by the current host's clock.
     fn local(duration: Duration) -> Self {
-        let clock = world::clock(world::here());
+        let clock = world::clock(world::current_host());
         let now = world::now();
         Self { deadline: clock.when(now, clock.local(now).saturating_add(duration)), timer: None }
     }
@@ -261,7 +261,7 @@ impl AsyncRuntime for SimRuntime {
     {
         let joined = Arc::new(Mutex::new(JoinState { result: None, waker: None }));
         let finish = TaskCompletion(Arc::clone(&joined));
-        world::spawn_on(world::here(), async move {
+        world::spawn_on(world::current_host(), async move {
             let result = AssertUnwindSafe(future).catch_unwind().await;
             finish.set(result.map_err(|panic| {
                 let message = panic_message(&*panic);
@@ -319,14 +319,14 @@ impl Runtime for SimRuntime {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
         let latency = world::draw_duration(Stream::Disk, Duration::ZERO..BLOCKING_MAX);
-        let disk_ready_at = world::disk_busy_until(world::here()).max(world::now());
+        let disk_ready_at = world::disk_busy_until(world::current_host()).max(world::now());
         Sleep { deadline: disk_ready_at + latency, timer: None }.await;
         Ok(work())
     }
 
     fn wall() -> Duration {
         EPOCH
-            + world::clock(world::here()).local(world::now())
-            + world::wall_clock_offset(world::here())
+            + world::clock(world::current_host()).local(world::now())
+            + world::wall_clock_offset(world::current_host())
     }
 }

@@ -14,7 +14,7 @@ use crate::Verdict;
 use crate::command::evidence::Evidence;
 use crate::command::hints::{append, outcome_hint};
 use crate::history::Clock;
-use crate::history::stream::{StreamSource, StreamedHistory, each_with_hints};
+use crate::history::stream::{StreamSource, StreamedHistory, fold_with_hints};
 use crate::page::Page;
 use crate::plural::counted;
 use crate::report::{Check, Report};
@@ -37,7 +37,7 @@ impl CheckArgs {
         let model = self.model_config(self.keyed);
 
         let init = || (Transactions::new(workload), [0_usize; 3], Evidence::default());
-        let (streamed, hints) = each_with_hints(
+        let (streamed, hints) = fold_with_hints(
             input,
             self.format.into(),
             &time_field,
@@ -67,7 +67,7 @@ impl CheckArgs {
             if is_untimed { unsupported::default_untimed_level() } else { Level::STRICT };
         let level = self.consistency.unwrap_or(strictest);
         let Judgement { verdict, anomalies, fails, holds, cycles } =
-            transactions.judge(level, clock);
+            transactions.check(level, clock);
         let verdict =
             if is_untimed { unsupported::untimed_verdict(verdict, level) } else { verdict };
         let holds = holds.filter(|_| !matches!(verdict, Verdict::Unknown { .. }));
@@ -109,7 +109,7 @@ impl CheckArgs {
             let mut history = source.history(self.format.into(), &time_field)?;
             scale.convert_events(&mut history.events);
             let (clock, operations) = history.operations()?;
-            let timeline = Page::of(&report, &history.events, clock, &operations);
+            let timeline = Page::from_report(&report, &history.events, clock, &operations);
             page = Some(timeline.html_of(&history, &cycles));
             line = culprit.map_or(0, |index| history.line(index));
         }

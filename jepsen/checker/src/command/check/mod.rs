@@ -234,7 +234,8 @@ impl CheckArgs {
             write(path, &junit::xml(reports, undecided))?;
         }
         if let (Some(path), [report]) = (&self.html, reports) {
-            let page = page.unwrap_or_else(|| Page::of(report, &[], Clock::Positions, &[]).html());
+            let page = page
+                .unwrap_or_else(|| Page::from_report(report, &[], Clock::Positions, &[]).html());
             write(path, &page)?;
         }
         Ok(())
@@ -255,7 +256,7 @@ impl CheckArgs {
             return Ok(());
         }
 
-        let colour = ColorChoice::of_stdout();
+        let colour = ColorChoice::detect();
         for report in reports {
             writeln!(out, "{}", report.words_in(colour))?;
         }
@@ -498,7 +499,8 @@ impl CheckArgs {
         report.notes.extend(self.unused_options(paired.clock, paired.hints));
         let page = match history {
             Some(history) if self.html.is_some() => {
-                let page = Page::of(&report, &history.events, paired.clock, &paired.operations);
+                let page =
+                    Page::from_report(&report, &history.events, paired.clock, &paired.operations);
                 Some(Page { order, ..page }.html_of(&history, &[]))
             }
             _ => None,
@@ -540,7 +542,7 @@ impl CheckArgs {
         let check = OfflineCheck {
             model: model.clone(),
             clock,
-            faults: &faults::bands(events, clock),
+            faults: &faults::intervals(events, clock),
             budget: self.budget(),
             progress,
             with_linearization: self.html.is_some(),
@@ -600,7 +602,7 @@ impl CheckArgs {
         let mut report = Report {
             subject: name.to_owned(),
             checks: results.checks,
-            stats: Stats::of(operations, clock),
+            stats: Stats::from_operations(operations, clock),
             notes,
             ..Report::default()
         };
@@ -612,12 +614,12 @@ impl CheckArgs {
 /// Replaces process IDs with their names in all checks and in the `--explain` output.
 fn substitute_all_names(results: &mut CheckResults, names: &ProcessNames) {
     results.checks.iter_mut().for_each(|check| substitute_names(check, names));
-    results.explain_lines.iter_mut().for_each(|line| *line = names.in_words(line).into_owned());
+    results.explain_lines.iter_mut().for_each(|line| *line = names.substitute(line).into_owned());
 }
 
 /// Replaces process IDs with their names in the verdict of `check`.
 fn substitute_names(check: &mut Check, names: &ProcessNames) {
-    let substitute = |text: &mut String| *text = names.in_words(text).into_owned();
+    let substitute = |text: &mut String| *text = names.substitute(text).into_owned();
     match &mut check.verdict {
         Verdict::Invalid { explanation } => {
             substitute(&mut explanation.sentence);

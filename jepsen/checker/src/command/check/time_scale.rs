@@ -8,7 +8,7 @@
 use clap::ValueEnum;
 
 use crate::history::{Clock, Event, InputError, InputHints, Operation, UNIX_SECONDS};
-use crate::time_format::moment;
+use crate::time_format::format_time;
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -157,7 +157,7 @@ fn detect_unix_time(
 fn format_start(nanos: u64) -> String {
     let seconds = nanos / SECOND;
     if !UNIX_SECONDS.contains(&seconds) {
-        return moment(Clock::Nanoseconds, nanos);
+        return format_time(Clock::Nanoseconds, nanos);
     }
     let mut day = seconds / 86_400;
     let mut year = 1970;

@@ -78,8 +78,7 @@ impl ProcessNames {
     }
 
     /// Replaces the process IDs in `message` with names, as in `process client-3 read 17`.
-    #[doc(alias = "substitute")]
-    pub fn in_words<'a>(&self, message: &'a str) -> Cow<'a, str> {
+    pub fn substitute<'a>(&self, message: &'a str) -> Cow<'a, str> {
         if self.is_empty() {
             return Cow::Borrowed(message);
         }
@@ -160,6 +159,6 @@ mod tests {
         assert_eq!(numbers[0], numbers[2]);
         let message = format!("process {} read {}, but process 4's write", numbers[1], numbers[0]);
         let expected = format!("process b read {}, but process 4's write", numbers[0]);
-        assert_eq!(names.in_words(&message), expected);
+        assert_eq!(names.substitute(&message), expected);
     }
 }

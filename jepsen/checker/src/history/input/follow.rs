@@ -99,8 +99,7 @@ impl Follower {
     }
 
     /// The names of the fields that were skipped so far.
-    #[doc(alias = "unknown_fields")]
-    pub fn others(&self) -> &[SmolStr] {
+    pub fn unknown_fields(&self) -> &[SmolStr] {
         &self.merger.unknown_names
     }
 
@@ -269,7 +268,7 @@ impl Follower {
     }
 }
 
-/// The result of polling a file with [`Tail::look`].
+/// The result of polling a file with [`Tail::poll`].
 #[derive(Debug, Default)]
 pub struct TailUpdate {
     /// The newly parsed events.
@@ -308,7 +307,7 @@ impl Tail {
 
     /// The names of the fields that were skipped so far.
     pub fn others(&self) -> &[SmolStr] {
-        self.follower.others()
+        self.follower.unknown_fields()
     }
 
     /// Returns counts of the input ignored so far.
@@ -327,8 +326,7 @@ impl Tail {
     }
 
     /// Reads the data appended since the last call, without waiting for more.
-    #[doc(alias = "poll")]
-    pub fn look(&mut self) -> Result<TailUpdate, InputError> {
+    pub fn poll(&mut self) -> Result<TailUpdate, InputError> {
         let mut update = TailUpdate::default();
         let mut bytes = Vec::new();
         let read = self.read(&mut bytes, &mut update);
@@ -423,7 +421,7 @@ mod tests {
             if let Some(contents) = contents {
                 fs::write(&path, contents).unwrap();
             }
-            let TailUpdate { events, restarted, more } = tail.look().unwrap();
+            let TailUpdate { events, restarted, more } = tail.poll().unwrap();
             (events.len(), restarted, more)
         };
         assert_eq!(poll(None), (0, false, false));

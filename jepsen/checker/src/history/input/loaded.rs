@@ -91,7 +91,7 @@ impl History {
     /// Pairs the client events into operations.
     pub fn operations(&self) -> Result<(Clock, Vec<Operation>), InputError> {
         pair(&self.events)
-            .map_err(|error| self.error_at(error.position, self.names.in_words(&error.reason)))
+            .map_err(|error| self.error_at(error.position, self.names.substitute(&error.reason)))
     }
 
     /// Consumes the history and pairs its events into operations without copying them.
@@ -110,7 +110,7 @@ impl History {
                 hints,
             }),
             Err(PairingError { position, reason }) => {
-                let reason = names.in_words(&reason).into_owned();
+                let reason = names.substitute(&reason).into_owned();
                 Err(InputError { name, line: lines.line(position), reason })
             }
         }

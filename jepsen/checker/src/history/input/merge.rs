@@ -178,7 +178,7 @@ impl ChunkMerger {
             let key = keys.next_if(|(index, _)| *index == position).map(|(_, key)| key);
             let Process::Client(process) = event.process else { continue };
             self.resolve_key(process, event, key).map_err(|reason| {
-                let reason = self.names.in_words(&reason).into_owned();
+                let reason = self.names.substitute(&reason).into_owned();
                 ParseError { line: batch.lines.line(position), reason }
             })?;
         }

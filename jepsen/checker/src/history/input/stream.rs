@@ -1,6 +1,6 @@
 //! Streams the operations of a history to a callback.
 //!
-//! [`each()`] keeps only the operations in flight, because the values of a million transactions may
+//! [`fold`] keeps only the operations in flight, because the values of a million transactions may
 //! not fit in memory. It yields the operations that [`Operations`] would contain, once each,
 //! normally in completion order.
 //!
@@ -62,19 +62,18 @@ pub struct StreamedHistory<T> {
 
 /// Calls `visit` on every operation, with an accumulator created by `init`. An error from the
 /// callback is reported with the line of the operation.
-#[doc(alias = "fold", alias = "for_each")]
-pub fn each<T>(
+pub fn fold<T>(
     input: StreamSource<'_>,
     format: Format,
     time_field: &TimeField,
     init: impl Fn() -> T,
     visit: impl FnMut(&mut T, &Operation) -> Result<(), OpError>,
 ) -> Result<StreamedHistory<T>, InputError> {
-    each_with_hints(input, format, time_field, init, visit).map(|(history, _)| history)
+    fold_with_hints(input, format, time_field, init, visit).map(|(history, _)| history)
 }
 
-/// Like [`each()`], but also returns what the parser learned about the notation of the history.
-pub(crate) fn each_with_hints<T>(
+/// Like [`fold`], but also returns what the parser learned about the notation of the history.
+pub(crate) fn fold_with_hints<T>(
     input: StreamSource<'_>,
     format: Format,
     time_field: &TimeField,
@@ -149,7 +148,7 @@ fn try_stream<T>(
                 }
                 Paired::Ended(number, completion) => {
                     let mut operation = in_flight.remove(&number)?;
-                    operation.end(completion);
+                    operation.complete(completion);
                     visit(&mut accumulator, &operation).ok()?;
                 }
             }
@@ -169,7 +168,7 @@ fn try_stream<T>(
                 }
             }
             let names = follower.names().clone();
-            let others = follower.others().to_vec();
+            let others = follower.unknown_fields().to_vec();
             let keyed = follower.keyed();
             let hints = follower.hints();
             let (events, skipped) = follower.finish().ok()?;

@@ -118,8 +118,7 @@ impl Operation {
     }
 
     /// Fills in the outcome, result and return time from a completion.
-    #[doc(alias = "complete")]
-    pub fn end(&mut self, completion: CompletionData) {
+    pub fn complete(&mut self, completion: CompletionData) {
         self.outcome = completion.outcome;
         self.returned = (completion.outcome != Outcome::Info).then_some(completion.time);
         match completion.outcome {
@@ -357,7 +356,7 @@ impl OperationCollector {
     pub(super) fn push(&mut self, event: Event) -> Result<(), PairingError> {
         match self.pairing.push(event)? {
             Paired::Invoked(operation) => self.operations.push(operation),
-            Paired::Ended(number, completion) => self.operations[number].end(completion),
+            Paired::Ended(number, completion) => self.operations[number].complete(completion),
             Paired::Nemesis(_) => self.nemesis_events += 1,
         }
         Ok(())

@@ -16,7 +16,7 @@ use crate::linearizable::machine::{collect_map, to_u32};
 use crate::linearizable::object::{Contradiction, NEVER, Piece};
 use crate::linearizable::zones::buffers::ZoneBuffers;
 use crate::linearizable::{Anomaly, LocatedVerdict, Method, general};
-use crate::time_format::moment;
+use crate::time_format::format_time;
 
 /// The step limit for checking one prefix is this base plus an allowance per call.
 const BASE_STEPS: u64 = 500_000;
@@ -187,7 +187,7 @@ impl HistoryChecker<'_> {
         }
         // A claim such as "no process enqueued it" may not hold for the rest of the history.
         if !found.argument.is_empty() {
-            let time = moment(self.context.clock, prefix.time);
+            let time = format_time(self.context.clock, prefix.time);
             found.argument.push(format!(" (as of {time})").into());
         }
         found
@@ -206,7 +206,7 @@ impl Counterexample {
 
 impl EarliestSearch<'_> {
     fn is_exhausted(&self) -> bool {
-        self.steps_left == 0 || self.budget.look().is_err()
+        self.steps_left == 0 || self.budget.check_deadline().is_err()
     }
 
     /// Looks for the object's shortest invalid prefix that ends before the earliest known violation.

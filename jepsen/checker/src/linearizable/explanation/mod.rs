@@ -29,7 +29,7 @@ use crate::datum::Datum;
 use crate::faults::FaultInterval;
 use crate::history::Clock;
 use crate::model::{AccessKind, Effect, Words};
-use crate::time_format::{gap, moment};
+use crate::time_format::{format_time, gap};
 
 /// The maximum number of calls listed in an explanation.
 const LISTED_MAX: usize = 8;
@@ -794,7 +794,7 @@ impl Explainer<'_> {
     }
 
     fn format_time(&self, time: u64) -> String {
-        moment(self.context.clock, time)
+        format_time(self.context.clock, time)
     }
 
     fn format_gap(&self, from: u64, to: u64) -> String {

@@ -89,7 +89,7 @@ impl<const L: usize, const N: usize> FrontierPass<'_, '_, L, N> {
         budget: &mut Budget,
     ) -> Result<BatchOutcome<Checkpoint>, Exhausted> {
         let result = self.process_events(events, budget);
-        budget.give(self.charged_bytes);
+        budget.release(self.charged_bytes);
         if let PassResult::Stuck { event, .. } = result? {
             return Ok(BatchOutcome::Stuck(events[event as usize].call));
         }

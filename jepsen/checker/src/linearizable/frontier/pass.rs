@@ -149,7 +149,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
         budget: &mut Budget,
     ) -> Result<(PassResult, u64), Exhausted> {
         let result = self.process_events(events, budget);
-        budget.give(self.charged_bytes);
+        budget.release(self.charged_bytes);
         Ok((result?, self.steps_left))
     }
 
@@ -158,7 +158,7 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
         events: &[CallEvent],
         budget: &mut Budget,
     ) -> Result<PassResult, Exhausted> {
-        budget.look()?;
+        budget.check_deadline()?;
         let mut expiries: Vec<(u32, usize)> = self
             .crashed
             .groups
@@ -214,9 +214,9 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
             + vec_bytes(&self.queue)
             + vec_bytes(&self.cheaper);
         let bytes = self.paths.bytes() + sets + lists;
-        budget.give(self.charged_bytes);
+        budget.release(self.charged_bytes);
         self.charged_bytes = bytes;
-        budget.take(bytes)
+        budget.charge(bytes)
     }
 
     /// Handles an invocation. Returns `false` if there is no free slot.

@@ -192,7 +192,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         let are_split = |one: ClusterIndex, other: ClusterIndex| {
             one != other && self.uniqueness.share_recovery_root(one, other)
         };
-        let active = self.cluster.wanted();
+        let active = self.cluster.active_nodes();
         let node_clusters = self.node_clusters();
         let running = || node_clusters.iter().filter(|(node, _)| active.contains(node));
         let pairs = running().flat_map(|(from, one)| {

@@ -109,7 +109,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
 
     /// Picks another backend if an unfinished admin operation has since removed the current one.
     async fn replace_retired_backend(&self, external: &ExternalClient<S>, backend: &mut Host) {
-        if !self.cluster.wanted().contains(backend)
+        if !self.cluster.active_nodes().contains(backend)
             && let Some(node) = self.pick_backend().await
         {
             external.balancer.set_backend(self.cluster.address_of(node));

@@ -85,7 +85,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         let all_responded = diagnoses.len() == self.members().len();
         diagnoses
             .into_iter()
-            .reduce(Why::and)
+            .reduce(Why::merge)
             .filter(|diagnosis| all_responded || knows_members(diagnosis))
     }
 

@@ -195,7 +195,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         let latest = self.statuses().max_by_key(|status| status.applied);
         let voters = latest.map(|status| status.voters.into_keys().collect::<Vec<_>>());
         voters.filter(|voters| !voters.is_empty()).unwrap_or_else(|| {
-            let active = self.cluster.wanted();
+            let active = self.cluster.active_nodes();
             let mut hosts = self.hosts_of(self.current);
             hosts.retain(|node| active.contains(node) || self.offline.contains(node));
             hosts
@@ -471,7 +471,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
     }
 
     fn set_wall_clock_skew(&self, ahead: Duration) {
-        self.cluster.all().into_iter().for_each(|node| world::set_date(node, ahead));
+        self.cluster.all().into_iter().for_each(|node| world::set_wall_clock_skew(node, ahead));
     }
 
     /// Restarts one member with forced recovery, declaring all others lost. The node may refuse.

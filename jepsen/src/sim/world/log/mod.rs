@@ -208,7 +208,7 @@ impl SimLog {
         let delay = world::draw_duration(Stream::Disk, MAINTENANCE_DELAY);
         world::call_after(self.0.node, delay, move || {
             log.lock().maintenance_scheduled = false;
-            if log.0.log.keep_files() {
+            if log.0.log.maintain_segments() {
                 log.schedule_maintenance();
             }
         });

@@ -123,7 +123,7 @@ impl SimNetwork {
             }
             Arrival::Accepted(duplicate) => {
                 trace("deliver", envelope.link, &envelope.request);
-                if let Some(entry) = inspect::unread(&envelope.request) {
+                if let Some(entry) = inspect::undecodable_entry(&envelope.request) {
                     // The node can recover from this, but application versions that share a cluster
                     // must be able to decode each other's commands.
                     let reason =
