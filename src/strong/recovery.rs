@@ -259,12 +259,12 @@ mod tests {
         assert_eq!(log.state().last, Some(id(2, 3)), "both agree with the log");
 
         // Truncation must not deadlock when another task on this thread syncs the log.
-        memory.hold();
+        memory.pause();
         let syncs = async {
             while memory.waiting() == 0 {
                 yield_now().await;
             }
-            memory.release();
+            memory.resume();
         };
         tokio::join!(truncate_conflicting_entries::<TokioRuntime>(&log, id(3, 2)), syncs)
             .0

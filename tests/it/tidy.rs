@@ -135,6 +135,8 @@ fn layering_violations(layers: &[Vec<String>], path: &str, code: &str) -> Vec<St
         return vec!["is in no folder of the tour".into()];
     };
     let depth = path.trim_end_matches("/mod.rs").matches('/').count();
+    // A module may re-export its former names, but must not use them.
+    let code = &code.replace("pub use crate::deprecated::", "");
     let is_allowed =
         |name: &String| name == folder || layer_of(name).is_some_and(|other| other < own_layer);
     let forbidden = imported_roots(code, depth).into_iter().filter(|name| !is_allowed(name));
@@ -158,6 +160,8 @@ fn layering_check_detects_violations() {
     assert_eq!(found("src/why/mod.rs", "use super::client::Client;"), ["imports client"]);
     assert_eq!(found("src/why/view.rs", "use super::super::Node;"), ["imports Node"]);
     assert_eq!(found("src/why/view.rs", "use super::{super::Node};").len(), 1);
+    assert_eq!(found("src/why/mod.rs", "use crate::deprecated::why;"), ["imports deprecated"]);
+    assert!(found("src/why/mod.rs", "pub use crate::deprecated::why::*;").is_empty());
     assert_eq!(found("src/extra/mod.rs", ""), ["is in no folder of the tour"]);
     assert!(found("src/why/view.rs", "use super::rules;\n// crate::node").is_empty());
 }

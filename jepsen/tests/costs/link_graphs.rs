@@ -8,7 +8,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
-use sixbells::{Config, facts::ErrorCode, runtime::AsyncRuntime};
+use sixbells::{Config, ErrorCode, runtime::AsyncRuntime};
 use sixbells_jepsen::{
     nemesis::Link,
     sim::{Host, SimRuntime},

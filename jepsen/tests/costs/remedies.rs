@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
-use sixbells::{Config, Error, Why, facts::ErrorCode, runtime::AsyncRuntime};
+use sixbells::{Config, Error, ErrorCode, Why, runtime::AsyncRuntime};
 use sixbells_jepsen::{
     nemesis::Link,
     sim::{Host, SimRuntime, world},

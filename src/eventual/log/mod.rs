@@ -653,7 +653,7 @@ mod tests {
         let response = TentativeResponse::from_outcome(&Outcome::Expired);
         log.append(vec![operation(1)], vec![response.clone()], Box::new(drop));
         log.save_ceiling(HlcTimestamp(50), Box::new(drop));
-        store.hold();
+        store.pause();
         log.append(vec![operation(2)], Vec::new(), Box::new(drop));
         let (_, recovered) = open(&store.crash());
         assert_eq!(

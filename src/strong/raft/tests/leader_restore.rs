@@ -74,7 +74,7 @@ async fn power_cut() -> Vec<Vec<String>> {
     let old = wait_for_leader(&nodes).await;
     nodes[&old].handle().write("opened".into()).await.unwrap();
 
-    storage[&old].1.hold();
+    storage[&old].1.pause();
     nodes[&old].handle().write("acknowledged".into()).await.unwrap();
     for (_, log) in storage.values_mut() {
         *log = log.crash();
