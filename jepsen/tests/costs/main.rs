@@ -220,7 +220,8 @@ fn new_leader_finds_lagging_follower_in_few_round_trips() {
 }
 
 fn assert_no_request_fails_during_failover(fail: impl Fn(&Testbed, u64)) {
-    let seeds = if std::env::var_os("SIXBELLS_LONG").is_some() { 1..11 } else { 1..2 };
+    let seeds =
+        if std::env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1") { 1..11 } else { 1..2 };
     for seed in seeds {
         with_long_log(seed, async |cluster| {
             let [leader, follower, _] = cluster.roles();
