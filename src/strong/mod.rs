@@ -6,26 +6,29 @@
 //! are no reference cycles. `docs/code-tour.md` traces a write, a read, an election and a snapshot
 //! through the components.
 //!
-//! | Module | Main types | Responsibility |
-//! |---|---|---|
-//! | `context/` | [`NodeContext`] | Identity, configuration and handles that all components share |
-//! | `requests/` | [`WriteService`], [`Proposer`], [`ReadService`] | Writes, reads, watches, RPCs |
-//! | `leader/` | [`LeaderService`], [`ClockSync`] | Heartbeats, cluster time, leader-only work |
-//! | `bootstrap/` | [`Bootstrap`] | Forming a new cluster |
-//! | `membership/` | [`MembershipService`], [`AddressTracker`] | Membership and address changes |
-//! | `probe` | [`Prober`] | Asking a peer for its identity, versions and progress |
-//! | `split_brain/` | [`SplitBrainGuard`], [`SplitBrainDetector`] | Detection and fencing |
-//! | `upgrade/` | [`VersionGate`], [`SchemaChecker`] | Rolling upgrades |
-//! | `snapshots/` | [`SnapshotService`] | Snapshots, log compaction, backups, forced recovery |
-//! | `health/` | [`HealthMonitor`], [`Lifecycle`] | Status, diagnostics, fail-stop |
-//! | `repair` | [`repair::Repair`] | Repair of corrupt data from peers at startup |
-//! | `skip/` | [`skip::SkipStartup`] | Skipping a command that panics in `apply` |
-//! | `raft/` | [`StateMachineStore`] | Storage and network adapters for openraft |
-//! | `shared/` | [`SharedHandles`] | Bookkeeping that the adapters and the services share |
-//! | `startup`, `recovery` | [`Startup`] | Loading the data directory and starting Raft |
+//! A module may import only from the rows above its own. A test reads this table and enforces that.
 //!
-//! `shared/` is the lowest layer, followed by `raft/` and `context/`. The other folders hold the
-//! services, which these three never import.
+//! | Module | Responsibility | Main types |
+//! |---|---|---|
+//! | `shared` | Bookkeeping that the adapters and the services share | [`SharedHandles`] |
+//! | `raft` | Storage and network adapters for openraft | [`StateMachineStore`] |
+//! | `context` | Identity, configuration and handles that all components share | [`NodeContext`] |
+//! | `recovery`, `repair` | Loading the data directory, and repairing it | [`repair::Repair`] |
+//! | `skip` | Skipping a command that panics in `apply` | [`skip::SkipStartup`] |
+//! | `split_brain` | Fencing a node while a second cluster exists | [`SplitBrainGuard`] |
+//! | `schemas` | Schema checks between members | [`SchemaChecker`] |
+//! | `probe` | Asking a peer for its identity, versions and progress | [`Prober`] |
+//! | `read_index` | The read barrier | [`ReadBarrier`] |
+//! | `addresses` | Seed addresses and address changes | [`AddressTracker`] |
+//! | `upgrade` | The cluster version, during rolling upgrades | [`VersionGate`] |
+//! | `snapshots` | Snapshots, log compaction, backups, forced recovery | [`SnapshotService`] |
+//! | `bootstrap` | Forming a new cluster | [`Bootstrap`] |
+//! | `leader` | Heartbeats, cluster time, leader-only work | [`LeaderService`], [`ClockSync`] |
+//! | `membership` | Membership changes | [`MembershipService`] |
+//! | `requests` | Writes, reads and watches | [`WriteService`], [`Proposer`], [`ReadService`] |
+//! | `health` | Status, diagnostics, fail-stop | [`HealthMonitor`], [`Lifecycle`] |
+//! | `rpc` | The entry points for local requests and RPCs | [`RaftRpcHandler`] |
+//! | `startup`, `tasks` | Starting Raft and the background tasks | [`Startup`] |
 //!
 //! # Invariants
 //!
@@ -49,6 +52,7 @@
 //! [`handle`](crate::handle) has leader tasks, and [`storage`](crate::storage) has disk IDs and
 //! incarnations.
 
+mod addresses;
 mod bootstrap;
 mod context;
 // The `plant` feature compiles in the test kit's hooks, such as injected bugs and fuzz targets.
@@ -59,9 +63,12 @@ mod leader;
 mod membership;
 mod probe;
 mod raft;
+mod read_index;
 mod recovery;
 pub(crate) mod repair;
 mod requests;
+mod rpc;
+mod schemas;
 mod shared;
 pub(crate) mod skip;
 mod snapshots;
@@ -75,35 +82,38 @@ use std::{
     sync::{Arc, OnceLock, Weak, atomic::AtomicBool},
 };
 
-use openraft::errors::ForwardToLeader;
-
 use self::{
+    addresses::tracker::AddressTracker,
     bootstrap::Bootstrap,
     context::{
         NodeContext, leader_changes::watch_leader, liveness::LeaderLiveness,
         redirect::RedirectingTransport,
     },
-    health::{HealthMonitor, consistency_check::ConsistencyChecker, fail_stop::Lifecycle},
+    health::{
+        HealthMonitor, consistency_check::ConsistencyChecker, fail_stop::Lifecycle,
+        split_brain_detector::SplitBrainDetector,
+    },
     leader::{LeaderService, clock_sync::ClockSync},
-    membership::{MembershipService, address_change::AddressTracker},
+    membership::MembershipService,
     probe::Prober,
     raft::{pre_vote::PreVoteGuard, state_machine::StateMachineStore, types::TypeConfig},
+    read_index::barrier::ReadBarrier,
     requests::{
-        change_feed::ChangeFeedService, propose::Proposer, raft_rpc::RaftRpcHandler,
-        read::ReadService, read_barrier::ReadBarrier, watch::WatchService,
+        change_feed::ChangeFeedService, propose::Proposer, read::ReadService, watch::WatchService,
         watch_registry::WatchRegistry, write::WriteService,
     },
+    rpc::raft_rpc::RaftRpcHandler,
+    schemas::SchemaChecker,
     shared::{SharedHandles, proposal_queue::ProposalQueue},
     snapshots::SnapshotService,
-    split_brain::{detector::SplitBrainDetector, fence::SplitBrainFence, guard::SplitBrainGuard},
-    upgrade::{VersionGate, schemas::SchemaChecker},
+    split_brain::{fence::SplitBrainFence, guard::SplitBrainGuard},
+    upgrade::VersionGate,
 };
 use crate::{
     admission::{Admission, schema_registry::SchemaRegistry},
     command::state_hash::StateHashes,
     compat::peer_versions::PeerVersions,
     config::Config,
-    error::Error,
     machine::erased::MachineVtable,
     runtime::Runtime,
     storage::{ClusterMeta, Identity},
@@ -322,12 +332,6 @@ impl<R: Runtime> Strong<R> {
         self.ctx.schemas.close().await;
         self.ctx.transport.closed().await;
     }
-}
-
-/// Converts openraft's redirect into `NotLeader`, with the leader's ID and address if known.
-fn not_leader<R: Runtime>(forward: ForwardToLeader<TypeConfig<R>>) -> Error {
-    let ForwardToLeader { leader_id, leader_node, .. } = forward;
-    Error::NotLeader { leader: leader_id.zip(leader_node.map(|member| member.addr)) }
 }
 
 impl<R: Runtime> fmt::Debug for Strong<R> {

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use super::{
-    context::NodeContext, raft::types::to_peer, split_brain::guard::SplitBrainGuard,
-    upgrade::schemas::SchemaChecker,
+    context::NodeContext, raft::types::to_peer, schemas::SchemaChecker,
+    split_brain::guard::SplitBrainGuard,
 };
 use crate::{
     compat::protocol_version,

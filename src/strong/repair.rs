@@ -29,10 +29,12 @@ use bytes::Bytes;
 use openraft::Membership;
 
 use super::{
-    SnapshotFetcher,
     context::NodeContext,
-    raft::types::{decode_membership, membership_in_payload},
-    requests::dispatch::decode,
+    raft::{
+        peer_fetch::SnapshotFetcher,
+        types::{decode_membership, membership_in_payload},
+    },
+    shared::decode::decode,
 };
 use crate::{
     encoding::codec,

@@ -19,20 +19,24 @@ use std::{
 use openraft::errors::RaftError;
 
 use super::{
-    ForceRecovery, NodeParts, Raft, SnapshotFetcher, Strong,
+    NodeParts, Raft, Strong,
     bootstrap::restore::PendingRestore,
     context::redirect::RedirectingTransport,
     health::replay::announce_replay,
     raft::{
         config::raft_config, errors::describe_fatal, log::RaftLog, network::RaftClientFactory,
-        pre_vote::PreVoteGuard, state::SharedState, state_machine::StateMachineStore,
+        peer_fetch::SnapshotFetcher, pre_vote::PreVoteGuard, state::SharedState,
+        state_machine::StateMachineStore,
     },
     recovery::{self, Recovered},
-    requests::dispatch::StrongService,
+    rpc::dispatch::StrongService,
     shared::SharedHandles,
     skip::{SkipStartup, service::StartupListener},
-    snapshots::forced_recovery::{
-        Survivor, finish_forced_recovery, force_new_cluster, replay_state_hash, stored_voters,
+    snapshots::{
+        forced_recovery::{
+            Survivor, finish_forced_recovery, force_new_cluster, replay_state_hash, stored_voters,
+        },
+        recovery_request::ForceRecovery,
     },
 };
 use crate::{

@@ -6,7 +6,6 @@
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::join5;
-use tokio::sync::oneshot;
 
 use super::{
     Strong,
@@ -16,7 +15,7 @@ use super::{
         clock_sync::{SkewTrend, WaitFor},
         preference::LeaderPreference,
     },
-    shared::stats,
+    shared::{scoped_task::spawn_scoped, stats},
 };
 use crate::{
     command::state_monitor::StateMonitor,
@@ -26,20 +25,6 @@ use crate::{
 /// How long after startup a node keeps checking whether it was removed, even though it has a
 /// leader. A forced recovery may have removed so many members that they can elect their own leader.
 const STARTUP_REMOVAL_CHECK: Duration = Duration::from_secs(60);
-
-/// Cancels a task when dropped.
-pub(super) type TaskGuard = oneshot::Sender<()>;
-
-/// Runs `work` in its own task, until the returned guard is dropped.
-pub(super) fn spawn_scoped<R: Runtime>(
-    work: impl Future<Output = ()> + Send + 'static,
-) -> TaskGuard {
-    let (guard, dropped) = oneshot::channel();
-    spawn::<R>(async move {
-        R::select2(pin!(dropped), pin!(work)).await;
-    });
-    guard
-}
 
 impl<R: Runtime> Strong<R> {
     /// Spawns the background tasks.

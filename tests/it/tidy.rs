@@ -79,91 +79,142 @@ fn unit_tests_are_in_tests_modules() {
     });
 }
 
-/// The library's folders by layer, from the table in the code tour. A folder may import only from
-/// earlier layers.
-fn layers() -> Vec<Vec<String>> {
-    let tour = fs::read_to_string(root().join("docs/code-tour.md")).unwrap();
-    let table = tour.split("\n## ").find(|section| section.starts_with("Folders")).unwrap();
-    let folders = |row: &str| {
-        let names = row.split("[`").skip(1).map(|link| link.split_once("/`]").unwrap().0);
-        names.map(str::to_owned).collect()
-    };
-    table.lines().filter(|line| line.starts_with("| [")).map(folders).collect()
+/// The modules directly inside `parent`, by layer. A module may import only from earlier layers.
+struct Layers {
+    parent: &'static [&'static str],
+    rows: Vec<Vec<String>>,
+    /// Items of the parent that any layer may name.
+    shared_items: &'static [&'static str],
 }
 
-/// The first segment of each path in `code` that starts at the crate root. `depth` is the file's
-/// module depth, which is how many `super`s reach the root.
-fn imported_roots(code: &str, depth: usize) -> BTreeSet<String> {
-    let lines = code.lines().map(str::trim).filter(|line| !line.starts_with("//"));
-    let code = lines.collect::<String>();
-    // A `super` inside braces would hide how far up a path goes.
-    let has_nested_super = ["{super::", ", super::", ",super::"].iter().any(|nested| {
-        code.split("use super::")
-            .skip(1)
-            .any(|tree| tree.split(';').next().unwrap().contains(nested))
-    });
-    if has_nested_super {
-        return BTreeSet::from(["by a nested `super`".to_owned()]);
+impl Layers {
+    /// The library's folders, from the table in the code tour.
+    fn library() -> Self {
+        let tour = fs::read_to_string(root().join("docs/code-tour.md")).unwrap();
+        let table = tour.split("\n## ").find(|section| section.starts_with("Folders")).unwrap();
+        let rows = Self::parse(table.lines().filter(|line| line.starts_with("| [")));
+        Self { parent: &[], rows, shared_items: &[] }
     }
-    let code = code.replace(&"super::".repeat(depth), "crate::");
-    let name = |path: &str| path.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
-    let mut names = BTreeSet::new();
-    for path in code.split("crate::").skip(1) {
-        let mut level = 0;
-        names.insert(name(path));
-        for (at, c) in path.char_indices().take_while(|_| path.starts_with('{')) {
-            level += i32::from(c == '{') - i32::from(c == '}');
-            match (level, c) {
-                (0, _) => break,
-                (1, '{' | ',') => drop(names.insert(name(path[at + 1..].trim_start()))),
-                _ => {}
+
+    /// The modules of strong mode, from the table in its header.
+    fn strong() -> Self {
+        let header = fs::read_to_string(root().join("src/strong/mod.rs")).unwrap();
+        let rows = Self::parse(header.lines().filter(|line| line.starts_with("//! | `")));
+        // `components_do_not_depend_on_their_node` limits the use of `Strong`.
+        Self { parent: &["strong"], rows, shared_items: &["Raft", "Strong", "NodeParts"] }
+    }
+
+    /// Returns the quoted names in the first column of each row.
+    fn parse<'a>(table: impl Iterator<Item = &'a str>) -> Vec<Vec<String>> {
+        let names = |row: &str| {
+            let quoted = row.split('|').nth(1).unwrap().split('`').skip(1).step_by(2);
+            quoted.map(|name| name.trim_end_matches('/').to_owned()).collect()
+        };
+        table.map(names).collect()
+    }
+
+    fn layer_of(&self, name: &str) -> Option<usize> {
+        self.rows.iter().position(|row| row.iter().any(|known| known == name))
+    }
+
+    /// The imports in a library file that violate the layering. The parent's re-exports are
+    /// violations too, because they hide which module an item comes from.
+    fn violations(&self, path: &str, code: &str) -> Vec<String> {
+        // The files directly in `src/` are entry points, which may import anything.
+        let Some(file) = path.strip_prefix("src/").filter(|file| file.contains('/')) else {
+            return Vec::new();
+        };
+        let module: Vec<_> =
+            file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
+        let Some([own, ..]) = module.strip_prefix(self.parent) else { return Vec::new() };
+        let Some(own_layer) = self.layer_of(own) else {
+            return vec!["is in no layer".into()];
+        };
+
+        // A module may re-export its former names, but must not use them.
+        let code = code.replace("pub use crate::deprecated::", "");
+        let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
+        let code = lines.collect::<Vec<_>>().join(" ");
+        let mut violations = BTreeSet::new();
+        for import in imported_paths(&code, &module) {
+            let Some([name, ..]) = import.strip_prefix(self.parent) else { continue };
+            let is_lower = self.layer_of(name).is_some_and(|layer| layer < own_layer);
+            if !is_lower && name != own && !self.shared_items.contains(name) {
+                violations.insert(format!("imports {name}"));
             }
         }
+        violations.into_iter().collect()
     }
-    names.remove("");
-    names
 }
 
-/// The imports in a library file that violate the layering. Re-exports at the crate root are
-/// violations too, because they hide which folder an item comes from.
-fn layering_violations(layers: &[Vec<String>], path: &str, code: &str) -> Vec<String> {
-    let Some((folder, _)) = path.strip_prefix("src/").and_then(|path| path.split_once('/')) else {
-        return Vec::new();
-    };
-    let layer_of = |name: &str| layers.iter().position(|row| row.iter().any(|known| known == name));
-    let Some(own_layer) = layer_of(folder) else {
-        return vec!["is in no folder of the tour".into()];
-    };
-    let depth = path.trim_end_matches("/mod.rs").matches('/').count();
-    // A module may re-export its former names, but must not use them.
-    let code = &code.replace("pub use crate::deprecated::", "");
-    let is_allowed =
-        |name: &String| name == folder || layer_of(name).is_some_and(|other| other < own_layer);
-    let forbidden = imported_roots(code, depth).into_iter().filter(|name| !is_allowed(name));
-    forbidden.map(|name| format!("imports {name}")).collect()
+/// The paths in the code of `module` that start with `crate` or `super`, from the crate root.
+fn imported_paths<'a>(mut code: &'a str, module: &[&'a str]) -> Vec<Vec<&'a str>> {
+    let mut paths = Vec::new();
+    while let Some(start) = ["crate::", "super::"].iter().filter_map(|it| code.find(it)).min() {
+        code = parse_use_tree(&code[start..], module.to_vec(), &mut paths);
+    }
+    paths
+}
+
+/// Adds each path of the tree at the start of `code` to `paths`, and returns the rest of `code`.
+fn parse_use_tree<'a>(
+    code: &'a str,
+    mut path: Vec<&'a str>,
+    paths: &mut Vec<Vec<&'a str>>,
+) -> &'a str {
+    let mut code = code.trim_start();
+    while code.starts_with(['{', ',']) {
+        code = parse_use_tree(&code[1..], path.clone(), paths);
+        code = &code[code.find([',', '}']).unwrap()..];
+        if let Some(rest) = code.strip_prefix('}') {
+            return rest;
+        }
+    }
+
+    let end = code.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(code.len());
+    let (name, rest) = code.split_at(end);
+    match name {
+        "" => return rest,
+        "crate" => path.clear(),
+        "super" => drop(path.pop()),
+        name => path.push(name),
+    }
+    if let Some(rest) = rest.strip_prefix("::").filter(|rest| !rest.starts_with('<')) {
+        return parse_use_tree(rest, path, paths);
+    }
+    paths.push(path);
+    rest
 }
 
 #[test]
 fn imports_respect_the_layering() {
-    let floors = layers();
-    assert_no_violations("see the order in docs/code-tour.md", |source| {
-        layering_violations(&floors, &source.path, without_tests(source).unwrap_or_default())
-    });
+    let tables =
+        [(Layers::library(), "docs/code-tour.md"), (Layers::strong(), "src/strong/mod.rs")];
+    for (layers, file) in tables {
+        assert_no_violations(&format!("see the order in {file}"), |source| {
+            without_tests(source).map_or(Vec::new(), |code| layers.violations(&source.path, code))
+        });
+    }
 }
 
 #[test]
 fn layering_check_detects_violations() {
-    let found = |path, code| layering_violations(&layers(), path, code);
-    let nested = "use crate::{\n types::{ids, node},\n strong::{a, b},\n why,\n};";
+    let found = |path, code| Layers::library().violations(path, code);
+    let nested = "use crate::{\n types::{ids, node},\n strong::{a, b as c},\n why,\n};";
     assert_eq!(found("src/eventual/mod.rs", nested), ["imports strong"]);
     assert_eq!(found("src/error/mod.rs", "crate::storage::is_full(e)"), ["imports storage"]);
     assert_eq!(found("src/why/mod.rs", "use super::client::Client;"), ["imports client"]);
     assert_eq!(found("src/why/view.rs", "use super::super::Node;"), ["imports Node"]);
-    assert_eq!(found("src/why/view.rs", "use super::{super::Node};").len(), 1);
+    assert_eq!(found("src/why/view.rs", "use super::{super::Node};"), ["imports Node"]);
     assert_eq!(found("src/why/mod.rs", "use crate::deprecated::why;"), ["imports deprecated"]);
     assert!(found("src/why/mod.rs", "pub use crate::deprecated::why::*;").is_empty());
-    assert_eq!(found("src/extra/mod.rs", ""), ["is in no folder of the tour"]);
+    assert_eq!(found("src/extra/mod.rs", ""), ["is in no layer"]);
     assert!(found("src/why/view.rs", "use super::rules;\n// crate::node").is_empty());
+
+    let found = |path, code| Layers::strong().violations(path, code);
+    let nested = "use crate::{status::{strong::Member}, strong::{raft::errors, rpc::dispatch}};";
+    assert_eq!(found("src/strong/leader/tick.rs", nested), ["imports rpc"]);
+    assert_eq!(found("src/strong/probe.rs", "use super::{Raft, health};"), ["imports health"]);
 }
 
 /// For each mode: its folder, its node type, and the files that do the node's wiring and dispatch.
@@ -175,9 +226,9 @@ const NODE_FILES: &[(&str, &str, &[&str])] = &[
             "mod.rs",
             "startup.rs",
             "tasks.rs",
-            "requests/backend.rs",
-            "requests/batch_dispatch.rs",
-            "requests/dispatch.rs",
+            "rpc/backend.rs",
+            "rpc/batch_dispatch.rs",
+            "rpc/dispatch.rs",
         ],
     ),
     ("src/eventual/", "Eventual", &["mod.rs", "requests/dispatch.rs", "requests/local.rs"]),
@@ -463,6 +514,9 @@ fn manual() -> Vec<(PathBuf, String)> {
         "jepsen/README.md",
         "jepsen/checker/README.md",
         "jepsen/programs/README.md",
+        "benches/README.md",
+        "examples/README.md",
+        "tests/README.md",
         "cli/README.md",
     ];
     let pages = docs.chain(others.map(|page| root.join(page)));

@@ -28,8 +28,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use self::restore::PendingRestore;
 use super::{
-    context::NodeContext, membership::address_change::AddressTracker, probe::Prober, raft::errors,
-    snapshots::SnapshotService, split_brain::fence::SplitBrainFence,
+    addresses::tracker::AddressTracker, context::NodeContext, probe::Prober, raft::errors,
+    shared::POLL_INTERVAL, snapshots::SnapshotService, split_brain::fence::SplitBrainFence,
 };
 use crate::{
     error::Error,
@@ -39,9 +39,6 @@ use crate::{
     transport::rpc::{NodeInfo, ProbeRequest},
     why::{self, warnings::WarningKind},
 };
-
-/// The polling interval while waiting for another node.
-pub(in crate::strong) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The polling interval when this node cannot bootstrap the cluster itself.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);

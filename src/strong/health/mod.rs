@@ -14,6 +14,7 @@ pub(super) mod replay;
 pub(super) mod replication;
 pub(crate) mod report;
 pub(super) mod report_cache;
+pub(super) mod split_brain_detector;
 mod status;
 mod trace;
 

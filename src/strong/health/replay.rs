@@ -13,7 +13,7 @@ use crate::{
     runtime::Runtime,
     strong::{
         raft::state_machine::StateMachineStore,
-        tasks::{TaskGuard, spawn_scoped},
+        shared::scoped_task::{TaskGuard, spawn_scoped},
     },
     transport::{Kind, Lane, Message, Peer, Transport, rpc::StatusRequest},
 };

@@ -18,9 +18,8 @@ use std::sync::{Arc, OnceLock};
 
 use self::{clock_sync::ClockSync, task_gate::LeaderTaskGate};
 use super::{
-    context::NodeContext, membership::address_change::AddressTracker, probe::Prober,
-    requests::read_barrier::ReadBarrier, shared::proposal_queue::ProposalQueue,
-    upgrade::VersionGate,
+    addresses::tracker::AddressTracker, context::NodeContext, probe::Prober,
+    read_index::barrier::ReadBarrier, shared::proposal_queue::ProposalQueue, upgrade::VersionGate,
 };
 use crate::runtime::Runtime;
 

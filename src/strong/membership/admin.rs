@@ -31,9 +31,9 @@ use crate::{
     runtime::{Instant, Runtime},
     status::strong::Member,
     strong::{
-        bootstrap::POLL_INTERVAL,
         context::{cluster_view::Leader, liveness::leader_timeout},
         raft::{errors, types::TypeConfig},
+        shared::POLL_INTERVAL,
     },
     test_hooks::{
         buggify::{self, BuggifyPoint, buggify},

@@ -14,8 +14,8 @@ use std::{collections::BTreeSet, time::Duration};
 use openraft::{ChangeMembers, Membership};
 
 use super::{
-    MembershipService, address_change::AddressCheck, admin::RemovedVoters, learner::JoinRole,
-    precondition::MembershipPrecondition, seeds::Survey,
+    MembershipService, admin::RemovedVoters, learner::JoinRole,
+    precondition::MembershipPrecondition,
 };
 use crate::{
     encoding::codec,
@@ -23,6 +23,7 @@ use crate::{
     error_code::ErrorCode,
     runtime::{Instant, Runtime},
     status::strong::{Member, Status},
+    strong::addresses::{seeds::Survey, tracker::AddressCheck},
     transport::{
         ANY_CLUSTER_ID, Kind, Lane, Message, Peer, Transport,
         rpc::{self, AdminRequest},

@@ -16,7 +16,7 @@ use super::{MembershipService, admin::RemovedVoters};
 use crate::{
     runtime::Runtime,
     status::strong::Member,
-    strong::{bootstrap::POLL_INTERVAL, raft::types::TypeConfig},
+    strong::{raft::types::TypeConfig, shared::POLL_INTERVAL},
 };
 
 impl<R: Runtime> MembershipService<R> {

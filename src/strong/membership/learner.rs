@@ -7,17 +7,14 @@
 
 use openraft::{ChangeMembers, Membership};
 
-use super::{
-    MembershipService, address_change::AddressCheck, admin::RemovedVoters,
-    precondition::MembershipPrecondition,
-};
+use super::{MembershipService, admin::RemovedVoters, precondition::MembershipPrecondition};
 use crate::{
     compat::protocol_version::READ_REPLICA_PROTOCOL,
     error::Error,
     error_code::ErrorCode,
     runtime::{Instant, Runtime},
     status::strong::Member,
-    strong::bootstrap::POLL_INTERVAL,
+    strong::{addresses::tracker::AddressCheck, shared::POLL_INTERVAL},
     transport::rpc::NodeInfo,
 };
 

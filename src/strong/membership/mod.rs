@@ -1,24 +1,18 @@
-//! Membership changes, learners, read replicas and address changes.
+//! Membership changes, learners and read replicas.
 
-pub(super) mod address_change;
 pub(crate) mod admin;
 mod join;
 mod joint;
 pub(super) mod learner;
 mod precondition;
 mod read_replicas;
-mod seeds;
 
 use std::sync::Arc;
 
-use self::address_change::AddressTracker;
 use super::{
-    context::NodeContext,
-    leader::LeaderService,
-    probe::Prober,
-    requests::read_barrier::ReadBarrier,
-    shared::proposal_queue::ProposalQueue,
-    upgrade::{VersionGate, schemas::SchemaChecker},
+    addresses::tracker::AddressTracker, context::NodeContext, leader::LeaderService, probe::Prober,
+    read_index::barrier::ReadBarrier, schemas::SchemaChecker,
+    shared::proposal_queue::ProposalQueue, upgrade::VersionGate,
 };
 use crate::runtime::Runtime;
 

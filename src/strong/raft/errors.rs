@@ -5,7 +5,9 @@
 
 use openraft::{
     StorageError,
-    errors::{ChangeMembershipError, ClientWriteError, Fatal, InitializeError, RaftError},
+    errors::{
+        ChangeMembershipError, ClientWriteError, Fatal, ForwardToLeader, InitializeError, RaftError,
+    },
 };
 
 use super::types::TypeConfig;
@@ -26,6 +28,12 @@ pub(crate) fn describe_fatal<R: Runtime>(fatal: &Fatal<TypeConfig<R>>) -> String
 /// Returns the error for a request that failed because Raft has stopped.
 pub(in crate::strong) fn stopped<R: Runtime>(fatal: &Fatal<TypeConfig<R>>) -> Error {
     Error::Stopped(describe_fatal(fatal))
+}
+
+/// Converts openraft's redirect into `NotLeader`, with the leader's ID and address if known.
+pub(in crate::strong) fn not_leader<R: Runtime>(forward: ForwardToLeader<TypeConfig<R>>) -> Error {
+    let ForwardToLeader { leader_id, leader_node, .. } = forward;
+    Error::NotLeader { leader: leader_id.zip(leader_node.map(|member| member.addr)) }
 }
 
 /// Extracts the error of an openraft call that can only fail fatally.

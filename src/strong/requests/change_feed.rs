@@ -65,7 +65,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     }
 
     /// Waits for the next changes after position `from`, for a consumer in this process.
-    pub(super) async fn wait_for_changes(
+    pub(in crate::strong) async fn wait_for_changes(
         &self,
         request_id: RequestId,
         from: u64,
@@ -109,7 +109,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     ///
     /// # Errors
     /// `NotYet` if this node has evicted the changes. The client then tries the other members.
-    pub(super) async fn handle_changes(
+    pub(in crate::strong) async fn handle_changes(
         &self,
         request_id: RequestId,
         from: u64,
@@ -124,7 +124,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     }
 
     /// Fetches changes from the peers on behalf of a client that cannot reach them.
-    pub(super) async fn handle_changes_from_peers(
+    pub(in crate::strong) async fn handle_changes_from_peers(
         &self,
         request_id: RequestId,
         from: u64,
@@ -170,7 +170,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     }
 
     /// Returns the latest buffered changes up to position `last_position`, for a peer's backfill.
-    pub(super) fn handle_backfill(&self, last_position: u64) -> Option<ChangeBackfill> {
+    pub(in crate::strong) fn handle_backfill(&self, last_position: u64) -> Option<ChangeBackfill> {
         // Respond only if this node has applied `last_position`, or the page could have a gap. Use
         // openraft's applied index, which only advances once the entry is in the buffer.
         let applied = self

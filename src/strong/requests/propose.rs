@@ -28,7 +28,7 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
-use super::{dispatch::decode_error, inflight_dedup::InflightDedup};
+use super::inflight_dedup::InflightDedup;
 use crate::{
     admission::{
         Admission, AdmissionPermit,
@@ -50,17 +50,18 @@ use crate::{
     strong::{
         context::NodeContext,
         leader::clock_sync::ClockSync,
-        not_leader,
         raft::{
-            errors,
+            errors::{self, not_leader},
             state::StateSummary,
             types::{self, TypeConfig},
         },
+        schemas::SchemaChecker,
         shared::{
+            decode::decode_error,
             proposal_queue::{InflightBatch, ProposalQueue, QueueState, Timestamp, WriteResult},
             stats::flight_recorder::EntryStep,
         },
-        upgrade::{VersionGate, schemas::SchemaChecker},
+        upgrade::VersionGate,
     },
     telemetry::metric,
     test_hooks::buggify::{self, BuggifyPoint, buggify},
@@ -426,12 +427,12 @@ impl<R: Runtime> Proposer<R> {
     }
 
     /// Whether an earlier attempt of this request has timed out but may still commit.
-    pub(super) fn is_retry_of_inflight(&self, request_id: RequestId) -> bool {
+    pub(in crate::strong) fn is_retry_of_inflight(&self, request_id: RequestId) -> bool {
         self.inflight_dedup.contains(request_id)
     }
 
     /// Handles one proposal from a client or a forwarding member.
-    pub(super) async fn handle_propose(
+    pub(in crate::strong) async fn handle_propose(
         self: &Arc<Self>,
         proposal: Proposal,
         deadline: R::Instant,
@@ -442,7 +443,7 @@ impl<R: Runtime> Proposer<R> {
 
     /// Handles independent proposals that arrived together. They share a log entry, but each has
     /// its own deadline and response. For several commands from one caller, see `propose_many`.
-    pub(super) async fn handle_propose_batch(self: &Arc<Self>, requests: Vec<Request>) {
+    pub(in crate::strong) async fn handle_propose_batch(self: &Arc<Self>, requests: Vec<Request>) {
         let started = R::Instant::now();
         let running = self.ctx.ensure_running().map_err(rpc::stopped_as_not_leader);
         let longest_timeout =

@@ -6,9 +6,8 @@
 //! 2. The node that serves the read waits until it has applied that index.
 //! 3. The node runs the query on its local state.
 //!
-//! The first two steps form the [read barrier](super::read_barrier). After it, the state includes
-//! every write that was acknowledged before the read started. This guarantee does not depend on
-//! clocks.
+//! The first two steps form the [read barrier](ReadBarrier). After it, the state includes every
+//! write that was acknowledged before the read started. This guarantee does not depend on clocks.
 //!
 //! A bounded-staleness read does use clocks: it skips the barrier if one completed recently enough.
 //! A local read always skips it. No read writes anything, so a failed read is safe to retry.
@@ -18,7 +17,6 @@ use std::{any::Any, sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use super::{
-    read_barrier::ReadBarrier,
     running_queries::RunningQueries,
     staleness::{ClockPair, StalenessBound},
 };
@@ -36,7 +34,10 @@ use crate::{
     handle::backend::{Aged, encode_query},
     machine::erased::StateReader,
     runtime::{Instant, Runtime, spawn, yield_now},
-    strong::{context::NodeContext, shared::slow_code, split_brain::fence::SplitBrainFence},
+    strong::{
+        context::NodeContext, read_index::barrier::ReadBarrier, shared::slow_code,
+        split_brain::fence::SplitBrainFence,
+    },
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Message, Request, rpc},
     types::ids::RequestId,
@@ -74,7 +75,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Performs a linearizable read for this process.
-    pub(super) async fn linearizable_read(
+    pub(in crate::strong) async fn linearizable_read(
         &self,
         request_id: RequestId,
         query: &dyn Payload,
@@ -85,7 +86,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Performs a linearizable read with the application's closure.
-    pub(super) async fn read_with(
+    pub(in crate::strong) async fn read_with(
         &self,
         request_id: RequestId,
         read: StateReader<'_>,
@@ -125,7 +126,7 @@ impl<R: Runtime> ReadService<R> {
 
     /// Reads the local state if it is known to be within the staleness bound, and otherwise
     /// performs a linearizable read.
-    pub(super) async fn bounded_staleness_read(
+    pub(in crate::strong) async fn bounded_staleness_read(
         &self,
         request_id: RequestId,
         max_age: Duration,
@@ -146,7 +147,7 @@ impl<R: Runtime> ReadService<R> {
 
     /// Handles a client's bounded-staleness read. See
     /// [`bounded_staleness_read`](Self::bounded_staleness_read).
-    pub(super) async fn handle_bounded_staleness_read(
+    pub(in crate::strong) async fn handle_bounded_staleness_read(
         &self,
         request_id: RequestId,
         max_age: Duration,
@@ -191,7 +192,10 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Queries the local state, and returns an upper bound on its staleness with the result.
-    pub(super) fn local_read_with_age(&self, query: &[u8]) -> Result<Aged<Bytes>, Error> {
+    pub(in crate::strong) fn local_read_with_age(
+        &self,
+        query: &[u8],
+    ) -> Result<Aged<Bytes>, Error> {
         // Read the bound first: a barrier that completes during the query says nothing about the
         // state that the query saw.
         let fresh_at = self.staleness.fresh_at();
@@ -205,7 +209,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Handles a client's request for [`local_read_with_age`](Self::local_read_with_age).
-    pub(super) async fn handle_local_read_with_age(
+    pub(in crate::strong) async fn handle_local_read_with_age(
         &self,
         query: &[u8],
         deadline: R::Instant,
@@ -293,7 +297,7 @@ impl<R: Runtime> ReadService<R> {
     /// Performs a local read, which queries the state without a barrier. It promises nothing about
     /// freshness, so it ignores the split-brain fence. It works even after a disk failure has
     /// stopped the node.
-    pub(super) fn local_read(&self, query: &[u8]) -> Result<Bytes, Error> {
+    pub(in crate::strong) fn local_read(&self, query: &[u8]) -> Result<Bytes, Error> {
         self.admission.check_size("query", query)?;
         self.run_query(query)
     }
@@ -327,7 +331,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// The request IDs of the client queries that have started, and have not finished.
-    pub(super) fn running_queries(&self) -> Vec<RequestId> {
+    pub(in crate::strong) fn running_queries(&self) -> Vec<RequestId> {
         self.running.ids()
     }
 
@@ -349,13 +353,13 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Encodes a query from this process and checks that its key belongs to this shard.
-    pub(super) fn prepare_query(&self, query: &dyn Payload) -> Result<Bytes, Error> {
+    pub(in crate::strong) fn prepare_query(&self, query: &dyn Payload) -> Result<Bytes, Error> {
         let query = encode_query(query, self.ctx.encoding())?;
         self.admission.check_query_shard(&query).map(|()| query)
     }
 
     /// Handles a client's linearizable read. The client does any retrying.
-    pub(super) async fn handle_read(
+    pub(in crate::strong) async fn handle_read(
         &self,
         request_id: RequestId,
         query: &[u8],
@@ -367,7 +371,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Handles a client's request for `local_read`.
-    pub(super) async fn handle_local_read(
+    pub(in crate::strong) async fn handle_local_read(
         &self,
         id: RequestId,
         query: &[u8],
@@ -381,7 +385,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Handles linearizable reads that arrived together, with one read barrier for all of them.
-    pub(super) async fn handle_read_batch(self: &Arc<Self>, requests: Vec<Request>) {
+    pub(in crate::strong) async fn handle_read_batch(self: &Arc<Self>, requests: Vec<Request>) {
         let started = R::Instant::now();
         let longest_timeout =
             requests.iter().map(|request| request.remaining).max().unwrap_or_default();

@@ -85,7 +85,7 @@ impl<R: Runtime> WatchService<R> {
 
     /// Waits for a result that differs from the cursor's, for a watcher in this process. Without a
     /// cursor, returns the current result.
-    pub(super) async fn watch_query(
+    pub(in crate::strong) async fn watch_query(
         &self,
         request_id: RequestId,
         query: Bytes,
@@ -109,7 +109,7 @@ impl<R: Runtime> WatchService<R> {
 
     /// Waits for `event` for a watcher in this process. Fails if the node cannot confirm for
     /// `Config::request_timeout` that its state is fresh.
-    pub(super) async fn while_fresh<T>(
+    pub(in crate::strong) async fn while_fresh<T>(
         &self,
         request_id: RequestId,
         timer: &mut WaitTimer,
@@ -166,7 +166,7 @@ impl<R: Runtime> WatchService<R> {
 
     /// Handles a client's long poll on a watch. Returns `None` if the result did not change in
     /// time.
-    pub(super) async fn handle_watch(
+    pub(in crate::strong) async fn handle_watch(
         &self,
         request_id: RequestId,
         query: Bytes,
@@ -212,7 +212,7 @@ impl<R: Runtime> WatchService<R> {
 
     /// Confirms that the state is fresh enough for a long poll with a timeout of `poll_time` to
     /// report no change.
-    pub(super) async fn confirm_fresh(
+    pub(in crate::strong) async fn confirm_fresh(
         &self,
         request_id: RequestId,
         poll_time: Duration,

@@ -5,12 +5,14 @@
 pub(super) mod change_buffer;
 pub(super) mod clock;
 pub(super) mod compaction;
+pub(super) mod decode;
 pub(super) mod leader_silence;
 pub(super) mod proposal_queue;
+pub(super) mod scoped_task;
 pub(super) mod slow_code;
 pub(super) mod stats;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use self::{
     change_buffer::ChangeBuffer, clock::ClusterClock, compaction::Compaction,
@@ -20,6 +22,13 @@ use crate::{
     command::state_hash::StateHashes, config::Config, runtime::Runtime, storage::SnapshotFile,
     why::warnings::Warnings,
 };
+
+/// The polling interval while waiting for another node.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The least that the log index jumps in a restore or a forced recovery. Older builds always jump
+/// by exactly this much.
+pub(super) const INDEX_BUMP: u64 = 1_000_000_000;
 
 /// The objects that both the apply loop and the services use. They are created before Raft starts,
 /// because starting it replays the log.

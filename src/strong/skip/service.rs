@@ -16,7 +16,7 @@ use crate::{
     runtime::{BoxFuture, Runtime, sync::Mutex},
     status::strong::Status,
     storage::skip_files::{self, CommandId},
-    strong::{context::NodeContext, raft::log::wait_durable, requests::dispatch::decode},
+    strong::{context::NodeContext, raft::log::wait_durable, shared::decode::decode},
     transport::{
         Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Transport, Turn,
         rpc::{self, Members, StatusRequest},

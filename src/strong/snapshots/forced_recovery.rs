@@ -22,7 +22,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use openraft::{EntryPayload, Membership, alias::StoredMembershipOf};
 
-use super::index_bump::{INDEX_BUMP, first_log_id_after_restore};
+use super::index_bump::first_log_id_after_restore;
 use crate::{
     compat::protocol_version,
     error::{Error, StartError},
@@ -39,7 +39,7 @@ use crate::{
             state::{ReplicatedState, SharedState},
             types::{TypeConfig, log_id_to_raft, to_entry},
         },
-        shared::clock::wall_clock_ms,
+        shared::{INDEX_BUMP, clock::wall_clock_ms},
         split_brain::rules::{LostMemberProbe, liveness_evidence},
     },
     test_hooks::injected_bugs::{Bug, bug_injected},

@@ -10,12 +10,10 @@
 //! at least [`INDEX_BUMP`].
 
 use crate::{
+    strong::shared::INDEX_BUMP,
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::{ids::LogId, time::Time},
 };
-
-/// The minimum index jump. Older builds always jump by exactly this much.
-pub(in crate::strong) const INDEX_BUMP: u64 = 1_000_000_000;
 
 /// The number of indexes per millisecond since the Unix epoch.
 const INDEXES_PER_MS: u64 = 500;

@@ -20,7 +20,7 @@ use crate::{
     storage::SnapshotFile,
     strong::{
         raft::{errors, state_machine::to_snapshot, types::TypeConfig},
-        requests::dispatch::decode,
+        shared::decode::decode,
     },
     test_hooks::{
         buggify::{self, BuggifyPoint, buggify},

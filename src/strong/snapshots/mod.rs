@@ -11,7 +11,7 @@ mod trigger;
 use std::{sync::Arc, time::Duration};
 
 use self::install::LastInstall;
-use super::{context::NodeContext, requests::read_barrier::ReadBarrier};
+use super::{context::NodeContext, read_index::barrier::ReadBarrier};
 use crate::{
     runtime::Runtime,
     storage::SnapshotStore,

@@ -66,12 +66,12 @@ const FORK_TTL_US: u64 = 3_600_000_000;
 /// A fork that was recovered from one of this cluster's members. Its voters are remembered, because
 /// they can keep serving after that member stops.
 #[derive(Clone, Debug)]
-pub(super) struct KnownFork {
+pub(in crate::strong) struct KnownFork {
     /// The disk ID of the recovered member.
-    pub(super) disk_id: u64,
-    pub(super) cluster_id: u64,
-    pub(super) voters: BTreeMap<u64, Member>,
-    pub(super) last_seen_us: u64,
+    pub(in crate::strong) disk_id: u64,
+    pub(in crate::strong) cluster_id: u64,
+    pub(in crate::strong) voters: BTreeMap<u64, Member>,
+    pub(in crate::strong) last_seen_us: u64,
 }
 
 /// What this node has observed about conflicting clusters.
@@ -107,7 +107,7 @@ pub(crate) struct SplitBrainFence {
     /// Why both reads and writes are fenced.
     read_write_fence: Mutex<Option<String>>,
     /// Notified when the read-write fence goes up, so that it is persisted without delay.
-    pub(super) read_write_fence_raised: Notify,
+    pub(in crate::strong) read_write_fence_raised: Notify,
     /// The members that now belong to a fork.
     forked_members: Mutex<BTreeSet<u64>>,
     /// When a fork first claimed that this node was removed.
@@ -130,12 +130,12 @@ impl SplitBrainFence {
     }
 
     /// Locks the set of members that now belong to a fork.
-    pub(super) fn forked_members(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+    pub(in crate::strong) fn forked_members(&self) -> MutexGuard<'_, BTreeSet<u64>> {
         self.forked_members.lock()
     }
 
     /// Whether this node has had a leader at least `RESTART_GRACE_US` after startup.
-    pub(super) fn had_leader(&self) -> bool {
+    pub(in crate::strong) fn had_leader(&self) -> bool {
         self.had_leader.load(Ordering::Relaxed)
     }
 
@@ -194,24 +194,24 @@ impl SplitBrainFence {
         self.evidence.lock().members_seen.insert(member_id);
     }
 
-    pub(super) fn record_fork(&self, member_id: u64, fork: KnownFork) {
+    pub(in crate::strong) fn record_fork(&self, member_id: u64, fork: KnownFork) {
         self.evidence.lock().forks.insert(member_id, fork);
     }
 
     /// Drops the forks that have not responded for a long time, and returns the rest.
-    pub(super) fn recent_forks(&self, now_us: u64) -> BTreeMap<u64, KnownFork> {
+    pub(in crate::strong) fn recent_forks(&self, now_us: u64) -> BTreeMap<u64, KnownFork> {
         let mut evidence = self.evidence.lock();
         evidence.forks.retain(|_, fork| now_us.saturating_sub(fork.last_seen_us) < FORK_TTL_US);
         evidence.forks.clone()
     }
 
     /// Records that the leader of `member_id`'s fork has fenced its writes.
-    pub(super) fn record_fork_fenced(&self, member_id: u64, now_us: u64) {
+    pub(in crate::strong) fn record_fork_fenced(&self, member_id: u64, now_us: u64) {
         self.evidence.lock().fork_fenced_us.insert(member_id, now_us);
     }
 
     /// Summarizes the evidence about the fork that was recovered from `member_id`.
-    pub(super) fn assess_fork(
+    pub(in crate::strong) fn assess_fork(
         &self,
         member_id: u64,
         has_leader_and_added_voters: bool,
@@ -230,7 +230,7 @@ impl SplitBrainFence {
     }
 
     /// Records first-hand evidence that the original cluster is serving.
-    pub(super) fn record_original_serving(&self, now_us: u64) {
+    pub(in crate::strong) fn record_original_serving(&self, now_us: u64) {
         self.evidence.lock().original_seen_us = Some(now_us);
     }
 
@@ -310,7 +310,7 @@ impl SplitBrainFence {
     }
 
     /// Raises or renews the write fence. This also counts as the first check after startup.
-    pub(super) fn fence_writes(&self, reason: String, now_us: u64) {
+    pub(in crate::strong) fn fence_writes(&self, reason: String, now_us: u64) {
         *self.write_fence.lock() = Some((reason, now_us));
         self.first_check_pending.store(false, Ordering::Relaxed);
         self.may_be_up.store(true, Ordering::Relaxed);
@@ -319,7 +319,7 @@ impl SplitBrainFence {
     /// Lifts the write fence unless it was recently confirmed, and returns whether it is down. The
     /// delay covers the case where the other cluster is only between leaders. This also counts as
     /// the first check after startup.
-    pub(super) fn try_unfence_writes(&self, now_us: u64) -> bool {
+    pub(in crate::strong) fn try_unfence_writes(&self, now_us: u64) -> bool {
         let read_write_fence = self.read_write_fence.lock();
         let mut write_fence = self.write_fence.lock();
         write_fence

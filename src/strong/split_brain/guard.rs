@@ -2,7 +2,7 @@
 //!
 //! The guard is the passive half of split-brain detection, and sends no RPCs. It inspects
 //! handshakes, probe responses and notices from the original cluster. Polling the other cluster is
-//! the job of [`SplitBrainDetector`](super::detector::SplitBrainDetector).
+//! the job of `SplitBrainDetector`.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     runtime::Runtime,
-    strong::{context::NodeContext, snapshots::index_bump::INDEX_BUMP},
+    strong::{context::NodeContext, shared::INDEX_BUMP},
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Caller, rpc::NodeInfo},
     types::text::format_list,
@@ -48,7 +48,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     }
 
     /// Records on disk whether this node is a fenced sole founder, if that has changed.
-    pub(super) async fn persist_fence(&self) {
+    pub(in crate::strong) async fn persist_fence(&self) {
         let contact = self.fence.recent_contact(self.ctx.stats.now_us());
         let fenced_by = match contact {
             Some(contact) if self.is_single_node() => Some(contact.from),
@@ -94,7 +94,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     /// Raises or lifts the read-write fence for a cluster that was bootstrapped by accident on
     /// empty disks, depending on recent contacts from an older cluster. Returns whether it raised a
     /// warning.
-    pub(super) fn update_bootstrap_fence(&self) -> bool {
+    pub(in crate::strong) fn update_bootstrap_fence(&self) -> bool {
         let node_id = self.ctx.identity.node;
         let now_us = self.ctx.stats.now_us();
         let membership = self.ctx.membership();
@@ -177,7 +177,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     }
 
     /// Rejects writes, and raises a warning that quotes `evidence`.
-    pub(super) fn fence_writes_and_warn(&self, evidence: &str) {
+    pub(in crate::strong) fn fence_writes_and_warn(&self, evidence: &str) {
         let text = format!(
             "split brain: {evidence}. The local cluster is rejecting writes. Decide which of the \
              two clusters to keep, and stop the other"

@@ -6,9 +6,9 @@
 //! exists.
 //!
 //! The *fence* (`fence`) holds the evidence of a second cluster, and rejects requests while that
-//! cluster may be serving. Two components raise it, following `rules`: the *detector* (`detector`),
-//! which polls the other cluster, and the *guard* (`guard`), which only inspects messages that
-//! arrive anyway. An operator must then choose one cluster and stop the other.
+//! cluster may be serving. Two components raise it, following `rules`: the *detector* (in
+//! `health`), which polls the other cluster, and the *guard* (`guard`), which only inspects
+//! messages that arrive anyway. An operator must then choose one cluster and stop the other.
 //!
 //! | Cluster | Evidence | Action |
 //! |---|---|---|
@@ -33,7 +33,6 @@
 //! - What one member detects spreads to the others in its probe responses.
 //! - The fence lifts once the other cluster is gone.
 
-pub(super) mod detector;
 pub(super) mod fence;
 pub(super) mod guard;
 pub(super) mod rules;

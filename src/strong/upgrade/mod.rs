@@ -1,17 +1,15 @@
-//! Rolling upgrades: version negotiation and schema checks between members.
+//! Rolling upgrades: negotiation of the cluster version.
 //!
 //! The *cluster version* is the command encoding and application version that the members have
 //! agreed on through the log.
 
 mod cluster_version;
 mod releases;
-pub(super) mod schemas;
 
 use std::sync::Arc;
 
-use self::schemas::SchemaChecker;
 use super::{
-    context::NodeContext, probe::Prober, requests::read_barrier::ReadBarrier,
+    context::NodeContext, probe::Prober, read_index::barrier::ReadBarrier, schemas::SchemaChecker,
     shared::proposal_queue::ProposalQueue, split_brain::fence::SplitBrainFence,
 };
 use crate::runtime::Runtime;

@@ -20,7 +20,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::FutureExt;
 
-use super::{dispatch::decode_error, propose::Proposer};
+use super::propose::Proposer;
 use crate::{
     admission::Admission,
     command::{
@@ -37,6 +37,7 @@ use crate::{
     runtime::{BoxFuture, Instant, Runtime},
     strong::{
         context::{NodeContext, cluster_view::Leader},
+        shared::decode::decode_error,
         split_brain::fence::SplitBrainFence,
         upgrade::VersionGate,
     },
@@ -82,12 +83,12 @@ impl<R: Runtime> WriteService<R> {
     }
 
     /// Whether this node is executing or forwarding any request.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(in crate::strong) fn is_busy(&self) -> bool {
         self.local_admission.in_flight() + self.admission.in_flight() > 0
     }
 
     /// Performs a write and records it in the audit log. Errors carry the request ID for tracing.
-    pub(super) async fn write_audited(
+    pub(in crate::strong) async fn write_audited(
         self: &Arc<Self>,
         request_id: RequestId,
         key: Option<IdempotencyKey>,
@@ -243,7 +244,7 @@ impl<R: Runtime> WriteService<R> {
 
     /// Forwards a client's proposal to the leader. It is sent on as a plain `Kind::Propose`, which
     /// the receiver never forwards, so it takes at most one extra hop.
-    pub(super) async fn handle_forward_proposal(
+    pub(in crate::strong) async fn handle_forward_proposal(
         &self,
         proposal: Bytes,
         deadline: R::Instant,
@@ -256,7 +257,7 @@ impl<R: Runtime> WriteService<R> {
 
     /// Writes a command on behalf of a leader task, without forwarding. The command is appended
     /// only if the task is still current.
-    pub(super) async fn write_as_leader(
+    pub(in crate::strong) async fn write_as_leader(
         self: &Arc<Self>,
         term_guard: &TermGuard,
         command: &dyn Payload,

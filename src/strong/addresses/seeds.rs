@@ -17,7 +17,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The responses to a status request that was sent to several addresses.
 #[derive(Default)]
-pub(super) struct Survey {
+pub(in crate::strong) struct Survey {
     pub(super) statuses: Vec<(Peer, Status)>,
     errors: Vec<Error>,
     /// The IDs of the clusters that have a leader, as far as the transport knows them.
@@ -26,7 +26,11 @@ pub(super) struct Survey {
 
 impl Survey {
     /// Asks `peers` for their status, provided that they belong to `cluster_id` (any if 0).
-    pub(super) async fn run(transport: &dyn Transport, cluster_id: u64, peers: Vec<Peer>) -> Self {
+    pub(in crate::strong) async fn run(
+        transport: &dyn Transport,
+        cluster_id: u64,
+        peers: Vec<Peer>,
+    ) -> Self {
         let request = Message {
             kind: Kind::Status,
             request: protocol_version::REQUEST_HEADER,
@@ -63,7 +67,7 @@ impl Survey {
     }
 
     /// Returns the leader of the highest term, and the status that names it.
-    pub(super) fn into_leader(self) -> Result<(Peer, Status), Error> {
+    pub(in crate::strong) fn into_leader(self) -> Result<(Peer, Status), Error> {
         if self.clusters.len() > 1 {
             let problem =
                 "the seeds belong to different clusters. List members of one cluster only";

@@ -1,18 +1,13 @@
 //! Looks for a split brain by polling the other cluster, and raises the fence if it finds one.
 //!
 //! The detector is the active half of split-brain detection. Inspecting messages that arrive anyway
-//! is the job of `SplitBrainGuard`. The parent module defines the terms, and lists what each side
-//! of a split brain does.
+//! is the job of `SplitBrainGuard`. The `split_brain` module defines the terms, and lists what each
+//! side of a split brain does.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 
-use super::{
-    fence::{KnownFork, SplitBrainFence},
-    guard::SplitBrainGuard,
-    rules::{ClusterReport, SplitBrainAction},
-};
 use crate::{
     compat::protocol_version,
     encoding::codec,
@@ -20,11 +15,16 @@ use crate::{
     runtime::{Instant, Runtime},
     status::strong::{Member, QUORUM_ACK_TIMEOUT, Role, Status},
     strong::{
+        addresses::tracker::AddressTracker,
         context::{NodeContext, liveness::leader_timeout},
         health::fail_stop::Lifecycle,
-        membership::address_change::AddressTracker,
         probe::Prober,
-        requests::read_barrier::ReadBarrier,
+        read_index::barrier::ReadBarrier,
+        split_brain::{
+            fence::{KnownFork, SplitBrainFence},
+            guard::SplitBrainGuard,
+            rules::{ClusterReport, SplitBrainAction},
+        },
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{

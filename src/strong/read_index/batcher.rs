@@ -233,7 +233,7 @@ mod tests {
     use super::*;
     use crate::{
         runtime::{AsyncRuntime, Instant, TokioRuntime as R},
-        strong::tasks::{TaskGuard, spawn_scoped},
+        strong::shared::scoped_task::{TaskGuard, spawn_scoped},
     };
 
     type TestInstant = <R as AsyncRuntime>::Instant;

@@ -29,7 +29,7 @@ use crate::{
     runtime::{Instant, Runtime},
     status::strong::Member,
     storage::Peers,
-    strong::{context::NodeContext, probe::Prober, requests::read_barrier::ReadBarrier},
+    strong::{context::NodeContext, probe::Prober, read_index::barrier::ReadBarrier},
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
         Caller, Peer,
@@ -170,7 +170,7 @@ impl<R: Runtime> AddressTracker<R> {
     }
 
     /// The seeds, followed by the members in this node's log.
-    pub(super) fn seeds_and_members(&self) -> Vec<Peer> {
+    pub(in crate::strong) fn seeds_and_members(&self) -> Vec<Peer> {
         let mut peers = self.ctx.seeds().to_vec();
         for (node, member) in self.ctx.membership().nodes() {
             let addr = self.ctx.transport.resolve(*node, &member.addr);

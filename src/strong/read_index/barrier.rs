@@ -20,9 +20,9 @@ use openraft::{
 };
 
 use super::{
+    batcher::ReadBatcher,
     hedge::hedged,
-    read_batcher::ReadBatcher,
-    read_rounds::{DISTANT_ROUND_TRIP, ReadRounds},
+    rounds::{DISTANT_ROUND_TRIP, ReadRounds},
 };
 use crate::{
     error::Error,
@@ -31,9 +31,8 @@ use crate::{
     status::strong::Member,
     strong::{
         context::{NodeContext, cluster_view::Leader},
-        not_leader,
         raft::{
-            errors,
+            errors::{self, not_leader},
             types::{self, TypeConfig},
         },
         split_brain::fence::SplitBrainFence,

@@ -20,7 +20,6 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendResult, TransferLeaderRequest, VoteResponse},
 };
 
-use super::dispatch::decode;
 use crate::{
     encoding::shared_bytes,
     error::Error,
@@ -38,6 +37,7 @@ use crate::{
             types::{TypeConfig, log_id_from_raft},
             wire::{AppendReply, WireVoteRequest},
         },
+        shared::decode::decode,
         snapshots::SnapshotService,
     },
     transport::{FollowerFlags, Kind, Message, RaftHeader, Turn, rpc},

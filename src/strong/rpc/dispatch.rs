@@ -12,7 +12,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use serde::de::DeserializeOwned;
 use tracing::Instrument;
 
 use super::incoming::{
@@ -21,11 +20,17 @@ use super::incoming::{
 use crate::{
     command::proposal::Proposal,
     compat::protocol_version::PROTOCOL_VERSION,
-    encoding::codec::{self, CodecError},
     error::Error,
     error_code::{CodedError, ErrorCode},
     runtime::{BoxFuture, Instant, Runtime},
-    strong::{Strong, repair, shared::clock::wall_clock_ms, skip::service::handle_skip_poll},
+    strong::{
+        Strong, repair,
+        shared::{
+            clock::wall_clock_ms,
+            decode::{decode, decode_error},
+        },
+        skip::service::handle_skip_poll,
+    },
     transport::{
         Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Turn,
         rpc::{self, NodeInfo, ProbeRequest, self_describing_reply},
@@ -413,14 +418,4 @@ impl<R: Runtime> Strong<R> {
         self.ctx.schemas.on_connected(caller);
         Ok(())
     }
-}
-
-/// Decodes a request body.
-pub(in crate::strong) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
-    codec::decode(body).map_err(|e| decode_error(&e))
-}
-
-/// The error for a request that cannot be decoded, probably because a newer build sent it.
-pub(in crate::strong) fn decode_error(error: &CodecError) -> Error {
-    Error::refused(ErrorCode::OlderBuild, error.to_string())
 }

@@ -9,7 +9,6 @@ use std::{ops::Range, time::Duration};
 
 use bytes::Bytes;
 
-use super::dispatch::decode;
 use crate::{
     command::proposal::Proposal,
     config::mode::Mode,
@@ -17,6 +16,7 @@ use crate::{
     error::Error,
     status::watch::WatchCursor,
     storage::skip_files::CommandId,
+    strong::shared::decode::decode,
     transport::{
         Kind, Message, RequiredAccess, Rights,
         rpc::{self, AdminRequest, StatusRequest},
