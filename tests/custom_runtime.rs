@@ -7,9 +7,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a test should panic on an unexpected result")]
 
-#[expect(dead_code, reason = "shared with tests/it")]
-#[path = "it/support/cluster.rs"]
-mod cluster;
+#[path = "it/support/ledger.rs"]
+mod ledger;
 #[path = "it/support/tokio_delegate.rs"]
 mod tokio_delegate;
 
@@ -37,7 +36,7 @@ use sixbells::{
 use tokio::sync::Notify;
 
 use crate::{
-    cluster::{Command, Ledger, addr},
+    ledger::{Command, Ledger},
     tokio_delegate::delegate_to_tokio,
 };
 
@@ -198,15 +197,15 @@ async fn node_and_client_run_on_custom_runtime() {
         log: Arc::new(MemoryLog::new()),
         transport: {
             let network = network.clone();
-            Box::new(move |identity| network.node::<CustomRuntime>(addr(1), identity))
+            Box::new(move |identity| network.node::<CustomRuntime>("n1", identity))
         },
     };
-    let builder = Node::<Ledger>::builder(1).peers([(1, addr(1))]);
+    let builder = Node::<Ledger>::builder(1).peers([(1, "n1")]);
     let node = builder.start_with::<CustomRuntime>(environment).await.unwrap();
 
     let config = ClientConfig::default();
     let transport = network.client::<CustomRuntime>("client", config.cluster.clone());
-    let client = Client::<Ledger>::with_transport::<CustomRuntime>(transport, [addr(1)], config);
+    let client = Client::<Ledger>::with_transport::<CustomRuntime>(transport, ["n1"], config);
     let client = client.unwrap();
     assert_eq!(client.write(Command::Add(7, 5)).await, Ok(5));
     assert_eq!(client.read(7).await, Ok(5));

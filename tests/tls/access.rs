@@ -9,7 +9,7 @@ use sixbells::{
 };
 use tempfile::TempDir;
 
-use crate::cluster::{Command, Ledger, eventually, free_ports, with_retries};
+use crate::support::{Command, Ledger, eventually, free_ports, with_retries};
 
 fn pem(label: &str, der: &[u8]) -> String {
     const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";

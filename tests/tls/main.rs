@@ -4,10 +4,17 @@
 #![expect(clippy::unwrap_used, reason = "a test should panic on an unexpected result")]
 
 mod access;
-#[expect(dead_code, reason = "shared with tests/it")]
-#[path = "../it/support/cluster.rs"]
-mod cluster;
 // The feature adds the decoders of certificates and secrets to this test.
 #[path = "../it/bad_input/fuzz_corpus.rs"]
 mod fuzz_corpus;
 mod secret;
+
+#[expect(dead_code, reason = "shared with tests/it")]
+#[path = "../it/support"]
+mod support {
+    mod ledger;
+    pub(crate) mod real_time;
+    mod wait;
+
+    pub(crate) use self::{ledger::*, real_time::free_ports, wait::*};
+}

@@ -10,7 +10,7 @@ use sixbells::{
 };
 use tempfile::TempDir;
 
-use crate::cluster::{Command, Ledger, eventually, free_ports, wait_for_finding, with_retries};
+use crate::support::{Command, Ledger, eventually, free_ports, wait_for_finding, with_retries};
 
 type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
 

@@ -18,10 +18,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use crate::support::{
-    cluster::{Cluster, Ledger, addr, eventually, free_ports, with_retries},
-    real_time,
-};
+use crate::support::{Cluster, Ledger, addr, eventually, free_ports, real_time, with_retries};
 
 /// A length that exceeds the maximum message size.
 const TOO_LONG: usize = 40 << 20;
@@ -167,11 +164,8 @@ async fn unresponsive_first_address_fails_no_request() {
     cluster.increment(leader, 1, 1).await.unwrap();
     let unresponsive = cluster.others(leader)[0];
     cluster.network.cut(&addr(unresponsive), "client");
-    let addrs = [unresponsive].into_iter().chain(cluster.others(unresponsive)).map(addr);
-    let transport = cluster.network.client::<TokioRuntime>("client", "sixbells");
-    let client =
-        Client::<Ledger>::with_transport::<TokioRuntime>(transport, addrs, ClientConfig::default())
-            .unwrap();
+    let ids = [vec![unresponsive], cluster.others(unresponsive)].concat();
+    let client = cluster.connect::<Ledger>("client", ClientConfig::default(), &ids);
 
     let results = join_all((0..1_000).map(|_| client.read(1))).await;
     let failed: Vec<_> = results.iter().filter_map(|results| results.as_ref().err()).collect();

@@ -4,7 +4,6 @@ use std::{
     future::{pending, ready},
     net::TcpListener,
     pin::pin,
-    sync::Arc,
     thread,
     time::Duration,
 };
@@ -12,14 +11,11 @@ use std::{
 use futures_util::{FutureExt, StreamExt};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use sixbells::{
-    Client, ClientConfig, Config, Environment, Error, ErrorCode, EventualNode, Handle, Node,
-    StateMachine,
+    Client, ClientConfig, Config, Error, ErrorCode, EventualNode, Handle, Node, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
-    storage::{MemoryDisk, MemoryLog},
-    transport::memory::MemoryNetwork,
 };
 
-use crate::support::cluster::{Cluster, Command, Ledger, free_ports};
+use crate::support::{Cluster, Command, Hosts, Ledger, free_ports};
 
 #[tokio::test(start_paused = true)]
 async fn run_until_finishes_requests_and_ends_streams() {
@@ -218,13 +214,7 @@ async fn requests_without_a_tokio_runtime_are_rejected() {
 
 #[tokio::test(start_paused = true)]
 async fn custom_environment_warns_about_ignored_settings() {
-    let environment = Environment {
-        disk: Arc::new(MemoryDisk::default()),
-        log: Arc::new(MemoryLog::new()),
-        transport: Box::new(|identity| {
-            MemoryNetwork::default().node::<TokioRuntime>("n1", identity)
-        }),
-    };
+    let environment = Hosts::new(1, Config::default()).environment(1);
     let builder = Node::<Ledger>::builder(1).peers([(1, "n1")]).data_dir("x").admin("127.0.0.1:0");
     let warnings = builder.start_on(environment).await.unwrap().status().warnings.concat();
     assert!(warnings.contains("ignores these settings: `admin`, `data_dir`."), "{warnings}");

@@ -10,10 +10,7 @@ use sixbells::{
 };
 use tempfile::TempDir;
 
-use crate::support::{
-    cluster::{Cluster, Command, Ledger, addr, sleep_secs},
-    recording_transport::{RecordingTransport, Traffic},
-};
+use crate::support::{Cluster, Command, Ledger, RecordingTransport, Traffic, addr, sleep_secs};
 
 /// The counter that changes after the fault.
 const WATCHED: u64 = 0;
@@ -119,27 +116,27 @@ fn cut_client_from(cluster: &Cluster, node: u64) {
 
 fn connect(cluster: &Cluster, nodes: &[u64], traffic: &Traffic) -> Client<Ledger> {
     let transport = cluster.network.client::<TokioRuntime>("client", "sixbells");
-    let transport = Arc::new(RecordingTransport::new(transport, traffic, None));
+    let transport = Arc::new(RecordingTransport::new(transport, traffic));
     let addrs = nodes.iter().copied().map(addr);
     Client::with_transport::<TokioRuntime>(transport, addrs, ClientConfig::default()).unwrap()
 }
 
 /// Starts three nodes, and returns their IDs with the leader's first.
 async fn start_cluster() -> (Cluster, Vec<u64>) {
-    start_cluster_with(Traffic::default()).await
+    let (cluster, nodes, _) = start_recorded_cluster().await;
+    (cluster, nodes)
 }
 
-async fn start_cluster_with(links: Traffic) -> (Cluster, Vec<u64>) {
+/// Like [`start_cluster`], but also returns the traffic between the nodes.
+async fn start_recorded_cluster() -> (Cluster, Vec<u64>, Traffic) {
     let mut cluster = Cluster::new(3, Config::default());
-    cluster.wrap_transport = Arc::new(move |id, transport| {
-        Arc::new(RecordingTransport::new(transport, &links, None).with_caller(id))
-    });
+    let links = cluster.record_traffic();
     cluster.start_all().await;
 
     let leader = cluster.leader().await;
     cluster.increment(leader, WATCHED, 0).await.unwrap();
     let nodes = [vec![leader], cluster.others(leader)].concat();
-    (cluster, nodes)
+    (cluster, nodes, links)
 }
 
 /// Cancels and repeats `call` until it completes. Returns `None` if that takes longer than `limit`.
@@ -210,8 +207,7 @@ impl Caller {
 /// Injects `fault` at the leader, and describes the calls that fail or are late. The clients are
 /// configured with `listed` addresses.
 async fn failed_calls(fault: Fault, patience: Duration, listed: usize) -> Vec<String> {
-    let links = Traffic::default();
-    let (cluster, nodes) = start_cluster_with(links.clone()).await;
+    let (cluster, nodes, links) = start_recorded_cluster().await;
     let mut callers = Vec::new();
     for call in CALLS {
         let client = connect(&cluster, &nodes[..listed], &Traffic::default());

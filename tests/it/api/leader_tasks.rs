@@ -20,7 +20,7 @@ use sixbells::{
     },
 };
 
-use crate::support::cluster::{Cluster, Command, Ledger, addr, eventually, sleep_secs};
+use crate::support::{Cluster, Command, Ledger, addr, eventually, sleep_secs};
 
 /// Tracks how many leader tasks are running, and the node and guard of each task started so far.
 #[derive(Default)]

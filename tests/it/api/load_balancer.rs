@@ -1,6 +1,6 @@
 //! Tests clients behind a load balancer, which cannot reach the members' own addresses.
 
-use sixbells::{AdminClient, Client, ClientConfig, runtime::TokioRuntime};
+use sixbells::{AdminClient, ClientConfig, Config};
 use tempfile::TempDir;
 use tokio::{
     io::copy_bidirectional,
@@ -9,34 +9,19 @@ use tokio::{
 
 use crate::{
     operations::admin,
-    support::{
-        cluster::{Command, Ledger, eventually},
-        deployment::Deployment,
-    },
+    support::{Cluster, Command, Ledger, addr},
 };
-
-const PEERS: [(u64, &str); 3] = [(1, "n1"), (2, "n2"), (3, "n3")];
 
 /// A redirect is useless to a client that cannot reach the leader, so the follower must forward.
 #[tokio::test(start_paused = true)]
 async fn follower_forwards_writes_when_client_cannot_reach_leader() {
-    let mut deployment = Deployment::default();
-    for (id, addr) in PEERS {
-        deployment.start(id, addr, &PEERS).await;
-    }
-    eventually("there is a leader", || deployment.nodes["n1"].status().leader.is_some()).await;
-    let status = deployment.nodes["n1"].status();
-    let (_, follower) = PEERS.into_iter().find(|(id, _)| Some(*id) != status.leader).unwrap();
-    let hidden: Vec<&str> =
-        PEERS.iter().map(|(_, addr)| *addr).filter(|addr| *addr != follower).collect();
-    deployment.network.isolate("client", &hidden);
-    let transport = deployment.network.client::<TokioRuntime>("client", status.cluster);
-    let client = Client::<Ledger>::with_transport::<TokioRuntime>(
-        transport,
-        [follower],
-        ClientConfig::default(),
-    )
-    .unwrap();
+    let cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    let [follower, other] = cluster.others(leader)[..] else { panic!("expected two followers") };
+    let client = cluster.connect::<Ledger>("client", ClientConfig::default(), &[follower]);
+
+    cluster.network.isolate("client", &[&addr(leader), &addr(other)]);
+
     for sum in 1..=8 {
         assert_eq!(client.write(Command::Add(1, 1)).await, Ok(sum));
     }

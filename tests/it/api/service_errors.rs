@@ -8,10 +8,7 @@ use sixbells::{
     runtime::{AsyncRuntime, TokioRuntime},
 };
 
-use crate::support::{
-    cluster::{Cluster, Command, Ledger, addr, sleep_secs, with_retries},
-    hosts::Hosts,
-};
+use crate::support::{Cluster, Command, Hosts, Ledger, addr, sleep_secs, with_retries};
 
 fn code_and_status(error: &Error) -> (&'static str, u16) {
     (error.code().name(), error.http_status())
@@ -36,7 +33,7 @@ impl StateMachine for Buggy {
 
 #[tokio::test(start_paused = true)]
 async fn bug_in_a_query_is_a_server_error() {
-    let hosts = Hosts::new(1, Config::default());
+    let mut hosts = Hosts::new(1, Config::default());
     let strong = hosts.start::<Buggy>(1).await;
     let eventual = EventualNode::<Buggy>::in_memory().await.unwrap();
 
@@ -106,7 +103,7 @@ async fn isolated_leader_does_not_report_overload() {
 
 #[tokio::test(start_paused = true)]
 async fn client_reports_a_code_without_a_quorum() {
-    let hosts = Hosts::new(2, Config::default());
+    let mut hosts = Hosts::new(2, Config::default());
     let nodes = [hosts.start::<Ledger>(1).await, hosts.start(2).await];
     let client = hosts.client::<Ledger>();
     with_retries(async || client.write(Command::Add(1, 1)).await).await;

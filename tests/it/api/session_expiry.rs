@@ -1,12 +1,9 @@
 //! Tests that a command whose session was evicted is resent only if it cannot have been applied.
 
-use sixbells::{Client, ClientConfig, Config, Error, Handle, runtime::TokioRuntime};
+use sixbells::{ClientConfig, Config, Error, Handle};
 use tokio::sync::Notify;
 
-use crate::support::{
-    cluster::{Cluster, Command, Ledger, Wait, addr},
-    eventual_cluster::EventualCluster,
-};
+use crate::support::{Cluster, Command, EventualCluster, Ledger, Wait, addr};
 
 const KEY: u64 = 7;
 
@@ -16,10 +13,7 @@ async fn start_cluster() -> Cluster {
 }
 
 fn connect(cluster: &Cluster, host: &str) -> Handle<Ledger> {
-    let transport = cluster.network.client::<TokioRuntime>(host, "sixbells");
-    let addrs = (1..=3).map(addr);
-    let client = Client::with_transport::<TokioRuntime>(transport, addrs, ClientConfig::default());
-    client.unwrap().into()
+    cluster.connect(host, ClientConfig::default(), &[1, 2, 3]).into()
 }
 
 async fn evict_session(cluster: &Cluster) {

@@ -1,7 +1,7 @@
 //! Tests exactly-once semantics with sessions and idempotency keys. A retry never takes effect
 //! twice, regardless of the client, the node or the fault.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use sixbells::{
@@ -10,11 +10,7 @@ use sixbells::{
     transport::{Kind, Lane, Peer},
 };
 
-use crate::support::{
-    cluster::{Cluster, Command, addr, sleep_secs},
-    eventual_cluster::EventualCluster,
-    recording_transport::{RecordingTransport, Traffic},
-};
+use crate::support::{Cluster, Command, EventualCluster, addr, sleep_secs};
 
 /// Runs 200 concurrent increments across all nodes. A lost or duplicated write would show up as a
 /// repeated or missing sum.
@@ -32,12 +28,8 @@ async fn concurrent_writes_are_each_applied_once() {
 /// The network duplicates every proposal that the follower forwards.
 #[tokio::test(start_paused = true)]
 async fn duplicated_proposal_is_applied_once() {
-    let traffic = Traffic::default();
     let mut cluster = Cluster::new(3, Config::default());
-    let shared_traffic = traffic.clone();
-    cluster.wrap_transport = Arc::new(move |_, inner| {
-        Arc::new(RecordingTransport::new(inner, &shared_traffic, Some(Kind::Propose)))
-    });
+    let traffic = cluster.duplicate_requests(Kind::Propose);
     cluster.start_all().await;
     let leader = cluster.leader().await;
     let follower = cluster.others(leader)[0];
@@ -113,7 +105,7 @@ async fn checked_key_rejects_different_command_in_eventual_mode() {
     cluster.assert_converges_to(95).await;
     // Two partitioned nodes accept different commands with one key. The later command is revoked,
     // even though both responses were equal.
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     let pay =
         async |node, amount| cluster.nodes[&node].handle().write_once_checked("2", amount).await;
     let first = pay(1, 200).await.unwrap();
@@ -204,12 +196,8 @@ async fn cancelled_writes_leave_session_usable() {
 #[tokio::test(start_paused = true)]
 async fn retry_after_restart_is_deduplicated() {
     for from_snapshot in [true, false] {
-        let traffic = Traffic::default();
-        let shared_traffic = traffic.clone();
         let mut cluster = Cluster::new(3, Config::default());
-        cluster.wrap_transport = Arc::new(move |_, inner| {
-            Arc::new(RecordingTransport::new(inner, &shared_traffic, None))
-        });
+        let traffic = cluster.record_traffic();
         cluster.start_all().await;
         let leader = cluster.leader().await;
         let follower = cluster.others(leader)[0];

@@ -1,20 +1,15 @@
 //! Tests sharding (`Groups`) and batched writes (`write_many`).
 
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Builder, Client, ClientConfig, Config, Environment, Error, Grouped, Groups, Node, Refusal,
-    StateMachine,
+    Client, ClientConfig, Config, Error, Grouped, Groups, Node, Refusal, StartError, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
-    transport::{Kind, memory::MemoryNetwork},
+    transport::Kind,
 };
 
-use crate::support::{
-    cluster::{Cluster, Command, Ledger, NodeStorage, addr},
-    eventual_cluster::EventualCluster,
-    recording_transport::{RecordingTransport, Traffic},
-};
+use crate::support::{Cluster, Command, EventualCluster, Hosts, Ledger, addr};
 
 /// Maps each key to a string that commands append to.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -53,33 +48,34 @@ impl Grouped for Notes {
     }
 }
 
-fn shard_builder(network: &MemoryNetwork, index: u32, count: u32) -> (Builder<Notes>, Environment) {
-    let (network, storage, node_addr) =
-        (network.clone(), NodeStorage::default(), addr(index.into()));
-    let config = Config { command_bytes_max: 1_000, ..Config::default() };
-    let builder = Node::builder(1)
-        .group(index, count)
-        .cluster("notes")
-        .peers([(1, node_addr.clone())])
-        .config(config);
-    let environment = Environment {
-        disk: Arc::new(storage.disk),
-        log: Arc::new(storage.log),
-        transport: Box::new(move |identity| network.node::<TokioRuntime>(&node_addr, identity)),
-    };
-    (builder, environment)
+/// Starts shard `index` of `count` as a single node, optionally from a backup.
+async fn try_start(
+    hosts: &mut Hosts,
+    index: u32,
+    count: u32,
+    backup: Option<&Path>,
+) -> Result<Node<Notes>, StartError> {
+    // Every shard's node has the ID 1, so the host is chosen by the shard's index.
+    let host = u64::from(index);
+    let mut builder =
+        Node::builder(1).group(index, count).cluster("notes").peers([(1, addr(host))]);
+    if let Some(backup) = backup {
+        builder = builder.restore(backup);
+    }
+    builder.config(hosts.config.clone()).start_on(hosts.environment(host)).await
 }
 
-async fn start(network: &MemoryNetwork, index: u32, count: u32) -> Node<Notes> {
-    let (builder, environment) = shard_builder(network, index, count);
-    builder.start_on(environment).await.unwrap()
+async fn start(hosts: &mut Hosts, index: u32, count: u32) -> Node<Notes> {
+    try_start(hosts, index, count, None).await.unwrap()
 }
 
-fn client(network: &MemoryNetwork, index: u32, count: u32) -> Client<Notes> {
-    let config =
-        ClientConfig { cluster: "notes".into(), ..ClientConfig::default() }.group(index, count);
-    let transport = network.client::<TokioRuntime>("client", &config.cluster);
-    Client::with_transport::<TokioRuntime>(transport, [addr(index.into())], config).unwrap()
+fn empty_hosts() -> Hosts {
+    Hosts::new(0, Config { command_bytes_max: 1_000, ..Config::default() })
+}
+
+fn client(hosts: &Hosts, index: u32, count: u32) -> Client<Notes> {
+    let config = ClientConfig { cluster: "notes".into(), ..ClientConfig::default() };
+    hosts.connect("client", config.group(index, count), &[index.into()])
 }
 
 fn note(key: u64) -> (Option<u64>, String) {
@@ -99,11 +95,11 @@ fn key_to_shard_mapping_is_stable_and_doubling_splits_each_shard() {
 
 #[tokio::test(start_paused = true)]
 async fn keys_route_to_one_shard_and_other_shards_reject_them() {
-    let network = MemoryNetwork::default();
-    let nodes = [start(&network, 0, 2).await, start(&network, 1, 2).await];
+    let mut hosts = empty_hosts();
+    let nodes = [start(&mut hosts, 0, 2).await, start(&mut hosts, 1, 2).await];
     assert_eq!(nodes[1].status().cluster, "notes-1-of-2");
     let local = Groups::of(nodes.iter().map(Node::handle)).unwrap();
-    let remote = Groups::of([client(&network, 0, 2), client(&network, 1, 2)]).unwrap();
+    let remote = Groups::of([client(&hosts, 0, 2), client(&hosts, 1, 2)]).unwrap();
     for (round, groups) in [(1, &local), (2, &remote)] {
         let written = groups.write_many((0..40).map(note).chain([(None, "x".into())])).await;
         assert!(
@@ -130,15 +126,15 @@ async fn keys_route_to_one_shard_and_other_shards_reject_them() {
     for wrong in [&[1, 0][..], &[0], &[0, 0], &[]] {
         assert!(Groups::of(wrong.iter().map(|index| nodes[*index].handle())).is_err(), "{wrong:?}");
     }
-    let miscounted = client(&network, 0, 4).write(note(7)).await.unwrap_err();
+    let miscounted = client(&hosts, 0, 4).write(note(7)).await.unwrap_err();
     assert!(miscounted.to_string().contains("notes-0-of-2"), "{miscounted}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn oversized_command_does_not_fail_rest_of_batch() {
-    let network = MemoryNetwork::default();
-    let node = start(&network, 0, 1).await;
-    for (key, handle) in [(1, node.handle()), (2, client(&network, 0, 1).into())] {
+    let mut hosts = empty_hosts();
+    let node = start(&mut hosts, 0, 1).await;
+    for (key, handle) in [(1, node.handle()), (2, client(&hosts, 0, 1).into())] {
         let commands = (0..1_500)
             .map(|index| if index == 700 { (Some(key), "x".repeat(2_000)) } else { note(key) });
         let mut written = handle.write_many(commands).await;
@@ -151,10 +147,8 @@ async fn oversized_command_does_not_fail_rest_of_batch() {
 /// The network duplicates every batch, and the leader crashes partway through.
 #[tokio::test(start_paused = true)]
 async fn write_many_applies_commands_once_in_order_using_few_entries() {
-    let (mut cluster, traffic) = (Cluster::new(3, Config::default()), Traffic::default());
-    cluster.wrap_transport = Arc::new(move |_, inner| {
-        Arc::new(RecordingTransport::new(inner, &traffic, Some(Kind::Admin)))
-    });
+    let mut cluster = Cluster::new(3, Config::default());
+    cluster.duplicate_requests(Kind::Admin);
     cluster.start_all().await;
     let leader = cluster.leader().await;
     let follower = cluster.others(leader)[0];
@@ -198,20 +192,16 @@ async fn write_many_preserves_order_in_eventual_mode() {
 /// A shard drops the keys that it does not own on restore, so swapped backups would lose all data.
 #[tokio::test(start_paused = true)]
 async fn shard_rejects_backup_that_does_not_cover_its_keys() {
-    let (network, folder) = (MemoryNetwork::default(), tempfile::tempdir().unwrap());
-    let (node, backup) = (start(&network, 1, 2).await, folder.path().join("backup"));
+    let folder = tempfile::tempdir().unwrap();
+    let backup = folder.path().join("backup");
+    let node = start(&mut empty_hosts(), 1, 2).await;
     node.handle().write((None, String::new())).await.unwrap();
     node.backup(&backup).await.unwrap();
     for (index, count, fits) in
         [(0, 2, false), (2, 4, false), (1, 3, false), (1, 2, true), (3, 4, true)]
     {
-        let (builder, environment) = shard_builder(&MemoryNetwork::default(), index, count);
-        let refusal = builder
-            .restore(&backup)
-            .start_on(environment)
-            .await
-            .err()
-            .map(|error| error.to_string());
+        let started = try_start(&mut empty_hosts(), index, count, Some(&backup)).await;
+        let refusal = started.err().map(|error| error.to_string());
         assert_eq!(
             refusal.as_ref().map(|text| text.contains("notes-1-of-2")),
             (!fits).then_some(true),

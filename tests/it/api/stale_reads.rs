@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use sixbells::{
-    Client, ClientConfig, Config,
+    ClientConfig, Config,
     runtime::{AsyncRuntime, TokioRuntime},
 };
 
-use crate::support::cluster::{Cluster, Ledger, addr, sleep_secs};
+use crate::support::{Cluster, Ledger, sleep_secs};
 
 /// Longer than any test takes, because a node also measures the age on the real wall clock.
 const MAX_AGE: Duration = Duration::from_secs(3_600);
@@ -21,10 +21,7 @@ async fn read_within_is_served_locally_until_bound_expires() {
     let follower = cluster.others(leader)[0];
     cluster.increment(leader, 7, 1).await.unwrap();
     let handle = cluster.node(follower).handle();
-    let transport = cluster.network.client::<TokioRuntime>("client", "sixbells");
-    let (addrs, config) = ([addr(follower), addr(leader)], ClientConfig::default());
-    let remote = Client::<Ledger>::with_transport::<TokioRuntime>(transport, addrs, config);
-    let remote = remote.unwrap();
+    let remote = cluster.connect::<Ledger>("client", ClientConfig::default(), &[follower, leader]);
     assert_eq!(
         handle.read_within(MAX_AGE, 7).await,
         Ok(1),
@@ -51,13 +48,8 @@ async fn isolated_node_serves_read_with_age_immediately() {
     let mut cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;
     let follower = cluster.others(leader)[0];
-    let transport = cluster.network.client::<TokioRuntime>("client", "sixbells");
-    let remote = Client::<Ledger>::with_transport::<TokioRuntime>(
-        transport,
-        [addr(follower)],
-        ClientConfig::default(),
-    );
-    let (local, remote) = (cluster.node(follower).handle(), remote.unwrap());
+    let remote = cluster.connect::<Ledger>("client", ClientConfig::default(), &[follower]);
+    let local = cluster.node(follower).handle();
     cluster.increment(leader, 7, 1).await.unwrap();
     for seconds in [0, 60] {
         sleep_secs(5).await;

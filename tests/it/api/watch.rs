@@ -2,24 +2,18 @@
 
 use std::{
     pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
 use futures_util::future::{Either, join_all, select};
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Change, Client, ClientConfig, Config, Environment, Error, Node, Refusal, StateMachine, Watch,
+    Change, Config, Error, Node, Refusal, StateMachine, Watch,
     runtime::{AsyncRuntime, TokioRuntime},
-    transport::memory::MemoryNetwork,
 };
 
-use crate::support::cluster::{
-    Cluster, Command, Ledger, NodeStorage, addr, eventually, sleep_secs, with_retries,
-};
+use crate::support::{Cluster, Command, Hosts, Ledger, addr, eventually, sleep_secs, with_retries};
 
 const KEY: u64 = 7;
 
@@ -38,12 +32,6 @@ async fn wait_for_value(watch: &mut Watch<Ledger>, last: i64) {
     }
 }
 
-fn client(cluster: &Cluster) -> Client<Ledger> {
-    let transport = cluster.network.client::<TokioRuntime>("client", "sixbells");
-    let addrs = cluster.nodes.keys().map(|id| addr(*id));
-    Client::with_transport::<TokioRuntime>(transport, addrs, ClientConfig::default()).unwrap()
-}
-
 /// A watch fires only when the result of its query changes.
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: run by .ci/run"]
@@ -52,7 +40,7 @@ async fn watch_yields_current_value_then_changes() {
     let leader = cluster.leader().await;
     cluster.increment(leader, KEY, 1).await.unwrap();
     let follower = cluster.others(leader)[0];
-    let remote = client(&cluster);
+    let remote = cluster.client::<Ledger>();
     let watches = [cluster.node(follower).handle().watch(KEY), remote.watch(KEY)];
     for mut watch in watches {
         let current = cluster.increment(leader, KEY, 0).await.unwrap();
@@ -81,7 +69,7 @@ async fn watch_survives_failover_and_never_goes_backwards() {
     let leader = cluster.leader().await;
     let behind = cluster.others(leader)[0];
     cluster.isolate(behind);
-    let mut watch = client(&cluster).watch(KEY);
+    let mut watch = cluster.client::<Ledger>().watch(KEY);
     let sum = cluster.increment(leader, KEY, 5).await.unwrap();
     wait_for_value(&mut watch, sum).await;
 
@@ -101,7 +89,7 @@ async fn watch_sticks_to_responsive_node() {
     cluster.leader().await;
     cluster.node(2).transfer_leadership(2).await.unwrap();
     cluster.network.cut(&addr(1), "client");
-    let mut watch = client(&cluster).watch(KEY);
+    let mut watch = cluster.client::<Ledger>().watch(KEY);
     assert_eq!(watch.next().await, Ok(0));
     for sum in 1..=30 {
         sleep_secs(1).await;
@@ -116,7 +104,7 @@ async fn watch_sticks_to_responsive_node() {
 async fn isolated_node_fails_its_watches() {
     let cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;
-    let mut watch = client(&cluster).watch(KEY);
+    let mut watch = cluster.client::<Ledger>().watch(KEY);
     let mut local_watch = cluster.node(leader).handle().watch(KEY);
     assert_eq!((watch.next().await, local_watch.next().await), (Ok(0), Ok(0)));
     // The client can still reach the isolated leader.
@@ -174,7 +162,7 @@ async fn change_feed_yields_each_command_once_in_order() {
         }
     }
     // Resume after the third change, on another node after a failover.
-    let mut changes = client(&cluster).changes(received[2].0);
+    let mut changes = cluster.client::<Ledger>().changes(received[2].0);
     cluster.crash(leader).await;
     let next = cluster.leader().await;
     with_retries(async || {
@@ -198,7 +186,7 @@ async fn change_feed_rejects_expired_or_foreign_position() {
     cluster.leader().await;
     let mut watch = cluster.node(1).handle().watch(KEY);
     assert_eq!(with_retries(async || watch.next().await).await, 1);
-    for mut old in [cluster.node(1).handle().changes(0), client(&cluster).changes(0)] {
+    for mut old in [cluster.node(1).handle().changes(0), cluster.client::<Ledger>().changes(0)] {
         let error = old.next().await.unwrap_err();
         assert!(matches!(&error, Error::Refused(reason) if reason.contains("no longer kept")));
         assert_eq!(error.refusal(), Some(Refusal::Gone));
@@ -206,14 +194,17 @@ async fn change_feed_rejects_expired_or_foreign_position() {
     // A consumer whose position comes from an earlier cluster must get an error. Otherwise, it
     // would silently skip all changes up to that position.
     for mut foreign in
-        [cluster.node(1).handle().changes(1 << 40), client(&cluster).changes(1 << 40)]
+        [cluster.node(1).handle().changes(1 << 40), cluster.client::<Ledger>().changes(1 << 40)]
     {
         let error = foreign.next().await.unwrap_err();
         assert!(matches!(&error, Error::Refused(reason) if reason.contains("another cluster")));
         assert_eq!(error.refusal(), Some(Refusal::Gone));
     }
     cluster.increment(1, KEY, 1).await.unwrap();
-    assert_eq!(client(&cluster).changes(watch.position()).next().await.unwrap().response, 2);
+    assert_eq!(
+        cluster.client::<Ledger>().changes(watch.position()).next().await.unwrap().response,
+        2
+    );
 }
 
 /// A node that catches up from a snapshot must not leave a gap in its change feed.
@@ -327,15 +318,7 @@ async fn identical_watch_queries_are_evaluated_once() {
 #[tokio::test(start_paused = true)]
 async fn idle_watches_do_not_reevaluate_query() {
     const WATCHERS: u64 = 100;
-    let NodeStorage { disk, log } = NodeStorage::default();
-    let network = MemoryNetwork::default();
-    let environment = Environment {
-        disk: Arc::new(disk),
-        log: Arc::new(log),
-        transport: Box::new(move |identity| network.node::<TokioRuntime>(addr(1), identity)),
-    };
-    let node =
-        Node::<Asked<1>>::builder(1).peers([(1, addr(1))]).start_on(environment).await.unwrap();
+    let node = Hosts::new(1, Config::default()).start::<Asked<1>>(1).await;
     let handle = node.handle();
     with_retries(async || handle.read(()).await).await;
     let watch = async |n| {
@@ -376,7 +359,7 @@ async fn client_feeds_progress_if_calls_are_cancelled_within_a_round_trip() {
     let leader = cluster.leader().await;
     cluster.increment(leader, KEY, 1).await.unwrap();
     cluster.network.delay(Duration::from_millis(60));
-    let client = client(&cluster);
+    let client = cluster.client::<Ledger>();
 
     let mut watch = client.watch(KEY);
     assert_eq!(next_despite_cancellation(async || watch.next().await).await, 1);

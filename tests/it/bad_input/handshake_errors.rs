@@ -12,7 +12,7 @@ use sixbells::{
     },
 };
 
-use crate::support::cluster::free_ports;
+use crate::support::free_ports;
 
 /// Echoes every request, or rejects every handshake with the given error.
 struct StubService(Option<CodedError>);

@@ -9,7 +9,7 @@ use sixbells::{
     transport::{Kind, Lane, Message, Peer},
 };
 
-use crate::support::cluster::{Cluster, addr};
+use crate::support::{Cluster, addr, sleep_secs};
 
 async fn send(cluster: &Cluster, to: u64, kind: Kind, body: Vec<u8>) -> Message {
     let client = cluster.network.client::<TokioRuntime>("client", "sixbells");
@@ -120,7 +120,7 @@ async fn expired_request_is_not_proposed() {
     let to = Peer { addr: addr(leader), node: None, disk: None };
     let late = client.call(&to, Lane::Client, request, Duration::ZERO).await;
     assert!(late.is_err() || !is_ok(&late.unwrap()));
-    crate::support::cluster::sleep_secs(1).await;
+    sleep_secs(1).await;
     assert_eq!(cluster.status(leader).last_log_index, before, "the expired request was logged");
     assert!(
         is_ok(&send(&cluster, leader, Kind::Propose, good).await),

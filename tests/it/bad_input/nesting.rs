@@ -4,10 +4,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use sixbells::{Builder, Encoding, Refusal, StateMachine, Table};
 use tempfile::TempDir;
 
-use crate::support::{
-    cluster::{free_ports, with_retries},
-    real_time,
-};
+use crate::support::{free_ports, real_time, with_retries};
 
 fn builder<S: StateMachine>(dir: &TempDir) -> Builder<S> {
     real_time::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path())

@@ -9,11 +9,7 @@ use tempfile::TempDir;
 
 use crate::{
     operations::admin,
-    support::{
-        cluster::{Command, Ledger, free_ports, with_retries},
-        eventual_cluster::EventualCluster,
-        real_time,
-    },
+    support::{Command, EventualCluster, Ledger, free_ports, real_time, with_retries},
 };
 
 /// An address that forges a log line. Its port is invalid, so it is never resolved.
@@ -47,8 +43,7 @@ async fn a_stored_invalid_address_loads_is_escaped_and_can_be_removed() {
     // The in-memory network accepts any address.
     let mut trio = EventualCluster::start_paused().await;
     trio.nodes[&1].add(7, FORGED).await.unwrap();
-    trio.nodes.remove(&1).unwrap().shutdown().await;
-    trio.start_node(1).await;
+    trio.restart(1).await;
     let node = &trio.nodes[&1];
     let mut status = node.status();
     status.warnings.push(FORGED.into());

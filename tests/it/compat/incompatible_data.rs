@@ -5,11 +5,7 @@ use serde::{Deserialize, Serialize};
 use sixbells::{Builder, Config, Error, Node, StateMachine};
 use tempfile::TempDir;
 
-use crate::support::{
-    cluster::{Ledger, Wait, eventually, with_retries},
-    hosts::Hosts,
-    real_time,
-};
+use crate::support::{Hosts, Ledger, Wait, eventually, real_time, with_retries};
 
 /// Defines one version of the shop from its version number, color type and extra state fields.
 macro_rules! release {
@@ -85,7 +81,7 @@ async fn wait_until_caught_up<S: StateMachine, T: StateMachine>(node: &Node<S>, 
 /// members, the cluster would lose its quorum.
 #[tokio::test(start_paused = true)]
 async fn command_only_old_version_decodes_does_not_stop_upgraded_members() {
-    let cluster = Hosts::new(3, Config::default());
+    let mut cluster = Hosts::new(3, Config::default());
     let node1 = cluster.start::<first::Shop>(1).await;
     let node2 = cluster.start::<first::Shop>(2).await;
     let node3 = cluster.start::<first::Shop>(3).await;
@@ -129,7 +125,7 @@ async fn command_only_old_version_decodes_does_not_stop_upgraded_members() {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: run by .ci/run"]
 async fn added_state_field_is_not_reported_as_divergence() {
-    let cluster = Hosts::new(3, Config { state_hash_entries: 3, ..Config::default() });
+    let mut cluster = Hosts::new(3, Config { state_hash_entries: 3, ..Config::default() });
     let node1 = cluster.start::<first::Shop>(1).await;
     let node2 = cluster.start::<first::Shop>(2).await;
     let node3 = cluster.start::<first::Shop>(3).await;
@@ -159,7 +155,7 @@ async fn added_state_field_is_not_reported_as_divergence() {
 #[tokio::test(start_paused = true)]
 async fn old_member_waits_for_upgrade_when_snapshot_is_undecodable() {
     let config = Config { snapshot_entries: 10, log_keep_entries: 1, ..Config::default() };
-    let cluster = Hosts::new(3, config);
+    let mut cluster = Hosts::new(3, config);
     let node1 = cluster.start::<first::Shop>(1).await;
     let node2 = cluster.start::<first::Shop>(2).await;
     let node3 = cluster.start::<first::Shop>(3).await;

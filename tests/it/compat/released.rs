@@ -12,9 +12,8 @@ use sixbells::{Builder, Handle, LogEngine};
 use tokio::sync::Notify;
 
 use crate::support::{
-    cluster::with_retries,
     fixture_machine::{Command, DATA_DIR_KINDS, EXPECTED, Reply, Shop},
-    real_time,
+    real_time, with_retries,
 };
 
 /// The directory that holds the fixtures of released builds.

@@ -4,13 +4,9 @@
 use std::{collections::BTreeMap, marker::PhantomData};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use sixbells::{Config, Error, Node, Refusal, StartError, StateMachine};
+use sixbells::{Config, Error, Node, Refusal, StateMachine};
 
-use crate::support::{
-    cluster::{addr, eventually, with_retries},
-    eventual_cluster::PausedRuntime,
-    hosts::Hosts,
-};
+use crate::support::{Hosts, addr, eventually, with_retries};
 
 /// The command type of one application version. Each command adds an amount to the sum.
 trait VersionedCommand:
@@ -86,7 +82,7 @@ fn hosts(members: u64) -> Hosts {
 
 /// Starts three members on the old version and commits one payment. The members then know each
 /// other's schemas.
-async fn start_three_old_nodes(cluster: &Hosts) -> [Node<Till<Old>>; 3] {
+async fn start_three_old_nodes(cluster: &mut Hosts) -> [Node<Till<Old>>; 3] {
     let nodes = [cluster.start(1).await, cluster.start(2).await, cluster.start(3).await];
     pay(&nodes[0], "first", PAY).await;
     nodes
@@ -94,7 +90,7 @@ async fn start_three_old_nodes(cluster: &Hosts) -> [Node<Till<Old>>; 3] {
 
 /// Prepares a single stopped node that has applied one payment on the old version.
 async fn with_one_payment() -> Hosts {
-    let cluster = hosts(1);
+    let mut cluster = hosts(1);
     let old = cluster.start(1).await;
     pay(&old, "first", PAY).await;
     old.shutdown().await;
@@ -126,8 +122,8 @@ fn assert_not_upgraded(error: Result<u64, Error>, expected: &str) {
 /// Committing a new variant would stop the old members, and they would ignore a new field.
 #[tokio::test(start_paused = true)]
 async fn upgraded_leader_rejects_commands_old_members_cannot_decode() {
-    let cluster = hosts(3);
-    let [node1, node2, node3] = start_three_old_nodes(&cluster).await;
+    let mut cluster = hosts(3);
+    let [node1, node2, node3] = start_three_old_nodes(&mut cluster).await;
     node1.shutdown().await;
     let node1 = cluster.start::<Till<More>>(1).await;
     make_leader(&node1).await;
@@ -158,8 +154,8 @@ async fn upgraded_leader_rejects_commands_old_members_cannot_decode() {
 /// Once such a command is in the log, it would stop every node after the upgrade.
 #[tokio::test(start_paused = true)]
 async fn old_leader_rejects_variant_removed_by_upgraded_member() {
-    let cluster = hosts(3);
-    let [node1, _node2, node3] = start_three_old_nodes(&cluster).await;
+    let mut cluster = hosts(3);
+    let [node1, _node2, node3] = start_three_old_nodes(&mut cluster).await;
     make_leader(&node3).await;
     node1.shutdown().await;
     let node1 = cluster.start::<Till<Fewer>>(1).await;
@@ -176,8 +172,8 @@ async fn old_leader_rejects_variant_removed_by_upgraded_member() {
 /// removal, not a loss of quorum.
 #[tokio::test(start_paused = true)]
 async fn replace_rejects_existing_voter_and_removed_node_reports_removal() {
-    let cluster = hosts(3);
-    let [node1, _node2, node3] = start_three_old_nodes(&cluster).await;
+    let mut cluster = hosts(3);
+    let [node1, _node2, node3] = start_three_old_nodes(&mut cluster).await;
     let error = node1.replace(3, 2, addr(2)).await.unwrap_err().to_string();
     assert!(error.contains("node 2 is already a voter"), "{error}");
     with_retries(async || node1.remove(3).await).await;
@@ -193,7 +189,7 @@ async fn replace_rejects_existing_voter_and_removed_node_reports_removal() {
 /// A renamed field with a default would silently decode every stored value as 0.
 #[tokio::test(start_paused = true)]
 async fn renamed_field_prevents_startup_and_joining() {
-    let cluster = with_one_payment().await;
+    let mut cluster = with_one_payment().await;
     let error = cluster.try_start::<Till<Renamed>>(1).await.unwrap_err().to_string();
     assert!(
         error.contains("`amount` of `Command::Pay` is on disk but missing from this"),
@@ -214,23 +210,19 @@ async fn renamed_field_prevents_startup_and_joining() {
 
 #[tokio::test(start_paused = true)]
 async fn renamed_field_prevents_startup_in_eventual_mode() {
-    async fn start<P: VersionedCommand>(
-        cluster: &Hosts,
-    ) -> Result<sixbells::EventualNode<Till<P>>, StartError> {
-        cluster.builder(1).start_eventual_with::<PausedRuntime>(cluster.environment(1)).await
-    }
-    let cluster = hosts(1);
-    let old = start::<Old>(&cluster).await.unwrap();
+    let mut cluster = hosts(1);
+    let old = cluster.start_eventual::<Till<Old>>(1).await;
     with_retries(async || old.handle().write_once("first", PAY).await).await;
     old.shutdown().await;
-    let error = start::<Renamed>(&cluster).await.unwrap_err().to_string();
+
+    let error = cluster.try_start_eventual::<Till<Renamed>>(1).await.unwrap_err().to_string();
     assert!(error.contains("`amount` of `Command::Pay`"), "{error}");
 }
 
 /// Ignoring an unknown field, such as a query's filter, would produce a wrong result.
 #[tokio::test(start_paused = true)]
 async fn unknown_field_is_rejected_unless_it_was_removed() {
-    let cluster = with_one_payment().await;
+    let mut cluster = with_one_payment().await;
     let old = cluster.start::<Till<Old>>(1).await;
     let client = cluster.client::<Till<More>>();
     assert_eq!(with_retries(async || client.read(More::Tip).await).await, 101);
@@ -252,7 +244,7 @@ async fn unknown_field_is_rejected_unless_it_was_removed() {
 
 #[tokio::test(start_paused = true)]
 async fn field_skipped_on_deserialization_is_accepted() {
-    let cluster = hosts(1);
+    let mut cluster = hosts(1);
     let node = cluster.start::<Till<Signed>>(1).await;
     assert_eq!(pay(&node, "first", Signed::Pay { amount: 100, by: 7 }).await, 100);
     assert_eq!(
@@ -265,7 +257,7 @@ async fn field_skipped_on_deserialization_is_accepted() {
 #[tokio::test(start_paused = true)]
 async fn rollback_is_rejected_if_log_would_be_misread() {
     async fn rollback_error<P: VersionedCommand>(with_fee: P) -> String {
-        let cluster = with_one_payment().await;
+        let mut cluster = with_one_payment().await;
         let new = cluster.start::<Till<P>>(1).await;
         assert_eq!(pay(&new, "second", with_fee).await, 170);
         new.shutdown().await;
@@ -315,8 +307,8 @@ async fn flattened_state_is_not_reported_as_divergence() {
             self.all["sum"]
         }
     }
-    let cluster = hosts(3);
-    let [node1, node2, _node3] = start_three_old_nodes(&cluster).await;
+    let mut cluster = hosts(3);
+    let [node1, node2, _node3] = start_three_old_nodes(&mut cluster).await;
     node1.shutdown().await;
     let node1 = cluster.try_start::<Flat>(1).await.unwrap();
     for index in 0..20 {

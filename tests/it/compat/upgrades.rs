@@ -6,11 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use sixbells::{At, Config, Error, Refusal, StateMachine};
 
-use crate::support::{
-    cluster::{addr, eventually, with_retries},
-    hosts::Hosts,
-    logging,
-};
+use crate::support::{Hosts, addr, eventually, logging, with_retries};
 
 mod old {
     use super::*;
@@ -115,15 +111,15 @@ fn hosts(members: u64) -> Hosts {
 
 #[tokio::test(start_paused = true)]
 async fn rolling_upgrade_switches_behavior_after_last_member() {
-    let hosts = hosts(3);
-    let old_node = async |id| hosts.start::<old::Shop>(id).await;
-    let new_node = async |id| hosts.start::<new::Shop>(id).await;
-    let (node1, node2, node3) = (old_node(1).await, old_node(2).await, old_node(3).await);
+    let mut hosts = hosts(3);
+    let node1 = hosts.start::<old::Shop>(1).await;
+    let node2 = hosts.start::<old::Shop>(2).await;
+    let node3 = hosts.start::<old::Shop>(3).await;
     let old_pay = |amount| old::Command::Pay { to: 7, amount };
     with_retries(async || node2.handle().write_once("first", old_pay(5)).await).await;
 
     node3.shutdown().await;
-    let node3 = new_node(3).await;
+    let node3 = hosts.start::<new::Shop>(3).await;
     let shop = node3.handle();
     // The old members do not know the `note` field, but this payment does not set it.
     assert_eq!(with_retries(async || shop.write_once("second", pay(5, None)).await).await, 10);
@@ -142,10 +138,10 @@ async fn rolling_upgrade_switches_behavior_after_last_member() {
     assert_eq!(node1.handle().write(old_pay(1)).await.unwrap(), 11);
 
     node1.shutdown().await;
-    let node1 = new_node(1).await;
+    let node1 = hosts.start::<new::Shop>(1).await;
     with_retries(async || node1.handle().write_once("third", pay(1, None)).await).await;
     node2.shutdown().await;
-    let node2 = new_node(2).await;
+    let node2 = hosts.start::<new::Shop>(2).await;
     eventually("the cluster switches to the new version", || node2.status().release == 4).await;
     // From here on, every node charges the fee.
     let paid =
@@ -168,7 +164,7 @@ async fn rolling_upgrade_switches_behavior_after_last_member() {
 /// A learner that is switched off must not keep the voters on the old version.
 #[tokio::test(start_paused = true)]
 async fn offline_learner_does_not_delay_upgrade() {
-    let hosts = hosts(1);
+    let mut hosts = hosts(1);
     let voter = hosts.start::<old::Shop>(1).await;
     let learner = hosts.start::<old::Shop>(2).await;
     with_retries(async || voter.add_reader(2, addr(2)).await).await;
@@ -219,7 +215,7 @@ fn new_state_field_without_a_new_release_is_logged_once() {
         .unwrap();
 
     runtime.block_on(async {
-        let hosts = hosts(1);
+        let mut hosts = hosts(1);
         hosts.start::<old::Shop>(1).await.shutdown().await;
         for _ in 0..2 {
             hosts.start::<Shop>(1).await.shutdown().await;

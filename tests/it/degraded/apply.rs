@@ -9,7 +9,7 @@ use sixbells::{
     why::Cause,
 };
 
-use crate::support::cluster::{Cluster, Command, Ledger, addr, eventually, sleep_secs};
+use crate::support::{Cluster, Command, Ledger, eventually, sleep_secs};
 
 thread_local! {
     static COSTS: RefCell<BTreeMap<u64, Duration>> = RefCell::default();
@@ -181,9 +181,8 @@ async fn slow_batch_is_not_reported_as_one_slow_call() {
 }
 
 fn client_of(cluster: &Cluster, node: u64) -> Client<Ledger> {
-    let transport = cluster.network.client::<TokioRuntime>("client", "sixbells");
     let config = ClientConfig { deadline: Duration::from_secs(5), ..ClientConfig::default() };
-    Client::with_transport::<TokioRuntime>(transport, [addr(node)], config).unwrap()
+    cluster.connect("client", config, &[node])
 }
 
 /// Sends a slow read to `node` while a write arrives. Its deadline allows only one execution.
@@ -215,10 +214,8 @@ async fn slow_read_on_a_follower_runs_once() {
 async fn hung_query_holds_up_neither_the_leadership_nor_other_reads() {
     let cluster = start().await;
     set_query_cost_hook(Some(|node| if node == 1 { Duration::MAX } else { Duration::ZERO }));
-    let transport = cluster.network.client::<TokioRuntime>("patient", "sixbells");
     let config = ClientConfig { deadline: Duration::from_secs(100), ..ClientConfig::default() };
-    let patient =
-        Client::<Ledger>::with_transport::<TokioRuntime>(transport, [addr(1)], config).unwrap();
+    let patient = cluster.connect::<Ledger>("patient", config, &[1]);
 
     let others = async {
         sleep_secs(1).await;

@@ -19,10 +19,7 @@ use sixbells::{
 use tempfile::TempDir;
 use tracing::instrument::WithSubscriber;
 
-use crate::support::{
-    cluster::{eventually, free_ports, with_retries},
-    logging, real_time,
-};
+use crate::support::{eventually, free_ports, logging, real_time, with_retries};
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Slow(u64);

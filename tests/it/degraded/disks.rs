@@ -8,7 +8,7 @@ use sixbells::{
     runtime::{AsyncRuntime, Instant, TokioRuntime},
 };
 
-use crate::support::cluster::{Cluster, Command, eventually, sleep_secs, with_retries};
+use crate::support::{Cluster, Command, eventually, sleep_secs, with_retries};
 
 const FSYNC_LATENCY: Duration = Duration::from_millis(1_300);
 

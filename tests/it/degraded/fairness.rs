@@ -2,28 +2,21 @@
 
 use std::{
     pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::SeqCst},
-    },
+    sync::atomic::{AtomicUsize, Ordering::SeqCst},
     time::Duration,
 };
 
 use futures_util::{FutureExt, future::join_all};
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Client, ClientConfig, Environment, Error, Mode, Node, StateMachine,
+    Client, ClientConfig, Config, Error, Mode, Node, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
-    transport::memory::MemoryNetwork,
     why::Cause,
 };
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
-use crate::support::{
-    cluster::{NodeStorage, addr, eventually, free_ports, sleep_secs, with_retries},
-    real_time,
-};
+use crate::support::{Cluster, Hosts, eventually, free_ports, real_time, sleep_secs, with_retries};
 
 /// Each command appends that many bytes. Every query returns the length.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -79,21 +72,12 @@ impl StateMachine for Text {
 /// A state of this size needs two backup chunks.
 const LARGE_STATE_BYTES: usize = 3 << 19;
 
-fn memory_environment(network: &MemoryNetwork) -> Environment {
-    let NodeStorage { disk, log } = NodeStorage::default();
-    let network = network.clone();
-    Environment {
-        disk: Arc::new(disk),
-        log: Arc::new(log),
-        transport: Box::new(move |identity| network.node::<TokioRuntime>(addr(1), identity)),
-    }
-}
-
-async fn start_in_memory(network: &MemoryNetwork, bytes: usize) -> Node<Text> {
-    let builder = Node::<Text>::builder(1).peers([(1, addr(1))]);
-    let node = builder.start_on(memory_environment(network)).await.unwrap();
-    node.handle().write(bytes).await.unwrap();
-    node
+/// Starts a single node whose state has `bytes` bytes.
+async fn start_in_memory(bytes: usize) -> Cluster<Text> {
+    let mut cluster = Cluster::on(Hosts::new(1, Config::default()));
+    cluster.start_all().await;
+    cluster.node(1).handle().write(bytes).await.unwrap();
+    cluster
 }
 
 /// Starts a node, and a client whose long polls outlast the test.
@@ -110,7 +94,8 @@ async fn start_on_tcp(dir: &TempDir) -> (Node<Text>, Client<Text>) {
 /// A round of evaluations takes about 10 s, so most long polls expire before their query's turn.
 #[tokio::test(start_paused = true)]
 async fn every_watch_is_notified_when_evaluation_is_slow() {
-    let node = start_in_memory(&MemoryNetwork::default(), 0).await;
+    let cluster = start_in_memory(0).await;
+    let node = cluster.node(1);
     let handle = node.handle();
     let events = [const { AtomicUsize::new(0) }; 30];
     let watches = (0..).zip(&events).map(async |(n, events)| {
@@ -138,8 +123,8 @@ async fn every_watch_is_notified_when_evaluation_is_slow() {
 /// A round of evaluations takes about 10 s, and starts with the query of the absent watch.
 #[tokio::test(start_paused = true)]
 async fn watch_between_two_polls_keeps_its_turn() {
-    let node = start_in_memory(&MemoryNetwork::default(), 0).await;
-    let handle = node.handle();
+    let cluster = start_in_memory(0).await;
+    let handle = cluster.node(1).handle();
     let others = (1..30).map(async |n| {
         let mut watch = handle.watch(Query::Costly(n));
         loop {
@@ -195,17 +180,15 @@ async fn slow_bounded_staleness_reads_are_limited() {
     node.shutdown().await;
 }
 
-fn backup_client(network: &MemoryNetwork, mode: Mode) -> Client<Text> {
+fn backup_client(hosts: &Hosts, mode: Mode) -> Client<Text> {
     // With latency, a download is interrupted between two requests, instead of inside the node.
-    network.delay(Duration::from_millis(1));
-    let transport = network.client::<TokioRuntime>("client", "sixbells");
-    let config = ClientConfig { mode, ..ClientConfig::default() };
-    Client::with_transport::<TokioRuntime>(transport, [addr(1)], config).unwrap()
+    hosts.network.delay(Duration::from_millis(1));
+    hosts.connect("client", ClientConfig { mode, ..ClientConfig::default() }, &[1])
 }
 
 /// Starts a backup, and abandons it after the first chunk.
-async fn abandon_backup(network: &MemoryNetwork) {
-    let client = backup_client(network, Mode::Strong);
+async fn abandon_backup(hosts: &Hosts) {
+    let client = backup_client(hosts, Mode::Strong);
     let dir = TempDir::new().unwrap();
     let started = Notify::new();
     tokio::select! {
@@ -219,38 +202,35 @@ async fn abandon_backup(network: &MemoryNetwork) {
 
 #[tokio::test(start_paused = true)]
 async fn abandoned_backups_do_not_block_the_next() {
-    let network = MemoryNetwork::default();
-    let _node = start_in_memory(&network, LARGE_STATE_BYTES).await;
+    let cluster = start_in_memory(LARGE_STATE_BYTES).await;
+
     for _ in 0..4 {
-        abandon_backup(&network).await;
+        abandon_backup(&cluster).await;
     }
+
     let dir = TempDir::new().unwrap();
-    backup_client(&network, Mode::Strong)
-        .backup(dir.path().join("backup"), |_, _| {})
-        .await
-        .unwrap();
+    let client = backup_client(&cluster, Mode::Strong);
+    client.backup(dir.path().join("backup"), |_, _| {}).await.unwrap();
 }
 
 /// A backup counts towards the limit while its snapshot is still being taken.
 #[tokio::test(start_paused = true)]
 async fn simultaneous_backups_respect_the_limit() {
-    let network = MemoryNetwork::default();
-    let _node = start_in_memory(&network, LARGE_STATE_BYTES).await;
+    let cluster = start_in_memory(LARGE_STATE_BYTES).await;
     let backups =
-        (0..8).map(|_| TokioRuntime::timeout(Duration::from_secs(4), abandon_backup(&network)));
+        (0..8).map(|_| TokioRuntime::timeout(Duration::from_secs(4), abandon_backup(&cluster)));
     assert_eq!(join_all(backups).await.iter().flatten().count(), 4);
 }
 
 #[tokio::test(start_paused = true)]
 async fn idle_backup_expires_in_eventual_mode() {
-    let network = MemoryNetwork::default();
-    let builder = Node::<Text>::builder(1).peers([(1, addr(1))]);
-    let node =
-        builder.start_eventual_with::<TokioRuntime>(memory_environment(&network)).await.unwrap();
+    let mut hosts = Hosts::new(1, Config::default());
+    let node = hosts.start_eventual::<Text>(1).await;
     node.handle().write(LARGE_STATE_BYTES).await.unwrap();
     // Only final writes are backed up.
     sleep_secs(5).await;
-    let client = backup_client(&network, Mode::Eventual);
+
+    let client = backup_client(&hosts, Mode::Eventual);
     let dir = TempDir::new().unwrap();
     let started = Notify::new();
     let mut backup = pin!(client.backup(dir.path().join("backup"), |_, _| started.notify_one()));

@@ -1,19 +1,15 @@
 //! Tests replication to a member that has a slow link or a slow `apply`.
 
-use std::{cell::Cell, sync::Arc, time::Duration};
+use std::{cell::Cell, time::Duration};
 
 use sixbells::{
-    Config, Environment, Node,
+    Config,
     plant::{Bug, inject_bug, set_apply_cost_hook},
     runtime::{AsyncRuntime, Instant, TokioRuntime},
-    transport::memory::MemoryNetwork,
     why::Cause,
 };
 
-use crate::support::{
-    cluster::{Cluster, Command, Ledger, NodeStorage, addr, eventually, sleep_secs},
-    slow_link::{SlowLink, SlowTransport},
-};
+use crate::support::{Cluster, Command, Hosts, Ledger, SlowLink, addr, eventually, sleep_secs};
 
 type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
 
@@ -34,9 +30,7 @@ impl Scenario {
     async fn start(config: Config) -> Self {
         let link = SlowLink::with_timeouts();
         let mut cluster = Cluster::new(3, config);
-        let shared = link.clone();
-        cluster.wrap_transport =
-            Arc::new(move |_, inner| Arc::new(SlowTransport(inner, shared.clone())));
+        cluster.use_link(&link);
         cluster.start_all().await;
         let leader = cluster.leader().await;
         cluster.increment(leader, 0, 1).await.unwrap();
@@ -134,24 +128,13 @@ async fn partition_is_not_mistaken_for_slow_link() {
 
 #[tokio::test(start_paused = true)]
 async fn eventual_member_catches_up_over_slow_link() {
-    let network = MemoryNetwork::default();
     let link = SlowLink::with_timeouts();
     link.set_bandwidth(addr(2), 256 << 10);
-    let mut nodes = Vec::new();
-    for id in [1, 2] {
-        let NodeStorage { disk, log } = NodeStorage::default();
-        let (network, link) = (network.clone(), link.clone());
-        let environment = Environment {
-            disk: Arc::new(disk),
-            log: Arc::new(log),
-            transport: Box::new(move |identity| {
-                Arc::new(SlowTransport(network.node::<TokioRuntime>(addr(id), identity), link))
-            }),
-        };
-        let builder = Node::<Ledger>::builder(id).peers([1, 2].map(|id| (id, addr(id))));
-        nodes.push(builder.start_eventual_with::<TokioRuntime>(environment).await.unwrap());
-    }
+    let mut hosts = Hosts::new(2, Config::default());
+    hosts.use_link(&link);
+    let nodes = [hosts.start_eventual::<Ledger>(1).await, hosts.start_eventual(2).await];
     eventually("the nodes connect", || nodes[0].status().waits_for.is_none()).await;
+
     for bytes in [100_000; 12].into_iter().chain([1_000_000]) {
         nodes[0].handle().write(padding(bytes)).await.unwrap();
     }

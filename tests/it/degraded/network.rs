@@ -7,7 +7,7 @@ use sixbells::{
     runtime::{AsyncRuntime, Instant, TokioRuntime},
 };
 
-use crate::support::cluster::{Cluster, eventually, sleep_secs};
+use crate::support::{Cluster, eventually, sleep_secs};
 
 type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
 

@@ -1,44 +1,54 @@
 //! Tests operating a cluster in eventual mode: rolling upgrades, backups, removing lost members,
 //! and mistyped addresses.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, time::Duration};
 
 use sixbells::{
-    Config, Environment, Error, EventualNode, Node, StateMachine,
+    Config, Error, EventualNode, Node,
     runtime::{AsyncRuntime, TokioRuntime},
-    transport::memory::MemoryNetwork,
     unreplicated_writes,
     why::Cause,
 };
 use tracing::{Level, instrument::WithSubscriber};
 
 use crate::support::{
-    cluster::{NodeStorage, Wait, eventually, free_ports},
-    eventual_cluster::{Account, EventualCluster, PausedRuntime},
+    Account, EventualCluster, Hosts, NodeStorage, PausedRuntime, Wait, eventually, free_ports,
     logging, real_time,
 };
 
-type Peers = Vec<(u64, &'static str)>;
+fn hosts(size: u64) -> Hosts {
+    Hosts::new(size, Config { state_hash_entries: 5, ..Config::default() })
+}
 
-async fn start<S: StateMachine>(
-    network: &MemoryNetwork,
+/// Starts node `id` on host `host`, whatever its usual address is.
+async fn start_on_host(
+    hosts: &mut Hosts,
+    host: u64,
     id: u64,
-    peers: &Peers,
-    storage: &NodeStorage,
-    restore: Option<&std::path::Path>,
-) -> EventualNode<S> {
-    let (network, addr) = (network.clone(), peers.iter().find(|peer| peer.0 == id).unwrap().1);
-    let environment = Environment {
-        disk: Arc::new(storage.disk.clone()),
-        log: Arc::new(storage.log.clone()),
-        transport: Box::new(move |identity| network.node::<TokioRuntime>(addr, identity)),
-    };
-    let config = Config { state_hash_entries: 5, ..Config::default() };
-    let mut builder = Node::builder(id).peers(peers.clone()).config(config);
-    if let Some(backup) = restore {
-        builder = builder.restore(backup);
+    peers: [(u64, &str); 2],
+) -> EventualNode<Account> {
+    let builder = Node::builder(id).peers(peers).config(hosts.config.clone());
+    builder.start_eventual_with::<PausedRuntime>(hosts.environment(host)).await.unwrap()
+}
+
+/// Starts two separate clusters of two nodes, on hosts 1 to 4. The nodes have the given `ids`.
+async fn start_two_clusters(hosts: &mut Hosts, ids: [u64; 4]) -> Vec<EventualNode<Account>> {
+    let first = [(ids[0], "n1"), (ids[1], "n2")];
+    let second = [(ids[2], "n3"), (ids[3], "n4")];
+    let mut nodes = Vec::new();
+    for (host, id) in (1..).zip(ids) {
+        nodes.push(start_on_host(hosts, host, id, if host <= 2 { first } else { second }).await);
     }
-    builder.start_eventual_with::<PausedRuntime>(environment).await.unwrap()
+    eventually("both clusters have an ID", || nodes.iter().all(|node| node.status().number != 0))
+        .await;
+    nodes
+}
+
+/// Starts node 1 from `backup`, on an empty disk.
+async fn restore_node_1(hosts: &mut Hosts, backup: &Path) -> EventualNode<Account> {
+    hosts.storage.insert(1, NodeStorage::default());
+    let builder = hosts.builder(1).restore(backup);
+    builder.start_eventual_with::<PausedRuntime>(hosts.environment(1)).await.unwrap()
 }
 
 /// Defines one version of a shop. Version 2 charges a fee and adds the `Gift` command.
@@ -104,15 +114,9 @@ shop!(second 2 { gifts } Gift);
 /// fee must not be charged for earlier purchases.
 #[tokio::test(start_paused = true)]
 async fn upgrade_takes_effect_at_one_point_in_final_order() {
-    let (network, disks) = (MemoryNetwork::default(), [(); 3].map(|()| NodeStorage::default()));
-    let peers: Peers = vec![(1, "a:1"), (2, "b:2"), (3, "c:3")];
-    let start_old = async |index: usize| {
-        start::<first::Shop>(&network, index as u64 + 1, &peers, &disks[index], None).await
-    };
-    let start_new = async |index: usize| {
-        start::<second::Shop>(&network, index as u64 + 1, &peers, &disks[index], None).await
-    };
-    let old_nodes = [start_old(0).await, start_old(1).await, start_old(2).await];
+    let mut hosts = hosts(3);
+    let node1 = hosts.start_eventual::<first::Shop>(1).await;
+    let old_nodes = [node1, hosts.start_eventual(2).await, hosts.start_eventual(3).await];
     for node in &old_nodes {
         for _ in 0..4 {
             node.handle().write(first::Command::Buy(10)).await.unwrap();
@@ -121,7 +125,7 @@ async fn upgrade_takes_effect_at_one_point_in_final_order() {
     eventually("all writes are final", || old_nodes.iter().all(|n| n.status().stable >= 12)).await;
     let [node1, node2, node3] = old_nodes;
     node1.shutdown().await;
-    let node1 = start_new(0).await;
+    let node1 = hosts.start_eventual::<second::Shop>(1).await;
     let error = node1.handle().write(second::Command::Gift(5)).await.unwrap_err();
     assert!(
         matches!(error, Error::Refused(_)) && error.to_string().contains("release 2"),
@@ -131,7 +135,8 @@ async fn upgrade_takes_effect_at_one_point_in_final_order() {
     node2.handle().write(first::Command::Buy(10)).await.unwrap();
     node2.shutdown().await;
     node3.shutdown().await;
-    let (node2, node3) = (start_new(1).await, start_new(2).await);
+    let (node2, node3) =
+        (hosts.start_eventual(2).await, hosts.start_eventual::<second::Shop>(3).await);
     eventually("all nodes run version 2", || node1.status().release == 2).await;
     node1.handle().write(second::Command::Gift(5)).await.unwrap();
     node3.handle().write(second::Command::Buy(10)).await.unwrap();
@@ -150,22 +155,11 @@ async fn upgrade_takes_effect_at_one_point_in_final_order() {
 /// A mistyped address that points into another cluster with the same name must not mix their data.
 #[tokio::test(start_paused = true)]
 async fn clusters_with_same_name_do_not_mix() {
-    let network = MemoryNetwork::default();
-    let clusters: [Peers; 2] = [vec![(1, "a:1"), (2, "b:2")], vec![(1, "c:3"), (2, "d:4")]];
-    let disks = [(); 4].map(|()| NodeStorage::default());
-    let mut nodes = Vec::new();
-    for (index, disk) in disks.iter().enumerate() {
-        nodes.push(
-            start::<Account>(&network, index as u64 % 2 + 1, &clusters[index / 2], disk, None)
-                .await,
-        );
-    }
-    eventually("both clusters have an ID", || nodes.iter().all(|node| node.status().number != 0))
-        .await;
+    let mut hosts = hosts(4);
+    let mut nodes = start_two_clusters(&mut hosts, [1, 2, 1, 2]).await;
     nodes[0].handle().write(7).await.unwrap().unwrap();
     nodes.remove(0).shutdown().await;
-    let mistyped = vec![(1, "a:1"), (2, "d:4")];
-    let misconfigured = start::<Account>(&network, 1, &mistyped, &disks[0], None).await;
+    let misconfigured = start_on_host(&mut hosts, 1, 1, [(1, "n1"), (2, "n4")]).await;
     misconfigured.handle().write(1).await.unwrap().unwrap();
     let why = misconfigured.why().await;
     assert_eq!(why.findings[0].cause, Cause::TwoClusters, "{why}");
@@ -178,16 +172,9 @@ async fn clusters_with_same_name_do_not_mix() {
 /// new member list, its other nodes would consider themselves removed and stop.
 #[tokio::test(start_paused = true)]
 async fn membership_of_another_cluster_is_not_adopted() {
-    let network = MemoryNetwork::default();
-    let clusters: [Peers; 2] = [vec![(1, "a:1"), (3, "b:2")], vec![(2, "c:3"), (4, "d:4")]];
-    let disks = [(); 4].map(|()| NodeStorage::default());
-    let mut nodes = Vec::new();
-    for (index, (id, disk)) in [1, 3, 2, 4].into_iter().zip(&disks).enumerate() {
-        nodes.push(start::<Account>(&network, id, &clusters[index / 2], disk, None).await);
-    }
-    eventually("both clusters have an ID", || nodes.iter().all(|node| node.status().number != 0))
-        .await;
-    nodes[0].add(2, "c:3").await.unwrap();
+    let nodes = start_two_clusters(&mut hosts(4), [1, 3, 2, 4]).await;
+
+    nodes[0].add(2, "n3").await.unwrap();
     eventually("the membership change is replicated", || nodes[1].status().members.len() == 3)
         .await;
     // Wait for two handshake attempts, which are a second apart.
@@ -216,11 +203,10 @@ async fn concurrent_backups_both_succeed() {
 #[tokio::test(start_paused = true)]
 async fn restored_node_rejects_peer_with_old_data_dir() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, network) = (dir.path().join("account.backup"), MemoryNetwork::default());
-    let (peers, disks): (Peers, _) =
-        (vec![(1, "a:1"), (2, "b:2")], [(); 3].map(|()| NodeStorage::default()));
-    let node1 = start::<Account>(&network, 1, &peers, &disks[0], None).await;
-    let node2 = start::<Account>(&network, 2, &peers, &disks[1], None).await;
+    let file = dir.path().join("account.backup");
+    let mut hosts = hosts(2);
+    let node1 = hosts.start_eventual::<Account>(1).await;
+    let node2 = hosts.start_eventual::<Account>(2).await;
     node1.handle().write(1).await.unwrap().unwrap();
     eventually("all writes are final", || {
         node1.read_stable(&()) == Ok(99) && node2.status().number != 0
@@ -229,7 +215,7 @@ async fn restored_node_rejects_peer_with_old_data_dir() {
     node1.backup(&file).await.unwrap();
     node2.handle().write(50).await.unwrap().unwrap();
     node1.shutdown().await;
-    let node1 = start::<Account>(&network, 1, &peers, &disks[2], Some(&file)).await;
+    let node1 = restore_node_1(&mut hosts, &file).await;
     assert!(node1.handle().write(1).await.unwrap_err().to_string().contains("another cluster"));
     assert_eq!(node1.handle().read(()).await, Ok(99));
     assert_eq!(node1.why().await.findings[0].cause, Cause::TwoClusters);
@@ -246,22 +232,16 @@ async fn eventual_backup_restores_into_both_modes() {
     cluster.nodes[&2].backup(&file).await.unwrap();
     drop(cluster);
 
-    let (network, disks) = (MemoryNetwork::default(), [(); 2].map(|()| NodeStorage::default()));
-    let peers: Peers = vec![(1, "a:1"), (2, "b:2")];
-    let node1 = start::<Account>(&network, 1, &peers, &disks[0], Some(&file)).await;
-    let node2 = start::<Account>(&network, 2, &peers, &disks[1], None).await;
+    let mut pair = hosts(2);
+    let node1 = restore_node_1(&mut pair, &file).await;
+    let node2 = pair.start_eventual::<Account>(2).await;
     assert_eq!(node2.handle().read(()).await, Ok(69), "the read waits for the restored state");
     node2.handle().write(9).await.unwrap().unwrap();
     eventually("all writes are final", || node1.read_stable(&()) == Ok(60)).await;
 
-    let (network, disk) = (MemoryNetwork::default(), NodeStorage::default());
-    let environment = Environment {
-        disk: Arc::new(disk.disk.clone()),
-        log: Arc::new(disk.log.clone()),
-        transport: Box::new(move |identity| network.node::<TokioRuntime>("a:1", identity)),
-    };
-    let strong = Node::<Account>::builder(1).peers([(1, "a:1")]).restore(&file);
-    let strong = strong.start_on(environment).await.unwrap();
+    let mut single = Hosts::new(1, Config::default());
+    let strong = single.builder::<Account>(1).restore(&file);
+    let strong = strong.start_on(single.environment(1)).await.unwrap();
     assert_eq!(strong.handle().read(()).await, Ok(69));
 }
 
@@ -324,7 +304,7 @@ async fn new_node_refuses_to_take_an_empty_backup() {
     cluster.pay(1, 10).await.unwrap();
     cluster.converge().await;
     for id in [1, 3] {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        cluster.shut_down(id).await;
     }
     cluster.storage.insert(3, NodeStorage::default());
     cluster.start_node(3).await;

@@ -1,20 +1,18 @@
 //! Tests the basics of eventual mode, in which every node accepts writes and their order is agreed
 //! later.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Config, Environment, Error, Node, StartError, StateMachine, Token,
+    Config, Error, StartError, StateMachine, Token,
     runtime::{AsyncRuntime, TokioRuntime},
-    storage::{Disk, LogEngine, LogStore, MemoryLog},
-    transport::{Kind, memory::MemoryNetwork},
+    storage::{Disk, LogEngine, LogStore},
+    transport::Kind,
 };
 
 use crate::support::{
-    cluster::{Ledger, NodeStorage, Wait, eventually},
-    eventual_cluster::{Account, EventualCluster, IDS, PausedRuntime},
-    faulty_disk::{DiskFaults, FaultyDisk},
+    Account, EventualCluster, Hosts, IDS, Ledger, NodeStorage, Wait, eventually, free_ports,
     real_time,
 };
 
@@ -36,7 +34,7 @@ async fn write_on_any_node_replicates_to_all() {
 #[tokio::test(start_paused = true)]
 async fn double_spend_during_partition_revokes_one_payment() {
     let cluster = EventualCluster::start(Config::default()).await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     assert_eq!(cluster.pay(1, 80).await, Ok(20));
     TokioRuntime::sleep(Duration::from_millis(10)).await; // Orders the payments.
     assert_eq!(cluster.pay(3, 90).await, Ok(10), "node 3 has not seen the first payment");
@@ -61,7 +59,7 @@ async fn retry_on_another_replica_is_applied_once() {
     cluster.pay(1, 1).await.unwrap();
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     for id in [1, 3] {
         let handle = cluster.nodes[&id].handle();
         handle.write_once("payment 7", 30).await.unwrap().unwrap();
@@ -73,14 +71,13 @@ async fn retry_on_another_replica_is_applied_once() {
 #[tokio::test(start_paused = true)]
 async fn acknowledged_writes_survive_crash_of_all_nodes() {
     let mut cluster = EventualCluster::start(Config::default()).await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     for id in IDS {
         cluster.pay(id, 10).await.unwrap();
     }
     for id in IDS {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
-        let crashed = cluster.storage[&id].crash();
-        cluster.storage.insert(id, crashed);
+        cluster.shut_down(id).await;
+        cluster.crash_storage(id);
     }
     cluster.network.heal();
     for id in IDS {
@@ -102,9 +99,7 @@ async fn wiped_node_rejoins_and_catches_up() {
         cluster.pay(id, 10).await.unwrap();
     }
     cluster.converge().await;
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
-    cluster.storage.insert(3, NodeStorage::default());
-    cluster.start_node(3).await;
+    cluster.restart_on(3, NodeStorage::default()).await;
     assert_eq!(cluster.pay(3, 10).await, Ok(60));
     cluster.assert_converges_to(60).await;
 }
@@ -117,7 +112,7 @@ async fn session_reads_its_own_writes_on_any_node() {
     let cluster = EventualCluster::start(config).await;
     cluster.pay(1, 10).await.unwrap();
     cluster.converge().await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     let mut session = cluster.nodes[&1].session(Token::default());
     assert_eq!(session.read(()).await, Ok(90));
     assert_eq!(session.write(20).await, Ok(Ok(70)));
@@ -144,7 +139,7 @@ async fn request_waiting_for_token_counts_against_in_flight_limit() {
     let request_timeout = Duration::from_millis(600);
     let config = Config { request_timeout, in_flight_max: 1, ..Config::default() };
     let cluster = EventualCluster::start(config).await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     let mut session = cluster.nodes[&1].session(Token::default());
     session.write(10).await.unwrap().unwrap();
     let mut first = cluster.nodes[&3].session(session.token().clone());
@@ -162,7 +157,7 @@ async fn unreachable_peers_are_probed_instead_of_sent_the_backlog() {
     cluster.pay(1, 10).await.unwrap();
     cluster.converge().await;
     for id in [2, 3] {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        cluster.shut_down(id).await;
     }
     for _ in 0..200 {
         cluster.pay(1, 0).await.unwrap();
@@ -196,9 +191,7 @@ async fn session_never_observes_unsynced_writes() {
     assert_eq!(cluster.funds(1).await, 70);
     let waiting = session.read(()).await;
     let crashed = cluster.storage[&1].crash();
-    cluster.nodes.remove(&1).unwrap().shutdown().await;
-    cluster.storage.insert(1, crashed);
-    cluster.start_node(1).await;
+    cluster.restart_on(1, crashed).await;
     assert!(paying.await.unwrap().is_err_and(|error| !error.is_definite()));
     let mut elsewhere = cluster.nodes[&2].session(session.token().clone());
     assert_eq!(elsewhere.read(()).await, Ok(90), "the token refers to no lost write");
@@ -219,14 +212,11 @@ async fn log_is_purged_and_wiped_node_receives_snapshot() {
     let purged = || logs.iter().all(|log| log.state().purged.is_some());
     eventually("every log is purged", purged).await;
     let funds = cluster.funds(1).await;
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
-    cluster.storage.insert(3, NodeStorage::default());
-    cluster.start_node(3).await;
+    cluster.restart_on(3, NodeStorage::default()).await;
     cluster.pay(3, 0).await.unwrap();
     cluster.converge().await;
-    cluster.nodes.remove(&1).unwrap().shutdown().await;
-    let crashed = cluster.storage[&1].crash();
-    cluster.storage.insert(1, crashed);
+    cluster.shut_down(1).await;
+    cluster.crash_storage(1);
     cluster.start_node(1).await;
     cluster.pay(1, 0).await.unwrap();
     cluster.assert_converges_to(funds).await;
@@ -258,16 +248,10 @@ impl StateMachine for Large {
 /// Large snapshots are deleted incrementally, and replacing one must start that deletion.
 #[tokio::test(start_paused = true)]
 async fn superseded_snapshots_are_deleted() {
-    let (storage, network) = (NodeStorage::default(), MemoryNetwork::default());
-    let environment = Environment {
-        disk: Arc::new(storage.disk.clone()),
-        log: Arc::new(storage.log.clone()),
-        transport: Box::new(move |identity| network.node::<TokioRuntime>("a:1", identity)),
-    };
-    let config = Config { snapshot_entries: 5, ..Config::default() };
-    let builder = Node::<Large>::builder(1).peers([(1, "a:1")]).config(config);
-    let node = builder.start_eventual_with::<PausedRuntime>(environment).await.unwrap();
-    let names = || storage.disk.names().unwrap();
+    let mut hosts = Hosts::new(1, Config { snapshot_entries: 5, ..Config::default() });
+    let node = hosts.start_eventual::<Large>(1).await;
+    let names = || hosts.storage[&1].disk.names().unwrap();
+
     let mut snapshots = BTreeSet::new();
     let mut wait = Wait::new("three snapshots");
     while snapshots.len() < 3 {
@@ -282,16 +266,9 @@ async fn superseded_snapshots_are_deleted() {
 
 #[tokio::test(start_paused = true)]
 async fn writes_continue_without_disk_space_for_snapshot() {
-    let (storage, network, faults) =
-        (NodeStorage::default(), MemoryNetwork::default(), DiskFaults::default());
-    let environment = Environment {
-        disk: Arc::new(FaultyDisk(storage.disk.clone(), faults.clone())),
-        log: Arc::new(storage.log.clone()),
-        transport: Box::new(move |identity| network.node::<TokioRuntime>("a:1", identity)),
-    };
-    let config = Config { snapshot_entries: 5, ..Config::default() };
-    let builder = Node::<Account>::builder(1).peers([(1, "a:1")]).config(config);
-    let node = builder.start_eventual_with::<PausedRuntime>(environment).await.unwrap();
+    let mut hosts = Hosts::new(1, Config { snapshot_entries: 5, ..Config::default() });
+    let faults = hosts.use_faulty_disks();
+    let node = hosts.start_eventual::<Account>(1).await;
     let write_until = async |done: &(dyn Fn() -> bool + Sync)| {
         let mut wait = Wait::new("a snapshot attempt");
         while !done() {
@@ -299,8 +276,8 @@ async fn writes_continue_without_disk_space_for_snapshot() {
             wait.tick().await;
         }
     };
-    let has_snapshot =
-        || storage.disk.names().unwrap().iter().any(|name| name.starts_with("snapshot-"));
+    let disk = &hosts.storage[&1].disk;
+    let has_snapshot = || disk.names().unwrap().iter().any(|name| name.starts_with("snapshot-"));
     faults.set_full(true);
     write_until(&|| faults.rejected_writes() > 2).await;
     assert!(!has_snapshot());
@@ -316,7 +293,7 @@ async fn writes_beyond_tentative_limit_are_rejected() {
     let cluster = EventualCluster::start(config).await;
     cluster.pay(1, 1).await.unwrap();
     cluster.converge().await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     let handle = cluster.nodes[&1].handle();
     // The error may name node 2 at first, until node 3 is the member that is furthest behind.
     let mut wait = Wait::new("a rejection that names node 3");
@@ -349,16 +326,13 @@ async fn failed_fsync_stops_node() {
 #[tokio::test(start_paused = true)]
 async fn strong_node_rejects_eventual_data_dir() {
     let cluster = EventualCluster::start(Config::default()).await;
-    let storage = cluster.storage[&1].clone();
+    let disk = cluster.storage[&1].disk.clone();
     drop(cluster);
-    let network = MemoryNetwork::default();
-    let environment = Environment {
-        disk: Arc::new(storage.disk),
-        log: Arc::new(MemoryLog::new()),
-        transport: Box::new(move |identity| network.node::<TokioRuntime>("a:1", identity)),
-    };
-    let started = Node::<Ledger>::builder(1).peers([(1, "a:1")]).start_on(environment);
-    let error = started.await.unwrap_err();
+
+    let mut hosts = Hosts::new(1, Config::default());
+    hosts.storage.insert(1, NodeStorage { disk, ..NodeStorage::default() });
+    let error = hosts.try_start::<Ledger>(1).await.unwrap_err();
+
     assert!(matches!(error, StartError::WrongIdentity { .. }), "{error}");
     assert!(error.to_string().contains("a node in eventual mode"), "{error}");
 }
@@ -368,7 +342,7 @@ async fn strong_node_rejects_eventual_data_dir() {
 async fn real_cluster_converges_after_restart() {
     for engine in [LogEngine::Sled, LogEngine::Wal] {
         let dir = tempfile::tempdir().unwrap();
-        let ports = crate::support::cluster::free_ports(3);
+        let ports = free_ports(3);
         let start = |id: u64| {
             let builder = real_time::builder::<Account>(id)
                 .data_dir(dir.path().join(id.to_string()))
@@ -384,7 +358,7 @@ async fn real_cluster_converges_after_restart() {
             cluster.pay(id, 10).await.unwrap();
         }
         cluster.converge().await;
-        cluster.nodes.remove(&2).unwrap().shutdown().await;
+        cluster.shut_down(2).await;
         cluster.pay(1, 10).await.unwrap();
         cluster.nodes.insert(2, start(2).await.unwrap());
         cluster.converge().await;

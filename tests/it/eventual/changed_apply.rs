@@ -7,11 +7,7 @@ use std::collections::HashMap;
 use serde::{Deserialize, Serialize};
 use sixbells::{Config, EventualNode, Settled, StateMachine};
 
-use crate::support::{
-    cluster::{wait_for_why, with_retries},
-    eventual_cluster::{IDS, PausedRuntime},
-    hosts::Hosts,
-};
+use crate::support::{Hosts, IDS, wait_for_why, with_retries};
 
 /// Charges `FEE` for each command, and responds with the total.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -50,15 +46,11 @@ impl StateMachine for Squares {
     fn query(&self, (): ()) {}
 }
 
-async fn start<S: StateMachine>(hosts: &Hosts, id: u64) -> EventualNode<S> {
-    hosts.builder(id).start_eventual_with::<PausedRuntime>(hosts.environment(id)).await.unwrap()
-}
-
 /// Makes one write final, and stops node 1 without a shutdown. Returns the other two nodes.
-async fn write_and_kill<S: StateMachine<Command = ()>>(hosts: &Hosts) -> Vec<EventualNode<S>> {
+async fn write_and_kill<S: StateMachine<Command = ()>>(hosts: &mut Hosts) -> Vec<EventualNode<S>> {
     let mut nodes = Vec::new();
     for id in IDS {
-        nodes.push(start::<S>(hosts, id).await);
+        nodes.push(hosts.start_eventual::<S>(id).await);
     }
     let receipt = with_retries(async || nodes[0].write_with_receipt(()).await).await;
     assert!(matches!(receipt.settled().await, Ok(Settled::Final)));
@@ -68,25 +60,25 @@ async fn write_and_kill<S: StateMachine<Command = ()>>(hosts: &Hosts) -> Vec<Eve
 
 #[tokio::test(start_paused = true)]
 async fn why_reports_a_changed_apply_until_the_change_is_reverted() {
-    let hosts = Hosts::new(3, Config::default());
-    let others = write_and_kill::<Fees<1>>(&hosts).await;
+    let mut hosts = Hosts::new(3, Config::default());
+    let others = write_and_kill::<Fees<1>>(&mut hosts).await;
 
-    let changed = start::<Fees<5>>(&hosts, 1).await;
+    let changed = hosts.start_eventual::<Fees<5>>(1).await;
     let warnings = changed.status().warnings.concat();
     assert!(warnings.contains("`at.release()`"), "{warnings:?}");
     let why = wait_for_why(async || others[0].why().await, |why| why.findings.len() == 1).await;
     assert!(why.to_string().contains("changed a response that is already final"), "{why}");
 
     drop(changed);
-    let reverted = start::<Fees<1>>(&hosts, 1).await;
+    let reverted = hosts.start_eventual::<Fees<1>>(1).await;
     assert_eq!(reverted.status().warnings, [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn response_with_a_hash_map_raises_no_warning() {
-    let hosts = Hosts::new(3, Config::default());
-    let _others = write_and_kill::<Squares>(&hosts).await;
+    let mut hosts = Hosts::new(3, Config::default());
+    let _others = write_and_kill::<Squares>(&mut hosts).await;
 
-    let restarted = start::<Squares>(&hosts, 1).await;
+    let restarted = hosts.start_eventual::<Squares>(1).await;
     assert_eq!(restarted.status().warnings, [""; 0]);
 }

@@ -1,16 +1,10 @@
 //! Tests `Client` in eventual mode, which must preserve the order of its writes across failovers.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use sixbells::{
-    ClientConfig, Config, Environment, Error, EventualStatus, Mode, Node, Token,
-    runtime::TokioRuntime,
-};
+use sixbells::{ClientConfig, Config, Error, EventualStatus, Mode, Node, Token};
 
-use crate::support::{
-    cluster::NodeStorage,
-    eventual_cluster::{ADDRS, Account, EventualCluster, IDS},
-};
+use crate::support::{Account, EventualCluster, IDS, addr};
 
 /// Returns a client configuration whose attempt timeout is short.
 fn eventual_config() -> ClientConfig {
@@ -33,12 +27,12 @@ async fn wait_until_writable(cluster: &EventualCluster) {
 async fn failover_to_node_with_lagging_clock_loses_no_write() {
     let cluster = EventualCluster::start_with_lagging_clock().await;
     wait_until_writable(&cluster).await;
-    let client = cluster.client("client", eventual_config(), &ADDRS[..2]);
+    let client = cluster.client("client", eventual_config(), &[1, 2]);
     assert_eq!(client.write(1).await, Ok(Ok(99)));
     cluster.converge().await;
-    cluster.network.isolate("a:1", &ADDRS[1..]);
+    cluster.isolate(1);
     assert_eq!(client.write(10).await, Ok(Ok(89)));
-    cluster.network.isolate("a:1", &["client"]);
+    cluster.network.isolate("n1", &["client"]);
     assert_eq!(client.write(20).await, Ok(Ok(79)), "node 2 has not seen the payment of 10");
     cluster.network.heal();
     cluster.assert_converges_to(69).await;
@@ -51,10 +45,10 @@ async fn failover_to_node_with_lagging_clock_loses_no_write() {
 async fn client_replaces_session_lost_with_its_node() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
-    cluster.network.isolate("a:1", &ADDRS[1..]);
-    let client = cluster.client("client", eventual_config(), &ADDRS);
+    cluster.isolate(1);
+    let client = cluster.client("client", eventual_config(), &IDS);
     assert_eq!(client.write(10).await, Ok(Ok(90)));
-    cluster.nodes.remove(&1).unwrap().shutdown().await;
+    cluster.shut_down(1).await;
     assert_eq!(client.write(20).await, Ok(Ok(80)));
     assert_eq!(client.write(20).await, Ok(Ok(60)));
     assert_eq!(client.read(()).await, Ok(60));
@@ -68,11 +62,11 @@ async fn client_replaces_session_lost_with_its_node() {
 async fn retry_on_another_node_is_applied_once() {
     let cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
-    let client = cluster.client("client", eventual_config(), &ADDRS);
+    let client = cluster.client("client", eventual_config(), &IDS);
     assert_eq!(client.write(1).await, Ok(Ok(99)));
     cluster.converge().await;
-    cluster.network.isolate("a:1", &ADDRS[1..]);
-    cluster.network.cut("a:1", "client");
+    cluster.isolate(1);
+    cluster.network.cut("n1", "client");
     assert_eq!(client.write(10).await, Ok(Ok(89)), "from node 2");
     assert_eq!(cluster.funds(1).await, 89, "node 1 also applied the write");
     cluster.network.heal();
@@ -85,11 +79,11 @@ async fn retry_on_another_node_is_applied_once() {
 async fn lost_response_is_not_retried_in_new_session() {
     let cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
-    cluster.network.isolate("a:1", &ADDRS[1..]);
+    cluster.isolate(1);
     let config = ClientConfig { deadline: Duration::from_secs(2), ..eventual_config() };
-    let client = cluster.client("client", config, &ADDRS);
+    let client = cluster.client("client", config, &IDS);
     assert_eq!(client.write(1).await, Ok(Ok(99)));
-    cluster.network.cut("a:1", "client");
+    cluster.network.cut("n1", "client");
     let unknown = client.write(10).await.unwrap_err();
     assert!(matches!(unknown, Error::Unknown(_)), "{unknown}");
     cluster.network.heal();
@@ -102,7 +96,7 @@ async fn lost_response_is_not_retried_in_new_session() {
 async fn client_fails_over_from_stopped_node() {
     let cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
-    let client = cluster.client("client", eventual_config(), &ADDRS);
+    let client = cluster.client("client", eventual_config(), &IDS);
     assert_eq!(client.write(1).await, Ok(Ok(99)));
     cluster.converge().await;
     cluster.storage[&1].log.fail_next_sync();
@@ -118,21 +112,20 @@ async fn client_fails_over_from_stopped_node() {
 async fn session_fails_over_to_node_that_has_its_writes() {
     let cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
-    cluster.network.isolate("c:3", &ADDRS[..2]);
-    let mut session =
-        cluster.client("here", eventual_config(), &ADDRS[..1]).session(Token::default());
+    cluster.isolate(3);
+    let mut session = cluster.client("here", eventual_config(), &[1]).session(Token::default());
     assert_eq!(session.write(20).await, Ok(Ok(80)));
     assert_eq!(session.read(()).await, Ok(80));
 
     let config = ClientConfig { deadline: Duration::from_secs(2), ..eventual_config() };
-    let isolated_client = cluster.client("there", config, &ADDRS[2..]);
+    let isolated_client = cluster.client("there", config, &[3]);
     assert_eq!(isolated_client.read(()).await, Ok(100), "without the token");
     let mut isolated_session = isolated_client.session(session.token().clone());
     let missing = isolated_session.read(()).await.unwrap_err();
     assert!(matches!(missing, Error::NotYet(_)), "{missing}");
     assert!(matches!(isolated_session.write(1).await, Err(Error::NotYet(_))), "a definite error");
 
-    let failover_client = cluster.client("both", eventual_config(), &["c:3", "b:2"]);
+    let failover_client = cluster.client("both", eventual_config(), &[3, 2]);
     let mut failover_session = failover_client.session(session.token().clone());
     assert_eq!(failover_session.read(()).await, Ok(80), "node 2 serves the read");
     assert_eq!(failover_session.write(30).await, Ok(Ok(50)));
@@ -143,7 +136,7 @@ async fn session_fails_over_to_node_that_has_its_writes() {
     assert_eq!(isolated_client.read_stable(()).await, Ok(50));
     let status = isolated_client.eventual_status().await.unwrap();
     assert_eq!((status.id, status.tentative), (3, 0));
-    assert_eq!(isolated_client.eventual_status_of("a:1").await.unwrap().id, 1);
+    assert_eq!(isolated_client.eventual_status_of("n1").await.unwrap().id, 1);
     assert_eq!(
         isolated_client.eventual_status().await.unwrap().id,
         3,
@@ -175,9 +168,9 @@ async fn client_with_wrong_mode_is_rejected() {
             other => panic!("{other}"),
         }
     }
-    let cluster = EventualCluster::start(Config::default()).await;
+    let mut cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
-    let strong = cluster.client("strong", ClientConfig::default(), &ADDRS);
+    let strong = cluster.client("strong", ClientConfig::default(), &IDS);
     for message in
         [rejection_reason(strong.write(1).await), rejection_reason(strong.read(()).await)]
     {
@@ -191,16 +184,11 @@ async fn client_with_wrong_mode_is_rejected() {
     );
     assert_eq!(strong.read_local(()).await, Ok(100), "local reads work in both modes");
 
-    let (network, storage) = (cluster.network.clone(), NodeStorage::default());
-    let environment = Environment {
-        disk: Arc::new(storage.disk),
-        log: Arc::new(storage.log),
-        transport: Box::new(move |identity| network.node::<TokioRuntime>("strong:1", identity)),
-    };
-    let builder = Node::<Account>::builder(1).peers([(1, "strong:1")]);
-    let node = builder.start_on(environment).await.unwrap();
+    // Node 9 forms a separate cluster in strong mode.
+    let builder = Node::<Account>::builder(9).peers([(9, addr(9))]);
+    let node = builder.start_on(cluster.environment(9)).await.unwrap();
     node.handle().write(1).await.unwrap().unwrap();
-    let client = cluster.client("eventual", eventual_config(), &["strong:1"]);
+    let client = cluster.client("eventual", eventual_config(), &[9]);
     let mut session = client.session(Token::default());
     for message in [
         rejection_reason(client.write(1).await),
@@ -212,5 +200,5 @@ async fn client_with_wrong_mode_is_rejected() {
     }
     assert!(rejection_reason(client.eventual_status().await).contains("strong mode: use `status`"));
     assert_eq!(client.read(()).await, Ok(99), "an eventual read needs no guarantee");
-    assert_eq!(client.status().await.unwrap().id, 1);
+    assert_eq!(client.status().await.unwrap().id, 9);
 }

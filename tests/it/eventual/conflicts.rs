@@ -1,20 +1,15 @@
 //! Tests that conflicting writes leave little behind once their notices are acknowledged.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Config, Environment, Error, EventualNode, Node, ReceiptId, Settled, StateMachine,
+    Config, Error, EventualNode, ReceiptId, Settled, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::LogStore,
-    transport::memory::MemoryNetwork,
 };
 
-use crate::support::{
-    cluster::{NodeStorage, eventually, sleep_secs, with_retries},
-    eventual_cluster::{ADDRS, IDS, PausedRuntime},
-    real_time,
-};
+use crate::support::{EventualCluster, Hosts, real_time, sleep_secs, with_retries};
 
 const MIB: usize = 1 << 20;
 const COMMAND_BYTES: usize = MIB / 2;
@@ -37,57 +32,21 @@ impl StateMachine for Revisions {
     fn query(&self, (): ()) {}
 }
 
-#[derive(Default)]
-struct Sites {
-    network: MemoryNetwork,
-    storage: [NodeStorage; 3],
-}
+/// Makes node 3 revoke `count` large writes, and returns their receipts.
+async fn revoke(cluster: &EventualCluster<Revisions>, count: usize) -> Vec<ReceiptId> {
+    cluster.isolate(3);
+    cluster.nodes[&1].handle().write(String::new()).await.unwrap();
+    sleep_secs(1).await;
 
-impl Sites {
-    async fn start_node(&self, index: usize) -> EventualNode<Revisions> {
-        let network = self.network.clone();
-        let environment = Environment {
-            disk: Arc::new(self.storage[index].disk.clone()),
-            log: Arc::new(self.storage[index].log.clone()),
-            transport: Box::new(move |identity| {
-                network.node::<PausedRuntime>(ADDRS[index], identity)
-            }),
-        };
-
-        let config = Config { snapshot_bytes: MIB as u64, ..Config::default() };
-        let builder = Node::builder(IDS[index]).peers(IDS.into_iter().zip(ADDRS)).config(config);
-        builder.start_eventual_with::<PausedRuntime>(environment).await.unwrap()
+    let mut receipts = Vec::new();
+    for _ in 0..count {
+        let text = " ".repeat(COMMAND_BYTES);
+        receipts.push(cluster.nodes[&3].write_with_receipt(text).await.unwrap().id());
     }
 
-    /// Makes the last node revoke `count` large writes, and returns their receipts.
-    async fn revoke(&self, nodes: &[EventualNode<Revisions>], count: usize) -> Vec<ReceiptId> {
-        self.network.isolate(ADDRS[2], &ADDRS[..2]);
-        nodes[0].handle().write(String::new()).await.unwrap();
-        sleep_secs(1).await;
-
-        let mut receipts = Vec::new();
-        for _ in 0..count {
-            let text = " ".repeat(COMMAND_BYTES);
-            receipts.push(nodes[2].write_with_receipt(text).await.unwrap().id());
-        }
-
-        self.network.heal();
-        wait_until_final(nodes).await;
-        receipts
-    }
-
-    fn log_bytes(&self, index: usize) -> usize {
-        let records = self.storage[index].log.read(0..u64::MAX, u64::MAX).unwrap();
-        records.iter().map(|record| record.payload.len()).sum()
-    }
-}
-
-async fn wait_until_final(nodes: &[EventualNode<Revisions>]) {
-    eventually("all writes are final", || {
-        let have = nodes[0].status().have;
-        nodes.iter().map(EventualNode::status).all(|it| it.have == have && it.tentative == 0)
-    })
-    .await;
+    cluster.network.heal();
+    cluster.converge().await;
+    receipts
 }
 
 /// Acknowledges all notices after `number`, and returns the last number.
@@ -103,43 +62,42 @@ async fn consume(node: &EventualNode<Revisions>, mut number: u64) -> u64 {
 
 #[tokio::test(start_paused = true)]
 async fn acknowledged_notices_lose_their_commands_but_stay_revoked() {
-    let sites = Sites::default();
-    let mut nodes = Vec::new();
-    for index in 0..3 {
-        nodes.push(sites.start_node(index).await);
-    }
-    for node in &nodes {
+    let config = Config { snapshot_bytes: MIB as u64, ..Config::default() };
+    let mut cluster = EventualCluster::<Revisions>::on(Hosts::new(3, config));
+    cluster.start_all().await;
+    for node in cluster.nodes.values() {
         with_retries(async || node.handle().write(String::new()).await).await;
-        wait_until_final(&nodes).await;
+        cluster.converge().await;
     }
 
     // The consumer keeps up with 24 MiB of revoked commands.
     let mut receipts = Vec::new();
     let mut last_number = 0;
     for _ in 0..6 {
-        receipts.extend(sites.revoke(&nodes, 8).await);
-        last_number = consume(&nodes[2], last_number).await;
+        receipts.extend(revoke(&cluster, 8).await);
+        last_number = consume(&cluster.nodes[&3], last_number).await;
     }
 
     // Only the node that delivered the notices keeps any commands, and only the latest 8 MiB. It
     // purges its log at four times that size.
-    for (index, limit) in [(0, 9 * MIB), (1, 9 * MIB), (2, 36 * MIB)] {
-        let bytes = sites.log_bytes(index);
-        assert!(bytes < limit, "node {} has a log of {bytes} bytes", IDS[index]);
+    for (id, limit) in [(1, 9 * MIB), (2, 9 * MIB), (3, 36 * MIB)] {
+        let records = cluster.storage[&id].log.read(0..u64::MAX, u64::MAX).unwrap();
+        let bytes: usize = records.iter().map(|record| record.payload.len()).sum();
+        assert!(bytes < limit, "node {id} has a log of {bytes} bytes");
     }
 
     // After a restart, every receipt is still revoked, and unacknowledged notices are complete.
-    receipts.extend(sites.revoke(&nodes, 2).await);
-    nodes[2].shutdown().await;
-    nodes[2] = sites.start_node(2).await;
+    receipts.extend(revoke(&cluster, 2).await);
+    cluster.restart(3).await;
+    let node = &cluster.nodes[&3];
     for receipt in receipts {
-        let outcome = nodes[2].settled(receipt).await;
+        let outcome = node.settled(receipt).await;
         assert!(matches!(outcome, Ok(Settled::Revoked(Some(_)))), "{outcome:?}");
     }
-    assert_eq!(consume(&nodes[2], last_number).await, last_number + 2);
+    assert_eq!(consume(node, last_number).await, last_number + 2);
 
     // A consumer that starts over learns that it has missed notices.
-    let error = nodes[2].revoked_answers(0).next().await.unwrap_err();
+    let error = node.revoked_answers(0).next().await.unwrap_err();
     assert!(matches!(&error, Error::Refused(reason) if reason.contains("resume from")), "{error}");
 }
 

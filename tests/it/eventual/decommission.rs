@@ -2,20 +2,18 @@
 //! node's writes must reach its peers, and each revoked response must produce one revocation
 //! notice.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Config, Environment, Error, EventualNode, Node, Refusal, Settled, StartError, StateMachine,
+    Config, Error, EventualNode, Node, Refusal, Settled, StartError, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
-    transport::{Kind, memory::MemoryNetwork},
+    transport::Kind,
     unreplicated_writes,
 };
 
 use crate::support::{
-    cluster::{NodeStorage, Wait, eventually, free_ports},
-    eventual_cluster::{Account, EventualCluster, PausedRuntime},
-    real_time,
+    Account, EventualCluster, Hosts, NodeStorage, Wait, eventually, free_ports, real_time,
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -47,7 +45,7 @@ async fn partitioned_with_empty_account() -> EventualCluster {
     let cluster = EventualCluster::start_paused().await;
     cluster.pay(3, 0).await.unwrap();
     cluster.converge().await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     cluster.pay(1, 100).await.unwrap();
     TokioRuntime::sleep(Duration::from_secs(2)).await;
     cluster
@@ -84,11 +82,10 @@ async fn remaining_members_settle_receipts_of_removed_node() {
     assert_eq!(drain_revocations(&cluster.nodes[&3]).await, [10]);
 
     // Node 2 is unreachable, so node 3 shuts down while this write is still tentative.
-    cluster.network.isolate("b:2", &["a:1", "c:3"]);
+    cluster.isolate(2);
     let late = cluster.nodes[&3].write_with_receipt(0).await.unwrap().id();
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
-    cluster.nodes.remove(&1).unwrap().shutdown().await;
-    cluster.start_node(1).await;
+    cluster.shut_down(3).await;
+    cluster.restart(1).await;
     cluster.network.heal();
     assert!(matches!(cluster.nodes[&1].settled(late).await, Err(Error::Unavailable(_))));
     retry_until_accepted(async || cluster.nodes[&2].remove(3).await).await;
@@ -111,12 +108,11 @@ async fn only_successor_takes_over_revocations_across_restarts() {
     let mut cluster = partitioned_with_empty_account().await;
     cluster.pay(3, 10).await.unwrap();
     cluster.pay(3, 20).await.unwrap();
-    cluster.nodes.remove(&2).unwrap().shutdown().await;
+    cluster.shut_down(2).await;
     cluster.network.heal();
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.shut_down(3).await;
     for _ in 0..2 {
-        cluster.nodes.remove(&1).unwrap().shutdown().await;
-        cluster.start_node(1).await;
+        cluster.restart(1).await;
         if !cluster.nodes.contains_key(&2) {
             cluster.start_node(2).await;
         }
@@ -158,7 +154,7 @@ async fn running_majority_takes_over_writes_of_force_recovered_node() {
     let mut cluster = EventualCluster::start(config).await;
     cluster.pay(3, 0).await.unwrap();
     cluster.converge().await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     cluster.pay(1, 60).await.unwrap();
     retry_until_accepted(async || cluster.nodes[&3].recover([1, 2]).await).await;
     for amount in [30, 20].into_iter().chain([0; 600]) {
@@ -178,7 +174,7 @@ async fn running_majority_takes_over_writes_of_force_recovered_node() {
     assert_eq!(notices.next().await.unwrap().command, 30, "the payment of 60 is ordered first");
 
     // If a supervisor restarts the node, it must not accept writes as the only member again.
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     cluster.start_node(3).await;
     let error = cluster.nodes[&3].handle().write(1).await.unwrap_err();
     assert!(
@@ -192,10 +188,10 @@ async fn running_majority_takes_over_writes_of_force_recovered_node() {
 #[tokio::test(start_paused = true)]
 async fn member_waits_for_its_majority_during_split_brain() {
     let mut cluster = partitioned_with_empty_account().await;
-    cluster.network.isolate("b:2", &["a:1", "c:3"]);
+    cluster.isolate(2);
     retry_until_accepted(async || cluster.nodes[&3].recover([1, 2]).await).await;
     cluster.network.heal();
-    cluster.network.isolate("b:2", &["a:1", "c:3"]);
+    cluster.isolate(2);
     TokioRuntime::sleep(MINUTE).await;
     assert!(cluster.nodes[&1].alive().is_ok() && !cluster.nodes[&1].ready().is_ok());
     cluster.network.heal();
@@ -222,7 +218,7 @@ async fn majority_restarted_after_forced_recovery_stops() {
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
     for id in [1, 2] {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        cluster.shut_down(id).await;
     }
     retry_until_accepted(async || cluster.nodes[&3].recover([1, 2]).await).await;
     cluster.pay(3, 1).await.unwrap();
@@ -244,18 +240,16 @@ async fn retired_disk_reports_its_unreplicated_writes() {
     let mut cluster = EventualCluster::start_paused().await;
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     cluster.pay(3, 10).await.unwrap();
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.shut_down(3).await;
     cluster.network.heal();
 
     let retired_disk = cluster.storage.insert(3, NodeStorage::default()).unwrap();
     cluster.start_node(3).await;
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
-    cluster.storage.insert(3, retired_disk);
-    cluster.start_node(3).await;
+    cluster.restart_on(3, retired_disk).await;
 
     let reason = cluster.nodes[&3].stopped().await;
     assert!(reason.contains("might not have been replicated"), "{reason}");
@@ -363,23 +357,12 @@ impl StateMachine for Guests {
 
 /// Starts a single node, writes 30 commands, and shuts down once they are final. Returns the result
 /// of a stable read.
-async fn run_single_node<S>(
-    storage: &NodeStorage,
-    state_hash_entries: u64,
-) -> Result<u64, StartError>
+async fn run_single_node<S>(hosts: &mut Hosts, state_hash_entries: u64) -> Result<u64, StartError>
 where
     S: StateMachine<Command = (), Query = (), Answer = u64>,
 {
-    let environment = Environment {
-        disk: Arc::new(storage.disk.clone()),
-        log: Arc::new(storage.log.clone()),
-        transport: Box::new(|identity| {
-            MemoryNetwork::default().node::<TokioRuntime>("a:1", identity)
-        }),
-    };
-    let config = Config { state_hash_entries, ..Config::default() };
-    let builder = Node::<S>::builder(1).peers([(1, "a:1")]).config(config);
-    let node = builder.start_eventual_with::<PausedRuntime>(environment).await?;
+    hosts.config.state_hash_entries = state_hash_entries;
+    let node = hosts.try_start_eventual::<S>(1).await?;
     for _ in 0..30 {
         node.handle().write(()).await.unwrap();
     }
@@ -392,21 +375,21 @@ where
 /// Replaying the log with a changed `apply` must not silently change the effect of final writes.
 #[tokio::test(start_paused = true)]
 async fn changed_apply_cannot_rewrite_final_state() {
-    let storage = NodeStorage::default();
-    assert_eq!(run_single_node::<Shop<1>>(&storage, 10_000).await.unwrap(), 30);
-    let error = run_single_node::<Shop<2>>(&storage, 10_000).await.unwrap_err().to_string();
+    let mut hosts = Hosts::new(1, Config::default());
+    assert_eq!(run_single_node::<Shop<1>>(&mut hosts, 10_000).await.unwrap(), 30);
+    let error = run_single_node::<Shop<2>>(&mut hosts, 10_000).await.unwrap_err().to_string();
     assert!(error.contains("changes a state") && error.contains("at.release()"), "{error}");
-    assert_eq!(run_single_node::<Shop<1>>(&storage, 10_000).await.unwrap(), 60);
+    assert_eq!(run_single_node::<Shop<1>>(&mut hosts, 10_000).await.unwrap(), 60);
     // The override that the error suggests: disable state hashing for one run.
-    assert_eq!(run_single_node::<Shop<2>>(&storage, 0).await.unwrap(), 180);
-    assert_eq!(run_single_node::<Shop<2>>(&storage, 10_000).await.unwrap(), 240);
+    assert_eq!(run_single_node::<Shop<2>>(&mut hosts, 0).await.unwrap(), 180);
+    assert_eq!(run_single_node::<Shop<2>>(&mut hosts, 10_000).await.unwrap(), 240);
 }
 
 #[tokio::test(start_paused = true)]
 async fn state_with_unstable_hash_still_restarts() {
-    let storage = NodeStorage::default();
+    let mut hosts = Hosts::new(1, Config::default());
     for expected in [30, 60] {
-        assert_eq!(run_single_node::<Guests>(&storage, 10_000).await.unwrap(), expected);
+        assert_eq!(run_single_node::<Guests>(&mut hosts, 10_000).await.unwrap(), expected);
     }
 }
 
@@ -423,13 +406,13 @@ async fn membership_changes_succeed_immediately_after_shutdown_and_each_other() 
     let node1 = &cluster.nodes[&1];
     node1.remove(3).await.unwrap();
     for _ in 0..10 {
-        node1.add(4, "d:4").await.unwrap();
+        node1.add(4, "n4").await.unwrap();
         // Node 2 counts as running even if it has not seen the latest change yet.
         assert!(node1.recover([2]).await.is_err());
         node1.remove(4).await.unwrap();
         TokioRuntime::sleep(Duration::from_millis(3)).await;
     }
-    assert!(node1.add(4, "b:2").await.is_err(), "the address belongs to node 2");
+    assert!(node1.add(4, "n2").await.is_err(), "the address belongs to node 2");
 }
 
 /// Pending revocation notices must not be lost when a node rejoins under its ID with a new disk.
@@ -439,9 +422,7 @@ async fn lowest_other_member_takes_over_revocations_of_wiped_node() {
     cluster.pay(3, 7).await.unwrap();
     cluster.network.heal();
     cluster.converge().await;
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
-    cluster.storage.insert(3, NodeStorage::default());
-    cluster.start_node(3).await;
+    cluster.restart_on(3, NodeStorage::default()).await;
     cluster.converge().await;
     assert_eq!(drain_revocations(&cluster.nodes[&1]).await, [7]);
     assert!(
@@ -457,9 +438,7 @@ async fn revocations_survive_the_loss_of_the_member_that_took_them_over() {
     cluster.network.heal();
     cluster.converge().await;
     for id in [3, 1] {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
-        cluster.storage.insert(id, NodeStorage::default());
-        cluster.start_node(id).await;
+        cluster.restart_on(id, NodeStorage::default()).await;
         cluster.pay(id, 0).await.unwrap();
         cluster.converge().await;
     }
@@ -513,33 +492,18 @@ till!(new, SaleWithTip, |sale: SaleWithTip| sale.price + sale.tip);
 /// check must also hold for a node that restarts while its peers are down.
 #[tokio::test(start_paused = true)]
 async fn new_field_is_rejected_until_all_members_can_decode_it() {
-    async fn start<S: StateMachine>(
-        network: &MemoryNetwork,
-        id: u64,
-        storage: &NodeStorage,
-    ) -> EventualNode<S> {
-        let (network, addr) = (network.clone(), if id == 1 { "a:1" } else { "b:2" });
-        let environment = Environment {
-            disk: Arc::new(storage.disk.clone()),
-            log: Arc::new(storage.log.clone()),
-            transport: Box::new(move |identity| network.node::<TokioRuntime>(addr, identity)),
-        };
-        let builder = Node::<S>::builder(id).peers([(1, "a:1"), (2, "b:2")]);
-        builder.start_eventual_with::<PausedRuntime>(environment).await.unwrap()
-    }
-    let (network, storage) =
-        (MemoryNetwork::default(), [NodeStorage::default(), NodeStorage::default()]);
-    let node1 = start::<old::Till>(&network, 1, &storage[0]).await;
-    let node2 = start::<old::Till>(&network, 2, &storage[1]).await;
+    let mut hosts = Hosts::new(2, Config::default());
+    let node1 = hosts.start_eventual::<old::Till>(1).await;
+    let node2 = hosts.start_eventual::<old::Till>(2).await;
     node1.handle().write(Sale { price: 10 }).await.unwrap();
     TokioRuntime::sleep(Duration::from_secs(2)).await;
     node2.shutdown().await;
     node1.shutdown().await;
-    let node1 = start::<new::Till>(&network, 1, &storage[0]).await;
+    let node1 = hosts.start_eventual::<new::Till>(1).await;
     let sell = async |tip| node1.handle().write(SaleWithTip { price: 10, tip }).await;
     assert_eq!(sell(5).await.unwrap_err().refusal(), Some(Refusal::NotUpgraded));
     sell(0).await.unwrap();
-    let node2 = start::<new::Till>(&network, 2, &storage[1]).await;
+    let node2 = hosts.start_eventual::<new::Till>(2).await;
     retry_until_accepted(async || sell(5).await).await;
     eventually("both have the tip", || node2.read_stable(&()) == Ok(35)).await;
 }

@@ -1,45 +1,33 @@
 //! Tests eventual mode against operator errors, lost disks and faulty applications. A single such
 //! mistake must never lose acknowledged writes or stop the correct nodes.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use sixbells::{
-    Config, Environment, Error, EventualNode, Node, StartError, StateMachine,
-    runtime::TokioRuntime, transport::memory::MemoryNetwork,
-};
+use sixbells::{Config, Error, EventualNode, Node, StartError, StateMachine};
 
 use crate::support::{
-    cluster::{NodeStorage, Wait, eventually},
-    eventual_cluster::{ADDRS, Account, EventualCluster, IDS, PausedRuntime},
+    Account, EventualCluster, Hosts, IDS, NodeStorage, PEERS, PausedRuntime, Wait, eventually,
 };
 
-/// Starts a node at the given address, even if its peer list has a different address for it.
-async fn start<S: StateMachine>(
-    network: &MemoryNetwork,
-    id_and_addr: (u64, &'static str),
-    members: &[u64],
-    storage: &NodeStorage,
-) -> Result<EventualNode<S>, StartError> {
-    let peers = IDS.into_iter().zip(ADDRS).filter(|(id, _)| members.contains(id)).collect();
-    start_with_peers(network, id_and_addr, peers, storage).await
+fn config() -> Config {
+    Config { state_hash_entries: 10, ..Config::default() }
 }
 
-async fn start_with_peers<S: StateMachine>(
-    network: &MemoryNetwork,
-    (id, addr): (u64, &'static str),
-    peers: Vec<(u64, &'static str)>,
-    storage: &NodeStorage,
-) -> Result<EventualNode<S>, StartError> {
-    let network = network.clone();
-    let environment = Environment {
-        disk: Arc::new(storage.disk.clone()),
-        log: Arc::new(storage.log.clone()),
-        transport: Box::new(move |identity| network.node::<TokioRuntime>(addr, identity)),
-    };
-    let config = Config { state_hash_entries: 10, ..Config::default() };
-    let builder = Node::builder(id).peers(peers).config(config);
-    builder.start_eventual_with::<PausedRuntime>(environment).await
+/// Starts node `id` on host `host`, even if `peers` has a different address for it.
+async fn start_on_host(
+    hosts: &mut Hosts,
+    host: u64,
+    id: u64,
+    peers: &[(u64, &str)],
+) -> Result<EventualNode<Account>, StartError> {
+    let builder = Node::builder(id).peers(peers.iter().copied()).config(config());
+    builder.start_eventual_with::<PausedRuntime>(hosts.environment(host)).await
+}
+
+/// Copies the storage of node 3 to host 4.
+fn clone_node_3(hosts: &mut Hosts) {
+    hosts.storage.insert(4, hosts.storage[&3].copy());
 }
 
 /// A node that is rolled back to an older copy must not reuse operation IDs. Its peers would ignore
@@ -49,16 +37,14 @@ async fn rolled_back_data_dir_loses_no_writes() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.shut_down(3).await;
     let older = cluster.storage[&3].copy();
     cluster.start_node(3).await;
     for _ in 0..20 {
         cluster.pay(3, 1).await.unwrap();
     }
     cluster.converge().await;
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
-    cluster.storage.insert(3, older);
-    cluster.start_node(3).await;
+    cluster.restart_on(3, older).await;
     for _ in 0..50 {
         cluster.pay(3, 1).await.unwrap();
     }
@@ -71,14 +57,14 @@ async fn cloned_node_is_detected_and_stops() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
-    let copy = cluster.storage[&3].copy();
-    let elsewhere = (3, "d:4");
-    let error = start::<Account>(&cluster.network, elsewhere, &IDS, &copy).await.unwrap_err();
-    assert!(error.to_string().contains("responding at c:3"), "{error}");
+
+    clone_node_3(&mut cluster);
+    let error = start_on_host(&mut cluster, 4, 3, &PEERS).await.unwrap_err();
+    assert!(error.to_string().contains("responding at n3"), "{error}");
 
     // The clone cannot be detected while the original is down. It stops when the original returns.
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
-    let cloned = start::<Account>(&cluster.network, elsewhere, &IDS, &copy).await.unwrap();
+    cluster.shut_down(3).await;
+    let cloned = start_on_host(&mut cluster, 4, 3, &PEERS).await.unwrap();
     cluster.start_node(3).await;
     let reason = cloned.stopped().await;
     assert!(reason.contains("this is a copy of it"), "{reason}");
@@ -92,13 +78,14 @@ async fn cloned_node_is_detected_and_stops() {
 /// its peers reject it, instead of acknowledging writes that will never be replicated.
 #[tokio::test(start_paused = true)]
 async fn cloned_node_with_own_peer_address_stops() {
-    let cluster = EventualCluster::start(Config::default()).await;
+    let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
-    let peers = vec![(1, "a:1"), (2, "b:2"), (3, "d:4")];
-    let copy = cluster.storage[&3].copy();
-    let cloned =
-        start_with_peers::<Account>(&cluster.network, (3, "d:4"), peers, &copy).await.unwrap();
+
+    clone_node_3(&mut cluster);
+    let peers = [(1, "n1"), (2, "n2"), (3, "n4")];
+    let cloned = start_on_host(&mut cluster, 4, 3, &peers).await.unwrap();
+
     let reason = cloned.stopped().await;
     assert!(reason.contains("this is a copy of it"), "{reason}");
     cluster.pay(3, 1).await.unwrap();
@@ -108,13 +95,15 @@ async fn cloned_node_with_own_peer_address_stops() {
 /// Node 1 sees the clone directly, but the real member only through node 2.
 #[tokio::test(start_paused = true)]
 async fn clone_that_reaches_only_a_spoke_stops() {
-    let cluster = EventualCluster::start(Config::default()).await;
-    cluster.network.isolate("a:1", &["c:3"]);
-    cluster.network.isolate("d:4", &["b:2", "c:3"]);
+    let mut cluster = EventualCluster::start(Config::default()).await;
+    cluster.network.isolate("n1", &["n3"]);
+    cluster.network.isolate("n4", &["n2", "n3"]);
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
-    let copy = cluster.storage[&3].copy();
-    let cloned = start::<Account>(&cluster.network, (3, "d:4"), &IDS, &copy).await.unwrap();
+
+    clone_node_3(&mut cluster);
+    let cloned = start_on_host(&mut cluster, 4, 3, &PEERS).await.unwrap();
+
     let reason = cloned.stopped().await;
     assert!(reason.contains("this is a copy of it"), "{reason}");
     cluster.pay(3, 1).await.unwrap();
@@ -143,22 +132,22 @@ impl StateMachine for Costly {
 /// A hash mismatch must stop the node in the minority, not the nodes that notice it first.
 #[tokio::test(start_paused = true)]
 async fn only_divergent_node_stops() {
-    assert_only_divergent_node_stops(MemoryNetwork::default()).await;
+    assert_only_divergent_node_stops(Hosts::new(3, config())).await;
 }
 
 /// Node 3 is outvoted only if it counts the hash of node 1, which it reaches through node 2.
 #[tokio::test(start_paused = true)]
 async fn divergent_spoke_stops() {
-    let network = MemoryNetwork::default();
-    network.isolate("a:1", &["c:3"]);
-    assert_only_divergent_node_stops(network).await;
+    let hosts = Hosts::new(3, config());
+    hosts.network.isolate("n1", &["n3"]);
+    assert_only_divergent_node_stops(hosts).await;
 }
 
-async fn assert_only_divergent_node_stops(network: MemoryNetwork) {
-    let disks = IDS.map(|_| NodeStorage::default());
-    let node1 = start::<Account>(&network, (1, "a:1"), &IDS, &disks[0]).await.unwrap();
-    let node2 = start::<Account>(&network, (2, "b:2"), &IDS, &disks[1]).await.unwrap();
-    let divergent = start::<Costly>(&network, (3, "c:3"), &IDS, &disks[2]).await.unwrap();
+async fn assert_only_divergent_node_stops(mut hosts: Hosts) {
+    let node1 = hosts.start_eventual::<Account>(1).await;
+    let node2 = hosts.start_eventual::<Account>(2).await;
+    let divergent = hosts.start_eventual::<Costly>(3).await;
+
     for _ in 0..30 {
         node1.handle().write(1).await.unwrap().unwrap();
     }
@@ -180,21 +169,15 @@ async fn removed_member_returning_with_old_disk_stops() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     cluster.pay(3, 10).await.unwrap();
     for id in IDS {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        cluster.shut_down(id).await;
     }
     cluster.network.heal();
-    let network = cluster.network.clone();
-    let start_pair = async |members: &[u64]| {
-        let node1 =
-            start::<Account>(&network, (1, "a:1"), members, &cluster.storage[&1]).await.unwrap();
-        let node2 =
-            start::<Account>(&network, (2, "b:2"), members, &cluster.storage[&2]).await.unwrap();
-        (node1, node2)
-    };
-    let (node1, node2) = start_pair(&[1, 2]).await;
+
+    let node1 = start_on_host(&mut cluster, 1, 1, &PEERS[..2]).await.unwrap();
+    let node2 = start_on_host(&mut cluster, 2, 2, &PEERS[..2]).await.unwrap();
     node1.handle().write(1).await.unwrap().unwrap();
     let all_final =
         || node1.status().stable > 3 && node2.status().stable > 3 && node2.status().tentative == 0;
@@ -202,11 +185,14 @@ async fn removed_member_returning_with_old_disk_stops() {
     node1.shutdown().await;
     node2.shutdown().await;
 
-    let (node1, node2) = start_pair(&IDS).await;
-    let old = start::<Account>(&network, (3, "c:3"), &IDS, &cluster.storage[&3]).await.unwrap();
+    let node1 = start_on_host(&mut cluster, 1, 1, &PEERS).await.unwrap();
+    let node2 = start_on_host(&mut cluster, 2, 2, &PEERS).await.unwrap();
+    let old = start_on_host(&mut cluster, 3, 3, &PEERS).await.unwrap();
     let reason = old.stopped().await;
     assert!(reason.contains("this data directory is obsolete"), "{reason}");
-    let new = start::<Account>(&network, (3, "c:3"), &IDS, &NodeStorage::default()).await.unwrap();
+
+    cluster.storage.insert(3, NodeStorage::default());
+    let new = start_on_host(&mut cluster, 3, 3, &PEERS).await.unwrap();
     new.handle().write(1).await.unwrap().unwrap();
     let all_final = || [&node1, &node2, &new].iter().all(|node| node.status().tentative == 0);
     eventually("writes become final after node 3 is wiped", all_final).await;
@@ -226,10 +212,9 @@ async fn final_writes_stay_final_after_restart() {
     cluster.converge().await;
     assert_eq!(cluster.nodes[&1].read_stable(&()).unwrap(), 60);
     for id in [1, 3] {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        cluster.shut_down(id).await;
     }
-    let crashed = cluster.storage[&1].crash();
-    cluster.storage.insert(1, crashed);
+    cluster.crash_storage(1);
     cluster.start_node(1).await;
     assert_eq!(cluster.nodes[&1].read_stable(&()).unwrap(), 60);
 }
@@ -248,7 +233,7 @@ async fn shutdown_replicates_pending_writes() {
     for written in futures_util::future::join_all(writes).await {
         written.unwrap().unwrap();
     }
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.shut_down(3).await;
     let balances = [cluster.funds(1).await, cluster.funds(2).await];
     assert!(balances.contains(&(funds - 50)), "{balances:?}");
     assert!(matches!(handle.write(1).await, Err(Error::Stopped(_))));
@@ -264,9 +249,9 @@ async fn wiped_node_rejects_requests_until_caught_up() {
     .await;
     cluster.pay(1, 40).await.unwrap();
     cluster.converge().await;
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.shut_down(3).await;
     cluster.storage.insert(3, NodeStorage::default());
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     cluster.start_node(3).await;
     let handle = cluster.nodes[&3].handle();
     for rejected in [handle.read(()).await.unwrap_err(), handle.write(1).await.unwrap_err()] {
@@ -295,7 +280,7 @@ async fn lost_member_is_replaced_online() {
     cluster.converge().await;
     let running = cluster.nodes[&1].remove(3).await.unwrap_err();
     assert!(running.to_string().contains("node 3 still runs"), "{running}");
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.shut_down(3).await;
     cluster.pay(1, 1).await.unwrap();
     eventually("node 1 knows that node 3 is gone", || cluster.nodes[&1].status().tentative > 0)
         .await;
@@ -309,24 +294,19 @@ async fn lost_member_is_replaced_online() {
     cluster.converge().await;
     assert_eq!(cluster.nodes[&2].read_stable(&()).unwrap(), 98);
 
-    let peers = vec![(1, "a:1"), (2, "b:2"), (4, "d:4")];
-    let new =
-        start_with_peers::<Account>(&cluster.network, (4, "d:4"), peers, &NodeStorage::default())
-            .await
-            .unwrap();
-    cluster.nodes[&2].add(4, "d:4").await.unwrap();
+    let new = start_on_host(&mut cluster, 4, 4, &[(1, "n1"), (2, "n2"), (4, "n4")]).await.unwrap();
+    cluster.nodes[&2].add(4, "n4").await.unwrap();
     new.handle().write(10).await.unwrap().unwrap();
     cluster.nodes.insert(4, new);
     cluster.converge().await;
 
     // The change survives the restart of a node whose `peers` setting is outdated.
-    cluster.nodes.remove(&1).unwrap().shutdown().await;
-    cluster.start_node(1).await;
+    cluster.restart(1).await;
     cluster.pay(1, 10).await.unwrap();
     cluster.converge().await;
     assert_eq!(cluster.nodes[&4].read_stable(&()).unwrap(), 78);
-    let old =
-        start::<Account>(&cluster.network, (3, "c:3"), &IDS, &cluster.storage[&3]).await.unwrap();
+
+    let old = start_on_host(&mut cluster, 3, 3, &PEERS).await.unwrap();
     let reason = old.stopped().await;
     assert!(reason.contains("node 3 was removed"), "{reason}");
     cluster.pay(2, 1).await.unwrap();
@@ -338,7 +318,7 @@ async fn lost_member_is_replaced_online() {
 #[tokio::test(start_paused = true)]
 async fn majority_wins_when_partitions_remove_each_other() {
     let cluster = EventualCluster::start(Config::default()).await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     let mut wait = Wait::new("each side notices the partition");
     let error = loop {
         match cluster.nodes[&3].remove(1).await.unwrap_err() {

@@ -2,10 +2,7 @@
 
 use sixbells::{Error, Settled, why::Cause};
 
-use crate::support::{
-    cluster::{NodeStorage, eventually, sleep_secs},
-    eventual_cluster::EventualCluster,
-};
+use crate::support::{EventualCluster, NodeStorage, eventually, sleep_secs};
 
 /// Starts a cluster with a final balance of 90, in which node 1 can respond to its peers, but
 /// cannot call them. Its closed timestamps then reach them, but its writes do not.
@@ -54,7 +51,7 @@ async fn new_node_serves_no_stable_read_until_it_has_heard_from_every_member() {
     cluster.converge().await;
 
     for id in [2, 3] {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        cluster.shut_down(id).await;
     }
     cluster.storage.insert(2, NodeStorage::default());
     cluster.start_node(2).await;

@@ -7,10 +7,7 @@ use sixbells::{
     storage::{Disk, LogStore},
 };
 
-use crate::support::{
-    cluster::sleep_secs,
-    eventual_cluster::{EventualCluster, IDS},
-};
+use crate::support::{EventualCluster, IDS, sleep_secs};
 
 /// A node purges its log at 256 entries, and may log a few more before it notices.
 const LOG_ENTRIES_MAX: usize = 256 + 16;
@@ -37,8 +34,7 @@ fn assert_logs_are_short(cluster: &EventualCluster) {
 
 async fn restart_all(cluster: &mut EventualCluster) {
     for id in IDS {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
-        cluster.start_node(id).await;
+        cluster.restart(id).await;
     }
 }
 

@@ -10,10 +10,7 @@ use sixbells::{
     transport::Kind,
 };
 
-use crate::support::{
-    cluster::{Wait, eventually},
-    eventual_cluster::{BLOCKING_DELAY, EventualCluster},
-};
+use crate::support::{BLOCKING_DELAY, EventualCluster, Wait, eventually};
 
 /// The writes that each side of the partition accepts.
 const BACKLOG: u64 = 1_200;
@@ -34,7 +31,7 @@ async fn partitioned_cluster(config: Config, backlog: u64) -> EventualCluster {
     }
     cluster.converge().await;
 
-    cluster.network.isolate("a:1", &["b:2", "c:3"]);
+    cluster.isolate(1);
     for _ in 0..backlog / 50 {
         for id in [1, 2] {
             let handle = cluster.nodes[&id].handle();
@@ -91,7 +88,7 @@ async fn one_early_write_is_merged_in_the_background() {
         cluster.pay(id, 1).await.unwrap();
         cluster.converge().await;
     }
-    cluster.network.isolate("a:1", &["b:2", "c:3"]);
+    cluster.isolate(1);
     cluster.pay(2, 1).await.unwrap();
     TokioRuntime::sleep(Duration::from_secs(1)).await;
     let handle = cluster.nodes[&1].handle();
@@ -147,7 +144,7 @@ async fn writes_of_a_sender_that_falls_silent_are_merged() {
     let before = operation_count(&cluster, 2);
 
     heal_until_node_1_has_sent(&cluster, 2).await;
-    cluster.network.isolate("a:1", &["b:2", "c:3"]);
+    cluster.isolate(1);
     assert_eq!(operation_count(&cluster, 2), before, "the batches are only staged");
 
     eventually("node 3 gets them from node 2", || operation_count(&cluster, 3) > before).await;

@@ -7,7 +7,7 @@ use sixbells::{
     runtime::{AsyncRuntime, TokioRuntime},
 };
 
-use crate::support::eventual_cluster::{EventualCluster, IDS};
+use crate::support::{EventualCluster, IDS};
 
 /// A new node waits for every member, so it must stop being new before it adds an absent one.
 #[tokio::test(start_paused = true)]
@@ -22,7 +22,7 @@ async fn node_that_adds_an_absent_member_at_once_can_write_and_remove_it() {
     let node = &trio.nodes[&3];
     let added = TokioRuntime::timeout(Duration::from_secs(60), async {
         loop {
-            match node.add(7, "g:7").await {
+            match node.add(7, "n7").await {
                 Err(Error::Unavailable(_)) => TokioRuntime::sleep(Duration::from_millis(1)).await,
                 result => return result,
             }

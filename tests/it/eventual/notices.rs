@@ -8,10 +8,7 @@ use sixbells::{
     storage::LogStore,
 };
 
-use crate::support::{
-    cluster::{NodeStorage, eventually, sleep_secs},
-    eventual_cluster::EventualCluster,
-};
+use crate::support::{EventualCluster, eventually, sleep_secs};
 
 /// Makes node 2 revoke `count` responses.
 async fn revoke(cluster: &EventualCluster, count: usize) {
@@ -19,7 +16,7 @@ async fn revoke(cluster: &EventualCluster, count: usize) {
     cluster.pay(2, 0).await.unwrap();
     cluster.converge().await;
 
-    cluster.network.isolate("b:2", &["a:1", "c:3"]);
+    cluster.isolate(2);
     cluster.pay(1, 1).await.unwrap();
     // After a crash, timestamps run up to a second ahead.
     sleep_secs(2).await;
@@ -45,16 +42,6 @@ async fn last_notice(cluster: &EventualCluster) -> u64 {
     notices_after(cluster, 0).await.unwrap().pop().unwrap()
 }
 
-async fn restart_on(cluster: &mut EventualCluster, storage: NodeStorage) {
-    cluster.nodes.remove(&2).unwrap().shutdown().await;
-    cluster.storage.insert(2, storage);
-    cluster.start_node(2).await;
-}
-
-async fn restart(cluster: &mut EventualCluster) {
-    restart_on(cluster, cluster.storage[&2].clone()).await;
-}
-
 /// Revokes more responses than the rollback has lost, and resumes from the lost notice `saved`.
 async fn assert_cannot_resume(cluster: &EventualCluster, saved: u64) {
     revoke(cluster, 3).await;
@@ -69,7 +56,7 @@ async fn consumer_resumes_across_a_restart() {
     revoke(&cluster, 1).await;
     let saved = last_notice(&cluster).await;
 
-    restart(&mut cluster).await;
+    cluster.restart(2).await;
     revoke(&cluster, 2).await;
     assert_eq!(notices_after(&cluster, saved).await.unwrap().len(), 2);
 }
@@ -82,7 +69,7 @@ async fn snapshot_of_a_running_node_does_not_reuse_numbers() {
     revoke(&cluster, 2).await;
     let saved = last_notice(&cluster).await;
 
-    restart_on(&mut cluster, copy).await;
+    cluster.restart_on(2, copy).await;
     assert_cannot_resume(&cluster, saved).await;
 }
 
@@ -93,12 +80,12 @@ async fn copy_that_is_restored_while_cut_off_does_not_reuse_numbers() {
     let mut cluster = EventualCluster::start(config).await;
     revoke(&cluster, 1).await;
     let copy = cluster.storage[&2].copy();
-    restart(&mut cluster).await;
+    cluster.restart(2).await;
     revoke(&cluster, 2).await;
     let saved = last_notice(&cluster).await;
 
-    cluster.network.isolate("b:2", &["a:1", "c:3"]);
-    restart_on(&mut cluster, copy).await;
+    cluster.isolate(2);
+    cluster.restart_on(2, copy).await;
     sleep_secs(2).await;
     for _ in 0..300 {
         cluster.pay(1, 0).await.unwrap();
@@ -106,6 +93,6 @@ async fn copy_that_is_restored_while_cut_off_does_not_reuse_numbers() {
     cluster.network.heal();
     eventually("the log is purged", || cluster.storage[&2].log.state().purged.is_some()).await;
 
-    restart(&mut cluster).await;
+    cluster.restart(2).await;
     assert_cannot_resume(&cluster, saved).await;
 }

@@ -8,10 +8,7 @@ use sixbells::{
     storage::{Disk, LogStore},
 };
 
-use crate::support::{
-    cluster::{NodeStorage, eventually},
-    eventual_cluster::{EventualCluster, IDS},
-};
+use crate::support::{EventualCluster, IDS, NodeStorage, eventually};
 
 fn eventual_config() -> ClientConfig {
     ClientConfig { mode: Mode::Eventual, ..ClientConfig::default() }
@@ -21,10 +18,10 @@ fn eventual_config() -> ClientConfig {
 #[tokio::test(start_paused = true)]
 async fn receipt_reports_final_or_revoked_response() {
     let cluster = EventualCluster::start(Config::default()).await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     let first = cluster.nodes[&1].write_with_receipt(80).await.unwrap();
     TokioRuntime::sleep(Duration::from_millis(10)).await; // Orders the payments.
-    let client = cluster.client("customer", eventual_config(), &["c:3"]);
+    let client = cluster.client("customer", eventual_config(), &[3]);
     let second = client.write_with_receipt(70).await.unwrap();
     assert_eq!((&first.response, &second.response), (&Ok(20), &Ok(30)));
     cluster.network.heal();
@@ -36,16 +33,16 @@ async fn receipt_reports_final_or_revoked_response() {
     let mut notices = cluster.nodes[&3].revoked_answers(0);
     let notice = notices.next().await.unwrap();
     assert_eq!((notice.command, notice.receipt), (70, second.id()));
-    let error = client.revoked_answers_of("c:3", 57).next().await.unwrap_err();
+    let error = client.revoked_answers_of("n3", 57).next().await.unwrap_err();
     assert!(
         error.to_string().contains("resume from"),
         "position 57 belongs to another disk: {error}"
     );
-    let mut remote_revocations = client.revoked_answers_of("c:3", 0);
+    let mut remote_revocations = client.revoked_answers_of("n3", 0);
     assert_eq!(remote_revocations.next().await.unwrap().command, 70);
 
     // A client finds the node that issued the receipt. Other nodes name that node in their error.
-    let cluster_client = cluster.client("later", eventual_config(), &["a:1", "b:2", "c:3"]);
+    let cluster_client = cluster.client("later", eventual_config(), &IDS);
     assert_eq!(cluster_client.settled(second.id()).await, Ok(revoked));
     let wrong_node_error = cluster.nodes[&1].settled(second.id()).await.unwrap_err();
     assert!(
@@ -60,15 +57,14 @@ async fn receipt_reports_final_or_revoked_response() {
 async fn receipts_survive_restarts() {
     let mut cluster =
         EventualCluster::start(Config { snapshot_entries: 20, ..Config::default() }).await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     cluster.pay(1, 80).await.unwrap();
     TokioRuntime::sleep(Duration::from_millis(10)).await; // Orders the payments.
     let payment = cluster.nodes[&3].write_with_receipt(70).await.unwrap().id();
     let balance_check = cluster.nodes[&3].write_with_receipt(0).await.unwrap().id();
     for round in 0..3 {
-        cluster.nodes.remove(&3).unwrap().shutdown().await;
-        let crashed = cluster.storage[&3].crash();
-        cluster.storage.insert(3, crashed);
+        cluster.shut_down(3).await;
+        cluster.crash_storage(3);
         cluster.network.heal();
         cluster.start_node(3).await;
         let node = &cluster.nodes[&3];
@@ -84,9 +80,7 @@ async fn receipts_survive_restarts() {
         }
         cluster.converge().await;
     }
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
-    cluster.storage.insert(3, NodeStorage::default());
-    cluster.start_node(3).await;
+    cluster.restart_on(3, NodeStorage::default()).await;
     let lost = cluster.nodes[&3].settled(payment).await.unwrap_err();
     assert!(matches!(&lost, Error::Refused(_)), "the outcome is lost with the disk: {lost}");
 }
@@ -111,9 +105,7 @@ async fn receipt_fails_when_snapshot_hides_outcome() {
         eventually("the log is purged", || cluster.storage[&id].log.state().purged.is_some()).await;
     }
 
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
-    cluster.storage.insert(3, copy);
-    cluster.start_node(3).await;
+    cluster.restart_on(3, copy).await;
     let outcome = cluster.nodes[&3].settled(receipt.id());
     let hidden = TokioRuntime::timeout(Duration::from_secs(60), outcome).await.unwrap();
     assert!(
@@ -126,9 +118,8 @@ async fn receipt_fails_when_snapshot_hides_outcome() {
     assert_eq!(later.settled().await, Ok(Settled::Final));
     cluster.converge().await;
 
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
-    let crashed = cluster.storage[&3].crash();
-    cluster.storage.insert(3, crashed);
+    cluster.shut_down(3).await;
+    cluster.crash_storage(3);
     cluster.start_node(3).await;
     assert_eq!(cluster.nodes[&3].settled(receipt.id()).await, hidden, "unchanged after a restart");
 }
@@ -151,7 +142,7 @@ async fn strong_client_rejects_write_with_receipt() {
     let cluster = EventualCluster::start(Config::default()).await;
     let deadline = Duration::from_secs(5);
     let strong =
-        cluster.client("strong", ClientConfig { deadline, ..ClientConfig::default() }, &["a:1"]);
+        cluster.client("strong", ClientConfig { deadline, ..ClientConfig::default() }, &[1]);
     let error = strong.write_with_receipt(1).await.unwrap_err();
     assert!(error.to_string().contains("eventual"), "{error}");
     assert_eq!(IDS.len(), cluster.nodes.len());

@@ -10,16 +10,12 @@ use sixbells::{
     why::Cause,
 };
 
-use crate::support::{
-    cluster::{NodeStorage, eventually},
-    eventual_cluster::{EventualCluster, IDS},
-    recording_transport::OLDER_PROTOCOL,
-};
+use crate::support::{EventualCluster, IDS, NodeStorage, OLDER_PROTOCOL, eventually};
 
 /// Starts a cluster in which nodes 1 and 3 can reach only node 2.
 async fn hub_and_spoke() -> EventualCluster {
     let cluster = EventualCluster::start_paused().await;
-    cluster.network.isolate("a:1", &["c:3"]);
+    cluster.network.isolate("n1", &["n3"]);
     cluster
 }
 
@@ -64,7 +60,7 @@ async fn healthy_cluster_sends_each_operation_once_to_each_peer() {
 async fn write_never_arrives_before_one_that_its_author_had_seen() {
     let cluster = EventualCluster::start_paused().await;
     pay_everywhere(&cluster).await;
-    cluster.network.isolate("a:1", &["c:3"]);
+    cluster.network.isolate("n1", &["n3"]);
     let funds = |id: u64| cluster.funds(id);
     cluster.pay(1, 10).await.unwrap();
     while funds(2).await != 87 {
@@ -104,7 +100,7 @@ async fn why_tells_a_relayed_member_from_a_stopped_one() {
     for id in IDS {
         assert_eq!(causes(&cluster, id).await, [Cause::BrokenLink], "node {id}");
     }
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.shut_down(3).await;
     eventually("the relay has ended", || cluster.nodes[&1].status().relayed.is_empty()).await;
     assert_eq!(causes(&cluster, 1).await, [Cause::MemberDown]);
 }
@@ -113,7 +109,7 @@ async fn why_tells_a_relayed_member_from_a_stopped_one() {
 async fn why_warns_that_a_spoke_may_be_running_behind_a_stopped_hub() {
     let mut cluster = hub_and_spoke().await;
     pay_everywhere(&cluster).await;
-    cluster.nodes.remove(&2).unwrap().shutdown().await;
+    cluster.shut_down(2).await;
     let why = cluster.nodes[&1].why().await;
     let is_warning = |text: &str| text.starts_with("Node 3") && text.contains("still be running");
     assert!(why.findings.iter().any(|finding| is_warning(&finding.summary)), "{why:?}");
@@ -122,11 +118,11 @@ async fn why_warns_that_a_spoke_may_be_running_behind_a_stopped_hub() {
 #[tokio::test(start_paused = true)]
 async fn route_follows_the_working_links() {
     let mut cluster = EventualCluster::start_paused().await;
-    cluster.nodes[&2].add(4, "d:4").await.unwrap();
-    cluster.start_fourth_node().await;
-    for (unreachable, relay) in [("d:4", 2), ("b:2", 4)] {
+    cluster.nodes[&2].add(4, "n4").await.unwrap();
+    cluster.start_node(4).await;
+    for (unreachable, relay) in [("n4", 2), ("n2", 4)] {
         cluster.network.heal();
-        cluster.network.isolate("c:3", &["a:1", unreachable]);
+        cluster.network.isolate("n3", &["n1", unreachable]);
         let is_relayed = || cluster.nodes[&1].status().relayed == [(3, relay)].into();
         eventually("the status names the relay", is_relayed).await;
         pay_everywhere(&cluster).await;
@@ -139,15 +135,15 @@ async fn route_follows_the_working_links() {
 #[tokio::test(start_paused = true)]
 async fn slow_relay_is_replaced_by_a_faster_one() {
     let mut cluster = EventualCluster::start_paused().await;
-    cluster.nodes[&2].add(4, "d:4").await.unwrap();
-    cluster.start_fourth_node().await;
+    cluster.nodes[&2].add(4, "n4").await.unwrap();
+    cluster.start_node(4).await;
     pay_everywhere(&cluster).await;
-    cluster.network.isolate("c:3", &["a:1", "d:4"]);
+    cluster.network.isolate("n3", &["n1", "n4"]);
     let is_relayed_by = |relay: u64| cluster.nodes[&1].status().relayed == [(3, relay)].into();
     eventually("node 2 relays", || is_relayed_by(2)).await;
     cluster.traffic.delays.lock().unwrap().insert((2, 3), Duration::from_millis(200));
     cluster.network.heal();
-    cluster.network.isolate("c:3", &["a:1"]);
+    cluster.network.isolate("n3", &["n1"]);
     eventually("node 4 relays", || is_relayed_by(4)).await;
 }
 
@@ -185,7 +181,7 @@ async fn relay_does_not_bypass_a_rejected_certificate() {
     assert_stays_blocked().await;
 
     // A timeout says nothing about the certificate.
-    cluster.network.isolate("a:1", &["c:3"]);
+    cluster.network.isolate("n1", &["n3"]);
     cluster.traffic.untrusted.lock().unwrap().clear();
     assert_stays_blocked().await;
 }
@@ -199,7 +195,7 @@ async fn relaying_resumes_after_a_certificate_is_accepted_again() {
         TokioRuntime::sleep(Duration::from_millis(outage_ms)).await;
         cluster.traffic.untrusted.lock().unwrap().clear();
         TokioRuntime::sleep(Duration::from_secs(1)).await;
-        cluster.network.isolate("a:1", &["c:3"]);
+        cluster.network.isolate("n1", &["n3"]);
         let has_relay = |id: u64| !cluster.nodes[&id].status().relayed.is_empty();
         eventually("the spokes use the hub", || has_relay(1) && has_relay(3)).await;
     }
@@ -211,9 +207,7 @@ async fn writes_become_final_in_a_one_way_ring() {
     let mut cluster = EventualCluster::start_paused().await;
     cluster.traffic.blocked.lock().unwrap().extend([(2, 1), (3, 2), (1, 3)]);
     pay_everywhere(&cluster).await;
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
-    cluster.storage.insert(3, NodeStorage::default());
-    cluster.start_node(3).await;
+    cluster.restart_on(3, NodeStorage::default()).await;
     pay_everywhere(&cluster).await;
     cluster.assert_converges_to(94).await;
 }
@@ -226,9 +220,9 @@ async fn spoke_changes_the_membership_but_cannot_remove_a_running_spoke() {
         let error = refusal.unwrap_err();
         assert!(matches!(error, Error::Refused(_)), "{error}");
     }
-    cluster.nodes[&1].add(4, "d:4").await.unwrap();
-    cluster.network.isolate("d:4", &["a:1", "c:3"]);
-    cluster.start_fourth_node().await;
+    cluster.nodes[&1].add(4, "n4").await.unwrap();
+    cluster.network.isolate("n4", &["n1", "n3"]);
+    cluster.start_node(4).await;
     pay_everywhere(&cluster).await;
 }
 
@@ -236,9 +230,9 @@ async fn spoke_changes_the_membership_but_cannot_remove_a_running_spoke() {
 #[tokio::test(start_paused = true)]
 async fn drain_does_not_wait_for_a_relayed_peer_to_get_other_members_writes() {
     let mut cluster = hub_and_spoke().await;
-    cluster.network.isolate("d:4", &["a:1", "b:2"]);
-    cluster.nodes[&2].add(4, "d:4").await.unwrap();
-    cluster.start_fourth_node().await;
+    cluster.network.isolate("n4", &["n1", "n2"]);
+    cluster.nodes[&2].add(4, "n4").await.unwrap();
+    cluster.start_node(4).await;
     pay_everywhere(&cluster).await;
     let load = async {
         loop {
@@ -273,8 +267,7 @@ async fn members_that_drain_behind_a_relay_do_not_rely_on_each_other() {
 async fn finality_resumes_after_each_node_restarts() {
     let mut cluster = hub_and_spoke().await;
     for id in IDS {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
-        cluster.start_node(id).await;
+        cluster.restart(id).await;
         pay_everywhere(&cluster).await;
     }
     cluster.assert_converges_to(91).await;
@@ -284,7 +277,7 @@ async fn finality_resumes_after_each_node_restarts() {
 async fn new_cluster_forms_without_a_link_between_the_spokes() {
     let mut cluster = hub_and_spoke().await;
     for id in IDS {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        cluster.shut_down(id).await;
         cluster.storage.insert(id, NodeStorage::default());
     }
     for id in IDS {
@@ -300,9 +293,9 @@ async fn new_cluster_forms_without_a_link_between_the_spokes() {
 async fn new_member_joins_through_one_neighbour() {
     let mut cluster = hub_and_spoke().await;
     pay_everywhere(&cluster).await;
-    cluster.network.isolate("d:4", &["a:1", "b:2"]);
-    cluster.nodes[&2].add(4, "d:4").await.unwrap();
-    cluster.start_fourth_node().await;
+    cluster.network.isolate("n4", &["n1", "n2"]);
+    cluster.nodes[&2].add(4, "n4").await.unwrap();
+    cluster.start_node(4).await;
     pay_everywhere(&cluster).await;
     assert_eq!(cluster.nodes[&4].read_stable(&()).unwrap(), 93);
 }
@@ -312,12 +305,10 @@ async fn new_member_joins_through_one_neighbour() {
 async fn disk_that_was_replaced_behind_the_hub_cannot_return() {
     let mut cluster = hub_and_spoke().await;
     pay_everywhere(&cluster).await;
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
-    let old_disk = cluster.storage.insert(3, NodeStorage::default()).unwrap();
-    cluster.start_node(3).await;
+    let old_disk = cluster.restart_on(3, NodeStorage::default()).await;
     pay_everywhere(&cluster).await;
     for id in [2, 3] {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        cluster.shut_down(id).await;
     }
     cluster.network.heal();
     cluster.storage.insert(3, old_disk);
@@ -333,12 +324,10 @@ async fn retired_disk_stops_before_it_accepts_a_write() {
     pay_everywhere(&cluster).await;
     let mut old_disks = Vec::new();
     for id in [3, 2] {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
-        old_disks.extend(cluster.storage.insert(id, NodeStorage::default()));
-        cluster.start_node(id).await;
+        old_disks.push(cluster.restart_on(id, NodeStorage::default()).await);
         pay_everywhere(&cluster).await;
     }
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.shut_down(3).await;
     cluster.storage.insert(3, old_disks.remove(0));
     cluster.network.delay(Duration::from_millis(10));
     cluster.start_node(3).await;
@@ -351,15 +340,15 @@ async fn retired_disk_stops_before_it_accepts_a_write() {
 async fn retired_disk_that_drains_at_startup_sends_no_writes() {
     let mut cluster = EventualCluster::start_paused().await;
     pay_everywhere(&cluster).await;
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     cluster.pay(3, 10).await.unwrap();
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.shut_down(3).await;
     cluster.network.heal();
     let retired_disk = cluster.storage.insert(3, NodeStorage::default()).unwrap();
     cluster.start_node(3).await;
     pay_everywhere(&cluster).await;
     for id in [3, 2] {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
+        cluster.shut_down(id).await;
     }
     cluster.storage.extend([(2, NodeStorage::default()), (3, retired_disk)]);
     cluster.start_node(2).await;
@@ -377,7 +366,7 @@ async fn retired_disk_that_drains_at_startup_sends_no_writes() {
 async fn spoke_keeps_its_first_route_through_a_slow_hub() {
     let mut cluster = EventualCluster::start_paused().await;
     pay_everywhere(&cluster).await;
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.shut_down(3).await;
     cluster.traffic.blocked.lock().unwrap().insert((3, 1));
     cluster.traffic.delays.lock().unwrap().insert((3, 2), Duration::from_millis(200));
     cluster.start_node(3).await;
@@ -393,14 +382,13 @@ async fn hub_does_not_relay_for_a_clone() {
     let mut cluster = hub_and_spoke().await;
     pay_everywhere(&cluster).await;
     let copy = cluster.storage[&3].copy();
-    cluster.network.isolate("c:3", &["b:2", "e:5"]);
-    cluster.network.isolate("e:5", &["a:1"]);
+    cluster.network.isolate("n3", &["n2", "n5"]);
+    cluster.network.isolate("n5", &["n1"]);
     cluster.pay(3, 10).await.unwrap();
     let real = cluster.nodes.remove(&3).unwrap();
-    cluster.nodes.remove(&1).unwrap().shutdown().await;
-    cluster.start_node(1).await;
+    cluster.restart(1).await;
     cluster.storage.insert(3, copy);
-    cluster.start_node_at(3, "e:5").await;
+    cluster.start_node_at(3, "n5").await;
     cluster.pay(1, 1).await.unwrap();
     TokioRuntime::sleep(Duration::from_secs(5)).await;
     assert_eq!(IDS.map(|id| cluster.final_count(id)), [real.status().stable; 3]);
@@ -415,11 +403,11 @@ async fn hub_does_not_relay_for_a_clone() {
 async fn new_address_of_a_spoke_reaches_the_hub() {
     let mut cluster = hub_and_spoke().await;
     pay_everywhere(&cluster).await;
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
+    cluster.shut_down(3).await;
     eventually("the relay has ended", || cluster.nodes[&1].status().relayed.is_empty()).await;
-    cluster.network.isolate("a:1", &["e:5"]);
-    cluster.nodes[&1].add(3, "e:5").await.unwrap();
-    cluster.start_node_at(3, "e:5").await;
+    cluster.network.isolate("n1", &["n5"]);
+    cluster.nodes[&1].add(3, "n5").await.unwrap();
+    cluster.start_node_at(3, "n5").await;
     pay_everywhere(&cluster).await;
 }
 
@@ -428,7 +416,7 @@ async fn new_address_of_a_spoke_reaches_the_hub() {
 async fn older_member_gets_complete_requests_in_its_own_format() {
     for older in IDS {
         let mut cluster = EventualCluster::start_paused().await;
-        cluster.nodes.remove(&older).unwrap().shutdown().await;
+        cluster.shut_down(older).await;
         *cluster.traffic.older_build.lock().unwrap() = Some(older);
         cluster.start_node(older).await;
         pay_everywhere(&cluster).await;
@@ -437,7 +425,7 @@ async fn older_member_gets_complete_requests_in_its_own_format() {
         assert!(copies.iter().any(|copies| *copies > 2), "older node {older}: {copies:?}");
 
         // Operations still get around a broken link, and become final once it is repaired.
-        cluster.network.isolate("a:1", &["c:3"]);
+        cluster.network.isolate("n1", &["n3"]);
         for id in IDS {
             cluster.pay(id, 1).await.unwrap();
         }

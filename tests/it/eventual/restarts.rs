@@ -8,13 +8,12 @@ use sixbells::{
     runtime::{AsyncRuntime, TokioRuntime},
 };
 
-use crate::support::eventual_cluster::{EventualCluster, IDS};
+use crate::support::{EventualCluster, IDS};
 
 /// Restarts the nodes in turn. Each run accepts a write.
 async fn restart(cluster: &mut EventualCluster, times: usize) {
     for id in IDS.into_iter().cycle().take(times) {
-        cluster.nodes.remove(&id).unwrap().shutdown().await;
-        cluster.start_node(id).await;
+        cluster.restart(id).await;
         cluster.pay(id, 0).await.unwrap();
     }
     cluster.converge().await;
@@ -59,7 +58,7 @@ async fn folded_token_is_served_during_a_partition() {
     restart(&mut cluster, 7).await;
     let token = new_token(&cluster, 1).await;
 
-    cluster.network.isolate("c:3", &["a:1", "b:2"]);
+    cluster.isolate(3);
     cluster.nodes.remove(&3);
     cluster.start_node(3).await;
 

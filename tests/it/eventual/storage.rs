@@ -2,18 +2,7 @@
 
 use sixbells::why::Cause;
 
-use crate::support::{
-    cluster::{NodeStorage, eventually, sleep_secs},
-    eventual_cluster::{EventualCluster, IDS},
-    faulty_disk::DiskFaults,
-};
-
-/// Restarts a node on a disk that `gate` controls.
-async fn restart(trio: &mut EventualCluster, id: u64, gate: &DiskFaults) {
-    trio.nodes.remove(&id).unwrap().shutdown().await;
-    trio.gate = gate.clone();
-    trio.start_node(id).await;
-}
+use crate::support::{EventualCluster, NodeStorage, eventually, sleep_secs};
 
 /// Checks that node 3 raises a warning, and that node 1 diagnoses a full disk from it.
 async fn assert_reported(trio: &EventualCluster, warning: &str) {
@@ -29,9 +18,9 @@ async fn assert_resolved(trio: &EventualCluster) {
 #[tokio::test(start_paused = true)]
 async fn low_disk_space_is_reported() {
     let mut trio = EventualCluster::start_paused().await;
-    let gate = DiskFaults::default();
+    let gate = trio.use_faulty_disks();
     gate.report_free(1 << 20);
-    restart(&mut trio, 3, &gate).await;
+    trio.restart(3).await;
     assert_reported(&trio, "nearly full").await;
     gate.report_free(1 << 30);
     assert_resolved(&trio).await;
@@ -42,10 +31,11 @@ async fn low_disk_space_is_reported() {
 async fn a_snapshot_that_does_not_fit_on_the_disk_is_reported() {
     let mut trio = EventualCluster::start_paused().await;
     trio.config.snapshot_entries = 10;
-    for id in IDS {
-        restart(&mut trio, id, &DiskFaults::default()).await;
-    }
-    let gate = trio.gate.clone();
+    trio.restart(1).await;
+    trio.restart(2).await;
+    let gate = trio.use_faulty_disks();
+    trio.restart(3).await;
+
     gate.set_full(true);
     for _ in 0..20 {
         trio.pay(1, 0).await.unwrap();
@@ -56,9 +46,8 @@ async fn a_snapshot_that_does_not_fit_on_the_disk_is_reported() {
     assert_resolved(&trio).await;
 
     // On a new disk, the node needs a snapshot from a peer.
-    trio.storage.insert(3, NodeStorage::default());
-    trio.network.isolate("c:3", &["a:1", "b:2"]);
-    restart(&mut trio, 3, &gate).await;
+    trio.isolate(3);
+    trio.restart_on(3, NodeStorage::default()).await;
     gate.set_full(true);
     trio.network.heal();
     assert_reported(&trio, "the snapshot from node").await;

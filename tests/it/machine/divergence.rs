@@ -1,20 +1,17 @@
 //! Tests that comparing state hashes detects a nondeterministic state machine in strong mode,
 //! before a failover exposes the divergence to clients.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Config, Environment, Error, Node, Role, StateMachine,
+    Config, Error, Node, Role, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
-    transport::memory::MemoryNetwork,
+    storage::Disk,
     why::Cause,
 };
 
-use crate::support::{
-    cluster::{Cluster, NodeStorage, addr, eventually, sleep_secs, wait_for_why},
-    hosts::Hosts,
-};
+use crate::support::{Cluster, Hosts, addr, eventually, sleep_secs, wait_for_why};
 
 /// A running sum. With `CROOKED`, it adds 8 instead of 7. Responses are empty, so only the state
 /// hash reveals the divergence.
@@ -36,25 +33,6 @@ impl<const CROOKED: bool> StateMachine for Tally<CROOKED> {
     }
 }
 
-async fn start<const CROOKED: bool>(
-    network: &MemoryNetwork,
-    id: u64,
-    state_hash_entries: u64,
-) -> Node<Tally<CROOKED>> {
-    let (network, storage) = (network.clone(), NodeStorage::default());
-    let environment = Environment {
-        disk: Arc::new(storage.disk),
-        log: Arc::new(storage.log),
-        transport: Box::new(move |identity| {
-            network.node::<TokioRuntime>(format!("n{id}"), identity)
-        }),
-    };
-    let peers = (1..=3).map(|id| (id, format!("n{id}")));
-    let config = Config { state_hash_entries, ..Config::default() };
-    let builder = Node::builder(id).peers(peers).config(config);
-    builder.start_on(environment).await.unwrap()
-}
-
 /// A cluster in which nodes 1 and 2 are correct and node 3 diverges.
 struct DivergentCluster {
     correct: [Node<Tally<false>>; 2],
@@ -63,9 +41,9 @@ struct DivergentCluster {
 
 impl DivergentCluster {
     async fn start_with_leader(leader: u64) -> Self {
-        let network = MemoryNetwork::default();
-        let correct = [start(&network, 1, 10).await, start(&network, 2, 10).await];
-        let cluster = Self { correct, divergent: start(&network, 3, 10).await };
+        let mut hosts = Hosts::new(3, Config { state_hash_entries: 10, ..Config::default() });
+        let correct = [hosts.start(1).await, hosts.start(2).await];
+        let cluster = Self { correct, divergent: hosts.start(3).await };
         cluster.write(1).await;
         cluster.divergent.transfer_leadership(leader).await.unwrap();
         cluster
@@ -117,9 +95,12 @@ async fn divergent_leader_stops() {
 /// tie.
 #[tokio::test(start_paused = true)]
 async fn correct_follower_survives_a_hash_that_the_leader_skips() {
-    let network = MemoryNetwork::default();
-    let correct = [start(&network, 1, 20).await, start(&network, 2, 10).await];
-    let cluster = DivergentCluster { correct, divergent: start(&network, 3, 10).await };
+    let mut hosts = hosts(3);
+    let leader = hosts.start(1).await;
+    hosts.config.state_hash_entries = 10;
+    let correct = [leader, hosts.start(2).await];
+    let cluster = DivergentCluster { correct, divergent: hosts.start(3).await };
+
     cluster.write(7).await;
     cluster.divergent.transfer_leadership(1).await.unwrap();
     for n in 0..20 {
@@ -196,7 +177,7 @@ fn hosts(voters: u64) -> Hosts {
     Hosts::new(voters, Config { state_hash_entries: 20, ..Config::default() })
 }
 
-async fn start_as<S: StateMachine>(hosts: &Hosts, id: u64) -> Node<Correct> {
+async fn start_as<S: StateMachine>(hosts: &mut Hosts, id: u64) -> Node<Correct> {
     hosts.start::<S>(id).await.spoken_to_as()
 }
 
@@ -214,13 +195,13 @@ async fn stopped_by_comparison(nodes: &[Node<Correct>], leader: u64) -> Vec<u64>
 
 #[tokio::test(start_paused = true)]
 async fn wrong_learners_do_not_outvote_correct_voters() {
-    let hosts = hosts(3);
+    let mut hosts = hosts(3);
     let nodes = [
         hosts.start(1).await,
         hosts.start(2).await,
-        start_as::<Fees<1, 0>>(&hosts, 3).await,
-        start_as::<Fees<1, 0>>(&hosts, 4).await,
-        start_as::<Fees<1, 0>>(&hosts, 5).await,
+        start_as::<Fees<1, 0>>(&mut hosts, 3).await,
+        start_as::<Fees<1, 0>>(&mut hosts, 4).await,
+        start_as::<Fees<1, 0>>(&mut hosts, 5).await,
     ];
     nodes[0].add_reader(4, addr(4)).await.unwrap();
     nodes[0].add_reader(5, addr(5)).await.unwrap();
@@ -232,22 +213,22 @@ async fn wrong_learners_do_not_outvote_correct_voters() {
 
 #[tokio::test(start_paused = true)]
 async fn equal_hash_from_another_version_counts() {
-    let hosts = hosts(3);
+    let mut hosts = hosts(3);
     let nodes = [
         hosts.start(1).await,
-        start_as::<Fees<0, 1>>(&hosts, 2).await,
-        start_as::<Fees<1, 1>>(&hosts, 3).await,
+        start_as::<Fees<0, 1>>(&mut hosts, 2).await,
+        start_as::<Fees<1, 1>>(&mut hosts, 3).await,
     ];
     assert_eq!(stopped_by_comparison(&nodes, 1).await, [3]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn tie_that_the_leader_cannot_break_is_diagnosed() {
-    let hosts = hosts(3);
+    let mut hosts = hosts(3);
     let nodes = [
         hosts.start(1).await,
-        start_as::<Fees<1, 1>>(&hosts, 2).await,
-        start_as::<Fees<2, 1>>(&hosts, 3).await,
+        start_as::<Fees<1, 1>>(&mut hosts, 2).await,
+        start_as::<Fees<2, 1>>(&mut hosts, 3).await,
     ];
     assert!(stopped_by_comparison(&nodes, 1).await.is_empty());
     let why = nodes[0].why().await.to_string();
@@ -257,11 +238,11 @@ async fn tie_that_the_leader_cannot_break_is_diagnosed() {
 /// Node 3 is outvoted by a leader that is wrong too, and that is down during the rollback.
 #[tokio::test(start_paused = true)]
 async fn rollback_to_the_state_of_a_majority_clears_the_marker() {
-    let hosts = hosts(3);
+    let mut hosts = hosts(3);
     let nodes = [
         hosts.start(1).await,
-        start_as::<Fees<1, 1>>(&hosts, 2).await,
-        start_as::<Fees<2, 1>>(&hosts, 3).await,
+        start_as::<Fees<1, 1>>(&mut hosts, 2).await,
+        start_as::<Fees<2, 1>>(&mut hosts, 3).await,
     ];
     assert_eq!(stopped_by_comparison(&nodes, 2).await, [3]);
     nodes[1].shutdown().await;
@@ -275,13 +256,13 @@ async fn rollback_to_the_state_of_a_majority_clears_the_marker() {
 
 #[tokio::test(start_paused = true)]
 async fn wrong_member_does_not_readmit_its_twin() {
-    let hosts = hosts(5);
+    let mut hosts = hosts(5);
     let nodes = [
         hosts.start(1).await,
         hosts.start(2).await,
         hosts.start(3).await,
-        start_as::<Fees<1, 1>>(&hosts, 4).await,
-        start_as::<Fees<1, 0>>(&hosts, 5).await,
+        start_as::<Fees<1, 1>>(&mut hosts, 4).await,
+        start_as::<Fees<1, 0>>(&mut hosts, 5).await,
     ];
     assert_eq!(stopped_by_comparison(&nodes, 1).await, [5]);
 
@@ -292,8 +273,9 @@ async fn wrong_member_does_not_readmit_its_twin() {
 /// The leader was wrong too, so it has the correct hash only if its replay computes it.
 #[tokio::test(start_paused = true)]
 async fn rollback_of_every_member_clears_the_marker() {
-    let hosts = hosts(2);
-    let nodes = [start_as::<Fees<1, 0>>(&hosts, 1).await, start_as::<Fees<2, 0>>(&hosts, 2).await];
+    let mut hosts = hosts(2);
+    let nodes =
+        [start_as::<Fees<1, 0>>(&mut hosts, 1).await, start_as::<Fees<2, 0>>(&mut hosts, 2).await];
     nodes[0].transfer_leadership(1).await.unwrap();
 
     // Write beyond the comparison, because a commit index is saved only with a later entry.
@@ -310,9 +292,9 @@ async fn rollback_of_every_member_clears_the_marker() {
 
 #[tokio::test(start_paused = true)]
 async fn correct_follower_outlasts_a_wrong_leader_while_a_voter_is_down() {
-    let hosts = Hosts::new(3, Config { state_hash_entries: 2, ..Config::default() });
+    let mut hosts = Hosts::new(3, Config { state_hash_entries: 2, ..Config::default() });
     let nodes =
-        [start_as::<Fees<1, 0>>(&hosts, 1).await, hosts.start(2).await, hosts.start(3).await];
+        [start_as::<Fees<1, 0>>(&mut hosts, 1).await, hosts.start(2).await, hosts.start(3).await];
     nodes[0].transfer_leadership(1).await.unwrap();
     nodes[2].shutdown().await;
 
@@ -336,9 +318,9 @@ async fn moving_leadership_first_lets_the_correct_state_win_an_undecided_vote() 
         log_keep_entries: 1,
         ..Config::default()
     };
-    let hosts = Hosts::new(3, config);
+    let mut hosts = Hosts::new(3, config);
     let nodes =
-        [start_as::<Fees<1, 0>>(&hosts, 1).await, hosts.start(2).await, hosts.start(3).await];
+        [start_as::<Fees<1, 0>>(&mut hosts, 1).await, hosts.start(2).await, hosts.start(3).await];
     nodes[0].transfer_leadership(1).await.unwrap();
     nodes[2].shutdown().await;
     for _ in 0..25 {
@@ -360,7 +342,7 @@ async fn moving_leadership_first_lets_the_correct_state_win_an_undecided_vote() 
 
 /// Gives three voters three different states. The followers lose the tie against the leader, node
 /// 1, and stop.
-async fn cluster_without_a_majority_state(hosts: &Hosts) -> [Node<Correct>; 3] {
+async fn cluster_without_a_majority_state(hosts: &mut Hosts) -> [Node<Correct>; 3] {
     // Without latency, one follower would stop before the other could ask for its hash.
     hosts.network.delay(Duration::from_millis(10));
     let nodes = [
@@ -374,8 +356,8 @@ async fn cluster_without_a_majority_state(hosts: &Hosts) -> [Node<Correct>; 3] {
 
 #[tokio::test(start_paused = true)]
 async fn why_leads_to_a_forced_recovery_if_no_state_has_a_majority() {
-    let hosts = hosts(3);
-    let nodes = cluster_without_a_majority_state(&hosts).await;
+    let mut hosts = hosts(3);
+    let nodes = cluster_without_a_majority_state(&mut hosts).await;
     let fault = nodes[1].status().fault.unwrap();
     assert!(fault.contains("an upgrade") && fault.contains("`RELEASE`"), "{fault}");
 
@@ -397,18 +379,18 @@ async fn why_leads_to_a_forced_recovery_if_no_state_has_a_majority() {
 
 #[tokio::test(start_paused = true)]
 async fn forced_recovery_can_keep_the_state_of_a_stopped_member() {
-    let hosts = hosts(3);
-    let nodes = cluster_without_a_majority_state(&hosts).await;
+    let mut hosts = hosts(3);
+    let nodes = cluster_without_a_majority_state(&mut hosts).await;
     for node in &nodes {
         node.shutdown().await;
     }
 
-    let recover = || hosts.builder::<Fees<1, 0>>(2).recover([1, 3]);
-    let error = recover().start_on(hosts.environment(2)).await.unwrap_err().to_string();
+    let recover = hosts.builder::<Fees<1, 0>>(2).recover([1, 3]);
+    let error = recover.clone().start_on(hosts.environment(2)).await.unwrap_err().to_string();
     assert!(error.contains("docs/runbook.md#state-differs"), "{error}");
-    let environment = hosts.environment(2);
-    environment.disk.remove("diverged").unwrap();
-    let survivor = recover().start_on(environment).await.unwrap();
+
+    hosts.storage[&2].disk.remove("diverged").unwrap();
+    let survivor = recover.start_on(hosts.environment(2)).await.unwrap();
     let kept = survivor.handle().read(()).await.unwrap();
     assert!(kept > 0, "this is not the state of node 2");
 

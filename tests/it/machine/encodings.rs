@@ -7,10 +7,7 @@ use std::{collections::BTreeMap, fmt::Debug, net::IpAddr, path::Path};
 use serde::{Deserialize, Serialize};
 use sixbells::{Builder, Client, Config, Encoding, Error, Node, StartError, StateMachine};
 
-use crate::support::{
-    cluster::{Wait, eventually, free_ports, with_retries},
-    real_time,
-};
+use crate::support::{Wait, eventually, free_ports, real_time, with_retries};
 
 /// Defines a state machine that stores every command and echoes it in responses and query results.
 macro_rules! echo {

@@ -1,28 +1,23 @@
 //! Tests the report of a panic in `apply`, and skipping the command that caused it.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     io::{Read, Write},
     path::Path,
-    sync::{Arc, Mutex},
+    sync::Mutex,
     time::Duration,
 };
 
 use futures_util::future::{join, join_all};
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Builder, Client, ClientConfig, Environment, Error, Handle, Node, Role, StartError,
-    StateMachine, Table,
+    Builder, ClientConfig, Config, Error, Handle, Node, Role, StartError, StateMachine, Table,
     plant::set_apply_cost_hook,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
     storage::Disk,
-    transport::memory::MemoryNetwork,
 };
 
-use crate::support::{
-    cluster::{NodeStorage, addr, eventually, sleep_secs, with_retries},
-    real_time,
-};
+use crate::support::{Cluster, Hosts, addr, eventually, real_time, sleep_secs, with_retries};
 
 /// The bugs that count as fixed. Each test that fixes a bug uses its own number.
 static FIXED: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
@@ -73,19 +68,12 @@ impl StateMachine for List {
     }
 }
 
-#[derive(Default)]
-struct Cluster {
-    network: MemoryNetwork,
-    storage: BTreeMap<u64, NodeStorage>,
-    nodes: BTreeMap<u64, Node<List>>,
-}
-
 const ALL: &[u64] = &[1, 2, 3];
 
-impl Cluster {
+impl Cluster<List> {
     /// Starts three nodes that have applied `Push(1)`. Node 1 is the leader.
-    async fn new() -> Self {
-        let mut cluster = Self::default();
+    async fn with_one_item() -> Self {
+        let mut cluster = Self::on(Hosts::new(3, Config::default()));
         cluster.restart("").await;
         with_retries(async || cluster.handle(1).write_once("first", Push(1)).await).await;
         cluster.nodes[&1].transfer_leadership(1).await.unwrap();
@@ -95,19 +83,10 @@ impl Cluster {
     }
 
     /// Starts nodes concurrently, and returns the errors of those that failed to start.
-    async fn start(&mut self, ids: &[u64], skip: &str) -> Vec<String> {
-        let starts = ids.iter().map(|&id| {
-            let NodeStorage { disk, log } = self.storage.entry(id).or_default().clone();
-            let network = self.network.clone();
-            let environment = Environment {
-                disk: Arc::new(disk),
-                log: Arc::new(log),
-                transport: Box::new(move |me| network.node::<TokioRuntime>(addr(id), me)),
-            };
-            let peers = if ALL.contains(&id) { ALL } else { &[] };
-            let builder = Node::builder(id).peers(peers.iter().map(|id| (*id, addr(*id))));
-            builder.skip_command(skip).start_on(environment)
-        });
+    async fn start_skipping(&mut self, ids: &[u64], skip: &str) -> Vec<String> {
+        let starts = ids
+            .iter()
+            .map(|&id| self.builder(id).skip_command(skip).start_on(self.environment(id)));
         let mut errors = Vec::new();
         for (id, started) in ids.iter().zip(join_all(starts).await) {
             match started {
@@ -118,20 +97,15 @@ impl Cluster {
         errors
     }
 
-    fn power_cut(&mut self) {
-        self.storage.values_mut().for_each(|storage| *storage = storage.crash());
-        self.nodes.clear();
-    }
-
     async fn restart(&mut self, skip: &str) {
         self.power_cut();
-        assert_eq!(self.start(ALL, skip).await, [""; 0]);
+        assert_eq!(self.start_skipping(ALL, skip).await, [""; 0]);
     }
 
     /// Restarts all nodes, and returns the error of one that panics.
     async fn restart_into_panic(&mut self, skip: &str) -> String {
         self.power_cut();
-        let mut errors = self.start(ALL, skip).await;
+        let mut errors = self.start_skipping(ALL, skip).await;
         sleep_secs(5).await;
         errors.extend(self.nodes.values().filter_map(|node| node.status().fault));
         errors.into_iter().next().expect("a node panics")
@@ -139,7 +113,7 @@ impl Cluster {
 
     async fn assert_rejected(&mut self, skip: &str, reason: &str) {
         self.power_cut();
-        let errors = self.start(ALL, skip).await;
+        let errors = self.start_skipping(ALL, skip).await;
         assert_eq!(errors.iter().filter(|e| e.contains(reason)).count(), 3, "{errors:#?}");
     }
 
@@ -180,7 +154,7 @@ fn assert_skipped(result: Result<(), Error>) {
 
 #[tokio::test(start_paused = true)]
 async fn a_skip_keeps_the_other_commands_of_the_entry() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = Cluster::with_one_item().await;
     cluster.handle(1).write_many([Push(2), Buggy(100), Push(3)]).await;
     sleep_secs(5).await;
     let faults: Vec<_> = cluster.nodes.values().filter_map(|node| node.status().fault).collect();
@@ -205,8 +179,8 @@ async fn a_skip_keeps_the_other_commands_of_the_entry() {
 
 #[tokio::test(start_paused = true)]
 async fn a_skip_holds_for_retries_fixed_versions_and_lagging_and_new_members() {
-    let mut cluster = Cluster::new().await;
-    cluster.network.isolate("n3", &["n1", "n2"]);
+    let mut cluster = Cluster::with_one_item().await;
+    cluster.isolate(3);
     let skip = cluster.poison(200).await;
     cluster.network.heal();
     cluster.restart(&skip).await;
@@ -216,7 +190,7 @@ async fn a_skip_holds_for_retries_fixed_versions_and_lagging_and_new_members() {
         cluster.restart(leftover).await;
         cluster.assert_items(&[1]).await;
     }
-    assert_eq!(cluster.start(&[4], &skip).await, [""; 0]);
+    assert_eq!(cluster.start_skipping(&[4], &skip).await, [""; 0]);
     cluster.nodes[&1].add(4, addr(4)).await.unwrap();
     for id in 1..=4 {
         assert_skipped(cluster.handle(id).write_once("poison", Buggy(200)).await);
@@ -226,7 +200,7 @@ async fn a_skip_holds_for_retries_fixed_versions_and_lagging_and_new_members() {
 
 #[tokio::test(start_paused = true)]
 async fn further_panicking_commands_are_skipped_one_by_one() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = Cluster::with_one_item().await;
     let leader = cluster.handle(1);
     leader.write(Push(2)).await.unwrap();
     // Append two entries before the first one commits.
@@ -246,12 +220,10 @@ async fn further_panicking_commands_are_skipped_one_by_one() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_retries_across_the_skip_gets_a_definite_error() {
-    let mut cluster = Cluster::new().await;
-    let transport = cluster.network.client::<TokioRuntime>("client", "sixbells");
+    let mut cluster = Cluster::with_one_item().await;
     let config = ClientConfig { deadline: Duration::from_secs(60), ..ClientConfig::default() };
-    let client =
-        Client::<List>::with_transport::<TokioRuntime>(transport, ["n1", "n2", "n3"], config)
-            .unwrap();
+    let client = cluster.connect::<List>("client", config, ALL);
+
     let operator = async {
         let skip = setting(&cluster.nodes[&1].stopped().await);
         cluster.restart(&skip).await;
@@ -263,7 +235,7 @@ async fn a_client_that_retries_across_the_skip_gets_a_definite_error() {
 /// The power cut loses the commit index, so the replay looks like a first attempt.
 #[tokio::test(start_paused = true)]
 async fn an_acknowledged_command_that_panics_in_a_new_version_is_not_skipped() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = Cluster::with_one_item().await;
     set_fixed(400, true);
     cluster.handle(1).write(Buggy(400)).await.unwrap();
     cluster.assert_items(&[1, 400]).await;
@@ -277,7 +249,7 @@ async fn an_acknowledged_command_that_panics_in_a_new_version_is_not_skipped() {
 
 #[tokio::test(start_paused = true)]
 async fn a_command_that_a_fix_has_applied_is_not_skipped_after_a_rollback() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = Cluster::with_one_item().await;
     let skip = cluster.poison(500).await;
     sleep_secs(5).await;
     cluster.restart_into_panic("").await;
@@ -302,7 +274,7 @@ async fn a_command_that_a_fix_has_applied_is_not_skipped_after_a_rollback() {
 
 #[tokio::test(start_paused = true)]
 async fn a_follower_that_can_apply_the_command_prevents_the_skip() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = Cluster::with_one_item().await;
     cluster.network.delay(Duration::from_millis(20));
     cluster.handle(1).write_once("poison", Buggy(600)).await.unwrap_err();
     let skip = setting(&cluster.nodes[&1].status().fault.unwrap());
@@ -313,17 +285,17 @@ async fn a_follower_that_can_apply_the_command_prevents_the_skip() {
 
 #[tokio::test(start_paused = true)]
 async fn a_skip_needs_every_member_and_a_pledge_survives_a_restart() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = Cluster::with_one_item().await;
     let skip = cluster.poison(700).await;
     let data_name = cluster.read_file(1, "machine");
     cluster.power_cut();
     // Only node 1 can reach both other members, so only node 1 pledges.
     cluster.network.isolate("n3", &["n2"]);
-    let errors = cluster.start(ALL, &skip).await;
+    let errors = cluster.start_skipping(ALL, &skip).await;
     assert!(errors.len() == 3 && errors[1].contains("node 3 has not responded"), "{errors:#?}");
     assert_ne!(cluster.read_file(1, "machine"), data_name, "older builds are locked out");
 
-    let errors = cluster.start(&[1], "").await;
+    let errors = cluster.start_skipping(&[1], "").await;
     assert!(errors[0].contains("node 2 has not responded"), "{errors:#?}");
     cluster.network.heal();
     cluster.restart(&skip).await;
@@ -333,7 +305,7 @@ async fn a_skip_needs_every_member_and_a_pledge_survives_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn a_panic_during_the_replay_fails_the_start_at_once() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = Cluster::with_one_item().await;
     set_fixed(90, true);
     cluster.handle(1).write(Buggy(90)).await.unwrap();
     cluster.handle(1).write(Push(2)).await.unwrap();
@@ -342,7 +314,7 @@ async fn a_panic_during_the_replay_fails_the_start_at_once() {
     set_fixed(90, false);
 
     let started = <TokioRuntime as AsyncRuntime>::Instant::now();
-    let errors = cluster.start(&[1], "").await;
+    let errors = cluster.start_skipping(&[1], "").await;
     assert!(errors[0].contains("start Raft"), "{errors:?}");
     assert!(started.elapsed() < Duration::from_secs(2));
 }
@@ -425,7 +397,7 @@ async fn skips_of_every_release_are_readable() {
 
 #[tokio::test(start_paused = true)]
 async fn following_the_advice_skips_despite_an_apply_backlog() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = Cluster::with_one_item().await;
     set_apply_cost_hook(Some(|node| Duration::from_secs(u64::from(node == 3))));
     for item in 2..=30 {
         cluster.handle(1).write(Push(item)).await.unwrap();

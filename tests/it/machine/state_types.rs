@@ -11,14 +11,12 @@ use std::{
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sixbells::{
-    Config, ContentHash, Environment, EventualNode, Handle, Mode, Node, StartError, StateMachine,
-    Table,
+    Config, ContentHash, EventualNode, Handle, Mode, Node, StartError, StateMachine, Table,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::Disk,
-    transport::memory::MemoryNetwork,
 };
 
-use crate::support::cluster::{NodeStorage, eventually, with_retries};
+use crate::support::{Hosts, eventually, with_retries};
 
 #[expect(clippy::disallowed_types, reason = "applications use hash sets")]
 type Set = std::collections::HashSet<u64>;
@@ -122,43 +120,29 @@ const MODES: [Mode; 2] = [Mode::Strong, Mode::Eventual];
 
 struct Fixture {
     mode: Mode,
-    config: Config,
-    network: MemoryNetwork,
-    storage: BTreeMap<u64, NodeStorage>,
+    hosts: Hosts,
     nodes: BTreeMap<u64, AnyNode<false>>,
 }
 
 impl Fixture {
     /// Starts the first `running` of three members.
     async fn start(mode: Mode, running: u64, snapshot_entries: u64) -> Self {
-        let mut fixture = Self {
-            mode,
-            config: Config { state_hash_entries: 10, snapshot_entries, ..Config::default() },
-            network: MemoryNetwork::default(),
-            storage: (1..=3).map(|id| (id, NodeStorage::default())).collect(),
-            nodes: BTreeMap::new(),
-        };
+        let config = Config { state_hash_entries: 10, snapshot_entries, ..Config::default() };
+        let mut fixture = Self { mode, hosts: Hosts::new(3, config), nodes: BTreeMap::new() };
         for id in 1..=running {
             fixture.restart(id).await;
         }
         fixture
     }
 
-    async fn open<const REVERSED: bool>(&self, id: u64) -> Result<AnyNode<REVERSED>, StartError> {
-        let network = self.network.clone();
-        let environment = Environment {
-            disk: Arc::new(self.storage[&id].disk.clone()),
-            log: Arc::new(self.storage[&id].log.clone()),
-            transport: Box::new(move |identity| {
-                network.node::<TokioRuntime>(format!("n{id}:1"), identity)
-            }),
-        };
-        let peers = (1..=3).map(|id| (id, format!("n{id}:1")));
-        let builder = Node::builder(id).peers(peers).config(self.config.clone());
+    async fn open<const REVERSED: bool>(
+        &mut self,
+        id: u64,
+    ) -> Result<AnyNode<REVERSED>, StartError> {
         if self.mode == Mode::Strong {
-            builder.start_on(environment).await.map(AnyNode::Strong)
+            self.hosts.try_start(id).await.map(AnyNode::Strong)
         } else {
-            builder.start_eventual_with::<TokioRuntime>(environment).await.map(AnyNode::Eventual)
+            self.hosts.try_start_eventual(id).await.map(AnyNode::Eventual)
         }
     }
 
@@ -248,25 +232,16 @@ async fn shared_state_may_be_large_or_have_tables_or_no_snapshot() {
 /// The node first detects the sharing in the snapshot that completes the skip.
 #[tokio::test(start_paused = true)]
 async fn large_shared_state_can_skip_a_command() {
-    let storage = NodeStorage::default();
-    let start = async |skip: &str| {
-        let network = MemoryNetwork::default();
-        let environment = Environment {
-            disk: Arc::new(storage.disk.clone()),
-            log: Arc::new(storage.log.clone()),
-            transport: Box::new(move |me| network.node::<TokioRuntime>("n1:1".to_owned(), me)),
-        };
-        let builder = Node::<Machine<false>>::builder(1).peers([(1, "n1:1")]);
-        builder.skip_command(skip).start_on(environment).await.unwrap()
-    };
-    let node = start("").await;
+    let mut hosts = Hosts::new(1, Config::default());
+    let node = hosts.start::<Machine<false>>(1).await;
     with_retries(async || node.handle().write(Command::Pad).await).await;
     node.handle().write(Command::Deposit).await.unwrap();
     node.handle().write(Command::Panic).await.unwrap_err();
     let skip = crate::machine::skip::setting(&node.stopped().await);
     node.shutdown().await;
 
-    let node = start(&skip).await;
+    let builder = hosts.builder::<Machine<false>>(1).skip_command(skip);
+    let node = builder.start_on(hosts.environment(1)).await.unwrap();
     assert_eq!(with_retries(async || node.handle().read(()).await).await, (1, 0));
 }
 
@@ -312,7 +287,7 @@ async fn diverged_node_names_the_field_and_stays_stopped_until_it_agrees() {
         assert!(error.contains("`queue`") && error.contains("still produces"), "{error}");
 
         fixture.restart(3).await;
-        assert!(fixture.storage[&3].disk.open("diverged").is_err());
+        assert!(fixture.hosts.storage[&3].disk.open("diverged").is_err());
         fixture.write((12..24).map(Command::Enqueue).chain([Command::Deposit])).await;
         fixture.assert_converges_to((1, 0)).await;
     }
@@ -326,7 +301,7 @@ async fn released_divergence_marker_keeps_a_node_stopped() {
     for mode in MODES {
         let mut fixture = Fixture::start(mode, 1, 10_000).await;
         on_node!(fixture.nodes.remove(&1).unwrap(), node => node.shutdown().await);
-        fixture.storage[&1].disk.create("diverged").unwrap().write_all(&marker).unwrap();
+        fixture.hosts.storage[&1].disk.create("diverged").unwrap().write_all(&marker).unwrap();
         let error = fixture.open::<false>(1).await.err().unwrap().to_string();
         assert!(error.contains("`jobs`") && error.contains("can no longer recompute"), "{error}");
     }

@@ -1,20 +1,16 @@
 //! Tests that members agree on a table's rows, whenever each of them flushes.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use sixbells::{
-    Config, Environment, Node, StateMachine, Table,
+    Config, Node, StateMachine, Table,
     runtime::{AsyncRuntime, TokioRuntime},
-    storage::OsDisk,
     why::Cause,
 };
 use tempfile::TempDir;
 
-use crate::support::{
-    cluster::{eventually, with_retries},
-    hosts::Hosts,
-};
+use crate::support::{Cluster, Hosts, eventually, with_retries};
 
 const HASH_ENTRIES: u64 = 10;
 
@@ -78,30 +74,16 @@ impl StateMachine for Users {
     }
 }
 
-/// Three nodes with their tables on disk.
-struct Fixture {
-    nodes: BTreeMap<u64, Node<Users>>,
-    hosts: Hosts,
-    dir: TempDir,
-}
-
-impl Fixture {
-    async fn new() -> Self {
+impl Cluster<Users> {
+    /// Starts three nodes with their tables on disk, in `dir`.
+    async fn with_tables_in(dir: &TempDir) -> Self {
         let config =
             Config { state_hash_entries: HASH_ENTRIES, log_keep_entries: 1, ..Config::default() };
-        let hosts = Hosts::new(3, config);
-        let mut fixture = Self { nodes: BTreeMap::new(), hosts, dir: tempfile::tempdir().unwrap() };
-        for id in 1..=3 {
-            fixture.start(id).await;
-        }
-        fixture.read(1, 0).await;
-        fixture
-    }
-
-    async fn start(&mut self, id: u64) {
-        let disk = Arc::new(OsDisk::open(&self.dir.path().join(id.to_string())).unwrap());
-        let environment = Environment { disk, ..self.hosts.environment(id) };
-        self.nodes.insert(id, self.hosts.builder(id).start_on(environment).await.unwrap());
+        let mut cluster = Self::on(Hosts::new(3, config));
+        cluster.use_real_disks(dir.path());
+        cluster.start_all().await;
+        cluster.read(1, 0).await;
+        cluster
     }
 
     async fn write(&self, command: Command) {
@@ -133,18 +115,19 @@ impl Fixture {
 
 #[tokio::test(start_paused = true)]
 async fn normalized_row_is_the_same_before_and_after_its_flush() {
-    let fixture = Fixture::new().await;
-    fixture.write(Command::Insert(1, "Ann@X".into())).await;
-    fixture.assert_row(1, "ann@x").await;
-    fixture.nodes[&3].snapshot().await.unwrap();
-    fixture.assert_row(0, "root@x").await;
+    let dir = TempDir::new().unwrap();
+    let cluster = Cluster::with_tables_in(&dir).await;
+    cluster.write(Command::Insert(1, "Ann@X".into())).await;
+    cluster.assert_row(1, "ann@x").await;
+    cluster.nodes[&3].snapshot().await.unwrap();
+    cluster.assert_row(0, "root@x").await;
 
-    fixture.write(Command::Append(1, ".ORG".into())).await;
-    fixture.assert_row(1, "ann@x.org").await;
-    fixture.nodes[&2].snapshot().await.unwrap();
+    cluster.write(Command::Append(1, ".ORG".into())).await;
+    cluster.assert_row(1, "ann@x.org").await;
+    cluster.nodes[&2].snapshot().await.unwrap();
 
-    let last = fixture.nodes[&2].status().last_log_index;
-    fixture.write_until(|node| node.status().agreed > last).await;
+    let last = cluster.nodes[&2].status().last_log_index;
+    cluster.write_until(|node| node.status().agreed > last).await;
 }
 
 #[test]
@@ -160,42 +143,44 @@ fn table_outside_a_node_keeps_rows_as_inserted() {
 
 #[tokio::test(start_paused = true)]
 async fn one_unsaveable_row_among_many_is_refused_and_can_be_removed() {
-    let fixture = Fixture::new().await;
+    let dir = TempDir::new().unwrap();
+    let cluster = Cluster::with_tables_in(&dir).await;
 
     // The first cannot be decoded, and the second changes each time that it is.
     for (inserted, held) in [("a b", "a b"), ("a...", "a..")] {
         let inserts = (0..100).map(|id| Command::Insert(id, "ann@x".into()));
-        fixture.nodes[&1].handle().write_many(inserts.collect::<Vec<_>>()).await;
-        fixture.write(Command::Insert(50, inserted.into())).await;
-        fixture.assert_row(50, held).await;
+        cluster.nodes[&1].handle().write_many(inserts.collect::<Vec<_>>()).await;
+        cluster.write(Command::Insert(50, inserted.into())).await;
+        cluster.assert_row(50, held).await;
 
-        let error = fixture.nodes[&2].snapshot().await.unwrap_err().to_string();
+        let error = cluster.nodes[&2].snapshot().await.unwrap_err().to_string();
         assert!(error.contains("cannot be saved"), "{error}");
-        fixture.assert_row(50, held).await;
+        cluster.assert_row(50, held).await;
 
-        fixture.write(Command::Remove(50)).await;
-        assert_eq!(fixture.read(2, 50).await, None);
-        fixture.nodes[&2].snapshot().await.unwrap();
+        cluster.write(Command::Remove(50)).await;
+        assert_eq!(cluster.read(2, 50).await, None);
+        cluster.nodes[&2].snapshot().await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn why_names_the_table_whose_row_blocks_a_snapshot_transfer() {
-    let mut fixture = Fixture::new().await;
-    fixture.nodes.remove(&3).unwrap().shutdown().await;
-    let last = fixture.nodes[&1].status().last_log_index.unwrap();
-    fixture.write_until(|node| node.status().last_log_index > Some(last + 20)).await;
-    for node in fixture.nodes.values() {
+    let dir = TempDir::new().unwrap();
+    let mut cluster = Cluster::with_tables_in(&dir).await;
+    cluster.shut_down(3).await;
+    let last = cluster.nodes[&1].status().last_log_index.unwrap();
+    cluster.write_until(|node| node.status().last_log_index > Some(last + 20)).await;
+    for node in cluster.nodes.values() {
         node.snapshot().await.unwrap();
         eventually("the log is purged", || node.status().purged.is_some_and(|id| id.index > last))
             .await;
     }
-    fixture.write(Command::Insert(1, "a b".into())).await;
-    fixture.start(3).await;
+    cluster.write(Command::Insert(1, "a b".into())).await;
+    cluster.start_node(3).await;
 
     let diagnose = async {
         loop {
-            let mut findings = fixture.nodes[&1].why().await.findings.into_iter();
+            let mut findings = cluster.nodes[&1].why().await.findings.into_iter();
             match findings.find(|finding| finding.cause == Cause::SnapshotStuck) {
                 Some(stuck) => return stuck,
                 None => TokioRuntime::sleep(Duration::from_secs(1)).await,
@@ -206,50 +191,49 @@ async fn why_names_the_table_whose_row_blocks_a_snapshot_transfer() {
     assert!(stuck.evidence[0].contains("`Table<u64, Email>`"), "{stuck:?}");
     assert!(stuck.next.contains("remove the row") && !stuck.next.contains("disk"), "{stuck:?}");
 
-    fixture.write(Command::Insert(1, "ab".into())).await;
-    fixture.assert_row(1, "ab").await;
+    cluster.write(Command::Insert(1, "ab".into())).await;
+    cluster.assert_row(1, "ab").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn backup_that_meets_a_corrupt_page_names_the_file() {
-    let mut fixture = Fixture::new().await;
+    let dir = TempDir::new().unwrap();
+    let mut cluster = Cluster::with_tables_in(&dir).await;
     let inserts = (0..100).map(|id| Command::Insert(id, format!("{id:0>300}@x")));
-    assert!(fixture.nodes[&1].handle().write_many(inserts).await.iter().all(Result::is_ok));
-    fixture.read(3, 0).await;
-    fixture.nodes[&3].snapshot().await.unwrap();
-    fixture.nodes.remove(&3).unwrap().shutdown().await;
+    assert!(cluster.nodes[&1].handle().write_many(inserts).await.iter().all(Result::is_ok));
+    cluster.read(3, 0).await;
+    cluster.nodes[&3].snapshot().await.unwrap();
+    cluster.shut_down(3).await;
 
-    let file = fixture.dir.path().join("3/tables");
+    let file = dir.path().join("3/tables");
     let mut bytes = std::fs::read(&file).unwrap();
     let offset = bytes.windows(5).position(|text| text == b"057@x").unwrap();
     bytes[offset] ^= 1;
     std::fs::write(&file, bytes).unwrap();
-    fixture.start(3).await;
+    cluster.start_node(3).await;
 
-    let error = fixture.nodes[&3].backup(fixture.dir.path().join("backup")).await.unwrap_err();
+    let error = cluster.nodes[&3].backup(dir.path().join("backup")).await.unwrap_err();
     assert!(error.to_string().contains(&file.display().to_string()), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_state_hash_is_a_warning_until_a_hash_succeeds() {
     let has_warning = |node: &Node<Users>| node.status().warnings.concat().contains("cannot hash");
-    let fixture = Fixture::new().await;
+    let dir = TempDir::new().unwrap();
+    let cluster = Cluster::with_tables_in(&dir).await;
 
-    fixture.write(Command::SetBroken(true)).await;
-    fixture.write_until(has_warning).await;
+    cluster.write(Command::SetBroken(true)).await;
+    cluster.write_until(has_warning).await;
 
-    fixture.write(Command::SetBroken(false)).await;
-    fixture.write_until(|node| !has_warning(node)).await;
+    cluster.write(Command::SetBroken(false)).await;
+    cluster.write_until(|node| !has_warning(node)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_state_hash_is_a_warning_in_eventual_mode() {
-    let hosts = Hosts::new(1, Config { state_hash_entries: HASH_ENTRIES, ..Config::default() });
-    let node = hosts
-        .builder::<Users>(1)
-        .start_eventual_with::<TokioRuntime>(hosts.environment(1))
-        .await
-        .unwrap();
+    let mut hosts = Hosts::new(1, Config { state_hash_entries: HASH_ENTRIES, ..Config::default() });
+    let node = hosts.start_eventual::<Users>(1).await;
+
     for is_broken in [true, false] {
         for _ in 0..5 * HASH_ENTRIES {
             node.handle().write(Command::SetBroken(is_broken)).await.unwrap();

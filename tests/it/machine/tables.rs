@@ -1,21 +1,15 @@
 //! Tests state machines with on-disk tables: migration, catch-up, compatibility and corruption.
 
-use std::{collections::BTreeMap, path::Path, process::Command as Program, sync::Arc};
+use std::{collections::BTreeMap, path::Path, process::Command as Program};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Builder, Config, Environment, Handle, StateMachine, Table,
-    runtime::TokioRuntime,
-    storage::{LogEngine, OsDisk, open_log},
-    transport::memory::MemoryNetwork,
+    Builder, Config, Handle, StateMachine, Table,
+    storage::{LogEngine, open_log},
     why::Cause,
 };
 
-use crate::support::{
-    cluster::{addr, eventually, sleep_secs, with_retries},
-    hosts::Hosts,
-    real_time,
-};
+use crate::support::{Hosts, eventually, real_time, sleep_secs, with_retries};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Order {
@@ -176,13 +170,9 @@ async fn backup_saves_tables_whose_data_directory_was_deleted() {
 #[tokio::test(start_paused = true)]
 async fn graceful_restart_replays_no_entries() {
     let dir = tempfile::tempdir().unwrap();
-    let hosts = Hosts::new(1, Config { command_bytes_max: 4 << 20, ..Config::default() });
-    let start = async || {
-        let disk = Arc::new(OsDisk::open(dir.path()).unwrap());
-        let environment = Environment { disk, ..hosts.environment(1) };
-        hosts.builder::<after::Shop>(1).start_on(environment).await.unwrap()
-    };
-    let node = start().await;
+    let mut hosts = Hosts::new(1, Config { command_bytes_max: 4 << 20, ..Config::default() });
+    hosts.use_real_disks(dir.path());
+    let node = hosts.start::<after::Shop>(1).await;
     // Shutdown skips the checkpoint for less than 1 MiB of changes. Use a single write, because a
     // periodic checkpoint between several writes could leave less than that.
     let take = Command::Take(0, "x".repeat(2_000_000));
@@ -190,7 +180,7 @@ async fn graceful_restart_replays_no_entries() {
     let last = node.status().applied;
     node.shutdown().await;
     drop(node);
-    let node = start().await;
+    let node = hosts.start::<after::Shop>(1).await;
     eventually("the node is the leader", || node.ready().is_ok()).await;
     assert!(node.status().snapshot >= last, "{:?} {last:?}", node.status());
     node.shutdown().await;
@@ -200,10 +190,9 @@ async fn graceful_restart_replays_no_entries() {
 #[tokio::test(start_paused = true)]
 async fn small_changes_do_not_rewrite_a_larger_state() {
     let dir = tempfile::tempdir().unwrap();
-    let hosts = Hosts::new(1, Config { command_bytes_max: 4 << 20, ..Config::default() });
-    let disk = Arc::new(OsDisk::open(dir.path()).unwrap());
-    let environment = Environment { disk, ..hosts.environment(1) };
-    let node = hosts.builder::<after::Shop>(1).start_on(environment).await.unwrap();
+    let mut hosts = Hosts::new(1, Config { command_bytes_max: 4 << 20, ..Config::default() });
+    hosts.use_real_disks(dir.path());
+    let node = hosts.start::<after::Shop>(1).await;
     let shop = node.handle();
 
     // A checkpoint holds each key twice, so these take about 1.6 MB.
@@ -228,22 +217,19 @@ async fn small_changes_do_not_rewrite_a_larger_state() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run by .ci/run"]
 async fn lagging_member_receives_tables_in_snapshot() {
-    let (dir, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::default());
-    let start = async |id: u64| {
-        let (dir, network) = (dir.path().join(id.to_string()), network.clone());
-        let environment = Environment {
-            disk: Arc::new(OsDisk::open(&dir).unwrap()),
-            log: open_log(LogEngine::Wal, &dir).unwrap(),
-            transport: Box::new(move |identity| network.node::<TokioRuntime>(addr(id), identity)),
-        };
-        let config = Config {
-            snapshot_entries: 20,
-            log_keep_entries: 5,
-            state_hash_entries: 10,
-            ..real_time::cluster_config()
-        };
-        let builder = real_time::builder::<after::Shop>(id).peers((1..=3).map(|id| (id, addr(id))));
-        builder.config(config).start_on(environment).await.unwrap()
+    let dir = tempfile::tempdir().unwrap();
+    let config = Config {
+        snapshot_entries: 20,
+        log_keep_entries: 5,
+        state_hash_entries: 10,
+        ..real_time::cluster_config()
+    };
+    let mut hosts = Hosts::new(3, config);
+    hosts.use_real_disks(dir.path());
+    let mut start = async |id: u64| {
+        let mut environment = hosts.environment(id);
+        environment.log = open_log(LogEngine::Wal, &dir.path().join(id.to_string())).unwrap();
+        hosts.builder::<after::Shop>(id).start_on(environment).await.unwrap()
     };
     let mut nodes = vec![start(1).await, start(2).await, start(3).await];
     let shop = nodes[0].handle();

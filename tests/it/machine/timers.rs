@@ -13,11 +13,7 @@ use sixbells::{
     runtime::{AsyncRuntime, Runtime, TokioRuntime},
 };
 
-use crate::support::{
-    cluster::{Wait, eventually, sleep_secs, with_retries},
-    hosts::Hosts,
-    real_time,
-};
+use crate::support::{Cluster, Hosts, Wait, eventually, real_time, sleep_secs, with_retries};
 
 /// The active leases with their expiry times, and the number of leases that have expired.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -274,20 +270,20 @@ impl StateMachine for Journal {
 }
 
 /// Starts three nodes, and waits until all of them are ready.
-async fn start_journals(hosts: &Hosts) -> Vec<Node<Journal>> {
-    let nodes = join_all((1..=3).map(|id| hosts.start(id))).await;
-    eventually("the nodes are ready", || nodes.iter().all(|node| node.ready().is_ok())).await;
-    nodes
+async fn start_journals() -> Cluster<Journal> {
+    let mut cluster = Cluster::on(Hosts::new(3, Config::default()));
+    cluster.start_all().await;
+    eventually("the nodes are ready", || cluster.nodes.values().all(|node| node.ready().is_ok()))
+        .await;
+    cluster
 }
 
 /// Applications use `At::order` as an ID, so a shared one would overwrite a row.
 #[tokio::test(start_paused = true)]
 async fn tick_and_command_never_share_an_order() {
-    let hosts = Hosts::new(3, Config::default());
-    let nodes = start_journals(&hosts).await;
-    let leader = nodes.iter().find(|node| node.status().leader == Some(node.status().id));
-    let journal = leader.unwrap().handle();
-    hosts.network.delay(Duration::from_millis(20));
+    let cluster = start_journals().await;
+    let journal = cluster.node(cluster.leader().await).handle();
+    cluster.network.delay(Duration::from_millis(20));
 
     // The leader knows of the timer when it proposes the next command.
     for command in 0..5 {
@@ -302,7 +298,7 @@ async fn tick_and_command_never_share_an_order() {
     });
     join_all(pipelined).await;
 
-    for node in &nodes {
+    for node in cluster.nodes.values() {
         let orders = node.handle().read(()).await.unwrap();
         assert!(orders.len() >= 19, "a tick follows every command: {orders:?}");
         assert!(orders.is_sorted_by(|earlier, later| earlier < later), "{orders:?}");
@@ -311,19 +307,20 @@ async fn tick_and_command_never_share_an_order() {
 
 #[tokio::test(start_paused = true)]
 async fn first_command_has_a_time_after_a_restart_with_a_member_down() {
-    let hosts = Hosts::new(3, Config::default());
     let started = wall_time();
-    let nodes = start_journals(&hosts).await;
+    let mut cluster = start_journals().await;
     // The members exchange their schemas at each maintenance tick.
     sleep_secs(3).await;
 
-    join_all(nodes.iter().map(Node::shutdown)).await;
-    let nodes: [Node<Journal>; 2] = [hosts.start(1).await, hosts.start(2).await];
+    join_all(cluster.nodes.values().map(Node::shutdown)).await;
+    cluster.power_cut();
+    cluster.start_node(1).await;
+    cluster.start_node(2).await;
 
-    let journal = nodes[0].handle();
+    let journal = cluster.node(1).handle();
     let (_, time) = with_retries(async || journal.write_once("first", 1).await).await;
     assert!(time >= started, "{time}");
-    assert_eq!(nodes[0].status().release, Journal::RELEASE);
+    assert_eq!(cluster.status(1).release, Journal::RELEASE);
 
     let mut wait = Wait::new("the timer fires");
     while journal.read(()).await.unwrap().len() < 2 {

@@ -2,70 +2,32 @@
 
 use sixbells::{Error, Role};
 
-use crate::support::{
-    cluster::{eventually, sleep_secs},
-    deployment::Deployment,
-};
-
-const PEERS: [(u64, &str); 3] = [(1, "n1"), (2, "n2"), (3, "n3")];
-
-async fn start_cluster() -> Deployment {
-    let mut deployment = Deployment::default();
-    for (id, addr) in PEERS {
-        deployment.start(id, addr, &PEERS).await;
-    }
-    assert_eq!(deployment.increment("n2", 1, 1).await, 1);
-    deployment
-}
-
-/// Shuts down the node at `from` and moves its storage to the address `to`.
-async fn move_storage(deployment: &mut Deployment, from: &str, to: &str) {
-    deployment.nodes.remove(from).unwrap().shutdown().await;
-    let storage = deployment.storage.remove(from).unwrap();
-    deployment.storage.insert(to.into(), storage);
-}
-
-fn has_voter_addrs(deployment: &Deployment, node_addr: &str, addrs: [&str; 3]) -> bool {
-    deployment.nodes[node_addr]
-        .status()
-        .voters
-        .values()
-        .map(|member| member.addr.as_str())
-        .eq(addrs)
-}
+use crate::support::{Deployment, PEERS, eventually, sleep_secs};
 
 /// When a pod moves to another machine with its disk, its peers must learn the new address.
 #[tokio::test(start_paused = true)]
 async fn peers_learn_new_address_of_moved_member() {
-    let mut deployment = start_cluster().await;
-    move_storage(&mut deployment, "n2", "new2").await;
+    let mut deployment = Deployment::start_cluster().await;
+    deployment.move_storage("n2", "new2").await;
     deployment.start(2, "new2", &[(1, "n1"), (2, "new2"), (3, "n3")]).await;
     for addr in ["n1", "new2", "n3"] {
-        eventually("the node knows the new addresses", || {
-            has_voter_addrs(&deployment, addr, ["n1", "new2", "n3"])
-        })
-        .await;
+        deployment.wait_for_voters(addr, ["n1", "new2", "n3"]).await;
     }
-    deployment.nodes.remove("n1").unwrap().shutdown().await;
+    deployment.stop("n1").await;
     assert_eq!(deployment.increment("new2", 1, 1).await, 2, "the node counts toward the quorum");
 }
 
 /// All addresses change at once, so the nodes must use their new peer lists to elect a leader.
 #[tokio::test(start_paused = true)]
 async fn whole_cluster_can_change_addresses() {
-    let mut deployment = start_cluster().await;
+    let mut deployment = Deployment::start_cluster().await;
     let moved = [(1, "new1"), (2, "new2"), (3, "new3")];
     for ((_, from), (_, to)) in PEERS.into_iter().zip(moved) {
-        move_storage(&mut deployment, from, to).await;
+        deployment.move_storage(from, to).await;
     }
-    for (id, addr) in moved {
-        deployment.start(id, addr, &moved).await;
-    }
+    deployment.start_all(&moved).await;
     for (_, addr) in moved {
-        eventually("the node knows the new addresses", || {
-            has_voter_addrs(&deployment, addr, ["new1", "new2", "new3"])
-        })
-        .await;
+        deployment.wait_for_voters(addr, ["new1", "new2", "new3"]).await;
     }
     assert_eq!(deployment.increment("new3", 1, 1).await, 2);
 }
@@ -74,18 +36,15 @@ async fn whole_cluster_can_change_addresses() {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: run by .ci/run"]
 async fn clone_of_running_member_is_rejected() {
-    let mut deployment = start_cluster().await;
+    let mut deployment = Deployment::start_cluster().await;
     let copied = deployment.storage["n2"].copy();
     deployment.storage.insert("copy".into(), copied);
     deployment.start(2, "copy", &[(1, "n1"), (2, "copy"), (3, "n3")]).await;
     for addr in ["n1", "n3", "copy"] {
-        eventually("the node warns", || {
-            deployment.has_warning(addr, "from a copy of its data directory")
-        })
-        .await;
+        deployment.wait_for_warning(addr, "from a copy of its data directory").await;
     }
     sleep_secs(30).await;
-    assert!(has_voter_addrs(&deployment, "n1", ["n1", "n2", "n3"]));
+    assert!(deployment.has_voters("n1", ["n1", "n2", "n3"]));
     assert_ne!(deployment.nodes["copy"].status().role, Role::Leader);
     let rejected = deployment.nodes["copy"].handle().read(1).await;
     assert!(
@@ -93,7 +52,7 @@ async fn clone_of_running_member_is_rejected() {
         "{rejected:?}"
     );
     assert_eq!(deployment.increment("n2", 1, 1).await, 2, "the original keeps serving");
-    deployment.nodes.remove("copy").unwrap().shutdown().await;
+    deployment.stop("copy").await;
     sleep_secs(15).await;
     assert_eq!(deployment.nodes["n1"].status().warnings, [""; 0]);
 }
@@ -103,15 +62,12 @@ async fn clone_of_running_member_is_rejected() {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: run by .ci/run"]
 async fn detected_clone_stays_excluded_during_partition() {
-    let mut deployment = start_cluster().await;
+    let mut deployment = Deployment::start_cluster().await;
     let copied = deployment.storage["n2"].copy();
     deployment.storage.insert("copy".into(), copied);
     deployment.start(2, "copy", &[(1, "n1"), (2, "copy"), (3, "n3")]).await;
     for addr in ["n1", "n3"] {
-        eventually("the clone is detected", || {
-            deployment.has_warning(addr, "from a copy of its data directory")
-        })
-        .await;
+        deployment.wait_for_warning(addr, "from a copy of its data directory").await;
     }
     for (one, other) in [("n1", "n2"), ("n1", "n3"), ("copy", "n2"), ("copy", "n3")] {
         deployment.network.cut(one, other);
@@ -133,31 +89,22 @@ async fn detected_clone_stays_excluded_during_partition() {
 /// Node 3 moves, then moves back while node 2 is isolated. Node 2 must drop the outdated address.
 #[tokio::test(start_paused = true)]
 async fn isolated_peer_learns_that_member_moved_back() {
-    let mut deployment = start_cluster().await;
-    move_storage(&mut deployment, "n3", "new3").await;
+    let mut deployment = Deployment::start_cluster().await;
+    deployment.move_storage("n3", "new3").await;
     deployment.start(3, "new3", &[(1, "n1"), (2, "n2"), (3, "new3")]).await;
     for addr in ["n1", "n2", "new3"] {
-        eventually("the node knows the new addresses", || {
-            has_voter_addrs(&deployment, addr, ["n1", "n2", "new3"])
-        })
-        .await;
+        deployment.wait_for_voters(addr, ["n1", "n2", "new3"]).await;
     }
     deployment.network.isolate("n2", &["n1", "n3", "new3"]);
-    move_storage(&mut deployment, "new3", "n3").await;
+    deployment.move_storage("new3", "n3").await;
     deployment.start(3, "n3", &PEERS).await;
     for addr in ["n1", "n3"] {
-        eventually("nodes 1 and 3 know the address", || {
-            has_voter_addrs(&deployment, addr, ["n1", "n2", "n3"])
-        })
-        .await;
+        deployment.wait_for_voters(addr, ["n1", "n2", "n3"]).await;
     }
     deployment.network.heal();
-    eventually("node 2 knows the address", || {
-        has_voter_addrs(&deployment, "n2", ["n1", "n2", "n3"])
-    })
-    .await;
+    deployment.wait_for_voters("n2", ["n1", "n2", "n3"]).await;
     sleep_secs(15).await;
-    deployment.nodes.remove("n1").unwrap().shutdown().await;
+    deployment.stop("n1").await;
     assert_eq!(deployment.increment("n2", 1, 1).await, 2, "nodes 2 and 3 can reach each other");
 }
 
@@ -166,21 +113,16 @@ async fn isolated_peer_learns_that_member_moved_back() {
 #[tokio::test(start_paused = true)]
 async fn removal_claim_from_another_cluster_is_ignored() {
     let mut deployment = Deployment::default();
-    let old = [(1, "o1"), (2, "o2"), (3, "o3")];
-    for (id, addr) in old {
-        deployment.start(id, addr, &old).await;
-    }
+    deployment.start_all(&[(1, "o1"), (2, "o2"), (3, "o3")]).await;
     deployment.start(4, "o4", &[]).await;
     deployment.increment("o1", 1, 1).await;
     deployment.nodes["o1"].replace(3, 4, "o4").await.unwrap();
     deployment.increment("o2", 1, 1).await;
-    for (id, addr) in PEERS {
-        deployment.start(id, addr, &PEERS).await;
-    }
+    deployment.start_all(&PEERS).await;
     deployment.increment("n3", 1, 1).await;
     for (from, to) in [("o1", "n1"), ("o2", "n2")] {
-        deployment.nodes.remove(to).unwrap().shutdown().await;
-        move_storage(&mut deployment, from, to).await;
+        deployment.stop(to).await;
+        deployment.move_storage(from, to).await;
     }
     for (id, addr) in &PEERS[..2] {
         deployment.start(*id, addr, &PEERS).await;
@@ -191,7 +133,7 @@ async fn removal_claim_from_another_cluster_is_ignored() {
 
 #[tokio::test(start_paused = true)]
 async fn moved_member_finds_a_leader_that_is_not_in_its_log() {
-    let mut deployment = start_cluster().await;
+    let mut deployment = Deployment::start_cluster().await;
     deployment.nodes["n1"].transfer_leadership(1).await.unwrap();
     deployment.network.isolate("n3", &["n1", "n2"]);
     deployment.start(4, "n4", &[]).await;
@@ -199,7 +141,7 @@ async fn moved_member_finds_a_leader_that_is_not_in_its_log() {
     // Node 4 asks its peers about moves only until it has reached each of them once.
     sleep_secs(15).await;
 
-    move_storage(&mut deployment, "n3", "new3").await;
+    deployment.move_storage("n3", "new3").await;
     deployment.nodes["n1"].transfer_leadership(4).await.unwrap();
 
     deployment.start(3, "new3", &[(1, "n1"), (2, "n2"), (3, "new3")]).await;

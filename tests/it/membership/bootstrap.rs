@@ -2,10 +2,7 @@
 
 use sixbells::{Node, StartError};
 
-use crate::support::{
-    cluster::{Command, Ledger, eventually, sleep_secs},
-    deployment::Deployment,
-};
+use crate::support::{Command, Deployment, Ledger, eventually, sleep_secs};
 
 /// An operator copies a peer list and changes only two of the three addresses. The third node must
 /// not vote in both clusters or apply commands from both.
@@ -28,7 +25,7 @@ async fn node_listed_by_two_clusters_joins_only_one() {
             2,
             "x3 joins the cluster in its own peer list"
         );
-        eventually("b1 warns about node 3", || deployment.has_warning("b1", "node 3")).await;
+        deployment.wait_for_warning("b1", "node 3").await;
         sleep_secs(30).await;
         assert!(
             deployment.nodes["b1"].status().voters.is_empty(),
@@ -87,14 +84,13 @@ async fn every_node_warns_about_mismatched_peer_lists() {
     deployment.start(2, "n2", &[(2, "n2"), (3, "n3")]).await;
     deployment.start(3, "n3", &[(1, "n1"), (2, "n2"), (3, "n3")]).await;
     for addr in ["n1", "n2", "n3"] {
-        eventually("the node warns", || deployment.has_warning(addr, "a different `peers` list"))
-            .await;
+        deployment.wait_for_warning(addr, "a different `peers` list").await;
     }
     sleep_secs(30).await;
     assert!(deployment.nodes.values().all(|node| node.status().voters.is_empty()));
     // Apply the remedy that the warning suggests.
     for (id, addr) in [(1, "n1"), (2, "n2")] {
-        deployment.nodes.remove(addr).unwrap().shutdown().await;
+        deployment.stop(addr).await;
         deployment.start(id, addr, &[(1, "n1"), (2, "n2"), (3, "n3")]).await;
     }
     assert_eq!(deployment.increment("n2", 1, 1).await, 1);
@@ -113,11 +109,10 @@ async fn peer_that_bootstrapped_alone_is_reported() {
     assert_eq!(deployment.increment("n2", 1, 1).await, 1);
     deployment.start(1, "n1", &all).await;
     for addr in ["n1", "n2"] {
-        eventually("the node warns", || deployment.has_warning(addr, "a different `peers` list"))
-            .await;
+        deployment.wait_for_warning(addr, "a different `peers` list").await;
     }
     assert!(deployment.has_warning("n1", "formed a cluster without node 1"));
-    deployment.nodes.remove("n1").unwrap().shutdown().await;
+    deployment.stop("n1").await;
     sleep_secs(15).await;
     assert!(deployment.nodes["n2"].status().warnings.is_empty(), "the warning expires");
 }
@@ -140,8 +135,7 @@ async fn bootstrap_vote_is_released_when_initiator_is_wiped() {
     deployment.start(2, "n2", &all).await;
     deployment.start(1, "n1", &all).await;
     sleep_secs(5).await;
-    deployment.nodes.remove("n1").unwrap().shutdown().await;
-    deployment.storage.remove("n1");
+    deployment.wipe("n1").await;
     deployment.start(1, "n1", &all).await;
     deployment.start(3, "n3", &all).await;
     assert_eq!(deployment.increment("n3", 1, 1).await, 1);
@@ -155,10 +149,7 @@ async fn peer_missing_at_bootstrap_is_reported() {
     deployment.start(1, "n1", &peers).await;
     deployment.start(2, "n2", &peers).await;
     for addr in ["n1", "n2"] {
-        eventually("the node warns", || {
-            deployment.has_warning(addr, "until node 3 at n3 responds")
-        })
-        .await;
+        deployment.wait_for_warning(addr, "until node 3 at n3 responds").await;
     }
     let error = deployment.nodes["n1"].handle().read(1).await.unwrap_err();
     assert!(error.to_string().contains("node 3 at n3"), "{error}");
@@ -176,9 +167,7 @@ async fn peer_missing_at_bootstrap_is_reported() {
 async fn peer_list_warning_clears_when_node_is_added() {
     let peers = [(1, "n1"), (2, "n2"), (3, "n3"), (4, "n4")];
     let mut deployment = Deployment::default();
-    for (id, addr) in &peers[..3] {
-        deployment.start(*id, addr, &peers[..3]).await;
-    }
+    deployment.start_all(&peers[..3]).await;
     eventually("all nodes are ready", || {
         deployment.nodes.values().all(|node| node.ready().is_ok())
     })

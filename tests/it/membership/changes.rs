@@ -8,7 +8,7 @@ use sixbells::{
     why::Cause,
 };
 
-use crate::support::cluster::{Cluster, addr, eventually, sleep_secs};
+use crate::support::{Cluster, addr, eventually, sleep_secs};
 
 fn small_log_config() -> Config {
     Config { snapshot_entries: 50, log_keep_entries: 5, ..Config::default() }

@@ -5,10 +5,7 @@ use std::path::Path;
 use futures_util::FutureExt;
 use sixbells::{Builder, Node, StartError};
 
-use crate::support::{
-    cluster::{Command, Ledger, eventually, free_ports, with_retries},
-    real_time,
-};
+use crate::support::{Command, Ledger, eventually, free_ports, real_time, with_retries};
 
 fn builder(id: u64, dir: &Path, addr: &str) -> Builder<Ledger> {
     Node::builder(id)

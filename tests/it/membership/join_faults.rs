@@ -1,15 +1,15 @@
 //! Tests joins that are interrupted or must be refused, in memory on the paused clock.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
 use sixbells::{
-    Config, Environment, Node, StartError, Why,
+    Config, Node, StartError, Why,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::LogStore,
 };
 
-use crate::support::cluster::{
+use crate::support::{
     Cluster, Command, Ledger, NodeStorage, eventually, sleep_secs, wait_for_why, with_retries,
 };
 
@@ -27,15 +27,6 @@ async fn start(size: u64) -> Cluster {
     cluster
 }
 
-fn environment(cluster: &Cluster, addr: &'static str, storage: &NodeStorage) -> Environment {
-    let network = cluster.network.clone();
-    Environment {
-        disk: Arc::new(storage.disk.clone()),
-        log: Arc::new(storage.log.clone()),
-        transport: Box::new(move |identity| network.node::<TokioRuntime>(addr, identity)),
-    }
-}
-
 async fn join(
     cluster: &Cluster,
     id: u64,
@@ -43,7 +34,7 @@ async fn join(
     storage: &NodeStorage,
     seeds: &[&str],
 ) -> Result<Node<Ledger>, StartError> {
-    let environment = environment(cluster, addr, storage);
+    let environment = storage.environment(&cluster.network, addr);
     Node::builder(id).listen(addr).join(seeds.iter().copied()).start_on(environment).await
 }
 
@@ -258,9 +249,9 @@ async fn interrupt_catch_up() -> Cluster {
 
 #[tokio::test(start_paused = true)]
 async fn learner_without_seeds_moves_during_its_first_catch_up() {
-    let cluster = interrupt_catch_up().await;
+    let mut cluster = interrupt_catch_up().await;
 
-    let environment = environment(&cluster, "moved", &cluster.storage[&4]);
+    let environment = cluster.environment_at(4, "moved");
     let node = Node::<Ledger>::builder(4).listen("moved").start_on(environment).await.unwrap();
     let has_moved = || node.status().learners.get(&4).is_some_and(|member| member.addr == "moved");
     eventually("node 4 catches up at its new address", has_moved).await;

@@ -9,7 +9,7 @@ use sixbells::{
     runtime::{AsyncRuntime, TokioRuntime},
 };
 
-use crate::support::cluster::{Cluster, addr, eventually, sleep_secs};
+use crate::support::{Cluster, addr, eventually, sleep_secs};
 
 /// Starts three voters, and node 4 as a learner.
 async fn cluster_with_learner() -> Cluster {
@@ -17,6 +17,15 @@ async fn cluster_with_learner() -> Cluster {
     let leader = cluster.leader().await;
     cluster.start_empty_node(4).await;
     cluster.node(cluster.others(leader)[0]).add_reader(4, addr(4)).await.unwrap();
+    cluster
+}
+
+/// Starts three voters, each of which prefers the corresponding leader in `preferred`.
+async fn start_preferring(preferred: [u64; 3]) -> Cluster {
+    let mut cluster = Cluster::new(3, Config::default());
+    for (id, leader) in (1..).zip(preferred) {
+        cluster.start_with(id, cluster.builder(id).prefer_leader(leader)).await.unwrap();
+    }
     cluster
 }
 
@@ -29,7 +38,7 @@ async fn learner_serves_requests_and_stays_learner_across_restarts() {
     for node in 1..=4 {
         cluster.node(node).snapshot().await.unwrap();
         cluster.crash(node).await;
-        if node == 4 { cluster.start_added(node).await } else { cluster.start_node(node).await }
+        cluster.start_node(node).await;
     }
     cluster.leader().await;
     sleep_secs(60).await;
@@ -69,25 +78,21 @@ async fn learner_does_not_count_toward_quorum() {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: run by .ci/run"]
 async fn preferred_leader_regains_leadership_after_restart() {
-    let mut cluster = Cluster::new(3, Config::default());
-    cluster.preferred_leaders = [(1, 2), (2, 2), (3, 2)].into();
-    cluster.start_all().await;
+    let mut cluster = start_preferring([2, 2, 2]).await;
     for _ in 0..2 {
         sleep_secs(30).await;
         assert_eq!(cluster.leader().await, 2);
         cluster.crash(2).await;
         sleep_secs(10).await;
         cluster.increment(1, 7, 1).await.unwrap();
-        cluster.start_node(2).await;
+        cluster.start_with(2, cluster.builder(2).prefer_leader(2)).await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: run by .ci/run"]
 async fn conflicting_leader_preferences_cause_no_transfer() {
-    let mut cluster = Cluster::new(3, Config::default());
-    cluster.preferred_leaders = [(1, 2), (2, 1), (3, 1)].into();
-    cluster.start_all().await;
+    let cluster = start_preferring([2, 1, 1]).await;
     let term = cluster.status(cluster.leader().await).term;
     sleep_secs(120).await;
     assert_eq!(cluster.status(1).term, term);
@@ -97,9 +102,7 @@ async fn conflicting_leader_preferences_cause_no_transfer() {
 
 #[tokio::test(start_paused = true)]
 async fn why_reports_removed_preferred_leader() {
-    let mut cluster = Cluster::new(3, Config::default());
-    cluster.preferred_leaders = [(1, 2), (2, 2), (3, 2)].into();
-    cluster.start_all().await;
+    let cluster = start_preferring([2, 2, 2]).await;
     sleep_secs(30).await;
     assert_eq!(cluster.node(1).why().await.findings, []);
     cluster.node(1).remove(2).await.unwrap();

@@ -11,11 +11,8 @@ use sixbells::{
 use tempfile::TempDir;
 
 use crate::support::{
-    cluster::{
-        Cluster, Command, Ledger, Wait, eventually, free_ports, sleep_secs, wait_for_why,
-        with_retries,
-    },
-    real_time,
+    Cluster, Command, Ledger, Wait, eventually, free_ports, real_time, sleep_secs, wait_for_why,
+    with_retries,
 };
 
 /// A node on loopback, with its admin HTTP address and its RPC address.

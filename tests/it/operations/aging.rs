@@ -14,17 +14,14 @@ use std::{
 };
 
 use sixbells::{
-    Client, ClientConfig, Config, Environment, Error, EventualNode, Handle, Mode, Node, StartError,
+    Client, ClientConfig, Config, Error, EventualNode, Handle, Mode, Node, StartError,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::{Disk, LogStore},
-    transport::{
-        BoxFuture, CallError, Lane, Message, Peer, Service, Transport, memory::MemoryNetwork,
-    },
+    transport::{BoxFuture, CallError, Lane, Message, Peer, Service, Transport},
 };
 
 use crate::support::{
-    cluster::{Command, Ledger, NodeStorage, addr, sleep_secs, with_retries},
-    eventual_cluster::{IDS, PausedRuntime},
+    Command, Hosts, IDS, Ledger, NodeStorage, PausedRuntime, addr, sleep_secs, with_retries,
 };
 
 /// The age of the old cluster, in rounds. The young cluster has lived through one.
@@ -131,8 +128,7 @@ impl AnyNode {
 /// Three permanent members, and at times a fourth.
 struct AgingCluster {
     mode: Mode,
-    network: MemoryNetwork,
-    storage: BTreeMap<u64, NodeStorage>,
+    hosts: Hosts,
     nodes: BTreeMap<u64, AnyNode>,
     bytes_sent: Arc<AtomicU64>,
     /// The last ID that a node or a client has taken.
@@ -141,34 +137,7 @@ struct AgingCluster {
 
 impl AgingCluster {
     async fn start(mode: Mode) -> Self {
-        let mut cluster = Self {
-            mode,
-            network: MemoryNetwork::default(),
-            storage: BTreeMap::new(),
-            nodes: BTreeMap::new(),
-            bytes_sent: Arc::default(),
-            last_id: 3,
-        };
-        for id in IDS {
-            cluster.start_node(id).await;
-        }
-        cluster
-    }
-
-    async fn start_node(&mut self, id: u64) {
-        let NodeStorage { disk, log } = self.storage.entry(id).or_default().clone();
-        let network = self.network.clone();
-        let bytes_sent = self.bytes_sent.clone();
-        let environment = Environment {
-            disk: Arc::new(disk),
-            log: Arc::new(log),
-            transport: Box::new(move |identity| {
-                let inner = network.node::<PausedRuntime>(addr(id), identity);
-                Arc::new(CountingTransport { inner, bytes_sent })
-            }),
-        };
-
-        let mut builder = Node::builder(id).config(Config {
+        let config = Config {
             // Rare heartbeats make idle time cheap to simulate.
             heartbeat: Duration::from_millis(400),
             election_timeout: Duration::from_millis(1_200)..Duration::from_secs(2),
@@ -176,11 +145,26 @@ impl AgingCluster {
             log_keep_entries: 10,
             sessions_max: CLIENTS_PER_ROUND,
             ..Config::default()
+        };
+        let mut hosts = Hosts::new(3, config);
+        let bytes_sent = Arc::<AtomicU64>::default();
+        let counter = bytes_sent.clone();
+        hosts.wrap_transport = Arc::new(move |_, inner| {
+            Arc::new(CountingTransport { inner, bytes_sent: counter.clone() })
         });
-        if self.mode == Mode::Eventual || IDS.contains(&id) {
-            builder = builder.peers(
-                IDS.into_iter().chain([id]).map(|id| (id, addr(id))).collect::<BTreeMap<_, _>>(),
-            );
+
+        let mut cluster = Self { mode, hosts, nodes: BTreeMap::new(), bytes_sent, last_id: 3 };
+        for id in IDS {
+            cluster.start_node(id).await;
+        }
+        cluster
+    }
+
+    async fn start_node(&mut self, id: u64) {
+        let environment = self.hosts.environment(id);
+        let mut builder = self.hosts.builder(id);
+        if self.mode == Mode::Eventual && !IDS.contains(&id) {
+            builder = builder.peers([1, 2, 3, id].map(|id| (id, addr(id))));
         }
 
         let node = if self.mode == Mode::Eventual {
@@ -212,9 +196,8 @@ impl AgingCluster {
 
     fn new_client(&mut self) -> Client<Ledger> {
         self.last_id += 1;
-        let transport = self.network.client::<TokioRuntime>(addr(self.last_id), "sixbells");
         let config = ClientConfig { mode: self.mode, ..ClientConfig::default() };
-        Client::with_transport::<TokioRuntime>(transport, IDS.map(addr), config).unwrap()
+        self.hosts.connect(&addr(self.last_id), config, &IDS)
     }
 
     async fn add_and_remove_member(&mut self) {
@@ -225,24 +208,28 @@ impl AgingCluster {
         write(&self.nodes[&id].handle()).await;
 
         self.nodes.remove(&id).unwrap().shutdown().await;
-        self.storage.remove(&id);
+        self.hosts.storage.remove(&id);
         with_retries(async || self.nodes[&1].remove(id).await).await;
     }
 
     /// Writes through each node in turn, for at least one compaction cycle.
     async fn measure(&self) -> Costs {
-        let purged_before = IDS.map(|id| self.storage[&id].log.state().purged);
+        let purged_before = IDS.map(|id| self.hosts.storage[&id].log.state().purged);
         self.bytes_sent.store(0, Relaxed);
 
         let mut peak_disk_bytes = 0;
         for (_, id) in (0..MEASURED_WRITES).zip(IDS.into_iter().cycle()) {
-            peak_disk_bytes = peak_disk_bytes.max(disk_bytes(&self.storage[&id]));
+            peak_disk_bytes = peak_disk_bytes.max(disk_bytes(&self.hosts.storage[&id]));
             write(&self.nodes[&id].handle()).await;
             TokioRuntime::sleep(WRITE_INTERVAL).await;
         }
 
         for (id, before) in IDS.into_iter().zip(purged_before) {
-            assert_ne!(self.storage[&id].log.state().purged, before, "node {id} did not compact");
+            assert_ne!(
+                self.hosts.storage[&id].log.state().purged,
+                before,
+                "node {id} did not compact"
+            );
         }
 
         let bytes_sent_per_write = self.bytes_sent.load(Relaxed) / MEASURED_WRITES;

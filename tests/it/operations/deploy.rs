@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::{
     operations::admin,
-    support::cluster::{Command, eventually, with_retries},
+    support::{Command, eventually, with_retries},
 };
 
 fn read_repo_file(path: &str) -> String {

@@ -13,11 +13,8 @@ use sixbells::{
 };
 
 use crate::support::{
-    cluster::{
-        Cluster, Command, Ledger, NodeStorage, eventually, free_ports, sleep_secs,
-        wait_for_finding, with_retries,
-    },
-    eventual_cluster::EventualCluster,
+    Cluster, Command, EventualCluster, Ledger, NodeStorage, eventually, free_ports, sleep_secs,
+    wait_for_finding, with_retries,
 };
 
 fn causes(why: &Why) -> Vec<Cause> {
@@ -114,9 +111,7 @@ async fn eventual_node_reports_and_rebuilds_corrupt_snapshot() {
     cluster.converge().await;
     sleep_secs(1).await;
     [1, 2].iter().for_each(|id| corrupt_snapshot(&cluster.storage[id].disk));
-    cluster.nodes.remove(&3).unwrap().shutdown().await;
-    cluster.storage.insert(3, NodeStorage::default());
-    cluster.start_node(3).await;
+    cluster.restart_on(3, NodeStorage::default()).await;
     eventually("node 3 has caught up", || cluster.final_count(3) == cluster.final_count(1)).await;
     assert_eq!(cluster.funds(3).await, 93);
     assert!(causes(&cluster.nodes[&3].why().await).contains(&Cause::DamagedDisk));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use sixbells::{Client, ClientConfig, Config, runtime::TokioRuntime};
+use sixbells::{Client, ClientConfig, Config};
 use tempfile::NamedTempFile;
 use tokio::{io::AsyncReadExt, net::TcpListener};
 use tracing::{
@@ -11,11 +11,7 @@ use tracing::{
     dispatcher::{self, DefaultGuard},
 };
 
-use crate::support::{
-    cluster::{Cluster, Command, Ledger, Wait, addr, sleep_secs},
-    deployment::Deployment,
-    logging, real_time,
-};
+use crate::support::{Cluster, Command, Deployment, Ledger, Wait, logging, real_time, sleep_secs};
 
 /// Captures this thread's log until it is dropped.
 struct CapturedLog {
@@ -63,10 +59,7 @@ async fn stopped_follower_causes_few_warnings_even_under_reads() {
 #[tokio::test(start_paused = true)]
 async fn client_logs_one_slow_write_of_a_burst() {
     let cluster = Cluster::start(1, Config::default()).await;
-    let transport = cluster.network.client::<TokioRuntime>("client", "sixbells");
-    let config = real_time::client_config();
-    let client =
-        Client::<Ledger>::with_transport::<TokioRuntime>(transport, [addr(1)], config).unwrap();
+    let client = cluster.connect::<Ledger>("client", real_time::client_config(), &[1]);
     cluster.network.delay(Duration::from_millis(600));
     let log = CapturedLog::new(Level::INFO);
 

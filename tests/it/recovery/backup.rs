@@ -6,9 +6,9 @@ use sixbells::{Builder, Client, Config, Encoding, Error, Handle, LogEngine, Node
 use tempfile::TempDir;
 
 use crate::support::{
-    cluster::{Command, Ledger, free_ports, with_retries},
+    Command, Ledger,
     fixture_machine::{self, EXPECTED, Shop},
-    real_time,
+    free_ports, real_time, with_retries,
 };
 
 /// Directories and addresses of three members.

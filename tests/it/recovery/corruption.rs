@@ -8,7 +8,7 @@ use sixbells::{
     storage::{Disk, LogStore, MemoryLog},
 };
 
-use crate::support::cluster::{Cluster, NodeStorage, eventually};
+use crate::support::{Cluster, NodeStorage, eventually};
 
 fn expect_corruption(result: Result<(), StartError>) -> String {
     match result {

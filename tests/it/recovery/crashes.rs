@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use sixbells::{Config, Error};
 
-use crate::support::cluster::{Cluster, sleep_secs};
+use crate::support::{Cluster, Command, sleep_secs};
 
 const KEYS: u64 = 5;
 const ROUNDS: u32 = 30;
@@ -67,7 +67,7 @@ async fn inject_random_fault(cluster: &mut Cluster, rng: &mut StdRng) {
                 storage.log.hold();
             }
             let handle = cluster.node(running[0]).handle();
-            let doomed = handle.write(crate::support::cluster::Command::Add(KEYS, 1));
+            let doomed = handle.write(Command::Add(KEYS, 1));
             drop(futures_util::future::select(Box::pin(doomed), Box::pin(sleep_secs(1))).await);
             cluster.power_cut();
             cluster.start_all().await;

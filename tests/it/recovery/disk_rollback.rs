@@ -2,7 +2,7 @@
 
 use sixbells::{Config, Error, Role};
 
-use crate::support::cluster::{Cluster, addr, eventually, sleep_secs};
+use crate::support::{Cluster, addr, eventually, sleep_secs};
 
 /// A rolled-back follower has lost entries that it acknowledged and that may have been committed on
 /// that basis, so it must not vote again. The leader warns, the follower stops, and the rest of the

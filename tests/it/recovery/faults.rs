@@ -3,7 +3,7 @@
 use futures_util::future::{join, join_all};
 use sixbells::{Config, Error, Role};
 
-use crate::support::cluster::{Cluster, Command, eventually, sleep_secs};
+use crate::support::{Cluster, Command, eventually, sleep_secs};
 
 /// A command that panics in `apply` is already committed, so it stops every node that learns of the
 /// commit, including the next leader. The cluster stays down until the command is skipped or a
@@ -163,7 +163,7 @@ async fn handle_fails_after_node_stops() {
     cluster.start_node(1).await;
     cluster.leader().await;
     let after_shutdown = cluster.node(1).handle();
-    cluster.nodes.remove(&1).unwrap().shutdown().await;
+    cluster.shut_down(1).await;
     assert!(matches!(after_shutdown.write(Command::Add(1, 1)).await, Err(Error::Stopped(_))));
     assert!(matches!(after_shutdown.read(1).await, Err(Error::Stopped(_))));
 }

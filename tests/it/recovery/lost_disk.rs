@@ -11,10 +11,7 @@ use sixbells::{
     why::Cause,
 };
 
-use crate::support::{
-    cluster::{Cluster, NodeStorage, addr, eventually, sleep_secs, wait_for_finding},
-    faulty_disk::{DiskFaults, FaultyDisk},
-};
+use crate::support::{Cluster, NodeStorage, addr, eventually, sleep_secs, wait_for_finding};
 
 /// An injected bug: a transport that does not verify the peer's disk ID.
 #[derive(Debug)]
@@ -141,10 +138,8 @@ async fn wiped_first_node_does_not_bootstrap_second_cluster() {
 #[tokio::test(start_paused = true)]
 async fn deleted_data_directory_fails_readiness_but_not_liveness() {
     // A node monitors only a disk that reports its free space, as a real one does.
-    let faults = DiskFaults::default();
-    faults.report_free(1 << 40);
     let mut cluster = Cluster::new(3, Config::default());
-    cluster.wrap_disk = Box::new(move |_, disk| Arc::new(FaultyDisk(disk, faults.clone())));
+    cluster.use_faulty_disks().report_free(1 << 40);
     cluster.start_all().await;
     cluster.increment(1, 1, 1).await.unwrap();
     eventually("node 2 is ready", || cluster.node(2).ready().is_ok()).await;

@@ -7,10 +7,7 @@ use serde::{Deserialize, Serialize};
 use sixbells::{Builder, Config, Node, StartError, StateMachine};
 use tempfile::TempDir;
 
-use crate::support::{
-    cluster::{eventually, free_ports, wait_for_why, with_retries},
-    real_time,
-};
+use crate::support::{eventually, free_ports, real_time, wait_for_why, with_retries};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Notes(Vec<String>);

@@ -9,25 +9,11 @@ use sixbells::{
     storage::Disk,
 };
 
-use crate::support::{
-    cluster::{Command, eventually, sleep_secs, with_retries},
-    deployment::Deployment,
-};
-
-const PEERS: [(u64, &str); 3] = [(1, "n1"), (2, "n2"), (3, "n3")];
-
-async fn start_cluster() -> Deployment {
-    let mut deployment = Deployment::default();
-    for (id, addr) in PEERS {
-        deployment.start(id, addr, &PEERS).await;
-    }
-    assert_eq!(deployment.increment("n2", 1, 1).await, 1);
-    deployment
-}
+use crate::support::{Command, Deployment, PEERS, eventually, sleep_secs, with_retries};
 
 /// Force-recovers node 1 while it is partitioned from the other two nodes, which keep serving.
 async fn create_split_brain() -> Deployment {
-    let mut deployment = start_cluster().await;
+    let mut deployment = Deployment::start_cluster().await;
     deployment.stop("n1").await;
     deployment.network.isolate("n1", &["n2", "n3"]);
     deployment.recover(1, "n1", &PEERS, &[2, 3]).await.unwrap();
@@ -41,7 +27,7 @@ async fn create_split_brain() -> Deployment {
 }
 
 async fn assert_writes_fenced(deployment: &Deployment, addr: &str) {
-    eventually("the node warns", || deployment.has_warning(addr, "split brain")).await;
+    deployment.wait_for_warning(addr, "split brain").await;
     let rejected = deployment.nodes[addr].handle().write(Command::Add(1, 1)).await;
     assert!(
         matches!(&rejected, Err(Error::Unavailable(reason)) if reason.contains("split brain")),
@@ -52,7 +38,7 @@ async fn assert_writes_fenced(deployment: &Deployment, addr: &str) {
 /// A member that still responds is not lost, and recovering without it would cause a split brain.
 #[tokio::test(start_paused = true)]
 async fn forced_recovery_is_rejected_while_lost_nodes_respond() {
-    let mut deployment = start_cluster().await;
+    let mut deployment = Deployment::start_cluster().await;
     deployment.stop("n1").await;
     let error = deployment.recover(1, "n1", &PEERS, &[2, 3]).await.unwrap_err();
     assert!(error.to_string().contains("is not lost: it responds"), "{error}");
@@ -129,7 +115,7 @@ async fn recovered_cluster_stays_fenced_after_survivor_stops() {
 /// The recovered node probes only the old addresses, so members that moved must contact it.
 #[tokio::test(start_paused = true)]
 async fn former_members_at_new_addresses_fence_recovered_node() {
-    let mut deployment = start_cluster().await;
+    let mut deployment = Deployment::start_cluster().await;
     for (_, addr) in PEERS {
         deployment.stop(addr).await;
     }
@@ -151,18 +137,15 @@ async fn former_members_at_new_addresses_fence_recovered_node() {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: run by .ci/run"]
 async fn empty_cluster_is_fenced_while_member_with_data_runs() {
-    let mut deployment = start_cluster().await;
+    let mut deployment = Deployment::start_cluster().await;
     deployment.start(4, "n4", &[]).await;
     deployment.nodes["n1"].replace(3, 4, "n4").await.unwrap();
     for (_, addr) in PEERS {
-        deployment.stop(addr).await;
-        deployment.storage.remove(addr);
+        deployment.wipe(addr).await;
     }
-    for (id, addr) in PEERS {
-        deployment.start(id, addr, &PEERS).await;
-    }
+    deployment.start_all(&PEERS).await;
     for (_, addr) in PEERS {
-        eventually("the node warns", || deployment.has_warning(addr, "node 4 has the data")).await;
+        deployment.wait_for_warning(addr, "node 4 has the data").await;
         let error = deployment.nodes[addr].handle().write(Command::Add(1, 1)).await.unwrap_err();
         assert!(error.is_definite() && error.to_string().contains("empty disks"), "{error}");
     }
@@ -171,10 +154,7 @@ async fn empty_cluster_is_fenced_while_member_with_data_runs() {
     assert_eq!(deployment.increment("n3", 1, 5).await, 5, "stopping node 4 lifts the fence");
     sleep_secs(15).await;
     deployment.start(4, "n4", &[]).await;
-    eventually("the node warns", || {
-        deployment.has_warning("n1", "probably a decommissioned machine")
-    })
-    .await;
+    deployment.wait_for_warning("n1", "probably a decommissioned machine").await;
     assert_eq!(
         deployment.increment("n1", 1, 1).await,
         6,
@@ -184,23 +164,20 @@ async fn empty_cluster_is_fenced_while_member_with_data_runs() {
 
 #[tokio::test(start_paused = true)]
 async fn empty_cluster_reports_no_staleness_bound_once_fenced() {
-    let mut deployment = start_cluster().await;
+    let mut deployment = Deployment::start_cluster().await;
     deployment.start(4, "n4", &[]).await;
     deployment.nodes["n1"].replace(3, 4, "n4").await.unwrap();
     deployment.stop("n4").await;
     for (_, addr) in PEERS {
-        deployment.stop(addr).await;
-        deployment.storage.remove(addr);
+        deployment.wipe(addr).await;
     }
-    for (id, addr) in PEERS {
-        deployment.start(id, addr, &PEERS).await;
-    }
+    deployment.start_all(&PEERS).await;
     let handle = deployment.nodes["n1"].handle();
     with_retries(async || handle.read_within(Duration::ZERO, 1).await).await;
     assert!(handle.read_with_age(1).await.unwrap().age.is_some());
 
     deployment.start(4, "n4", &[]).await;
-    eventually("the node warns", || deployment.has_warning("n1", "node 4 has the data")).await;
+    deployment.wait_for_warning("n1", "node 4 has the data").await;
     assert_eq!(handle.read_with_age(1).await.unwrap().age, None);
 }
 
@@ -259,10 +236,9 @@ async fn grow_cluster() -> Deployment {
 #[tokio::test(start_paused = true)]
 async fn wiped_seed_node_does_not_serve_as_new_cluster() {
     let mut deployment = grow_cluster().await;
-    deployment.stop("n1").await;
-    deployment.storage.remove("n1");
+    deployment.wipe("n1").await;
     deployment.start(1, "n1", &ALONE).await;
-    eventually("the node warns", || deployment.has_warning("n1", "node 1 has lost its data")).await;
+    deployment.wait_for_warning("n1", "node 1 has lost its data").await;
     let wiped = deployment.nodes["n1"].handle();
     assert!(matches!(wiped.write(Command::Add(1, 1)).await, Err(Error::Unavailable(_))));
     assert!(matches!(wiped.read(1).await, Err(Error::Unavailable(_))));
@@ -276,10 +252,9 @@ async fn wiped_seed_node_does_not_serve_as_new_cluster() {
 #[tokio::test(start_paused = true)]
 async fn wiped_seed_node_restarts_fenced_until_contact_has_ceased() {
     let mut deployment = grow_cluster().await;
-    deployment.stop("n1").await;
-    deployment.storage.remove("n1");
+    deployment.wipe("n1").await;
     deployment.start(1, "n1", &ALONE).await;
-    eventually("the node warns", || deployment.has_warning("n1", "has lost its data")).await;
+    deployment.wait_for_warning("n1", "has lost its data").await;
 
     deployment.network.isolate("n1", &["n2", "n3"]);
     for _ in 0..2 {
@@ -333,11 +308,10 @@ async fn restored_single_node_is_fenced_until_the_old_cluster_stops() {
     let backup = dir.path().join("backup");
     deployment.nodes["n1"].backup(&backup).await.unwrap();
 
-    deployment.stop("n1").await;
-    deployment.storage.remove("n1");
+    deployment.wipe("n1").await;
     deployment.start_with(1, "n1", &ALONE, |builder| builder.restore(&backup)).await.unwrap();
 
-    eventually("the node warns", || deployment.has_warning("n1", "a second cluster")).await;
+    deployment.wait_for_warning("n1", "a second cluster").await;
     let error = deployment.nodes["n1"].handle().write(Command::Add(1, 1)).await.unwrap_err();
     assert!(error.is_definite() && error.to_string().contains("deliberate restore"), "{error}");
     assert_eq!(deployment.increment("n3", 1, 1).await, 2);
@@ -360,7 +334,7 @@ async fn new_node_is_told_to_drop_a_leftover_restore() {
 /// Two members move at once, and must learn each other's address through the third.
 #[tokio::test(start_paused = true)]
 async fn members_that_move_together_find_each_other() {
-    let mut deployment = start_cluster().await;
+    let mut deployment = Deployment::start_cluster().await;
     for (id, from, to) in [(1, "n1", "new1"), (2, "n2", "new2")] {
         deployment.stop(from).await;
         let disk = deployment.storage.remove(from).unwrap();
@@ -386,7 +360,7 @@ async fn members_that_move_together_find_each_other() {
 /// All members move and none knows the others' addresses. `why` must not blame the network.
 #[tokio::test(start_paused = true)]
 async fn why_reports_address_change_when_all_members_moved() {
-    let mut deployment = start_cluster().await;
+    let mut deployment = Deployment::start_cluster().await;
     let moved = [(1, "n1", "new1"), (2, "n2", "new2"), (3, "n3", "new3")];
     for (_, from, to) in moved {
         deployment.stop(from).await;
@@ -414,9 +388,8 @@ async fn why_reports_address_change_when_all_members_moved() {
 /// RPCs from different peers must not toggle the warning, which would flood the log.
 #[tokio::test(start_paused = true)]
 async fn wiped_member_warning_does_not_flap() {
-    let mut deployment = start_cluster().await;
-    deployment.stop("n1").await;
-    deployment.storage.remove("n1");
+    let mut deployment = Deployment::start_cluster().await;
+    deployment.wipe("n1").await;
     deployment.start(1, "n1", &PEERS).await;
     let (mut previous, mut changes) = (Vec::new(), 0);
     for _ in 0..600 {

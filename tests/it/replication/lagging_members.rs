@@ -1,6 +1,6 @@
 //! Tests lagging members: how much log the leader retains for them, and when a learner is promoted.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use futures_util::future::{Either, join_all, select};
 use sixbells::{
@@ -9,17 +9,12 @@ use sixbells::{
     storage::LogId,
 };
 
-use crate::support::{
-    cluster::{Cluster, addr, eventually},
-    slow_link::{SlowLink, SlowTransport},
-};
+use crate::support::{Cluster, SlowLink, addr, eventually};
 
 async fn cluster_with_slow_link(config: Config) -> (Cluster, SlowLink) {
     let link = SlowLink::default();
     let mut cluster = Cluster::new(3, config);
-    let shared = link.clone();
-    cluster.wrap_transport =
-        Arc::new(move |_, inner| Arc::new(SlowTransport(inner, shared.clone())));
+    cluster.use_link(&link);
     cluster.start_all().await;
     (cluster, link)
 }

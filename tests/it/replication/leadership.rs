@@ -8,7 +8,7 @@ use sixbells::{
     runtime::{AsyncRuntime, Instant, TokioRuntime},
 };
 
-use crate::support::cluster::{Cluster, addr, eventually, sleep_secs};
+use crate::support::{Cluster, addr, eventually, sleep_secs};
 
 fn now() -> <TokioRuntime as AsyncRuntime>::Instant {
     <TokioRuntime as AsyncRuntime>::Instant::now()
@@ -184,7 +184,7 @@ async fn shutdown_transfers_leadership_within_election_timeout() {
         let old = cluster.leader().await;
         cluster.increment(old, 7, 1).await.unwrap();
         let started = now();
-        cluster.nodes.remove(&old).unwrap().shutdown().await;
+        cluster.shut_down(old).await;
         let survivor = *cluster.nodes.keys().next().unwrap();
         cluster.increment(survivor, 7, 1).await.unwrap();
         assert!(now() - started < cluster.config.election_timeout.start, "{:?}", now() - started);
@@ -203,7 +203,7 @@ async fn shutdown_without_quorum_does_not_hang() {
         cluster.crash(id).await;
     }
     let started = now();
-    cluster.nodes.remove(&leader).unwrap().shutdown().await;
+    cluster.shut_down(leader).await;
     assert!(now() - started < Duration::from_secs(2), "{:?}", now() - started);
 }
 

@@ -1,6 +1,6 @@
 //! Tests the safeguards that sixbells adds to openraft for rare schedules.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use futures_util::{FutureExt, future::join};
 use sixbells::{
@@ -11,20 +11,13 @@ use sixbells::{
     transport::Kind,
 };
 
-use crate::support::{
-    cluster::{Cluster, eventually, sleep_secs},
-    recording_transport::{RecordingTransport, Traffic},
-};
+use crate::support::{Cluster, Traffic, eventually, sleep_secs};
 
 /// Starts three nodes that purge their logs after each snapshot. Node 2 is the leader.
 async fn start_cluster() -> (Cluster, Traffic) {
     let config = Config { snapshot_entries: u64::MAX, log_keep_entries: 0, ..Config::default() };
     let mut cluster = Cluster::new(3, config);
-    let traffic = Traffic::default();
-    let recorded = traffic.clone();
-    cluster.wrap_transport = Arc::new(move |id, inner| {
-        Arc::new(RecordingTransport::new(inner, &recorded, None).with_caller(id))
-    });
+    let traffic = cluster.record_traffic();
     cluster.start_all().await;
     cluster.increment(2, 0, 0).await.unwrap();
     cluster.node(2).transfer_leadership(2).await.unwrap();

@@ -19,10 +19,7 @@ use sixbells::{
 };
 use tempfile::TempDir;
 
-use crate::support::{
-    cluster::{Command, Ledger, Wait, eventually, free_ports, with_retries},
-    real_time,
-};
+use crate::support::{Command, Ledger, Wait, eventually, free_ports, real_time, with_retries};
 
 /// A cluster on real ports and directories.
 struct RealCluster {

@@ -3,7 +3,7 @@
 
 use sixbells::{Config, Error, Role};
 
-use crate::support::cluster::{Cluster, addr, eventually};
+use crate::support::{Cluster, addr, eventually};
 
 /// This would hang or take minutes if any part of the node bypassed `runtime` and `transport` to
 /// use a real clock, thread or socket.

@@ -17,10 +17,7 @@ use sixbells::{
     why::Cause,
 };
 
-use crate::support::{
-    cluster::{Cluster, eventually, sleep_secs},
-    recording_transport::{RecordingTransport, Traffic},
-};
+use crate::support::{Cluster, Traffic, eventually, sleep_secs};
 
 /// A transport that delays every snapshot chunk, and can drop the first reply to each chunk.
 #[derive(Debug)]
@@ -64,12 +61,11 @@ impl Transport for FlakyTransport {
 }
 
 /// Starts a cluster in which one follower is down and needs entries that were purged. Returns the
-/// cluster, the leader and that follower.
+/// cluster, the leader, that follower and the cluster's traffic.
 async fn cluster_with_lagging_follower(
     chunk_delay: Duration,
     drop_replies: bool,
-    traffic: &Traffic,
-) -> (Cluster, u64, u64) {
+) -> (Cluster, u64, u64, Traffic) {
     let snapshot_timeout = Duration::from_secs(20);
     let config = Config {
         snapshot_entries: u64::MAX,
@@ -78,12 +74,16 @@ async fn cluster_with_lagging_follower(
         snapshot_timeout,
         ..Config::default()
     };
-    let (mut cluster, traffic) = (Cluster::new(3, config), traffic.clone());
+    let mut cluster = Cluster::new(3, config);
     cluster.wrap_transport = Arc::new(move |_, inner| {
-        let flaky =
-            FlakyTransport { inner, chunk_delay, drop_replies, chunks_sent: AtomicU64::new(0) };
-        Arc::new(RecordingTransport::new(Arc::new(flaky), &traffic, None))
+        Arc::new(FlakyTransport {
+            inner,
+            chunk_delay,
+            drop_replies,
+            chunks_sent: AtomicU64::new(0),
+        })
     });
+    let traffic = cluster.record_traffic();
     cluster.start_all().await;
     let leader = cluster.leader().await;
     let lagging = cluster.others(leader)[0];
@@ -96,7 +96,7 @@ async fn cluster_with_lagging_follower(
         cluster.status(leader).purged.is_some_and(|id| id.index > 100)
     })
     .await;
-    (cluster, leader, lagging)
+    (cluster, leader, lagging, traffic)
 }
 
 /// Counts the transfers that were started, by looking for the snapshot's magic bytes in the chunks.
@@ -110,9 +110,8 @@ fn transfers_started(traffic: &Traffic) -> usize {
 /// If a lost reply restarted the transfer, a large snapshot would never arrive over a lossy link.
 #[tokio::test(start_paused = true)]
 async fn interrupted_transfer_resumes() {
-    let traffic = Traffic::default();
-    let (mut cluster, _, lagging) =
-        cluster_with_lagging_follower(Duration::ZERO, true, &traffic).await;
+    let (mut cluster, _, lagging, traffic) =
+        cluster_with_lagging_follower(Duration::ZERO, true).await;
     sleep_secs(5).await;
     assert_eq!(transfers_started(&traffic), 0, "nothing is sent to a member that is down");
     cluster.start_node(lagging).await;
@@ -130,9 +129,8 @@ async fn interrupted_transfer_resumes() {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: run by .ci/run"]
 async fn slow_transfer_completes_and_why_reports_progress() {
-    let traffic = Traffic::default();
-    let (mut cluster, leader, lagging) =
-        cluster_with_lagging_follower(Duration::from_secs(3), false, &traffic).await;
+    let (mut cluster, leader, lagging, traffic) =
+        cluster_with_lagging_follower(Duration::from_secs(3), false).await;
     cluster.start_node(lagging).await;
     sleep_secs(25).await;
     let why = cluster.node(leader).why().await;
@@ -154,9 +152,8 @@ fn corrupt_snapshot(cluster: &Cluster, node: u64) {
 /// The leader must rebuild a corrupt snapshot instead of sending it repeatedly.
 #[tokio::test(start_paused = true)]
 async fn corrupt_snapshot_is_not_sent() {
-    let traffic = Traffic::default();
-    let (mut cluster, leader, lagging) =
-        cluster_with_lagging_follower(Duration::ZERO, false, &traffic).await;
+    let (mut cluster, leader, lagging, traffic) =
+        cluster_with_lagging_follower(Duration::ZERO, false).await;
     corrupt_snapshot(&cluster, leader);
     cluster.start_node(lagging).await;
     assert_eq!((cluster.converged_value(199).await, transfers_started(&traffic)), (1, 1));
@@ -165,8 +162,7 @@ async fn corrupt_snapshot_is_not_sent() {
 /// A manual snapshot must not report success because of an up-to-date but corrupt file.
 #[tokio::test(start_paused = true)]
 async fn manual_snapshot_replaces_corrupt_snapshot() {
-    let (mut cluster, leader, _) =
-        cluster_with_lagging_follower(Duration::ZERO, false, &Traffic::default()).await;
+    let (mut cluster, leader, ..) = cluster_with_lagging_follower(Duration::ZERO, false).await;
     for _round in 0..2 {
         corrupt_snapshot(&cluster, leader);
         cluster.node(leader).snapshot().await.unwrap();

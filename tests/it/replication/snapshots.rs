@@ -10,12 +10,7 @@ use sixbells::{
     transport::Kind,
 };
 
-use crate::support::{
-    cluster::{Cluster, eventually, sleep_secs},
-    faulty_disk::{DiskFaults, FaultyDisk},
-    real_time,
-    recording_transport::{RecordingTransport, Traffic},
-};
+use crate::support::{Cluster, DiskFaults, FaultyDisk, eventually, real_time, sleep_secs};
 
 fn small_log_config() -> Config {
     Config {
@@ -123,11 +118,8 @@ async fn manual_snapshot_is_durable() {
 /// and then counts toward the quorum again.
 #[tokio::test(start_paused = true)]
 async fn lagging_follower_catches_up_from_snapshot_and_log() {
-    let traffic = Traffic::default();
-    let shared_traffic = traffic.clone();
     let mut cluster = Cluster::new(3, small_log_config());
-    cluster.wrap_transport =
-        Arc::new(move |_, inner| Arc::new(RecordingTransport::new(inner, &shared_traffic, None)));
+    let traffic = cluster.record_traffic();
     cluster.start_all().await;
     let leader = cluster.leader().await;
     let (lagging, other) = (cluster.others(leader)[0], cluster.others(leader)[1]);
@@ -155,10 +147,8 @@ async fn lagging_follower_catches_up_from_snapshot_and_log() {
 }
 
 async fn cluster_with_faulty_disks(config: Config) -> (Cluster, DiskFaults) {
-    let faults = DiskFaults::default();
     let mut cluster = Cluster::new(3, config);
-    let shared = faults.clone();
-    cluster.wrap_disk = Box::new(move |_, disk| Arc::new(FaultyDisk(disk, shared.clone())));
+    let faults = cluster.use_faulty_disks();
     cluster.start_all().await;
     let leader = cluster.leader().await;
     cluster.increment(leader, 1, 1).await.unwrap();

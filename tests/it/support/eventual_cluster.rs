@@ -1,22 +1,17 @@
-//! The test harness for eventual mode: three replicas on an in-memory network and disks.
+//! The harness for eventual mode: replicas on an in-memory network and disks.
 //!
 //! Its tests pause tokio's clock, and the nodes' wall clocks follow that clock.
 
-use std::{cell::Cell, collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::{Deref, DerefMut},
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
-use sixbells::{
-    Client, ClientConfig, Config, Environment, Error, EventualNode, Node, StateMachine,
-    runtime::{AsyncRuntime, Instant, OptionalSend, Runtime, TokioRuntime},
-    transport::memory::MemoryNetwork,
-};
+use sixbells::{Client, ClientConfig, Config, Error, EventualNode, Node, StateMachine};
 
-use crate::support::{
-    cluster::{NodeStorage, Wait, eventually},
-    faulty_disk::{DiskFaults, FaultyDisk},
-    recording_transport::{RecordingTransport, Traffic},
-    tokio_delegate::delegate_to_tokio,
-};
+use crate::support::{Hosts, NodeStorage, PausedRuntime, Traffic, Wait, addr, eventually};
 
 /// An account that cannot be overdrawn.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -51,37 +46,102 @@ impl StateMachine for Account {
     }
 }
 
+/// The initial members of a cluster of three.
 pub(crate) const IDS: [u64; 3] = [1, 2, 3];
-pub(crate) const ADDRS: [&str; 3] = ["a:1", "b:2", "c:3"];
 
-pub(crate) struct EventualCluster {
-    pub(crate) network: MemoryNetwork,
-    pub(crate) storage: BTreeMap<u64, NodeStorage>,
-    pub(crate) nodes: BTreeMap<u64, EventualNode<Account>>,
-    pub(crate) config: Config,
-    /// Injects disk faults into the nodes that start after it is set.
-    pub(crate) gate: DiskFaults,
+/// The running nodes of a cluster. Dereferences to their [`Hosts`], for faults.
+///
+/// [`EventualCluster::start`] creates three replicas of an [`Account`]. For another size or state
+/// machine, use [`EventualCluster::on`].
+pub(crate) struct EventualCluster<S: StateMachine = Account> {
+    pub(crate) nodes: BTreeMap<u64, EventualNode<S>>,
     /// The requests that the nodes have sent.
     pub(crate) traffic: Traffic,
+    hosts: Hosts,
+}
+
+impl<S: StateMachine> EventualCluster<S> {
+    /// Creates a cluster without starting any of its nodes.
+    pub(crate) fn on(mut hosts: Hosts) -> Self {
+        Self { nodes: BTreeMap::new(), traffic: hosts.record_traffic(), hosts }
+    }
+
+    /// Starts the initial members that are not running, and waits until all have made contact.
+    pub(crate) async fn start_all(&mut self) {
+        for id in 1..=self.size {
+            if !self.nodes.contains_key(&id) {
+                self.start_node(id).await;
+            }
+        }
+        for node in self.nodes.values() {
+            eventually("each node has contacted its peers", || node.status().waits_for.is_none())
+                .await;
+        }
+    }
+
+    /// Starts or restarts a node on its existing storage.
+    pub(crate) async fn start_node(&mut self, id: u64) {
+        self.start_node_at(id, &addr(id)).await;
+    }
+
+    /// Starts node `id` at `node_addr`. Its peers are the initial members and itself.
+    pub(crate) async fn start_node_at(&mut self, id: u64, node_addr: &str) {
+        let mut peers: BTreeMap<_, _> = (1..=self.size).map(|id| (id, addr(id))).collect();
+        peers.insert(id, node_addr.to_owned());
+        let builder = Node::builder(id).peers(peers).config(self.config.clone());
+        let node = builder.start_eventual_with::<PausedRuntime>(self.environment_at(id, node_addr));
+        self.nodes.insert(id, node.await.unwrap());
+    }
+
+    pub(crate) async fn shut_down(&mut self, id: u64) {
+        self.nodes.remove(&id).unwrap().shutdown().await;
+    }
+
+    pub(crate) async fn restart(&mut self, id: u64) {
+        self.shut_down(id).await;
+        self.start_node(id).await;
+    }
+
+    /// Restarts node `id` on `storage`, and returns its previous storage.
+    pub(crate) async fn restart_on(&mut self, id: u64, storage: NodeStorage) -> NodeStorage {
+        self.shut_down(id).await;
+        let previous = self.storage.insert(id, storage).unwrap();
+        self.start_node(id).await;
+        previous
+    }
+
+    /// Returns a client with the network address `name`, which tries the nodes `ids` in order.
+    pub(crate) fn client(&self, name: &str, config: ClientConfig, ids: &[u64]) -> Client<S> {
+        self.connect(name, config, ids)
+    }
+
+    /// Returns the number of operations that are final on node `id`.
+    pub(crate) fn final_count(&self, id: u64) -> u64 {
+        self.nodes[&id].status().stable
+    }
+
+    /// Waits until all nodes have the same operations and all of them are final.
+    pub(crate) async fn converge(&self) {
+        eventually("all nodes converge", || {
+            let statuses: Vec<_> = self.nodes.values().map(EventualNode::status).collect();
+            let (have, stable) = (&statuses[0].have, statuses[0].stable);
+            let total: u64 = have.values().sum();
+            statuses.iter().all(|s| s.have == *have && s.stable == stable && stable == total)
+        })
+        .await;
+    }
 }
 
 impl EventualCluster {
     /// Creates a cluster without starting any of its nodes.
     pub(crate) fn new(config: Config) -> Self {
-        let (network, nodes) = (MemoryNetwork::default(), BTreeMap::new());
-        let storage = IDS.iter().map(|id| (*id, NodeStorage::default())).collect();
-        Self {
-            network,
-            storage,
-            nodes,
-            config,
-            gate: DiskFaults::default(),
-            traffic: Traffic::default(),
-        }
+        Self::on(Hosts::new(3, config))
     }
 
     pub(crate) async fn start(config: Config) -> Self {
-        Self::new(config).start_all().await
+        let mut cluster = Self::new(config);
+        cluster.start_all().await;
+        cluster
     }
 
     /// Starts three nodes with the default configuration.
@@ -89,70 +149,15 @@ impl EventualCluster {
         Self::start(Config::default()).await
     }
 
-    async fn start_all(mut self) -> Self {
-        for id in IDS {
-            self.start_node(id).await;
-        }
-        self.wait_for_peers().await
-    }
-
     /// Starts three nodes. The clock of node 2 is 5 s behind, which the configuration tolerates.
     pub(crate) async fn start_with_lagging_clock() -> Self {
         let config = Config { clock_ahead_max: Duration::from_secs(30), ..Config::default() };
         let mut cluster = Self::new(config);
-        for id in [1, 3] {
-            cluster.start_node(id).await;
-        }
-        cluster.start_node_on::<PausedRuntime<5>>(2).await;
-        cluster.wait_for_peers().await
-    }
-
-    async fn wait_for_peers(self) -> Self {
-        let cluster = self;
-        for id in IDS {
-            let is_connected = || cluster.nodes[&id].status().waits_for.is_none();
-            eventually("each node has contacted its peers", is_connected).await;
-        }
+        let environment = cluster.environment(2);
+        let lagging = cluster.builder(2).start_eventual_with::<PausedRuntime<5>>(environment);
+        cluster.nodes.insert(2, lagging.await.unwrap());
+        cluster.start_all().await;
         cluster
-    }
-
-    pub(crate) async fn start_node(&mut self, id: u64) {
-        self.start_node_on::<PausedRuntime>(id).await;
-    }
-
-    /// Starts node `id` at `addr` on its current disk.
-    pub(crate) async fn start_node_at(&mut self, id: u64, addr: &'static str) {
-        let peers = IDS.into_iter().zip(ADDRS).chain([(id, addr)]);
-        self.start_with_peers::<PausedRuntime>(id, peers.collect()).await;
-    }
-
-    /// Starts node 4 at `d:4` on an empty disk.
-    pub(crate) async fn start_fourth_node(&mut self) {
-        self.storage.insert(4, NodeStorage::default());
-        self.start_node_at(4, "d:4").await;
-    }
-
-    async fn start_node_on<R: Runtime>(&mut self, id: u64) {
-        self.start_with_peers::<R>(id, IDS.into_iter().zip(ADDRS).collect()).await;
-    }
-
-    async fn start_with_peers<R: Runtime>(&mut self, id: u64, peers: BTreeMap<u64, &'static str>) {
-        let (network, storage) = (self.network.clone(), self.storage[&id].clone());
-        let traffic = self.traffic.clone();
-        let addr = peers[&id];
-        let environment = Environment {
-            disk: Arc::new(FaultyDisk(storage.disk, self.gate.clone())),
-            log: Arc::new(storage.log),
-            transport: Box::new(move |identity| {
-                Arc::new(
-                    RecordingTransport::new(network.node::<R>(addr, identity), &traffic, None)
-                        .with_caller(id),
-                )
-            }),
-        };
-        let builder = Node::builder(id).peers(peers).config(self.config.clone());
-        let node = builder.start_eventual_with::<R>(environment).await.unwrap();
-        self.nodes.insert(id, node);
     }
 
     /// Withdraws `amount` through node `id`, retrying until the node accepts writes. It may still
@@ -172,22 +177,6 @@ impl EventualCluster {
         self.nodes[&id].handle().read(()).await.unwrap()
     }
 
-    /// Returns the number of operations that are final on node `id`.
-    pub(crate) fn final_count(&self, id: u64) -> u64 {
-        self.nodes[&id].status().stable
-    }
-
-    /// Waits until all nodes have the same operations and all of them are final.
-    pub(crate) async fn converge(&self) {
-        eventually("all nodes converge", || {
-            let statuses: Vec<_> = self.nodes.values().map(EventualNode::status).collect();
-            let (have, stable) = (&statuses[0].have, statuses[0].stable);
-            let total: u64 = have.values().sum();
-            statuses.iter().all(|s| s.have == *have && s.stable == stable && stable == total)
-        })
-        .await;
-    }
-
     /// Waits for convergence, and asserts that the balance is `funds` on every node.
     pub(crate) async fn assert_converges_to(&self, funds: u64) {
         self.converge().await;
@@ -195,55 +184,18 @@ impl EventualCluster {
             assert_eq!(self.funds(id).await, funds, "node {id}");
         }
     }
+}
 
-    /// Returns a client with the network address `name`, which tries `addrs` in order.
-    pub(crate) fn client(
-        &self,
-        name: &str,
-        config: ClientConfig,
-        addrs: &[&str],
-    ) -> Client<Account> {
-        let transport = self.network.client::<TokioRuntime>(name, "sixbells");
-        let addrs = addrs.iter().copied();
-        Client::with_transport::<TokioRuntime>(transport, addrs, config).unwrap()
+impl<S: StateMachine> Deref for EventualCluster<S> {
+    type Target = Hosts;
+
+    fn deref(&self) -> &Hosts {
+        &self.hosts
     }
 }
 
-thread_local! {
-    /// The time that blocking work, such as a background replay, takes on a [`PausedRuntime`].
-    pub(crate) static BLOCKING_DELAY: Cell<Duration> = const { Cell::new(Duration::ZERO) };
-}
-
-/// A tokio runtime whose wall clock advances with tokio's paused clock, and is `LAG_SECS` behind.
-#[derive(Debug)]
-pub(crate) struct PausedRuntime<const LAG_SECS: u64 = 0>;
-
-impl<const LAG_SECS: u64> AsyncRuntime for PausedRuntime<LAG_SECS> {
-    delegate_to_tokio!();
-
-    type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
-    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
-
-    fn thread_rng() -> Self::ThreadLocalRng {
-        TokioRuntime::thread_rng()
-    }
-}
-
-impl<const LAG_SECS: u64> Runtime for PausedRuntime<LAG_SECS> {
-    async fn blocking<T: Send + 'static>(
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> io::Result<T> {
-        let delay = BLOCKING_DELAY.get();
-        if !delay.is_zero() {
-            TokioRuntime::sleep(delay).await;
-        }
-        TokioRuntime::blocking(work).await
-    }
-
-    fn wall() -> Duration {
-        type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
-        thread_local!(static BEGAN: (TokioInstant, Duration) = (TokioInstant::now(), TokioRuntime::wall()));
-        let (started, wall_time) = BEGAN.with(|started| *started);
-        (wall_time + (TokioInstant::now() - started)).saturating_sub(Duration::from_secs(LAG_SECS))
+impl<S: StateMachine> DerefMut for EventualCluster<S> {
+    fn deref_mut(&mut self) -> &mut Hosts {
+        &mut self.hosts
     }
 }

@@ -8,7 +8,7 @@ use std::{
 
 use sixbells::storage::{Disk, DiskFile, DiskReader, MemoryDisk};
 
-use crate::support::cluster::eventually;
+use crate::support::{Hosts, eventually};
 
 /// Controls the faults of a [`FaultyDisk`] disk. Clones share the same state.
 #[derive(Clone, Debug, Default)]
@@ -70,6 +70,16 @@ impl DiskFaults {
         let mut state = self.state();
         state.rejected_writes += u64::from(state.full);
         if state.full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+}
+
+impl Hosts {
+    /// Returns the controls for the disks of the nodes that start from now on.
+    pub(crate) fn use_faulty_disks(&mut self) -> DiskFaults {
+        let faults = DiskFaults::default();
+        let shared = faults.clone();
+        self.wrap_disk = Box::new(move |_, disk| Arc::new(FaultyDisk(disk, shared.clone())));
+        faults
     }
 }
 

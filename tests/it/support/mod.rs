@@ -1,13 +1,21 @@
 //! Harnesses and test doubles that the topics share.
 
-pub(crate) mod cluster;
-pub(crate) mod deployment;
-pub(crate) mod eventual_cluster;
-pub(crate) mod faulty_disk;
+mod cluster;
+mod deployment;
+mod eventual_cluster;
+mod faulty_disk;
 pub(crate) mod fixture_machine;
-pub(crate) mod hosts;
+mod hosts;
+mod ledger;
 pub(crate) mod logging;
+mod paused_runtime;
 pub(crate) mod real_time;
-pub(crate) mod recording_transport;
-pub(crate) mod slow_link;
-pub(crate) mod tokio_delegate;
+mod recording_transport;
+mod slow_link;
+mod tokio_delegate;
+mod wait;
+
+pub(crate) use self::{
+    cluster::*, deployment::*, eventual_cluster::*, faulty_disk::*, hosts::*, ledger::*,
+    paused_runtime::*, real_time::free_ports, recording_transport::*, slow_link::*, wait::*,
+};

@@ -1,8 +1,9 @@
-//! Settings for tests that need real sockets, files or threads, and so cannot pause the clock.
+//! Settings and ports for tests that need real sockets, files or threads, and so cannot pause the
+//! clock.
 //!
 //! A busy machine can exceed the default timeouts. These are long enough to detect only a hang.
 
-use std::time::Duration;
+use std::{iter, mem, net::TcpListener, ops::Range, sync::Mutex, time::Duration};
 
 use sixbells::{
     Builder, ClientConfig, Config, Node, StateMachine, Why,
@@ -47,4 +48,30 @@ pub(crate) fn findings(why: &Why) -> Vec<&Finding> {
     const SLOWNESS: [Cause; 4] =
         [Cause::SlowDisk, Cause::SlowCode, Cause::SlowNetwork, Cause::ElectionStorm];
     why.findings.iter().filter(|finding| !SLOWNESS.contains(&finding.cause)).collect()
+}
+
+/// Returns `count` free loopback addresses that no other test will use.
+pub(crate) fn free_ports(count: usize) -> Vec<String> {
+    static PORTS: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut ports = PORTS.lock().unwrap();
+    let candidates = iter::from_fn(|| {
+        if ports.start == ports.end {
+            *ports = reserve_port_block();
+        }
+        ports.next().map(|port| format!("127.0.0.1:{port}"))
+    });
+    candidates.filter(|addr| TcpListener::bind(addr).is_ok()).take(count).collect()
+}
+
+/// Reserves ports below the ranges that the kernel and the test kit assign from. The first port of
+/// the block stays bound until this process exits, which keeps other test runs out.
+fn reserve_port_block() -> Range<u16> {
+    const BLOCK_SIZE: u16 = 25;
+    for first in (4_000..7_000).step_by(BLOCK_SIZE.into()) {
+        if let Ok(reservation) = TcpListener::bind(("127.0.0.1", first)) {
+            mem::forget(reservation);
+            return first + 1..first + BLOCK_SIZE;
+        }
+    }
+    panic!("all blocks of test ports are in use");
 }

@@ -14,6 +14,8 @@ use sixbells::{
     transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, RpcError, Service, Transport},
 };
 
+use crate::support::Hosts;
+
 /// The last protocol version without relaying.
 pub(crate) const OLDER_PROTOCOL: u16 = 12;
 
@@ -60,21 +62,37 @@ pub(crate) struct RecordingTransport {
     traffic: Traffic,
     /// Requests of this kind are sent twice.
     duplicate_kind: Option<Kind>,
+    /// The ID of the sending node, which is needed to block its RPCs.
     caller: Option<u64>,
 }
 
 impl RecordingTransport {
-    pub(crate) fn new(
-        inner: Arc<dyn Transport>,
-        traffic: &Traffic,
-        duplicate_kind: Option<Kind>,
-    ) -> Self {
-        Self { inner, traffic: traffic.clone(), duplicate_kind, caller: None }
+    /// Wraps the transport of a client.
+    pub(crate) fn new(inner: Arc<dyn Transport>, traffic: &Traffic) -> Self {
+        Self { inner, traffic: traffic.clone(), duplicate_kind: None, caller: None }
+    }
+}
+
+impl Hosts {
+    /// Records the requests of the nodes that start from now on, on top of any other wrapper.
+    pub(crate) fn record_traffic(&mut self) -> Traffic {
+        self.record(None)
     }
 
-    /// Sets the ID of the sending node, which is needed to block its RPCs.
-    pub(crate) fn with_caller(self, node: u64) -> Self {
-        Self { caller: Some(node), ..self }
+    /// Like [`Self::record_traffic`], but also sends each request of `kind` twice.
+    pub(crate) fn duplicate_requests(&mut self, kind: Kind) -> Traffic {
+        self.record(Some(kind))
+    }
+
+    fn record(&mut self, duplicate_kind: Option<Kind>) -> Traffic {
+        let traffic = Traffic::default();
+        let shared = traffic.clone();
+        let wrap = self.wrap_transport.clone();
+        self.wrap_transport = Arc::new(move |id, inner| {
+            let plain = RecordingTransport::new(wrap(id, inner), &shared);
+            Arc::new(RecordingTransport { duplicate_kind, caller: Some(id), ..plain })
+        });
+        traffic
     }
 }
 

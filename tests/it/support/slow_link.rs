@@ -11,6 +11,8 @@ use sixbells::{
     transport::{BoxFuture, CallError, Lane, Message, Peer, Service, Transport},
 };
 
+use crate::support::Hosts;
+
 /// The settings of the slow link, shared by all clones. Messages use the limited bandwidth one at a
 /// time, except for votes and heartbeats, which bypass the limit.
 #[derive(Clone, Debug, Default)]
@@ -53,8 +55,17 @@ impl SlowLink {
     }
 }
 
+impl Hosts {
+    /// Sends the requests of the nodes that start from now on through `link`.
+    pub(crate) fn use_link(&mut self, link: &SlowLink) {
+        let link = link.clone();
+        self.wrap_transport =
+            Arc::new(move |_, inner| Arc::new(SlowTransport(inner, link.clone())));
+    }
+}
+
 #[derive(Debug)]
-pub(crate) struct SlowTransport(pub(crate) Arc<dyn Transport>, pub(crate) SlowLink);
+struct SlowTransport(Arc<dyn Transport>, SlowLink);
 
 impl Transport for SlowTransport {
     fn call<'a>(
