@@ -9,7 +9,7 @@ use sixbells::{
 };
 use tempfile::TempDir;
 
-use crate::support::{Command, Ledger, eventually, free_ports, with_retries};
+use crate::support::{Command, Ledger, TcpCluster, eventually, free_ports, with_retries};
 
 fn pem(label: &str, der: &[u8]) -> String {
     const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
@@ -93,35 +93,19 @@ async fn joining_requires_admin_rights() {
     founder.shutdown().await;
 }
 
-/// An eventual-mode cluster that uses a shared secret.
-struct Replicas {
-    dir: TempDir,
-    addrs: Vec<String>,
-    secret: Secret,
-}
-
-impl Replicas {
-    fn new(size: usize) -> Self {
-        Self { dir: TempDir::new().unwrap(), addrs: free_ports(size), secret: Secret::generate() }
-    }
-
-    async fn start(&self, id: u64, config: Config) -> EventualNode<Ledger> {
-        let builder = Node::builder(id).peers((1..).zip(&self.addrs)).secret(self.secret.clone());
-        let builder = builder.data_dir(self.dir.path().join(id.to_string())).config(config);
-        builder.start_eventual().await.unwrap()
-    }
-
-    async fn read_only_client(&self) -> Client<Ledger> {
-        let credential: Secret = self.secret.credential(Rights::Read).unwrap().parse().unwrap();
-        let config = ClientConfig { mode: Mode::Eventual, ..ClientConfig::default() };
-        Client::connect_tls(&self.addrs, config, credential).await.unwrap()
-    }
+/// Connects a client with read rights to a cluster in eventual mode.
+async fn read_only_client(cluster: &TcpCluster<Ledger>, secret: &Secret) -> Client<Ledger> {
+    let credential: Secret = secret.credential(Rights::Read).unwrap().parse().unwrap();
+    let config = ClientConfig { mode: Mode::Eventual, ..ClientConfig::default() };
+    Client::connect_tls(&cluster.addrs, config, credential).await.unwrap()
 }
 
 #[tokio::test]
 async fn a_read_only_client_does_not_acknowledge_revocations() {
-    let cluster = Replicas::new(2);
-    let start = async |id| cluster.start(id, Config::default()).await;
+    let secret = Secret::generate();
+    let cluster = TcpCluster::with_config(2, Config::default());
+    let start =
+        async |id| cluster.builder(id).secret(secret.clone()).start_eventual().await.unwrap();
     let add = async |node: &EventualNode<Ledger>, key: &str| {
         with_retries(async || node.handle().write_once(key, Command::Add(1, 1)).await).await
     };
@@ -143,7 +127,7 @@ async fn a_read_only_client_does_not_acknowledge_revocations() {
     let owner = &nodes[index];
     let successor = &nodes[1 - index];
 
-    let monitor = cluster.read_only_client().await;
+    let monitor = read_only_client(&cluster, &secret).await;
     let mut listing = monitor.revoked_answers_of(&cluster.addrs[index], 0);
     let notice = listing.next().await.unwrap();
     // Requesting the next revocation is what acknowledges. There is none, so the request waits.
@@ -157,11 +141,12 @@ async fn a_read_only_client_does_not_acknowledge_revocations() {
 
 #[tokio::test]
 async fn a_read_only_client_does_not_advance_the_clock() {
-    let cluster = Replicas::new(1);
+    let secret = Secret::generate();
     let config = Config { clock_ahead_max: Duration::from_secs(3_600), ..Config::default() };
-    let node = cluster.start(1, config).await;
+    let cluster = TcpCluster::<Ledger>::with_config(1, config);
+    let node = cluster.builder(1).secret(secret.clone()).start_eventual().await.unwrap();
     with_retries(async || node.handle().write_once("first", Command::Add(1, 1)).await).await;
-    let client = cluster.read_only_client().await;
+    let client = read_only_client(&cluster, &secret).await;
     let timestamp_after_read = async |stamp: u64| {
         let token = serde_json::json!({"seen": [], "stamp": stamp});
         let mut session = client.session(serde_json::from_value::<Token>(token).unwrap());

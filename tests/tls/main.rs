@@ -14,7 +14,8 @@ mod secret;
 mod support {
     mod ledger;
     pub(crate) mod real_time;
+    mod tcp_cluster;
     mod wait;
 
-    pub(crate) use self::{ledger::*, real_time::free_ports, wait::*};
+    pub(crate) use self::{ledger::*, real_time::free_ports, tcp_cluster::*, wait::*};
 }

@@ -3,61 +3,31 @@
 use std::{io::Write, net::TcpStream, time::Duration};
 
 use sixbells::{
-    AdminClient, Builder, Client, ClientConfig, Config, Error, Mode, Node, Refusal, Rights, Secret,
-    Tls,
+    AdminClient, Builder, Client, ClientConfig, Config, Error, Mode, Refusal, Rights, Secret, Tls,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
     why::Cause,
 };
 use tempfile::TempDir;
 
-use crate::support::{Command, Ledger, eventually, free_ports, wait_for_finding, with_retries};
+use crate::support::{Command, Ledger, TcpCluster, eventually, wait_for_finding, with_retries};
 
 type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
 
 /// The minimum election timeout, which is long because the test machine may be slow.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(800);
 
-struct TlsCluster {
-    dir: TempDir,
-    addrs: Vec<String>,
-    nodes: Vec<Option<Node<Ledger>>>,
+/// Starts three nodes, with the settings that `configure` adds.
+async fn start_cluster(
+    configure: &dyn Fn(Builder<Ledger>) -> Builder<Ledger>,
+) -> TcpCluster<Ledger> {
+    let election_timeout = ELECTION_TIMEOUT..2 * ELECTION_TIMEOUT;
+    let mut cluster = TcpCluster::with_config(3, Config { election_timeout, ..Config::default() });
+    cluster.start_all(configure).await;
+    cluster
 }
 
-impl TlsCluster {
-    async fn start(tls: &dyn Fn() -> Option<Tls>) -> Self {
-        let (dir, addrs) = (TempDir::new().unwrap(), free_ports(3));
-        let mut cluster = Self { dir, addrs, nodes: vec![None, None, None] };
-        for index in 0..3 {
-            cluster.restart(index, tls()).await;
-        }
-        cluster
-    }
-
-    fn builder(&self, index: usize, tls: Option<Tls>) -> Builder<Ledger> {
-        let id = index as u64 + 1;
-        let election_timeout = ELECTION_TIMEOUT..2 * ELECTION_TIMEOUT;
-        let builder = Node::builder(id)
-            .peers((1..).zip(self.addrs.iter().cloned()))
-            .data_dir(self.dir.path().join(id.to_string()))
-            .config(Config { election_timeout, ..Config::default() });
-        match tls {
-            Some(tls) => builder.tls(tls),
-            None => builder,
-        }
-    }
-
-    /// Shuts down a node if it is running, and starts it with the given TLS settings.
-    async fn restart(&mut self, index: usize, tls: Option<Tls>) {
-        if let Some(node) = self.nodes[index].take() {
-            node.shutdown().await;
-        }
-        self.nodes[index] = Some(self.builder(index, tls).start().await.unwrap());
-    }
-
-    async fn client(&self, tls: Tls) -> Client<Ledger> {
-        let addrs = self.addrs.clone();
-        Client::connect_tls(addrs, ClientConfig::default(), tls).await.unwrap()
-    }
+async fn connect(cluster: &TcpCluster<Ledger>, tls: Tls) -> Client<Ledger> {
+    Client::connect_tls(&cluster.addrs, ClientConfig::default(), tls).await.unwrap()
 }
 
 fn credential(secret: &Secret, rights: Rights) -> Tls {
@@ -67,10 +37,10 @@ fn credential(secret: &Secret, rights: Rights) -> Tls {
 #[tokio::test]
 async fn access_requires_secret_and_matching_rights() {
     let secret = Secret::generate();
-    let mut cluster = TlsCluster::start(&|| Some(secret.clone().into())).await;
-    let writer = cluster.client(credential(&secret, Rights::Write)).await;
+    let mut cluster = start_cluster(&|builder| builder.secret(secret.clone())).await;
+    let writer = connect(&cluster, credential(&secret, Rights::Write)).await;
     with_retries(async || writer.write_once("first", Command::Add(1, 5)).await).await;
-    let reader = cluster.client(credential(&secret, Rights::Read)).await;
+    let reader = connect(&cluster, credential(&secret, Rights::Read)).await;
     assert_eq!(with_retries(async || reader.read(1).await).await, 5);
     let error = reader.write(Command::Add(1, 1)).await.unwrap_err();
     assert!(
@@ -78,10 +48,10 @@ async fn access_requires_secret_and_matching_rights() {
         "{error}"
     );
     assert_eq!(error.refusal(), Some(Refusal::Forbidden));
-    let copy = cluster.dir.path().join("copy");
+    let copy = cluster.path("copy");
     let error = writer.backup(&copy, |_, _| {}).await.unwrap_err();
     assert!(error.to_string().contains("may not administer"), "{error}");
-    let operator = cluster.client(credential(&secret, Rights::Administer)).await;
+    let operator = connect(&cluster, credential(&secret, Rights::Administer)).await;
     with_retries(async || operator.backup(&copy, |_, _| {}).await).await;
     let plain = Client::<Ledger>::connect(cluster.addrs.clone(), ClientConfig::default());
     let error = plain.await.unwrap().read_local(1).await.unwrap_err();
@@ -102,7 +72,7 @@ async fn access_requires_secret_and_matching_rights() {
         TokioRuntime::timeout(Duration::from_secs(5), unauthenticated.remove(3)).await.unwrap();
     assert_eq!(result.unwrap_err().refusal(), Some(Refusal::Misconfigured));
     // A restarted member reconnects to its peers.
-    cluster.restart(0, Some(secret.clone().into())).await;
+    cluster.start_with(1, cluster.builder(1).secret(secret.clone())).await;
     let sum = with_retries(async || writer.write_once("second", Command::Add(1, 1)).await).await;
     assert_eq!(sum, 6);
 }
@@ -110,13 +80,13 @@ async fn access_requires_secret_and_matching_rights() {
 #[tokio::test]
 async fn running_cluster_migrates_to_tls() {
     let secret = Secret::generate();
-    let mut cluster = TlsCluster::start(&|| None).await;
+    let mut cluster = start_cluster(&|builder| builder).await;
     let tls_or_plain = || Tls::from(secret.clone()).also_plain();
-    let client = cluster.client(tls_or_plain()).await;
+    let client = connect(&cluster, tls_or_plain()).await;
     let mut sum = 0;
-    for step in [Some(tls_or_plain()), Some(secret.clone().into())] {
-        for index in 0..3 {
-            cluster.restart(index, step.clone()).await;
+    for step in [tls_or_plain(), secret.clone().into()] {
+        for id in 1..=3 {
+            cluster.start_with(id, cluster.builder(id).tls(step.clone())).await;
             sum += 1;
             let key = format!("{sum}");
             let value =
@@ -124,18 +94,16 @@ async fn running_cluster_migrates_to_tls() {
             assert_eq!(value, sum);
         }
     }
-    let writer = cluster.client(credential(&secret, Rights::Write)).await;
+    let writer = connect(&cluster, credential(&secret, Rights::Write)).await;
     assert_eq!(with_retries(async || writer.read(1).await).await, sum);
 }
 
 #[tokio::test]
 async fn eventual_replicas_require_secret() {
     let (secret, other) = (Secret::generate(), Secret::generate());
-    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(2));
-    let start = async |id: u64, secret: &Secret| {
-        let builder = Node::<Ledger>::builder(id).peers((1..).zip(addrs.iter().cloned()));
-        let builder = builder.data_dir(dir.path().join(id.to_string())).secret(secret.clone());
-        builder.start_eventual().await.unwrap()
+    let cluster = TcpCluster::<Ledger>::with_config(2, Config::default());
+    let start = async |id, secret: &Secret| {
+        cluster.builder(id).secret(secret.clone()).start_eventual().await.unwrap()
     };
     let (node1, unauthenticated) = (start(1, &secret).await, start(2, &other).await);
     let error = node1.handle().write(Command::Add(1, 1)).await.unwrap_err();
@@ -146,7 +114,7 @@ async fn eventual_replicas_require_secret() {
     eventually("both nodes have the write", || node2.status().have == node1.status().have).await;
     let config = ClientConfig { mode: Mode::Eventual, ..ClientConfig::default() };
     let tls = credential(&secret, Rights::Read);
-    let reader = Client::<Ledger>::connect_tls([addrs[0].clone()], config, tls).await.unwrap();
+    let reader = Client::<Ledger>::connect_tls(&cluster.addrs[..1], config, tls).await.unwrap();
     assert_eq!(with_retries(async || reader.read_local(1).await).await, 1);
 }
 
@@ -157,8 +125,8 @@ async fn truncated_secret_file_is_reported_until_fixed() {
     let (dir, secret) = (TempDir::new().unwrap(), Secret::generate());
     let (file, secret) = (dir.path().join("secret"), secret.to_text());
     std::fs::write(&file, secret).unwrap();
-    let cluster = TlsCluster::start(&|| Some(Secret::from_file(&file).unwrap().into())).await;
-    let node = cluster.nodes[0].as_ref().unwrap();
+    let cluster = start_cluster(&|builder| builder.secret(Secret::from_file(&file).unwrap())).await;
+    let node = cluster.node(1);
     let check_cause = async |expected: Option<Cause>| {
         let why = node.why().await;
         match why.findings.first().map(|finding| finding.cause) {
@@ -179,14 +147,11 @@ async fn truncated_secret_file_is_reported_until_fixed() {
 #[tokio::test]
 async fn unauthenticated_connections_do_not_block_clients() {
     let secret = Secret::generate();
-    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(1));
-    let builder = Node::<Ledger>::builder(1).peers([(1, addrs[0].clone())]).data_dir(dir.path());
-    let node = builder.secret(secret.clone()).start().await.unwrap();
-    let config = ClientConfig::default();
-    let tls = credential(&secret, Rights::Write);
-    let client = Client::<Ledger>::connect_tls(addrs.clone(), config, tls).await.unwrap();
+    let cluster = TcpCluster::with_config(1, Config::default());
+    let node = cluster.builder(1).secret(secret.clone()).start().await.unwrap();
+    let client = connect(&cluster, credential(&secret, Rights::Write)).await;
     with_retries(async || client.write_once("first", Command::Add(1, 1)).await).await;
-    let addr = addrs[0].clone();
+    let addr = cluster.addrs[0].clone();
     let flood = std::thread::spawn(move || {
         let mut idle = Vec::new();
         for number in 0..2_000 {
@@ -207,9 +172,7 @@ async fn unauthenticated_connections_do_not_block_clients() {
         served += 1;
     }
     println!("{served} writes during 2,000 idle connections, the longest took {longest:?}");
-    let new_client = credential(&secret, Rights::Read);
-    let new_client =
-        Client::<Ledger>::connect_tls(addrs, ClientConfig::default(), new_client).await.unwrap();
+    let new_client = connect(&cluster, credential(&secret, Rights::Read)).await;
     assert_eq!(with_retries(async || new_client.read(1).await).await, 1 + served);
     drop(flood.join().unwrap());
     node.shutdown().await;
@@ -219,25 +182,25 @@ async fn unauthenticated_connections_do_not_block_clients() {
 #[tokio::test]
 async fn tls_mismatch_is_reported_on_both_sides() {
     let secret = Secret::generate();
-    let mut cluster = TlsCluster::start(&|| Some(secret.clone().into())).await;
-    for node in cluster.nodes.iter().flatten() {
+    let mut cluster = start_cluster(&|builder| builder.secret(secret.clone())).await;
+    for node in cluster.nodes.values() {
         eventually("the node is ready", || node.ready().is_ok()).await;
     }
     // The plaintext fallback of `also_plain` must not make a wrong secret look like missing TLS.
     let lenient = Tls::from(Secret::generate()).also_plain();
-    cluster.restart(2, Some(lenient)).await;
-    let why = cluster.nodes[2].as_ref().unwrap().why().await.to_string();
+    cluster.start_with(3, cluster.builder(3).tls(lenient)).await;
+    let why = cluster.node(3).why().await.to_string();
     assert!(!why.contains("only one side uses TLS"), "{why}");
-    for (tls, advice) in
-        [(Some(Secret::generate().into()), "same secret"), (None, "same TLS settings")]
-    {
-        cluster.restart(2, tls).await;
-        for node in cluster.nodes.iter().flatten() {
+    let other_secret = cluster.builder(3).secret(Secret::generate());
+    let no_tls = cluster.builder(3);
+    for (builder, advice) in [(other_secret, "same secret"), (no_tls, "same TLS settings")] {
+        cluster.start_with(3, builder).await;
+        for node in cluster.nodes.values() {
             let why = wait_for_finding(async || node.why().await, advice).await;
             assert_eq!(why.findings[0].cause, Cause::Certificates, "{why}");
             assert!(why.findings[0].summary.starts_with("Node 3 on one side"), "{why}");
         }
-        let misconfigured = cluster.nodes[2].as_ref().unwrap();
+        let misconfigured = cluster.node(3);
         eventually("node 3 warns about its peers", || !misconfigured.status().warnings.is_empty())
             .await;
         assert!(

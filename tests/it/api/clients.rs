@@ -9,16 +9,15 @@ use std::{
 use futures_util::{StreamExt, future::join_all, stream};
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    AdminClient, Builder, Client, ClientConfig, Config, Error, Node, Role, StateMachine,
+    AdminClient, Client, ClientConfig, Config, Error, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
 };
-use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy},
     net::{TcpListener, TcpStream},
 };
 
-use crate::support::{Cluster, Ledger, addr, eventually, free_ports, real_time, with_retries};
+use crate::support::{Cluster, Ledger, TcpCluster, addr, free_ports, real_time, with_retries};
 
 /// A length that exceeds the maximum message size.
 const TOO_LONG: usize = 40 << 20;
@@ -50,42 +49,20 @@ impl StateMachine for Talker {
     }
 }
 
-struct TcpCluster {
-    nodes: Vec<Node<Talker>>,
-    addrs: Vec<String>,
-    dir: TempDir,
-}
-
-fn builder(id: u64, dir: &TempDir) -> Builder<Talker> {
-    let config = real_time::cluster_config();
-    Node::builder(id).data_dir(dir.path().join(id.to_string())).config(config)
-}
-
-impl TcpCluster {
-    async fn start(config: Config) -> Self {
-        let (dir, addrs) = (TempDir::new().unwrap(), free_ports(3));
-        let mut nodes = Vec::new();
-        for id in 1..=3 {
-            let node = builder(id, &dir).peers((1..).zip(addrs.iter().cloned()));
-            nodes.push(node.config(config.clone()).start().await.unwrap());
-        }
-        let handle = nodes[0].handle();
-        with_retries(async || handle.read(None).await).await;
-        Self { nodes, addrs, dir }
-    }
-
-    /// Returns the leader if `is_leader` is true, and a follower otherwise.
-    fn find_node(&self, is_leader: bool) -> &Node<Talker> {
-        let has_role = |node: &&Node<Talker>| (node.status().role == Role::Leader) == is_leader;
-        self.nodes.iter().find(has_role).unwrap()
-    }
+/// Starts a cluster, and waits until it serves reads.
+async fn start_cluster(size: usize, config: Config) -> TcpCluster<Talker> {
+    let cluster = TcpCluster::start(size, config).await;
+    with_retries(async || cluster.node(1).handle().read(None).await).await;
+    cluster
 }
 
 /// An oversized command, response or query result must fail at once instead of being retried until
 /// the deadline. If only the response is too large, the error says that the command was applied.
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_messages_fail_without_retries() {
-    let cluster = TcpCluster::start(real_time::stable_leader_config()).await;
+    let cluster = start_cluster(3, real_time::stable_leader_config()).await;
+    let leader = cluster.leader().await;
+    let follower = leader % 3 + 1;
     let config = ClientConfig { command_bytes_max: 16 << 20, ..real_time::client_config() };
     let client = Client::<Talker>::connect(&cluster.addrs, config).await.unwrap();
     client.write((0, String::new())).await.unwrap();
@@ -102,9 +79,9 @@ async fn oversized_messages_fail_without_retries() {
 
     let error = client.write((TOO_LONG, String::new())).await.unwrap_err();
     assert!(!error.is_definite() && error.to_string().contains("was carried out"), "{error}");
-    let forwarded = cluster.find_node(false).handle().write((TOO_LONG, String::new())).await;
+    let forwarded = cluster.node(follower).handle().write((TOO_LONG, String::new())).await;
     assert_eq!(forwarded, Err(error), "a follower's handle returns the same error");
-    let local = cluster.find_node(true).handle().write((TOO_LONG, String::new())).await;
+    let local = cluster.node(leader).handle().write((TOO_LONG, String::new())).await;
     assert_eq!(local.unwrap().len(), TOO_LONG, "the leader's handle sends no message");
     assert_eq!(client.read(None).await.unwrap(), "4", "each command is applied once");
 }
@@ -134,15 +111,17 @@ async fn throttling_proxy(listener: TcpListener, node: &str) {
 async fn node_sending_large_response_is_not_considered_unresponsive() {
     const LONG: usize = 320 << 10;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (dir, node_addr) = (TempDir::new().unwrap(), free_ports(1).remove(0));
-    let addrs = [listener.local_addr().unwrap().to_string()];
+    let mut cluster = TcpCluster::<Talker>::new(1);
+    let proxy_addr = listener.local_addr().unwrap().to_string();
+    let node_addr = std::mem::replace(&mut cluster.addrs[0], proxy_addr);
+
     let requests = async {
-        let node = builder(1, &dir).peers([(1, addrs[0].clone())]).listen(&node_addr);
-        let node = node.start().await.unwrap();
+        let node = cluster.builder(1).listen(&node_addr).start().await.unwrap();
         // Each response takes 10 s, which exceeds the attempt timeout.
         let config =
             ClientConfig { attempt_timeout: Duration::from_secs(8), ..real_time::client_config() };
-        let client = Client::<Talker>::connect(&addrs, config).await.unwrap();
+        let client = Client::<Talker>::connect(&cluster.addrs, config).await.unwrap();
+
         assert_eq!(client.read(Some(LONG)).await.map(|it| it.len()), Ok(LONG));
         assert_eq!(client.read_local(Some(LONG)).await.map(|it| it.len()), Ok(LONG));
         let (long, short) = tokio::join!(client.write((LONG, String::new())), client.read(Some(1)));
@@ -174,34 +153,25 @@ async fn unresponsive_first_address_fails_no_request() {
     assert!(next.is_ok(), "the unresponsive address is no longer tried first");
 }
 
-/// Connects a client whose deadline is long enough to wait out an election.
-async fn connect_with_long_deadline(addrs: &[String]) -> Client<Talker> {
-    Client::connect(addrs, real_time::client_config()).await.unwrap()
-}
-
 /// Every original member is replaced by one at a new address. The client must learn the new
 /// addresses, or it would be stranded by the next election.
 #[tokio::test(flavor = "multi_thread")]
 async fn client_survives_replacement_of_all_members() {
-    let mut cluster = TcpCluster::start(real_time::cluster_config()).await;
-    let client = connect_with_long_deadline(&cluster.addrs).await;
+    let mut cluster = start_cluster(3, real_time::cluster_config()).await;
+    let client = cluster.client().await;
     let empty_command = || (0, String::new());
     client.write(empty_command()).await.unwrap();
-    for (id, addr) in (4..).zip(free_ports(3)) {
-        let new = builder(id, &cluster.dir).listen(&addr).start().await.unwrap();
-        with_retries(async || cluster.nodes[0].add(id, addr.clone()).await).await;
-        with_retries(async || new.remove(id - 3).await).await;
-        cluster.nodes.remove(0).shutdown().await;
-        cluster.nodes.push(new);
+
+    for (new, addr) in (4..).zip(free_ports(3)) {
+        let old = new - 3;
+        cluster.start_with(new, cluster.builder(new).listen(&addr)).await;
+        with_retries(async || cluster.node(old).add(new, &addr).await).await;
+        with_retries(async || cluster.node(new).remove(old).await).await;
+        cluster.shut_down(old).await;
         client.write(empty_command()).await.unwrap();
     }
-    let mut leader_index = None;
-    eventually("a leader", || {
-        leader_index = cluster.nodes.iter().position(|node| node.status().role == Role::Leader);
-        leader_index.is_some()
-    })
-    .await;
-    cluster.nodes.remove(leader_index.unwrap()).shutdown().await;
+    cluster.shut_down(cluster.leader().await).await;
+
     client.write(empty_command()).await.unwrap();
     assert_eq!(client.read(None).await.unwrap(), "5");
 }
@@ -210,43 +180,41 @@ async fn client_survives_replacement_of_all_members() {
 /// own cluster when that is restored from a backup at the same address.
 #[tokio::test(flavor = "multi_thread")]
 async fn client_rejects_mixed_clusters_but_follows_restored_cluster() {
-    let (dirs, addrs) = ([(); 3].map(|()| TempDir::new().unwrap()), free_ports(2));
-    let single_node = |dir: usize, addr: &String| builder(1, &dirs[dir]).peers([(1, addr.clone())]);
-    let first = single_node(0, &addrs[0]).start().await.unwrap();
-    let second = single_node(1, &addrs[1]).start().await.unwrap();
-    for node in [&first, &second] {
-        with_retries(async || node.handle().read(None).await).await;
-    }
+    let mut first = start_cluster(1, real_time::config()).await;
+    let second = start_cluster(1, real_time::config()).await;
     let empty_command = || (0, String::new());
-    let error = connect_with_long_deadline(&addrs).await.write(empty_command()).await.unwrap_err();
+
+    let addrs = [first.addrs[0].clone(), second.addrs[0].clone()];
+    let mixed = Client::<Talker>::connect(&addrs, real_time::client_config()).await.unwrap();
+    let error = mixed.write(empty_command()).await.unwrap_err();
     let message = error.to_string();
     assert!(
         matches!(error, Error::Refused(_)) && addrs.iter().all(|a| message.contains(a)),
         "{message}"
     );
-    assert_eq!(first.handle().read(None).await.unwrap(), "0");
-    assert_eq!(second.handle().read(None).await.unwrap(), "0");
+    assert_eq!(first.node(1).handle().read(None).await.unwrap(), "0");
+    assert_eq!(second.node(1).handle().read(None).await.unwrap(), "0");
 
-    let client = connect_with_long_deadline(&addrs[..1]).await;
+    let client = first.client().await;
     client.write(empty_command()).await.unwrap();
-    let backup = dirs[0].path().join("backup");
+    let backup = first.path("backup");
     client.backup(&backup, |_, _| {}).await.unwrap();
-    first.shutdown().await;
-    let restored = single_node(2, &addrs[0]).restore(&backup).start().await.unwrap();
+    first.start_with(1, first.builder(1).data_dir(first.path("restored")).restore(&backup)).await;
+
     client.write(empty_command()).await.unwrap();
-    assert_eq!(restored.handle().read(None).await.unwrap(), "2");
+    assert_eq!(first.node(1).handle().read(None).await.unwrap(), "2");
 }
 
 /// With a wrong cluster name or an invalid address, the error tells the user what to correct.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_request_reports_client_misconfiguration() {
-    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(1));
-    let node = builder(1, &dir).peers([(1, addrs[0].clone())]).start().await.unwrap();
-    with_retries(async || node.handle().read(None).await).await;
+    let cluster = start_cluster(1, real_time::config()).await;
+    let addrs = &cluster.addrs;
     let config = || ClientConfig { cluster: "shop".into(), ..ClientConfig::default() };
-    let client = Client::<Talker>::connect(&addrs, config()).await.unwrap();
-    let admin = AdminClient::connect(&addrs, "shop").unwrap();
-    let copy = dir.path().join("copy");
+    let client = Client::<Talker>::connect(addrs, config()).await.unwrap();
+    let admin = AdminClient::connect(addrs, "shop").unwrap();
+    let copy = cluster.path("copy");
+
     for error in [
         client.write((0, String::new())).await.unwrap_err(),
         client.read(None).await.unwrap_err(),

@@ -1,14 +1,14 @@
 //! Deeply nested values are either rejected or stored. They never abort the process.
 
 use serde::{Deserialize, Serialize, Serializer};
-use sixbells::{Builder, Encoding, Refusal, StateMachine, Table};
+use sixbells::{Encoding, Refusal, StateMachine, Table};
 use tempfile::TempDir;
 
-use crate::support::{free_ports, real_time, with_retries};
-
-fn builder<S: StateMachine>(dir: &TempDir) -> Builder<S> {
-    real_time::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path())
-}
+use crate::support::{
+    free_ports,
+    real_time::{self, single_node},
+    with_retries,
+};
 
 /// Serializes as a value of the given depth, but needs no recursion to build or drop.
 #[derive(Clone, Debug, Deserialize)]
@@ -50,7 +50,7 @@ impl StateMachine for BincodeSink {
 #[tokio::test]
 async fn a_value_that_would_overflow_the_stack_is_rejected() {
     let dir = TempDir::new().unwrap();
-    let node = builder::<BincodeSink>(&dir).start().await.unwrap();
+    let node = single_node::<BincodeSink>(&dir).start().await.unwrap();
     let handle = node.handle();
     // MessagePack's limit of 128 levels does not apply to bincode.
     with_retries(async || handle.write(Nested::Variants(150)).await).await;
@@ -95,7 +95,7 @@ const DEEPEST: Nested = Nested::Variants(127);
 #[tokio::test]
 async fn the_deepest_command_survives_snapshots_and_backups() {
     let [dir, restored, backups] = [(); 3].map(|()| TempDir::new().unwrap());
-    let node = builder::<Archive>(&dir).start().await.unwrap();
+    let node = single_node::<Archive>(&dir).start().await.unwrap();
     for (key, row) in [("field", None), ("row", Some(1))] {
         with_retries(async || node.handle().write_once(key, (DEEPEST, row)).await).await;
         node.snapshot().await.unwrap();
@@ -106,7 +106,7 @@ async fn the_deepest_command_survives_snapshots_and_backups() {
     node.backup(&backup).await.unwrap();
     node.shutdown().await;
 
-    for builder in [builder::<Archive>(&dir), builder(&restored).restore(&backup)] {
+    for builder in [single_node::<Archive>(&dir), single_node(&restored).restore(&backup)] {
         let node = builder.start().await.unwrap();
         assert_eq!(with_retries(async || node.handle().read(()).await).await, 2);
     }

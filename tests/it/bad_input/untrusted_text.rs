@@ -81,8 +81,7 @@ async fn a_panic_message_reaches_the_program_but_not_the_admin_port() {
 #[tokio::test]
 async fn a_panic_message_reaches_the_program_in_eventual_mode() {
     let dir = TempDir::new().unwrap();
-    let builder = real_time::builder::<Ledger>(1).peers([(1, "127.0.0.1:0")]);
-    let node = builder.data_dir(dir.path()).start_eventual().await.unwrap();
+    let node = real_time::single_node::<Ledger>(dir.path()).start_eventual().await.unwrap();
     with_retries(async || node.handle().write(Command::Add(1, 1)).await).await;
     node.handle().write(Command::Panic).await.unwrap_err();
     assert!(node.stopped().await.contains(PANIC_MESSAGE));

@@ -60,7 +60,7 @@ release!(narrow 1 Color { notes: Vec<String>, });
 
 /// Returns a builder for a single node with a real data directory.
 fn builder<S: StateMachine>(dir: &TempDir, name: &str) -> Builder<S> {
-    real_time::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path().join(name))
+    real_time::single_node(dir.path().join(name))
 }
 
 async fn sell<S: StateMachine>(node: &Node<S>, command: impl Fn(u64) -> S::Command, count: u64) {

@@ -60,8 +60,7 @@ async fn check_fixtures(dir: &Path) {
 }
 
 fn builder(dir: &Path, kind: &str, engine: LogEngine) -> Builder<Shop> {
-    let node = real_time::builder(1).peers([(1, "127.0.0.1:0")]);
-    node.data_dir(dir.join(kind)).log_engine(engine)
+    real_time::single_node(dir.join(kind)).log_engine(engine)
 }
 
 #[tokio::test]

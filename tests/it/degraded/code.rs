@@ -19,7 +19,7 @@ use sixbells::{
 use tempfile::TempDir;
 use tracing::instrument::WithSubscriber;
 
-use crate::support::{eventually, free_ports, logging, real_time, with_retries};
+use crate::support::{TcpCluster, eventually, logging, real_time, with_retries};
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Slow(u64);
@@ -59,18 +59,12 @@ impl StateMachine for Slow {
 /// Heartbeats must not wait for application code, or every slow command would cause an election.
 #[tokio::test]
 async fn slow_command_or_query_causes_no_election() {
-    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(3));
-    let mut nodes = Vec::new();
-    for id in 1..=3 {
-        let peers = (1..).zip(addrs.iter().cloned());
-        let builder =
-            real_time::builder::<Slow>(id).peers(peers).config(real_time::cluster_config());
-        nodes.push(builder.data_dir(dir.path().join(id.to_string())).start().await.unwrap());
-    }
+    let cluster = TcpCluster::<Slow>::start(3, real_time::cluster_config()).await;
+    let nodes = Vec::from_iter(cluster.nodes.values());
     nodes[0].handle().write(Command::Add).await.unwrap();
     let is_leader = |node: &&Node<Slow>| node.status().leads_a_quorum(Duration::from_secs(1));
-    eventually("a leader is elected", || nodes.iter().any(|node| is_leader(&node))).await;
-    let leader = nodes.iter().find(is_leader).unwrap();
+    eventually("a leader is elected", || nodes.iter().any(is_leader)).await;
+    let leader = nodes.iter().copied().find(is_leader).unwrap();
     let (term, handle) = (leader.status().term, leader.handle());
     // A follower campaigns after at most 4 s: the lease plus the election timeout.
     handle.write(Command::Rebuild { ms: 5_000 }).await.unwrap();
@@ -90,8 +84,7 @@ async fn slow_command_or_query_causes_no_election() {
 #[tokio::test]
 async fn query_that_waits_for_slow_apply_is_not_reported() {
     let dir = TempDir::new().unwrap();
-    let builder = real_time::builder::<Slow>(1).peers([(1, "127.0.0.1:0")]);
-    let node = builder.data_dir(dir.path()).start().await.unwrap();
+    let node = real_time::single_node::<Slow>(dir.path()).start().await.unwrap();
     let handle = node.handle();
     with_retries(async || handle.write(Command::Add).await).await;
     let before = handle.read_local(0).await;
@@ -135,8 +128,7 @@ impl StateMachine for Stuck {
 #[tokio::test]
 async fn local_reads_wait_for_slow_apply_without_blocking_the_caller() {
     let dir = TempDir::new().unwrap();
-    let builder = real_time::builder::<Stuck>(1).peers([(1, "127.0.0.1:0")]);
-    let node = builder.data_dir(dir.path()).start().await.unwrap();
+    let node = real_time::single_node::<Stuck>(dir.path()).start().await.unwrap();
     let handle = node.handle();
     handle.write(false).await.unwrap();
     assert_eq!(handle.read_within(real_time::TIMEOUT, ()).await, Ok(1));
@@ -186,19 +178,12 @@ impl StateMachine for Scans {
 /// return in time.
 #[tokio::test]
 async fn client_does_not_resend_slow_query() {
-    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(2));
-    let mut nodes = Vec::new();
-    for id in 1..=2 {
-        let builder = real_time::builder::<Scans>(id)
-            .config(real_time::stable_leader_config())
-            .peers((1..).zip(addrs.iter().cloned()));
-        nodes.push(builder.data_dir(dir.path().join(id.to_string())).start().await.unwrap());
-    }
-    with_retries(async || nodes[0].handle().write(()).await).await;
+    let cluster = TcpCluster::<Scans>::start(2, real_time::stable_leader_config()).await;
+    with_retries(async || cluster.node(1).handle().write(()).await).await;
     let config =
         ClientConfig { attempt_timeout: Duration::from_secs(3), ..real_time::client_config() };
     // Try both addresses, to cover both the leader and the follower.
-    for (before, addr) in [0, 3].into_iter().zip(addrs) {
+    for (before, addr) in [0, 3].into_iter().zip(&cluster.addrs) {
         let client = Client::<Scans>::connect([addr], config.clone()).await.unwrap();
         assert_eq!(client.read(3_300).await, Ok(before + 1));
         assert_eq!(client.read_local(3_300).await, Ok(before + 2));
@@ -237,11 +222,8 @@ impl StateMachine for Meeting {
 /// sends together must run concurrently.
 #[tokio::test]
 async fn scan_blocks_neither_writes_nor_other_scans() {
-    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(1));
-    let builder = real_time::builder::<Meeting>(1).peers([(1, addrs[0].clone())]);
-    let _node = builder.data_dir(dir.path()).start().await.unwrap();
-    let config = real_time::client_config();
-    let client = Client::<Meeting>::connect(addrs, config).await.unwrap();
+    let cluster = TcpCluster::<Meeting>::start(1, real_time::config()).await;
+    let client = cluster.client().await;
     client.write(1).await.unwrap();
     let write = async {
         eventually("the scan has started", || STARTED_CALLS.load(Ordering::Relaxed) == 2).await;
@@ -283,8 +265,7 @@ impl StateMachine for Untidy {
 #[tokio::test]
 async fn slow_tick_warning_names_tick() {
     let dir = TempDir::new().unwrap();
-    let builder = real_time::builder::<Untidy>(1).peers([(1, "127.0.0.1:0")]);
-    let node = builder.data_dir(dir.path()).start().await.unwrap();
+    let node = real_time::single_node::<Untidy>(dir.path()).start().await.unwrap();
     with_retries(async || node.handle().write(Command::Add).await).await;
     let slow = || node.status().warnings.into_iter().find(|warning| warning.contains("took"));
     eventually("the node warns", || slow().is_some()).await;
@@ -332,12 +313,8 @@ impl StateMachine for Gated {
 #[tokio::test]
 #[ignore = "slow: run by .ci/run"]
 async fn blocked_leader_steps_down_and_shuts_down_despite_blocked_log() {
-    let (dir, addrs) = (TempDir::new().unwrap(), free_ports(3));
-    let mut nodes = Vec::new();
-    for id in 1..=3 {
-        let builder = real_time::builder::<Gated>(id).peers((1..).zip(addrs.iter().cloned()));
-        nodes.push(builder.data_dir(dir.path().join(id.to_string())).start().await.unwrap());
-    }
+    let mut cluster = TcpCluster::<Gated>::start(3, real_time::config()).await;
+    let mut nodes = Vec::from_iter(std::mem::take(&mut cluster.nodes).into_values());
     with_retries(async || nodes[0].handle().write(1).await).await;
     let leader = with_retries(async || {
         let leader =

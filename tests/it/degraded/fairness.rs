@@ -9,14 +9,14 @@ use std::{
 use futures_util::{FutureExt, future::join_all};
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Client, ClientConfig, Config, Error, Mode, Node, StateMachine,
+    Client, ClientConfig, Config, Error, Mode, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
     why::Cause,
 };
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
-use crate::support::{Cluster, Hosts, eventually, free_ports, real_time, sleep_secs, with_retries};
+use crate::support::{Cluster, Hosts, TcpCluster, eventually, real_time, sleep_secs, with_retries};
 
 /// Each command appends that many bytes. Every query returns the length.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -81,14 +81,13 @@ async fn start_in_memory(bytes: usize) -> Cluster<Text> {
 }
 
 /// Starts a node, and a client whose long polls outlast the test.
-async fn start_on_tcp(dir: &TempDir) -> (Node<Text>, Client<Text>) {
-    let addrs = free_ports(1);
-    let builder = real_time::builder::<Text>(1).peers([(1, addrs[0].clone())]);
-    let node = builder.data_dir(dir.path()).start().await.unwrap();
-    with_retries(async || node.handle().read(Query::Free).await).await;
+async fn start_on_tcp() -> (TcpCluster<Text>, Client<Text>) {
+    let cluster = TcpCluster::start(1, real_time::config()).await;
+    with_retries(async || cluster.node(1).handle().read(Query::Free).await).await;
     let deadline = Duration::from_secs(600);
     let config = ClientConfig { deadline, attempt_timeout: deadline, ..ClientConfig::default() };
-    (node, Client::connect(addrs, config).await.unwrap())
+    let client = Client::connect(&cluster.addrs, config).await.unwrap();
+    (cluster, client)
 }
 
 /// A round of evaluations takes about 10 s, so most long polls expire before their query's turn.
@@ -146,8 +145,7 @@ async fn watch_between_two_polls_keeps_its_turn() {
 /// The node is not told that a feed was dropped, and a connection has slots for 2,048 requests.
 #[tokio::test]
 async fn dropped_change_feeds_do_not_stall_their_client() {
-    let dir = TempDir::new().unwrap();
-    let (node, client) = start_on_tcp(&dir).await;
+    let (mut cluster, client) = start_on_tcp().await;
     let mut watch = client.watch(Query::Free);
     assert_eq!(watch.next().await, Ok(0));
     let position = watch.position();
@@ -163,21 +161,20 @@ async fn dropped_change_feeds_do_not_stall_their_client() {
         client.write(1).await.unwrap();
     };
     assert_eq!(tokio::join!(watch.next(), churn).0, Ok(1), "a live watch is unaffected");
-    node.shutdown().await;
+    cluster.shut_down(1).await;
 }
 
 /// Each slow query occupies a thread, so the limit of 32 must also apply without a read barrier.
 #[tokio::test]
 async fn slow_bounded_staleness_reads_are_limited() {
-    let dir = TempDir::new().unwrap();
-    let (node, client) = start_on_tcp(&dir).await;
+    let (mut cluster, client) = start_on_tcp().await;
     let max_age = Duration::from_secs(600);
     client.read_within(max_age, Query::Free).await.unwrap();
     let reads = join_all((0..64).map(|_| client.read_within(max_age, Query::Blocking))).await;
     assert!(reads.iter().all(Result::is_ok), "{reads:?}");
     // Queries that start before the node notices the stall need no permit.
     assert!(BLOCKED_MAX.load(SeqCst) <= 48, "{BLOCKED_MAX:?} queries ran at once");
-    node.shutdown().await;
+    cluster.shut_down(1).await;
 }
 
 fn backup_client(hosts: &Hosts, mode: Mode) -> Client<Text> {

@@ -12,7 +12,7 @@ use sixbells::{
 use tracing::{Level, instrument::WithSubscriber};
 
 use crate::support::{
-    Account, EventualCluster, Hosts, NodeStorage, PausedRuntime, Wait, eventually, free_ports,
+    Account, EventualCluster, Hosts, NodeStorage, PausedRuntime, TcpCluster, Wait, eventually,
     logging, real_time,
 };
 
@@ -248,12 +248,8 @@ async fn eventual_backup_restores_into_both_modes() {
 /// Operators need to find out which acknowledged writes were lost by removing a node.
 #[tokio::test]
 async fn unreplicated_writes_of_removed_node_are_listed() {
-    let dir = tempfile::tempdir().unwrap();
-    let ports = free_ports(3);
-    let start = async |id: u64| {
-        let builder = real_time::builder::<Account>(id).data_dir(dir.path().join(id.to_string()));
-        builder.peers((1..).zip(ports.clone())).start_eventual().await.unwrap()
-    };
+    let cluster = TcpCluster::<Account>::with_config(3, real_time::config());
+    let start = async |id| cluster.builder(id).start_eventual().await.unwrap();
     let (node1, node2, node3) = (start(1).await, start(2).await, start(3).await);
     node3.handle().write(1).await.unwrap().unwrap();
     eventually("the write is final everywhere", || {
@@ -278,12 +274,12 @@ async fn unreplicated_writes_of_removed_node_are_listed() {
     let reason = removed.stopped().await;
     assert!(reason.contains("node 3 was removed") && reason.contains("unreplicated"), "{reason}");
     removed.shutdown().await;
-    let unreplicated = unreplicated_writes(dir.path().join("3")).unwrap();
+    let unreplicated = unreplicated_writes(cluster.path("3")).unwrap();
     assert_eq!(unreplicated.len(), 1, "{unreplicated:?}");
     assert_eq!(unreplicated[0].command::<Account>(), Ok(50));
     assert_eq!(unreplicated[0].response::<Account>(), Ok(Some(Ok(49))));
     assert!(unreplicated[0].to_string().contains(" 50  response:"), "{}", unreplicated[0]);
-    assert!(unreplicated_writes(dir.path()).is_err());
+    assert!(unreplicated_writes(cluster.path("")).is_err());
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,7 +12,7 @@ use sixbells::{
 };
 
 use crate::support::{
-    Account, EventualCluster, Hosts, IDS, Ledger, NodeStorage, Wait, eventually, free_ports,
+    Account, EventualCluster, Hosts, IDS, Ledger, NodeStorage, TcpCluster, Wait, eventually,
     real_time,
 };
 
@@ -341,15 +341,9 @@ async fn strong_node_rejects_eventual_data_dir() {
 #[tokio::test]
 async fn real_cluster_converges_after_restart() {
     for engine in [LogEngine::Sled, LogEngine::Wal] {
-        let dir = tempfile::tempdir().unwrap();
-        let ports = free_ports(3);
-        let start = |id: u64| {
-            let builder = real_time::builder::<Account>(id)
-                .data_dir(dir.path().join(id.to_string()))
-                .log_engine(engine)
-                .peers(IDS.into_iter().zip(ports.clone()));
-            builder.start_eventual()
-        };
+        let mut tcp = TcpCluster::<Account>::with_config(3, real_time::config());
+        tcp.log_engine = engine;
+        let start = |id| tcp.builder(id).start_eventual();
         let mut cluster = EventualCluster::new(Config::default());
         for id in IDS {
             cluster.nodes.insert(id, start(id).await.unwrap());

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Config, Error, EventualNode, Node, Refusal, Settled, StartError, StateMachine,
+    Config, Error, EventualNode, Refusal, Settled, StartError, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::Kind,
     unreplicated_writes,
 };
 
 use crate::support::{
-    Account, EventualCluster, Hosts, NodeStorage, Wait, eventually, free_ports, real_time,
+    Account, EventualCluster, Hosts, NodeStorage, TcpCluster, Wait, eventually, real_time,
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -282,12 +282,9 @@ async fn handshakes_do_not_grow_with_the_number_of_removed_members() {
 /// unreplicated writes, including those that a snapshot would normally purge from the log.
 #[tokio::test]
 async fn all_unreplicated_writes_are_listed_after_forced_recovery() {
-    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(3));
-    let start = async |id: u64| {
-        let builder = Node::<Account>::builder(id).data_dir(dir.path().join(id.to_string()));
-        let builder = builder.config(Config { snapshot_entries: 100, ..real_time::config() });
-        builder.peers((1..).zip(ports.clone())).start_eventual().await.unwrap()
-    };
+    let config = Config { snapshot_entries: 100, ..real_time::config() };
+    let cluster = TcpCluster::<Account>::with_config(3, config);
+    let start = async |id| cluster.builder(id).start_eventual().await.unwrap();
     let nodes = [start(1).await, start(2).await, start(3).await];
     nodes[2].handle().write(1).await.unwrap().unwrap();
     eventually("the write is final everywhere", || {
@@ -309,7 +306,7 @@ async fn all_unreplicated_writes_are_listed_after_forced_recovery() {
     let node3 = start(3).await;
     node3.stopped().await;
     node3.shutdown().await;
-    assert_eq!(unreplicated_writes(dir.path().join("3")).unwrap().len(), 1_000);
+    assert_eq!(unreplicated_writes(cluster.path("3")).unwrap().len(), 1_000);
 }
 
 /// A state machine that charges `FEE` per command without showing it in any response.

@@ -11,13 +11,15 @@ use std::{
 use futures_util::future::{join, join_all};
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Builder, ClientConfig, Config, Error, Handle, Node, Role, StartError, StateMachine, Table,
+    ClientConfig, Config, Error, Handle, Node, Role, StartError, StateMachine, Table,
     plant::set_apply_cost_hook,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
     storage::Disk,
 };
 
-use crate::support::{Cluster, Hosts, addr, eventually, real_time, sleep_secs, with_retries};
+use crate::support::{
+    Cluster, Hosts, addr, eventually, real_time::single_node, sleep_secs, with_retries,
+};
 
 /// The bugs that count as fixed. Each test that fixes a bug uses its own number.
 static FIXED: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
@@ -319,14 +321,10 @@ async fn a_panic_during_the_replay_fails_the_start_at_once() {
     assert!(started.elapsed() < Duration::from_secs(2));
 }
 
-fn single_node(dir: &Path) -> Builder<List> {
-    real_time::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir)
-}
-
 #[tokio::test]
 async fn a_skip_discards_table_changes_and_holds_in_a_backup() {
     let dir = tempfile::tempdir().unwrap();
-    let builder = single_node(&dir.path().join("original"));
+    let builder = single_node::<List>(dir.path().join("original"));
     let node = builder.clone().start().await.unwrap();
     with_retries(async || node.handle().write_once("first", Push(TABLE_MIN)).await).await;
     node.snapshot().await.unwrap();
@@ -337,7 +335,7 @@ async fn a_skip_discards_table_changes_and_holds_in_a_backup() {
     assert!(matches!(malformed, Err(StartError::Config(_))));
 
     let backup = dir.path().join("backup");
-    let restored = single_node(&dir.path().join("restored")).restore(&backup);
+    let restored = single_node::<List>(dir.path().join("restored")).restore(&backup);
     for builder in [builder.clone().skip_command(skip), builder, restored] {
         let node = builder.start().await.unwrap();
         assert_eq!(with_retries(async || node.handle().read(()).await).await, [TABLE_MIN]);
@@ -361,8 +359,11 @@ async fn skips_of_every_release_are_readable() {
         let dir = tempfile::tempdir().unwrap();
         let mut skip = String::new();
         for bug in [900, 901] {
-            let node =
-                single_node(&dir.path().join("skip")).skip_command(skip).start().await.unwrap();
+            let node = single_node::<List>(dir.path().join("skip"))
+                .skip_command(skip)
+                .start()
+                .await
+                .unwrap();
             with_retries(async || node.handle().write_once("first", Push(1)).await).await;
             node.handle().write_once(bug.to_string(), Buggy(bug)).await.unwrap_err();
             skip = setting(&node.stopped().await);
@@ -377,7 +378,7 @@ async fn skips_of_every_release_are_readable() {
     for file in files {
         let dir = tempfile::tempdir().unwrap();
         tar("xzf", &file, dir.path());
-        let builder = single_node(&dir.path().join("skip"));
+        let builder = single_node::<List>(dir.path().join("skip"));
         let reason = match builder.clone().start().await {
             Ok(node) => {
                 let reason = node.stopped().await;

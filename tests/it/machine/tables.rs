@@ -4,12 +4,16 @@ use std::{collections::BTreeMap, path::Path, process::Command as Program};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Builder, Config, Handle, StateMachine, Table,
+    Config, Handle, StateMachine, Table,
     storage::{LogEngine, open_log},
     why::Cause,
 };
 
-use crate::support::{Hosts, eventually, real_time, sleep_secs, with_retries};
+use crate::support::{
+    Hosts, eventually,
+    real_time::{self, single_node},
+    sleep_secs, with_retries,
+};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Order {
@@ -67,10 +71,6 @@ macro_rules! shop {
 shop!(before BTreeMap |(id, order)| (*id, order.clone()));
 shop!(after Table |entry| entry);
 
-fn builder<S: StateMachine>(dir: &Path) -> Builder<S> {
-    real_time::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir)
-}
-
 async fn place_orders<S: StateMachine<Command = Command>>(
     shop: &Handle<S>,
     ids: std::ops::Range<u64>,
@@ -92,7 +92,7 @@ fn file_names(dir: &Path) -> Vec<String> {
 async fn map_migrates_to_table() {
     let dir = tempfile::tempdir().unwrap();
     let (data, backup) = (dir.path().join("data"), dir.path().join("shop.backup"));
-    let old = builder::<before::Shop>(&data).start().await.unwrap();
+    let old = single_node::<before::Shop>(&data).start().await.unwrap();
     place_orders(&old.handle(), 0..60).await;
     old.snapshot().await.unwrap();
     place_orders(&old.handle(), 60..120).await;
@@ -101,7 +101,7 @@ async fn map_migrates_to_table() {
     old.shutdown().await;
 
     for _round in 0..2 {
-        let new = builder::<after::Shop>(&data).start().await.unwrap();
+        let new = single_node::<after::Shop>(&data).start().await.unwrap();
         assert_eq!(new.handle().read(7).await.unwrap(), expected);
         place_orders(&new.handle(), 110..120).await;
         assert_eq!(
@@ -111,7 +111,7 @@ async fn map_migrates_to_table() {
         );
         new.shutdown().await;
     }
-    let new = builder::<after::Shop>(&data).start().await.unwrap();
+    let new = single_node::<after::Shop>(&data).start().await.unwrap();
     new.snapshot().await.unwrap();
     let files = file_names(&data);
     assert!(files.iter().any(|name| name == "tables"), "{files:?}");
@@ -123,7 +123,7 @@ async fn map_migrates_to_table() {
     new.backup(&backup).await.unwrap();
     new.shutdown().await;
 
-    let new = builder::<after::Shop>(&data).start().await.unwrap();
+    let new = single_node::<after::Shop>(&data).start().await.unwrap();
     assert_eq!(
         new.handle().read(0).await.unwrap(),
         expected,
@@ -131,13 +131,13 @@ async fn map_migrates_to_table() {
     );
     new.shutdown().await;
 
-    let error = builder::<before::Shop>(&data).start().await.unwrap_err().to_string();
+    let error = single_node::<before::Shop>(&data).start().await.unwrap_err().to_string();
     assert!(error.contains("tables") && error.contains("backup"), "{error}");
-    let restored = builder::<before::Shop>(&dir.path().join("old")).restore(&backup);
+    let restored = single_node::<before::Shop>(dir.path().join("old")).restore(&backup);
     let restored = restored.start().await.unwrap();
     assert_eq!(with_retries(async || restored.handle().read(0).await).await, expected);
     restored.shutdown().await;
-    let restored = builder::<after::Shop>(&dir.path().join("new")).restore(&backup);
+    let restored = single_node::<after::Shop>(dir.path().join("new")).restore(&backup);
     let restored = restored.start().await.unwrap();
     assert_eq!(with_retries(async || restored.handle().read(0).await).await, expected);
     restored.shutdown().await;
@@ -148,7 +148,7 @@ async fn map_migrates_to_table() {
 async fn backup_saves_tables_whose_data_directory_was_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let (data, backup) = (dir.path().join("data"), dir.path().join("shop.backup"));
-    let node = builder::<after::Shop>(&data).start().await.unwrap();
+    let node = single_node::<after::Shop>(&data).start().await.unwrap();
     place_orders(&node.handle(), 0..3).await;
     node.snapshot().await.unwrap();
     place_orders(&node.handle(), 3..5).await;
@@ -161,7 +161,7 @@ async fn backup_saves_tables_whose_data_directory_was_deleted() {
     node.backup(&backup).await.unwrap();
     node.shutdown().await;
 
-    let restored = builder::<after::Shop>(&dir.path().join("new")).restore(&backup);
+    let restored = single_node::<after::Shop>(dir.path().join("new")).restore(&backup);
     let restored = restored.start().await.unwrap();
     assert_eq!(with_retries(async || restored.handle().read(0).await).await, expected);
 }
@@ -266,7 +266,7 @@ async fn tables_of_every_release_are_readable() {
         let tar = Program::new("tar").args(args).arg(file).arg("-C").arg(dir).arg("shop").status();
         assert!(tar.unwrap().success(), "{}", file.display());
     };
-    let node = builder::<after::Shop>(&dir.path().join("shop")).start().await.unwrap();
+    let node = single_node::<after::Shop>(dir.path().join("shop")).start().await.unwrap();
     place_orders(&node.handle(), 0..150).await;
     node.snapshot().await.unwrap();
     place_orders(&node.handle(), 150..180).await;
@@ -284,7 +284,7 @@ async fn tables_of_every_release_are_readable() {
     for file in kept {
         let dir = tempfile::tempdir().unwrap();
         tar(&["xzf"], &file, dir.path());
-        let node = builder::<after::Shop>(&dir.path().join("shop")).start().await.unwrap();
+        let node = single_node::<after::Shop>(dir.path().join("shop")).start().await.unwrap();
         assert_eq!(node.handle().read(95).await.unwrap(), expected, "{}", file.display());
         place_orders(&node.handle(), 170..180).await;
         assert_eq!(
@@ -300,7 +300,7 @@ async fn tables_of_every_release_are_readable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_page_found_by_query_stops_node() {
     let dir = tempfile::tempdir().unwrap();
-    let node = builder::<after::Shop>(dir.path()).start().await.unwrap();
+    let node = single_node::<after::Shop>(dir.path()).start().await.unwrap();
     for id in 0..100 {
         let take = Command::Take(id, format!("bell {id:03} {}", "x".repeat(300)));
         with_retries(async || node.handle().write_once(format!("{id}"), take.clone()).await).await;
@@ -314,7 +314,7 @@ async fn corrupt_page_found_by_query_stops_node() {
     bytes.chunks_mut(4_096).filter(contains_row).for_each(|page| page[3] ^= 0x40);
     std::fs::write(&file, bytes).unwrap();
 
-    let node = builder::<after::Shop>(dir.path()).start().await.unwrap();
+    let node = single_node::<after::Shop>(dir.path()).start().await.unwrap();
     let failed = node.handle().read_local(57).await.unwrap_err();
     assert!(failed.to_string().contains("damaged"), "{failed}");
     assert!(!node.alive().is_ok());
@@ -326,7 +326,7 @@ async fn corrupt_page_found_by_query_stops_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn corruption_found_by_scrub_stops_node() {
     let dir = tempfile::tempdir().unwrap();
-    let node = builder::<after::Shop>(dir.path()).start().await.unwrap();
+    let node = single_node::<after::Shop>(dir.path()).start().await.unwrap();
     place_orders(&node.handle(), 0..100).await;
     node.snapshot().await.unwrap();
     node.shutdown().await;
@@ -336,7 +336,7 @@ async fn corruption_found_by_scrub_stops_node() {
     bytes[offset] ^= 1;
     std::fs::write(&file, bytes).unwrap();
 
-    let node = builder::<after::Shop>(dir.path()).start().await.unwrap();
+    let node = single_node::<after::Shop>(dir.path()).start().await.unwrap();
     eventually("the scrub finds the corrupt row", || !node.alive().is_ok()).await;
     let reason = node.stopped().await;
     assert!(
@@ -345,6 +345,6 @@ async fn corruption_found_by_scrub_stops_node() {
     );
 
     node.shutdown().await;
-    let error = builder::<after::Shop>(dir.path()).start().await.unwrap_err();
+    let error = single_node::<after::Shop>(dir.path()).start().await.unwrap_err();
     assert!(error.to_string().contains("Replace this node"), "{error}");
 }

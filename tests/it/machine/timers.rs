@@ -60,8 +60,7 @@ impl StateMachine for Leases {
 }
 
 async fn start(dir: &Path) -> Node<Leases> {
-    let node =
-        real_time::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir).start().await.unwrap();
+    let node = real_time::single_node(dir).start().await.unwrap();
     with_retries(async || node.handle().read(()).await).await;
     node
 }
@@ -151,7 +150,7 @@ async fn timer_is_restored_from_snapshot() {
 #[tokio::test]
 async fn timers_are_rejected_in_eventual_mode() {
     let dir = tempfile::tempdir().unwrap();
-    let node = real_time::builder::<Leases>(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path());
+    let node = real_time::single_node::<Leases>(dir.path());
     let node = node.start_eventual().await.unwrap();
     let acquired_at = with_retries(async || node.handle().write(acquire("a", 50)).await).await;
     let minute = Duration::from_secs(60);
@@ -201,7 +200,7 @@ impl StateMachine for Restless {
 #[tokio::test]
 async fn always_due_timer_fires_at_most_every_10_ms() {
     let dir = tempfile::tempdir().unwrap();
-    let node = real_time::builder::<Restless>(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path());
+    let node = real_time::single_node::<Restless>(dir.path());
     let started = TokioRuntime::wall();
     let node = node.start().await.unwrap();
     let mut wait = Wait::new("50 ticks");

@@ -5,14 +5,12 @@ use std::{
     net::TcpStream,
 };
 
-use sixbells::{
-    AdminClient, Client, Config, Node, Step, Trace, storage::Backup, why::Cause, within_trace,
-};
+use sixbells::{AdminClient, Config, Node, Step, Trace, storage::Backup, why::Cause, within_trace};
 use tempfile::TempDir;
 
 use crate::support::{
-    Cluster, Command, Ledger, Wait, eventually, free_ports, real_time, sleep_secs, wait_for_why,
-    with_retries,
+    Cluster, Command, Ledger, TcpCluster, Wait, eventually, free_ports, real_time, sleep_secs,
+    wait_for_why, with_retries,
 };
 
 /// A node on loopback, with its admin HTTP address and its RPC address.
@@ -130,17 +128,18 @@ async fn eventual_node_allows_host_name_of_added_member() {
 /// present the session's log entry as that of the write.
 #[tokio::test(flavor = "multi_thread")]
 async fn trace_of_rejected_write_has_no_log_entry() {
-    let (dir, addr) = (TempDir::new().unwrap(), free_ports(1).remove(0));
     let config = Config { command_bytes_max: 1, ..real_time::config() };
-    let builder = real_time::builder::<Ledger>(1).peers([(1, &*addr)]).data_dir(dir.path());
-    let node = builder.config(config).start().await.unwrap();
+    let cluster = TcpCluster::<Ledger>::start(1, config).await;
+    let node = cluster.node(1);
     eventually("the node is the leader", || node.ready().is_ok()).await;
-    let client = Client::<Ledger>::connect([&addr], real_time::client_config()).await.unwrap();
+    let client = cluster.client().await;
+
     let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     let rejected = within_trace(traceparent, client.write(Command::Add(1, 1))).await;
     assert!(rejected.is_err_and(|error| error.is_definite()));
     assert_eq!(node.status().sessions, 1, "the session opens before the write is rejected");
-    let admin = AdminClient::connect([&addr], "").unwrap();
+
+    let admin = AdminClient::connect(&cluster.addrs, "").unwrap();
     let trace = with_retries(async || admin.trace(traceparent).await).await;
     assert_eq!(trace.entry, None, "{trace}");
     node.shutdown().await;

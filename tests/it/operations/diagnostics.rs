@@ -6,14 +6,14 @@ use std::{
 };
 
 use sixbells::{
-    Client, ClientConfig, Config, Node, Why,
+    Client, ClientConfig, Config, Why,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::{Disk, MemoryDisk},
     why::Cause,
 };
 
 use crate::support::{
-    Cluster, Command, EventualCluster, Ledger, NodeStorage, eventually, free_ports, sleep_secs,
+    Cluster, Command, EventualCluster, Ledger, NodeStorage, TcpCluster, eventually, sleep_secs,
     wait_for_finding, with_retries,
 };
 
@@ -134,16 +134,14 @@ async fn repeated_idempotency_keys_are_not_reported_as_retry_storm() {
 /// `why` must not report a healthy cluster while clients are being turned away.
 #[tokio::test]
 async fn why_reports_connection_limit() {
-    let (dir, addr) = (tempfile::tempdir().unwrap(), free_ports(1).remove(0));
     let config = Config { connections_max: 1, ..Config::default() };
-    let builder = Node::<Ledger>::builder(1).peers([(1, addr.clone())]).config(config);
-    let node = builder.data_dir(dir.path()).start().await.unwrap();
-    let connect = async || Client::<Ledger>::connect([addr.clone()], ClientConfig::default()).await;
+    let cluster = TcpCluster::<Ledger>::start(1, config).await;
+    let connect = async || Client::<Ledger>::connect(&cluster.addrs, ClientConfig::default()).await;
     let first = connect().await.unwrap();
     with_retries(async || first.read(1).await).await;
     let rejected = async { connect().await.ok()?.read(1).await.ok() };
     assert_eq!(rejected.await, None);
-    let why = node.why().await;
+    let why = cluster.node(1).why().await;
     let found = why.findings.iter().find(|found| found.cause == Cause::Connections);
     assert!(found.is_some_and(|found| found.summary.contains("connections_max")), "{why}");
 }

@@ -2,44 +2,20 @@
 
 use std::{future::pending, path::Path, process::Command as Program};
 
-use sixbells::{Builder, Client, Config, Encoding, Error, Handle, LogEngine, Node, StartError};
+use sixbells::{Config, Encoding, Error, Handle, LogEngine, Node, StartError};
 use tempfile::TempDir;
 
 use crate::support::{
-    Command, Ledger,
+    Command, Ledger, TcpCluster,
     fixture_machine::{self, EXPECTED, Shop},
     free_ports, real_time, with_retries,
 };
 
-/// Directories and addresses of three members.
-struct ClusterSetup {
-    dir: TempDir,
-    addrs: Vec<String>,
-}
-
-impl ClusterSetup {
-    fn new() -> Self {
-        Self { dir: TempDir::new().unwrap(), addrs: free_ports(3) }
-    }
-
-    fn builder(&self, id: u64) -> Builder<Ledger> {
-        let config = real_time::cluster_config();
-        let peers = (1..).zip(self.addrs.iter().cloned());
-        let dir = self.dir.path().join(id.to_string());
-        real_time::builder(id).peers(peers).data_dir(dir).config(config)
-    }
-
-    async fn start(
-        &self,
-        configure: impl Fn(Builder<Ledger>) -> Builder<Ledger>,
-    ) -> Vec<Node<Ledger>> {
-        let mut nodes = Vec::new();
-        for id in 1..=3 {
-            nodes.push(configure(self.builder(id)).start().await.unwrap());
-        }
-        with_retries(async || nodes[0].handle().read(0).await).await;
-        nodes
-    }
+/// Starts three members, and waits until they serve reads.
+async fn start_cluster() -> TcpCluster<Ledger> {
+    let cluster = TcpCluster::start(3, real_time::cluster_config()).await;
+    with_retries(async || cluster.node(1).handle().read(0).await).await;
+    cluster
 }
 
 async fn add(ledger: &Handle<Ledger>, key: &str, n: i64) -> i64 {
@@ -49,10 +25,9 @@ async fn add(ledger: &Handle<Ledger>, key: &str, n: i64) -> i64 {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: run by .ci/run"]
 async fn backup_taken_under_load_is_restored_only_once() {
-    let (old, new) = (ClusterSetup::new(), ClusterSetup::new());
-    let file = old.dir.path().join("ledger.backup");
-    let nodes = old.start(|builder| builder).await;
-    let ledger = nodes[1].handle();
+    let mut old = start_cluster().await;
+    let file = old.path("ledger.backup");
+    let ledger = old.node(2).handle();
     for n in 1..=50 {
         assert_eq!(add(&ledger, &format!("payment {n}"), 1).await, n);
     }
@@ -61,49 +36,45 @@ async fn backup_taken_under_load_is_restored_only_once() {
             ledger.write(Command::Add(8, n)).await.unwrap();
         }
     };
-    let (saved, ()) = tokio::join!(nodes[2].backup(&file), writes);
+    let (saved, ()) = tokio::join!(old.node(3).backup(&file), writes);
     let saved = saved.unwrap();
     assert_eq!((saved.cluster.as_str(), saved.encoding), ("sixbells", Encoding::MessagePack));
     add(&ledger, "after the backup", 100).await;
 
     // Only node 2 has the backup, although node 1 would normally bootstrap the cluster.
-    let mut new_nodes = Vec::new();
-    for id in 1..=3 {
-        let builder = new.builder(id);
-        let builder = if id == 2 { builder.restore(&file) } else { builder };
-        new_nodes.push(builder.start().await.unwrap());
-    }
-    let restored = new_nodes[0].handle();
+    let mut new = TcpCluster::<Ledger>::new(3);
+    new.start_with(1, new.builder(1)).await;
+    new.start_with(2, new.builder(2).restore(&file)).await;
+    new.start_with(3, new.builder(3)).await;
+    let restored = new.node(1).handle();
     assert_eq!(add(&restored, "payment 50", 1).await, 50, "an earlier write is still deduplicated");
     assert_eq!(add(&restored, "payment 51", 1).await, 51);
-    assert!(new_nodes.iter().all(|node| node.status().voters.len() == 3));
-    for node in new_nodes {
-        node.shutdown().await;
+    assert!(new.nodes.values().all(|node| node.status().voters.len() == 3));
+
+    for id in 1..=3 {
+        new.shut_down(id).await;
     }
-    let restarted = new.start(|builder| builder.restore(&file)).await;
-    assert_eq!(
-        restarted[0].handle().read(7).await.unwrap(),
-        51,
-        "a restart does not restore again"
-    );
+    new.start_all(&|builder| builder.restore(&file)).await;
+    let restarted = new.node(1).handle();
+    let sum = with_retries(async || restarted.read(7).await).await;
+    assert_eq!(sum, 51, "a restart does not restore again");
 
     // Start a member of the old cluster at the address of a member of the new one.
-    restarted[2].shutdown().await;
-    nodes[2].shutdown().await;
-    let stray = old.builder(3).listen(&new.addrs[2]).start().await.unwrap();
-    assert_eq!(add(&restarted[0].handle(), "payment 52", 1).await, 52);
-    let old = with_retries(async || stray.handle().read(7).await).await;
-    assert_eq!(old, 150, "the stray node stays in its old cluster");
-    assert_eq!(restarted[0].handle().read(7).await.unwrap(), 52);
+    new.shut_down(3).await;
+    old.start_with(3, old.builder(3).listen(&new.addrs[2])).await;
+    assert_eq!(add(&restarted, "payment 52", 1).await, 52);
+    let stray = with_retries(async || old.node(3).handle().read(7).await).await;
+    assert_eq!(stray, 150, "the stray node stays in its old cluster");
+    assert_eq!(restarted.read(7).await.unwrap(), 52);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_downloads_backup_with_progress() {
-    let setup = ClusterSetup::new();
-    let nodes = setup.start(|builder| builder).await;
-    add(&nodes[0].handle(), "payment", 5).await;
-    let client = Client::<Ledger>::connect(&setup.addrs, real_time::client_config()).await.unwrap();
-    let (file, progress) = (setup.dir.path().join("b"), std::sync::Mutex::new(Vec::new()));
+    let cluster = start_cluster().await;
+    add(&cluster.node(1).handle(), "payment", 5).await;
+    let client = cluster.client().await;
+
+    let (file, progress) = (cluster.path("b"), std::sync::Mutex::new(Vec::new()));
     let saved =
         client.backup(&file, |done, total| progress.lock().unwrap().push((done, total))).await;
     let saved = saved.unwrap();
@@ -115,7 +86,7 @@ async fn client_downloads_backup_with_progress() {
     let mut bytes = std::fs::read(&file).unwrap();
     bytes[40] ^= 1;
     std::fs::write(&file, bytes).unwrap();
-    let error = ClusterSetup::new().builder(1).restore(&file).start().await.unwrap_err();
+    let error = TcpCluster::<Ledger>::new(3).builder(1).restore(&file).start().await.unwrap_err();
     assert!(
         matches!(&error, StartError::Damaged(corruption) if corruption.file == file),
         "{error}"
@@ -131,10 +102,8 @@ async fn restore_migrates_bincode_data_to_message_pack() {
     let mut tar = Program::new("tar");
     let tar = tar.arg("xzf").arg(fixtures.join("strong-wal.tar.gz")).arg("-C").arg(dir.path());
     assert!(tar.status().unwrap().success());
-    let node = |name: &str| {
-        let peers = [(1, "127.0.0.1:0")];
-        real_time::builder::<Shop>(1).peers(peers).data_dir(dir.path().join(name))
-    };
+    let node = |name: &str| real_time::single_node::<Shop>(dir.path().join(name));
+
     let old = node("strong-wal").log_engine(LogEngine::Wal).start().await.unwrap();
     let file = dir.path().join("shop.backup");
     assert_eq!(old.backup(&file).await.unwrap().encoding, Encoding::Bincode);
@@ -150,17 +119,17 @@ async fn restore_migrates_bincode_data_to_message_pack() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forced_recovery_continues_with_survivor_and_excludes_lost_nodes() {
-    let setup = ClusterSetup::new();
-    let mut nodes = setup.start(|builder| builder).await;
-    assert_eq!(add(&nodes[0].handle(), "payment 1", 1).await, 1);
-    let (lost, second) = (nodes.remove(2), nodes.remove(1));
-    nodes.remove(0).shutdown().await;
-    second.shutdown().await;
+    let mut cluster = start_cluster().await;
+    assert_eq!(add(&cluster.node(1).handle(), "payment 1", 1).await, 1);
+    let recover = cluster.builder(1).recover([2, 3]);
 
-    let error = setup.builder(1).recover([2, 3]).start().await.unwrap_err();
+    cluster.shut_down(1).await;
+    cluster.shut_down(2).await;
+    let error = recover.clone().start().await.unwrap_err();
     assert!(error.to_string().contains("node 3 is not lost"), "{error}");
-    lost.shutdown().await;
-    let survivor = setup.builder(1).recover([2, 3]).start().await.unwrap();
+
+    cluster.shut_down(3).await;
+    let survivor = recover.clone().start().await.unwrap();
     assert_eq!(
         add(&survivor.handle(), "payment 1", 1).await,
         1,
@@ -170,17 +139,16 @@ async fn forced_recovery_continues_with_survivor_and_excludes_lost_nodes() {
     assert_eq!(survivor.status().voters.into_keys().collect::<Vec<_>>(), [1]);
     survivor.shutdown().await;
 
-    let survivor = setup.builder(1).recover([2, 3]).start().await.unwrap();
+    let survivor = recover.start().await.unwrap();
     assert_eq!(add(&survivor.handle(), "payment 3", 1).await, 3, "forced recovery runs only once");
     // This write may only fail at its deadline, so keep that short.
-    let returned = setup.builder(3).config(Config::default()).start().await.unwrap();
+    let returned = cluster.builder(3).config(Config::default()).start().await.unwrap();
     let result = returned.handle().write(Command::Add(7, 100)).await;
     assert!(!matches!(result, Ok(_) | Err(Error::Unknown(_))), "{result:?}");
     returned.shutdown().await;
 
-    let fresh = real_time::builder::<Ledger>(4).data_dir(setup.dir.path().join("4"));
-    let fresh = fresh.listen(&setup.addrs[2]).start().await.unwrap();
-    survivor.add(4, setup.addrs[2].clone()).await.unwrap();
+    let fresh = cluster.builder(4).listen(&cluster.addrs[2]).start().await.unwrap();
+    survivor.add(4, &cluster.addrs[2]).await.unwrap();
     assert_eq!(add(&fresh.handle(), "payment 4", 1).await, 4);
 }
 
@@ -227,11 +195,11 @@ async fn fencing_tokens_keep_increasing_after_restore() {
 /// After an interrupted restore, starting without the backup must not bootstrap an empty cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_refuses_to_start_without_backup_after_interrupted_restore() {
-    let (old, new) = (ClusterSetup::new(), ClusterSetup::new());
-    let file = old.dir.path().join("ledger.backup");
-    let nodes = old.start(|builder| builder).await;
-    assert_eq!(add(&nodes[0].handle(), "payment", 5).await, 5);
-    nodes[0].backup(&file).await.unwrap();
+    let old = start_cluster().await;
+    let file = old.path("ledger.backup");
+    assert_eq!(add(&old.node(1).handle(), "payment", 5).await, 5);
+    old.node(1).backup(&file).await.unwrap();
+    let new = TcpCluster::<Ledger>::new(3);
 
     // The restore cannot finish, because the other members have not started yet.
     let first = new.builder(1).restore(&file).start().await.unwrap();
@@ -260,7 +228,7 @@ async fn second_restore_says_what_the_directory_already_holds() {
     let error = stage().unwrap_err().to_string();
     assert!(error.contains("already holds a backup"), "{error}");
 
-    let node = real_time::builder::<Shop>(1).peers([(1, "127.0.0.1:0")]).data_dir(dir.path());
+    let node = real_time::single_node::<Shop>(dir.path());
     node.start().await.unwrap().shutdown().await;
     let error = stage().unwrap_err().to_string();
     assert!(error.contains("already belongs to a node"), "{error}");

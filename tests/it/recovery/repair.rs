@@ -4,10 +4,9 @@ use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use sixbells::{Builder, Config, Node, StartError, StateMachine};
-use tempfile::TempDir;
+use sixbells::{Config, Node, StartError, StateMachine};
 
-use crate::support::{eventually, free_ports, real_time, wait_for_why, with_retries};
+use crate::support::{TcpCluster, eventually, real_time, wait_for_why, with_retries};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Notes(Vec<String>);
@@ -31,56 +30,42 @@ fn note(n: u64) -> String {
     format!("this is note {n:02}")
 }
 
-struct RepairCluster {
-    dir: TempDir,
-    addrs: Vec<String>,
-    purge_log: bool,
-}
+/// Prepares three stopped nodes, each with notes 0 to 9 in its snapshot and 10 to 19 in its log.
+async fn prepare(mut cluster: TcpCluster<Notes>, purge_log: bool) -> TcpCluster<Notes> {
+    cluster.config.log_keep_entries = if purge_log { 1 } else { 1_000 };
+    let nodes = cluster.start_together().await;
 
-impl RepairCluster {
-    /// Prepares three stopped nodes, each with notes 0 to 9 in its snapshot and 10 to 19 in its
-    /// log.
-    async fn prepare(addrs: Vec<String>, purge_log: bool) -> Self {
-        let cluster = Self { dir: TempDir::new().unwrap(), addrs, purge_log };
-        let nodes = cluster.start().await;
-        for n in 0..20 {
-            let handle = nodes[&1].handle();
-            with_retries(async || handle.write_once(note(n), note(n)).await).await;
-            for node in nodes.values().filter(|_| n % 10 == 9) {
-                with_retries(async || node.handle().read(()).await).await;
-                if n == 9 {
-                    node.snapshot().await.unwrap();
-                    eventually("the log is purged as configured", || {
-                        node.status().purged.is_some() == cluster.purge_log
-                    })
-                    .await;
-                }
+    for n in 0..20 {
+        let handle = nodes[&1].handle();
+        with_retries(async || handle.write_once(note(n), note(n)).await).await;
+        for node in nodes.values().filter(|_| n % 10 == 9) {
+            with_retries(async || node.handle().read(()).await).await;
+            if n == 9 {
+                node.snapshot().await.unwrap();
+                let is_as_configured = || node.status().purged.is_some() == purge_log;
+                eventually("the log is purged as configured", is_as_configured).await;
             }
         }
-        join_all(nodes.values().map(Node::shutdown)).await;
-        cluster
     }
 
-    fn builder(&self, id: u64) -> Builder<Notes> {
-        let peers = (1..).zip(self.addrs.iter().cloned());
-        let log_keep_entries = if self.purge_log { 1 } else { 1_000 };
-        let builder =
-            Node::builder(id).config(Config { log_keep_entries, ..real_time::cluster_config() });
-        builder.peers(peers).data_dir(self.dir.path().join(id.to_string()))
-    }
+    join_all(nodes.values().map(Node::shutdown)).await;
+    cluster
+}
 
-    async fn start(&self) -> BTreeMap<u64, Node<Notes>> {
+impl TcpCluster<Notes> {
+    /// Starts the nodes concurrently, because a corrupt node needs its peers in order to start.
+    async fn start_together(&self) -> BTreeMap<u64, Node<Notes>> {
         let started = (1..=3).map(async |id| (id, self.builder(id).start().await.unwrap()));
         join_all(started).await.into_iter().collect()
     }
 
-    fn files(&self, dir: String) -> impl Iterator<Item = PathBuf> {
-        fs::read_dir(self.dir.path().join(dir)).unwrap().map(|file| file.unwrap().path())
+    fn files(&self, dir: &str) -> impl Iterator<Item = PathBuf> + use<> {
+        fs::read_dir(self.path(dir)).unwrap().map(|file| file.unwrap().path())
     }
 
     fn flip_in_log(&self, id: u64, n: u64) {
         let text = note(n).into_bytes();
-        let found = self.files(format!("{id}/wal/log")).find_map(|file| {
+        let found = self.files(&format!("{id}/wal/log")).find_map(|file| {
             let bytes = fs::read(&file).unwrap();
             Some((file, bytes.windows(text.len()).rposition(|part| part == text)?))
         });
@@ -91,7 +76,7 @@ impl RepairCluster {
     fn flip_in_snapshot(&self, id: u64) {
         let is_snapshot =
             |file: &PathBuf| file.file_name().unwrap().to_str().unwrap().starts_with("snap");
-        flip_bit(&self.files(id.to_string()).find(is_snapshot).unwrap(), |length| length - 20);
+        flip_bit(&self.files(&id.to_string()).find(is_snapshot).unwrap(), |length| length - 20);
     }
 
     /// Starts node 1 and returns the corruption error that it is expected to fail with.
@@ -119,20 +104,16 @@ async fn assert_has_all_notes(node: &Node<Notes>) {
 /// Every node is corrupt, but an intact copy of each item exists, so the cluster must recover.
 #[tokio::test]
 async fn three_corrupt_nodes_repair_each_other() {
-    let cluster = RepairCluster::prepare(free_ports(3), true).await;
+    let cluster = prepare(TcpCluster::new(3), true).await;
     cluster.flip_in_log(1, 12);
     cluster.flip_in_log(1, 19);
     cluster.flip_in_log(2, 15);
     cluster.flip_in_snapshot(2);
     cluster.flip_in_snapshot(3);
-    let nodes = cluster.start().await;
-    assert!(
-        nodes[&3]
-            .status()
-            .warnings
-            .iter()
-            .any(|warning| warning.contains("was repaired at startup"))
-    );
+    let nodes = cluster.start_together().await;
+
+    let warnings = nodes[&3].status().warnings.concat();
+    assert!(warnings.contains("was repaired at startup"), "{warnings}");
     join_all(nodes.values().map(assert_has_all_notes)).await;
     join_all(nodes.values().map(Node::shutdown)).await;
     // The repair is durable: each node can now start without its peers.
@@ -143,7 +124,7 @@ async fn three_corrupt_nodes_repair_each_other() {
 
 #[tokio::test]
 async fn repair_names_unreachable_peers_and_succeeds_when_one_returns() {
-    let cluster = RepairCluster::prepare(free_ports(3), true).await;
+    let cluster = prepare(TcpCluster::new(3), true).await;
     cluster.flip_in_log(1, 12);
     let message = cluster.startup_error().await;
     assert!(message.contains("wal/log") && message.contains(&cluster.addrs[2]), "{message}");
@@ -153,16 +134,16 @@ async fn repair_names_unreachable_peers_and_succeeds_when_one_returns() {
 
 #[tokio::test]
 async fn corrupt_snapshot_is_ignored_when_log_is_complete() {
-    let cluster = RepairCluster::prepare(free_ports(3), false).await;
+    let cluster = prepare(TcpCluster::new(3), false).await;
     (1..=3).for_each(|id| cluster.flip_in_snapshot(id));
-    join_all(cluster.start().await.values().map(assert_has_all_notes)).await;
+    join_all(cluster.start_together().await.values().map(assert_has_all_notes)).await;
 }
 
 /// The peers have purged the corrupt entry. While the repair is running, `why` advises keeping the
 /// disk. The final error advises replacing the node, because another restart cannot help.
 #[tokio::test]
 async fn unrepairable_node_is_reported_by_error_and_why() {
-    let cluster = RepairCluster::prepare(free_ports(3), true).await;
+    let cluster = prepare(TcpCluster::new(3), true).await;
     let others = join_all([2, 3].map(async |id| cluster.builder(id).start().await.unwrap())).await;
     for node in &others {
         with_retries(async || node.handle().write_once("more", note(20)).await).await;
@@ -179,15 +160,10 @@ async fn unrepairable_node_is_reported_by_error_and_why() {
         async || others[0].why().await,
         |why| matches!(real_time::findings(why)[..], [only] if only.next.contains("keep the corrupt disk")),
     );
-    let error = tokio::join!(
-        finding,
-        cluster
-            .builder(1)
-            .config(Config { request_timeout: Duration::from_secs(2), ..Config::default() })
-            .start()
-    )
-    .1;
-    let error = error.unwrap_err().to_string();
+    let config = Config { request_timeout: Duration::from_secs(2), ..Config::default() };
+    let (_, started) = tokio::join!(finding, cluster.builder(1).config(config).start());
+
+    let error = started.unwrap_err().to_string();
     assert!(
         error.contains("does not contain the entries") && error.contains("Replace this node"),
         "{error}"
@@ -197,8 +173,10 @@ async fn unrepairable_node_is_reported_by_error_and_why() {
 /// Another cluster has entries with the same terms and indexes, but they must not be used.
 #[tokio::test]
 async fn repair_rejects_data_from_another_cluster() {
-    let cluster = RepairCluster::prepare(free_ports(3), true).await;
-    let other = RepairCluster::prepare(cluster.addrs.clone(), true).await;
+    let cluster = prepare(TcpCluster::new(3), true).await;
+    let mut other = TcpCluster::new(3);
+    other.addrs.clone_from(&cluster.addrs);
+    let other = prepare(other, true).await;
     let foreign_nodes =
         join_all([2, 3].map(async |id| other.builder(id).start().await.unwrap())).await;
     eventually("the other cluster is ready", || {

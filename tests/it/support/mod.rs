@@ -12,10 +12,12 @@ mod paused_runtime;
 pub(crate) mod real_time;
 mod recording_transport;
 mod slow_link;
+mod tcp_cluster;
 mod tokio_delegate;
 mod wait;
 
 pub(crate) use self::{
     cluster::*, deployment::*, eventual_cluster::*, faulty_disk::*, hosts::*, ledger::*,
-    paused_runtime::*, real_time::free_ports, recording_transport::*, slow_link::*, wait::*,
+    paused_runtime::*, real_time::free_ports, recording_transport::*, slow_link::*, tcp_cluster::*,
+    wait::*,
 };

@@ -3,7 +3,7 @@
 //!
 //! A busy machine can exceed the default timeouts. These are long enough to detect only a hang.
 
-use std::{iter, mem, net::TcpListener, ops::Range, sync::Mutex, time::Duration};
+use std::{iter, mem, net::TcpListener, ops::Range, path::Path, sync::Mutex, time::Duration};
 
 use sixbells::{
     Builder, ClientConfig, Config, Node, StateMachine, Why,
@@ -41,6 +41,11 @@ pub(crate) fn client_config() -> ClientConfig {
 
 pub(crate) fn builder<S: StateMachine>(id: u64) -> Builder<S> {
     Node::builder(id).config(config())
+}
+
+/// Returns a builder for a single-node cluster in `dir`, which no client or peer connects to.
+pub(crate) fn single_node<S: StateMachine>(dir: impl AsRef<Path>) -> Builder<S> {
+    builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir)
 }
 
 /// Returns the findings, except those that a busy machine rightly causes in a healthy cluster.
