@@ -9,7 +9,7 @@ use std::{
 use futures_util::{StreamExt, future::join_all, stream};
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    AdminClient, Client, ClientConfig, Config, Error, StateMachine,
+    AdminClient, Client, ClientConfig, Config, Error, ErrorCode, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
 };
 use tokio::{
@@ -17,7 +17,9 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use crate::support::{Cluster, Ledger, TcpCluster, addr, free_ports, real_time, with_retries};
+use crate::support::{
+    Cluster, Ledger, TcpCluster, addr, assert_refused_with, free_ports, real_time, with_retries,
+};
 
 /// A length that exceeds the maximum message size.
 const TOO_LONG: usize = 40 << 20;
@@ -78,7 +80,7 @@ async fn oversized_messages_fail_without_retries() {
     );
 
     let error = client.write((TOO_LONG, String::new())).await.unwrap_err();
-    assert!(!error.is_definite() && error.to_string().contains("was carried out"), "{error}");
+    assert_eq!((error.code(), error.is_definite()), (ErrorCode::CarriedOut, false), "{error}");
     let forwarded = cluster.node(follower).handle().write((TOO_LONG, String::new())).await;
     assert_eq!(forwarded, Err(error), "a follower's handle returns the same error");
     let local = cluster.node(leader).handle().write((TOO_LONG, String::new())).await;
@@ -187,11 +189,9 @@ async fn client_rejects_mixed_clusters_but_follows_restored_cluster() {
     let addrs = [first.addrs[0].clone(), second.addrs[0].clone()];
     let mixed = Client::<Talker>::connect(&addrs, real_time::client_config()).await.unwrap();
     let error = mixed.write(empty_command()).await.unwrap_err();
-    let message = error.to_string();
-    assert!(
-        matches!(error, Error::Refused(_)) && addrs.iter().all(|a| message.contains(a)),
-        "{message}"
-    );
+    for addr in &addrs {
+        assert_refused_with(&error, ErrorCode::Misconfigured, addr);
+    }
     assert_eq!(first.node(1).handle().read(None).await.unwrap(), "0");
     assert_eq!(second.node(1).handle().read(None).await.unwrap(), "0");
 

@@ -15,7 +15,7 @@ use sixbells::{
     runtime::{AsyncRuntime, TokioRuntime},
 };
 
-use crate::support::{Cluster, Command, Hosts, Ledger, free_ports};
+use crate::support::{Cluster, Command, Hosts, Ledger, assert_refused_with, free_ports};
 
 #[tokio::test(start_paused = true)]
 async fn run_until_finishes_requests_and_ends_streams() {
@@ -207,8 +207,7 @@ async fn requests_without_a_tokio_runtime_are_rejected() {
         results
     };
     for result in thread::spawn(|| requests.now_or_never()).join().unwrap().unwrap() {
-        let error = result.unwrap_err();
-        assert!(error.is_definite() && error.to_string().contains("no tokio runtime"), "{error}");
+        assert_refused_with(&result.unwrap_err(), ErrorCode::Misconfigured, "no tokio runtime");
     }
 }
 

@@ -9,11 +9,14 @@ use std::{
 use futures_util::future::{Either, join_all, select};
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Change, Config, Error, Node, Refusal, StateMachine, Watch,
+    Change, Config, Error, ErrorCode, Node, Refusal, StateMachine, Watch,
     runtime::{AsyncRuntime, TokioRuntime},
 };
 
-use crate::support::{Cluster, Command, Hosts, Ledger, addr, eventually, sleep_secs, with_retries};
+use crate::support::{
+    Cluster, Command, Hosts, Ledger, addr, assert_refused, assert_refused_with, eventually,
+    sleep_secs, with_retries,
+};
 
 const KEY: u64 = 7;
 
@@ -188,7 +191,7 @@ async fn change_feed_rejects_expired_or_foreign_position() {
     assert_eq!(with_retries(async || watch.next().await).await, 1);
     for mut old in [cluster.node(1).handle().changes(0), cluster.client::<Ledger>().changes(0)] {
         let error = old.next().await.unwrap_err();
-        assert!(matches!(&error, Error::Refused(reason) if reason.contains("no longer kept")));
+        assert_refused(&error, ErrorCode::NoLongerKept);
         assert_eq!(error.refusal(), Some(Refusal::Gone));
     }
     // A consumer whose position comes from an earlier cluster must get an error. Otherwise, it
@@ -197,7 +200,7 @@ async fn change_feed_rejects_expired_or_foreign_position() {
         [cluster.node(1).handle().changes(1 << 40), cluster.client::<Ledger>().changes(1 << 40)]
     {
         let error = foreign.next().await.unwrap_err();
-        assert!(matches!(&error, Error::Refused(reason) if reason.contains("another cluster")));
+        assert_refused_with(&error, ErrorCode::NoLongerKept, "another cluster");
         assert_eq!(error.refusal(), Some(Refusal::Gone));
     }
     cluster.increment(1, KEY, 1).await.unwrap();

@@ -4,9 +4,9 @@
 use std::{collections::BTreeMap, marker::PhantomData};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use sixbells::{Config, Error, Node, Refusal, StateMachine};
+use sixbells::{Config, Error, ErrorCode, Node, Refusal, StateMachine};
 
-use crate::support::{Hosts, addr, eventually, with_retries};
+use crate::support::{Hosts, addr, assert_refused_with, eventually, with_retries};
 
 /// The command type of one application version. Each command adds an amount to the sum.
 trait VersionedCommand:
@@ -174,8 +174,9 @@ async fn old_leader_rejects_variant_removed_by_upgraded_member() {
 async fn replace_rejects_existing_voter_and_removed_node_reports_removal() {
     let mut cluster = hosts(3);
     let [node1, _node2, node3] = start_three_old_nodes(&mut cluster).await;
-    let error = node1.replace(3, 2, addr(2)).await.unwrap_err().to_string();
-    assert!(error.contains("node 2 is already a voter"), "{error}");
+    let error = node1.replace(3, 2, addr(2)).await.unwrap_err();
+    assert_refused_with(&error, ErrorCode::Invalid, "node 2 is already a voter");
+
     with_retries(async || node1.remove(3).await).await;
     node3.stopped().await;
     let why = node3.why().await;

@@ -3,13 +3,13 @@
 use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 
 use sixbells::{
-    Client, ClientConfig, Config, Error,
+    Client, ClientConfig, Config, Error, ErrorCode,
     plant::{Bug, inject_bug, set_apply_cost_hook, set_query_cost_hook},
     runtime::{AsyncRuntime, TokioRuntime},
     why::Cause,
 };
 
-use crate::support::{Cluster, Command, Ledger, eventually, sleep_secs};
+use crate::support::{Cluster, Command, Ledger, assert_refused_with, eventually, sleep_secs};
 
 thread_local! {
     static COSTS: RefCell<BTreeMap<u64, Duration>> = RefCell::default();
@@ -53,11 +53,9 @@ async fn elect_slow_node(cluster: &Cluster) {
 #[tokio::test(start_paused = true)]
 async fn transfer_to_member_with_backlog_is_rejected() {
     let cluster = start_with_backlog().await;
-    let result = cluster.node(1).transfer_leadership(3).await;
-    assert!(
-        matches!(&result, Err(Error::Refused(text)) if text.contains("apply backlog")),
-        "{result:?}"
-    );
+    let error = cluster.node(1).transfer_leadership(3).await.unwrap_err();
+    assert_refused_with(&error, ErrorCode::NotNow, "apply backlog");
+
     set_cost(3, Duration::ZERO);
     cluster.node(1).transfer_leadership(3).await.unwrap();
 }

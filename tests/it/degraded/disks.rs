@@ -4,11 +4,11 @@ use std::{pin::pin, time::Duration};
 
 use futures_util::future::{Either, join_all, select};
 use sixbells::{
-    Config, Role,
+    Config, ErrorCode, Role,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
 };
 
-use crate::support::{Cluster, Command, eventually, sleep_secs, with_retries};
+use crate::support::{Cluster, Command, assert_refused, eventually, sleep_secs, with_retries};
 
 const FSYNC_LATENCY: Duration = Duration::from_millis(1_300);
 
@@ -109,7 +109,7 @@ async fn removal_is_rejected_if_quorum_needs_stalled_member() {
     cluster.increment(leader, 7, 1).await.unwrap();
     eventually("the stall is detected", || !cluster.node(stalled).ready().is_ok()).await;
     sleep_secs(1).await;
-    assert!(cluster.node(leader).remove(healthy).await.unwrap_err().refusal().is_some());
+    assert_refused(&cluster.node(leader).remove(healthy).await.unwrap_err(), ErrorCode::NotNow);
 }
 
 /// An election must complete even if persisting a vote takes longer than the election timeout.

@@ -4,7 +4,7 @@
 use std::{path::Path, time::Duration};
 
 use sixbells::{
-    Config, Error, EventualNode, Node,
+    Config, Error, ErrorCode, EventualNode, Node,
     runtime::{AsyncRuntime, TokioRuntime},
     unreplicated_writes,
     why::Cause,
@@ -12,8 +12,8 @@ use sixbells::{
 use tracing::{Level, instrument::WithSubscriber};
 
 use crate::support::{
-    Account, EventualCluster, Hosts, NodeStorage, PausedRuntime, TcpCluster, Wait, eventually,
-    logging, real_time,
+    Account, EventualCluster, Hosts, NodeStorage, PausedRuntime, TcpCluster, Wait,
+    assert_refused_with, eventually, logging, real_time,
 };
 
 fn hosts(size: u64) -> Hosts {
@@ -127,10 +127,7 @@ async fn upgrade_takes_effect_at_one_point_in_final_order() {
     node1.shutdown().await;
     let node1 = hosts.start_eventual::<second::Shop>(1).await;
     let error = node1.handle().write(second::Command::Gift(5)).await.unwrap_err();
-    assert!(
-        matches!(error, Error::Refused(_)) && error.to_string().contains("release 2"),
-        "{error}"
-    );
+    assert_refused_with(&error, ErrorCode::OlderRelease, "release 2");
     node1.handle().write(second::Command::Buy(10)).await.unwrap();
     node2.handle().write(first::Command::Buy(10)).await.unwrap();
     node2.shutdown().await;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use sixbells::{ClientConfig, Config, Error, EventualStatus, Mode, Node, Token};
+use sixbells::{ClientConfig, Config, Error, ErrorCode, EventualStatus, Mode, Node, Token};
 
-use crate::support::{Account, EventualCluster, IDS, addr};
+use crate::support::{Account, EventualCluster, IDS, addr, assert_refused};
 
 /// Returns a client configuration whose attempt timeout is short.
 fn eventual_config() -> ClientConfig {
@@ -163,10 +163,9 @@ async fn token_and_status_round_trip_through_json() {
 #[tokio::test(start_paused = true)]
 async fn client_with_wrong_mode_is_rejected() {
     fn rejection_reason<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
-        match result.unwrap_err() {
-            Error::Refused(reason) => reason,
-            other => panic!("{other}"),
-        }
+        let error = result.unwrap_err();
+        assert_refused(&error, ErrorCode::Misconfigured);
+        error.to_string()
     }
     let mut cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Config, Error, EventualNode, ReceiptId, Settled, StateMachine,
+    Config, ErrorCode, EventualNode, ReceiptId, Settled, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::LogStore,
 };
 
-use crate::support::{EventualCluster, Hosts, real_time, sleep_secs, with_retries};
+use crate::support::{
+    EventualCluster, Hosts, assert_refused_with, real_time, sleep_secs, with_retries,
+};
 
 const MIB: usize = 1 << 20;
 const COMMAND_BYTES: usize = MIB / 2;
@@ -98,7 +100,7 @@ async fn acknowledged_notices_lose_their_commands_but_stay_revoked() {
 
     // A consumer that starts over learns that it has missed notices.
     let error = node.revoked_answers(0).next().await.unwrap_err();
-    assert!(matches!(&error, Error::Refused(reason) if reason.contains("resume from")), "{error}");
+    assert_refused_with(&error, ErrorCode::NoLongerKept, "resume from");
 }
 
 /// The fixture's node has acknowledged 80 large notices, and has purged its log since. It is the only

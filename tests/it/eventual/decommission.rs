@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Config, Error, EventualNode, Refusal, Settled, StartError, StateMachine,
+    Config, Error, ErrorCode, EventualNode, Refusal, Settled, StartError, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::Kind,
     unreplicated_writes,
 };
 
 use crate::support::{
-    Account, EventualCluster, Hosts, NodeStorage, TcpCluster, Wait, eventually, real_time,
+    Account, EventualCluster, Hosts, NodeStorage, TcpCluster, Wait, assert_refused_with,
+    eventually, real_time,
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -130,10 +131,7 @@ async fn receipt_fails_for_write_lost_with_its_node() {
     assert_eq!(cluster.nodes[&1].status().left, [0_u64; 0]);
     retry_until_accepted(async || cluster.nodes[&1].remove(3).await).await;
     let lost = cluster.nodes[&1].settled(receipt).await.unwrap_err();
-    assert!(
-        matches!(&lost, Error::Refused(reason) if reason.contains("does not have this write")),
-        "{lost}"
-    );
+    assert_refused_with(&lost, ErrorCode::NoLongerKept, "does not have this write");
 }
 
 #[tokio::test(start_paused = true)]

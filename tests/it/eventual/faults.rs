@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use sixbells::{Config, Error, EventualNode, Node, StartError, StateMachine};
+use sixbells::{Config, Error, ErrorCode, EventualNode, Node, StartError, StateMachine};
 
 use crate::support::{
-    Account, EventualCluster, Hosts, IDS, NodeStorage, PEERS, PausedRuntime, Wait, eventually,
+    Account, EventualCluster, Hosts, IDS, NodeStorage, PEERS, PausedRuntime, Wait,
+    assert_refused_with, eventually,
 };
 
 fn config() -> Config {
@@ -279,7 +280,7 @@ async fn lost_member_is_replaced_online() {
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
     let running = cluster.nodes[&1].remove(3).await.unwrap_err();
-    assert!(running.to_string().contains("node 3 still runs"), "{running}");
+    assert_refused_with(&running, ErrorCode::NotNow, "node 3 still runs");
     cluster.shut_down(3).await;
     cluster.pay(1, 1).await.unwrap();
     eventually("node 1 knows that node 3 is gone", || cluster.nodes[&1].status().tentative > 0)

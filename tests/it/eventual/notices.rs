@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use sixbells::{
-    Config, Error,
+    Config, Error, ErrorCode,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::LogStore,
 };
 
-use crate::support::{EventualCluster, eventually, sleep_secs};
+use crate::support::{EventualCluster, assert_refused_with, eventually, sleep_secs};
 
 /// Makes node 2 revoke `count` responses.
 async fn revoke(cluster: &EventualCluster, count: usize) {
@@ -46,7 +46,7 @@ async fn last_notice(cluster: &EventualCluster) -> u64 {
 async fn assert_cannot_resume(cluster: &EventualCluster, saved: u64) {
     revoke(cluster, 3).await;
     let error = notices_after(cluster, saved).await.unwrap_err();
-    assert!(error.to_string().contains("resume from"), "{error}");
+    assert_refused_with(&error, ErrorCode::NoLongerKept, "resume from");
     assert_eq!(notices_after(cluster, 0).await.unwrap().len(), 1 + 3);
 }
 

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use sixbells::{
-    ClientConfig, Config, Error, Mode, Settled,
+    ClientConfig, Config, ErrorCode, Mode, Settled,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::{Disk, LogStore},
 };
 
-use crate::support::{EventualCluster, IDS, NodeStorage, eventually};
+use crate::support::{
+    EventualCluster, IDS, NodeStorage, assert_refused, assert_refused_with, eventually,
+};
 
 fn eventual_config() -> ClientConfig {
     ClientConfig { mode: Mode::Eventual, ..ClientConfig::default() }
@@ -33,11 +35,9 @@ async fn receipt_reports_final_or_revoked_response() {
     let mut notices = cluster.nodes[&3].revoked_answers(0);
     let notice = notices.next().await.unwrap();
     assert_eq!((notice.command, notice.receipt), (70, second.id()));
+    // Position 57 belongs to another disk.
     let error = client.revoked_answers_of("n3", 57).next().await.unwrap_err();
-    assert!(
-        error.to_string().contains("resume from"),
-        "position 57 belongs to another disk: {error}"
-    );
+    assert_refused_with(&error, ErrorCode::NoLongerKept, "resume from");
     let mut remote_revocations = client.revoked_answers_of("n3", 0);
     assert_eq!(remote_revocations.next().await.unwrap().command, 70);
 
@@ -81,8 +81,8 @@ async fn receipts_survive_restarts() {
         cluster.converge().await;
     }
     cluster.restart_on(3, NodeStorage::default()).await;
-    let lost = cluster.nodes[&3].settled(payment).await.unwrap_err();
-    assert!(matches!(&lost, Error::Refused(_)), "the outcome is lost with the disk: {lost}");
+    // The outcome is lost with the disk.
+    assert_refused(&cluster.nodes[&3].settled(payment).await.unwrap_err(), ErrorCode::NoLongerKept);
 }
 
 /// Node 3 is rolled back to a copy in which a response is still tentative, after its peers have
@@ -108,10 +108,7 @@ async fn receipt_fails_when_snapshot_hides_outcome() {
     cluster.restart_on(3, copy).await;
     let outcome = cluster.nodes[&3].settled(receipt.id());
     let hidden = TokioRuntime::timeout(Duration::from_secs(60), outcome).await.unwrap();
-    assert!(
-        matches!(&hidden, Err(Error::Refused(reason)) if reason.contains("snapshot")),
-        "{hidden:?}"
-    );
+    assert_refused_with(hidden.as_ref().unwrap_err(), ErrorCode::NoLongerKept, "snapshot");
 
     cluster.converge().await;
     let later = cluster.nodes[&3].write_with_receipt(0).await.unwrap();
@@ -144,6 +141,6 @@ async fn strong_client_rejects_write_with_receipt() {
     let strong =
         cluster.client("strong", ClientConfig { deadline, ..ClientConfig::default() }, &[1]);
     let error = strong.write_with_receipt(1).await.unwrap_err();
-    assert!(error.to_string().contains("eventual"), "{error}");
+    assert_refused_with(&error, ErrorCode::Misconfigured, "eventual");
     assert_eq!(IDS.len(), cluster.nodes.len());
 }

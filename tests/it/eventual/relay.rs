@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use sixbells::{
-    Error, Settled,
+    ErrorCode, Settled,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::Kind,
     why::Cause,
 };
 
-use crate::support::{EventualCluster, IDS, NodeStorage, OLDER_PROTOCOL, eventually};
+use crate::support::{
+    EventualCluster, IDS, NodeStorage, OLDER_PROTOCOL, assert_refused, eventually,
+};
 
 /// Starts a cluster in which nodes 1 and 3 can reach only node 2.
 async fn hub_and_spoke() -> EventualCluster {
@@ -217,8 +219,7 @@ async fn spoke_changes_the_membership_but_cannot_remove_a_running_spoke() {
     let mut cluster = hub_and_spoke().await;
     pay_everywhere(&cluster).await;
     for refusal in [cluster.nodes[&1].remove(3).await, cluster.nodes[&1].recover([3]).await] {
-        let error = refusal.unwrap_err();
-        assert!(matches!(error, Error::Refused(_)), "{error}");
+        assert_refused(&refusal.unwrap_err(), ErrorCode::NotNow);
     }
     cluster.nodes[&1].add(4, "n4").await.unwrap();
     cluster.network.isolate("n4", &["n1", "n3"]);

@@ -5,7 +5,9 @@
 use std::{collections::BTreeMap, fmt::Debug, net::IpAddr, path::Path};
 
 use serde::{Deserialize, Serialize};
-use sixbells::{Builder, Client, Config, Encoding, Error, Node, StartError, StateMachine};
+use sixbells::{
+    Builder, Client, Config, Encoding, Error, ErrorCode, Node, StartError, StateMachine,
+};
 
 use crate::support::{Wait, eventually, free_ports, real_time, with_retries};
 
@@ -258,7 +260,8 @@ async fn lossy_value_is_rejected_with_field_name() {
     let node = start_node::<Answers>(dir.path()).await;
     let unknown = node.handle().write(1).await.unwrap_err();
     assert!(matches!(unknown, Error::Unknown(_)), "the command was applied");
-    assert_mentions(&unknown, &["carried out", "Order", "`memo`"]);
+    assert_eq!(unknown.code(), ErrorCode::CarriedOut);
+    assert_mentions(&unknown, &["Order", "`memo`"]);
     node.handle().write(1).await.unwrap_err();
     assert_mentions(
         &self::client::<Answers>(&node).await.read(1).await.unwrap_err(),

@@ -11,14 +11,15 @@ use std::{
 use futures_util::future::{join, join_all};
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    ClientConfig, Config, Error, Handle, Node, Role, StartError, StateMachine, Table,
+    ClientConfig, Config, Error, ErrorCode, Handle, Node, Role, StartError, StateMachine, Table,
     plant::set_apply_cost_hook,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
     storage::Disk,
 };
 
 use crate::support::{
-    Cluster, Hosts, addr, eventually, real_time::single_node, sleep_secs, with_retries,
+    Cluster, Hosts, addr, assert_refused, eventually, real_time::single_node, sleep_secs,
+    with_retries,
 };
 
 /// The bugs that count as fixed. Each test that fixes a bug uses its own number.
@@ -150,8 +151,7 @@ pub(crate) fn setting(reason: &str) -> String {
 }
 
 fn assert_skipped(result: Result<(), Error>) {
-    let error = result.unwrap_err();
-    assert!(error.is_definite() && error.to_string().contains("skipped it"), "{error}");
+    assert_refused(&result.unwrap_err(), ErrorCode::Skipped);
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path, process::Command as Program};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Config, Handle, StateMachine, Table,
+    Config, ErrorCode, Handle, StateMachine, Table,
     storage::{LogEngine, open_log},
     why::Cause,
 };
@@ -316,7 +316,7 @@ async fn corrupt_page_found_by_query_stops_node() {
 
     let node = single_node::<after::Shop>(dir.path()).start().await.unwrap();
     let failed = node.handle().read_local(57).await.unwrap_err();
-    assert!(failed.to_string().contains("damaged"), "{failed}");
+    assert_eq!(failed.code(), ErrorCode::Damaged, "{failed}");
     assert!(!node.alive().is_ok());
     assert_eq!(node.why().await.findings[0].cause, Cause::DamagedDisk);
     assert!(node.stopped().await.contains("tables"));

@@ -9,11 +9,13 @@ use std::{
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    At, Config, Node, StateMachine, Time,
+    At, Config, ErrorCode, Node, StateMachine, Time,
     runtime::{AsyncRuntime, Runtime, TokioRuntime},
 };
 
-use crate::support::{Cluster, Hosts, Wait, eventually, real_time, sleep_secs, with_retries};
+use crate::support::{
+    Cluster, Hosts, Wait, assert_refused_with, eventually, real_time, sleep_secs, with_retries,
+};
 
 /// The active leases with their expiry times, and the number of leases that have expired.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -159,7 +161,7 @@ async fn timers_are_rejected_in_eventual_mode() {
         "expected the operation's timestamp: {acquired_at:?}"
     );
     let error = node.handle().write(acquire("b", 50)).await.unwrap_err();
-    assert!(error.to_string().contains("only strong mode"), "{error}");
+    assert_refused_with(&error, ErrorCode::Misconfigured, "only strong mode");
     let why = node.why().await;
     assert_eq!(why.who_leads(), "Not every node accepts writes");
     assert!(why.to_string().contains("has set a timer"), "{why}");

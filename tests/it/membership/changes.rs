@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use sixbells::{
-    Config, Error, Role,
+    Config, Error, ErrorCode, Role,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
     why::Cause,
 };
 
-use crate::support::{Cluster, addr, eventually, sleep_secs};
+use crate::support::{Cluster, addr, assert_refused, assert_refused_with, eventually, sleep_secs};
 
 fn small_log_config() -> Config {
     Config { snapshot_entries: 50, log_keep_entries: 5, ..Config::default() }
@@ -143,7 +143,7 @@ async fn followers_and_leader_can_be_removed() {
     assert_eq!(voters, [last]);
     assert!(cluster.status(last).learners.is_empty(), "{}", cluster.status(last));
     let error = cluster.node(last).remove(last).await.unwrap_err();
-    assert!(matches!(&error, Error::Refused(reason) if reason.contains("last")), "{error}");
+    assert_refused_with(&error, ErrorCode::Invalid, "last");
     assert_eq!(cluster.increment(last, 1, 1).await, Ok(3), "the last voter still serves writes");
 }
 
@@ -158,7 +158,7 @@ async fn removed_node_id_cannot_be_reused() {
     cluster.crash(removed).await;
     cluster.start_empty_node(removed).await;
     let error = cluster.node(leader).add(removed, addr(removed)).await.unwrap_err();
-    assert!(matches!(&error, Error::Refused(reason) if reason.contains("cannot be reused")));
+    assert_refused_with(&error, ErrorCode::Invalid, "cannot be reused");
 
     for n in 0..100 {
         cluster.increment(leader, n, 1).await.unwrap();
@@ -180,7 +180,7 @@ async fn removed_node_id_cannot_be_reused() {
     cluster.start_empty_node(removed).await;
     let leader = cluster.leader().await;
     let error = cluster.node(leader).add(removed, addr(removed)).await.unwrap_err();
-    assert!(matches!(&error, Error::Refused(reason) if reason.contains("cannot be reused")));
+    assert_refused_with(&error, ErrorCode::Invalid, "cannot be reused");
 }
 
 /// Removing a dead member first would leave two voters, which tolerate no failure. `replace` swaps
@@ -193,9 +193,9 @@ async fn dead_member_can_be_replaced() {
     cluster.increment(leader, 1, 1).await.unwrap();
     cluster.crash(lost).await;
     let same = cluster.node(leader).replace(lost, lost, addr(lost)).await.unwrap_err();
-    assert!(matches!(same, Error::Refused(_)), "{same}");
+    assert_refused(&same, ErrorCode::Invalid);
     let unknown = cluster.node(leader).replace(77, 78, addr(78)).await.unwrap_err();
-    assert!(matches!(unknown, Error::Refused(_)), "{unknown}");
+    assert_refused(&unknown, ErrorCode::Invalid);
 
     cluster.start_empty_node(4).await;
     let follower = cluster.others(leader).into_iter().find(|id| *id != 4).unwrap();
@@ -218,9 +218,9 @@ async fn adding_node_of_another_cluster_is_rejected() {
     cluster.start_standalone(9).await;
     assert_eq!(cluster.increment(9, 1, 50).await, Ok(50), "node 9 is a separate cluster");
     let error = cluster.node(leader).add(9, addr(9)).await.unwrap_err();
-    assert!(matches!(&error, Error::Refused(reason) if reason.contains("another cluster")));
+    assert_refused_with(&error, ErrorCode::Invalid, "another cluster");
     let error = cluster.node(leader).replace(leader, 9, addr(9)).await.unwrap_err();
-    assert!(matches!(&error, Error::Refused(_)), "{error}");
+    assert_refused(&error, ErrorCode::Invalid);
     assert_eq!(cluster.status(leader).voters.len(), 3);
     assert_eq!(cluster.increment(9, 1, 1).await, Ok(51));
 }

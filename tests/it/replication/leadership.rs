@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use sixbells::{
-    Config, Error, Role,
+    Config, ErrorCode, Role,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
 };
 
-use crate::support::{Cluster, addr, eventually, sleep_secs};
+use crate::support::{Cluster, addr, assert_refused, assert_refused_with, eventually, sleep_secs};
 
 fn now() -> <TokioRuntime as AsyncRuntime>::Instant {
     <TokioRuntime as AsyncRuntime>::Instant::now()
@@ -39,7 +39,7 @@ async fn transfer_to_non_member_is_rejected() {
     let cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;
     let error = cluster.node(leader).transfer_leadership(9).await.unwrap_err();
-    assert!(matches!(error, Error::Refused(_)), "{error}");
+    assert_refused(&error, ErrorCode::Invalid);
     assert_eq!(cluster.leader().await, leader);
     assert_eq!(cluster.increment(leader, 7, 1).await, Ok(1));
 }
@@ -55,7 +55,7 @@ async fn transfer_to_dead_node_is_rejected_quickly() {
     cluster.crash(dead).await;
     let started = now();
     let error = cluster.node(leader).transfer_leadership(dead).await.unwrap_err();
-    assert!(matches!(&error, Error::Refused(reason) if reason.contains(&addr(dead))), "{error}");
+    assert_refused_with(&error, ErrorCode::NotNow, &addr(dead));
     assert!(now() - started < Duration::from_millis(300), "{:?}", now() - started);
     assert_eq!(cluster.increment(leader, 7, 1).await, Ok(2));
     assert!(now() - started < Duration::from_millis(300), "{:?}", now() - started);
@@ -122,7 +122,7 @@ async fn transfer_to_lagging_node_is_rejected() {
     cluster.storage[&slow].log.hold();
     cluster.increment(leader, 7, 1).await.unwrap();
     let error = cluster.node(leader).transfer_leadership(slow).await.unwrap_err();
-    assert!(matches!(&error, Error::Refused(reason) if reason.contains("lacks")), "{error}");
+    assert_refused_with(&error, ErrorCode::NotNow, "lacks");
     assert_eq!(cluster.increment(leader, 7, 1).await, Ok(3));
     cluster.storage[&slow].log.release();
 }

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod deployment;
+mod errors;
 mod eventual_cluster;
 mod faulty_disk;
 pub(crate) mod fixture_machine;
@@ -17,7 +18,7 @@ mod tokio_delegate;
 mod wait;
 
 pub(crate) use self::{
-    cluster::*, deployment::*, eventual_cluster::*, faulty_disk::*, hosts::*, ledger::*,
+    cluster::*, deployment::*, errors::*, eventual_cluster::*, faulty_disk::*, hosts::*, ledger::*,
     paused_runtime::*, real_time::free_ports, recording_transport::*, slow_link::*, tcp_cluster::*,
     wait::*,
 };
