@@ -172,7 +172,7 @@ impl AgingCluster {
                 builder.start_eventual_with::<PausedRuntime>(environment).await.unwrap(),
             )
         } else {
-            AnyNode::Strong(builder.start_with::<PausedRuntime>(environment).await.unwrap())
+            AnyNode::Strong(builder.start_on(environment).await.unwrap())
         };
         self.nodes.insert(id, node);
     }
