@@ -19,9 +19,9 @@ use sixbells::{
 };
 
 /// Returns the step size for sampling corruption cases: `default_step`, or 1 (every case) if
-/// `SIXBELLS_LONG` is set.
+/// `SIXBELLS_LONG` is 1.
 pub(crate) fn sampling_step(default_step: usize) -> usize {
-    if std::env::var_os("SIXBELLS_LONG").is_some() { 1 } else { default_step }
+    if std::env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1") { 1 } else { default_step }
 }
 
 pub(crate) const ENGINES: [LogEngine; 2] = [LogEngine::Wal, LogEngine::Sled];

@@ -40,7 +40,8 @@ async fn steady_sizes(cluster: &EventualCluster) -> [u64; 2] {
 
 #[tokio::test(start_paused = true)]
 async fn traffic_and_tokens_do_not_grow_with_restarts() {
-    let restarts = if std::env::var_os("SIXBELLS_LONG").is_some() { 1_000 } else { 60 };
+    let is_long = std::env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1");
+    let restarts = if is_long { 1_000 } else { 60 };
     let mut cluster = EventualCluster::start_paused().await;
     let [new_traffic, new_token] = steady_sizes(&cluster).await;
 
