@@ -147,12 +147,14 @@ async fn a_read_only_client_does_not_advance_the_clock() {
     let node = cluster.builder(1).secret(secret.clone()).start_eventual().await.unwrap();
     with_retries(async || node.handle().write_once("first", Command::Add(1, 1)).await).await;
     let client = read_only_client(&cluster, &secret).await;
+
     let timestamp_after_read = async |stamp: u64| {
         let token = serde_json::json!({"seen": [], "stamp": stamp});
         let mut session = client.session(serde_json::from_value::<Token>(token).unwrap());
         assert_eq!(session.read(1).await, Ok(1));
         serde_json::to_value(session.token()).unwrap()["stamp"].as_u64().unwrap()
     };
+
     let now = timestamp_after_read(0).await;
     let future = now + now / 2_000_000; // About 15 minutes ahead.
     assert_eq!(timestamp_after_read(future).await, future, "a token never moves backwards");
@@ -165,6 +167,7 @@ async fn a_secret_given_as_a_file_name_is_not_repeated() {
     let credential = secret.credential(Rights::Write).unwrap();
     let key = pem("PRIVATE KEY", secret.to_text().as_bytes());
     let addrs = free_ports(1);
+
     for value in [secret.to_text(), &secret.to_text()[1..], &credential, &key] {
         let tls = Tls::files(value, value, value);
         let client = Client::<Ledger>::connect_tls(&addrs, ClientConfig::default(), tls).await;
@@ -176,6 +179,7 @@ async fn a_secret_given_as_a_file_name_is_not_repeated() {
             );
         }
     }
+
     let missing = Secret::from_file("missing.secret").unwrap_err();
     assert!(missing.to_string().contains("missing.secret"), "{missing}");
 }

@@ -40,6 +40,7 @@ async fn access_requires_secret_and_matching_rights() {
     let mut cluster = start_cluster(&|builder| builder.secret(secret.clone())).await;
     let writer = connect(&cluster, credential(&secret, Rights::Write)).await;
     with_retries(async || writer.write_once("first", Command::Add(1, 5)).await).await;
+
     let reader = connect(&cluster, credential(&secret, Rights::Read)).await;
     assert_eq!(with_retries(async || reader.read(1).await).await, 5);
     let error = reader.write(Command::Add(1, 1)).await.unwrap_err();
@@ -48,15 +49,18 @@ async fn access_requires_secret_and_matching_rights() {
         "{error}"
     );
     assert_eq!(error.refusal(), Some(Refusal::Forbidden));
+
     let copy = cluster.path("copy");
     let error = writer.backup(&copy, |_, _| {}).await.unwrap_err();
     assert!(error.to_string().contains("may not administer"), "{error}");
     let operator = connect(&cluster, credential(&secret, Rights::Administer)).await;
     with_retries(async || operator.backup(&copy, |_, _| {}).await).await;
+
     let plain = Client::<Ledger>::connect(cluster.addrs.clone(), ClientConfig::default());
     let error = plain.await.unwrap().read_local(1).await.unwrap_err();
     let has_reason = error.to_string().contains("the other side uses TLS");
     assert!(error.is_definite() && has_reason, "{error}");
+
     // Retrying cannot fix a wrong secret, so the client fails without waiting for its deadline.
     let long_deadline =
         ClientConfig { deadline: Duration::from_secs(3_600), ..ClientConfig::default() };
@@ -65,12 +69,14 @@ async fn access_requires_secret_and_matching_rights() {
     let error = unauthenticated.await.unwrap().write(Command::Add(1, 1)).await.unwrap_err();
     let has_reason = error.to_string().contains("another secret");
     assert!(error.is_definite() && has_reason, "{error}");
+
     // Admin operations are not retried either.
     let unauthenticated =
         AdminClient::connect_tls(cluster.addrs.clone(), "", Secret::generate()).unwrap();
     let result =
         TokioRuntime::timeout(Duration::from_secs(5), unauthenticated.remove(3)).await.unwrap();
     assert_eq!(result.unwrap_err().refusal(), Some(Refusal::Misconfigured));
+
     // A restarted member reconnects to its peers.
     cluster.start_with(1, cluster.builder(1).secret(secret.clone())).await;
     let sum = with_retries(async || writer.write_once("second", Command::Add(1, 1)).await).await;
@@ -83,6 +89,7 @@ async fn running_cluster_migrates_to_tls() {
     let mut cluster = start_cluster(&|builder| builder).await;
     let tls_or_plain = || Tls::from(secret.clone()).also_plain();
     let client = connect(&cluster, tls_or_plain()).await;
+
     let mut sum = 0;
     for step in [tls_or_plain(), secret.clone().into()] {
         for id in 1..=3 {
@@ -105,13 +112,16 @@ async fn eventual_replicas_require_secret() {
     let start = async |id, secret: &Secret| {
         cluster.builder(id).secret(secret.clone()).start_eventual().await.unwrap()
     };
+
     let (node1, unauthenticated) = (start(1, &secret).await, start(2, &other).await);
     let error = node1.handle().write(Command::Add(1, 1)).await.unwrap_err();
     assert!(error.is_definite(), "{error}");
+
     unauthenticated.shutdown().await;
     let node2 = start(2, &secret).await;
     with_retries(async || node1.handle().write_once("once", Command::Add(1, 1)).await).await;
     eventually("both nodes have the write", || node2.status().have == node1.status().have).await;
+
     let config = ClientConfig { mode: Mode::Eventual, ..ClientConfig::default() };
     let tls = credential(&secret, Rights::Read);
     let reader = Client::<Ledger>::connect_tls(&cluster.addrs[..1], config, tls).await.unwrap();
@@ -127,6 +137,7 @@ async fn truncated_secret_file_is_reported_until_fixed() {
     std::fs::write(&file, secret).unwrap();
     let cluster = start_cluster(&|builder| builder.secret(Secret::from_file(&file).unwrap())).await;
     let node = cluster.node(1);
+
     let check_cause = async |expected: Option<Cause>| {
         let why = node.why().await;
         match why.findings.first().map(|finding| finding.cause) {
@@ -135,6 +146,7 @@ async fn truncated_secret_file_is_reported_until_fixed() {
         }
     };
     with_retries(async || check_cause(None).await).await;
+
     std::fs::write(&file, &secret[..secret.len() / 2]).unwrap();
     with_retries(async || check_cause(Some(Cause::Certificates)).await).await;
     with_retries(async || node.handle().write_once("torn", Command::Add(1, 1)).await).await;
@@ -151,6 +163,7 @@ async fn unauthenticated_connections_do_not_block_clients() {
     let node = cluster.builder(1).secret(secret.clone()).start().await.unwrap();
     let client = connect(&cluster, credential(&secret, Rights::Write)).await;
     with_retries(async || client.write_once("first", Command::Add(1, 1)).await).await;
+
     let addr = cluster.addrs[0].clone();
     let flood = std::thread::spawn(move || {
         let mut idle = Vec::new();
@@ -164,6 +177,7 @@ async fn unauthenticated_connections_do_not_block_clients() {
         }
         idle
     });
+
     let (mut served, mut longest) = (0, Duration::ZERO);
     while !flood.is_finished() || served < 100 {
         let started = TokioInstant::now();
@@ -172,6 +186,7 @@ async fn unauthenticated_connections_do_not_block_clients() {
         served += 1;
     }
     println!("{served} writes during 2,000 idle connections, the longest took {longest:?}");
+
     let new_client = connect(&cluster, credential(&secret, Rights::Read)).await;
     assert_eq!(with_retries(async || new_client.read(1).await).await, 1 + served);
     drop(flood.join().unwrap());
@@ -186,11 +201,13 @@ async fn tls_mismatch_is_reported_on_both_sides() {
     for node in cluster.nodes.values() {
         eventually("the node is ready", || node.ready().is_ok()).await;
     }
+
     // The plaintext fallback of `also_plain` must not make a wrong secret look like missing TLS.
     let lenient = Tls::from(Secret::generate()).also_plain();
     cluster.start_with(3, cluster.builder(3).tls(lenient)).await;
     let why = cluster.node(3).why().await.to_string();
     assert!(!why.contains("only one side uses TLS"), "{why}");
+
     let other_secret = cluster.builder(3).secret(Secret::generate());
     let no_tls = cluster.builder(3);
     for (builder, advice) in [(other_secret, "same secret"), (no_tls, "same TLS settings")] {

@@ -240,6 +240,7 @@ async fn every_request_reports_client_misconfiguration() {
         let rejected = Client::<Talker>::connect([input], config()).await.unwrap_err();
         assert!(rejected.to_string().contains(expected), "{rejected}");
     }
+
     let input = format!(" {}\n", addrs[0]);
     let client = Client::<Talker>::connect([&input], real_time::client_config()).await.unwrap();
     assert_eq!(client.read(None).await.unwrap(), "0");

@@ -194,18 +194,21 @@ async fn requests_without_a_tokio_runtime_are_rejected() {
     let eventual = EventualNode::<Ledger>::in_memory().await.unwrap();
     let client = Client::connect(free_ports(1), ClientConfig::default()).await.unwrap();
     let handles = [strong.handle(), Handle::from(client), eventual.handle()];
+
     let requests = async move {
         let mut results = Vec::new();
         for handle in &handles {
             results.push(handle.write(Command::Add(1, 1)).await);
             results.extend(handle.write_many([Command::Add(1, 1), Command::Add(1, 1)]).await);
         }
+
         for handle in &handles[..2] {
             results.extend([handle.read(1).await, handle.watch(1).next().await]);
             results.push(handle.changes(0).next().await.map(|change| change.response));
         }
         results
     };
+
     for result in thread::spawn(|| requests.now_or_never()).join().unwrap().unwrap() {
         assert_refused_with(&result.unwrap_err(), ErrorCode::Misconfigured, "no tokio runtime");
     }

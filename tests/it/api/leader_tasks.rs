@@ -62,10 +62,12 @@ async fn leader_tasks_do_not_overlap_and_old_leader_cannot_write() {
     let tracker = &TaskTracker::default();
     let tasks =
         (1..=3).map(|id| cluster.node(id).while_leading(move |guard| tracker.run_task(id, guard)));
+
     let scenario = async {
         cluster.leader().await;
         let mut tokens = Vec::new();
         let mut old: Option<Lead<Ledger>> = None;
+
         for (n, to) in [2, 3, 2].into_iter().enumerate() {
             cluster.node(1).transfer_leadership(to).await.unwrap();
             eventually("the node is the leader", || cluster.status(to).role == Role::Leader).await;
@@ -78,6 +80,7 @@ async fn leader_tasks_do_not_overlap_and_old_leader_cannot_write() {
             }
             tokens.push(guard.token());
         }
+
         assert!(tokens.is_sorted() && tokens[0] < tokens[2], "{tokens:?}");
         assert_eq!(cluster.node(1).handle().read(7).await, Ok(3));
     };
@@ -119,9 +122,11 @@ async fn task_restarted_in_same_term_gets_higher_fencing_token() {
     let leader = cluster.leader().await;
     let [other, dead] = cluster.others(leader)[..] else { panic!("expected two followers") };
     cluster.crash(dead).await;
+
     let tracker = &TaskTracker::default();
     let tasks = [leader, other]
         .map(|id| cluster.node(id).while_leading(move |guard| tracker.run_task(id, guard)));
+
     let scenario = async {
         let mut same_term_restarts = 0;
         let (mut current, mut old) = wait_for_task_starts(tracker, 1).await;
@@ -196,6 +201,7 @@ async fn fencing_token_is_the_term_until_all_members_are_upgraded() {
     });
     cluster.start_all().await;
     cluster.leader().await;
+
     let mut last = 0;
     for upgrade in [false, true] {
         if upgrade {
@@ -310,13 +316,16 @@ async fn blocking_task_observes_loss_of_leadership() {
                 std::thread::park_timeout(Duration::from_millis(1));
             }
         });
+
         let partition = async {
             // On a busy machine, leadership may be lost before the work even starts.
             let _ = started_rx.await;
             cluster.isolate(leader.status().id);
         };
+
         let result = tokio::join!(work, partition).0;
         assert!(matches!(result, Err(Error::NotLeader { .. })), "{result:?}");
+
         let late = guard
             .run_blocking(|_| -> Result<(), Error> { panic!("the work must not start") })
             .await;

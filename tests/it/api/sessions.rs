@@ -67,6 +67,7 @@ async fn idempotency_key_deduplicates_across_nodes_and_failover() {
 async fn checked_key_rejects_different_command_across_snapshots_and_restarts() {
     let mut cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;
+
     let pay = async |cluster: &Cluster, node, n| {
         let handle = cluster.node(node).handle();
         handle.write_once_checked("1", Command::Add(1, n)).await.map_err(|error| error.refusal())
@@ -74,12 +75,14 @@ async fn checked_key_rejects_different_command_across_snapshots_and_restarts() {
     let reused = Err(Some(Refusal::KeyReused));
     let (first, second) = join(pay(&cluster, leader, 500), pay(&cluster, leader, 70)).await;
     assert_eq!((first, second), (Ok(500), reused));
+
     for node in 1..=3 {
         assert_eq!(cluster.converged_value(1).await, 500);
         cluster.node(node).snapshot().await.unwrap();
         cluster.crash(node).await;
         cluster.start_node(node).await;
     }
+
     cluster.leader().await;
     for node in 1..=3 {
         let handle = cluster.node(node).handle();
@@ -103,6 +106,7 @@ async fn checked_key_rejects_different_command_in_eventual_mode() {
         Some(Refusal::KeyReused)
     );
     cluster.assert_converges_to(95).await;
+
     // Two partitioned nodes accept different commands with one key. The later command is revoked,
     // even though both responses were equal.
     cluster.isolate(3);
@@ -111,6 +115,7 @@ async fn checked_key_rejects_different_command_in_eventual_mode() {
     let first = pay(1, 200).await.unwrap();
     sleep_secs(1).await;
     assert_eq!(pay(3, 300).await, Ok(first));
+
     cluster.network.heal();
     let notice = cluster.nodes[&3].revoked_answers(0).next().await.unwrap();
     assert_eq!((notice.command, notice.response), (300, None));
@@ -123,10 +128,12 @@ async fn oldest_idempotency_key_is_evicted() {
     let cluster = Cluster::start(3, Config { keys_max: 3, keys_time, ..Config::default() }).await;
     let leader = cluster.leader().await;
     let handle = cluster.node(leader).handle();
+
     for key in ["a", "b", "c", "d"] {
         sleep_secs(1).await;
         handle.write_once(key, Command::Add(1, 1)).await.unwrap();
     }
+
     assert_eq!(handle.write_once("b", Command::Add(1, 1)).await, Ok(2), "still remembered");
     sleep_secs(1).await;
     assert_eq!(
@@ -201,15 +208,18 @@ async fn retry_after_restart_is_deduplicated() {
         cluster.start_all().await;
         let leader = cluster.leader().await;
         let follower = cluster.others(leader)[0];
+
         for _ in 0..10 {
             cluster.increment(follower, 7, 1).await.unwrap();
         }
         let retry = traffic.requests(Kind::Propose).pop().unwrap();
+
         if from_snapshot {
             for node in cluster.nodes.values() {
                 node.snapshot().await.unwrap();
             }
         }
+
         cluster.power_cut();
         cluster.start_all().await;
         let leader = cluster.leader().await;
@@ -240,6 +250,7 @@ async fn handle_requests_survive_leader_failure() {
         let follower = cluster.others(leader)[0];
         cluster.increment(follower, 7, 0).await.unwrap();
         let handle = cluster.node(follower).handle();
+
         let requests = (0..40).map(|_| {
             let handle = handle.clone();
             TokioRuntime::spawn(async move {
@@ -247,6 +258,7 @@ async fn handle_requests_survive_leader_failure() {
                 handle.read(7).await
             })
         });
+
         // Stall the disks, so that requests reach the leader but cannot commit.
         cluster.storage.values().for_each(|storage| storage.log.hold());
         let requests = join_all(requests.collect::<Vec<_>>());
@@ -256,6 +268,7 @@ async fn handle_requests_survive_leader_failure() {
             false => cluster.isolate(leader),
         }
         cluster.storage.values().for_each(|storage| storage.log.release());
+
         let results: Vec<_> = requests.await.into_iter().map(Result::unwrap).collect();
         assert!(results.iter().all(Result::is_ok), "dies: {dies}, {results:?}");
         assert_eq!(handle.read(7).await, Ok(40), "dies: {dies}");
@@ -319,6 +332,7 @@ async fn key_memory_limit_rejects_writes_instead_of_evicting_recent_keys() {
     let ledger = cluster.node(cluster.leader().await).handle();
     ledger.write(Command::Add(1, 0)).await.unwrap();
     sleep_secs(5).await;
+
     let mut sent = 0;
     let rejected = loop {
         match ledger.write_once(format!("payment {sent}"), Command::Add(1, 1)).await {
@@ -327,8 +341,10 @@ async fn key_memory_limit_rejects_writes_instead_of_evicting_recent_keys() {
         }
         assert!(sent < 1_000);
     };
+
     assert!(matches!(rejected, Error::Overloaded(_)) && rejected.to_string().contains("keys"));
     assert_eq!(ledger.read(1).await.unwrap(), sent);
+
     sleep_secs(150).await;
     assert_eq!(ledger.write_once("later", Command::Add(1, 1)).await.unwrap(), sent + 1);
 }

@@ -100,6 +100,7 @@ async fn keys_route_to_one_shard_and_other_shards_reject_them() {
     assert_eq!(nodes[1].status().cluster, "notes-1-of-2");
     let local = Groups::of(nodes.iter().map(Node::handle)).unwrap();
     let remote = Groups::of([client(&hosts, 0, 2), client(&hosts, 1, 2)]).unwrap();
+
     for (round, groups) in [(1, &local), (2, &remote)] {
         let written = groups.write_many((0..40).map(note).chain([(None, "x".into())])).await;
         assert!(
@@ -110,6 +111,7 @@ async fn keys_route_to_one_shard_and_other_shards_reject_them() {
         let keys = groups.read_all(None).await.unwrap();
         assert!(keys.iter().sum::<usize>() == 40 && !keys.contains(&0), "{keys:?}");
         assert!(groups.read(None).await.is_err() && groups.read_all(Some(7)).await.is_err());
+
         let other = &groups.all()[1 - Notes::group_of(&7, 2).unwrap() as usize];
         let rejected = [
             other.write(note(7)).await,
@@ -123,9 +125,11 @@ async fn keys_route_to_one_shard_and_other_shards_reject_them() {
         );
         assert_eq!(other.write((None, "for each".into())).await, Ok(0));
     }
+
     for wrong in [&[1, 0][..], &[0], &[0, 0], &[]] {
         assert!(Groups::of(wrong.iter().map(|index| nodes[*index].handle())).is_err(), "{wrong:?}");
     }
+
     let miscounted = client(&hosts, 0, 4).write(note(7)).await.unwrap_err();
     assert!(miscounted.to_string().contains("notes-0-of-2"), "{miscounted}");
 }
@@ -153,6 +157,7 @@ async fn write_many_applies_commands_once_in_order_using_few_entries() {
     let leader = cluster.leader().await;
     let follower = cluster.others(leader)[0];
     cluster.network.delay(Duration::from_millis(2));
+
     let handle: sixbells::Handle<Ledger> = cluster.node(follower).handle();
     let written = handle.write_many((0..5_000).map(|_| Command::Add(7, 1)));
     let crash = async {
@@ -162,6 +167,7 @@ async fn write_many_applies_commands_once_in_order_using_few_entries() {
         assert!(handle.read_local(7).await.unwrap() < 5_000);
         cluster.crash(leader).await;
     };
+
     assert_eq!(tokio::join!(written, crash).0, (1..=5_000).map(Ok).collect::<Vec<_>>());
     assert_eq!(cluster.converged_value(7).await, 5_000);
     assert!(cluster.status(follower).last_log_index < Some(50));
@@ -197,6 +203,7 @@ async fn shard_rejects_backup_that_does_not_cover_its_keys() {
     let node = start(&mut empty_hosts(), 1, 2).await;
     node.handle().write((None, String::new())).await.unwrap();
     node.backup(&backup).await.unwrap();
+
     for (index, count, fits) in
         [(0, 2, false), (2, 4, false), (1, 3, false), (1, 2, true), (3, 4, true)]
     {

@@ -51,6 +51,7 @@ async fn isolated_node_serves_read_with_age_immediately() {
     let remote = cluster.connect::<Ledger>("client", ClientConfig::default(), &[follower]);
     let local = cluster.node(follower).handle();
     cluster.increment(leader, 7, 1).await.unwrap();
+
     for seconds in [0, 60] {
         sleep_secs(5).await;
         if seconds > 0 {
@@ -64,6 +65,7 @@ async fn isolated_node_serves_read_with_age_immediately() {
             assert_eq!((aged.answer, aged.age.map(|age| age.as_secs())), (1, Some(seconds)));
         }
     }
+
     cluster.crash(follower).await;
     cluster.start_node(follower).await;
     assert_eq!(cluster.node(follower).handle().read_with_age(7).await.unwrap().age, None);

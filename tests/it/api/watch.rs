@@ -45,6 +45,7 @@ async fn watch_yields_current_value_then_changes() {
     let follower = cluster.others(leader)[0];
     let remote = cluster.client::<Ledger>();
     let watches = [cluster.node(follower).handle().watch(KEY), remote.watch(KEY)];
+
     for mut watch in watches {
         let current = cluster.increment(leader, KEY, 0).await.unwrap();
         assert_eq!(watch.next().await, Ok(current));
@@ -53,10 +54,12 @@ async fn watch_yields_current_value_then_changes() {
             next_times_out(&mut watch).await,
             "a change to another key must not fire the watch"
         );
+
         for n in 1..=3 {
             assert_eq!(cluster.increment(leader, KEY, 1).await, Ok(current + n));
             assert_eq!(watch.next().await, Ok(current + n));
         }
+
         for _ in 0..5 {
             cluster.increment(leader, KEY, 1).await.unwrap();
         }
@@ -148,10 +151,12 @@ async fn change_feed_yields_each_command_once_in_order() {
     let leader_handle = cluster.node(leader).handle();
     let (mut watch, mut received) = (leader_handle.watch(KEY), Vec::new());
     assert_eq!(watch.next().await, Ok(0));
+
     for n in 1..=5 {
         assert_eq!(leader_handle.write_once([n], Command::Add(KEY, 1)).await, Ok(n.into()));
         assert_eq!(leader_handle.write_once([n], Command::Add(KEY, 1)).await, Ok(n.into()));
     }
+
     let unpack = |change: Change<Ledger>| {
         assert!(matches!(change.command, Command::Add(KEY, 1)));
         (change.position, change.response)
@@ -164,6 +169,7 @@ async fn change_feed_yields_each_command_once_in_order() {
             assert_eq!(received.last().unwrap().1, n);
         }
     }
+
     // Resume after the third change, on another node after a failover.
     let mut changes = cluster.client::<Ledger>().changes(received[2].0);
     cluster.crash(leader).await;
@@ -172,6 +178,7 @@ async fn change_feed_yields_each_command_once_in_order() {
         cluster.nodes[&next].handle().write_once("6", Command::Add(KEY, 1)).await
     })
     .await;
+
     for n in 4..=6 {
         assert_eq!(unpack(with_retries(async || changes.next().await).await).1, n);
     }
@@ -184,16 +191,19 @@ async fn change_feed_rejects_expired_or_foreign_position() {
     cluster.leader().await;
     cluster.increment(1, KEY, 1).await.unwrap();
     cluster.node(1).snapshot().await.unwrap();
+
     cluster.crash(1).await;
     cluster.start_node(1).await;
     cluster.leader().await;
     let mut watch = cluster.node(1).handle().watch(KEY);
     assert_eq!(with_retries(async || watch.next().await).await, 1);
+
     for mut old in [cluster.node(1).handle().changes(0), cluster.client::<Ledger>().changes(0)] {
         let error = old.next().await.unwrap_err();
         assert_refused(&error, ErrorCode::NoLongerKept);
         assert_eq!(error.refusal(), Some(Refusal::Gone));
     }
+
     // A consumer whose position comes from an earlier cluster must get an error. Otherwise, it
     // would silently skip all changes up to that position.
     for mut foreign in
@@ -203,6 +213,7 @@ async fn change_feed_rejects_expired_or_foreign_position() {
         assert_refused_with(&error, ErrorCode::NoLongerKept, "another cluster");
         assert_eq!(error.refusal(), Some(Refusal::Gone));
     }
+
     cluster.increment(1, KEY, 1).await.unwrap();
     assert_eq!(
         cluster.client::<Ledger>().changes(watch.position()).next().await.unwrap().response,
@@ -222,6 +233,7 @@ async fn change_feed_backfills_from_peer() {
     let mut changes = cluster.node(behind).handle().changes(0);
     add(1).await;
     assert_eq!(changes.next().await.unwrap().response, 1);
+
     cluster.isolate(behind);
     let missed = cluster.status(behind).last_log_index;
     for n in 2..last {
@@ -229,13 +241,16 @@ async fn change_feed_backfills_from_peer() {
     }
     let purged = || cluster.status(leader).purged.map(|id| id.index);
     eventually("the missed entries are purged", || purged() > missed.map(|index| index + 1)).await;
+
     cluster.network.heal();
     for n in 2..last {
         assert_eq!(with_retries(async || changes.next().await).await.response, n);
     }
+
     // After the backfill, the feed continues with the node's own changes.
     add(last).await;
     assert_eq!(with_retries(async || changes.next().await).await.response, last);
+
     // After a restart, the node retains fewer changes than its peers and must backfill again.
     cluster.crash(behind).await;
     cluster.start_node(behind).await;
@@ -296,10 +311,12 @@ async fn identical_watch_queries_are_evaluated_once() {
     let node = node.config(config).start().await.unwrap();
     let handle = node.handle();
     with_retries(async || handle.read(()).await).await;
+
     let mut watches: Vec<_> = (0..WATCHERS).map(|_| handle.watch(())).collect();
     for watch in &mut watches {
         assert_eq!(watch.next().await, Ok(0));
     }
+
     let before = QUERY_COUNTS[0].load(Ordering::Relaxed);
     let all = join_all(watches.iter_mut().map(Watch::next));
     let writes = async {
@@ -309,6 +326,7 @@ async fn identical_watch_queries_are_evaluated_once() {
         handle.write(1).await.unwrap();
     };
     let (events, ()) = tokio::join!(all, writes);
+
     assert_eq!(events.into_iter().find(|events| *events != Ok(1)), None);
     let queries = QUERY_COUNTS[0].load(Ordering::Relaxed) - before;
     // Allow for evaluations when the watchers register, as well as after each write.
@@ -324,6 +342,7 @@ async fn idle_watches_do_not_reevaluate_query() {
     let node = Hosts::new(1, Config::default()).start::<Asked<1>>(1).await;
     let handle = node.handle();
     with_retries(async || handle.read(()).await).await;
+
     let watch = async |n| {
         // Stagger the watchers, so that they do not renew their polls together.
         TokioRuntime::sleep(Duration::from_millis(10 * n)).await;
@@ -331,6 +350,7 @@ async fn idle_watches_do_not_reevaluate_query() {
         assert_eq!(watch.next().await, Ok(0));
         watch.next().await
     };
+
     let write = async {
         sleep_secs(2).await;
         let before = QUERY_COUNTS[1].load(Ordering::Relaxed);
@@ -339,6 +359,7 @@ async fn idle_watches_do_not_reevaluate_query() {
         handle.write(1).await.unwrap();
         queries
     };
+
     let (events, queries) = tokio::join!(join_all((0..WATCHERS).map(watch)), write);
     assert!(events.into_iter().all(|events| events == Ok(1)));
     assert!(queries < 10, "{queries} queries in a minute without a change");

@@ -53,6 +53,7 @@ async fn rejection_has_error_code_and_legacy_message() {
     let (node, peer) = start_node(StubService(None)).await;
     let first = TcpTransport::client("bank".into());
     call(&first, &peer).await.unwrap();
+
     let cases = [
         ("shop", peer.clone(), ErrorCode::OtherClusterName),
         ("bank", Peer { node: Some(3), ..peer.clone() }, ErrorCode::OtherNode),
@@ -60,11 +61,13 @@ async fn rejection_has_error_code_and_legacy_message() {
         ("bank", peer.clone(), ErrorCode::Full),
         ("bank", Peer { addr: free_ports(1).remove(0), ..peer.clone() }, ErrorCode::NotListening),
     ];
+
     for (cluster, to, code) in cases {
         let failed = call(&TcpTransport::client(cluster.into()), &to).await.unwrap_err();
         let from_message = RpcError::from(failed.error.clone());
         assert_eq!((failed.fact, from_message.fact), (code, code), "{failed}");
     }
+
     let codes: Vec<ErrorCode> =
         node.warnings_explained().iter().map(|warning| warning.fact).collect();
     assert_eq!(codes, [ErrorCode::Full], "the node warns that it is rejecting clients");

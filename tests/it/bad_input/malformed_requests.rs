@@ -40,6 +40,7 @@ async fn random_request_bodies_are_rejected() {
     let cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;
     let term = cluster.status(leader).term;
+
     for seed in 1..=3_u64 {
         let mut rng = StdRng::seed_from_u64(seed);
         for kind in Kind::ALL {
@@ -58,6 +59,7 @@ async fn random_request_bodies_are_rejected() {
         }
         assert_healthy(&cluster, i64::try_from(seed).unwrap() - 1).await;
     }
+
     assert_eq!((cluster.leader().await, cluster.status(leader).term), (leader, term));
 }
 
@@ -85,12 +87,14 @@ async fn malformed_proposals_never_reach_log() {
     cluster.increment(leader, 7, 1).await.unwrap();
     let good = encode_proposal(2, [9, 3, 0], &[b"key", &encode_add(1)[..]].concat());
     let before = cluster.status(leader).last_log_index;
+
     for cut in 0..good.len() {
         assert!(
             !is_ok(&send(&cluster, leader, Kind::Propose, good[..cut].to_vec()).await),
             "{cut}"
         );
     }
+
     let longer = [&good[..], b"?"].concat();
     assert!(!is_ok(&send(&cluster, leader, Kind::Propose, longer).await));
     for (offset, byte) in [(0, 0), (0, 2), (1, 3), (1, 255), (26, 255), (33, 255)] {
@@ -98,6 +102,7 @@ async fn malformed_proposals_never_reach_log() {
         bad[offset] = byte;
         assert!(!is_ok(&send(&cluster, leader, Kind::Propose, bad).await), "{byte} at {offset}");
     }
+
     assert_eq!(cluster.status(leader).last_log_index, before, "no malformed proposal is logged");
     assert!(
         is_ok(&send(&cluster, leader, Kind::Propose, good).await),
@@ -155,6 +160,7 @@ async fn invalid_snapshot_chunks_are_never_installed() {
     let leader = cluster.leader().await;
     let follower = cluster.others(leader)[0];
     let length_prefixed = |bytes: &[u8]| [&(bytes.len() as u64).to_le_bytes()[..], bytes].concat();
+
     for (from, offset, total, bytes, accepted) in [
         (1, 5, 10, &b"abcde"[..], false),
         (99, 0, 3, b"abc", true),
@@ -173,6 +179,7 @@ async fn invalid_snapshot_chunks_are_never_installed() {
         let reply = send(&cluster, follower, Kind::Snapshot, body).await;
         assert_eq!(is_ok(&reply), accepted, "{from} {offset} {total}: {reply:?}");
     }
+
     assert_eq!(cluster.status(follower).snapshot, None, "nothing was installed");
     assert_healthy(&cluster, 0).await;
 }

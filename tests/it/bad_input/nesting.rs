@@ -116,11 +116,13 @@ async fn the_deepest_command_survives_snapshots_and_backups() {
 async fn a_deep_state_with_tables_is_saved_only_if_every_member_accepts_it() {
     let dirs = [(); 2].map(|()| TempDir::new().unwrap());
     let addrs = free_ports(2);
+
     let start = async |index: usize| {
         let builder = real_time::builder::<Archive>(index as u64 + 1).listen(&addrs[index]);
         let builder = if index == 0 { builder.peers([(1, &addrs[0])]) } else { builder };
         builder.data_dir(dirs[index].path()).start().await.unwrap()
     };
+
     let voter = start(0).await;
     let learner = start(1).await;
     with_retries(async || voter.add_reader(2, &addrs[1]).await).await;
@@ -142,6 +144,7 @@ async fn a_deep_state_with_tables_is_saved_only_if_every_member_accepts_it() {
         })
         .await;
     }
+
     let _learner = start(1).await;
     with_retries(async || voter.snapshot().await).await;
 }

@@ -22,6 +22,7 @@ async fn membership_changes_reject_invalid_addresses() {
     let addrs = free_ports(2);
     let builder = real_time::builder::<Ledger>(1).peers([(1, &addrs[0])]);
     let eventual = builder.data_dir(dir.path().join("eventual")).start_eventual().await.unwrap();
+
     for addr in [FORGED, "", "127.0.0.1", "127.0.0.1:0"] {
         let assert_rejected = |result: Result<(), Error>| {
             let error = result.unwrap_err();
@@ -34,6 +35,7 @@ async fn membership_changes_reject_invalid_addresses() {
         assert_rejected(strong.replace(1, 2, addr).await);
         assert_rejected(strong.if_members([1]).add(2, addr).await);
     }
+
     eventual.add(2, format!(" {}\n", addrs[1])).await.unwrap();
     assert_eq!(eventual.status().members[&2], addrs[1]);
 }
@@ -43,10 +45,12 @@ async fn a_stored_invalid_address_loads_is_escaped_and_can_be_removed() {
     // The in-memory network accepts any address.
     let mut trio = EventualCluster::start_paused().await;
     trio.nodes[&1].add(7, FORGED).await.unwrap();
+
     trio.restart(1).await;
     let node = &trio.nodes[&1];
     let mut status = node.status();
     status.warnings.push(FORGED.into());
+
     for text in [
         node.why().await.to_string(),
         status.to_string(),
@@ -56,6 +60,7 @@ async fn a_stored_invalid_address_loads_is_escaped_and_can_be_removed() {
     ] {
         assert!(text.contains(r"\nINFO forged \u{1b}") && !text.contains('\x1b'), "{text:?}");
     }
+
     node.remove(7).await.unwrap();
     assert!(!node.status().members.contains_key(&7));
 }

@@ -130,16 +130,20 @@ async fn added_state_field_is_not_reported_as_divergence() {
     let node2 = cluster.start::<first::Shop>(2).await;
     let node3 = cluster.start::<first::Shop>(3).await;
     sell(&node2, first::Command::Sell, 20).await;
+
     node1.shutdown().await;
     let node1 = cluster.start::<grown::Shop>(1).await;
     sell(&node2, first::Command::Sell, 20).await;
     wait_until_caught_up(&node1, &node2).await;
+
     node2.shutdown().await;
     let node2 = cluster.start::<grown::Shop>(2).await;
     sell(&node1, grown::Command::Sell, 20).await;
     wait_until_caught_up(&node3, &node1).await;
+
     node3.shutdown().await;
     let node3 = cluster.start::<grown::Shop>(3).await;
+
     let before = node1.status().committed.unwrap().index;
     // Hashing is expensive and skips some states, so keep writing until a comparison happens.
     let mut wait = Wait::new("the members compare their hashes");

@@ -69,6 +69,7 @@ async fn data_of_every_release_is_readable() {
     assert!(!releases.is_empty());
     for release in releases {
         let (dir, release) = (tempfile::tempdir().unwrap(), release.unwrap().path());
+
         for file in std::fs::read_dir(&release).unwrap() {
             let file = file.unwrap().path();
             let name = file.file_name().unwrap().to_str().unwrap();
@@ -80,6 +81,7 @@ async fn data_of_every_release_is_readable() {
                 assert!(unpacked.unwrap().success(), "{name}");
             }
         }
+
         let opened = std::fs::read_dir(dir.path()).unwrap().count();
         assert!(opened > 0, "{}: there is nothing to open", release.display());
         check_fixtures(dir.path()).await;
@@ -102,11 +104,13 @@ async fn run_workload(shop: &Handle<Shop>) {
 #[tokio::test]
 async fn data_of_this_release_is_readable() {
     let dir = tempfile::tempdir().unwrap();
+
     for (kind, is_strong, engine) in DATA_DIR_KINDS {
         let node = builder(dir.path(), kind, engine);
         if is_strong {
             let node = node.start().await.unwrap();
             run_workload(&node.handle()).await;
+
             // Run a leader task, so that both the log and the snapshot contain a fencing token.
             let task_started = Notify::new();
             let leader_task = node.while_leading(async |_| {
@@ -125,6 +129,7 @@ async fn data_of_this_release_is_readable() {
             run_workload(&node.handle()).await;
             node.shutdown().await;
         }
+
         if let Ok(save_dir) = std::env::var(SAVE_DIR_VAR) {
             let mut tar = Program::new("tar");
             let tar = tar.arg("czf").arg(format!("{save_dir}/{kind}.tar.gz"));
@@ -132,5 +137,6 @@ async fn data_of_this_release_is_readable() {
             std::fs::copy(dir.path().join(BACKUP), Path::new(&save_dir).join(BACKUP)).unwrap();
         }
     }
+
     check_fixtures(dir.path()).await;
 }

@@ -267,12 +267,14 @@ async fn rollback_is_rejected_if_log_would_be_misread() {
             Err(rejected) => rejected.to_string(),
         }
     }
+
     let rejected = rollback_error(Raised::Pay { amount: 100, fee: 30 }).await;
     assert!(
         rejected.contains("`Command::Pay.fee`")
             || rejected.contains("upgraded to application version 1"),
         "{rejected}"
     );
+
     let rejected = rollback_error(More::Pay { amount: 100, fee: 30 }).await;
     assert!(
         rejected.contains("a command in the log has the field `Command::Pay.fee`"),
@@ -308,8 +310,10 @@ async fn flattened_state_is_not_reported_as_divergence() {
             self.all["sum"]
         }
     }
+
     let mut cluster = hosts(3);
     let [node1, node2, _node3] = start_three_old_nodes(&mut cluster).await;
+
     node1.shutdown().await;
     let node1 = cluster.try_start::<Flat>(1).await.unwrap();
     for index in 0..20 {

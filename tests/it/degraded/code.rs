@@ -66,16 +66,20 @@ async fn slow_command_or_query_causes_no_election() {
     eventually("a leader is elected", || nodes.iter().any(is_leader)).await;
     let leader = nodes.iter().copied().find(is_leader).unwrap();
     let (term, handle) = (leader.status().term, leader.handle());
+
     // A follower campaigns after at most 4 s: the lease plus the election timeout.
     handle.write(Command::Rebuild { ms: 5_000 }).await.unwrap();
     assert_eq!(handle.read(5_000).await, Ok(2));
+
     // The node now expects application code to block, and must also cope with concurrent calls.
     let (write, read) =
         tokio::join!(handle.write(Command::Rebuild { ms: 4_200 }), handle.read(3_600));
     assert!(write.is_ok() && read.is_ok(), "{write:?} {read:?}");
+
     for node in &nodes {
         assert_eq!(node.status().term, term, "no election took place");
     }
+
     let why = leader.why().await;
     let found = why.findings.iter().find(|found| found.cause == Cause::SlowCode);
     assert!(found.is_some_and(|found| found.summary.contains("took")), "{why}");
@@ -180,6 +184,7 @@ impl StateMachine for Scans {
 async fn client_does_not_resend_slow_query() {
     let cluster = TcpCluster::<Scans>::start(2, real_time::stable_leader_config()).await;
     with_retries(async || cluster.node(1).handle().write(()).await).await;
+
     let config =
         ClientConfig { attempt_timeout: Duration::from_secs(3), ..real_time::client_config() };
     // Try both addresses, to cover both the leader and the follower.
@@ -225,6 +230,7 @@ async fn scan_blocks_neither_writes_nor_other_scans() {
     let cluster = TcpCluster::<Meeting>::start(1, real_time::config()).await;
     let client = cluster.client().await;
     client.write(1).await.unwrap();
+
     let write = async {
         eventually("the scan has started", || STARTED_CALLS.load(Ordering::Relaxed) == 2).await;
         client.write(2).await
@@ -316,16 +322,19 @@ async fn blocked_leader_steps_down_and_shuts_down_despite_blocked_log() {
     let mut cluster = TcpCluster::<Gated>::start(3, real_time::config()).await;
     let mut nodes = Vec::from_iter(std::mem::take(&mut cluster.nodes).into_values());
     with_retries(async || nodes[0].handle().write(1).await).await;
+
     let leader = with_retries(async || {
         let leader =
             nodes.iter().position(|node| node.status().leads_a_quorum(Duration::from_secs(1)));
         leader.ok_or(sixbells::Error::NotLeader { leader: None })
     })
     .await;
+
     let blocked = nodes.remove(leader);
     blocked.snapshot().await.unwrap();
     blocked.handle().read_local(true).await.unwrap();
     with_retries(async || nodes[0].handle().write(2).await).await;
+
     let blocked_log = tracing_subscriber::fmt().with_writer(|| {
         wait_at_gate();
         std::io::sink()

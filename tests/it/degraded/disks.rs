@@ -118,6 +118,7 @@ async fn leader_is_elected_when_fsync_exceeds_election_timeout() {
     for (slow, crashes) in [(2, true), (1, true), (3, false)] {
         let (mut cluster, leader) = start_warm_cluster(Config::default()).await;
         let mut members = cluster.others(leader);
+
         if slow == 1 {
             // Only the fast node has the last entry, so it needs the slow node's vote.
             cluster.isolate(members[0]);
@@ -128,6 +129,7 @@ async fn leader_is_elected_when_fsync_exceeds_election_timeout() {
             cluster.network.heal();
         }
         members.push(leader);
+
         let scenario = async {
             if !crashes {
                 // Ignore the result, because the election may outlast the transfer's timeout.
@@ -137,6 +139,7 @@ async fn leader_is_elected_when_fsync_exceeds_election_timeout() {
             with_retries(async || handle.write_once("k", Command::Add(7, 1)).await).await
         };
         let started = <TokioRuntime as AsyncRuntime>::Instant::now();
+
         assert_eq!(with_slow_syncs(&cluster, &members[..slow], scenario).await, 2);
         assert!(started.elapsed() < 15 * FSYNC_LATENCY, "{slow} slow: {:?}", started.elapsed());
     }

@@ -124,12 +124,14 @@ async fn every_watch_is_notified_when_evaluation_is_slow() {
 async fn watch_between_two_polls_keeps_its_turn() {
     let cluster = start_in_memory(0).await;
     let handle = cluster.node(1).handle();
+
     let others = (1..30).map(async |n| {
         let mut watch = handle.watch(Query::Costly(n));
         loop {
             watch.next().await.unwrap();
         }
     });
+
     let absent = async {
         let mut watch = handle.watch(Query::Costly(0));
         assert_eq!(watch.next().await, Ok(0));
@@ -139,6 +141,7 @@ async fn watch_between_two_polls_keeps_its_turn() {
         let event = TokioRuntime::timeout(Duration::from_secs(3), watch.next()).await;
         assert_eq!(event.ok(), Some(Ok(1)));
     };
+
     TokioRuntime::select2(pin!(join_all(others)), pin!(absent)).await;
 }
 
@@ -149,6 +152,7 @@ async fn dropped_change_feeds_do_not_stall_their_client() {
     let mut watch = client.watch(Query::Free);
     assert_eq!(watch.next().await, Ok(0));
     let position = watch.position();
+
     let churn = async {
         for _ in 0..6 {
             let mut feeds: Vec<_> = (0..400).map(|_| client.changes(position)).collect();
@@ -160,6 +164,7 @@ async fn dropped_change_feeds_do_not_stall_their_client() {
         }
         client.write(1).await.unwrap();
     };
+
     assert_eq!(tokio::join!(watch.next(), churn).0, Ok(1), "a live watch is unaffected");
     cluster.shut_down(1).await;
 }
@@ -170,6 +175,7 @@ async fn slow_bounded_staleness_reads_are_limited() {
     let (mut cluster, client) = start_on_tcp().await;
     let max_age = Duration::from_secs(600);
     client.read_within(max_age, Query::Free).await.unwrap();
+
     let reads = join_all((0..64).map(|_| client.read_within(max_age, Query::Blocking))).await;
     assert!(reads.iter().all(Result::is_ok), "{reads:?}");
     // Queries that start before the node notices the stall need no permit.
@@ -231,10 +237,12 @@ async fn idle_backup_expires_in_eventual_mode() {
     let dir = TempDir::new().unwrap();
     let started = Notify::new();
     let mut backup = pin!(client.backup(dir.path().join("backup"), |_, _| started.notify_one()));
+
     tokio::select! {
         () = started.notified() => sleep_secs(70).await,
         result = &mut backup => panic!("the backup ended early: {result:?}"),
     }
+
     let result = backup.await;
     assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
 }

@@ -138,6 +138,7 @@ async fn eventual_member_catches_up_over_slow_link() {
     for bytes in [100_000; 12].into_iter().chain([1_000_000]) {
         nodes[0].handle().write(padding(bytes)).await.unwrap();
     }
+
     eventually("node 2 catches up", || nodes[0].status().have == nodes[1].status().have).await;
 }
 

@@ -117,26 +117,31 @@ async fn upgrade_takes_effect_at_one_point_in_final_order() {
     let mut hosts = hosts(3);
     let node1 = hosts.start_eventual::<first::Shop>(1).await;
     let old_nodes = [node1, hosts.start_eventual(2).await, hosts.start_eventual(3).await];
+
     for node in &old_nodes {
         for _ in 0..4 {
             node.handle().write(first::Command::Buy(10)).await.unwrap();
         }
     }
     eventually("all writes are final", || old_nodes.iter().all(|n| n.status().stable >= 12)).await;
+
     let [node1, node2, node3] = old_nodes;
     node1.shutdown().await;
     let node1 = hosts.start_eventual::<second::Shop>(1).await;
     let error = node1.handle().write(second::Command::Gift(5)).await.unwrap_err();
     assert_refused_with(&error, ErrorCode::OlderRelease, "release 2");
+
     node1.handle().write(second::Command::Buy(10)).await.unwrap();
     node2.handle().write(first::Command::Buy(10)).await.unwrap();
     node2.shutdown().await;
     node3.shutdown().await;
     let (node2, node3) =
         (hosts.start_eventual(2).await, hosts.start_eventual::<second::Shop>(3).await);
+
     eventually("all nodes run version 2", || node1.status().release == 2).await;
     node1.handle().write(second::Command::Gift(5)).await.unwrap();
     node3.handle().write(second::Command::Buy(10)).await.unwrap();
+
     let all = [node1, node2, node3];
     eventually("all writes are final", || {
         let first = all[0].status().stable;
@@ -155,8 +160,10 @@ async fn clusters_with_same_name_do_not_mix() {
     let mut hosts = hosts(4);
     let mut nodes = start_two_clusters(&mut hosts, [1, 2, 1, 2]).await;
     nodes[0].handle().write(7).await.unwrap().unwrap();
+
     nodes.remove(0).shutdown().await;
     let misconfigured = start_on_host(&mut hosts, 1, 1, [(1, "n1"), (2, "n4")]).await;
+
     misconfigured.handle().write(1).await.unwrap().unwrap();
     let why = misconfigured.why().await;
     assert_eq!(why.findings[0].cause, Cause::TwoClusters, "{why}");
@@ -174,6 +181,7 @@ async fn membership_of_another_cluster_is_not_adopted() {
     nodes[0].add(2, "n3").await.unwrap();
     eventually("the membership change is replicated", || nodes[1].status().members.len() == 3)
         .await;
+
     // Wait for two handshake attempts, which are a second apart.
     TokioRuntime::sleep(Duration::from_millis(2_500)).await;
     for node in &nodes[2..] {
@@ -204,15 +212,18 @@ async fn restored_node_rejects_peer_with_old_data_dir() {
     let mut hosts = hosts(2);
     let node1 = hosts.start_eventual::<Account>(1).await;
     let node2 = hosts.start_eventual::<Account>(2).await;
+
     node1.handle().write(1).await.unwrap().unwrap();
     eventually("all writes are final", || {
         node1.read_stable(&()) == Ok(99) && node2.status().number != 0
     })
     .await;
     node1.backup(&file).await.unwrap();
+
     node2.handle().write(50).await.unwrap().unwrap();
     node1.shutdown().await;
     let node1 = restore_node_1(&mut hosts, &file).await;
+
     assert!(node1.handle().write(1).await.unwrap_err().to_string().contains("another cluster"));
     assert_eq!(node1.handle().read(()).await, Ok(99));
     assert_eq!(node1.why().await.findings[0].cause, Cause::TwoClusters);
@@ -253,10 +264,12 @@ async fn unreplicated_writes_of_removed_node_are_listed() {
         [&node1, &node2].iter().all(|n| n.status().stable >= 2)
     })
     .await;
+
     node1.shutdown().await;
     node2.shutdown().await;
     node3.handle().write(50).await.unwrap().unwrap();
     drop(node3);
+
     let (node1, node2) = (start(1).await, start(2).await);
     let mut wait = Wait::new("node 3 is removed");
     loop {
@@ -267,10 +280,12 @@ async fn unreplicated_writes_of_removed_node_are_listed() {
         }
     }
     node2.handle().write(2).await.unwrap().unwrap();
+
     let removed = start(3).await;
     let reason = removed.stopped().await;
     assert!(reason.contains("node 3 was removed") && reason.contains("unreplicated"), "{reason}");
     removed.shutdown().await;
+
     let unreplicated = unreplicated_writes(cluster.path("3")).unwrap();
     assert_eq!(unreplicated.len(), 1, "{unreplicated:?}");
     assert_eq!(unreplicated[0].command::<Account>(), Ok(50));

@@ -75,16 +75,19 @@ async fn acknowledged_writes_survive_crash_of_all_nodes() {
     for id in IDS {
         cluster.pay(id, 10).await.unwrap();
     }
+
     for id in IDS {
         cluster.shut_down(id).await;
         cluster.crash_storage(id);
     }
+
     cluster.network.heal();
     for id in IDS {
         cluster.start_node(id).await;
     }
     cluster.converge().await;
     assert_eq!(cluster.funds(2).await, 70);
+
     cluster.pay(2, 10).await.unwrap();
     cluster.converge().await;
     assert_eq!(cluster.funds(3).await, 60);
@@ -113,14 +116,17 @@ async fn session_reads_its_own_writes_on_any_node() {
     cluster.pay(1, 10).await.unwrap();
     cluster.converge().await;
     cluster.isolate(3);
+
     let mut session = cluster.nodes[&1].session(Token::default());
     assert_eq!(session.read(()).await, Ok(90));
     assert_eq!(session.write(20).await, Ok(Ok(70)));
+
     let mut remote_session = cluster.nodes[&3].session(session.token().clone());
     assert_eq!(cluster.funds(3).await, 90, "without the token");
     let missing = remote_session.read(()).await.unwrap_err();
     assert!(missing.is_definite() && missing.to_string().contains("node 1"), "{missing}");
     assert!(matches!(remote_session.write(1).await, Err(Error::NotYet(_))));
+
     cluster.network.heal();
     let mut wait = Wait::new("node 3 catches up");
     while remote_session.read(()).await != Ok(70) {
@@ -180,6 +186,7 @@ async fn session_never_observes_unsynced_writes() {
     cluster.converge().await;
     let mut session = cluster.nodes[&1].session(Token::default());
     assert_eq!(session.read(()).await, Ok(90));
+
     cluster.storage[&1].log.hold();
     let paying = TokioRuntime::spawn({
         let handle = cluster.nodes[&1].handle();
@@ -190,9 +197,11 @@ async fn session_never_observes_unsynced_writes() {
     eventually("the payment is applied but not fsynced", is_applied).await;
     assert_eq!(cluster.funds(1).await, 70);
     let waiting = session.read(()).await;
+
     let crashed = cluster.storage[&1].crash();
     cluster.restart_on(1, crashed).await;
     assert!(paying.await.unwrap().is_err_and(|error| !error.is_definite()));
+
     let mut elsewhere = cluster.nodes[&2].session(session.token().clone());
     assert_eq!(elsewhere.read(()).await, Ok(90), "the token refers to no lost write");
     assert!(matches!(waiting, Err(Error::NotYet(_))), "{waiting:?}");
@@ -204,17 +213,21 @@ async fn session_never_observes_unsynced_writes() {
 async fn log_is_purged_and_wiped_node_receives_snapshot() {
     let config = Config { snapshot_entries: 50, snapshot_chunk_bytes: 64, ..Config::default() };
     let mut cluster = EventualCluster::start(config).await;
+
     for n in 0..400 {
         cluster.pay(1 + n % 3, u64::from(n < 60)).await.unwrap();
     }
     cluster.converge().await;
+
     let logs = cluster.storage.values().map(|storage| storage.log.clone()).collect::<Vec<_>>();
     let purged = || logs.iter().all(|log| log.state().purged.is_some());
     eventually("every log is purged", purged).await;
     let funds = cluster.funds(1).await;
+
     cluster.restart_on(3, NodeStorage::default()).await;
     cluster.pay(3, 0).await.unwrap();
     cluster.converge().await;
+
     cluster.shut_down(1).await;
     cluster.crash_storage(1);
     cluster.start_node(1).await;
@@ -259,6 +272,7 @@ async fn superseded_snapshots_are_deleted() {
         snapshots.extend(names().into_iter().filter(|name| name.starts_with("snapshot-")));
         wait.tick().await;
     }
+
     let is_superseded = |name: &String| name.contains("replaced");
     eventually("the superseded snapshots are deleted", || !names().iter().any(is_superseded)).await;
     assert_eq!(node.read_stable(&()).unwrap(), 9 << 20);
@@ -269,6 +283,7 @@ async fn writes_continue_without_disk_space_for_snapshot() {
     let mut hosts = Hosts::new(1, Config { snapshot_entries: 5, ..Config::default() });
     let faults = hosts.use_faulty_disks();
     let node = hosts.start_eventual::<Account>(1).await;
+
     let write_until = async |done: &(dyn Fn() -> bool + Sync)| {
         let mut wait = Wait::new("a snapshot attempt");
         while !done() {
@@ -278,9 +293,11 @@ async fn writes_continue_without_disk_space_for_snapshot() {
     };
     let disk = &hosts.storage[&1].disk;
     let has_snapshot = || disk.names().unwrap().iter().any(|name| name.starts_with("snapshot-"));
+
     faults.set_full(true);
     write_until(&|| faults.rejected_writes() > 2).await;
     assert!(!has_snapshot());
+
     faults.set_full(false);
     write_until(&has_snapshot).await;
 }
@@ -293,6 +310,7 @@ async fn writes_beyond_tentative_limit_are_rejected() {
     let cluster = EventualCluster::start(config).await;
     cluster.pay(1, 1).await.unwrap();
     cluster.converge().await;
+
     cluster.isolate(3);
     let handle = cluster.nodes[&1].handle();
     // The error may name node 2 at first, until node 3 is the member that is furthest behind.
@@ -305,6 +323,7 @@ async fn writes_beyond_tentative_limit_are_rejected() {
             break;
         }
     }
+
     cluster.network.heal();
     cluster.converge().await;
     cluster.pay(1, 1).await.unwrap();
@@ -348,15 +367,18 @@ async fn real_cluster_converges_after_restart() {
         for id in IDS {
             cluster.nodes.insert(id, start(id).await.unwrap());
         }
+
         for id in IDS {
             cluster.pay(id, 10).await.unwrap();
         }
         cluster.converge().await;
+
         cluster.shut_down(2).await;
         cluster.pay(1, 10).await.unwrap();
         cluster.nodes.insert(2, start(2).await.unwrap());
         cluster.converge().await;
         assert_eq!(cluster.funds(2).await, 60);
+
         for node in cluster.nodes.values() {
             node.shutdown().await;
         }

@@ -45,13 +45,16 @@ async fn failover_to_node_with_lagging_clock_loses_no_write() {
 async fn client_replaces_session_lost_with_its_node() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
+
     cluster.isolate(1);
     let client = cluster.client("client", eventual_config(), &IDS);
     assert_eq!(client.write(10).await, Ok(Ok(90)));
+
     cluster.shut_down(1).await;
     assert_eq!(client.write(20).await, Ok(Ok(80)));
     assert_eq!(client.write(20).await, Ok(Ok(60)));
     assert_eq!(client.read(()).await, Ok(60));
+
     cluster.network.heal();
     cluster.start_node(1).await;
     cluster.assert_converges_to(50).await;
@@ -65,10 +68,12 @@ async fn retry_on_another_node_is_applied_once() {
     let client = cluster.client("client", eventual_config(), &IDS);
     assert_eq!(client.write(1).await, Ok(Ok(99)));
     cluster.converge().await;
+
     cluster.isolate(1);
     cluster.network.cut("n1", "client");
     assert_eq!(client.write(10).await, Ok(Ok(89)), "from node 2");
     assert_eq!(cluster.funds(1).await, 89, "node 1 also applied the write");
+
     cluster.network.heal();
     cluster.assert_converges_to(89).await;
 }
@@ -79,13 +84,16 @@ async fn retry_on_another_node_is_applied_once() {
 async fn lost_response_is_not_retried_in_new_session() {
     let cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
+
     cluster.isolate(1);
     let config = ClientConfig { deadline: Duration::from_secs(2), ..eventual_config() };
     let client = cluster.client("client", config, &IDS);
     assert_eq!(client.write(1).await, Ok(Ok(99)));
+
     cluster.network.cut("n1", "client");
     let unknown = client.write(10).await.unwrap_err();
     assert!(matches!(unknown, Error::Unknown(_)), "{unknown}");
+
     cluster.network.heal();
     cluster.converge().await;
     assert_eq!(cluster.funds(2).await, 89, "the write was in fact applied");
@@ -112,6 +120,7 @@ async fn client_fails_over_from_stopped_node() {
 async fn session_fails_over_to_node_that_has_its_writes() {
     let cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
+
     cluster.isolate(3);
     let mut session = cluster.client("here", eventual_config(), &[1]).session(Token::default());
     assert_eq!(session.write(20).await, Ok(Ok(80)));
@@ -132,6 +141,7 @@ async fn session_fails_over_to_node_that_has_its_writes() {
     cluster.network.heal();
     let mut healed_session = cluster.nodes[&3].session(failover_session.token().clone());
     assert_eq!(healed_session.read(()).await, Ok(50));
+
     cluster.converge().await;
     assert_eq!(isolated_client.read_stable(()).await, Ok(50));
     let status = isolated_client.eventual_status().await.unwrap();
@@ -170,6 +180,7 @@ async fn client_with_wrong_mode_is_rejected() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     wait_until_writable(&cluster).await;
     let strong = cluster.client("strong", ClientConfig::default(), &IDS);
+
     for message in
         [rejection_reason(strong.write(1).await), rejection_reason(strong.read(()).await)]
     {
@@ -188,6 +199,7 @@ async fn client_with_wrong_mode_is_rejected() {
     let node = builder.start_on(cluster.environment(9)).await.unwrap();
     node.handle().write(1).await.unwrap().unwrap();
     let client = cluster.client("eventual", eventual_config(), &[9]);
+
     let mut session = client.session(Token::default());
     for message in [
         rejection_reason(client.write(1).await),

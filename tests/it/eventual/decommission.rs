@@ -61,11 +61,13 @@ async fn shutdown_retries_replication_and_hand_over_reports_outcome() {
     let node3 = cluster.nodes.remove(&3).unwrap();
     assert!(!node3.hand_over(MINUTE).await);
     assert!(node3.handle().write(1).await.unwrap_err().is_definite());
+
     let heal = async {
         TokioRuntime::sleep(Duration::from_millis(2_500)).await;
         cluster.network.heal();
     };
     tokio::join!(node3.shutdown(), heal);
+
     assert!(node3.hand_over(Duration::MAX).await);
     assert!(cluster.nodes.values().any(|node| node.status().left == [3]));
     retry_until_accepted(async || cluster.nodes[&2].remove(3).await).await;
@@ -109,9 +111,11 @@ async fn only_successor_takes_over_revocations_across_restarts() {
     let mut cluster = partitioned_with_empty_account().await;
     cluster.pay(3, 10).await.unwrap();
     cluster.pay(3, 20).await.unwrap();
+
     cluster.shut_down(2).await;
     cluster.network.heal();
     cluster.shut_down(3).await;
+
     for _ in 0..2 {
         cluster.restart(1).await;
         if !cluster.nodes.contains_key(&2) {
@@ -152,6 +156,7 @@ async fn running_majority_takes_over_writes_of_force_recovered_node() {
     let mut cluster = EventualCluster::start(config).await;
     cluster.pay(3, 0).await.unwrap();
     cluster.converge().await;
+
     cluster.isolate(3);
     cluster.pay(1, 60).await.unwrap();
     retry_until_accepted(async || cluster.nodes[&3].recover([1, 2]).await).await;
@@ -160,6 +165,7 @@ async fn running_majority_takes_over_writes_of_force_recovered_node() {
     }
     eventually("node 3 finalizes writes alone", || cluster.nodes[&3].status().tentative == 0).await;
     let write_count: u64 = cluster.nodes[&3].status().have.values().sum();
+
     cluster.network.heal();
     let node3 = cluster.nodes.remove(&3).unwrap();
     let reason = node3.stopped().await;
@@ -215,11 +221,13 @@ async fn majority_restarted_after_forced_recovery_stops() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
+
     for id in [1, 2] {
         cluster.shut_down(id).await;
     }
     retry_until_accepted(async || cluster.nodes[&3].recover([1, 2]).await).await;
     cluster.pay(3, 1).await.unwrap();
+
     for id in [1, 2] {
         cluster.start_node(id).await;
     }
@@ -227,6 +235,7 @@ async fn majority_restarted_after_forced_recovery_stops() {
         let reason = cluster.nodes.remove(&id).unwrap().stopped().await;
         assert!(reason.contains("was removed"), "{reason}");
     }
+
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
     assert_eq!(cluster.nodes[&3].read_stable(&()), Ok(97));
@@ -290,6 +299,7 @@ async fn all_unreplicated_writes_are_listed_after_forced_recovery() {
     })
     .await;
     let [node1, node2, node3] = nodes;
+
     node1.shutdown().await;
     node2.shutdown().await;
     retry_until_accepted(async || node3.recover([1, 2]).await).await;
@@ -299,11 +309,13 @@ async fn all_unreplicated_writes_are_listed_after_forced_recovery() {
         eventually("all writes are final", || node3.status().tentative == 0).await;
     }
     node3.shutdown().await;
+
     let (node1, _node2) = (start(1).await, start(2).await);
     retry_until_accepted(async || node1.remove(3).await).await;
     let node3 = start(3).await;
     node3.stopped().await;
     node3.shutdown().await;
+
     assert_eq!(unreplicated_writes(cluster.path("3")).unwrap().len(), 1_000);
 }
 
@@ -358,6 +370,7 @@ where
 {
     hosts.config.state_hash_entries = state_hash_entries;
     let node = hosts.try_start_eventual::<S>(1).await?;
+
     for _ in 0..30 {
         node.handle().write(()).await.unwrap();
     }
@@ -398,8 +411,10 @@ async fn membership_changes_succeed_immediately_after_shutdown_and_each_other() 
     assert!(node3.hand_over(MINUTE).await);
     assert!(cluster.nodes[&1].why().await.to_string().starts_with("Not every node accepts writes"));
     node3.shutdown().await;
+
     let node1 = &cluster.nodes[&1];
     node1.remove(3).await.unwrap();
+
     for _ in 0..10 {
         node1.add(4, "n4").await.unwrap();
         // Node 2 counts as running even if it has not seen the latest change yet.
@@ -407,6 +422,7 @@ async fn membership_changes_succeed_immediately_after_shutdown_and_each_other() 
         node1.remove(4).await.unwrap();
         TokioRuntime::sleep(Duration::from_millis(3)).await;
     }
+
     assert!(node1.add(4, "n2").await.is_err(), "the address belongs to node 2");
 }
 
@@ -492,12 +508,15 @@ async fn new_field_is_rejected_until_all_members_can_decode_it() {
     let node2 = hosts.start_eventual::<old::Till>(2).await;
     node1.handle().write(Sale { price: 10 }).await.unwrap();
     TokioRuntime::sleep(Duration::from_secs(2)).await;
+
     node2.shutdown().await;
     node1.shutdown().await;
     let node1 = hosts.start_eventual::<new::Till>(1).await;
+
     let sell = async |tip| node1.handle().write(SaleWithTip { price: 10, tip }).await;
     assert_eq!(sell(5).await.unwrap_err().refusal(), Some(Refusal::NotUpgraded));
     sell(0).await.unwrap();
+
     let node2 = hosts.start_eventual::<new::Till>(2).await;
     retry_until_accepted(async || sell(5).await).await;
     eventually("both have the tip", || node2.read_stable(&()) == Ok(35)).await;

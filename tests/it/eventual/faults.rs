@@ -38,6 +38,7 @@ async fn rolled_back_data_dir_loses_no_writes() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
+
     cluster.shut_down(3).await;
     let older = cluster.storage[&3].copy();
     cluster.start_node(3).await;
@@ -45,6 +46,7 @@ async fn rolled_back_data_dir_loses_no_writes() {
         cluster.pay(3, 1).await.unwrap();
     }
     cluster.converge().await;
+
     cluster.restart_on(3, older).await;
     for _ in 0..50 {
         cluster.pay(3, 1).await.unwrap();
@@ -69,6 +71,7 @@ async fn cloned_node_is_detected_and_stops() {
     cluster.start_node(3).await;
     let reason = cloned.stopped().await;
     assert!(reason.contains("this is a copy of it"), "{reason}");
+
     for id in IDS {
         cluster.pay(id, 1).await.unwrap();
     }
@@ -152,8 +155,10 @@ async fn assert_only_divergent_node_stops(mut hosts: Hosts) {
     for _ in 0..30 {
         node1.handle().write(1).await.unwrap().unwrap();
     }
+
     let reason = divergent.stopped().await;
     assert!(reason.contains("differs from that of node"), "{reason}");
+
     for node in [&node1, &node2] {
         node.handle().write(1).await.unwrap().unwrap();
         assert_eq!(node.status().fault, None);
@@ -170,6 +175,7 @@ async fn removed_member_returning_with_old_disk_stops() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
+
     cluster.isolate(3);
     cluster.pay(3, 10).await.unwrap();
     for id in IDS {
@@ -250,10 +256,12 @@ async fn wiped_node_rejects_requests_until_caught_up() {
     .await;
     cluster.pay(1, 40).await.unwrap();
     cluster.converge().await;
+
     cluster.shut_down(3).await;
     cluster.storage.insert(3, NodeStorage::default());
     cluster.isolate(3);
     cluster.start_node(3).await;
+
     let handle = cluster.nodes[&3].handle();
     for rejected in [handle.read(()).await.unwrap_err(), handle.write(1).await.unwrap_err()] {
         assert!(
@@ -262,6 +270,7 @@ async fn wiped_node_rejects_requests_until_caught_up() {
         );
     }
     assert!(cluster.nodes[&3].read_stable(&()).is_err());
+
     cluster.network.heal();
     let mut wait = Wait::new("node 3 catches up");
     loop {
@@ -279,12 +288,15 @@ async fn lost_member_is_replaced_online() {
     let mut cluster = EventualCluster::start(Config::default()).await;
     cluster.pay(3, 1).await.unwrap();
     cluster.converge().await;
+
     let running = cluster.nodes[&1].remove(3).await.unwrap_err();
     assert_refused_with(&running, ErrorCode::NotNow, "node 3 still runs");
+
     cluster.shut_down(3).await;
     cluster.pay(1, 1).await.unwrap();
     eventually("node 1 knows that node 3 is gone", || cluster.nodes[&1].status().tentative > 0)
         .await;
+
     let mut wait = Wait::new("node 3 is removed");
     loop {
         match cluster.nodes[&1].remove(3).await {
@@ -319,6 +331,7 @@ async fn lost_member_is_replaced_online() {
 #[tokio::test(start_paused = true)]
 async fn majority_wins_when_partitions_remove_each_other() {
     let cluster = EventualCluster::start(Config::default()).await;
+
     cluster.isolate(3);
     let mut wait = Wait::new("each side notices the partition");
     let error = loop {
@@ -328,6 +341,7 @@ async fn majority_wins_when_partitions_remove_each_other() {
         }
     };
     assert!(error.contains("1 of 3 members agree") && error.contains("recover"), "{error}");
+
     cluster.pay(3, 1).await.unwrap();
     loop {
         match cluster.nodes[&1].remove(3).await {
@@ -335,12 +349,15 @@ async fn majority_wins_when_partitions_remove_each_other() {
             removed => break removed.unwrap(),
         }
     }
+
     // An operator mistakenly believes that nodes 1 and 2 are permanently lost.
     cluster.nodes[&3].recover([1, 2]).await.unwrap();
     eventually("node 3 finalizes writes alone", || cluster.nodes[&3].status().tentative == 0).await;
+
     cluster.network.heal();
     let reason = cluster.nodes[&3].stopped().await;
     assert!(reason.contains("node 3 was removed"), "{reason}");
+
     cluster.pay(1, 1).await.unwrap();
     cluster.pay(2, 1).await.unwrap();
     let both_final = || [1, 2].iter().all(|id| cluster.nodes[id].status().tentative == 0);

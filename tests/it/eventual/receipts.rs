@@ -20,12 +20,14 @@ fn eventual_config() -> ClientConfig {
 #[tokio::test(start_paused = true)]
 async fn receipt_reports_final_or_revoked_response() {
     let cluster = EventualCluster::start(Config::default()).await;
+
     cluster.isolate(3);
     let first = cluster.nodes[&1].write_with_receipt(80).await.unwrap();
     TokioRuntime::sleep(Duration::from_millis(10)).await; // Orders the payments.
     let client = cluster.client("customer", eventual_config(), &[3]);
     let second = client.write_with_receipt(70).await.unwrap();
     assert_eq!((&first.response, &second.response), (&Ok(20), &Ok(30)));
+
     cluster.network.heal();
     assert_eq!(first.settled().await, Ok(Settled::Final));
     let revoked = Settled::Revoked(Some(Err("insufficient funds".to_owned())));
@@ -62,11 +64,13 @@ async fn receipts_survive_restarts() {
     TokioRuntime::sleep(Duration::from_millis(10)).await; // Orders the payments.
     let payment = cluster.nodes[&3].write_with_receipt(70).await.unwrap().id();
     let balance_check = cluster.nodes[&3].write_with_receipt(0).await.unwrap().id();
+
     for round in 0..3 {
         cluster.shut_down(3).await;
         cluster.crash_storage(3);
         cluster.network.heal();
         cluster.start_node(3).await;
+
         let node = &cluster.nodes[&3];
         let revoked = Settled::Revoked(Some(Err("insufficient funds".to_owned())));
         assert_eq!(node.settled(payment).await, Ok(revoked), "round {round}");
@@ -80,6 +84,7 @@ async fn receipts_survive_restarts() {
         }
         cluster.converge().await;
     }
+
     cluster.restart_on(3, NodeStorage::default()).await;
     // The outcome is lost with the disk.
     assert_refused(&cluster.nodes[&3].settled(payment).await.unwrap_err(), ErrorCode::NoLongerKept);

@@ -235,17 +235,20 @@ async fn drain_does_not_wait_for_a_relayed_peer_to_get_other_members_writes() {
     cluster.nodes[&2].add(4, "n4").await.unwrap();
     cluster.start_node(4).await;
     pay_everywhere(&cluster).await;
+
     let load = async {
         loop {
             cluster.pay(4, 0).await.unwrap();
             TokioRuntime::sleep(Duration::from_millis(5)).await;
         }
     };
+
     let drain = async {
         TokioRuntime::sleep(Duration::from_millis(500)).await;
         let drained = cluster.nodes[&3].hand_over(Duration::from_secs(60));
         TokioRuntime::timeout(Duration::from_secs(3), drained).await
     };
+
     tokio::select! {
         () = load => {}
         drained = drain => assert!(drained.unwrap()),
@@ -434,6 +437,7 @@ async fn older_member_gets_complete_requests_in_its_own_format() {
         eventually("the hub has relayed the writes", || have(1) == have(3)).await;
         TokioRuntime::sleep(Duration::from_secs(5)).await;
         assert!(cluster.nodes.values().all(|node| node.status().relayed.is_empty()), "{older}");
+
         cluster.network.heal();
         cluster.assert_converges_to(91).await;
         for (from, to, version) in cluster.traffic.sync_versions.lock().unwrap().iter() {

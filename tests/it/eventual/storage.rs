@@ -48,6 +48,7 @@ async fn a_snapshot_that_does_not_fit_on_the_disk_is_reported() {
     // On a new disk, the node needs a snapshot from a peer.
     trio.isolate(3);
     trio.restart_on(3, NodeStorage::default()).await;
+
     gate.set_full(true);
     trio.network.heal();
     assert_reported(&trio, "the snapshot from node").await;

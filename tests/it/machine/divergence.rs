@@ -103,12 +103,14 @@ async fn correct_follower_survives_a_hash_that_the_leader_skips() {
 
     cluster.write(7).await;
     cluster.divergent.transfer_leadership(1).await.unwrap();
+
     for n in 0..20 {
         cluster.write(n).await;
         // Let each comparison time out before the next one is due.
         TokioRuntime::sleep(Duration::from_millis(700)).await;
         assert_eq!(cluster.correct[1].status().fault, None);
     }
+
     eventually("node 3 stops", || cluster.divergent.status().fault.is_some()).await;
 }
 
@@ -123,6 +125,7 @@ async fn deterministic_state_machine_never_reports_divergence() {
         ..Config::default()
     };
     let mut cluster = Cluster::start(3, config).await;
+
     for round in 0..6 {
         let leader = cluster.leader().await;
         let victim = 1 + round % 3;
@@ -140,11 +143,13 @@ async fn deterministic_state_machine_never_reports_divergence() {
             cluster.start_node(victim).await;
         }
     }
+
     let leader = cluster.leader().await;
     for _ in 0..20 {
         cluster.increment(leader, 1, 1).await.unwrap();
         TokioRuntime::sleep(Duration::from_millis(20)).await;
     }
+
     cluster.converged_value(1).await;
     let agreed = || cluster.nodes.values().all(|node| node.status().agreed > Some(200));
     eventually("all have compared their states", agreed).await;

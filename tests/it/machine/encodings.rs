@@ -146,11 +146,13 @@ async fn serde_attributes_round_trip_in_all_application_types() {
     let dir = tempfile::tempdir().unwrap();
     let node = start_node::<Echo>(dir.path()).await;
     let remote = client::<Echo>(&node).await;
+
     for word in attributes::words() {
         assert_eq!(node.handle().write(word.clone()).await.unwrap(), word);
         assert_eq!(remote.write_once(format!("{word:?}"), word.clone()).await.unwrap(), word);
         assert_eq!(remote.read(Some(word.clone())).await.unwrap(), [word.clone(), word]);
     }
+
     let all = node.handle().read(None).await.unwrap();
     assert_eq!(node.status().encoding, Some(Encoding::MessagePack));
     node.snapshot().await.unwrap();
@@ -233,6 +235,7 @@ async fn lossy_value_is_rejected_with_field_name() {
     let dir = tempfile::tempdir().unwrap();
     let node = start_node::<Echo>(dir.path()).await;
     let client = client::<Echo>(&node).await;
+
     for error in [node.handle().write(LOSSY_ORDER).await, client.write(LOSSY_ORDER).await] {
         let error = error.unwrap_err();
         assert!(error.is_definite());
@@ -316,6 +319,7 @@ async fn snapshot_that_does_not_round_trip_is_discarded() {
     for _ in 0..30 {
         node.handle().write(true).await.unwrap();
     }
+
     let has_warning = |node: &Node<Turns>| node.status().warnings.concat().contains("Turns");
     let mut wait = Wait::new("a warning");
     while !has_warning(&node) {
@@ -323,6 +327,7 @@ async fn snapshot_that_does_not_round_trip_is_discarded() {
         node.handle().write(true).await.unwrap();
     }
     assert_mentions(&node.status().warnings, &["Turns", "`order`", "the log will grow"]);
+
     let count = node.handle().read(()).await.unwrap();
     assert_eq!(node.status().snapshot, None);
     node.shutdown().await;
@@ -357,6 +362,7 @@ async fn lossy_default_state_is_rejected_at_startup() {
         fn apply(&mut self, (): ()) {}
         fn query(&self, (): ()) {}
     }
+
     let dir = tempfile::tempdir().unwrap();
     let error = builder::<Odd>(dir.path()).start().await.unwrap_err();
     assert!(matches!(error, StartError::Config(_)));

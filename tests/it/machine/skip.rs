@@ -187,11 +187,13 @@ async fn a_skip_holds_for_retries_fixed_versions_and_lagging_and_new_members() {
     cluster.network.heal();
     cluster.restart(&skip).await;
     cluster.assert_items(&[1]).await;
+
     set_fixed(200, true);
     for leftover in [&skip, ""] {
         cluster.restart(leftover).await;
         cluster.assert_items(&[1]).await;
     }
+
     assert_eq!(cluster.start_skipping(&[4], &skip).await, [""; 0]);
     cluster.nodes[&1].add(4, addr(4)).await.unwrap();
     for id in 1..=4 {
@@ -328,9 +330,11 @@ async fn a_skip_discards_table_changes_and_holds_in_a_backup() {
     let node = builder.clone().start().await.unwrap();
     with_retries(async || node.handle().write_once("first", Push(TABLE_MIN)).await).await;
     node.snapshot().await.unwrap();
+
     node.handle().write_once("poison", Buggy(TABLE_MIN + 1)).await.unwrap_err();
     let skip = setting(&node.stopped().await);
     node.shutdown().await;
+
     let malformed = builder.clone().skip_command("7").start().await;
     assert!(matches!(malformed, Err(StartError::Config(_))));
 
@@ -355,6 +359,7 @@ async fn skips_of_every_release_are_readable() {
         let mut tar = std::process::Command::new("tar");
         assert!(tar.arg(mode).arg(file).arg("-C").arg(dir).arg("skip").status().unwrap().success());
     };
+
     if let Ok(kept) = std::env::var("SIXBELLS_KEEP") {
         let dir = tempfile::tempdir().unwrap();
         let mut skip = String::new();
@@ -371,14 +376,17 @@ async fn skips_of_every_release_are_readable() {
         }
         tar("czf", &Path::new(&kept).join(FIXTURE), dir.path());
     }
+
     let releases = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data"));
     let files = releases.unwrap().map(|release| release.unwrap().path().join(FIXTURE));
     let files: Vec<_> = files.filter(|file| file.is_file()).collect();
     assert!(!files.is_empty());
+
     for file in files {
         let dir = tempfile::tempdir().unwrap();
         tar("xzf", &file, dir.path());
         let builder = single_node::<List>(dir.path().join("skip"));
+
         let reason = match builder.clone().start().await {
             Ok(node) => {
                 let reason = node.stopped().await;
@@ -387,6 +395,7 @@ async fn skips_of_every_release_are_readable() {
             }
             Err(error) => error.to_string(),
         };
+
         let node = builder.skip_command(setting(&reason)).start().await.unwrap();
         assert_eq!(with_retries(async || node.handle().read(()).await).await, [1]);
         for bug in [900, 901] {

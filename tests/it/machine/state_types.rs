@@ -191,6 +191,7 @@ async fn check_shared_state(mode: Mode, snapshot_entries: u64, setup: Command, r
     fixture.write([setup]).await;
     fixture.write((0..70).map(Command::Tag)).await;
     assert_eq!(fixture.warnings(1), "", "a cache and an unmodified `Arc` are harmless");
+
     let deposit = async |id| {
         for _ in 0..30 {
             fixture.handle(id).write(Command::Deposit).await.unwrap();
@@ -200,6 +201,7 @@ async fn check_shared_state(mode: Mode, snapshot_entries: u64, setup: Command, r
     let has_warned = |id| fixture.warnings(id).contains("mutable data in the field `balance`. To");
     eventually("every node warns", || (1..=3).all(has_warned)).await;
     fixture.assert_converges_to((90, rows)).await;
+
     fixture.restart(2).await;
     fixture.write(vec![Command::Deposit; 20]).await;
     for id in 1..=3 {
@@ -236,6 +238,7 @@ async fn large_shared_state_can_skip_a_command() {
     let node = hosts.start::<Machine<false>>(1).await;
     with_retries(async || node.handle().write(Command::Pad).await).await;
     node.handle().write(Command::Deposit).await.unwrap();
+
     node.handle().write(Command::Panic).await.unwrap_err();
     let skip = crate::machine::skip::setting(&node.stopped().await);
     node.shutdown().await;
@@ -275,6 +278,7 @@ async fn diverged_node_names_the_field_and_stays_stopped_until_it_agrees() {
     for mode in MODES {
         let mut fixture = Fixture::start(mode, 2, 10_000).await;
         let diverging = fixture.open::<true>(3).await.unwrap();
+
         fixture.write((0..12).map(Command::Enqueue)).await;
         eventually("node 3 stops", || on_node!(&diverging, node => node.status().fault.is_some()))
             .await;
@@ -313,6 +317,7 @@ fn only_the_order_of_hash_sets_is_ignored() {
     fn hash(value: &impl Serialize) -> u64 {
         ContentHash::of(value).value()
     }
+
     let sets = || {
         (
             Mutex::new(Set::from_iter(0..50)),
@@ -320,6 +325,7 @@ fn only_the_order_of_hash_sets_is_ignored() {
         )
     };
     assert_eq!(hash(&sets()), hash(&sets()));
+
     let (one, two) = (Set::from([1]), Set::from([2]));
     assert_ne!(hash(&one), hash(&two));
     assert_ne!(hash(&vec![&one, &two]), hash(&vec![&two, &one]));

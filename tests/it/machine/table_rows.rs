@@ -170,11 +170,13 @@ async fn why_names_the_table_whose_row_blocks_a_snapshot_transfer() {
     cluster.shut_down(3).await;
     let last = cluster.nodes[&1].status().last_log_index.unwrap();
     cluster.write_until(|node| node.status().last_log_index > Some(last + 20)).await;
+
     for node in cluster.nodes.values() {
         node.snapshot().await.unwrap();
         eventually("the log is purged", || node.status().purged.is_some_and(|id| id.index > last))
             .await;
     }
+
     cluster.write(Command::Insert(1, "a b".into())).await;
     cluster.start_node(3).await;
 

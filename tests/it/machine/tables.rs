@@ -173,14 +173,17 @@ async fn graceful_restart_replays_no_entries() {
     let mut hosts = Hosts::new(1, Config { command_bytes_max: 4 << 20, ..Config::default() });
     hosts.use_real_disks(dir.path());
     let node = hosts.start::<after::Shop>(1).await;
+
     // Shutdown skips the checkpoint for less than 1 MiB of changes. Use a single write, because a
     // periodic checkpoint between several writes could leave less than that.
     let take = Command::Take(0, "x".repeat(2_000_000));
     with_retries(async || node.handle().write(take.clone()).await).await;
     let last = node.status().applied;
+
     node.shutdown().await;
     drop(node);
     let node = hosts.start::<after::Shop>(1).await;
+
     eventually("the node is the leader", || node.ready().is_ok()).await;
     assert!(node.status().snapshot >= last, "{:?} {last:?}", node.status());
     node.shutdown().await;
@@ -231,15 +234,18 @@ async fn lagging_member_receives_tables_in_snapshot() {
         environment.log = open_log(LogEngine::Wal, &dir.path().join(id.to_string())).unwrap();
         hosts.builder::<after::Shop>(id).start_on(environment).await.unwrap()
     };
+
     let mut nodes = vec![start(1).await, start(2).await, start(3).await];
     let shop = nodes[0].handle();
     place_orders(&shop, 0..50).await;
+
     nodes.pop().unwrap().shutdown().await;
     place_orders(&shop, 50..300).await;
     eventually("the log is purged after checkpoints", || {
         nodes.iter().all(|node| node.status().purged.is_some_and(|purged| purged.index > 100))
     })
     .await;
+
     nodes.push(start(3).await);
     place_orders(&shop, 300..340).await;
     let expected = shop.read(0).await.unwrap();
@@ -247,6 +253,7 @@ async fn lagging_member_receives_tables_in_snapshot() {
     let caught_up = || nodes[0].status().applied == nodes[2].status().applied;
     eventually("node 3 has caught up", caught_up).await;
     assert_eq!(nodes[2].handle().read_local(0).await.unwrap(), expected);
+
     let files = file_names(&dir.path().join("3"));
     assert!(files.iter().any(|name| name == "tables"), "{files:?}");
     let no_warnings = || nodes.iter().all(|node| node.status().warnings.is_empty());
@@ -307,6 +314,7 @@ async fn corrupt_page_found_by_query_stops_node() {
     }
     node.snapshot().await.unwrap();
     node.shutdown().await;
+
     let file = dir.path().join("tables");
     let mut bytes = std::fs::read(&file).unwrap();
     let contains_row = |page: &&mut [u8]| page.windows(8).any(|text| text == b"bell 057");
@@ -330,6 +338,7 @@ async fn corruption_found_by_scrub_stops_node() {
     place_orders(&node.handle(), 0..100).await;
     node.snapshot().await.unwrap();
     node.shutdown().await;
+
     let file = dir.path().join("tables");
     let mut bytes = std::fs::read(&file).unwrap();
     let offset = bytes.windows(7).position(|text| text == b"bell 57").unwrap();

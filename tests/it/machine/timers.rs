@@ -114,9 +114,11 @@ async fn timer_survives_restart() {
     let acquired_at = node.handle().write(acquire("a", 50)).await.unwrap().unwrap();
     let long_acquired_at = node.handle().write(acquire("b", 3_600_000)).await.unwrap().unwrap();
     assert!(acquired_at <= long_acquired_at);
+
     node.shutdown().await;
     TokioRuntime::sleep(Duration::from_millis(50)).await;
     let node = start(dir.path()).await;
+
     let after = node.handle().write(acquire("a", 0)).await.unwrap().expect("the lease has expired");
     assert!(after >= acquired_at + Duration::from_millis(50), "{acquired_at:?}, {after:?}");
     assert_eq!(
@@ -155,13 +157,16 @@ async fn timers_are_rejected_in_eventual_mode() {
     let node = real_time::single_node::<Leases>(dir.path());
     let node = node.start_eventual().await.unwrap();
     let acquired_at = with_retries(async || node.handle().write(acquire("a", 50)).await).await;
+
     let minute = Duration::from_secs(60);
     assert!(
         acquired_at > Some(wall_time() - minute),
         "expected the operation's timestamp: {acquired_at:?}"
     );
+
     let error = node.handle().write(acquire("b", 50)).await.unwrap_err();
     assert_refused_with(&error, ErrorCode::Misconfigured, "only strong mode");
+
     let why = node.why().await;
     assert_eq!(why.who_leads(), "Not every node accepts writes");
     assert!(why.to_string().contains("has set a timer"), "{why}");
@@ -205,6 +210,7 @@ async fn always_due_timer_fires_at_most_every_10_ms() {
     let node = real_time::single_node::<Restless>(dir.path());
     let started = TokioRuntime::wall();
     let node = node.start().await.unwrap();
+
     let mut wait = Wait::new("50 ticks");
     let count = loop {
         match node.handle().read_local(()).await {
@@ -212,6 +218,7 @@ async fn always_due_timer_fires_at_most_every_10_ms() {
             _ => wait.tick().await,
         }
     };
+
     let elapsed = TokioRuntime::wall() - started;
     assert!(
         elapsed >= Duration::from_millis(9) * (count - 1).try_into().unwrap(),

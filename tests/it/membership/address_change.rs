@@ -37,12 +37,15 @@ async fn whole_cluster_can_change_addresses() {
 #[ignore = "slow: run by .ci/run"]
 async fn clone_of_running_member_is_rejected() {
     let mut deployment = Deployment::start_cluster().await;
+
     let copied = deployment.storage["n2"].copy();
     deployment.storage.insert("copy".into(), copied);
     deployment.start(2, "copy", &[(1, "n1"), (2, "copy"), (3, "n3")]).await;
+
     for addr in ["n1", "n3", "copy"] {
         deployment.wait_for_warning(addr, "from a copy of its data directory").await;
     }
+
     sleep_secs(30).await;
     assert!(deployment.has_voters("n1", ["n1", "n2", "n3"]));
     assert_ne!(deployment.nodes["copy"].status().role, Role::Leader);
@@ -51,6 +54,7 @@ async fn clone_of_running_member_is_rejected() {
         matches!(rejected, Err(Error::NotLeader { .. } | Error::Unavailable(_))),
         "{rejected:?}"
     );
+
     assert_eq!(deployment.increment("n2", 1, 1).await, 2, "the original keeps serving");
     deployment.stop("copy").await;
     sleep_secs(15).await;
@@ -63,17 +67,21 @@ async fn clone_of_running_member_is_rejected() {
 #[ignore = "slow: run by .ci/run"]
 async fn detected_clone_stays_excluded_during_partition() {
     let mut deployment = Deployment::start_cluster().await;
+
     let copied = deployment.storage["n2"].copy();
     deployment.storage.insert("copy".into(), copied);
     deployment.start(2, "copy", &[(1, "n1"), (2, "copy"), (3, "n3")]).await;
+
     for addr in ["n1", "n3"] {
         deployment.wait_for_warning(addr, "from a copy of its data directory").await;
     }
+
     for (one, other) in [("n1", "n2"), ("n1", "n3"), ("copy", "n2"), ("copy", "n3")] {
         deployment.network.cut(one, other);
         deployment.network.cut(other, one);
     }
     assert_eq!(deployment.increment("n2", 1, 1).await, 2, "nodes 2 and 3 are the majority");
+
     sleep_secs(60).await;
     for addr in ["n1", "copy"] {
         let rejected = deployment.nodes[addr].handle().read(1).await;
@@ -82,6 +90,7 @@ async fn detected_clone_stays_excluded_during_partition() {
             "{addr}: {rejected:?}"
         );
     }
+
     deployment.network.heal();
     assert_eq!(deployment.increment("n1", 1, 1).await, 3);
 }
@@ -90,19 +99,23 @@ async fn detected_clone_stays_excluded_during_partition() {
 #[tokio::test(start_paused = true)]
 async fn isolated_peer_learns_that_member_moved_back() {
     let mut deployment = Deployment::start_cluster().await;
+
     deployment.move_storage("n3", "new3").await;
     deployment.start(3, "new3", &[(1, "n1"), (2, "n2"), (3, "new3")]).await;
     for addr in ["n1", "n2", "new3"] {
         deployment.wait_for_voters(addr, ["n1", "n2", "new3"]).await;
     }
+
     deployment.network.isolate("n2", &["n1", "n3", "new3"]);
     deployment.move_storage("new3", "n3").await;
     deployment.start(3, "n3", &PEERS).await;
     for addr in ["n1", "n3"] {
         deployment.wait_for_voters(addr, ["n1", "n2", "n3"]).await;
     }
+
     deployment.network.heal();
     deployment.wait_for_voters("n2", ["n1", "n2", "n3"]).await;
+
     sleep_secs(15).await;
     deployment.stop("n1").await;
     assert_eq!(deployment.increment("n2", 1, 1).await, 2, "nodes 2 and 3 can reach each other");
@@ -118,8 +131,10 @@ async fn removal_claim_from_another_cluster_is_ignored() {
     deployment.increment("o1", 1, 1).await;
     deployment.nodes["o1"].replace(3, 4, "o4").await.unwrap();
     deployment.increment("o2", 1, 1).await;
+
     deployment.start_all(&PEERS).await;
     deployment.increment("n3", 1, 1).await;
+
     for (from, to) in [("o1", "n1"), ("o2", "n2")] {
         deployment.stop(to).await;
         deployment.move_storage(from, to).await;
@@ -127,6 +142,7 @@ async fn removal_claim_from_another_cluster_is_ignored() {
     for (id, addr) in &PEERS[..2] {
         deployment.start(*id, addr, &PEERS).await;
     }
+
     sleep_secs(30).await;
     assert_eq!(deployment.nodes["n3"].status().fault, None);
 }

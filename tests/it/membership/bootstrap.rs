@@ -19,12 +19,14 @@ async fn node_listed_by_two_clusters_joins_only_one() {
             deployment.start(1, addr1, &peers).await;
             deployment.start(2, addr2, &peers).await;
         }
+
         assert_eq!(deployment.increment("a1", 1, 1).await, 1);
         assert_eq!(
             deployment.increment("x3", 1, 1).await,
             2,
             "x3 joins the cluster in its own peer list"
         );
+
         deployment.wait_for_warning("b1", "node 3").await;
         sleep_secs(30).await;
         assert!(
@@ -60,6 +62,7 @@ async fn duplicate_peer_id_is_rejected() {
     let builder = || Node::<Ledger>::builder(1);
     let [addr1, addr2, addr3] = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
     let list = [(1, addr1), (2, addr2)];
+
     for wrong in [
         builder().peers([(1, addr1), (2, addr2), (2, addr3)]),
         builder().peers([(1, addr1), (2, addr2), (2, addr2)]),
@@ -70,6 +73,7 @@ async fn duplicate_peer_id_is_rejected() {
         };
         assert!(reason.contains("node 2 is listed twice") && reason.contains(addr2), "{reason}");
     }
+
     let again = builder().peers(list).peers(list).start().await;
     let reason = again.err().map_or(String::new(), |reason| reason.to_string());
     assert!(!reason.contains("twice"), "repeating an identical list is allowed: {reason}");
@@ -83,16 +87,19 @@ async fn every_node_warns_about_mismatched_peer_lists() {
     deployment.start(1, "n1", &[(1, "n1"), (3, "n3")]).await;
     deployment.start(2, "n2", &[(2, "n2"), (3, "n3")]).await;
     deployment.start(3, "n3", &[(1, "n1"), (2, "n2"), (3, "n3")]).await;
+
     for addr in ["n1", "n2", "n3"] {
         deployment.wait_for_warning(addr, "a different `peers` list").await;
     }
     sleep_secs(30).await;
     assert!(deployment.nodes.values().all(|node| node.status().voters.is_empty()));
+
     // Apply the remedy that the warning suggests.
     for (id, addr) in [(1, "n1"), (2, "n2")] {
         deployment.stop(addr).await;
         deployment.start(id, addr, &[(1, "n1"), (2, "n2"), (3, "n3")]).await;
     }
+
     assert_eq!(deployment.increment("n2", 1, 1).await, 1);
     eventually("the warnings clear", || {
         deployment.nodes.values().all(|node| node.status().warnings.is_empty())
@@ -148,11 +155,13 @@ async fn peer_missing_at_bootstrap_is_reported() {
     let peers = [(1, "n1"), (2, "n2"), (3, "n3")];
     deployment.start(1, "n1", &peers).await;
     deployment.start(2, "n2", &peers).await;
+
     for addr in ["n1", "n2"] {
         deployment.wait_for_warning(addr, "until node 3 at n3 responds").await;
     }
     let error = deployment.nodes["n1"].handle().read(1).await.unwrap_err();
     assert!(error.to_string().contains("node 3 at n3"), "{error}");
+
     deployment.start(3, "n3", &peers).await;
     assert_eq!(deployment.increment("n1", 1, 1).await, 1);
     let warns = |deployment: &Deployment| {
@@ -172,9 +181,11 @@ async fn peer_list_warning_clears_when_node_is_added() {
         deployment.nodes.values().all(|node| node.ready().is_ok())
     })
     .await;
+
     deployment.start(4, "n4", &peers).await;
     let warns = |(_, addr): &(u64, &str)| deployment.has_warning(addr, "a different `peers` list");
     eventually("all nodes warn", || peers.iter().all(warns)).await;
+
     deployment.nodes["n1"].add(4, "n4").await.unwrap();
     sleep_secs(3).await;
     assert!(!peers.iter().any(warns));

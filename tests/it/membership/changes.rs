@@ -23,6 +23,7 @@ async fn node_is_added_via_leader_or_follower() {
     for n in 0..120 {
         cluster.increment(leader, n, 1).await.unwrap();
     }
+
     for new_node in [4, 5] {
         cluster.start_empty_node(new_node).await;
         let via = if new_node == 4 { leader } else { cluster.others(leader)[0] };
@@ -31,10 +32,12 @@ async fn node_is_added_via_leader_or_follower() {
         let local_read = cluster.node(new_node).handle().read_local(119).await;
         assert_eq!(local_read, Ok(1), "node {new_node} votes, so it has caught up");
     }
+
     for via in 1..=5 {
         cluster.node(via).add(4, addr(4)).await.expect("the change is idempotent");
     }
     assert_eq!(cluster.status(leader).voters.len(), 5);
+
     for dead in cluster.others(4).into_iter().take(2) {
         cluster.crash(dead).await;
     }
@@ -71,6 +74,7 @@ async fn partial_membership_change_reports_unknown_outcome() {
     let mut cluster = Cluster::start(3, config).await;
     let leader = cluster.leader().await;
     cluster.increment(leader, 1, 1).await.unwrap();
+
     cluster.start_empty_node(4).await;
     cluster.storage[&4].log.hold();
     let adding = cluster.node(leader).add(4, addr(4));
@@ -80,9 +84,11 @@ async fn partial_membership_change_reports_unknown_outcome() {
         cluster.isolate(leader);
         cluster.storage[&4].log.release();
     };
+
     let (added, ()) = futures_util::future::join(adding, partition).await;
     let error = added.unwrap_err();
     assert!(!error.is_definite(), "{error}");
+
     cluster.network.heal();
     let leader = cluster.leader().await;
     cluster.node(leader).add(4, addr(4)).await.expect("a retry resumes the change");
@@ -129,9 +135,11 @@ async fn followers_and_leader_can_be_removed() {
     let leader = cluster.leader().await;
     cluster.increment(leader, 1, 1).await.unwrap();
     let (follower, last) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+
     cluster.node(last).remove(follower).await.unwrap();
     cluster.node(leader).remove(follower).await.expect("removing a node twice is a no-op");
     cluster.node(leader).remove(77).await.expect("removing an unknown node is a no-op");
+
     cluster.node(leader).remove(leader).await.unwrap();
     eventually("the last voter becomes leader", || cluster.status(last).role == Role::Leader).await;
     for removed in [follower, leader] {
@@ -142,6 +150,7 @@ async fn followers_and_leader_can_be_removed() {
     let voters: Vec<u64> = cluster.status(last).voters.into_keys().collect();
     assert_eq!(voters, [last]);
     assert!(cluster.status(last).learners.is_empty(), "{}", cluster.status(last));
+
     let error = cluster.node(last).remove(last).await.unwrap_err();
     assert_refused_with(&error, ErrorCode::Invalid, "last");
     assert_eq!(cluster.increment(last, 1, 1).await, Ok(3), "the last voter still serves writes");
@@ -265,12 +274,14 @@ async fn concurrent_membership_changes_all_succeed() {
         cluster.start_empty_node(new_node).await;
     }
     let lost = if leader == 3 { 2 } else { 3 };
+
     let (added4, added5, added6) = futures_util::future::join3(
         cluster.node(1).add(4, addr(4)),
         cluster.node(2).add(5, addr(5)),
         cluster.node(3).replace(lost, 6, addr(6)),
     )
     .await;
+
     assert_eq!((added4, added5, added6), (Ok(()), Ok(()), Ok(())));
     let expected: Vec<u64> = (1..=6).filter(|id| *id != lost).collect();
     let status = cluster.status(leader);
@@ -286,6 +297,7 @@ async fn admin_op_without_quorum_fails_promptly_and_names_dead_nodes() {
     let survivor = cluster.leader().await;
     cluster.increment(survivor, 1, 1).await.unwrap();
     let dead = cluster.others(survivor);
+
     for node in &dead {
         cluster.crash(*node).await;
     }
@@ -295,6 +307,7 @@ async fn admin_op_without_quorum_fails_promptly_and_names_dead_nodes() {
         None,
         "a leader without a quorum reports no leader"
     );
+
     for op in 0..3 {
         let started = <TokioRuntime as AsyncRuntime>::Instant::now();
         let node = cluster.node(survivor);

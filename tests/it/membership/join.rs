@@ -74,6 +74,7 @@ async fn conflicting_settings_are_rejected() {
     let addrs = free_ports(2);
     let unseeded = || builder(2, dir.path(), &addrs[1]);
     let joiner = || unseeded().join(&addrs);
+
     for (error, expected) in [
         (joiner().peers([(2, &addrs[1])]).start().await.err(), "would bootstrap"),
         (joiner().advertise("0.0.0.0:1").start().await.err(), "wildcard address"),

@@ -35,11 +35,13 @@ async fn learner_serves_requests_and_stays_learner_across_restarts() {
     let mut cluster = cluster_with_learner().await;
     assert_eq!(cluster.increment(4, 7, 5).await, Ok(5));
     assert_eq!(cluster.converged_value(7).await, 5);
+
     for node in 1..=4 {
         cluster.node(node).snapshot().await.unwrap();
         cluster.crash(node).await;
         cluster.start_node(node).await;
     }
+
     cluster.leader().await;
     sleep_secs(60).await;
     let (learner, status) = (cluster.node(4), cluster.status(1));
@@ -49,9 +51,11 @@ async fn learner_serves_requests_and_stays_learner_across_restarts() {
         "{}",
         learner.why().await
     );
+
     cluster.isolate(4);
     assert_eq!(learner.handle().read_within(Duration::from_secs(5), 7).await, Ok(5));
     cluster.network.heal();
+
     assert!(cluster.node(1).add_reader(2, addr(2)).await.is_err(), "node 2 is a voter");
     cluster.node(1).add(4, addr(4)).await.unwrap();
     eventually("node 4 is a voter", || {
@@ -145,9 +149,11 @@ async fn only_one_of_two_conditional_membership_changes_succeeds() {
     cluster.leader().await;
     cluster.crash(3).await;
     cluster.leader().await;
+
     for node in [5, 6] {
         cluster.start_empty_node(node).await;
     }
+
     let replace = async |via, node| {
         cluster.node(via).if_members([1, 2, 3]).replace(3, node, addr(node)).await
     };
@@ -156,10 +162,12 @@ async fn only_one_of_two_conditional_membership_changes_succeeds() {
         (Err(error), Ok(())) => (6, error),
         both => panic!("{both:?}"),
     };
+
     assert_eq!(error.refusal(), Some(Refusal::OtherMembers), "{error}");
     replace(1, winner).await.expect("retrying the winning change is not a conflict");
     let status = cluster.status(cluster.leader().await);
     assert!(status.voters.into_keys().eq([1, 2, winner]) && status.learners.is_empty());
+
     let stale = cluster.node(1).if_members([1, 2, 3]).remove(2).await.unwrap_err();
     assert!(stale.to_string().contains(&format!("the members are 1, 2 and {winner},")), "{stale}");
 }

@@ -61,6 +61,7 @@ async fn serves_health_checks_metrics_and_status_page() {
     let dir = TempDir::new().unwrap();
     let server = start(&dir, 1).await.remove(0);
     with_retries(async || server.node.handle().write(Command::Add(1, 1)).await).await;
+
     for (path, expected) in [
         ("/livez", "node: ok\nok\n"),
         ("/readyz", "leader: ok"),
@@ -82,6 +83,7 @@ async fn serves_health_checks_metrics_and_status_page() {
         };
         assert!(head.contains(&format!("Content-Length: {}\r\n", body.len())), "{head}");
     }
+
     // DNS rebinding: an attacker's site points its own host name at this node in order to read the
     // status through an operator's browser.
     for (host, path, expected) in [
@@ -96,6 +98,7 @@ async fn serves_health_checks_metrics_and_status_page() {
     }
     assert_eq!(get(&server.http, "/etc/passwd").0, 404);
     assert_eq!(get(&server.http, "/trace?none").0, 400);
+
     // POSTs and malformed requests are rejected, and do not block the next caller.
     for (request, expected) in [
         ("POST / HTTP/1.1\r\n\r\n", "405 Method Not Allowed\r\nAllow: GET, HEAD\r\n"),
@@ -108,6 +111,7 @@ async fn serves_health_checks_metrics_and_status_page() {
         stream.read_to_string(&mut response).unwrap();
         assert!(response.starts_with(&format!("HTTP/1.1 {expected}")), "{response}");
     }
+
     server.node.shutdown().await;
     assert!(TcpStream::connect(&server.http).is_err(), "shutdown releases the admin port");
 }

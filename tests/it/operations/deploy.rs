@@ -85,14 +85,17 @@ async fn alerts_work_with_custom_metrics_recorder() {
     let dir = TempDir::new().unwrap();
     let server = admin::start(&dir, 1).await.remove(0);
     with_retries(async || server.node.handle().write(Command::Add(1, 1)).await).await;
+
     // Do not query the node here: it must refresh its gauges on its own, once a second.
     eventually("the readiness gauge is set", || recorder.render().contains("\nsixbells_ready 1"))
         .await;
     let served = recorder.render();
     server.node.shutdown().await;
+
     for gauge in ["sixbells_alive", "sixbells_warnings", "sixbells_start_time_seconds"] {
         assert!(served.contains(&format!("\n{gauge} ")), "{gauge} is missing: {served}");
     }
+
     let alerts = read_repo_file("examples/deploy/alerts.yaml");
     let histograms = referenced_metrics(&alerts)
         .into_iter()

@@ -48,6 +48,7 @@ async fn stalled_disk_fails_health_checks() {
     let id = cluster.others(leader)[0];
     let node = cluster.node(id);
     eventually("the node is ready", || node.ready().is_ok()).await;
+
     cluster.storage[&id].log.hold();
     cluster.increment(leader, 1, 1).await.unwrap();
     sleep_secs(8).await;
@@ -56,8 +57,10 @@ async fn stalled_disk_fails_health_checks() {
     assert!(node.status().warnings[0].starts_with("the disk is stalled"), "{}", node.status());
     let why = cluster.node(leader).why().await;
     assert_eq!(why.findings[0].summary, format!("The disk of node {id} is stalled."));
+
     sleep_secs(60).await;
     assert!(!node.alive().is_ok());
+
     cluster.storage[&id].log.release();
     eventually("the warnings clear", || node.ready().is_ok() && node.status().warnings.is_empty())
         .await;
@@ -83,11 +86,13 @@ async fn leader_reports_and_rebuilds_corrupt_snapshot() {
     let mut cluster = Cluster::start(3, small_log_config()).await;
     let leader = cluster.leader().await;
     let lagging = cluster.others(leader)[0];
+
     cluster.crash(lagging).await;
     for key in 0..300 {
         cluster.increment(leader, key, 1).await.unwrap();
     }
     sleep_secs(30).await;
+
     corrupt_snapshot(&cluster.storage[&leader].disk);
     cluster.start_node(lagging).await;
     let follower = cluster.node(lagging);
@@ -96,6 +101,7 @@ async fn leader_reports_and_rebuilds_corrupt_snapshot() {
     let why = follower.why().await;
     assert_eq!(causes(&why), [Cause::DamagedDisk]);
     assert_eq!(why.findings[0].evidence, [format!("reported by node {leader}")]);
+
     cluster.power_cut();
     cluster.start_all().await;
     assert_eq!(cluster.increment(leader, 299, 1).await, Ok(2));
@@ -139,6 +145,7 @@ async fn why_reports_connection_limit() {
     let connect = async || Client::<Ledger>::connect(&cluster.addrs, ClientConfig::default()).await;
     let first = connect().await.unwrap();
     with_retries(async || first.read(1).await).await;
+
     let rejected = async { connect().await.ok()?.read(1).await.ok() };
     assert_eq!(rejected.await, None);
     let why = cluster.node(1).why().await;

@@ -28,9 +28,11 @@ async fn backup_taken_under_load_is_restored_only_once() {
     let mut old = start_cluster().await;
     let file = old.path("ledger.backup");
     let ledger = old.node(2).handle();
+
     for n in 1..=50 {
         assert_eq!(add(&ledger, &format!("payment {n}"), 1).await, n);
     }
+
     let writes = async {
         for n in 0..200 {
             ledger.write(Command::Add(8, n)).await.unwrap();
@@ -79,6 +81,7 @@ async fn client_downloads_backup_with_progress() {
         client.backup(&file, |done, total| progress.lock().unwrap().push((done, total))).await;
     let saved = saved.unwrap();
     assert_eq!(progress.into_inner().unwrap().last(), Some(&(saved.bytes, saved.bytes)));
+
     let error = client.backup("/no/such/dir/b", |_, _| {}).await.unwrap_err();
     assert!(error.is_definite() && error.to_string().contains("/no/such/dir"), "{error}");
 
@@ -107,6 +110,7 @@ async fn restore_migrates_bincode_data_to_message_pack() {
     let old = node("strong-wal").log_engine(LogEngine::Wal).start().await.unwrap();
     let file = dir.path().join("shop.backup");
     assert_eq!(old.backup(&file).await.unwrap().encoding, Encoding::Bincode);
+
     let new = node("new").restore(&file).start().await.unwrap();
     let shop = new.handle();
     assert_eq!(with_retries(async || shop.read(()).await).await, EXPECTED);
@@ -141,6 +145,7 @@ async fn forced_recovery_continues_with_survivor_and_excludes_lost_nodes() {
 
     let survivor = recover.start().await.unwrap();
     assert_eq!(add(&survivor.handle(), "payment 3", 1).await, 3, "forced recovery runs only once");
+
     // This write may only fail at its deadline, so keep that short.
     let returned = cluster.builder(3).config(Config::default()).start().await.unwrap();
     let result = returned.handle().write(Command::Add(7, 100)).await;
@@ -176,12 +181,15 @@ async fn fencing_tokens_keep_increasing_after_restore() {
             .peers([(1, free_ports(1).remove(0))])
             .data_dir(dir.path().join(name))
     };
+
     let old = node("old").start().await.unwrap();
     let first = next_fencing_token(&old).await;
     with_retries(async || old.backup(&file).await).await;
+
     let mut last = next_fencing_token(&old).await;
     assert!(last > first, "{last} after {first}");
     old.shutdown().await;
+
     // The backup is restored twice.
     for name in ["new", "again"] {
         let new = node(name).restore(&file).start().await.unwrap();

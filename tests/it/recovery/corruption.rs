@@ -100,11 +100,13 @@ async fn crash_between_snapshot_install_and_purge_is_not_corruption() {
     for key in 0..5 {
         cluster.increment(leader, key, 1).await.unwrap();
     }
+
     cluster.isolate(lagging);
     for key in 0..100 {
         cluster.increment(leader, key, 1).await.unwrap();
     }
     eventually("purged", || cluster.status(leader).purged.is_some_and(|id| id.index > 30)).await;
+
     cluster.storage[&lagging].log.hold();
     let disk = cluster.storage[&lagging].disk.clone();
     let received = || disk.names().unwrap().iter().any(|name| name.ends_with("-received"));

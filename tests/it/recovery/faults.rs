@@ -14,9 +14,11 @@ async fn state_machine_panic_stops_every_leader() {
     let leader = cluster.leader().await;
     cluster.increment(leader, 1, 1).await.unwrap();
     cluster.converged_value(1).await;
+
     let panicked = cluster.node(leader).handle().write(Command::Panic).await.unwrap_err();
     assert!(!panicked.is_definite(), "the command is in the log: {panicked}");
     sleep_secs(30).await;
+
     let mut stopped = 0;
     for id in 1..=3 {
         let status = cluster.status(id);
@@ -37,6 +39,7 @@ async fn state_machine_panic_stops_every_leader() {
         assert!(matches!(handle.write(Command::Add(1, 1)).await, Err(Error::Stopped(_))));
     }
     assert!(stopped >= 2, "a majority stops, so no leader can be elected");
+
     cluster.power_cut();
     for id in 1..=3 {
         match cluster.try_start_node(id).await {
@@ -57,12 +60,15 @@ async fn failed_fsync_stops_node_without_acknowledging() {
     let mut cluster = Cluster::start(1, Config::default()).await;
     cluster.leader().await;
     cluster.increment(1, 1, 1).await.unwrap();
+
     cluster.storage[&1].log.fail_next_sync();
     let errors = join_all((0..10).map(|_| cluster.increment(1, 1, 1))).await;
+
     assert!(errors.iter().all(|result| matches!(result, Err(e) if !e.is_definite())), "{errors:?}");
     let reason = cluster.node(1).stopped().await;
     assert!(reason.contains("sync failed"), "{reason}");
     assert_eq!(cluster.status(1).role, Role::Stopped);
+
     cluster.crash(1).await;
     cluster.start_node(1).await;
     assert_eq!(cluster.increment(1, 1, 1).await, Ok(2), "only the acknowledged write survives");

@@ -97,12 +97,14 @@ async fn wiped_node_cannot_acknowledge_entries() {
     let leader = cluster.leader().await;
     let (wiped, dead) = (cluster.others(leader)[0], cluster.others(leader)[1]);
     cluster.increment(leader, 1, 1).await.unwrap();
+
     cluster.crash(wiped).await;
     cluster.crash(dead).await;
     cluster.storage.insert(wiped, NodeStorage::default());
     cluster.start_node(wiped).await;
     let error = cluster.increment(leader, 1, 1).await.unwrap_err();
     assert_eq!(cluster.status(wiped).last_log_index, None, "after {error}");
+
     cluster.start_empty_node(4).await;
     cluster.start_node(dead).await;
     let leader = cluster.leader().await;
@@ -117,16 +119,20 @@ async fn wiped_first_node_does_not_bootstrap_second_cluster() {
     let mut cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;
     cluster.increment(leader, 1, 7).await.unwrap();
+
     for id in 1..=3 {
         cluster.crash(id).await;
     }
+
     cluster.storage.insert(1, NodeStorage::default());
     cluster.start_node(1).await;
     sleep_secs(10).await;
     assert!(cluster.status(1).voters.is_empty(), "node 1 cannot bootstrap without its peers");
+
     cluster.start_node(2).await;
     sleep_secs(10).await;
     assert!(cluster.status(1).voters.is_empty(), "node 2 already belongs to a cluster");
+
     cluster.start_node(3).await;
     assert_ne!(cluster.leader().await, 1);
     assert_eq!(cluster.increment(2, 1, 1).await, Ok(8));

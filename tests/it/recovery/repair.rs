@@ -105,6 +105,7 @@ async fn assert_has_all_notes(node: &Node<Notes>) {
 #[tokio::test]
 async fn three_corrupt_nodes_repair_each_other() {
     let cluster = prepare(TcpCluster::new(3), true).await;
+
     cluster.flip_in_log(1, 12);
     cluster.flip_in_log(1, 19);
     cluster.flip_in_log(2, 15);
@@ -116,6 +117,7 @@ async fn three_corrupt_nodes_repair_each_other() {
     assert!(warnings.contains("was repaired at startup"), "{warnings}");
     join_all(nodes.values().map(assert_has_all_notes)).await;
     join_all(nodes.values().map(Node::shutdown)).await;
+
     // The repair is durable: each node can now start without its peers.
     for id in 1..=3 {
         cluster.builder(id).start().await.unwrap().shutdown().await;
@@ -125,6 +127,7 @@ async fn three_corrupt_nodes_repair_each_other() {
 #[tokio::test]
 async fn repair_names_unreachable_peers_and_succeeds_when_one_returns() {
     let cluster = prepare(TcpCluster::new(3), true).await;
+
     cluster.flip_in_log(1, 12);
     let message = cluster.startup_error().await;
     assert!(message.contains("wal/log") && message.contains(&cluster.addrs[2]), "{message}");
@@ -144,6 +147,7 @@ async fn corrupt_snapshot_is_ignored_when_log_is_complete() {
 #[tokio::test]
 async fn unrepairable_node_is_reported_by_error_and_why() {
     let cluster = prepare(TcpCluster::new(3), true).await;
+
     let others = join_all([2, 3].map(async |id| cluster.builder(id).start().await.unwrap())).await;
     for node in &others {
         with_retries(async || node.handle().write_once("more", note(20)).await).await;
@@ -155,6 +159,7 @@ async fn unrepairable_node_is_reported_by_error_and_why() {
         })
         .await;
     }
+
     cluster.flip_in_log(1, 10);
     let finding = wait_for_why(
         async || others[0].why().await,
@@ -183,8 +188,10 @@ async fn repair_rejects_data_from_another_cluster() {
         foreign_nodes.iter().all(|node| node.ready().is_ok())
     })
     .await;
+
     cluster.flip_in_snapshot(1);
     assert!(cluster.startup_error().await.contains("another cluster"));
+
     cluster.flip_in_log(1, 12);
     assert!(cluster.startup_error().await.contains("another cluster"));
 }

@@ -39,6 +39,7 @@ async fn slow_follower_does_not_cause_unbounded_log_growth() {
     let leader = cluster.leader().await;
     let slow = cluster.others(leader)[0];
     link.set_bandwidth(addr(slow), 2_000);
+
     let (mut max_retained, mut max_lag) = (0, 0);
     for _ in 0..1_500 {
         join_all((0..10).map(|key| cluster.increment(leader, key, 1))).await;
@@ -46,10 +47,12 @@ async fn slow_follower_does_not_cause_unbounded_log_growth() {
         max_retained = max_retained.max(index(status.applied) - index(status.purged));
         max_lag = max_lag.max(index(status.applied) - index(follower.applied));
     }
+
     assert!(max_lag > 15 * KEEP_ENTRIES, "the follower should lag far behind: {max_lag}");
     // The leader retains four times the usual amount for a lagging follower, plus whatever is
     // written before that follower's next response.
     assert!(max_retained < 12 * KEEP_ENTRIES, "{max_retained} entries");
+
     link.set_bandwidth(addr(slow), 200_000);
     eventually("the node has caught up", || {
         cluster.status(slow).applied == cluster.status(leader).applied
@@ -68,6 +71,7 @@ async fn learner_is_promoted_only_when_caught_up_under_load() {
     for key in 0..500 {
         cluster.increment(leader, key, 1).await.unwrap();
     }
+
     cluster.start_empty_node(4).await;
     link.set_bandwidth(addr(4), 20_000);
     let writes = async {
@@ -76,11 +80,13 @@ async fn learner_is_promoted_only_when_caught_up_under_load() {
             TokioRuntime::sleep(Duration::from_millis(20)).await;
         }
     };
+
     let added = pin!(cluster.node(leader).add(4, addr(4)));
     match select(added, pin!(writes)).await {
         Either::Left((added, _)) => added.unwrap(),
         Either::Right(_) => unreachable!(),
     }
+
     let lag = index(cluster.status(leader).applied) - index(cluster.status(4).applied);
     assert!(cluster.status(leader).voters.contains_key(&4));
     assert!(lag < 100, "the new voter lags by {lag} entries");

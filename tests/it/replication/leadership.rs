@@ -88,12 +88,14 @@ async fn follower_does_not_report_leader_without_quorum() {
     let mut cluster = Cluster::start(5, Config::default()).await;
     let leader = cluster.leader().await;
     cluster.increment(leader, 7, 1).await.unwrap();
+
     let [follower, dead @ ..] = &cluster.others(leader)[..] else {
         panic!("expected four followers")
     };
     for id in dead {
         cluster.crash(*id).await;
     }
+
     let both = [leader, *follower];
     let reports_leader = |cluster: &Cluster, id| {
         cluster.status(id).leader.is_some() || cluster.node(id).ready().is_ok()
@@ -102,10 +104,12 @@ async fn follower_does_not_report_leader_without_quorum() {
         both.iter().all(|id| !reports_leader(&cluster, *id))
     })
     .await;
+
     for _ in 0..200 {
         TokioRuntime::sleep(Duration::from_millis(100)).await;
         assert!(both.iter().all(|id| !reports_leader(&cluster, *id)), "there is still no quorum");
     }
+
     cluster.start_node(dead[0]).await;
     eventually("all nodes are ready", || cluster.nodes.values().all(|node| node.ready().is_ok()))
         .await;
@@ -252,6 +256,7 @@ async fn crashed_leader_is_replaced_as_soon_as_lease_expires() {
         let others = cluster.others(leader);
         let follow = || others.iter().all(|node| cluster.status(*node).leader == Some(leader));
         eventually("the followers know the leader", follow).await;
+
         cluster.crash(leader).await;
         let started = now();
         let is_leader = |node: &u64| cluster.status(*node).role == Role::Leader;
@@ -259,6 +264,7 @@ async fn crashed_leader_is_replaced_as_soon_as_lease_expires() {
         longest = longest.max(now() - started);
         cluster.start_node(leader).await;
     }
+
     // The lease lasts 400 ms and has partly elapsed at the crash. The election takes two rounds.
     assert!(longest < Duration::from_millis(520), "{longest:?}");
 }

@@ -101,6 +101,7 @@ async fn failover_and_restart_with_sled() {
 #[tokio::test]
 async fn blocked_application_runtime_does_not_block_nodes() {
     let cluster = TcpCluster::<Ledger>::start(3, real_time::cluster_config()).await;
+
     let (addrs, (sender, receiver)) = (cluster.addrs.clone(), mpsc::channel());
     let client_thread = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -111,6 +112,7 @@ async fn blocked_application_runtime_does_not_block_nodes() {
                 .send(with_retries(async || client.write_once("k", Command::Add(7, 1)).await).await)
         })
     });
+
     // Block the only thread of the test's runtime until the client has been served.
     let sum = receiver.recv_timeout(Duration::from_secs(120)).expect("the nodes were blocked, too");
     assert_eq!(sum, 1);
@@ -151,6 +153,7 @@ async fn locked_or_mismatched_data_dir_is_rejected() {
     let cluster = TcpCluster::<Ledger>::new(1);
     let node = start(&cluster, 1).await;
     add(&node, 5).await;
+
     let locked = cluster.builder(1).listen("127.0.0.1:0").start().await.unwrap_err();
     assert!(matches!(locked, StartError::Locked(_)), "{locked}");
     assert!(locked.to_string().contains("drop its `Handle`s"), "{locked}");
@@ -165,6 +168,7 @@ async fn locked_or_mismatched_data_dir_is_rejected() {
         assert!(matches!(error, StartError::WrongIdentity { .. }), "{error}");
     }
     assert!(!cluster.path("1/sled").exists(), "the wrong engine left something behind");
+
     let node = start(&cluster, 1).await;
     assert_eq!(add(&node, 1).await, 6);
 }
@@ -209,11 +213,13 @@ async fn deleted_log_is_corruption() {
         let node = start(&cluster, 1).await;
         add(&node, 5).await;
         node.shutdown().await;
+
         let log = cluster.path(&format!("1/{engine}"));
         std::fs::remove_dir_all(&log).unwrap();
         if emptied {
             std::fs::create_dir(&log).unwrap();
         }
+
         let error = cluster.builder(1).start().await.unwrap_err();
         assert!(matches!(error, StartError::Damaged(_)), "{error}");
     }
@@ -276,14 +282,17 @@ async fn data_files_are_readable_only_by_owner() {
 
     let cluster = TcpCluster::<Ledger>::new(1);
     let (data, backup) = (cluster.path("1"), cluster.path("backup"));
+
     fs::create_dir(&data).unwrap();
     fs::set_permissions(&data, fs::Permissions::from_mode(0o755)).unwrap();
+
     let node = start(&cluster, 1).await;
     assert_eq!(add(&node, 1).await, 1);
     node.snapshot().await.unwrap();
     node.backup(&backup).await.unwrap();
     // A running node could delete a file between the listing and the check.
     node.shutdown().await;
+
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&data), mode(&backup)), (0o755, 0o600));
     let paths: Vec<_> = fs::read_dir(&data).unwrap().map(|entry| entry.unwrap().path()).collect();

@@ -11,6 +11,7 @@ use crate::support::{Cluster, addr, eventually};
 async fn three_nodes_elect_commit_and_read() {
     let mut cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;
+
     for id in 1..=3 {
         cluster.increment(id, 7, 10).await.unwrap();
     }
@@ -18,6 +19,7 @@ async fn three_nodes_elect_commit_and_read() {
         let read = cluster.nodes[&id].handle().read(7).await.unwrap();
         assert_eq!(read, 30, "linearizable read on node {id}");
     }
+
     cluster.crash(leader).await;
     let follower = *cluster.nodes.keys().next().unwrap();
     assert_eq!(
@@ -25,6 +27,7 @@ async fn three_nodes_elect_commit_and_read() {
         Ok(31),
         "the remaining nodes stay available"
     );
+
     cluster.start_node(leader).await;
     assert_eq!(cluster.converged_value(7).await, 31);
 }

@@ -85,6 +85,7 @@ async fn cluster_with_lagging_follower(
     });
     let traffic = cluster.record_traffic();
     cluster.start_all().await;
+
     let leader = cluster.leader().await;
     let lagging = cluster.others(leader)[0];
     cluster.crash(lagging).await;

@@ -33,6 +33,7 @@ async fn entry_count_triggers_snapshot_and_purge() {
     let mut cluster = Cluster::start(3, small_log_config()).await;
     let leader = cluster.leader().await;
     write_keys(&cluster, leader, 0..300).await;
+
     for id in 1..=3 {
         eventually("a recent snapshot exists and the log is purged", || {
             let status = cluster.status(id);
@@ -44,6 +45,7 @@ async fn entry_count_triggers_snapshot_and_purge() {
         let kept = files.iter().filter(|name| name.starts_with("snapshot-")).count();
         assert_eq!(kept, 1, "older snapshots are deleted: {files:?}");
     }
+
     cluster.power_cut();
     cluster.start_all().await;
     assert_eq!(cluster.increment(2, 0, 1).await, Ok(2));
@@ -68,6 +70,7 @@ async fn applied_bytes_trigger_snapshot() {
         })
         .await;
     }
+
     cluster.power_cut();
     cluster.start_all().await;
     assert_eq!(cluster.increment(2, 299, 1).await, Ok(2));
@@ -123,6 +126,7 @@ async fn lagging_follower_catches_up_from_snapshot_and_log() {
     cluster.start_all().await;
     let leader = cluster.leader().await;
     let (lagging, other) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+
     write_keys(&cluster, leader, 0..5).await;
     cluster.isolate(lagging);
     write_keys(&cluster, leader, 0..220).await;
@@ -130,6 +134,7 @@ async fn lagging_follower_catches_up_from_snapshot_and_log() {
         cluster.status(leader).purged.is_some_and(|id| id.index > 100)
     })
     .await;
+
     let before = traffic.requests(Kind::Snapshot).len();
     cluster.network.heal();
     assert_eq!(cluster.converged_value(219).await, 1);
@@ -139,6 +144,7 @@ async fn lagging_follower_catches_up_from_snapshot_and_log() {
         cluster.status(lagging).applied > cluster.status(lagging).snapshot,
         "later entries come from the log"
     );
+
     cluster.crash(other).await;
     assert_eq!(cluster.increment(lagging, 0, 1).await, Ok(3), "the node counts toward the quorum");
     cluster.crash(lagging).await;
@@ -160,6 +166,7 @@ async fn cluster_with_faulty_disks(config: Config) -> (Cluster, DiskFaults) {
 async fn writes_continue_while_snapshot_is_built() {
     let (cluster, faults) = cluster_with_faulty_disks(real_time::stable_leader_config()).await;
     let leader = cluster.leader().await;
+
     faults.stall_syncs();
     let meanwhile = async {
         faults.wait_for_blocked_sync().await;
@@ -169,6 +176,7 @@ async fn writes_continue_while_snapshot_is_built() {
         assert_eq!(cluster.node(leader).handle().read(1).await, Ok(49));
         faults.resume_syncs();
     };
+
     let (taken, ()) = join(cluster.node(leader).snapshot(), meanwhile).await;
     taken.unwrap();
     let status = cluster.status(leader);
@@ -180,6 +188,7 @@ async fn writes_continue_while_snapshot_is_built() {
 async fn snapshot_requested_during_build_is_taken_next() {
     let (cluster, faults) = cluster_with_faulty_disks(real_time::stable_leader_config()).await;
     let leader = cluster.leader().await;
+
     faults.stall_syncs();
     let second = async {
         faults.wait_for_blocked_sync().await;
@@ -190,6 +199,7 @@ async fn snapshot_requested_during_build_is_taken_next() {
         };
         join(cluster.node(leader).snapshot(), open).await.0
     };
+
     let both = join(cluster.node(leader).snapshot(), second);
     let (first, second) =
         TokioRuntime::timeout(Duration::from_secs(60), both).await.expect("both return");
@@ -204,6 +214,7 @@ async fn snapshot_requested_during_build_is_taken_next() {
 async fn writes_continue_without_disk_space_for_snapshot() {
     let (cluster, faults) = cluster_with_faulty_disks(small_log_config()).await;
     let leader = cluster.leader().await;
+
     faults.set_full(true);
     write_keys(&cluster, leader, 0..300).await;
     for id in 1..=3 {
@@ -215,6 +226,7 @@ async fn writes_continue_without_disk_space_for_snapshot() {
         let names = cluster.storage[&id].disk.names().unwrap();
         assert!(!names.iter().any(|name| name.contains("temporary")), "{names:?}");
     }
+
     faults.set_full(false);
     write_keys(&cluster, leader, 300..400).await;
     for id in 1..=3 {
@@ -239,15 +251,18 @@ async fn snapshot_transfer_backs_off_when_follower_disk_is_full() {
     if cluster.leader().await == 3 {
         cluster.node(3).transfer_leadership(1).await.unwrap();
     }
+
     cluster.isolate(3);
     write_keys(&cluster, 1, 0..220).await;
     faults.set_full(true);
     cluster.network.heal();
+
     let warned = || cluster.status(3).warnings.iter().any(|w| w.contains("temporary-from-"));
     eventually("the warning names the file", warned).await;
     sleep_secs(60).await;
     let tries = faults.rejected_writes();
     assert!((4..9).contains(&tries), "{tries} tries in a minute");
+
     faults.set_full(false);
     sleep_secs(60).await;
     assert_eq!(cluster.converged_value(219).await, 1);
