@@ -68,6 +68,7 @@ async fn run(log: LogWriter) -> anyhow::Result<()> {
         .with_writer(move || log.clone())
         .with_ansi(std::io::stdout().is_terminal());
     tracing_subscriber::registry().with(log_layer).with(filter).init();
+
     // Install the recorder before starting the node, so that it receives the node's metrics.
     let metrics = PrometheusBuilder::new().install_recorder()?;
 
@@ -86,10 +87,12 @@ async fn run(log: LogWriter) -> anyhow::Result<()> {
         started = builder.start() => started?,
         () = &mut shutdown_signal => return Ok(()),
     };
+
     let routes = web::routes(node.handle(), metrics.clone());
     tokio::spawn(axum::serve(http, routes).into_future());
     tokio::spawn(metrics_upkeep_loop(metrics));
     let receipts = node.while_leading(|lead| send_receipts(node.handle(), lead));
+
     // After a fault, exit with an error, so that the supervisor restarts the process.
     let (result, ()) = tokio::join!(node.run_until(shutdown_signal), receipts);
     Ok(result?)
@@ -130,12 +133,14 @@ fn builder_from_env() -> anyhow::Result<Builder<Bank>> {
     let dir = env_var("DATA_DIR")?.context("DATA_DIR is not set; set it to the data directory")?;
     let listen = env_var("LISTEN")?.unwrap_or_else(|| "0.0.0.0:7001".into());
     let mut builder = Node::<Bank>::builder(id).data_dir(dir).listen(listen);
+
     if peers.contains_key(&id) {
         builder = builder.peers(peers);
     } else {
         // A joining node must not set `peers`, or it would try to bootstrap a new cluster.
         tracing::info!("node {id} is not in PEERS; if it is new, run `sixbells members add`");
     }
+
     if let Some(file) = env_var("SECRET")? {
         #[cfg(feature = "tls")]
         {
@@ -150,6 +155,7 @@ fn builder_from_env() -> anyhow::Result<Builder<Bank>> {
             );
         }
     }
+
     builder = builder.admin(env_var("ADMIN")?.unwrap_or_else(|| "127.0.0.1:9001".into()));
     if let Some(name) = env_var("ADMIN_NAME")? {
         builder = builder.admin_name(name);
@@ -171,6 +177,7 @@ fn node_id_from_env() -> anyhow::Result<u64> {
     if let Some(id) = env_var("NODE")? {
         return id.parse().with_context(|| format!("NODE must be a number, but is {id:?}"));
     }
+
     let host = fs::read_to_string("/proc/sys/kernel/hostname")
         .context("cannot read the host name, which requires Linux; set NODE instead")?;
     let name = host.trim().split('.').next().unwrap_or_default();

@@ -60,11 +60,13 @@ async fn pay(
         // The length prefix prevents collisions, such as "ab" + "c" and "a" + "bc".
         [format!("{kind} {}:", name.len()).as_bytes(), name, key].concat()
     });
+
     let command = Command::Pay { account, amount };
     let paid = match key {
         Some(key) => bank.write_once_checked(key, command).await,
         None => bank.write(command).await,
     };
+
     let is_paid = matches!(paid, Ok(Some(_)));
     metrics::counter!("bank_payments_total", "paid" => is_paid.to_string()).increment(1);
     match paid {
