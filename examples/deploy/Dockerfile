@@ -1,8 +1,11 @@
-# syntax=docker/dockerfile:1
 # The image for Docker Compose and Kubernetes. Build it from the repository root:
 #   docker build -f examples/deploy/Dockerfile -t bank .
 
-FROM rust:1.95-slim-trixie AS build
+# Both images must have the same Debian release, so that the glibc versions match.
+ARG BUILD_IMAGE=rust:1.95-slim-trixie
+ARG RUNTIME_IMAGE=debian:trixie-slim
+
+FROM $BUILD_IMAGE AS build
 # Stops rustup from downloading a second toolchain with the components in rust-toolchain.toml.
 ENV RUSTUP_TOOLCHAIN=1.95.0
 WORKDIR /source
@@ -16,8 +19,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     && cargo build --release --locked --manifest-path cli/Cargo.toml --target-dir target/cli \
     && cp target/cli/release/sixbells /sixbells
 
-# Use the same Debian release as the build stage, so that the glibc versions match.
-FROM debian:trixie-slim
+FROM $RUNTIME_IMAGE
 # curl is for the health check.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends curl \

@@ -21,6 +21,8 @@ x-node: &node
   build:
     context: ../..
     dockerfile: examples/deploy/Dockerfile
+    # Set these in the environment or in `.env` to use other base images, such as a mirror's.
+    args: [BUILD_IMAGE, RUNTIME_IMAGE]
   secrets: [cluster]
   # Restart a node that exits after a fatal error.
   restart: unless-stopped
