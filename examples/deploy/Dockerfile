@@ -12,12 +12,19 @@ WORKDIR /source
 COPY . .
 # `-p` leaves out the test kit and its bug injection code. The cache mounts speed up rebuilds, but are
 # not part of the image, so the binaries must be copied out.
+#
+# Cargo detects changes by modification time, so sources from an archive or an older checkout would
+# silently get the cached binaries. Touch every file that differs from the last complete build.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target \
-    cargo build --release --locked -p sixbells-examples --features tls --example deploy \
+    touch target/checksums && mv target/checksums /tmp/previous \
+    && find . -path ./target -prune -o -type f -exec sha256sum {} + > /tmp/checksums \
+    && grep -vxFf /tmp/previous /tmp/checksums | cut -d ' ' -f 3- | xargs -r -d '\n' touch \
+    && cargo build --release --locked -p sixbells-examples --features tls --example deploy \
     && cp target/release/examples/deploy /bank \
     && cargo build --release --locked --manifest-path cli/Cargo.toml --target-dir target/cli \
-    && cp target/cli/release/sixbells /sixbells
+    && cp target/cli/release/sixbells /sixbells \
+    && mv /tmp/checksums target/checksums
 
 FROM $RUNTIME_IMAGE
 # curl is for the health check.
