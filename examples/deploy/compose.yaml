@@ -38,8 +38,9 @@ x-node: &node
     # Allow time to load the snapshot and replay the log.
     start_period: 5m
   ulimits:
-    # Each client connection uses a file descriptor.
-    nofile: 65536
+    # Each client connection uses a file descriptor, and `connections_max` is 10,000. A container
+    # does not start if this exceeds a hard limit that the engine may not raise.
+    nofile: 16384
   # Limit a compromised process to its data directory and the network.
   read_only: true
   tmpfs: [/tmp] # Holds a backup on its way in or out.
