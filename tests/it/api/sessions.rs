@@ -156,10 +156,10 @@ async fn second_session_opens_when_first_is_full() {
     let follower = cluster.others(leader)[0];
     cluster.increment(follower, 7, 0).await.unwrap();
     let before = cluster.status(leader).sessions;
-    cluster.storage.values().for_each(|storage| storage.log.hold());
+    cluster.storage.values().for_each(|storage| storage.log.pause());
     let release = async {
         sleep_secs(1).await;
-        cluster.storage.values().for_each(|storage| storage.log.release());
+        cluster.storage.values().for_each(|storage| storage.log.resume());
     };
     let writes = join_all((0..1_500).map(|_| cluster.increment(follower, 7, 1)));
     let (written, ()) = join(writes, release).await;
@@ -260,14 +260,14 @@ async fn handle_requests_survive_leader_failure() {
         });
 
         // Stall the disks, so that requests reach the leader but cannot commit.
-        cluster.storage.values().for_each(|storage| storage.log.hold());
+        cluster.storage.values().for_each(|storage| storage.log.pause());
         let requests = join_all(requests.collect::<Vec<_>>());
         TokioRuntime::sleep(Duration::from_millis(1)).await;
         match dies {
             true => cluster.crash(leader).await,
             false => cluster.isolate(leader),
         }
-        cluster.storage.values().for_each(|storage| storage.log.release());
+        cluster.storage.values().for_each(|storage| storage.log.resume());
 
         let results: Vec<_> = requests.await.into_iter().map(Result::unwrap).collect();
         assert!(results.iter().all(Result::is_ok), "dies: {dies}, {results:?}");
@@ -282,12 +282,12 @@ async fn cancelled_writes_do_not_leak_sessions() {
     let cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;
     let handle = cluster.node(leader).handle();
-    cluster.storage.values().for_each(|storage| storage.log.hold());
+    cluster.storage.values().for_each(|storage| storage.log.pause());
     for _ in 0..50 {
         let write = handle.write(Command::Add(7, 1));
         assert!(TokioRuntime::timeout(Duration::from_millis(2), write).await.is_err());
     }
-    cluster.storage.values().for_each(|storage| storage.log.release());
+    cluster.storage.values().for_each(|storage| storage.log.resume());
     assert_eq!(handle.write(Command::Add(7, 1)).await, Ok(1), "no cancelled write was sent");
     assert_eq!(cluster.status(leader).sessions, 1);
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, future::ready, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use sixbells::{
-    facts::{CodedError, ErrorCode},
+    CodedError, ErrorCode,
     transport::{
         BoxFuture, Caller, Kind, Lane, Message, Peer, RpcError, Service, Transport,
         tcp::{NodeOptions, TcpTransport},

@@ -21,12 +21,12 @@ async fn with_slow_syncs<T>(
     let slow = join_all(members.iter().map(async |id| {
         let log = &cluster.storage[id].log;
         loop {
-            log.hold();
+            log.pause();
             while log.waiting() == 0 {
                 TokioRuntime::sleep(Duration::from_millis(1)).await;
             }
             TokioRuntime::sleep(FSYNC_LATENCY).await;
-            log.release();
+            log.resume();
         }
     }));
     match select(pin!(slow), pin!(scenario)).await {
@@ -80,7 +80,7 @@ async fn slow_fsyncs_on_all_members_cause_no_election() {
 #[tokio::test(start_paused = true)]
 async fn leader_with_stalled_disk_transfers_leadership() {
     let (cluster, leader) = start_warm_cluster(Config::default()).await;
-    cluster.storage[&leader].log.hold();
+    cluster.storage[&leader].log.pause();
     let target = cluster.others(leader)[0];
     assert_eq!(cluster.node(leader).transfer_leadership(target).await, Ok(()));
     assert_eq!(cluster.status(target).role, Role::Leader);
@@ -92,7 +92,7 @@ async fn node_with_stalled_disk_shuts_down() {
     for is_leader in [true, false] {
         let (mut cluster, leader) = start_warm_cluster(Config::default()).await;
         let id = if is_leader { leader } else { cluster.others(leader)[0] };
-        cluster.storage[&id].log.hold();
+        cluster.storage[&id].log.pause();
         cluster.increment(leader, 7, 1).await.unwrap();
         let node = cluster.nodes.remove(&id).unwrap();
         assert!(TokioRuntime::timeout(Duration::from_secs(6), node.shutdown()).await.is_ok());
@@ -105,7 +105,7 @@ async fn node_with_stalled_disk_shuts_down() {
 async fn removal_is_rejected_if_quorum_needs_stalled_member() {
     let (cluster, leader) = start_warm_cluster(Config::default()).await;
     let [stalled, healthy] = cluster.others(leader)[..] else { panic!() };
-    cluster.storage[&stalled].log.hold();
+    cluster.storage[&stalled].log.pause();
     cluster.increment(leader, 7, 1).await.unwrap();
     eventually("the stall is detected", || !cluster.node(stalled).ready().is_ok()).await;
     sleep_secs(1).await;

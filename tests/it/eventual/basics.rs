@@ -187,7 +187,7 @@ async fn session_never_observes_unsynced_writes() {
     let mut session = cluster.nodes[&1].session(Token::default());
     assert_eq!(session.read(()).await, Ok(90));
 
-    cluster.storage[&1].log.hold();
+    cluster.storage[&1].log.pause();
     let paying = TokioRuntime::spawn({
         let handle = cluster.nodes[&1].handle();
         async move { handle.write(20).await }

@@ -52,14 +52,14 @@ async fn lagging_learner_is_not_promoted() {
     let leader = cluster.leader().await;
     cluster.increment(leader, 1, 1).await.unwrap();
     cluster.start_empty_node(4).await;
-    cluster.storage[&4].log.hold();
+    cluster.storage[&4].log.pause();
     let adding = cluster.node(leader).add(4, addr(4));
     let release = async {
         eventually("node 4 is a learner", || cluster.status(leader).learners.contains_key(&4))
             .await;
         sleep_secs(5).await;
         assert!(!cluster.status(leader).voters.contains_key(&4));
-        cluster.storage[&4].log.release();
+        cluster.storage[&4].log.resume();
     };
     let (added, ()) = futures_util::future::join(adding, release).await;
     added.unwrap();
@@ -76,13 +76,13 @@ async fn partial_membership_change_reports_unknown_outcome() {
     cluster.increment(leader, 1, 1).await.unwrap();
 
     cluster.start_empty_node(4).await;
-    cluster.storage[&4].log.hold();
+    cluster.storage[&4].log.pause();
     let adding = cluster.node(leader).add(4, addr(4));
     let partition = async {
         eventually("node 4 is a learner", || cluster.status(leader).learners.contains_key(&4))
             .await;
         cluster.isolate(leader);
-        cluster.storage[&4].log.release();
+        cluster.storage[&4].log.resume();
     };
 
     let (added, ()) = futures_util::future::join(adding, partition).await;
@@ -102,7 +102,7 @@ async fn learner_awaiting_promotion_is_reported() {
     let leader = cluster.leader().await;
     cluster.increment(leader, 1, 1).await.unwrap();
     cluster.start_empty_node(4).await;
-    cluster.storage[&4].log.hold();
+    cluster.storage[&4].log.pause();
     let adding = cluster.node(leader).add(4, addr(4));
     let stall = async {
         eventually("node 4 is a learner", || cluster.status(leader).learners.contains_key(&4))
@@ -112,7 +112,7 @@ async fn learner_awaiting_promotion_is_reported() {
     let (added, ()) = futures_util::future::join(adding, stall).await;
     assert!(matches!(added, Err(Error::Unknown(_))), "{added:?}");
     cluster.network.heal();
-    cluster.storage[&4].log.release();
+    cluster.storage[&4].log.resume();
 
     let warns =
         || cluster.status(leader).warnings.iter().any(|text| text.contains("is still a learner"));

@@ -198,7 +198,7 @@ async fn why_does_not_count_a_removed_node() {
     cluster.node(1).remove(3).await.unwrap();
     eventually("node 3 has no leader", || cluster.status(3).leader.is_none()).await;
 
-    let why = cluster.node(3).why().await.and(cluster.node(1).why().await);
+    let why = cluster.node(3).why().await.merge(cluster.node(1).why().await);
     let text = why.to_string();
     assert!(text.contains("2 of 2") && text.contains("Node 3 is not a member"), "{text}");
     assert_eq!(why.findings.len(), 1, "{text}");

@@ -49,7 +49,7 @@ async fn stalled_disk_fails_health_checks() {
     let node = cluster.node(id);
     eventually("the node is ready", || node.ready().is_ok()).await;
 
-    cluster.storage[&id].log.hold();
+    cluster.storage[&id].log.pause();
     cluster.increment(leader, 1, 1).await.unwrap();
     sleep_secs(8).await;
     assert!(node.ready().to_string().contains("the disk is stalled"), "{}", node.ready());
@@ -61,7 +61,7 @@ async fn stalled_disk_fails_health_checks() {
     sleep_secs(60).await;
     assert!(!node.alive().is_ok());
 
-    cluster.storage[&id].log.release();
+    cluster.storage[&id].log.resume();
     eventually("the warnings clear", || node.ready().is_ok() && node.status().warnings.is_empty())
         .await;
 }
@@ -69,13 +69,13 @@ async fn stalled_disk_fails_health_checks() {
 #[tokio::test(start_paused = true)]
 async fn stalled_disk_fails_health_checks_in_eventual_mode() {
     let cluster = EventualCluster::start(Config::default()).await;
-    cluster.storage[&2].log.hold();
+    cluster.storage[&2].log.pause();
     eventually("the node reports the stall", || {
         cluster.nodes[&2].ready().to_string().contains("the disk is stalled")
     })
     .await;
     assert_eq!(cluster.nodes[&1].why().await.findings[0].cause, Cause::SlowDisk);
-    cluster.storage[&2].log.release();
+    cluster.storage[&2].log.resume();
     eventually("the node is ready", || cluster.nodes[&2].ready().is_ok()).await;
 }
 

@@ -107,7 +107,7 @@ async fn crash_between_snapshot_install_and_purge_is_not_corruption() {
     }
     eventually("purged", || cluster.status(leader).purged.is_some_and(|id| id.index > 30)).await;
 
-    cluster.storage[&lagging].log.hold();
+    cluster.storage[&lagging].log.pause();
     let disk = cluster.storage[&lagging].disk.clone();
     let received = || disk.names().unwrap().iter().any(|name| name.ends_with("-received"));
     cluster.network.heal();

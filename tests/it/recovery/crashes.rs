@@ -64,7 +64,7 @@ async fn inject_random_fault(cluster: &mut Cluster, rng: &mut StdRng) {
         0 => {
             // Stall some disks during a write, then cut the power so that unsynced data is lost.
             for storage in cluster.storage.values().filter(|_| rng.random_bool(0.5)) {
-                storage.log.hold();
+                storage.log.pause();
             }
             let handle = cluster.node(running[0]).handle();
             let doomed = handle.write(Command::Add(KEYS, 1));

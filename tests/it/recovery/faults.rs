@@ -119,12 +119,12 @@ async fn request_beyond_in_flight_limit_is_rejected() {
     let cluster = Cluster::start(3, Config { in_flight_max: 5, ..Config::default() }).await;
     let leader = cluster.leader().await;
     cluster.increment(leader, 1, 0).await.unwrap();
-    cluster.storage.values().for_each(|storage| storage.log.hold());
+    cluster.storage.values().for_each(|storage| storage.log.pause());
     let release = async {
         sleep_secs(1).await;
         let error = cluster.increment(leader, 1, 1).await.unwrap_err();
         assert!(matches!(error, Error::Overloaded(_)) && error.is_definite(), "{error}");
-        cluster.storage.values().for_each(|storage| storage.log.release());
+        cluster.storage.values().for_each(|storage| storage.log.resume());
     };
     let (admitted, ()) =
         join(join_all((0..5).map(|_| cluster.increment(leader, 1, 1))), release).await;
@@ -139,10 +139,10 @@ async fn stalled_disk_delays_writes_without_losing_them() {
     let cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;
     cluster.increment(leader, 1, 1).await.unwrap();
-    cluster.storage.values().for_each(|storage| storage.log.hold());
+    cluster.storage.values().for_each(|storage| storage.log.pause());
     let unknown = cluster.increment(leader, 1, 10).await.unwrap_err();
     assert!(!unknown.is_definite(), "{unknown}");
-    cluster.storage.values().for_each(|storage| storage.log.release());
+    cluster.storage.values().for_each(|storage| storage.log.resume());
     eventually("the leader has no fault", || cluster.status(leader).fault.is_none()).await;
     let leader = cluster.leader().await;
     assert_eq!(

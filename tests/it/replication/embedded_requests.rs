@@ -18,7 +18,7 @@ use sixbells::{
     transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, Service, Transport},
 };
 
-use crate::support::cluster::{Cluster, Command};
+use crate::support::{Cluster, Command};
 
 type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
 

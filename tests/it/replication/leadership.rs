@@ -123,12 +123,12 @@ async fn transfer_to_lagging_node_is_rejected() {
     let leader = cluster.leader().await;
     let slow = cluster.others(leader)[0];
     cluster.increment(leader, 7, 1).await.unwrap();
-    cluster.storage[&slow].log.hold();
+    cluster.storage[&slow].log.pause();
     cluster.increment(leader, 7, 1).await.unwrap();
     let error = cluster.node(leader).transfer_leadership(slow).await.unwrap_err();
     assert_refused_with(&error, ErrorCode::NotNow, "lacks");
     assert_eq!(cluster.increment(leader, 7, 1).await, Ok(3));
-    cluster.storage[&slow].log.release();
+    cluster.storage[&slow].log.resume();
 }
 
 /// Reads and writes that arrive during a transfer wait for it to complete.

@@ -81,7 +81,7 @@ async fn leader_resumes_after_failed_transfer() {
 #[tokio::test(start_paused = true)]
 async fn redundant_snapshot_is_acknowledged_only_when_log_is_durable() {
     let (mut cluster, traffic) = start_cluster().await;
-    cluster.storage[&3].log.hold();
+    cluster.storage[&3].log.pause();
     cluster.increment(2, 0, 1).await.unwrap();
     cluster.node(2).snapshot().await.unwrap();
     cluster.increment(2, 0, 1).await.unwrap();

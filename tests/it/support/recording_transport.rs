@@ -8,8 +8,7 @@ use std::{
 };
 
 use sixbells::{
-    StartError,
-    facts::ErrorCode,
+    ErrorCode, StartError,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, RpcError, Service, Transport},
 };
