@@ -91,8 +91,17 @@ impl<R: Runtime> EventualContext<R> {
 
     /// Stops the node permanently because of a fault. The first reason is kept.
     pub(super) fn halt(&self, reason: CodedError) {
+        self.halt_and_unlock(reason, ());
+    }
+
+    /// Like [`halt`](Self::halt), for a fault that has damaged what `lock` guards. The next holder
+    /// of the lock finds the node stopped.
+    pub(super) fn halt_and_unlock(&self, reason: CodedError, lock: impl Sized) {
         let text = reason.text.clone();
-        if self.stop_reason.set(reason).is_ok() {
+        let is_first = self.stop_reason.set(reason).is_ok();
+        drop(lock);
+
+        if is_first {
             tracing::warn!(node = self.identity.node, reason = text, "stopped");
         }
         self.wake_for_stop();

@@ -90,6 +90,8 @@ impl<R: Runtime> ReplicaStore<R> {
     ) -> Result<T, Error> {
         self.ctx.ensure_running()?;
         let mut replica = self.replica();
+        // The previous holder of the lock may have stopped the node.
+        self.ctx.ensure_running()?;
         replica.arrivals_mut().mark_durable(self.durable_count.load(Ordering::Acquire));
 
         let result = panic::catch_unwind(AssertUnwindSafe(|| {
@@ -118,8 +120,7 @@ impl<R: Runtime> ReplicaStore<R> {
             }
         };
 
-        drop(replica);
-        self.ctx.halt(reason.clone());
+        self.ctx.halt_and_unlock(reason.clone(), replica);
         Err(Error::Stopped(reason.text))
     }
 
