@@ -48,6 +48,8 @@ jobs:
           sudo apt-get install -y --no-install-recommends prometheus    # provides promtool
           pipx install kubernetes-validate
           promtool --version
+      - name: Pull the base images for the Compose procedures
+        run: docker pull rust:1.95-slim-trixie && docker pull debian:trixie-slim
       - run: bash .ci/long
       - if: failure()
         uses: actions/upload-artifact@v7
