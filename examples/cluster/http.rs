@@ -17,7 +17,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, de};
 use serde_json::{Value, json};
 use sixbells::{Error, within_trace};
 use tokio::net::TcpListener;
@@ -42,17 +42,34 @@ For responses in JSON, send the header 'Accept: application/json'.
 struct ReadParams {
     /// `?local` reads this node's state without contacting the leader. The result may be stale; the
     /// `Age` header gives an upper bound in seconds.
-    local: Option<String>,
+    #[serde(default, deserialize_with = "flag")]
+    local: bool,
     /// `?stable` reads only final writes in eventual mode, so the result is never revoked.
-    stable: Option<String>,
+    #[serde(default, deserialize_with = "flag")]
+    stable: bool,
 }
 
+/// A misspelt parameter is rejected, because ignoring it could overwrite a value.
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct WriteParams {
     /// `?once=KEY` sets an idempotency key, which makes the request safe to retry.
+    #[serde(default, deserialize_with = "idempotency_key")]
     once: Option<String>,
     /// `?claim` writes only if the key is absent, and otherwise returns the existing value.
-    claim: Option<String>,
+    #[serde(default, deserialize_with = "flag")]
+    claim: bool,
+}
+
+/// A parameter that is present is on, unless its value is `false` or `0`.
+fn flag<'de, D: Deserializer<'de>>(value: D) -> Result<bool, D::Error> {
+    Ok(!matches!(String::deserialize(value)?.as_str(), "false" | "0"))
+}
+
+/// An empty key usually comes from a shell variable that is not set.
+fn idempotency_key<'de, D: Deserializer<'de>>(value: D) -> Result<Option<String>, D::Error> {
+    let key = String::deserialize(value)?;
+    if key.is_empty() { Err(de::Error::custom("must not be empty")) } else { Ok(Some(key)) }
 }
 
 type NodeState = State<Arc<RunningNode>>;
@@ -121,15 +138,15 @@ async fn read(
 ) -> Response {
     let query = Query::Get(key);
     match (local, stable) {
-        (Some(_), _) => match node.handle().read_with_age(query).await {
+        (true, _) => match node.handle().read_with_age(query).await {
             Ok(aged) => {
                 let age = aged.age.map(|age| [(AGE, age.as_millis().div_ceil(1_000).to_string())]);
                 (age, read_response(Ok(aged.answer))).into_response()
             }
             Err(error) => error_response(&error),
         },
-        (None, Some(_)) => read_response(node.read_stable(query).await),
-        (None, None) => read_response(node.handle().read(query).await),
+        (false, true) => read_response(node.read_stable(query).await),
+        (false, false) => read_response(node.handle().read(query).await),
     }
 }
 
@@ -149,10 +166,9 @@ async fn write(
     Parameters(WriteParams { once, claim }): Parameters<WriteParams>,
     value: String,
 ) -> Response {
-    let is_claim = claim.is_some();
-    let command = if is_claim { Command::Claim(key, value) } else { Command::Put(key, value) };
+    let command = if claim { Command::Claim(key, value) } else { Command::Put(key, value) };
     match submit(&node, once, command).await {
-        Ok(Some(owner)) if is_claim => {
+        Ok(Some(owner)) if claim => {
             let json = json!({ "error": "taken", "value": owner });
             (StatusCode::CONFLICT, Extension(json), format!("taken: {owner}\n")).into_response()
         }
@@ -174,7 +190,7 @@ async fn submit(
     command: Command,
 ) -> Result<Option<String>, Error> {
     match idempotency_key {
-        Some(key) => node.handle().write_once(key, command).await,
+        Some(key) => node.handle().write_once_checked(key, command).await,
         None => node.handle().write(command).await,
     }
 }

@@ -33,6 +33,27 @@ fn retry_with_an_idempotency_key_leaves_a_newer_value_alone() {
 }
 
 #[test]
+fn mistaken_parameters_never_look_like_success() {
+    for mode in MODES {
+        let sandbox = Sandbox::new();
+        let _node = sandbox.single_node(mode);
+        assert_eq!(sandbox.http("PUT /kv/a?once=1", "first").0, 200);
+
+        for (request, expected) in [
+            ("PUT /kv/b?once=1", 422),
+            ("DELETE /kv/a?once=1", 422),
+            ("PUT /kv/a?once=", 400),
+            ("PUT /kv/a?clam", 400),
+        ] {
+            assert_eq!(sandbox.http(request, "second").0, expected, "{mode}: {request}");
+            assert_eq!(sandbox.http("GET /kv/a", ""), (200, "first".into()), "{mode}: {request}");
+        }
+
+        assert_eq!(sandbox.http("PUT /kv/a?claim=false", "second").0, 200, "{mode}");
+    }
+}
+
+#[test]
 fn keys_may_contain_slashes() {
     let sandbox = Sandbox::new();
     let _node = sandbox.single_node("strong");
