@@ -102,7 +102,7 @@ fn revocation_notice(buyer: &str, seat: &str, owner: Option<String>) -> String {
     format!("  revocation notice for {buyer}: {seat} was already sold to {owner}")
 }
 
-/// Prints a revocation notice for each sale that `node` revokes.
+/// Prints a revocation notice for each response that `node` revokes.
 async fn revocation_loop(client: Client<Kv>, node: String) {
     let mut revoked = client.revoked_answers_of(node, 0);
     loop {
@@ -110,7 +110,7 @@ async fn revocation_loop(client: Client<Kv>, node: String) {
             Ok(RevokedAnswer { command: Command::Claim(seat, buyer), response, .. }) => {
                 println!("{}", revocation_notice(&buyer, &seat, response.flatten()));
             }
-            Ok(_) => {}
+            Ok(RevokedAnswer { command, .. }) => println!("  revocation notice for {command:?}"),
             // The node is down, so retry later.
             Err(_) => sleep(Duration::from_secs(1)).await,
         }

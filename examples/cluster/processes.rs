@@ -321,7 +321,7 @@ impl Cluster {
         self.restart(id)?;
         let child = self.children[usize::try_from(id - 1)?].as_ref();
         let pid = child.and_then(Child::id).unwrap_or_default();
-        println!("restarted node {id} (pid {pid})");
+        println!("restarting node {id} (pid {pid})");
         Ok(())
     }
 }
