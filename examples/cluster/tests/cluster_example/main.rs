@@ -199,13 +199,10 @@ fn demo_passes_twice_in_one_directory() {
 /// `script`, from util-linux, provides the terminal.
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "needs `script`: run by .ci/run"]
 fn cluster_serves_as_a_background_job_and_prompts_in_the_foreground() {
     use std::process::Command;
 
-    if Command::new("script").arg("--version").output().is_err() {
-        eprintln!("skipped: `script` is not installed");
-        return;
-    }
     // With `tostop`, the terminal also stops a background job that writes to it.
     for setting in ["-tostop", "tostop"] {
         let sandbox = Sandbox::new();
