@@ -1,7 +1,7 @@
 //! A transport wrapper that redirects RPCs to members whose address has changed.
 //!
 //! [`RedirectingTransport`] records each member's latest incarnation and its new address, once
-//! `membership::address_change` has verified it. Nothing is persisted here; the leader commits new
+//! `addresses::tracker` has verified it. Nothing is persisted here; the leader commits new
 //! addresses to the membership.
 //!
 //! Only RPCs that specify the member's disk ID are redirected. A probe that asks which node is at
