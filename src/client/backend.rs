@@ -233,7 +233,7 @@ impl<R: Runtime> ClientCore<R> {
             let cluster_id = self.current_cluster_id();
             let switched_cluster =
                 || cluster_id != self.current_cluster_id() && R::Instant::now() < deadline;
-            let sequence = match self.reserve_sequence(request_id, deadline).await {
+            let sequence = match self.reserve_sequence(deadline).await {
                 // The client switched clusters while opening the session.
                 Err(_) if switched_cluster() => continue,
                 sequence => sequence?,
@@ -277,7 +277,7 @@ impl<R: Runtime> ClientCore<R> {
             let written = async {
                 let mut sequences = Vec::with_capacity(commands.len());
                 for _ in &commands {
-                    sequences.push(self.reserve_sequence(request_id, deadline).await?);
+                    sequences.push(self.reserve_sequence(deadline).await?);
                 }
 
                 // Batches have no message kind of their own, so they travel as `Kind::Admin`.
@@ -312,7 +312,6 @@ impl<R: Runtime> ClientCore<R> {
     /// Reserves a sequence number for a command, opening a session if necessary.
     pub(super) async fn reserve_sequence(
         &self,
-        request_id: RequestId,
         deadline: R::Instant,
     ) -> Result<SequenceGuard, Error> {
         // A retry may open a second session. That is harmless: the unused one is eventually
@@ -321,13 +320,9 @@ impl<R: Runtime> ClientCore<R> {
             let core =
                 self.weak_self.upgrade().expect("invariant: the caller holds a strong reference");
             async move {
-                // In eventual mode, the session ID derives from the request ID. One command may
-                // have to open a second session, so each session gets its own request ID.
-                let request_id = if core.config.mode == Mode::Eventual {
-                    random_request_id::<R>()
-                } else {
-                    request_id
-                };
+                // The ID is random even in a trace. Eventual mode derives the session ID from it,
+                // and a leader on an older build may give one session to requests with equal IDs.
+                let request_id = random_request_id::<R>();
                 let open = Proposal::new(
                     request_id,
                     ProposalKind::OpenSession { sessions_max: USE_LEADER_LIMIT },

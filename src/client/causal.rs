@@ -99,7 +99,7 @@ impl<R: Runtime> ClientCore<R> {
         deadline: R::Instant,
     ) -> Result<(Bytes, Token), Error> {
         loop {
-            let sequence = self.reserve_sequence(request_id, deadline).await?;
+            let sequence = self.reserve_sequence(deadline).await?;
             let proposal = || Proposal::new(request_id, sequence.proposal_kind(), command);
             let extract = Outcome::into_response;
             let written =

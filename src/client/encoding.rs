@@ -157,7 +157,7 @@ impl<R: Runtime> ClientCore<R> {
             }
             // A new cluster chooses its encoding when a client opens the first session. Reserve
             // and release a sequence number to trigger that.
-            drop(self.reserve_sequence(random_request_id::<R>(), deadline).await?);
+            drop(self.reserve_sequence(deadline).await?);
         }
     }
 

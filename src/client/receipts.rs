@@ -40,7 +40,7 @@ impl<R: Runtime> ClientCore<R> {
         };
 
         loop {
-            let sequence = self.reserve_sequence(id, deadline).await?;
+            let sequence = self.reserve_sequence(deadline).await?;
             let body = || {
                 let proposal = Proposal::new(id, sequence.proposal_kind(), command);
                 codec::encode(&ReceiptRequest::Write(self.causal_clock().clone(), proposal)).into()

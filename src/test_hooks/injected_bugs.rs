@@ -193,6 +193,8 @@ pub enum Bug {
     FinalBeforeStored,
     /// A read shares a read index whose fetch started before the read did.
     ReadJoinsLate,
+    /// The leader takes a proposal for the retry of a timed-out one if their request IDs are equal.
+    JoinByRequestId,
 }
 
 #[cfg(any(test, feature = "plant"))]

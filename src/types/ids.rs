@@ -40,6 +40,8 @@ impl fmt::Display for LogId {
 }
 
 /// A random 128-bit ID that follows a request from the client's first attempt to its log entry.
+///
+/// All the requests of a trace share their ID, so it must never decide a request's outcome.
 pub(crate) type RequestId = u128;
 
 /// Generates a random request ID.

@@ -6,26 +6,74 @@
 //!
 //! Only proposals whose callers timed out are tracked, and only until they complete. After that,
 //! the session table deduplicates retries.
+//!
+//! # Invariants
+//!
+//! - A proposal joins another only if the session table would give it that proposal's outcome. The
+//!   request ID is no evidence of that, because all the requests of a trace share it.
 
 use std::{
     collections::BTreeMap,
     sync::atomic::{AtomicBool, Ordering},
 };
 
+use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::{
-    command::applier::Outcome,
+    command::{
+        applier::Outcome,
+        proposal::{Proposal, ProposalKind},
+    },
     error::Error,
     runtime::sync::{Mutex, MutexGuard},
     strong::shared::proposal_queue::WriteResult,
+    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::RequestId,
 };
 
 type RetryResult = Result<Outcome, Error>;
 
+/// What all the attempts of one command have in common.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum RetryKey {
+    Session {
+        session_id: u64,
+        sequence: u64,
+    },
+    /// Includes the command, because a different command under the same key may have to fail with
+    /// `KeyReused`.
+    Keyed {
+        key: Bytes,
+        command: Bytes,
+    },
+    /// Used only by the injected bug `JoinByRequestId`.
+    Request(RequestId),
+}
+
+impl RetryKey {
+    /// Returns the key of a command. Other proposals have none, so they are never joined: two
+    /// clients that open a session send equal proposals, but must get different sessions.
+    pub(super) fn of(proposal: &Proposal) -> Option<Self> {
+        if bug_injected(Bug::JoinByRequestId) {
+            return Some(Self::Request(proposal.request_id()));
+        }
+
+        match proposal.kind() {
+            ProposalKind::Session { session_id, sequence, .. } => {
+                Some(Self::Session { session_id, sequence })
+            }
+            ProposalKind::Keyed { key, .. } => Some(Self::Keyed {
+                key: proposal.bytes().slice_ref(key),
+                command: proposal.bytes().slice_ref(proposal.command()),
+            }),
+            _ => None,
+        }
+    }
+}
+
 /// The retries that are waiting for each timed-out request.
-type RetryWaiters = BTreeMap<RequestId, Vec<oneshot::Sender<RetryResult>>>;
+type RetryWaiters = BTreeMap<RetryKey, Vec<oneshot::Sender<RetryResult>>>;
 
 /// The in-flight proposals whose callers have timed out.
 #[derive(Debug, Default)]
@@ -37,23 +85,28 @@ pub(crate) struct InflightDedup {
 
 impl InflightDedup {
     /// Starts tracking a request whose caller has timed out.
-    pub(super) fn track(&self, request_id: RequestId) {
-        self.lock().entry(request_id).or_default();
+    pub(super) fn track(&self, key: RetryKey) {
+        self.lock().entry(key).or_default();
         self.has_requests.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn contains(&self, request_id: RequestId) -> bool {
-        self.has_requests.load(Ordering::Relaxed) && self.lock().contains_key(&request_id)
+    /// Whether `encoded` is a valid proposal that retries a tracked one.
+    pub(super) fn contains(&self, encoded: &Bytes) -> bool {
+        if !self.has_requests.load(Ordering::Relaxed) {
+            return false;
+        }
+        let Ok(proposal) = Proposal::from_bytes(encoded.clone()) else { return false };
+        RetryKey::of(&proposal).is_some_and(|key| self.lock().contains_key(&key))
     }
 
-    /// Subscribes to the result of `request_id`, if it is tracked. The channel closes without a
-    /// value if the request was never proposed.
-    pub(super) fn join(&self, request_id: RequestId) -> Option<oneshot::Receiver<RetryResult>> {
+    /// Subscribes to the result of the tracked proposal that `proposal` retries, if there is one.
+    /// The channel closes without a value if the original was never proposed.
+    pub(super) fn join(&self, proposal: &Proposal) -> Option<oneshot::Receiver<RetryResult>> {
         if !self.has_requests.load(Ordering::Relaxed) {
             return None;
         }
         let mut requests = self.lock();
-        let waiters = requests.get_mut(&request_id)?;
+        let waiters = requests.get_mut(&RetryKey::of(proposal)?)?;
         let (sender, receiver) = oneshot::channel();
         waiters.push(sender);
         Some(receiver)
@@ -63,10 +116,10 @@ impl InflightDedup {
     ///
     /// Each request is paired with its index in the submission. The result is `None` if the
     /// submission was never proposed.
-    pub(super) fn complete(&self, timed_out: &[(usize, RequestId)], result: Option<&WriteResult>) {
+    pub(super) fn complete(&self, timed_out: &[(usize, RetryKey)], result: Option<&WriteResult>) {
         let mut requests = self.lock();
-        for (index, request) in timed_out {
-            let waiters = requests.remove(request).unwrap_or_default();
+        for (index, key) in timed_out {
+            let waiters = requests.remove(key).unwrap_or_default();
             let outcome = match result {
                 Some(Ok((_, outcomes))) => {
                     Ok(outcomes.get(*index).cloned().unwrap_or(Outcome::NoResult))
@@ -90,30 +143,72 @@ mod tests {
     use super::*;
     use crate::types::ids::LogId;
 
+    fn in_session(request_id: RequestId, session_id: u64, sequence: u64) -> Proposal {
+        let kind = ProposalKind::Session { session_id, sequence, retry_floor: 0 };
+        Proposal::new(request_id, kind, b"command")
+    }
+
+    fn keyed(request_id: RequestId, key: &[u8], command: &[u8]) -> Proposal {
+        Proposal::new(request_id, ProposalKind::Keyed { key, keys_max: 9 }, command)
+    }
+
+    fn key_of(proposal: &Proposal) -> RetryKey {
+        RetryKey::of(proposal).unwrap()
+    }
+
+    fn committed(outcomes: Vec<Outcome>) -> WriteResult {
+        Ok((LogId { term: 1, index: 3 }, outcomes))
+    }
+
+    #[test]
+    fn only_attempts_of_the_same_command_have_equal_keys() {
+        let original = key_of(&in_session(1, 5, 7));
+        assert_eq!(original, key_of(&in_session(2, 5, 7)));
+        assert_ne!(original, key_of(&in_session(1, 6, 7)));
+        assert_ne!(original, key_of(&in_session(1, 5, 8)));
+
+        let original = key_of(&keyed(1, b"key", b"command"));
+        assert_eq!(original, key_of(&keyed(2, b"key", b"command").with_reject_reuse(true)));
+        assert_ne!(original, key_of(&keyed(1, b"key", b"")));
+        assert_ne!(original, key_of(&keyed(1, b"keyc", b"ommand")));
+
+        let open = Proposal::new(1, ProposalKind::OpenSession { sessions_max: 9 }, &[]);
+        assert_eq!(RetryKey::of(&open), None);
+    }
+
     /// A second retry must not displace the first, which would then propose the command again.
     #[test]
     fn every_retry_gets_the_result() {
         let dedup = InflightDedup::default();
-        dedup.track(7);
-        let retries = [dedup.join(7).unwrap(), dedup.join(7).unwrap()];
-        let outcomes = vec![Outcome::Opened(5)];
-        dedup.complete(&[(0, 7)], Some(&Ok((LogId { term: 1, index: 3 }, outcomes))));
+        let proposal = in_session(1, 5, 7);
+        dedup.track(key_of(&proposal));
+        let retries = [dedup.join(&proposal).unwrap(), dedup.join(&proposal).unwrap()];
+
+        dedup.complete(&[(0, key_of(&proposal))], Some(&committed(vec![Outcome::Expired])));
+
         for mut retry in retries {
-            assert_eq!(retry.try_recv().unwrap(), Ok(Outcome::Opened(5)));
+            assert_eq!(retry.try_recv().unwrap(), Ok(Outcome::Expired));
         }
     }
 
     #[test]
     fn retry_joins_inflight_proposal() {
         let dedup = InflightDedup::default();
-        assert!(dedup.join(7).is_none() && !dedup.contains(7));
-        [7, 8, 9].into_iter().for_each(|request| dedup.track(request));
-        let (mut seventh, mut ninth) = (dedup.join(7).unwrap(), dedup.join(9).unwrap());
-        let outcomes = vec![Outcome::Opened(5), Outcome::NoResult];
-        dedup.complete(&[(0, 7), (1, 8)], Some(&Ok((LogId { term: 1, index: 3 }, outcomes))));
-        assert_eq!(seventh.try_recv().unwrap(), Ok(Outcome::Opened(5)));
-        assert!(!dedup.contains(7) && !dedup.contains(8) && dedup.contains(9));
-        dedup.complete(&[(0, 9)], None);
-        assert!(ninth.try_recv().is_err(), "the retry must propose the command itself");
+        let [first, second, third] = [7, 8, 9].map(|sequence| in_session(1, 5, sequence));
+        assert!(dedup.join(&first).is_none() && !dedup.contains(first.bytes()));
+        for proposal in [&first, &second, &third] {
+            dedup.track(key_of(proposal));
+        }
+        let mut first_retry = dedup.join(&first).unwrap();
+        let mut third_retry = dedup.join(&third).unwrap();
+
+        let result = committed(vec![Outcome::Expired, Outcome::NoResult]);
+        dedup.complete(&[(0, key_of(&first)), (1, key_of(&second))], Some(&result));
+        assert_eq!(first_retry.try_recv().unwrap(), Ok(Outcome::Expired));
+        let is_tracked = [&first, &second, &third].map(|proposal| dedup.contains(proposal.bytes()));
+        assert_eq!(is_tracked, [false, false, true]);
+
+        dedup.complete(&[(0, key_of(&third))], None);
+        assert!(third_retry.try_recv().is_err(), "the retry must propose the command itself");
     }
 }

@@ -28,7 +28,7 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
-use super::inflight_dedup::InflightDedup;
+use super::inflight_dedup::{InflightDedup, RetryKey};
 use crate::{
     admission::{
         Admission, AdmissionPermit,
@@ -69,10 +69,7 @@ use crate::{
         Request,
         rpc::{self, BatchOutcomes},
     },
-    types::{
-        ids::{LogId, RequestId},
-        time::Time,
-    },
+    types::{ids::LogId, time::Time},
 };
 
 /// How long proposals accumulate while an earlier batch is in flight.
@@ -224,8 +221,8 @@ impl<R: Runtime> Proposer<R> {
         let started = R::Instant::now();
         ensure_time_left(started, deadline)?;
 
-        // If an earlier attempt of this request is still in flight, wait for that one.
-        if let Some(earlier_result) = self.inflight_dedup.join(request) {
+        // If an earlier attempt of this command is still in flight, wait for that one.
+        if let Some(earlier_result) = self.inflight_dedup.join(&proposal) {
             match R::timeout_at(deadline, earlier_result).await {
                 Ok(Ok(earlier_result)) => return earlier_result?.for_caller(rejects_key_reuse),
                 // The earlier attempt was never proposed, so propose this one if there is time
@@ -262,6 +259,7 @@ impl<R: Runtime> Proposer<R> {
         mut respond: impl FnMut(AdmittedRequest<'a, R::Instant, A>, Result<Outcome, Error>) + Send,
     ) {
         metric::PROPOSALS.add(proposals.len() as u64);
+        let mut retry_keys: Vec<_> = proposals.iter().map(RetryKey::of).collect();
         let (submission, mut receiver) = self.proposals.enqueue(
             proposals,
             Timestamp::IfEnabled,
@@ -270,10 +268,12 @@ impl<R: Runtime> Proposer<R> {
         );
 
         let mut timed_out = Vec::new();
-        let on_timeout = |caller_index, caller: AdmittedRequest<'a, _, A>| {
+        let on_timeout = |caller_index: usize, caller: AdmittedRequest<'a, _, A>| {
             self.record_failed_proposal(&timeout_outcome_unknown());
-            self.inflight_dedup.track(caller.request_id);
-            timed_out.push((caller_index, caller.request_id));
+            if let Some(key) = retry_keys[caller_index].take() {
+                self.inflight_dedup.track(key.clone());
+                timed_out.push((caller_index, key));
+            }
             respond(caller, Err(timeout_outcome_unknown()));
         };
         let received =
@@ -410,7 +410,7 @@ impl<R: Runtime> Proposer<R> {
     /// duplicates. If it is still queued, the queue will drop it and retries must propose again.
     fn track_abandoned(
         self: &Arc<Self>,
-        timed_out: Vec<(usize, RequestId)>,
+        timed_out: Vec<(usize, RetryKey)>,
         submission: u64,
         result: oneshot::Receiver<WriteResult>,
     ) {
@@ -426,9 +426,9 @@ impl<R: Runtime> Proposer<R> {
         });
     }
 
-    /// Whether an earlier attempt of this request has timed out but may still commit.
-    pub(in crate::strong) fn is_retry_of_inflight(&self, request_id: RequestId) -> bool {
-        self.inflight_dedup.contains(request_id)
+    /// Whether an earlier attempt of the encoded `proposal` has timed out but may still commit.
+    pub(in crate::strong) fn is_retry_of_inflight(&self, proposal: &Bytes) -> bool {
+        self.inflight_dedup.contains(proposal)
     }
 
     /// Handles one proposal from a client or a forwarding member.

@@ -37,7 +37,7 @@ impl<R: Runtime> Strong<R> {
         let mixed_versions = self.schema_checker.has_mixed_versions();
         let is_unbatchable = |Request { message, .. }: &mut Request| {
             mixed_versions
-                || self.proposer.is_retry_of_inflight(message.request)
+                || self.proposer.is_retry_of_inflight(&message.body)
                 || Proposal::has_reject_reuse_flag(&message.body)
         };
         let mut requests = requests;

@@ -10,4 +10,5 @@ mod session_expiry;
 mod sessions;
 mod sharding;
 mod stale_reads;
+mod traces;
 mod watch;

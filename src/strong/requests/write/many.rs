@@ -44,7 +44,7 @@ impl<R: Runtime> WriteService<R> {
                 let mut sequences = Vec::with_capacity(commands.len());
                 for command in &commands {
                     self.admission.check_size("command", command)?;
-                    sequences.push(self.reserve_sequence(request_id, deadline).await?);
+                    sequences.push(self.reserve_sequence(deadline).await?);
                 }
 
                 let attempt = || {

@@ -120,7 +120,7 @@ impl<R: Runtime> WriteService<R> {
 
         let mut resend = ResendPermit::default();
         loop {
-            let sequence = self.reserve_sequence(request_id, deadline).await?;
+            let sequence = self.reserve_sequence(deadline).await?;
             let proposal = || Proposal::new(request_id, sequence.proposal_kind(), &command);
             let response =
                 self.propose_with_retry(proposal, extract, Some(&mut resend), deadline).await;
@@ -136,13 +136,14 @@ impl<R: Runtime> WriteService<R> {
     /// Reserves a sequence number in this node's session, opening a session first if necessary.
     async fn reserve_sequence(
         self: &Arc<Self>,
-        request_id: RequestId,
         deadline: R::Instant,
     ) -> Result<SequenceGuard, Error> {
         let open = || {
             let writes = self.clone();
+            // The ID is random even in a trace, because a leader on an older build may give one
+            // session to requests with equal IDs.
             let open = Proposal::new(
-                request_id,
+                random_request_id::<R>(),
                 ProposalKind::OpenSession { sessions_max: self.ctx.config.sessions_max },
                 &[],
             );
@@ -271,7 +272,7 @@ impl<R: Runtime> WriteService<R> {
 
         let mut resend = ResendPermit::default();
         let response = loop {
-            let sequence = self.reserve_sequence(request, deadline).await?;
+            let sequence = self.reserve_sequence(deadline).await?;
             let proposal = Proposal::new(request, sequence.proposal_kind(), &command);
             let result = self.proposer.propose(term_guard, proposal, deadline).await;
             let response = result.and_then(Outcome::into_response);
@@ -349,10 +350,9 @@ impl<R: Runtime> WriteService<R> {
             let result = match self.ctx.leader() {
                 Leader::Local => self.version_gate.negotiate_version(deadline).await.map(Some),
                 // Opening a session makes the leader negotiate the version.
-                Leader::Remote(..) => self
-                    .reserve_sequence(random_request_id::<R>(), deadline)
-                    .await
-                    .map(|_| self.ctx.state.version()),
+                Leader::Remote(..) => {
+                    self.reserve_sequence(deadline).await.map(|_| self.ctx.state.version())
+                }
                 Leader::Unknown => Ok(None),
             };
             match result {
