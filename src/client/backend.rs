@@ -228,37 +228,17 @@ impl<R: Runtime> ClientCore<R> {
         command: &[u8],
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
-        let mut resend = ResendPermit::default();
-        loop {
-            let cluster_id = self.current_cluster_id();
-            let switched_cluster =
-                || cluster_id != self.current_cluster_id() && R::Instant::now() < deadline;
-            let sequence = match self.reserve_sequence(deadline).await {
-                // The client switched clusters while opening the session.
-                Err(_) if switched_cluster() => continue,
-                sequence => sequence?,
+        let resend = &ResendPermit::default();
+        let write = |cluster_id| {
+            let send = move |sequence: SequenceGuard| async move {
+                let target = self.session_target(cluster_id)?;
+                let proposal = || Proposal::new(request_id, sequence.proposal_kind(), command);
+                let extract = Outcome::into_response;
+                self.propose(request_id, target, &proposal, extract, Some(resend), deadline).await
             };
-
-            let target = RouteTarget::LeaderOf(cluster_id);
-            let proposal = || Proposal::new(request_id, sequence.proposal_kind(), command);
-            let extract = Outcome::into_response;
-            let response = self
-                .propose(request_id, target, &proposal, extract, Some(&mut resend), deadline)
-                .await;
-            match &response {
-                Err(Error::SessionExpired) => self.session.on_expired(&sequence),
-                // The client switched clusters, and the command had no effect on the old one. If
-                // `cluster_id` is 0, the client has only learned its cluster's ID, which is not a
-                // switch.
-                Err(error) if error.is_definite() && cluster_id != 0 && switched_cluster() => {
-                    continue;
-                }
-                _ => {}
-            }
-            if !resend.take_if_expired([&response]) {
-                return response;
-            }
-        }
+            self.session.write(resend, move || self.reserve_sequence(deadline), send)
+        };
+        self.follow_cluster_switches(write, deadline).await
     }
 
     /// Proposes the longest prefix of `commands` that fits in one log entry.
@@ -269,44 +249,65 @@ impl<R: Runtime> ClientCore<R> {
         deadline: R::Instant,
     ) -> Result<BatchResults, Error> {
         let encode = |command| self.encode_command(command, deadline);
-        let commands = encode_prefix(commands, self.config.command_bytes_max, encode).await?;
+        let commands = &encode_prefix(commands, self.config.command_bytes_max, encode).await?;
 
-        let mut resend = ResendPermit::default();
-        loop {
-            let cluster_id = self.current_cluster_id();
-            let written = async {
-                let mut sequences = Vec::with_capacity(commands.len());
-                for _ in &commands {
-                    sequences.push(self.reserve_sequence(deadline).await?);
-                }
-
+        let resend = &ResendPermit::default();
+        let write = |cluster_id| {
+            let send = move |sequences: Vec<SequenceGuard>| async move {
+                let target = self.session_target(cluster_id)?;
                 // Batches have no message kind of their own, so they travel as `Kind::Admin`.
                 let body = &|| {
                     let proposals =
-                        SequenceGuard::encode_proposals(&sequences, request_id, &commands);
+                        SequenceGuard::encode_proposals(&sequences, request_id, commands);
                     codec::encode(&AdminRequest::ProposeBatch { proposals, forwarded: false })
                         .into()
                 };
-                let target = RouteTarget::LeaderOf(cluster_id);
                 let request =
                     ClientRequest::new(Kind::Admin, request_id, target, body, &rpc::read_reply)
                         .with_timeout(TimeoutPolicy::WhileLeader);
-                let reply = self.call_with_retry_and_addr(&request, Some(&mut resend), deadline);
-                let outcomes = reply.await.map(|(outcomes, _)| outcomes);
-                self.session.complete_batch(&sequences, request_id, outcomes)
+                let reply = self.call_with_retry_and_addr(&request, Some(resend), deadline).await;
+                reply.map(|(outcomes, _)| outcomes)
             };
+            let reserve = move || self.reserve_sequence(deadline);
+            self.session.write_batch(request_id, commands.len(), resend, reserve, send)
+        };
+        self.follow_cluster_switches(write, deadline).await
+    }
 
-            let written = written.await;
-            match written {
-                Ok(results) if resend.take_if_expired(&results) => {}
-                // The client switched clusters, and the commands had no effect on the old one.
+    /// Calls `write` with the ID of the client's cluster. Starts over if the client switches
+    /// clusters meanwhile, and the write had no effect on the old one.
+    async fn follow_cluster_switches<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        write: impl Fn(u64) -> F,
+        deadline: R::Instant,
+    ) -> Result<T, Error> {
+        loop {
+            let cluster_id = self.current_cluster_id();
+            match write(cluster_id).await {
                 Err(error)
                     if error.is_definite()
-                        && cluster_id != self.current_cluster_id()
+                        && self.has_switched_from(cluster_id)
                         && R::Instant::now() < deadline => {}
-                written => return written,
+                result => return result,
             }
         }
+    }
+
+    /// Returns the target for a write that began in the cluster `cluster_id`.
+    ///
+    /// # Errors
+    /// Fails if the client has switched clusters, because the write's session may then belong to
+    /// either cluster.
+    fn session_target(&self, cluster_id: u64) -> Result<RouteTarget, Error> {
+        if self.has_switched_from(cluster_id) {
+            return Err(Error::Unavailable("the session belongs to another cluster".into()));
+        }
+        Ok(RouteTarget::LeaderOf(cluster_id))
+    }
+
+    /// Whether the client has left the cluster `cluster_id`. Learning the first ID is no switch.
+    fn has_switched_from(&self, cluster_id: u64) -> bool {
+        cluster_id != 0 && cluster_id != self.current_cluster_id()
     }
 
     /// Reserves a sequence number for a command, opening a session if necessary.
@@ -357,7 +358,7 @@ impl<R: Runtime> ClientCore<R> {
         target: RouteTarget,
         proposal: &(dyn Fn() -> Proposal + Send + Sync),
         extract: fn(Outcome) -> Result<T, Error>,
-        resend: Option<&mut ResendPermit>,
+        resend: Option<&ResendPermit>,
         deadline: R::Instant,
     ) -> Result<T, Error> {
         if self.config.mode == Mode::Eventual {

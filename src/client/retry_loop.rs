@@ -139,7 +139,7 @@ impl<R: Runtime> ClientCore<R> {
     pub(super) async fn call_with_retry_and_addr<T>(
         &self,
         request: &ClientRequest<'_, T>,
-        mut resend: Option<&mut ResendPermit>,
+        resend: Option<&ResendPermit>,
         deadline: R::Instant,
     ) -> Result<(T, String), Error> {
         let mut route = RouteState::new(request.target);
@@ -179,7 +179,7 @@ impl<R: Runtime> ClientCore<R> {
                 break;
             }
             if !retry_state.errors.is_definite()
-                && let Some(resend) = &mut resend
+                && let Some(resend) = resend
             {
                 resend.revoke();
             }

@@ -5,6 +5,9 @@
 //! sequence number. Every attempt also carries the *floor*, the lowest sequence number still in
 //! flight, which lets the cluster discard older responses.
 //!
+//! Every strong-mode write without an idempotency key goes through [`ClientSession::write`] or
+//! [`ClientSession::write_batch`], which share the rule for resending a command.
+//!
 //! # Invariants
 //!
 //! - A sequence number is never reused within a session.
@@ -14,10 +17,11 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicU64, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use bytes::Bytes;
+use futures_util::{FutureExt, TryFutureExt};
 use tracing::Instrument;
 
 use super::{
@@ -67,25 +71,103 @@ pub(crate) struct SequenceGuard {
 /// there were any. A retry loop must therefore revoke the permit after an indefinite attempt.
 #[derive(Debug, Default)]
 pub(crate) struct ResendPermit {
-    is_revoked: bool,
+    is_revoked: AtomicBool,
 }
 
 impl ResendPermit {
-    pub(crate) fn revoke(&mut self) {
-        self.is_revoked = true;
+    pub(crate) fn revoke(&self) {
+        self.is_revoked.store(true, Ordering::Relaxed);
     }
 
     /// Uses up the permit if all `results` are `SessionExpired`. Returns whether to resend.
     pub(crate) fn take_if_expired<'a, T: 'a>(
-        &mut self,
+        &self,
         results: impl IntoIterator<Item = &'a Result<T, Error>>,
     ) -> bool {
         results.into_iter().all(|result| matches!(result, Err(Error::SessionExpired)))
-            && !std::mem::replace(&mut self.is_revoked, true)
+            && !self.is_revoked.swap(true, Ordering::Relaxed)
     }
 }
 
 impl ClientSession {
+    /// Writes one command, and returns its response.
+    ///
+    /// `reserve` calls [`Self::reserve`]. `send` proposes the command under the sequence number,
+    /// with any retries, and must revoke `resend` before it retries an indefinite attempt.
+    pub(crate) async fn write<Reserved, Sent>(
+        &self,
+        resend: &ResendPermit,
+        reserve: impl Fn() -> Reserved,
+        send: impl Fn(SequenceGuard) -> Sent,
+    ) -> Result<Bytes, Error>
+    where
+        Reserved: Future<Output = Result<SequenceGuard, Error>>,
+        Sent: Future<Output = Result<Bytes, Error>>,
+    {
+        let reserve = || reserve().map_ok(|sequence| [sequence]);
+        let send = |[sequence]: [SequenceGuard; 1]| send(sequence).map(|response| Ok([response]));
+        let [response] = self.send_and_resend(resend, reserve, send).await?;
+        response
+    }
+
+    /// Like [`write`](Self::write), for `count` commands that share a log entry. `send` returns
+    /// the first outcome and the remaining ones.
+    ///
+    /// If the whole batch fails, a definite error is returned as is, and an indefinite one becomes
+    /// the result of every command.
+    pub(crate) async fn write_batch<Reserved, Sent>(
+        &self,
+        request_id: RequestId,
+        count: usize,
+        resend: &ResendPermit,
+        reserve: impl Fn() -> Reserved,
+        send: impl Fn(Vec<SequenceGuard>) -> Sent,
+    ) -> Result<Vec<Result<Bytes, Error>>, Error>
+    where
+        Reserved: Future<Output = Result<SequenceGuard, Error>>,
+        Sent: Future<Output = Result<(Outcome, Vec<Outcome>), Error>>,
+    {
+        let reserve = || async {
+            let mut sequences = Vec::with_capacity(count);
+            for _ in 0..count {
+                sequences.push(reserve().await?);
+            }
+            Ok(sequences)
+        };
+        let send =
+            |sequences| send(sequences).map(|outcomes| batch_results(request_id, count, outcomes));
+        self.send_and_resend(resend, reserve, send).await
+    }
+
+    /// Reserves sequence numbers and sends the commands. If their session has expired, discards it,
+    /// and resends them in a new session if `resend` allows that.
+    async fn send_and_resend<Sequences, Results, Reserved, Sent>(
+        &self,
+        resend: &ResendPermit,
+        reserve: impl Fn() -> Reserved,
+        send: impl Fn(Sequences) -> Sent,
+    ) -> Result<Results, Error>
+    where
+        Sequences: AsRef<[SequenceGuard]>,
+        Results: AsRef<[Result<Bytes, Error>]>,
+        Reserved: Future<Output = Result<Sequences, Error>>,
+        Sent: Future<Output = Result<Results, Error>>,
+    {
+        loop {
+            let sequences = reserve().await?;
+            // A batch can span two sessions, but only that of its last command can be current.
+            let session_id = sequences.as_ref().last().map(|guard| guard.session.id);
+            let results = send(sequences).await?;
+
+            if let Some(Err(Error::SessionExpired)) = results.as_ref().last() {
+                self.current.lock().take_if(|session| Some(session.id) == session_id);
+            }
+            if !resend.take_if_expired(results.as_ref()) {
+                return Ok(results);
+            }
+        }
+    }
+
     /// Reserves a sequence number for a new command.
     ///
     /// `open` must propose an [`ProposalKind::OpenSession`]. It runs if there is no session, or if
@@ -174,37 +256,6 @@ impl ClientSession {
         })
     }
 
-    /// Maps the outcomes of a batch, given as `(first, rest)`, to one result per command, and
-    /// discards the session if it has expired. If the whole batch failed, a definite error is
-    /// returned as is, and an indefinite one becomes the result of every command.
-    pub(crate) fn complete_batch(
-        &self,
-        guards: &[SequenceGuard],
-        request_id: RequestId,
-        outcomes: Result<(Outcome, Vec<Outcome>), Error>,
-    ) -> Result<Vec<Result<Bytes, Error>>, Error> {
-        let (first, others) = match outcomes {
-            Err(error) if !error.is_definite() => {
-                return Ok(vec![Err(error.with_request_id(request_id)); guards.len()]);
-            }
-            outcomes => outcomes?,
-        };
-        if guards.len() != 1 + others.len() {
-            return Err(Error::Unknown(format!(
-                "submitted {} commands but received {} outcomes",
-                guards.len(),
-                1 + others.len()
-            )));
-        }
-        let results = [first].into_iter().chain(others).zip(guards).map(|(outcome, guard)| {
-            if outcome == Outcome::Expired {
-                self.on_expired(guard);
-            }
-            outcome.into_response()
-        });
-        Ok(results.collect())
-    }
-
     /// Discards the current session, and any that is being opened.
     pub(crate) fn reset(&self) {
         let mut current = self.current.lock();
@@ -217,6 +268,27 @@ impl ClientSession {
     pub(crate) fn on_expired(&self, guard: &SequenceGuard) {
         self.current.lock().take_if(|session| session.id == guard.session.id);
     }
+}
+
+/// Maps the outcomes of a batch of `count` commands to one result per command.
+fn batch_results(
+    request_id: RequestId,
+    count: usize,
+    outcomes: Result<(Outcome, Vec<Outcome>), Error>,
+) -> Result<Vec<Result<Bytes, Error>>, Error> {
+    let (first, others) = match outcomes {
+        Err(error) if !error.is_definite() => {
+            return Ok(vec![Err(error.with_request_id(request_id)); count]);
+        }
+        outcomes => outcomes?,
+    };
+    if count != 1 + others.len() {
+        return Err(Error::Unknown(format!(
+            "submitted {count} commands but received {} outcomes",
+            1 + others.len()
+        )));
+    }
+    Ok([first].into_iter().chain(others).map(Outcome::into_response).collect())
 }
 
 impl ActiveSession {
@@ -334,7 +406,7 @@ mod tests {
     #[test]
     fn batch_is_resent_once_and_only_if_every_command_expired() {
         let expired = Err(Error::SessionExpired);
-        let mut permit = ResendPermit::default();
+        let permit = ResendPermit::default();
         assert!(!permit.take_if_expired([&expired, &Ok(())]));
         assert!(permit.take_if_expired([&expired, &expired]));
         assert!(!permit.take_if_expired([&expired, &expired]));

@@ -83,8 +83,10 @@ impl<R: Runtime> LeadershipBackend for Strong<R> {
         term_guard: &'a TermGuard,
         command: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<Bytes, Error>> {
+        let request = new_request_id::<R>();
         Box::pin(async move {
-            let result = self.writes.write_as_leader(term_guard, command).await;
+            let write = self.writes.write_as_leader(request, term_guard, command);
+            let result = write.instrument(self.request_span("write", request)).await;
             result.map_err(|error| self.annotate_if_stopped(error))
         })
     }

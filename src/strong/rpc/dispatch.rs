@@ -208,7 +208,7 @@ impl<R: Runtime> Strong<R> {
             }
             WriteRpc::ProposeMany { proposals, forwarded } => rpc::reply(
                 id,
-                &self.writes.handle_propose_many(proposals, forwarded, deadline).await,
+                &self.writes.handle_propose_many(id, proposals, forwarded, deadline).await,
             ),
             WriteRpc::Reencode { command, local: true } => {
                 rpc::reply(id, &self.version_gate.reencode_locally(&command))

@@ -1,19 +1,22 @@
 //! Tests requests that share a trace, and therefore a request ID. The ID appears in errors, logs
 //! and messages, but never decides an outcome.
 
-use std::{cell::Cell, time::Duration};
+use std::{cell::Cell, future::pending, pin::pin, time::Duration};
 
-use futures_util::future::join;
+use futures_util::future::{Either, join, join_all, select};
 use sixbells::{
     Client, ClientConfig, Config, Error, Handle, Mode, Refusal,
     plant::set_apply_cost_hook,
     runtime::{AsyncRuntime, TokioRuntime},
+    transport::Kind,
     within_trace,
 };
+use tokio::sync::mpsc;
 
 use crate::support::{Account, Cluster, Command, EventualCluster, Ledger};
 
 const TRACEPARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+const TRACE_ID: u128 = 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736;
 
 thread_local! {
     static APPLY_COST: Cell<Duration> = const { Cell::new(Duration::ZERO) };
@@ -145,4 +148,40 @@ async fn sessions_in_eventual_mode_differ_within_one_trace() {
     }
 
     cluster.assert_converges_to(95).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn forwarded_write_many_carries_the_trace_id() {
+    let mut cluster = Cluster::new(3, Config::default());
+    let traffic = cluster.record_traffic();
+    cluster.start_all().await;
+    let follower = cluster.node(cluster.others(cluster.leader().await)[0]).handle();
+
+    let commands = [Command::Add(1, 1), Command::Add(1, 1)];
+    let responses = within_trace(TRACEPARENT, follower.write_many(commands)).await;
+
+    assert_eq!(responses, [Ok(1), Ok(2)]);
+    assert!(traffic.requests(Kind::Admin).iter().any(|message| message.request == TRACE_ID));
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_of_a_leader_task_carry_the_trace_id() {
+    let (cluster, leader) = start().await;
+    let (sender, mut receiver) = mpsc::unbounded_channel();
+    let task = cluster.node(leader).while_leading(|lead| {
+        sender.send(lead).unwrap();
+        pending::<()>()
+    });
+    let task = pin!(task);
+    let Either::Right((Some(lead), _)) = select(task, pin!(receiver.recv())).await else {
+        panic!("the leader task did not start");
+    };
+
+    block_apply();
+    let writes = [1, 20].map(|amount| lead.write(Command::Add(1, amount)));
+    let results = within_trace(TRACEPARENT, join_all(writes)).await;
+
+    for result in results {
+        assert_eq!(result.unwrap_err().request_id(), Some(&*format!("{TRACE_ID:032x}")));
+    }
 }

@@ -83,7 +83,7 @@ impl<R: Runtime> WriteService<R> {
         token: &mut Token,
         deadline: R::Instant,
     ) -> Result<(Bytes, ReceiptId), Error> {
-        let mut resend = ResendPermit::default();
+        let resend = ResendPermit::default();
         loop {
             let sequence_guard = self.reserve_sequence(deadline).await?;
             let proposal = Proposal::new(request_id, sequence_guard.proposal_kind(), command);

@@ -38,28 +38,22 @@ impl<R: Runtime> WriteService<R> {
             let commands =
                 encode_prefix(commands, self.ctx.config.command_bytes_max, encode).await?;
             let _permit = self.local_admission.admit(commands.iter().map(Bytes::len).sum())?;
-
-            let mut resend = ResendPermit::default();
-            loop {
-                let mut sequences = Vec::with_capacity(commands.len());
-                for command in &commands {
-                    self.admission.check_size("command", command)?;
-                    sequences.push(self.reserve_sequence(deadline).await?);
-                }
-
-                let attempt = || {
-                    self.propose_or_forward_many(
-                        SequenceGuard::encode_proposals(&sequences, request_id, &commands),
-                        deadline,
-                    )
-                };
-                let outcomes =
-                    self.retry_until_deadline(attempt, Some(&mut resend), deadline).await;
-                let results = self.session.complete_batch(&sequences, request_id, outcomes)?;
-                if !resend.take_if_expired(&results) {
-                    return Ok(results);
-                }
+            for command in &commands {
+                self.admission.check_size("command", command)?;
             }
+
+            let commands = &commands;
+            let resend = &ResendPermit::default();
+            let send = |sequences: Vec<SequenceGuard>| {
+                let attempt = move || {
+                    let proposals =
+                        SequenceGuard::encode_proposals(&sequences, request_id, commands);
+                    self.propose_or_forward_many(request_id, proposals, deadline)
+                };
+                self.retry_until_deadline(attempt, Some(resend), deadline)
+            };
+            let reserve = || self.reserve_sequence(deadline);
+            self.session.write_batch(request_id, commands.len(), resend, reserve, send).await
         };
         let result: Result<BatchResults, Error> = result.await;
 
@@ -75,6 +69,7 @@ impl<R: Runtime> WriteService<R> {
     /// it, it is not forwarded again.
     pub(in crate::strong) async fn handle_propose_many(
         &self,
+        request_id: RequestId,
         proposals: Vec<Bytes>,
         forwarded: bool,
         deadline: R::Instant,
@@ -83,7 +78,7 @@ impl<R: Runtime> WriteService<R> {
         let outcomes = if forwarded {
             self.proposer.propose_many(proposals, deadline).await
         } else {
-            self.propose_or_forward_many(proposals, deadline).await
+            self.propose_or_forward_many(request_id, proposals, deadline).await
         };
         outcomes.map_err(rpc::stopped_as_unknown)
     }
@@ -91,6 +86,7 @@ impl<R: Runtime> WriteService<R> {
     /// Makes one attempt: proposes on this node if it is the leader, and otherwise forwards.
     async fn propose_or_forward_many(
         &self,
+        request_id: RequestId,
         proposals: Vec<Bytes>,
         deadline: R::Instant,
     ) -> Result<BatchOutcomes, Error> {
@@ -101,14 +97,8 @@ impl<R: Runtime> WriteService<R> {
                 let body =
                     codec::encode(&AdminRequest::ProposeBatch { proposals, forwarded: true })
                         .into();
-                self.ctx
-                    .call_leader(
-                        leader_id,
-                        &member,
-                        Message { kind: Kind::Admin, request: 0, body },
-                        deadline,
-                    )
-                    .await
+                let request = Message { kind: Kind::Admin, request: request_id, body };
+                self.ctx.call_leader(leader_id, &member, request, deadline).await
             }
             Leader::Unknown => Err(Error::NotLeader { leader: None }),
         }

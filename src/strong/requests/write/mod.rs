@@ -118,19 +118,13 @@ impl<R: Runtime> WriteService<R> {
             return self.propose_with_retry(|| proposal.clone(), extract, None, deadline).await;
         }
 
-        let mut resend = ResendPermit::default();
-        loop {
-            let sequence = self.reserve_sequence(deadline).await?;
-            let proposal = || Proposal::new(request_id, sequence.proposal_kind(), &command);
-            let response =
-                self.propose_with_retry(proposal, extract, Some(&mut resend), deadline).await;
-            if response == Err(Error::SessionExpired) {
-                self.session.on_expired(&sequence);
-            }
-            if !resend.take_if_expired([&response]) {
-                return response;
-            }
-        }
+        let command = &command;
+        let resend = &ResendPermit::default();
+        let send = |sequence: SequenceGuard| {
+            let proposal = move || Proposal::new(request_id, sequence.proposal_kind(), command);
+            self.propose_with_retry(proposal, extract, Some(resend), deadline)
+        };
+        self.session.write(resend, || self.reserve_sequence(deadline), send).await
     }
 
     /// Reserves a sequence number in this node's session, opening a session first if necessary.
@@ -157,7 +151,7 @@ impl<R: Runtime> WriteService<R> {
         &self,
         proposal: impl Fn() -> Proposal + Send + Sync,
         map_outcome: fn(Outcome) -> Result<T, Error>,
-        resend: Option<&mut ResendPermit>,
+        resend: Option<&ResendPermit>,
         deadline: R::Instant,
     ) -> Result<T, Error> {
         let attempt = || {
@@ -172,7 +166,7 @@ impl<R: Runtime> WriteService<R> {
     async fn retry_until_deadline<T, F: Future<Output = Result<T, Error>>>(
         &self,
         attempt: impl Fn() -> F,
-        mut resend: Option<&mut ResendPermit>,
+        resend: Option<&ResendPermit>,
         deadline: R::Instant,
     ) -> Result<T, Error> {
         // The first indefinite error. That attempt may have been applied, so its error overrides a
@@ -200,7 +194,7 @@ impl<R: Runtime> WriteService<R> {
                 first_indefinite =
                     first_indefinite.or_else(|| (!error.is_definite()).then_some(error));
                 if first_indefinite.is_some()
-                    && let Some(resend) = &mut resend
+                    && let Some(resend) = resend
                 {
                     resend.revoke();
                 }
@@ -260,32 +254,27 @@ impl<R: Runtime> WriteService<R> {
     /// only if the task is still current.
     pub(in crate::strong) async fn write_as_leader(
         self: &Arc<Self>,
+        request_id: RequestId,
         term_guard: &TermGuard,
         command: &dyn Payload,
-    ) -> Result<bytes::Bytes, Error> {
+    ) -> Result<Bytes, Error> {
         require_runtime::<R>()?;
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
-        let request = random_request_id::<R>();
         let command = self.encode_command(command, deadline).await?;
         // Injected bug `DutyGoesOn`: let a leader task (a duty) outlive its leadership.
         let term_guard = if !bug_injected(Bug::DutyGoesOn) { Some(term_guard) } else { None };
 
-        let mut resend = ResendPermit::default();
-        let response = loop {
-            let sequence = self.reserve_sequence(deadline).await?;
-            let proposal = Proposal::new(request, sequence.proposal_kind(), &command);
-            let result = self.proposer.propose(term_guard, proposal, deadline).await;
-            let response = result.and_then(Outcome::into_response);
-            if response == Err(Error::SessionExpired) {
-                self.session.on_expired(&sequence);
-            }
-            if !resend.take_if_expired([&response]) {
-                break response;
-            }
+        // There is only one attempt, so the permit is never revoked.
+        let resend = &ResendPermit::default();
+        let command = &command;
+        let send = |sequence: SequenceGuard| async move {
+            let proposal = Proposal::new(request_id, sequence.proposal_kind(), command);
+            self.proposer.propose(term_guard, proposal, deadline).await?.into_response()
         };
+        let response = self.session.write(resend, || self.reserve_sequence(deadline), send).await;
 
-        crate::transport::audit::log_local_write(request, &response);
-        response.map_err(|error| error.with_request_id(request))
+        audit::log_local_write(request_id, &response);
+        response.map_err(|error| error.with_request_id(request_id))
     }
 
     /// Encodes a command for the cluster version. A command from a newer application version is
