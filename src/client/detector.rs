@@ -1,7 +1,8 @@
 //! The failure detector: what probes have revealed about each node, shared by all requests.
 //!
 //! A node is a *suspect* if it is silent, or has no quorum in two consecutive probes. Requests try
-//! suspects last. This module does no I/O; [`super::liveness`] sends the probes.
+//! suspects last. Local reads need no quorum, but they try an *empty* node last, which belongs to no
+//! cluster and so has no data. This module does no I/O; [`super::liveness`] sends the probes.
 //!
 //! # Invariants
 //!
@@ -28,6 +29,8 @@ pub(super) enum Verdict {
     /// The node is a follower that has not caught up. Holds its leader's ID and address.
     Lagging(u64, String),
     NoQuorum,
+    /// The node belongs to no cluster, for example because it is waiting to replace a member.
+    Empty,
 }
 
 impl Verdict {
@@ -35,6 +38,7 @@ impl Verdict {
         match status.role {
             _ if status.leads_a_quorum(QUORUM_ACK_TIMEOUT) => Self::Serving,
             Role::Follower | Role::Learner if status.leader.is_some() => Self::Follower,
+            _ if status.voters.is_empty() && status.encoding.is_none() => Self::Empty,
             _ => Self::NoQuorum,
         }
     }
@@ -47,6 +51,7 @@ pub(super) struct FailureDetector(BTreeMap<String, Doubt>);
 #[derive(Debug)]
 struct Doubt {
     is_silent: bool,
+    is_empty: bool,
     /// The number of consecutive probes that found no quorum. One may only be an election.
     quorum_misses: u8,
     probe_at: Duration,
@@ -55,6 +60,10 @@ struct Doubt {
 impl FailureDetector {
     pub(super) fn is_silent(&self, addr: &str) -> bool {
         self.0.get(addr).is_some_and(|doubt| doubt.is_silent)
+    }
+
+    pub(super) fn is_empty(&self, addr: &str) -> bool {
+        self.0.get(addr).is_some_and(|doubt| doubt.is_empty)
     }
 
     pub(super) fn is_suspect(&self, addr: &str) -> bool {
@@ -82,7 +91,10 @@ impl FailureDetector {
         doubt.probe_at = now + VERDICT_TTL;
         match verdict {
             Verdict::Silent => doubt.is_silent = true,
-            Verdict::NoQuorum => doubt.quorum_misses = doubt.quorum_misses.saturating_add(1),
+            Verdict::NoQuorum | Verdict::Empty => {
+                doubt.is_empty = *verdict == Verdict::Empty;
+                doubt.quorum_misses = doubt.quorum_misses.saturating_add(1);
+            }
             Verdict::Serving | Verdict::Follower | Verdict::Lagging(..) => {
                 self.0.remove(addr);
             }
@@ -93,7 +105,8 @@ impl FailureDetector {
         if self.0.len() == TRACKED_ADDRS_MAX {
             self.0.retain(|known, _| known == addr);
         }
-        let new = Doubt { is_silent: false, quorum_misses: 0, probe_at: Duration::MAX };
+        let new =
+            Doubt { is_silent: false, is_empty: false, quorum_misses: 0, probe_at: Duration::MAX };
         self.0.entry(addr.to_owned()).or_insert(new)
     }
 }

@@ -16,6 +16,7 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use super::{
     backend::{ClientCore, STATUS_REQUEST},
     cluster_tracker::ReportedCluster,
+    detector::Verdict,
     request::{ClientRequest, any_node_at},
 };
 use crate::{
@@ -27,6 +28,11 @@ use crate::{
 
 /// How long initial discovery waits for a node before it also tries the next one.
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
+
+/// Whether `status` comes from a node that belongs to no cluster.
+pub(super) fn is_empty_node(status: &Status) -> bool {
+    Verdict::from_status(status) == Verdict::Empty
+}
 
 impl<R: Runtime> ClientCore<R> {
     /// Fetches the status of the node at `addr`, in any cluster, and records its node ID. Does not
@@ -46,20 +52,35 @@ impl<R: Runtime> ClientCore<R> {
             )
             .await?;
         self.selector().record_node_id(addr, status.id);
+        if is_empty_node(&status) {
+            self.on_empty_node(addr);
+        }
         Ok(status)
+    }
+
+    fn on_empty_node(&self, addr: &str) {
+        let now = self.uptime(R::Instant::now());
+        self.selector().detector.on_verdict(addr, &Verdict::Empty, now);
     }
 
     /// Sends a hedged request: tries the next address whenever one fails or is slow, without
     /// cancelling earlier attempts. Returns the first response and its address, or `None` if all
     /// fail.
+    ///
+    /// An empty node knows nothing about the cluster, so a response for which `is_empty` holds is
+    /// returned only if there is no other.
     pub(super) async fn call_hedged<T>(
         &self,
         request: &ClientRequest<'_, T>,
+        is_empty: fn(&T) -> bool,
         deadline: R::Instant,
     ) -> Option<(T, String)> {
-        let mut untried_addrs = self.selector().all_addrs().into_iter();
+        // A discovery is repeated if the node did not know the encoding. By then, the preferred
+        // node is the leader, which does.
+        let mut untried_addrs = self.selector().addrs_by_preference().into_iter();
         let mut in_flight = FuturesUnordered::new();
         let mut pending_addrs = BTreeSet::new();
+        let mut from_empty_node = None;
 
         loop {
             let hedge_at = match untried_addrs.next() {
@@ -79,6 +100,11 @@ impl<R: Runtime> ClientCore<R> {
             };
 
             match R::timeout_at(hedge_at, in_flight.next()).await {
+                Ok(Some((addr, Some(response)))) if is_empty(&response) => {
+                    pending_addrs.remove(&addr);
+                    self.on_empty_node(&addr);
+                    from_empty_node.get_or_insert((response, addr));
+                }
                 Ok(Some((addr, Some(response)))) => {
                     pending_addrs.remove(&addr);
                     let now = self.uptime(R::Instant::now());
@@ -91,7 +117,7 @@ impl<R: Runtime> ClientCore<R> {
                 Ok(Some((addr, None))) => drop(pending_addrs.remove(&addr)),
                 // The hedge delay has passed, so try the next address as well.
                 Err(_elapsed) if R::Instant::now() < deadline => {}
-                Ok(None) | Err(_) => return None,
+                Ok(None) | Err(_) => return from_empty_node,
             }
         }
     }

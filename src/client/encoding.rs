@@ -23,6 +23,7 @@ use futures_util::{
 use super::{
     backend::{ClientCore, STATUS_REQUEST},
     causal::EVENTUAL_STATUS_REQUEST,
+    discovery::is_empty_node,
     request::{ClientRequest, RouteTarget},
     retry_loop::TIMEOUT_PREFIX,
 };
@@ -216,9 +217,10 @@ impl<R: Runtime> ClientCore<R> {
     async fn first_response<T>(
         &self,
         request: &ClientRequest<'_, T>,
+        is_empty: fn(&T) -> bool,
         deadline: R::Instant,
     ) -> Result<(T, String), Error> {
-        match self.call_hedged(request, deadline).await {
+        match self.call_hedged(request, is_empty, deadline).await {
             Some(found) => Ok(found),
             None => self.call_with_retry_and_addr(request, None, deadline).await,
         }
@@ -229,16 +231,19 @@ impl<R: Runtime> ClientCore<R> {
     /// cluster's ID and members, and caches its application version.
     async fn fetch_encoding(&self, deadline: R::Instant) -> Result<Option<Encoding>, Error> {
         let cluster_encoding = match self.config.mode {
-            Mode::Strong => match self.first_response(&STATUS_REQUEST, deadline).await {
-                Ok((status, addr)) => {
-                    let status = self.discover(addr, status, deadline).await?;
-                    self.encoding.app_version.store(status.release, Ordering::Relaxed);
-                    Ok(status.encoding)
+            Mode::Strong => {
+                match self.first_response(&STATUS_REQUEST, is_empty_node, deadline).await {
+                    Ok((status, addr)) => {
+                        let status = self.discover(addr, status, deadline).await?;
+                        self.encoding.app_version.store(status.release, Ordering::Relaxed);
+                        Ok(status.encoding)
+                    }
+                    Err(error) => Err(error),
                 }
-                Err(error) => Err(error),
-            },
+            }
             Mode::Eventual => {
-                let status = self.first_response(&EVENTUAL_STATUS_REQUEST, deadline).await;
+                let status =
+                    self.first_response(&EVENTUAL_STATUS_REQUEST, |_| false, deadline).await;
                 status.map(|(status, _)| status.encoding)
             }
         };

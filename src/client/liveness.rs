@@ -79,7 +79,7 @@ impl PendingAttempt<'_> {
             // The query itself may be the cause of the lag.
             Verdict::Lagging(..) if probe.running_queries.contains(&self.id) => return None,
             Verdict::Lagging(leader_id, addr) => Some((*leader_id, addr.clone())),
-            Verdict::Follower | Verdict::NoQuorum => None,
+            Verdict::Follower | Verdict::NoQuorum | Verdict::Empty => None,
         };
 
         if self.kind.may_carry_command() {

@@ -186,6 +186,13 @@ impl EndpointSelector {
         self.known_addrs().map(str::to_owned).collect()
     }
 
+    /// Like [`all_addrs`](Self::all_addrs), but with the preferred address first.
+    pub(super) fn addrs_by_preference(&self) -> Vec<String> {
+        let mut addrs = self.all_addrs();
+        addrs.sort_by_key(|addr| Some(addr) != self.preferred_addr.as_ref());
+        addrs
+    }
+
     /// Returns whether commands should be forwarded because the client cannot reach the leader.
     pub(super) fn is_forwarding(&self, now: Duration) -> bool {
         now < self.forward_until
@@ -234,7 +241,7 @@ impl EndpointSelector {
         if route.needs_quorum {
             self.detector.is_suspect(addr)
         } else {
-            self.detector.is_silent(addr)
+            self.detector.is_silent(addr) || self.detector.is_empty(addr)
         }
     }
 

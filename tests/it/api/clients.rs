@@ -18,7 +18,8 @@ use tokio::{
 };
 
 use crate::support::{
-    Cluster, Ledger, TcpCluster, addr, assert_refused_with, free_ports, real_time, with_retries,
+    Cluster, Command, Ledger, TcpCluster, addr, assert_refused_with, free_ports, real_time,
+    sleep_secs, with_retries,
 };
 
 /// A length that exceeds the maximum message size.
@@ -262,4 +263,54 @@ fn request_that_times_out_in_the_send_queue_fails_definitely() {
 
     let error = current.block_on(client.status_of(&addrs[1])).unwrap_err();
     assert!(error.is_definite(), "{error}");
+}
+
+/// While a node is being replaced, its address is served by a node that belongs to no cluster yet.
+#[tokio::test(start_paused = true)]
+async fn new_client_uses_an_empty_node_only_if_no_member_responds() {
+    let mut cluster = Cluster::start(3, Config::default()).await;
+    cluster.increment(1, 7, 1).await.unwrap();
+    assert_eq!(cluster.converged_value(7).await, 1);
+    cluster.start_empty_node(4).await;
+    let connect = |name, ids: &[u64]| cluster.connect::<Ledger>(name, ClientConfig::default(), ids);
+
+    let reader = connect("reader", &[4, 2, 3]);
+    for _ in 0..10 {
+        assert_eq!(reader.read_local(7).await, Ok(1));
+        assert_eq!(reader.read_with_age(7).await.unwrap().answer, 1);
+        sleep_secs(1).await;
+    }
+    assert_eq!(connect("writer", &[4, 2, 3]).write(Command::Add(7, 1)).await, Ok(2));
+    assert_eq!(connect("alone", &[4, 5]).read_local(7).await, Ok(0));
+
+    // Once the node has joined, it is the nearest member again.
+    cluster.node(1).add(4, addr(4)).await.unwrap();
+    assert_eq!(cluster.converged_value(7).await, 2);
+    sleep_secs(3).await;
+    reader.read_local(7).await.unwrap();
+    sleep_secs(1).await;
+    cluster.isolate(4);
+    cluster.increment(1, 7, 1).await.unwrap();
+    sleep_secs(1).await;
+    assert_eq!(reader.read_local(7).await, Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn connected_client_avoids_a_node_that_returns_without_its_data() {
+    let mut cluster = Cluster::start(3, Config::default()).await;
+    let client = cluster.client::<Ledger>();
+    client.write(Command::Add(7, 1)).await.unwrap();
+    assert_eq!(cluster.converged_value(7).await, 1);
+
+    cluster.crash(1).await;
+    cluster.storage.remove(&1);
+    cluster.start_node(1).await;
+    // The client finds out when it next refreshes the membership.
+    sleep_secs(10).await;
+    client.read_local(7).await.unwrap();
+
+    for _ in 0..10 {
+        sleep_secs(1).await;
+        assert_eq!(client.read_local(7).await, Ok(1));
+    }
 }
