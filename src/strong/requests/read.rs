@@ -27,16 +27,13 @@ use crate::{
     },
     encoding::payload::Payload,
     error::{Error, expired},
-    executor::{
-        require_runtime,
-        watchdog::{SlowQueryPermit, recently_blocked},
-    },
+    executor::require_runtime,
     handle::backend::{Aged, encode_query},
     machine::erased::StateReader,
     runtime::{Instant, Runtime, spawn, yield_now},
     strong::{
-        context::NodeContext, read_index::barrier::ReadBarrier, shared::slow_code,
-        split_brain::fence::SplitBrainFence,
+        context::NodeContext, raft::state::QueryLock, read_index::barrier::ReadBarrier,
+        shared::slow_code, split_brain::fence::SplitBrainFence,
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Message, Request, rpc},
@@ -82,7 +79,7 @@ impl<R: Runtime> ReadService<R> {
     ) -> Result<Bytes, Error> {
         let query = self.prepare_query(query)?;
         self.admission.check_size("query", &query)?;
-        self.read_with_retry(request_id, query.len(), || self.run_query(&query)).await
+        self.read_with_retry(request_id, query.len(), |lock| self.run_query(lock, &query)).await
     }
 
     /// Performs a linearizable read with the application's closure.
@@ -91,7 +88,6 @@ impl<R: Runtime> ReadService<R> {
         request_id: RequestId,
         read: StateReader<'_>,
     ) -> Result<(), Error> {
-        // Time only the closure, or a slow `apply` that holds the lock would be blamed on it.
         let timed_read = |state: &dyn Any| {
             let started = R::Instant::now();
             read(state);
@@ -100,23 +96,23 @@ impl<R: Runtime> ReadService<R> {
                 slow_code::report_read_with(&self.ctx.warnings, elapsed);
             }
         };
-        self.read_with_retry(request_id, 0, || self.ctx.state.read_with(&timed_read)).await
+        self.read_with_retry(request_id, 0, |lock| lock.read_with(&timed_read)).await
     }
 
     /// Admits a query of `bytes` bytes and runs it after a read barrier. Retries the barrier while
     /// there is no leader.
-    pub(super) async fn read_with_retry<T>(
+    pub(super) async fn read_with_retry<T: Send>(
         &self,
         request_id: RequestId,
         bytes: usize,
-        run_query: impl Fn() -> Result<T, Error> + Send + Sync,
+        run_query: impl Fn(QueryLock<'_, R>) -> Result<T, Error> + Send + Sync,
     ) -> Result<T, Error> {
         require_runtime::<R>()?;
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let _permit = self.admission.admit(bytes)?;
         loop {
-            match self.wait_until_readable(request_id, deadline).await {
-                Ok(_query_permit) => return run_query(),
+            match self.read_after_barrier(request_id, deadline, &run_query).await {
+                Ok(result) => return result,
                 Err(Error::NotLeader { .. } | Error::Unknown(_))
                     if self.ctx.back_off(deadline).await => {}
                 Err(error) => return Err(error),
@@ -139,8 +135,9 @@ impl<R: Runtime> ReadService<R> {
             return Ok(result);
         }
         let started = self.read_clocks();
-        let result =
-            self.read_with_retry(request_id, query.len(), || self.run_query(&query)).await?;
+        let result = self
+            .read_with_retry(request_id, query.len(), |lock| self.run_query(lock, &query))
+            .await?;
         self.staleness.mark_fresh(started);
         Ok(result)
     }
@@ -178,15 +175,11 @@ impl<R: Runtime> ReadService<R> {
         if !self.staleness.is_within(max_age, self.read_clocks()) {
             return Ok(None);
         }
-        // Permits are scarce only while user code is slow, so avoid the timer otherwise.
-        let _permit = if recently_blocked() {
-            let permit = R::timeout_at(deadline, self.ctx.state.query_permit()).await;
-            permit.map_err(|_elapsed| query_expired())?
-        } else {
-            self.ctx.state.query_permit().await
+        let run = |lock: QueryLock<'_, R>| {
+            self.fence.check_read()?;
+            self.run_query_timed(lock, client_request, query).0
         };
-        self.fence.check_read()?;
-        let result = self.run_query_timed(client_request, query).0?;
+        let result = self.lock_before(deadline, run).await.ok_or_else(query_expired)??;
         // Check again, because the process may have been paused since the first check.
         Ok(self.staleness.is_within(max_age, self.read_clocks()).then_some(result))
     }
@@ -194,6 +187,7 @@ impl<R: Runtime> ReadService<R> {
     /// Queries the local state, and returns an upper bound on its staleness with the result.
     pub(in crate::strong) fn local_read_with_age(
         &self,
+        lock: QueryLock<'_, R>,
         query: &[u8],
     ) -> Result<Aged<Bytes>, Error> {
         // Read the bound first: a barrier that completes during the query says nothing about the
@@ -201,7 +195,7 @@ impl<R: Runtime> ReadService<R> {
         let fresh_at = self.staleness.fresh_at();
         // A cluster that was bootstrapped by accident lacks the writes of the real one.
         let fresh_at = if self.fence.check_read().is_ok() { fresh_at } else { None };
-        let query_result = self.local_read(query)?;
+        let query_result = self.local_read(lock, query)?;
         Ok(Aged {
             answer: query_result,
             age: fresh_at.map(|confirmed_at| self.read_clocks().since(confirmed_at)),
@@ -214,10 +208,10 @@ impl<R: Runtime> ReadService<R> {
         query: &[u8],
         deadline: R::Instant,
     ) -> Result<(Bytes, Option<Duration>), Error> {
-        let permit = R::timeout_at(deadline, self.ctx.state.query_permit()).await;
-        let _permit = permit.map_err(|_elapsed| query_expired())?;
         self.admission.validate_query(query, self.ctx.state.version())?;
-        self.local_read_with_age(query).map(|aged| (aged.answer, aged.age))
+        let read = self.lock_before(deadline, |lock| self.local_read_with_age(lock, query));
+        let Aged { answer, age } = read.await.ok_or_else(query_expired)??;
+        Ok((answer, age))
     }
 
     /// Runs a read barrier periodically, so that the node has a staleness bound if it becomes
@@ -259,7 +253,7 @@ impl<R: Runtime> ReadService<R> {
     ) -> Result<(), Error> {
         if !self.staleness.is_within(max_age, self.read_clocks()) {
             let started = self.read_clocks();
-            drop(self.wait_until_readable(request_id, deadline).await?);
+            self.read_barrier(request_id, deadline).await?;
             self.staleness.mark_fresh(started);
         }
         Ok(())
@@ -272,58 +266,83 @@ impl<R: Runtime> ReadService<R> {
         query: &[u8],
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
-        let _permit = self.wait_until_readable(request_id, deadline).await?;
+        self.read_barrier(request_id, deadline).await?;
         #[cfg(any(test, feature = "plant"))]
         self.simulate_query_cost(request_id).await;
-        self.run_query_timed(Some(request_id), query).0
+        let read = self
+            .lock_before(deadline, |lock| self.run_query_timed(lock, Some(request_id), query).0);
+        read.await.ok_or(Error::NotLeader { leader: None })?
     }
 
-    /// Waits for a read barrier, and then for a query permit, which limits how many queries run at
-    /// once while user code is slow.
-    pub(super) async fn wait_until_readable(
+    /// Waits for a read barrier, and then calls `read` under the state's lock.
+    pub(super) async fn read_after_barrier<T: Send>(
         &self,
         request_id: RequestId,
         deadline: R::Instant,
-    ) -> Result<SlowQueryPermit, Error> {
+        read: impl FnOnce(QueryLock<'_, R>) -> T + Send,
+    ) -> Result<T, Error> {
+        self.read_barrier(request_id, deadline).await?;
+        // Report a timeout as `NotLeader`, which callers treat as safe to retry.
+        self.lock_before(deadline, read).await.ok_or(Error::NotLeader { leader: None })
+    }
+
+    /// Waits until the state includes every write that was acknowledged before this call.
+    pub(super) async fn read_barrier(
+        &self,
+        request_id: RequestId,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
         // Injected bug `LocalRead`: skip the read barrier.
         if !bug_injected(Bug::LocalRead) {
             self.barrier.read_barrier(request_id, deadline).await?;
         }
-        let permit = R::timeout_at(deadline, self.ctx.state.query_permit()).await;
-        // Report a timeout as `NotLeader`, which callers treat as safe to retry.
-        permit.map_err(|_elapsed| Error::NotLeader { leader: None })
+        Ok(())
+    }
+
+    /// Calls `read` under the state's lock. Returns `None` if the deadline passes first.
+    async fn lock_before<T: Send>(
+        &self,
+        deadline: R::Instant,
+        read: impl FnOnce(QueryLock<'_, R>) -> T + Send,
+    ) -> Option<T> {
+        // The lock is usually free, which saves the timer.
+        if let Some(lock) = self.ctx.state.try_query_lock() {
+            return Some(read(lock));
+        }
+        R::timeout_at(deadline, self.ctx.state.with_query_lock(read)).await.ok()
     }
 
     /// Performs a local read, which queries the state without a barrier. It promises nothing about
     /// freshness, so it ignores the split-brain fence. It works even after a disk failure has
     /// stopped the node.
-    pub(in crate::strong) fn local_read(&self, query: &[u8]) -> Result<Bytes, Error> {
+    pub(in crate::strong) fn local_read(
+        &self,
+        lock: QueryLock<'_, R>,
+        query: &[u8],
+    ) -> Result<Bytes, Error> {
         self.admission.check_size("query", query)?;
-        self.run_query(query)
+        self.run_query(lock, query)
     }
 
     /// Runs a query on the local state, and raises a warning if it is slow.
-    fn run_query(&self, query: &[u8]) -> Result<Bytes, Error> {
-        self.run_query_timed(None, query).0
+    fn run_query(&self, lock: QueryLock<'_, R>, query: &[u8]) -> Result<Bytes, Error> {
+        self.run_query_timed(lock, None, query).0
     }
 
     /// Like [`run_query`](Self::run_query), but also returns the end time, to save a clock read.
     /// A `client_request` is listed as running meanwhile.
     fn run_query_timed(
         &self,
+        lock: QueryLock<'_, R>,
         client_request: Option<RequestId>,
         query: &[u8],
     ) -> (Result<Bytes, Error>, R::Instant) {
-        // Exclude the wait for the state lock, or a slow `apply` would be blamed on the query.
-        let mut started = None;
-        let mut running = None;
-        let result = self.ctx.state.query(query, || {
-            started = Some(R::Instant::now());
-            running = client_request.map(|id| self.running.begin(id));
-        });
+        let started = R::Instant::now();
+        let _running = client_request.map(|id| self.running.begin(id));
+        let result = lock.query(query);
 
         let ended = R::Instant::now();
-        let elapsed = ended - started.unwrap_or(ended);
+        let elapsed = ended - started;
         if elapsed >= slow_code::SLOW_CALL_THRESHOLD {
             slow_code::report_query(&self.ctx.warnings, query, elapsed);
         }
@@ -377,11 +396,12 @@ impl<R: Runtime> ReadService<R> {
         query: &[u8],
         deadline: R::Instant,
     ) -> Message {
-        let Ok(_permit) = R::timeout_at(deadline, self.ctx.state.query_permit()).await else {
-            return rpc::reply::<()>(id, &Err(query_expired()));
+        let result = async {
+            self.admission.validate_query(query, self.ctx.state.version())?;
+            let read = self.lock_before(deadline, |lock| self.local_read(lock, query));
+            read.await.ok_or_else(query_expired)?
         };
-        let valid = self.admission.validate_query(query, self.ctx.state.version());
-        rpc::reply(id, &valid.and_then(|()| self.local_read(query)))
+        rpc::reply(id, &result.await)
     }
 
     /// Handles linearizable reads that arrived together, with one read barrier for all of them.
@@ -397,7 +417,7 @@ impl<R: Runtime> ReadService<R> {
 
         let first_id =
             callers.iter().flatten().map(|caller| caller.request_id).next().unwrap_or_default();
-        let barrier = self.wait_until_readable(first_id, started + longest_timeout);
+        let barrier = self.read_barrier(first_id, started + longest_timeout);
         // As for a single read, a timeout means that no leader was confirmed. Retrying is safe.
         let on_timeout = |_, caller: AdmittedRequest<'_, _>| {
             caller.reply::<Bytes>(&Err(Error::NotLeader { leader: None }));
@@ -407,33 +427,37 @@ impl<R: Runtime> ReadService<R> {
         else {
             return; // Every caller has timed out.
         };
-        let (_query_permit, barrier_result) = match barrier_result {
-            Ok(query_permit) => (query_permit, Ok(())),
-            Err(error) => (None, Err(error)),
-        };
 
         let mut slice_start = R::Instant::now();
         let mut now = slice_start;
         let mut is_slow = self.is_user_code_slow();
         for (caller, query) in callers.into_iter().zip(queries) {
             let Some(caller) = caller else { continue };
+            if let Err(error) = &barrier_result {
+                caller.reply::<Bytes>(&Err(error.clone()));
+                continue;
+            }
             // Slow queries get their own tasks, so that they do not delay each other.
-            if is_slow && barrier_result.is_ok() {
+            if is_slow {
                 self.spawn_query(caller, query);
                 continue;
             }
+            if now >= caller.deadline {
+                caller.reply::<Bytes>(&Err(query_expired()));
+                continue;
+            }
 
-            let can_run =
-                if now < caller.deadline { barrier_result.clone() } else { Err(query_expired()) };
-            let result;
-            (result, now) = match can_run {
-                Ok(()) => {
-                    #[cfg(any(test, feature = "plant"))]
-                    self.simulate_query_cost(caller.request_id).await;
-                    self.run_query_timed(Some(caller.request_id), &query)
-                }
-                Err(error) => (Err(error), R::Instant::now()),
+            #[cfg(any(test, feature = "plant"))]
+            self.simulate_query_cost(caller.request_id).await;
+            let run = |lock: QueryLock<'_, R>| {
+                self.run_query_timed(lock, Some(caller.request_id), &query)
             };
+            // A query that has to wait gets its own task too, which enforces its deadline.
+            let Some((result, ended)) = self.ctx.state.try_query_lock().map(run) else {
+                self.spawn_query(caller, query);
+                continue;
+            };
+            now = ended;
             caller.reply(&result);
 
             if now - slice_start >= TIME_SLICE {
@@ -464,12 +488,11 @@ impl<R: Runtime> ReadService<R> {
             let result = async {
                 // The caller's admission permit cannot move into this task, so take a new one.
                 let _permit = reads.admission.admit(query.len())?;
-                let _query_permit = R::timeout_at(deadline, reads.ctx.state.query_permit())
-                    .await
-                    .map_err(|_elapsed| query_expired())?;
                 #[cfg(any(test, feature = "plant"))]
                 reads.simulate_query_cost(id).await;
-                reads.run_query_timed(Some(id), &query).0
+                let read = reads
+                    .lock_before(deadline, |lock| reads.run_query_timed(lock, Some(id), &query).0);
+                read.await.ok_or_else(query_expired)?
             };
             respond(rpc::reply(id, &result.await));
         });

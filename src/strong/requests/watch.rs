@@ -35,7 +35,9 @@ use crate::{
     runtime::{Instant, Runtime},
     status::watch::{WatchCursor, WatchEvent},
     strong::{
-        context::NodeContext, raft::state::StateSummary, shared::change_buffer::end_position,
+        context::NodeContext,
+        raft::state::{QueryLock, StateSummary},
+        shared::change_buffer::end_position,
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::rpc,
@@ -95,7 +97,7 @@ impl<R: Runtime> WatchService<R> {
         match cursor {
             None => {
                 // The closure says whether to return the result as well as its cursor.
-                let evaluate = || self.ctx.state.query_for_watch(&query, &|_| true);
+                let evaluate = |lock: QueryLock<'_, R>| lock.query_for_watch(&query, &|_| true);
                 let (cursor, query_result) =
                     self.reads.read_with_retry(request_id, query.len(), evaluate).await?;
                 Ok(WatchEvent { cursor, query_result: query_result.unwrap_or_default() })
@@ -176,8 +178,9 @@ impl<R: Runtime> WatchService<R> {
         self.admission.validate_query(&query, self.ctx.state.version())?;
         let Some(cursor) = cursor else {
             let _permit = self.admission.admit(query.len())?;
-            let _query_permit = self.reads.wait_until_readable(request_id, deadline).await?;
-            let (cursor, query_result) = self.ctx.state.query_for_watch(&query, &|_| true)?;
+            let evaluate = |lock: QueryLock<'_, R>| lock.query_for_watch(&query, &|_| true);
+            let (cursor, query_result) =
+                self.reads.read_after_barrier(request_id, deadline, evaluate).await??;
             return Ok(query_result.map(|query_result| WatchEvent { cursor, query_result }));
         };
         // Injected bug `WatchGoesBack`: allow a result from an older state than the watcher has
@@ -262,7 +265,7 @@ impl<R: Runtime> WatchService<R> {
             |state: &StateSummary<R>| state.applied().map_or(0, |last| end_position(last.index));
         if position > self.ctx.state.with_cached_summary(applied_position)? {
             // This node may only be lagging, so catch up before rejecting the position.
-            drop(self.reads.wait_until_readable(request_id, deadline).await?);
+            self.reads.read_barrier(request_id, deadline).await?;
             if position > self.ctx.state.with_cached_summary(applied_position)? {
                 let message = format!(
                     "position {position} is beyond the log's end, so it must come from another cluster"
@@ -359,7 +362,8 @@ impl<R: Runtime> WatchService<R> {
 
         let any_outdated =
             |current| watchers.iter().any(|watcher| watcher.cursor.is_superseded_by(current));
-        let (current, query_result) = match self.ctx.state.query_for_watch(&query, &any_outdated) {
+        let lock = self.ctx.state.blocking_query_lock();
+        let (current, query_result) = match lock.query_for_watch(&query, &any_outdated) {
             Ok(found) => found,
             Err(error) => {
                 // A send fails if its watcher was cancelled, which is harmless.

@@ -200,15 +200,18 @@ impl<R: Runtime> Backend for Strong<R> {
         query: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<Aged<Bytes>, Error>> {
         Box::pin(async move {
-            let _permit = self.ctx.state.query_permit().await;
-            self.reads.local_read_with_age(&self.reads.prepare_query(query)?)
+            let query = self.reads.prepare_query(query)?;
+            self.ctx
+                .state
+                .with_query_lock(|lock| self.reads.local_read_with_age(lock, &query))
+                .await
         })
     }
 
     fn read_local<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
         Box::pin(async move {
-            let _permit = self.ctx.state.query_permit().await;
-            self.reads.local_read(&self.reads.prepare_query(query)?)
+            let query = self.reads.prepare_query(query)?;
+            self.ctx.state.with_query_lock(|lock| self.reads.local_read(lock, &query)).await
         })
     }
 }

@@ -157,6 +157,72 @@ async fn local_reads_wait_for_slow_apply_without_blocking_the_caller() {
     write.await.unwrap().unwrap();
 }
 
+/// A state machine whose `apply` holds the lock until [`RACE_IS_ON`] is cleared, or for a minute.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Racing;
+
+/// A query whose encoding waits until `apply` holds the lock. Its read has begun by then.
+#[derive(Clone, Debug, Deserialize)]
+struct RacingQuery;
+
+static QUERY_IS_ENCODED: AtomicBool = AtomicBool::new(false);
+static APPLY_HOLDS_LOCK: AtomicBool = AtomicBool::new(false);
+static RACE_IS_ON: AtomicBool = AtomicBool::new(false);
+
+fn block_thread_while(condition: impl Fn() -> bool) {
+    for _ in (0..6_000).take_while(|_| condition()) {
+        block_thread(10);
+    }
+}
+
+impl Serialize for RacingQuery {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if RACE_IS_ON.load(Ordering::SeqCst) {
+            QUERY_IS_ENCODED.store(true, Ordering::SeqCst);
+            block_thread_while(|| !APPLY_HOLDS_LOCK.load(Ordering::SeqCst));
+        }
+        serializer.serialize_unit_struct("RacingQuery")
+    }
+}
+
+impl StateMachine for Racing {
+    type Command = ();
+    type Response = ();
+    type Query = RacingQuery;
+    type Answer = ();
+
+    fn apply(&mut self, (): ()) {
+        APPLY_HOLDS_LOCK.store(true, Ordering::SeqCst);
+        block_thread_while(|| RACE_IS_ON.load(Ordering::SeqCst));
+        APPLY_HOLDS_LOCK.store(false, Ordering::SeqCst);
+    }
+
+    fn query(&self, _: RacingQuery) {}
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn apply_that_starts_during_a_local_read_does_not_block_the_caller() {
+    let dir = TempDir::new().unwrap();
+    let node = real_time::single_node::<Racing>(dir.path()).start().await.unwrap();
+    let handle = node.handle();
+    handle.write(()).await.unwrap();
+
+    RACE_IS_ON.store(true, Ordering::SeqCst);
+    let write = handle.write(());
+    let write = TokioRuntime::spawn(async {
+        eventually("the read has begun", || QUERY_IS_ENCODED.load(Ordering::SeqCst)).await;
+        write.await
+    });
+    let mut read = handle.read_local(RacingQuery).boxed();
+    while !QUERY_IS_ENCODED.load(Ordering::SeqCst) {
+        assert!((&mut read).now_or_never().is_none(), "the read blocked until `apply` returned");
+    }
+
+    RACE_IS_ON.store(false, Ordering::SeqCst);
+    read.await.unwrap();
+    write.await.unwrap().unwrap();
+}
+
 /// A state machine with slow queries that return how many queries have started.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Scans;

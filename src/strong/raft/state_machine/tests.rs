@@ -119,7 +119,7 @@ async fn reads_do_not_wait_for_replaced_state_to_drop() {
     *BLOCK_DROP.lock() = true;
     let meta = to_snapshot::<R>(file.clone()).unwrap().meta;
     store.install_snapshot(&meta, file).await.unwrap();
-    let answer = state.query(&codec::encode(&()), || ()).unwrap();
+    let answer = state.blocking_query_lock().query(&codec::encode(&())).unwrap();
     let freed = FREED.load(SeqCst);
     *BLOCK_DROP.lock() = false;
     UNBLOCKED.notify_all();

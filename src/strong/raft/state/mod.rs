@@ -12,20 +12,22 @@
 //! - After a panic while applying, the state may be inconsistent and is never read again.
 //! - An entry that cannot be decoded is never ignored. See [`UndecodableEntry`].
 
+mod query;
+
 use std::{
     collections::BTreeSet,
     io, mem,
     panic::{self, AssertUnwindSafe},
     sync::{
-        Arc, OnceLock, PoisonError, RwLock, TryLockError,
+        Arc, OnceLock, PoisonError, RwLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
-use bytes::Bytes;
 use openraft::{EntryPayload, Membership, alias::StoredMembershipOf};
 use tokio::sync::{Notify, futures::Notified};
 
+pub(crate) use self::query::QueryLock;
 use super::{
     covered_entries::CoveredEntries,
     types::{RaftPayload, TypeConfig, decode_membership, encode_membership, log_id_to_raft},
@@ -45,27 +47,22 @@ use crate::{
         panic::{PANICKED, PanicMessage},
     },
     error_code::{CodedError, ErrorCode},
-    executor::watchdog::{SlowQueryPermit, acquire_query_permit, may_block, run_user_code},
-    handle::backend::query_error,
-    machine::{
-        erased::{StateReader, catch_panic},
-        table::{
-            CheckpointHeader, Checkpointer, FrozenTables, StoredCheckpoint, TableStore,
-            with_normalized_rows,
-        },
+    executor::watchdog::run_user_code,
+    machine::table::{
+        CheckpointHeader, Checkpointer, FrozenTables, StoredCheckpoint, TableStore,
+        with_normalized_rows,
     },
     runtime::{
         Instant, Runtime,
         sync::{Mutex, MutexGuard},
     },
-    status::{strong::Member, watch::WatchCursor},
+    status::strong::Member,
     storage::{
         ReadBackCheck, ReadPacing, SnapshotFile, SnapshotLayout, SnapshotMeta, SnapshotOrigin,
         SnapshotState,
     },
     strong::shared::{
-        change_buffer::end_position, clock::wall_clock_ms, slow_code::ApplyTiming,
-        stats::apply_progress::RunningCall,
+        clock::wall_clock_ms, slow_code::ApplyTiming, stats::apply_progress::RunningCall,
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::{ids::LogId, time::Time},
@@ -386,21 +383,6 @@ impl<R: Runtime> SharedState<R> {
         Ok(f(&summary))
     }
 
-    /// Waits for a permit to run a query. Permits limit concurrency only while user code is slow.
-    ///
-    /// In that case, and on the application's threads, this first waits asynchronously for the
-    /// write lock to be released, because each query would otherwise block a thread on it.
-    pub(in crate::strong) async fn query_permit(&self) -> SlowQueryPermit {
-        while !may_block() {
-            let changed = self.changed.notified();
-            if !matches!(self.state.try_read(), Err(TryLockError::WouldBlock)) {
-                break;
-            }
-            changed.await;
-        }
-        acquire_query_permit().await
-    }
-
     /// Runs a closure under the read lock. This blocks while user code applies an entry.
     ///
     /// # Errors
@@ -418,89 +400,6 @@ impl<R: Runtime> SharedState<R> {
             let state = state.map_err(|_poisoned| state_panicked_error())?;
             Ok(f(&state))
         })
-    }
-
-    /// Runs a closure on the applier and its last applied log ID.
-    ///
-    /// Table reads may wait for the disk, so they use a clone and do not hold the lock. The
-    /// exception is a state that is slow to clone, since cloning would itself block commands.
-    fn with_applier<T>(&self, f: impl FnOnce(Option<LogId>, &Applier) -> T) -> Result<T, Error> {
-        let has_tables =
-            self.checkpointer.has_tables() || self.has_written_to_tables.load(Ordering::Relaxed);
-        let use_clone =
-            has_tables && self.clone_duration_us.load(Ordering::Relaxed) <= CLONE_US_MAX;
-        if !use_clone {
-            return self.with_state(|state| f(state.applied, &state.applier));
-        }
-        let cloned = self.with_state(|state| {
-            // If the application's `Clone` shares mutable data with the original, a clone could
-            // expose a command that is only half applied.
-            let is_shared = state.applier.clone_check().is_shared();
-            (!is_shared).then(|| (state.applied, state.applier.capture_for_query()))
-        })?;
-        let Some((applied, applier_clone)) = cloned else {
-            return self.with_state(|state| f(state.applied, &state.applier));
-        };
-        // Move the clone into the closure, so that its drop also counts as slow user code: it may
-        // hold the last reference to a large file, which is slow to delete.
-        Ok(run_user_code(move || f(applied, &applier_clone)))
-    }
-
-    /// Like [`with_applier`](Self::with_applier), but turns the panic from a failed table read into
-    /// `Stopped`, and marks the state as failed.
-    fn try_with_applier<T>(
-        &self,
-        f: impl FnOnce(Option<LogId>, &Applier) -> T,
-    ) -> Result<T, Error> {
-        if !self.checkpointer.has_tables() {
-            return self.with_applier(f);
-        }
-        let result = panic::catch_unwind(AssertUnwindSafe(|| self.with_applier(f)));
-        result.unwrap_or_else(|panic| match self.checkpointer.fatal_error() {
-            None => panic::resume_unwind(panic),
-            Some(reason) => {
-                self.fail(reason.clone());
-                Err(Error::stopped(reason))
-            }
-        })
-    }
-
-    /// Runs an encoded query on the local state, and returns the encoded result. Calls `on_start`
-    /// after any wait for the state lock.
-    pub(crate) fn query(&self, query: &[u8], on_start: impl FnOnce()) -> Result<Bytes, Error> {
-        let result = catch_panic(|| {
-            self.try_with_applier(|_, applier| {
-                on_start();
-                applier.query(query)
-            })
-        });
-        let result = result.map_err(Error::query_panicked)??;
-        result.map_err(query_error)
-    }
-
-    /// Runs the application's closure on the local state, under the same rules as a query.
-    pub(in crate::strong) fn read_with(&self, read: StateReader<'_>) -> Result<(), Error> {
-        let result = catch_panic(|| self.try_with_applier(|_, applier| read(applier.state())));
-        result.map_err(Error::query_panicked)?
-    }
-
-    /// Evaluates a watched query. Returns its cursor, which is the log position and the hash of the
-    /// result. Also returns the encoded result if `needs_result` accepts that cursor.
-    pub(in crate::strong) fn query_for_watch(
-        &self,
-        query: &[u8],
-        needs_result: &dyn Fn(WatchCursor) -> bool,
-    ) -> Result<(WatchCursor, Option<Bytes>), Error> {
-        let evaluate = |applied: Option<LogId>, applier: &Applier| {
-            let position = applied.map_or(0, |last| end_position(last.index));
-            let cursor = |digest| WatchCursor { position, result_hash: digest };
-            let result = applier.poll_watch(query, &|digest| needs_result(cursor(digest)));
-            result.map(|(digest, query_result)| (cursor(digest), query_result))
-        };
-        // A panicking query must not affect the watchers of other queries.
-        let result = catch_panic(|| self.try_with_applier(evaluate));
-        let result = result.map_err(Error::query_panicked)??;
-        result.map_err(query_error)
     }
 
     /// Clones the state, and records how long that took.
