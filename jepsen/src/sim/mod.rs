@@ -13,7 +13,7 @@
 //! | `cluster` | Starts, stops and administers the nodes |
 //! | `plan` | Generates a run's settings and fault schedule from a seed, and shrinks failures |
 //! | `client` | Sends the generator's operations and records the history |
-//! | `workload` | Tests leader tasks, change feeds and stale reads in the background |
+//! | `workload` | Tests every request method, leader tasks and change feeds in the background |
 //! | `nemesis` | Defines and injects faults |
 //! | `scenarios` | Runs multi-step procedures, such as a restore or a forced recovery |
 //! | `invariants` | Checks safety and liveness |

@@ -154,6 +154,48 @@ fn failure_replays_and_shrinks() {
     assert_eq!(replayed.oracle, violation.oracle);
 }
 
+/// Returns the coverage point of each public method in the library's source file `path`.
+fn public_methods(type_name: &str, path: &str) -> Vec<String> {
+    let source = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap();
+    let signatures = source.lines().filter_map(|line| {
+        line.strip_prefix("    pub fn ").or(line.strip_prefix("    pub async fn "))
+    });
+    let names = signatures.filter_map(|signature| signature.split(['(', '<']).next());
+    names.map(|name| format!("{type_name}::{name}")).collect()
+}
+
+/// The simulator cannot find a bug in a method that it never calls. For a new method, extend
+/// `sim/plan/habits.rs`.
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn simulator_calls_every_public_request_method() {
+    let mut uncalled = public_methods("Handle", "../src/handle/mod.rs");
+    uncalled.extend(public_methods("Client", "../src/client/mod.rs"));
+    uncalled.push("Lead::write".to_owned());
+    let constructors = ["Client::connect", "Client::connect_tls", "Client::with_transport"];
+    uncalled.retain(|method| !constructors.contains(&method.as_str()));
+    assert!(uncalled.len() >= 30, "only these methods were found: {uncalled:?}");
+
+    for (seed, mode) in (0..100).zip([Mode::Strong, Mode::Eventual].into_iter().cycle()) {
+        let frame = PlanConstraints {
+            nodes: vec![3],
+            clients: 1,
+            active: Duration::from_secs(5),
+            faults: Vec::new(),
+            ..PlanConstraints::of(mode)
+        };
+        let campaign = Campaign { frame, ..Campaign::default() };
+        let outcome = campaign.extended_case(seed, &[SlowKind::Bandwidth]).run(None);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+
+        uncalled.retain(|method| !outcome.traces.reached.contains_key(method.as_str()));
+        if uncalled.is_empty() {
+            return;
+        }
+    }
+    panic!("the simulator never called {uncalled:?}");
+}
+
 /// A sweep must report a requested fault that never fired. Here, the only node cannot be removed.
 #[test]
 fn fault_that_never_fires_is_a_coverage_gap() {

@@ -323,6 +323,8 @@ bugs! { STRONG Strong:
         "a watch keeps waiting for a position from a previous cluster";
     "changes-forgotten" Bug::Library(Lib::ChangesForgotten), 100, &[3], &[Kind::Order], short_safety_phase,
         "a rolling restart loses the latest change feed entries";
+    "join-by-request-id" Bug::Library(Lib::JoinByRequestId), 20, &[3], &[Kind::SlowDisk, Kind::SlowLinks], unchanged,
+        "a write receives the response of a timed-out write in the same trace";
     "fixed-append-size" Bug::Library(Lib::FixedAppendSize), 10, &[3], &[], short_safety_phase,
         "replication batches and their timeouts do not adapt to a slow link";
     "ignore-apply-backlog" Bug::Library(Lib::IgnoreApplyBacklog), 10, &[3], &[], short_safety_phase,

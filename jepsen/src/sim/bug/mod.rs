@@ -107,6 +107,15 @@ impl BugSpec {
         false
     }
 
+    /// Returns whether only the habits of an application expose this bug.
+    pub(crate) fn needs_habits(&self) -> bool {
+        #[cfg(feature = "plant")]
+        if let Bug::Library(sixbells::plant::Bug::JoinByRequestId) = self.bug {
+            return true;
+        }
+        false
+    }
+
     /// Looks up a bug by its command-line name.
     pub fn named(name: &str) -> Option<&'static BugSpec> {
         #[cfg(feature = "plant")]

@@ -10,11 +10,13 @@ use super::{Campaign, Case};
 use crate::{
     machine::Workbench,
     sim::{
+        bug::BugSpec,
         client::Clients,
         cluster::Cluster,
         nemesis,
         plan::{
             Plan,
+            habits::Habits,
             shrink::shrink,
             slow::{SlowKind, SlowPlan},
         },
@@ -25,6 +27,7 @@ use crate::{
             partial_network::{self, PartialNetwork},
             slow_member::{self, SlowMember},
         },
+        workload::callers,
     },
 };
 
@@ -44,11 +47,15 @@ pub struct ExtendedCase {
     /// The join during the safety phase in strong mode.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) join: Option<JoinPlan>,
+    /// How the application calls the cluster, in addition to the plan's clients.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) habits: Option<Habits>,
 }
 
 /// The part of a saved case that describes its scenarios.
 #[derive(Deserialize)]
 struct SavedScenarios {
+    habits: Option<Habits>,
     join: Option<JoinPlan>,
     large_values: Option<LargeValues>,
     partial_network: Option<PartialNetwork>,
@@ -75,7 +82,9 @@ impl Campaign {
         let is_default_mix = self.planted.is_none() && !kinds.is_empty() && !self.frame.insist;
         let large_values = if is_default_mix { LargeValues::draw(&base.plan) } else { None };
         let join = if is_default_mix { JoinPlan::draw(&base.plan) } else { None };
-        ExtendedCase { base, slow, large_values, partial_network, join }
+        let has_habits = is_default_mix || self.planted.is_some_and(BugSpec::needs_habits);
+        let habits = has_habits.then(|| Habits::draw(&mut base.plan));
+        ExtendedCase { base, slow, large_values, partial_network, join, habits }
     }
 }
 
@@ -86,13 +95,15 @@ impl ExtendedCase {
     /// Fails if `json` does not describe a case.
     pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
         // Parse each part, because serde cannot read integer map keys inside a flattened field.
-        let SavedScenarios { join, large_values, partial_network } = serde_json::from_slice(json)?;
+        let SavedScenarios { habits, join, large_values, partial_network } =
+            serde_json::from_slice(json)?;
         Ok(Self {
             base: serde_json::from_slice(json)?,
             slow: serde_json::from_slice(json)?,
             large_values,
             partial_network,
             join,
+            habits,
         })
     }
 
@@ -120,6 +131,7 @@ impl ExtendedCase {
             }
         };
 
+        try_change(&|case| case.habits = None);
         try_change(&|case| case.join = None);
         try_change(&|case| case.large_values = None);
         try_change(&|case| case.partial_network = None);
@@ -166,6 +178,9 @@ impl ExtraSteps<Workbench> for ExtendedCase {
 
             if let Some(join) = &self.join {
                 join.spawn(cluster, self.base.plan.active);
+            }
+            if let Some(habits) = &self.habits {
+                callers::spawn(cluster, clients, &self.base.plan, habits);
             }
             nemesis::slow::spawn(cluster, &self.slow.slow_steps, self.base.plan.active);
             Ok(())

@@ -88,6 +88,11 @@ impl<S: StateMachine> Record<S> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the number that the next invocation will get.
+    pub(crate) fn next_number(&self) -> u64 {
+        self.lock().len() as u64 + 1
+    }
+
     /// Records an invocation, and returns its operation number.
     pub fn invoke(
         &self,

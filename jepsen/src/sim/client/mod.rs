@@ -131,18 +131,8 @@ impl<S: StateMachine> Clients<S> {
 
     /// Creates a client on a new host. It knows the addresses of `nodes` and tries them in order.
     pub(crate) fn new_client(&mut self, nodes: &[Host], routing: RoutingPolicy) -> SimClient<S> {
-        self.last_host += 1;
-        let host = self.last_host;
-        world::boot(host);
-
-        let name = format!("client-{host}:1");
-        let transport = self.cluster.network.client(host, name, cluster::CLUSTER);
-        let config = ClientConfig {
-            cluster: cluster::CLUSTER.to_owned(),
-            mode: self.mode,
-            deadline: Duration::from_secs(4),
-            ..ClientConfig::default()
-        };
+        let host = self.boot_host();
+        let connect = self.connector(host, Duration::from_secs(4));
 
         let (routing, first) = match (routing, self.mode) {
             (RoutingPolicy::Sticky, _) => (routing, 1),
@@ -151,14 +141,8 @@ impl<S: StateMachine> Clients<S> {
             (RoutingPolicy::Roaming | RoutingPolicy::Session, _) => (routing, nodes.len()),
         };
         let client = |first: usize| {
-            let rotated = nodes.iter().cycle().skip(first).take(nodes.len());
-            let addrs = rotated.map(|node| self.cluster.address_of(*node));
-            let transport = transport.clone();
-            let config = config.clone();
-            let client = Client::with_transport::<SimRuntime>(transport, addrs, config);
-            let client = client
-                .unwrap_or_else(|error| unreachable!("invalid client configuration: {error}"));
-            (nodes[first], client)
+            let (before, from_first) = nodes.split_at(first);
+            (nodes[first], connect(&[from_first, before].concat()))
         };
         let clients = (0..first).map(client).collect();
 
@@ -172,6 +156,40 @@ impl<S: StateMachine> Clients<S> {
             old_version,
             cancel_after: None,
         }
+    }
+
+    /// Starts a new client host.
+    pub(crate) fn boot_host(&mut self) -> Host {
+        self.last_host += 1;
+        world::boot(self.last_host);
+        self.last_host
+    }
+
+    /// Returns a function that creates library clients on `host`, given the nodes to try in order.
+    pub(crate) fn connector(
+        &self,
+        host: Host,
+        deadline: Duration,
+    ) -> impl Fn(&[Host]) -> Client<Subject<S>> {
+        let name = format!("client-{host}:1");
+        let transport = self.cluster.network.client(host, name, cluster::CLUSTER);
+        let config = ClientConfig {
+            cluster: cluster::CLUSTER.to_owned(),
+            mode: self.mode,
+            deadline,
+            attempt_timeout: deadline.min(ClientConfig::default().attempt_timeout),
+            ..ClientConfig::default()
+        };
+
+        move |nodes| {
+            let addrs = nodes.iter().map(|node| self.cluster.address_of(*node));
+            Client::with_transport::<SimRuntime>(transport.clone(), addrs, config.clone())
+                .unwrap_or_else(|error| unreachable!("invalid client configuration: {error}"))
+        }
+    }
+
+    pub(crate) fn record(&self) -> &Record<S> {
+        &self.record
     }
 
     /// Returns the operations whose responses differ from those in the final `order`.

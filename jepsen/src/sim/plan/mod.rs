@@ -12,6 +12,7 @@
 //! - Every fault ends within the safety phase.
 //! - The generated limits form a valid [`Config`].
 
+pub(crate) mod habits;
 pub mod shrink;
 pub mod slow;
 pub mod variation;

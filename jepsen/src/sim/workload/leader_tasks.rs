@@ -14,9 +14,10 @@ use std::{
 };
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
-use sixbells::{Lead, StateMachine, runtime::AsyncRuntime};
+use sixbells::{Lead, StateMachine, runtime::AsyncRuntime, within_trace};
 use tokio::sync::oneshot;
 
+use super::callers::shared_trace;
 use crate::{
     generator::{MakeGenerator, Op, OpResult},
     machine::instrumented::Numbered,
@@ -103,7 +104,9 @@ impl LeaderTaskWorkload {
                 let op = Op::Write(command.clone());
                 let number = record.invoke(node, process, op, (node, RoutingPolicy::Sticky));
                 self.lock().write_tokens.insert(number, lead.token());
-                let result = lead.write(Numbered { number, command }).await;
+                world::reach("Lead::write");
+                let write = lead.write(Numbered { number, command });
+                let result = within_trace(&shared_trace(), write).await;
                 record.complete(node, number, result.map(OpResult::Response));
             }
             SimRuntime::sleep(INTERVAL).await;

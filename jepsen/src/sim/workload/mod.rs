@@ -1,8 +1,9 @@
 //! Background workloads, which test library features alongside the clients' operations.
 //!
-//! They work with any state machine. The workloads that `--workload` selects are in
+//! All but `callers` work with any state machine. The workloads that `--workload` selects are in
 //! [`crate::workload`].
 
+pub(crate) mod callers;
 pub(crate) mod change_feed;
 pub(crate) mod embedded_reads;
 pub(crate) mod leader_tasks;

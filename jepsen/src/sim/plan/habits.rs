@@ -1,0 +1,105 @@
+//! How the application in a simulated run calls the cluster.
+//!
+//! Each seed enables a random subset of the methods and habits. A run with few of them uses each
+//! often, so that rare pairs meet. The `callers` workload acts on them.
+
+use std::collections::BTreeSet;
+
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use serde::{Deserialize, Serialize};
+use sixbells::Mode;
+
+use super::{Plan, variation};
+
+/// A request method of `Handle` or `Client`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Method {
+    Write,
+    WriteOnce,
+    WriteOnceChecked,
+    WriteMany,
+    WriteAs,
+    WriteWithReceipt,
+    Session,
+    Read,
+    ReadWith,
+    ReadWithin,
+    ReadLocal,
+    ReadWithAge,
+    ReadStable,
+    Watch,
+    Changes,
+    RevokedAnswersOf,
+    Status,
+    StatusOf,
+    Backup,
+}
+
+impl Method {
+    const WRITES: &[Self] = &[Self::Write, Self::WriteOnce, Self::WriteOnceChecked];
+    const BOTH_MODES: &[Self] = &[
+        Self::WriteMany,
+        Self::WriteAs,
+        Self::Read,
+        Self::ReadLocal,
+        Self::ReadWithAge,
+        Self::Status,
+        Self::StatusOf,
+        Self::Backup,
+    ];
+    const STRONG: &[Self] = &[Self::ReadWith, Self::ReadWithin, Self::Watch, Self::Changes];
+    const EVENTUAL: &[Self] =
+        &[Self::WriteWithReceipt, Self::Session, Self::ReadStable, Self::RevokedAnswersOf];
+}
+
+/// What the application calls the cluster through.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Access {
+    Client,
+    /// The `Handle` of any node.
+    Handle,
+    Both,
+}
+
+/// How the application calls the cluster during the safety phase.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Habits {
+    pub(crate) methods: BTreeSet<Method>,
+    pub(crate) access: Access,
+    /// Whether calls at about the same time belong to one trace, and so have one request ID.
+    pub(crate) shares_traces: bool,
+    /// Whether some clients have a deadline of only a few round trips.
+    pub(crate) has_short_deadlines: bool,
+    /// Whether the application drops some calls before they complete.
+    pub(crate) cancels: bool,
+}
+
+impl Habits {
+    /// Draws the habits for a plan's seed, and adjusts the plan to them.
+    pub(crate) fn draw(plan: &mut Plan) -> Self {
+        let mut rng = SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x6861_6269);
+        let of_mode = match plan.mode {
+            Mode::Strong => Method::STRONG,
+            Mode::Eventual => Method::EVENTUAL,
+        };
+
+        let mut methods = BTreeSet::from([Method::WRITES[rng.random_range(0..3)]]);
+        methods.extend(Method::WRITES.iter().filter(|_| rng.random_bool(0.4)));
+        methods.extend(Method::BOTH_MODES.iter().chain(of_mode).filter(|_| rng.random_bool(0.25)));
+
+        // Runs leader tasks, which call `Lead::write`.
+        plan.watched |= plan.mode == Mode::Strong && rng.random_bool(0.1);
+        // A small limit could evict a key before its retry arrives, which applies the command twice.
+        plan.limits.keys_max = plan.limits.keys_max.max(1_000);
+
+        Self {
+            methods,
+            access: [Access::Client, Access::Handle, Access::Both][rng.random_range(0..3)],
+            shares_traces: rng.random_bool(0.7),
+            has_short_deadlines: rng.random_bool(0.7),
+            cancels: rng.random_bool(0.4),
+        }
+    }
+}
