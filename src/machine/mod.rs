@@ -29,13 +29,15 @@ use crate::{
 /// The context in which a command is applied: its position, the cluster time, the application
 /// version and the client. See [`StateMachine::apply_at`].
 ///
-/// In unit tests, use `At::default()` for the latest application version, [`At::with_release`] for
-/// an older one, or [`At::with_time`] to set the time. The `and_` methods set further values:
+/// In unit tests, start from `At::default()`, which has the latest application version, or from a
+/// `with_` method. The `and_` methods set further values. The time and the [`order`](At::order) are
+/// zero unless you set them, so give each command its own order if you use it as an ID:
 ///
 /// ```
 /// # use sixbells::{At, Time};
 /// let at = At::with_time(Time::from_millis(5)).and_client("shop").and_release(2);
 /// assert_eq!((at.time(), at.client(), at.release()), (Time::from_millis(5), Some("shop"), 2));
+/// assert_eq!((at.order(), at.and_order(7).order(), At::with_order(8).order()), (0, 7, 8));
 /// ```
 #[doc(alias = "context")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,6 +128,17 @@ impl At {
     /// Creates a context with the given application version, for unit tests.
     pub fn with_release(release: u32) -> Self {
         Self { release, ..Self::default() }
+    }
+
+    /// Creates a context with the given [sequence number](Self::order), for unit tests.
+    pub fn with_order(order: u64) -> Self {
+        Self { order, ..Self::default() }
+    }
+
+    /// Replaces the [sequence number](Self::order), for unit tests.
+    #[must_use]
+    pub fn and_order(self, order: u64) -> Self {
+        Self { order, ..self }
     }
 
     /// Replaces the cluster time, for unit tests.
