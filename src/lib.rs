@@ -161,6 +161,7 @@ pub use eventual::{
 };
 pub use handle::Handle;
 pub use handle::backend::Aged;
+pub use handle::call;
 pub use handle::groups::Groups;
 pub use handle::leadership::{Lead, Leadership, LeadershipChanges};
 pub use handle::watch::{Change, Changes, Watch};
@@ -187,6 +188,84 @@ pub use transport::Rights;
 pub use transport::tls::{Secret, Tls};
 pub use types::time::Time;
 pub use why::Why;
+
+/// Replicates the methods of an `impl` block.
+///
+/// A `pub` or `pub(crate)` method is a command if it takes `&mut self`, and a query if it takes
+/// `&self`. Private methods and functions without `self` are helpers. All methods must meet the
+/// [requirements](StateMachine#requirements) of the trait.
+///
+/// ```
+/// # use std::collections::BTreeMap;
+/// # use sixbells::{At, Node, Time};
+/// #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// struct Visits(BTreeMap<String, Time>);
+///
+/// #[sixbells::state_machine]
+/// impl Visits {
+///     /// Records a visit, and returns whether it is the user's first.
+///     pub fn visit(&mut self, user: String, at: &At) -> bool {
+///         self.0.insert(user, at.time()).is_none()
+///     }
+///
+///     pub fn last_visit(&self, user: &str) -> Option<Time> {
+///         self.0.get(user).copied()
+///     }
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> anyhow::Result<()> {
+/// let node = Node::<Visits>::in_memory().await?;
+/// let visits = VisitsHandle::from(node.handle());
+/// assert!(visits.visit("ada".into()).once("request-17").await?);
+/// assert!(visits.last_visit("ada").await?.is_some());
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Generated items
+///
+/// | Item | Contents |
+/// |---|---|
+/// | `VisitsCommand`, `VisitsQuery` | A variant for each method, such as `LastVisit { user: String }` |
+/// | `VisitsResponse`, `VisitsAnswer` | A variant for each result, such as `Visit(bool)` |
+/// | `impl StateMachine for Visits` | Dispatches each variant to its method |
+/// | `VisitsHandle` | The same methods, which return a [`call::Write`] or a [`call::Read`] |
+///
+/// The handle is cheap to clone. It is created from a [`Handle`] or a [`Client`], and `as_ref()`
+/// returns the `Handle`.
+///
+/// # Signatures
+///
+/// - Parameters and results must implement `Clone`, `Debug`, `Serialize` and `Deserialize`. Results
+///   also need `PartialEq`.
+/// - A command may take an [`&At`](At), which the node supplies. Any other parameter `&T` is sent
+///   as the owned form of `T`.
+/// - Methods cannot be `async` or generic, and results cannot borrow.
+/// - **The names of methods and parameters are stored**, without leading underscores. `#[serde]`
+///   attributes on either apply to the variant or field. See [`docs/upgrades.md`].
+///
+/// # Hooks
+///
+/// Define [`tick`](StateMachine::tick), [`due`](StateMachine::due), [`since`](StateMachine::since),
+/// [`commutes`](StateMachine::commutes), [`data_name`](StateMachine::data_name),
+/// [`RELEASE`](StateMachine::RELEASE) and [`MAY_LOSE`](StateMachine::MAY_LOSE) in the same block,
+/// without `pub`. The attribute does not see other `impl` blocks.
+///
+/// [`ENCODING`](StateMachine::ENCODING) is rejected, because bincode would store the order of the
+/// methods. To set it, or for a generic state, implement the trait by hand.
+///
+/// # A renamed dependency
+///
+/// If your manifest gives sixbells another name, write `#[name::state_machine(crate = name)]`.
+///
+/// [`docs/upgrades.md`]: https://docs.rs/crate/sixbells/latest/source/docs/upgrades.md
+#[doc(inline)]
+pub use sixbells_macros::state_machine;
+
+/// Used by the code that `state_machine` generates.
+#[doc(hidden)]
+pub use serde as __serde;
 
 #[doc(hidden)]
 pub use crate::deprecated::root::*;

@@ -7,6 +7,7 @@
 //! A command yields a *response*, and a query yields a *result* (`StateMachine::Answer`).
 
 pub(crate) mod backend;
+pub mod call;
 pub(crate) mod groups;
 pub(crate) mod leadership;
 pub(crate) mod pending_poll;

@@ -183,7 +183,8 @@ impl Default for At {
 /// it.
 ///
 /// One implementation serves strong mode, eventual mode and the linearizability checker, which uses
-/// it as the sequential specification.
+/// it as the sequential specification. The [`state_machine`](crate::state_machine) attribute
+/// generates it from plain methods. Implement it by hand for full control:
 ///
 /// ```
 /// # use serde::{Deserialize, Serialize};

@@ -9,6 +9,7 @@ mod degraded;
 mod eventual;
 mod machine;
 mod membership;
+mod methods;
 mod operations;
 mod recovery;
 mod replication;

@@ -1,0 +1,166 @@
+//! The calls that a typed handle returns. See [`state_machine`](crate::state_machine).
+//!
+//! A call does nothing until it is awaited. It implements [`IntoFuture`], which `timeout` and
+//! `select!` accept. For `tokio::spawn` or `join_all`, call `into_future()` first.
+
+use std::{fmt, time::Duration};
+
+use futures_util::{Stream, StreamExt};
+
+use super::{Handle, leadership::Lead};
+use crate::{error::Error, error_code::ErrorCode, machine::StateMachine, runtime::BoxFuture};
+
+/// Takes one method's value out of a reply, or returns `None` for another method's reply.
+type Extract<Reply, T> = fn(Reply) -> Option<T>;
+
+const OTHER_METHOD: &str = "belongs to another method. Check that the caller and the nodes run \
+                            compatible application versions";
+
+fn extract_response<R, T>(response: R, extract: Extract<R, T>) -> Result<T, Error> {
+    extract(response)
+        .ok_or_else(|| Error::applied_without_response(&format!("its response {OTHER_METHOD}")))
+}
+
+fn extract_query_result<R, T>(result: R, extract: Extract<R, T>) -> Result<T, Error> {
+    extract(result).ok_or_else(|| {
+        let message = format!("the query result {OTHER_METHOD}");
+        Error::from_coded(Error::Unknown, ErrorCode::Unreadable.with_message(message))
+    })
+}
+
+/// A command that returns `T`. Awaiting it calls [`Handle::write`].
+#[must_use = "a command is not sent until it is awaited"]
+pub struct Write<S: StateMachine, T> {
+    handle: Handle<S>,
+    command: S::Command,
+    extract: Extract<S::Response, T>,
+}
+
+impl<S: StateMachine, T> Write<S, T> {
+    #[doc(hidden)]
+    pub fn new(handle: &Handle<S>, command: S::Command, extract: Extract<S::Response, T>) -> Self {
+        Self { handle: handle.clone(), command, extract }
+    }
+
+    /// Sends the command with an idempotency key, so that it is safe to retry.
+    ///
+    /// # Errors
+    /// Fails like [`Handle::write_once_checked`].
+    pub fn once<K: AsRef<[u8]>>(
+        self,
+        key: K,
+    ) -> impl Future<Output = Result<T, Error>> + Send + use<S, T, K> {
+        let response = self.handle.write_once_checked(key, self.command);
+        async move { extract_response(response.await?, self.extract) }
+    }
+
+    /// Sends the command through `lead`, which fences it to that run of a leader task.
+    ///
+    /// # Errors
+    /// Fails like [`Lead::write`].
+    pub async fn fenced(self, lead: &Lead<S>) -> Result<T, Error> {
+        extract_response(lead.write(self.command).await?, self.extract)
+    }
+}
+
+impl<S: StateMachine, T: 'static> IntoFuture for Write<S, T> {
+    type Output = Result<T, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let Self { handle, command, extract } = self;
+        Box::pin(async move { extract_response(handle.write(command).await?, extract) })
+    }
+}
+
+impl<S: StateMachine, T> fmt::Debug for Write<S, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Write").field(&self.command).finish()
+    }
+}
+
+/// A query that returns `T`. Awaiting it calls [`Handle::read`], which is linearizable.
+#[must_use = "a query is not sent until it is awaited"]
+pub struct Read<S: StateMachine, T> {
+    handle: Handle<S>,
+    query: S::Query,
+    extract: Extract<S::Answer, T>,
+}
+
+impl<S: StateMachine, T> Read<S, T> {
+    #[doc(hidden)]
+    pub fn new(handle: &Handle<S>, query: S::Query, extract: Extract<S::Answer, T>) -> Self {
+        Self { handle: handle.clone(), query, extract }
+    }
+
+    /// Reads one node's state, which **may be arbitrarily stale**.
+    ///
+    /// # Errors
+    /// Fails like [`Handle::read_local`].
+    pub async fn local(self) -> Result<T, Error> {
+        extract_query_result(self.handle.read_local(self.query).await?, self.extract)
+    }
+
+    /// Reads a state that reflects every write that was acknowledged more than `age` ago.
+    ///
+    /// # Errors
+    /// Fails like [`Handle::read_within`].
+    pub async fn within(self, age: Duration) -> Result<T, Error> {
+        extract_query_result(self.handle.read_within(age, self.query).await?, self.extract)
+    }
+
+    /// Subscribes to the query's result. See [`Handle::watch`].
+    pub fn watch(self) -> Watch<S, T> {
+        Watch { inner: self.handle.watch(self.query), extract: self.extract }
+    }
+}
+
+impl<S: StateMachine, T: 'static> IntoFuture for Read<S, T> {
+    type Output = Result<T, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let Self { handle, query, extract } = self;
+        Box::pin(async move { extract_query_result(handle.read(query).await?, extract) })
+    }
+}
+
+impl<S: StateMachine, T> fmt::Debug for Read<S, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Read").field(&self.query).finish()
+    }
+}
+
+/// A [`sixbells::Watch`](crate::Watch) that yields one method's results.
+#[must_use = "a watch does nothing until `next` is called"]
+pub struct Watch<S: StateMachine, T> {
+    inner: super::watch::Watch<S>,
+    extract: Extract<S::Answer, T>,
+}
+
+impl<S: StateMachine, T> Watch<S, T> {
+    /// Returns the current result on the first call, then waits for each new result. This method is
+    /// cancel safe.
+    ///
+    /// # Errors
+    /// Fails like [`sixbells::Watch::next`](crate::Watch::next).
+    pub async fn next(&mut self) -> Result<T, Error> {
+        extract_query_result(self.inner.next().await?, self.extract)
+    }
+
+    /// See [`sixbells::Watch::position`](crate::Watch::position).
+    pub fn position(&self) -> u64 {
+        self.inner.position()
+    }
+
+    /// See [`sixbells::Watch::into_stream`](crate::Watch::into_stream).
+    pub fn into_stream(self) -> impl Stream<Item = Result<T, Error>> + Send + Unpin {
+        self.inner.into_stream().map(move |result| extract_query_result(result?, self.extract))
+    }
+}
+
+impl<S: StateMachine, T> fmt::Debug for Watch<S, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.fmt(f)
+    }
+}

@@ -1,0 +1,36 @@
+//! The `state_machine` attribute. Use it through `sixbells`, which re-exports and documents it.
+//!
+//! `parse` reads the `impl` block, and `expand` writes the code that goes with it.
+
+mod expand;
+mod parse;
+
+use proc_macro::TokenStream;
+use quote::quote;
+use syn::{Error, ItemImpl, Path, parse_macro_input, parse_quote};
+
+#[expect(missing_docs, reason = "rustdoc would append these docs to those in `sixbells`")]
+#[proc_macro_attribute]
+pub fn state_machine(options: TokenStream, item: TokenStream) -> TokenStream {
+    let mut library: Path = parse_quote!(::sixbells);
+    let parser = syn::meta::parser(|option| {
+        if !option.path.is_ident("crate") {
+            return Err(option.error("the only option is `crate = path::to::sixbells`"));
+        }
+        library = option.value()?.parse()?;
+        Ok(())
+    });
+    parse_macro_input!(options with parser);
+    let mut block = parse_macro_input!(item as ItemImpl);
+
+    // Keep the block even after an error, or every use of its methods would fail too.
+    let generated = parse::machine(&mut block)
+        .map_or_else(Error::into_compile_error, |machine| expand::machine(&machine, &library));
+    quote! {
+        // `pub` exports a method to the handle, even if the state type is private.
+        #[allow(unreachable_pub)]
+        #block
+        #generated
+    }
+    .into()
+}

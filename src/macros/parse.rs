@@ -1,0 +1,297 @@
+//! Reads the `impl` block, and rejects methods that cannot be replicated.
+//!
+//! The names of variants and fields are stored in users' logs, so the rules that derive them from
+//! methods and parameters must never change.
+
+use proc_macro2::{Group, TokenStream, TokenTree};
+use quote::{ToTokens, quote};
+use syn::{
+    Attribute, Error, FnArg, Ident, ImplItem, ImplItemFn, ItemImpl, Pat, PatType, ReceiverKind,
+    Result, ReturnType, Signature, Type, Visibility, ext::IdentExt,
+};
+
+/// The optional items of `StateMachine` that the block may define.
+const HOOKS: [&str; 7] = ["RELEASE", "MAY_LOSE", "tick", "due", "since", "commutes", "data_name"];
+
+pub(crate) struct Machine {
+    pub(crate) name: Ident,
+    pub(crate) ty: Type,
+    pub(crate) methods: Vec<Method>,
+    pub(crate) hooks: Vec<Hook>,
+    /// One error for each item that cannot be replicated.
+    pub(crate) errors: Vec<Error>,
+    /// The methods among those items.
+    pub(crate) rejected: Vec<Signature>,
+}
+
+pub(crate) struct Hook {
+    pub(crate) name: Ident,
+    pub(crate) cfg: Vec<Attribute>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Command,
+    Query,
+}
+
+pub(crate) struct Method {
+    pub(crate) name: Ident,
+    pub(crate) variant: Ident,
+    pub(crate) kind: Kind,
+    pub(crate) visibility: Visibility,
+    /// The doc comments and any `#[deprecated]`, which also apply to the handle's method.
+    pub(crate) docs: Vec<Attribute>,
+    pub(crate) cfg: Vec<Attribute>,
+    pub(crate) serde: Vec<Attribute>,
+    pub(crate) parameters: Vec<Parameter>,
+    pub(crate) output: TokenStream,
+}
+
+pub(crate) enum Parameter {
+    /// The `&At`, which the node supplies.
+    At,
+    /// A value that the caller sends.
+    Field(Field),
+}
+
+pub(crate) struct Field {
+    pub(crate) name: Ident,
+    pub(crate) serde: Vec<Attribute>,
+    /// The parameter's type, without the `&` if it is borrowed.
+    pub(crate) ty: TokenStream,
+    pub(crate) is_borrowed: bool,
+}
+
+/// Reads `block`, and removes the `#[serde]` attributes of its exported methods, which the compiler
+/// would reject there.
+pub(crate) fn machine(block: &mut ItemImpl) -> Result<Machine> {
+    let ty = ungrouped(&block.self_ty).clone();
+    let (mut methods, mut hooks) = (Vec::new(), Vec::new());
+    let (mut errors, mut rejected) = (Vec::new(), Vec::new());
+    for item in &mut block.items {
+        match item {
+            ImplItem::Const(item) if item.ident == "ENCODING" => {
+                let message = "bincode identifies a command by its position, so moving a method \
+                               would change the meaning of the log. To set `ENCODING`, implement \
+                               `StateMachine` by hand";
+                errors.push(Error::new_spanned(&item.ident, message));
+            }
+            ImplItem::Const(item) => hooks.extend(hook(&item.ident, &item.attrs)),
+            ImplItem::Fn(item) if matches!(item.vis, Visibility::Inherited) => {
+                hooks.extend(hook(&item.sig.ident, &item.attrs));
+            }
+            ImplItem::Fn(item) => match method(item, &ty) {
+                Ok(method) => methods.extend(method),
+                Err(error) => {
+                    errors.push(error);
+                    rejected.push(item.sig.clone());
+                }
+            },
+            _ => {}
+        }
+    }
+
+    if let Type::Path(path) = &ty
+        && let Some(last) = path.path.segments.last()
+        && block.trait_.is_none()
+        && block.generics.params.is_empty()
+    {
+        return Ok(Machine { name: last.ident.clone(), ty, methods, hooks, errors, rejected });
+    }
+    let message = "expected `impl YourState`, without a trait or generics. For a generic state, \
+                   implement `StateMachine` by hand";
+    Err(Error::new_spanned(&ty, message))
+}
+
+fn hook(name: &Ident, attributes: &[Attribute]) -> Option<Hook> {
+    let is_hook = HOOKS.iter().any(|hook| name == hook);
+    is_hook.then(|| Hook { name: name.clone(), cfg: select(attributes, &["cfg"]) })
+}
+
+/// Reads a `pub` function. Returns `None` if it has no `self`, as in a constructor.
+fn method(item: &mut ImplItemFn, state: &Type) -> Result<Option<Method>> {
+    // Do this before anything can fail, or each `#[serde]` would cause another error.
+    let serde = take_serde(&mut item.attrs);
+    let mut inputs = Vec::new();
+    for input in &mut item.sig.inputs {
+        if let FnArg::Typed(input) = input {
+            inputs.push((take_serde(&mut input.attrs), input.clone()));
+        }
+    }
+
+    let Some(kind) = kind(&item.sig)? else { return Ok(None) };
+    let parameters = inputs.into_iter().map(|(serde, input)| parameter(&input, serde, kind, state));
+    Ok(Some(Method {
+        name: item.sig.ident.clone(),
+        variant: variant_name(&item.sig.ident)?,
+        kind,
+        visibility: item.vis.clone(),
+        docs: select(&item.attrs, &["doc", "deprecated"]),
+        cfg: select(&item.attrs, &["cfg"]),
+        serde,
+        parameters: parameters.collect::<Result<_>>()?,
+        output: output(&item.sig.output, state)?,
+    }))
+}
+
+/// Decides whether a `pub` function is a command, a query or neither.
+fn kind(signature: &Signature) -> Result<Option<Kind>> {
+    let name = &signature.ident;
+    if hook(name, &[]).is_some() {
+        let message = format!(
+            "`{name}` is reserved for `StateMachine::{name}`. Remove `pub` to define that hook, or \
+             rename the method"
+        );
+        return Err(Error::new_spanned(name, message));
+    }
+    let Some(receiver) = signature.receiver() else { return Ok(None) };
+
+    if let Some(keyword) = signature.asyncness {
+        let message =
+            "a command or query cannot be `async`. Do I/O in the caller or in a leader task";
+        return Err(Error::new_spanned(keyword, message));
+    }
+    if !signature.generics.params.is_empty() {
+        let message = "a command or query cannot be generic. Use concrete, owned types";
+        return Err(Error::new_spanned(&signature.generics, message));
+    }
+    match &receiver.kind {
+        ReceiverKind::Reference(_, _, Some(_)) => Ok(Some(Kind::Command)),
+        ReceiverKind::Reference(_, _, None) => Ok(Some(Kind::Query)),
+        _ => Err(Error::new_spanned(
+            receiver,
+            "take `&mut self` for a command, or `&self` for a query. Move any other method to a \
+             separate `impl` block",
+        )),
+    }
+}
+
+fn parameter(
+    input: &PatType,
+    serde: Vec<Attribute>,
+    kind: Kind,
+    state: &Type,
+) -> Result<Parameter> {
+    let (ty, is_borrowed) = match ungrouped(&input.ty) {
+        Type::Reference(reference) if reference.mutability.is_none() => (&*reference.elem, true),
+        owned => (owned, false),
+    };
+
+    if is_context(ty) {
+        let message = match kind {
+            Kind::Command if is_borrowed => return Ok(Parameter::At),
+            Kind::Command => "take the context as `&At`",
+            Kind::Query => "a query has no `At`, because it is not in the log. Take `&mut self`",
+        };
+        return Err(Error::new_spanned(&input.ty, message));
+    }
+
+    let Pat::Ident(pattern) = &*input.pat else {
+        let message = "give this parameter a plain name, because the name is stored";
+        return Err(Error::new_spanned(&input.pat, message));
+    };
+    let name = field_name(&pattern.ident)?;
+    let ty = owned_type(ty.to_token_stream(), state)?;
+    Ok(Parameter::Field(Field { name, serde, ty, is_borrowed }))
+}
+
+/// Whether `ty` is `At` or a reference to it. A macro sees only names, so it misses an alias.
+pub(crate) fn is_context(ty: &Type) -> bool {
+    match ungrouped(ty) {
+        Type::Reference(reference) => is_context(&reference.elem),
+        Type::Path(path) => path.path.segments.last().is_some_and(|last| last.ident == "At"),
+        _ => false,
+    }
+}
+
+fn output(output: &ReturnType, state: &Type) -> Result<TokenStream> {
+    let ReturnType::Type(_, ty) = output else { return Ok(quote!(())) };
+    let tokens = owned_type(ty.to_token_stream(), state)?;
+
+    // At run time, this would fail only after the command has been applied.
+    if tokens.to_string().replace(' ', "") == "Option<()>" {
+        let message = "MessagePack cannot tell `Some(())` from `None`. Return `bool` or a `Result`";
+        return Err(Error::new_spanned(ty, message));
+    }
+    Ok(tokens)
+}
+
+/// Rejects a type that cannot be sent, and replaces `Self`, which would name the generated enum.
+fn owned_type(tokens: TokenStream, state: &Type) -> Result<TokenStream> {
+    let mut converted = TokenStream::new();
+    let mut tokens = tokens.into_iter().peekable();
+    while let Some(token) = tokens.next() {
+        let is_borrow = match (&token, tokens.peek()) {
+            (TokenTree::Punct(sign), Some(TokenTree::Ident(name))) if sign.as_char() == '\'' => {
+                name != "static"
+            }
+            (TokenTree::Punct(sign), _) => sign.as_char() == '&',
+            _ => false,
+        };
+        if is_borrow {
+            let message = "use an owned type here, because the value is sent between processes";
+            return Err(Error::new(token.span(), message));
+        }
+
+        match &token {
+            TokenTree::Ident(word) if word == "impl" => {
+                let message = "name a concrete type, because the value is serialized";
+                return Err(Error::new(word.span(), message));
+            }
+            TokenTree::Ident(word) if word == "Self" => state.to_tokens(&mut converted),
+            TokenTree::Group(group) => {
+                let mut inner = Group::new(group.delimiter(), owned_type(group.stream(), state)?);
+                inner.set_span(group.span());
+                inner.to_tokens(&mut converted);
+            }
+            _ => token.to_tokens(&mut converted),
+        }
+    }
+    Ok(converted)
+}
+
+/// Converts `hold_seat` to `HoldSeat`.
+fn variant_name(method: &Ident) -> Result<Ident> {
+    let mut name = String::new();
+    for word in method.unraw().to_string().split_terminator('_') {
+        let mut letters = word.chars();
+        name.extend(letters.next().map(|first| first.to_ascii_uppercase()));
+        name.extend(letters);
+    }
+    derived_name(&name, method)
+}
+
+/// Converts `_note` to `note`, so that marking a parameter as unused keeps its stored name.
+fn field_name(parameter: &Ident) -> Result<Ident> {
+    derived_name(parameter.unraw().to_string().trim_start_matches('_'), parameter)
+}
+
+/// Creates the identifier `name`, which is raw if it is a keyword, at the location of `source`.
+fn derived_name(name: &str, source: &Ident) -> Result<Ident> {
+    let parsed = syn::parse_str::<Ident>(name).or_else(|_| syn::parse_str(&format!("r#{name}")));
+    let Ok(mut derived) = parsed else {
+        let message = format!("this would be stored as `{name}`, which is not a valid name");
+        return Err(Error::new_spanned(source, message));
+    };
+    derived.set_span(source.span());
+    Ok(derived)
+}
+
+/// Removes the invisible delimiters around a type that `macro_rules` has substituted.
+fn ungrouped(mut ty: &Type) -> &Type {
+    while let Type::Group(group) = ty {
+        ty = &group.elem;
+    }
+    ty
+}
+
+fn select(attributes: &[Attribute], names: &[&str]) -> Vec<Attribute> {
+    let mut selected = attributes.to_vec();
+    selected.retain(|attribute| names.iter().any(|name| attribute.path().is_ident(name)));
+    selected
+}
+
+fn take_serde(attributes: &mut Vec<Attribute>) -> Vec<Attribute> {
+    attributes.extract_if(.., |attribute| attribute.path().is_ident("serde")).collect()
+}

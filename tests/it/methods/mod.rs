@@ -1,0 +1,3 @@
+//! Tests the `state_machine` attribute.
+
+mod compile_errors;
