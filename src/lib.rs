@@ -175,6 +175,7 @@ pub use node::{
     Node,
     builder::Builder,
     if_members::IfMembers,
+    memory_cluster::MemoryCluster,
     setup::{Environment, MakeTransport},
 };
 pub use status::eventual::{BlockedOn, EventualStatus, ReplicaId, VersionVector};

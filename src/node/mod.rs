@@ -13,6 +13,7 @@ pub(crate) mod eventual;
 pub(crate) mod if_members;
 mod in_memory;
 mod join;
+pub(crate) mod memory_cluster;
 pub(crate) mod running;
 mod settings_warning;
 pub(crate) mod setup;

@@ -264,6 +264,11 @@ pub struct MemoryDisk {
 }
 
 impl MemoryDisk {
+    /// Returns an independent disk with the same files.
+    pub(crate) fn copy(&self) -> Self {
+        Self { files: Arc::new(Mutex::new(self.files.lock().clone())) }
+    }
+
     fn with_files<T>(&self, f: impl FnOnce(&mut BTreeMap<String, SharedBytes>) -> T) -> T {
         f(&mut self.files.lock())
     }

@@ -5,6 +5,7 @@ mod embedding;
 mod failover;
 mod leader_tasks;
 mod load_balancer;
+mod memory_cluster;
 mod service_errors;
 mod session_expiry;
 mod sessions;

@@ -1,3 +1,4 @@
 //! Tests the `state_machine` attribute.
 
+mod calls;
 mod compile_errors;
