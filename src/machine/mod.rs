@@ -286,11 +286,11 @@ pub trait StateMachine:
     const RELEASE: u32 = 0;
 
     /// Fields whose stored values may be discarded by a schema change, such as `"Account.amount"`
-    /// or `"Command::Pay.note"`.
+    /// or `"Command::Pay.note"`, and commands that were removed, such as `"Command::Pay"`.
     ///
     /// A node fails to start if a schema change would silently lose data, for example if a field
-    /// appears to have been renamed or a list has become a set. The error identifies the field.
-    /// List it here if the loss is intended.
+    /// or command appears to have been renamed, or a list has become a set. The error identifies
+    /// the field or command. List it here if the loss is intended.
     const MAY_LOSE: &'static [&'static str] = &[];
 
     /// Applies a command to the state and returns its response. Must be deterministic.

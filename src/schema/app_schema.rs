@@ -102,6 +102,7 @@ impl AppSchema {
         };
         self.command
             .rejection_reason(&writer.command, &may_lose)
+            .or_else(|| self.command.renamed_command(&writer.command, &may_lose))
             .or_else(|| self.state.rejection_reason(&writer.state, &may_lose))
             .or_else(|| {
                 // The checks above reject a missing (`Gone`) field only if it looks like a rename.

@@ -438,7 +438,7 @@ impl SchemaComparison<'_> {
 
 impl Schema {
     /// Returns all names of the field or variant `name`, including its aliases.
-    fn aliases<'a>(
+    pub(super) fn aliases<'a>(
         &'a self,
         type_name: &str,
         name: &str,

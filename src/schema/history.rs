@@ -154,7 +154,10 @@ impl SchemaHistory {
                 superseded_ids.insert(previous.id());
             }
             let may_lose = |path: &str| current.may_lose.contains(path);
-            comparison.rejection = current.command.rejection_reason(&previous.command, &may_lose);
+            comparison.rejection = current
+                .command
+                .rejection_reason(&previous.command, &may_lose)
+                .or_else(|| current.command.renamed_command(&previous.command, &may_lose));
             let schema_pairs = [
                 (&current.command, &previous.command),
                 (&current.query, &previous.query),

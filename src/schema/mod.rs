@@ -14,6 +14,7 @@
 //! | `trace`, `probe` | Derive a schema from a type's `Deserialize` implementation |
 //! | `compare` | Lists the differences between two schemas |
 //! | `rules` | Decides which differences make stored data unsafe to open |
+//! | `renamed_command` | Detects a command that was renamed without an alias |
 //! | `stored_values` | Applies those rules to the stored values of opaque types |
 //! | `value` | Finds the parts of one command or query that a schema would ignore |
 //! | `variant` | Names the enum variant of an encoded value |
@@ -26,6 +27,7 @@ pub(crate) mod app_schema;
 mod compare;
 pub(crate) mod history;
 mod probe;
+mod renamed_command;
 mod rules;
 pub(crate) mod stored_values;
 #[cfg(test)]

@@ -2,3 +2,4 @@
 
 mod calls;
 mod compile_errors;
+mod evolution;
