@@ -251,15 +251,25 @@ fn upgrade_notes(previous: &SchemaFile, current: &SchemaFile) -> Vec<String> {
         }));
     }
 
-    for (what, old_schema, new_schema) in [
-        ("response", &previous.response, &current.response),
-        ("answer", &previous.answer, &current.answer),
+    let new_commands = added_variants(&previous.command, &current.command);
+    let new_queries = added_variants(&previous.query, &current.query);
+    for (what, old_schema, new_schema, new_requests) in [
+        ("response", &previous.response, &current.response, new_commands),
+        ("answer", &previous.answer, &current.answer, new_queries),
     ] {
         let misread = |difference: &Difference| {
             decode_failure(difference)
                 .or_else(|| difference.refusal(&|_| false).map(|_| difference.subject()))
         };
-        for why in old_schema.differences(new_schema).iter().filter_map(misread) {
+
+        // A reply variant that is added with a request of the same name belongs to a new method,
+        // which an old client never calls.
+        let new_methods = &added_variants(old_schema, new_schema) & &new_requests;
+        let mut differences = old_schema.differences(new_schema);
+        differences.retain(|difference| {
+            !difference.place.split_once("::").is_some_and(|(_, name)| new_methods.contains(name))
+        });
+        for why in differences.iter().filter_map(misread) {
             notes.push(format!(
                 "upgrade clients first, because version {old_version} cannot decode every new {what}: \
                  {why}"
@@ -286,6 +296,12 @@ fn upgrade_notes(previous: &SchemaFile, current: &SchemaFile) -> Vec<String> {
         );
     }
     notes
+}
+
+/// Returns the variants of a root enum that only `current` has.
+fn added_variants<'a>(previous: &Schema, current: &'a Schema) -> BTreeSet<&'a str> {
+    let is_added = |name: &&str| previous.variant_names().all(|known| known != *name);
+    current.variant_names().filter(is_added).collect()
 }
 
 #[cfg(test)]

@@ -102,3 +102,31 @@ fn missing_schema_file_is_created_then_checked() {
     assert_eq!(panic_message(|file| check::<second::Shop>(file)), None);
     assert!(panic_message(|file| check::<broken::Shop>(file)).unwrap().contains("::Clear`"));
 }
+
+/// An old client never calls a new method, so it never has to decode that method's reply.
+#[test]
+fn added_method_does_not_require_upgrading_clients_first() {
+    macro_rules! methods {
+        ($name:ident $($methods:tt)*) => {
+            mod $name {
+                #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+                pub(super) struct Shop;
+
+                #[sixbells::state_machine]
+                impl Shop { $($methods)* }
+            }
+        };
+    }
+    methods!(old pub fn sell(&mut self) -> u32 { 0 });
+    methods!(added pub fn sell(&mut self) -> u32 { 0 } pub fn buy(&mut self) {} pub fn sum(&self) {});
+    methods!(widened pub fn sell(&mut self) -> u64 { 0 });
+
+    assert_eq!(compare_versions::<old::Shop, old::Shop>(), Default::default());
+
+    let (errors, notes) = compare_versions::<old::Shop, added::Shop>();
+    assert_eq!(errors, "");
+    assert!(notes.contains("`Command::Buy`") && !notes.contains("upgrade clients"), "{notes}");
+
+    let (_, notes) = compare_versions::<old::Shop, widened::Shop>();
+    assert!(notes.contains("upgrade clients first"), "{notes}");
+}
