@@ -15,7 +15,7 @@ use super::{
     setup::{Environment, NodeSetup},
 };
 use crate::{
-    config::{Config, mode::Mode, shard_name::suffix},
+    config::{Config, mode::Mode, shard_name},
     error::StartError,
     machine::{
         StateMachine,
@@ -27,7 +27,7 @@ use crate::{
     strong::ForceRecovery,
 };
 
-/// Configures and starts a node. Created by [`Node::builder`].
+/// Configures and starts a node. Created by [`Node::builder`] or [`Builder::from_env`].
 ///
 /// ```no_run
 /// # use serde::{Deserialize, Serialize};
@@ -63,6 +63,8 @@ pub struct Builder<S> {
     /// An error message for a peer that was listed twice, reported at startup.
     duplicate_peer_error: Option<String>,
     shard: Option<Shard>,
+    /// Whether the cluster name is from `SIXBELLS_CLUSTER`, which may include the shard's suffix.
+    pub(super) cluster_may_name_shard: bool,
     machine: PhantomData<fn() -> S>,
 }
 
@@ -97,7 +99,13 @@ impl<S: StateMachine> Builder<S> {
             seeds: None,
             advertise: None,
         };
-        Self { setup, duplicate_peer_error: None, shard: None, machine: PhantomData }
+        Self {
+            setup,
+            duplicate_peer_error: None,
+            shard: None,
+            cluster_may_name_shard: false,
+            machine: PhantomData,
+        }
     }
 
     fn with_custom_environment(mut self) -> Self {
@@ -108,7 +116,7 @@ impl<S: StateMachine> Builder<S> {
     /// Checks for conflicting options, and returns the settings and the type-erased state machine.
     /// For a shard, it also appends the shard's suffix to the cluster name.
     pub(super) fn into_parts(self, mode: Mode) -> Result<(NodeSetup, MachineVtable), StartError> {
-        let Self { mut setup, duplicate_peer_error, shard, .. } = self;
+        let Self { mut setup, duplicate_peer_error, shard, cluster_may_name_shard, .. } = self;
         if let Some(message) = duplicate_peer_error {
             return Err(StartError::Config(message));
         }
@@ -129,7 +137,17 @@ impl<S: StateMachine> Builder<S> {
                     "group: there is no group {index} of {count}; group indexes start at 0"
                 )));
             }
-            setup.cluster += &suffix(index, count);
+            match shard_name::parse(&setup.cluster).filter(|_| cluster_may_name_shard) {
+                None => setup.cluster += &shard_name::suffix(index, count),
+                Some(named) if named == (index, count) => {}
+                Some(_) => {
+                    return Err(StartError::Config(format!(
+                        "SIXBELLS_CLUSTER: {:?} is another shard than this node's, which is \
+                         {index} of {count}. Correct or remove the suffix",
+                        setup.cluster
+                    )));
+                }
+            }
         }
         Ok((setup, MachineVtable { shard, ..TypedMachine::<S>::VTABLE }))
     }
@@ -208,6 +226,7 @@ impl<S: StateMachine> Builder<S> {
     /// `sixbells`.
     pub fn cluster(mut self, name: impl Into<String>) -> Self {
         self.setup.cluster = name.into();
+        self.cluster_may_name_shard = false;
         self
     }
 

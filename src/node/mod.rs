@@ -10,6 +10,7 @@
 
 pub(crate) mod builder;
 pub(crate) mod eventual;
+mod from_env;
 pub(crate) mod if_members;
 mod in_memory;
 mod join;

@@ -1,0 +1,328 @@
+//! Reads a node's settings from `SIXBELLS_*` environment variables.
+//!
+//! Every error names its variable. No error shows the value of `SIXBELLS_SECRET` unless that is an
+//! existing file, because the value may be the secret itself.
+
+use std::{ffi::OsString, fmt::Display, path::PathBuf};
+
+use super::{Node, builder::Builder};
+use crate::{config::address, error::StartError, machine::StateMachine};
+
+/// An environment variable, and the format of its value.
+#[derive(Clone, Copy)]
+struct Variable {
+    name: &'static str,
+    format: &'static str,
+}
+
+const NODE: Variable = Variable::new("SIXBELLS_NODE", "this node's ID, such as 1");
+const DATA_DIR: Variable =
+    Variable::new("SIXBELLS_DATA_DIR", "this node's data directory, such as data/1");
+const PEERS: Variable = Variable::new(
+    "SIXBELLS_PEERS",
+    "the initial members, including this node, such as 1=a:7001,2=b:7001,3=c:7001",
+);
+const JOIN: Variable = Variable::new("SIXBELLS_JOIN", "members' addresses, such as a:7001,b:7001");
+const LISTEN: Variable = Variable::new("SIXBELLS_LISTEN", "host:port, such as 0.0.0.0:7001");
+const ADVERTISE: Variable = Variable::new("SIXBELLS_ADVERTISE", "host:port, such as d:7001");
+const ADMIN: Variable = Variable::new("SIXBELLS_ADMIN", "host:port, such as 127.0.0.1:9001");
+const ADMIN_NAME: Variable =
+    Variable::new("SIXBELLS_ADMIN_NAME", "host names, such as a.example.com,b.example.com");
+const CLUSTER: Variable = Variable::new("SIXBELLS_CLUSTER", "the cluster's name");
+const SECRET: Variable =
+    Variable::new("SIXBELLS_SECRET", "the path of a file that holds the cluster secret");
+
+impl<S: StateMachine> Builder<S> {
+    /// Returns a builder with the settings in the environment, such as:
+    ///
+    /// ```sh
+    /// SIXBELLS_NODE=1
+    /// SIXBELLS_DATA_DIR=data/1
+    /// SIXBELLS_PEERS=1=a:7001,2=b:7001,3=c:7001
+    /// ```
+    ///
+    /// `SIXBELLS_JOIN`, `_LISTEN`, `_ADVERTISE`, `_ADMIN`, `_ADMIN_NAME`, `_CLUSTER` and `_SECRET`
+    /// set the options of those names. `SIXBELLS_SECRET` is the path of a file. An empty variable
+    /// counts as unset. [`docs/configuration.md`] has the formats.
+    ///
+    /// # Errors
+    /// [`StartError::Config`] names the variable that is missing or invalid, and its format.
+    ///
+    /// [`docs/configuration.md`]: https://docs.rs/crate/sixbells/latest/source/docs/configuration.md
+    pub fn from_env() -> Result<Self, StartError> {
+        Self::from_variables(&Variables(&|name| std::env::var_os(name)))
+    }
+
+    fn from_variables(variables: &Variables<'_>) -> Result<Self, StartError> {
+        let id = variables.string(NODE)?.ok_or_else(|| NODE.error("it is not set"))?;
+        let id = NODE.parse_id(&id)?;
+        let data_dir = variables.path(DATA_DIR).ok_or_else(|| DATA_DIR.error("it is not set"))?;
+        let mut builder = Node::builder(id).data_dir(data_dir);
+
+        let peers = variables.peers()?;
+        let seeds = variables.seeds()?;
+        let listen = variables.address(LISTEN)?;
+        let advertise = variables.address(ADVERTISE)?;
+        for (other, is_set) in [(JOIN, !seeds.is_empty()), (ADVERTISE, advertise.is_some())] {
+            if is_set && !peers.is_empty() {
+                return Err(StartError::Config(format!(
+                    "{} is for a node that joins a cluster, and {} is for an initial member. Set \
+                     only one of them",
+                    other.name, PEERS.name
+                )));
+            }
+        }
+        if listen.is_none() && !seeds.is_empty() {
+            return Err(LISTEN.error(format!("it is not set, but {} needs it", JOIN.name)));
+        }
+        if listen.is_none() && !peers.iter().any(|(peer, _)| *peer == id) {
+            return Err(PEERS.error(format!("it does not list node {id}")));
+        }
+
+        builder = builder.peers(peers);
+        if !seeds.is_empty() {
+            builder = builder.join(seeds);
+        }
+        if let Some(addr) = listen {
+            builder = builder.listen(addr);
+        }
+        if let Some(addr) = advertise {
+            builder = builder.advertise(addr);
+        }
+        if let Some(addr) = variables.address(ADMIN)? {
+            builder = builder.admin(addr);
+        }
+        for name in variables.list(ADMIN_NAME)? {
+            builder = builder.admin_name(name);
+        }
+        if let Some(name) = variables.string(CLUSTER)? {
+            builder = builder.cluster(name);
+            builder.cluster_may_name_shard = true;
+        }
+        match variables.path(SECRET) {
+            Some(file) => builder.with_secret_file(&file),
+            None => Ok(builder),
+        }
+    }
+
+    #[cfg(feature = "tls")]
+    fn with_secret_file(self, file: &std::path::Path) -> Result<Self, StartError> {
+        file.metadata()
+            .map_err(|error| SECRET.error(format!("its value is not a file: {error}")))?;
+        let secret = crate::transport::tls::Secret::from_file(file);
+        Ok(self.secret(secret.map_err(|error| SECRET.error(error))?))
+    }
+
+    /// Fails, because ignoring the secret would leave the node open to anyone.
+    #[cfg(not(feature = "tls"))]
+    fn with_secret_file(self, _: &std::path::Path) -> Result<Self, StartError> {
+        Err(StartError::Config(format!(
+            "{} is set, but this program was built without TLS. Enable the `tls` feature of \
+             sixbells, or unset the variable",
+            SECRET.name
+        )))
+    }
+}
+
+impl Variable {
+    const fn new(name: &'static str, format: &'static str) -> Self {
+        Self { name, format }
+    }
+
+    fn error(self, problem: impl Display) -> StartError {
+        StartError::Config(format!("{}: {problem}. Set it to {}", self.name, self.format))
+    }
+
+    fn parse_id(self, id: &str) -> Result<u64, StartError> {
+        id.trim().parse().map_err(|_invalid| self.error(format!("{id:?} is not a node ID")))
+    }
+
+    fn parse_address(self, addr: &str) -> Result<String, StartError> {
+        address::normalize(addr)
+            .map_err(|problem| self.error(format!("the address {addr:?} {problem}")))
+    }
+}
+
+/// Looks up variables by name. Values are trimmed, because files with CRLF line endings and YAML
+/// blocks leave whitespace in them.
+struct Variables<'a>(&'a dyn Fn(&str) -> Option<OsString>);
+
+impl Variables<'_> {
+    fn value(&self, variable: Variable) -> Option<OsString> {
+        let value = self.0(variable.name)?;
+        let value = value.into_string().map_or_else(|raw| raw, |value| value.trim().into());
+        (!value.is_empty()).then_some(value)
+    }
+
+    fn path(&self, variable: Variable) -> Option<PathBuf> {
+        self.value(variable).map(PathBuf::from)
+    }
+
+    fn string(&self, variable: Variable) -> Result<Option<String>, StartError> {
+        let value = self.value(variable).map(OsString::into_string).transpose();
+        value.map_err(|_raw| variable.error("it is not valid UTF-8"))
+    }
+
+    fn address(&self, variable: Variable) -> Result<Option<String>, StartError> {
+        self.string(variable)?.map(|addr| variable.parse_address(&addr)).transpose()
+    }
+
+    /// Returns the items of a comma-separated list, which may have a trailing comma.
+    fn list(&self, variable: Variable) -> Result<Vec<String>, StartError> {
+        let list = self.string(variable)?.unwrap_or_default();
+        let items = list.split(',').map(str::trim).filter(|item| !item.is_empty());
+        Ok(items.map(str::to_owned).collect())
+    }
+
+    fn seeds(&self) -> Result<Vec<String>, StartError> {
+        self.list(JOIN)?.iter().map(|addr| JOIN.parse_address(addr)).collect()
+    }
+
+    fn peers(&self) -> Result<Vec<(u64, String)>, StartError> {
+        let mut peers = Vec::new();
+        for peer in self.list(PEERS)? {
+            let Some((id, addr)) = peer.split_once('=') else {
+                return Err(PEERS.error(format!("{peer:?} has no node ID")));
+            };
+            let id = PEERS.parse_id(id)?;
+            if peers.iter().any(|(listed, _)| *listed == id) {
+                return Err(PEERS.error(format!("it lists node {id} twice")));
+            }
+            peers.push((id, PEERS.parse_address(addr)?));
+        }
+        Ok(peers)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{config::mode::Mode, machine::shard::Grouped, node::setup::NodeSetup};
+
+    #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+    struct Empty;
+
+    #[crate::state_machine(crate = crate)]
+    impl Empty {}
+
+    impl Grouped for Empty {
+        type Key = u64;
+
+        fn key(_: &EmptyCommand) -> Option<u64> {
+            None
+        }
+
+        fn asked(_: &EmptyQuery) -> Option<u64> {
+            None
+        }
+    }
+
+    /// Reads the variables of a valid single node, with `changes`. The names omit `SIXBELLS_`.
+    fn read(changes: &[(&str, &str)]) -> Result<Builder<Empty>, StartError> {
+        let valid = [("NODE", "1"), ("DATA_DIR", "data/1"), ("PEERS", "1=a:7001")];
+        Builder::from_variables(&Variables(&|wanted| {
+            let mut all = changes.iter().chain(&valid);
+            let (_, value) = all.find(|(name, _)| format!("SIXBELLS_{name}") == wanted)?;
+            Some(value.into())
+        }))
+    }
+
+    fn setup(changes: &[(&str, &str)]) -> NodeSetup {
+        read(changes).unwrap().into_parts(Mode::Strong).unwrap().0.validated().unwrap()
+    }
+
+    #[test]
+    fn initial_member_ignores_whitespace_and_empty_variables() {
+        let setup = setup(&[
+            ("NODE", "2\r"),
+            ("DATA_DIR", " my data/2\n"),
+            ("PEERS", "1=a:7001, 2 = [::1]:7002,\n"),
+            ("JOIN", ""),
+            ("SECRET", " "),
+            ("CLUSTER", ""),
+        ]);
+
+        assert_eq!((setup.id, setup.data_dir), (2, Some("my data/2".into())));
+        assert_eq!(setup.peers, [(1, "a:7001".into()), (2, "[::1]:7002".into())].into());
+        assert_eq!((setup.seeds, setup.cluster.as_str()), (None, "sixbells"));
+    }
+
+    #[test]
+    fn joining_node_gets_every_setting() {
+        let setup = setup(&[
+            ("PEERS", ""),
+            ("JOIN", "a:7001,b:7001"),
+            ("LISTEN", "0.0.0.0:7001"),
+            ("ADVERTISE", "d:7001"),
+            ("ADMIN", "127.0.0.1:9001"),
+            ("ADMIN_NAME", "d.example.com, d"),
+            ("CLUSTER", "bank"),
+        ]);
+
+        assert_eq!(setup.seeds.unwrap(), ["a:7001", "b:7001"]);
+        assert_eq!(setup.listen.unwrap(), "0.0.0.0:7001");
+        assert_eq!(setup.advertise.unwrap(), "d:7001");
+        assert_eq!(setup.admin_addr.unwrap(), "127.0.0.1:9001");
+        assert_eq!(setup.admin_host_names, ["d.example.com", "d"]);
+        assert_eq!(setup.cluster, "bank");
+    }
+
+    #[test]
+    fn errors_name_the_variable_and_its_format() {
+        for (name, value, expected) in [
+            ("NODE", "", "not set. Set it to this node's ID"),
+            ("NODE", "bank-1", "\"bank-1\" is not a node ID"),
+            ("DATA_DIR", "", "not set"),
+            ("PEERS", "", "such as 1=a:7001,"),
+            ("PEERS", "2=b:7001", "does not list node 1"),
+            ("PEERS", "a:7001", "has no node ID"),
+            ("PEERS", "1=a", "has no port"),
+            ("PEERS", "1=a:7001,1=b:7001", "node 1 twice"),
+            ("JOIN", "b:7001", "Set only one"),
+            ("JOIN", "http://b:7001", "is a URL"),
+            ("ADVERTISE", "a:7001", "Set only one"),
+            ("LISTEN", "7001", "has no host"),
+            ("ADMIN", "localhost", "has no port"),
+        ] {
+            let error = read(&[(name, value)]).unwrap_err().to_string();
+            assert!(error.contains(&format!("SIXBELLS_{name}")), "{error}");
+            assert!(error.contains(expected), "{error}");
+        }
+
+        let error = read(&[("PEERS", ""), ("JOIN", "b:7001")]).unwrap_err().to_string();
+        assert!(error.contains("SIXBELLS_LISTEN: it is not set"), "{error}");
+    }
+
+    #[test]
+    fn secret_that_cannot_be_used_is_an_error_that_hides_its_value() {
+        let error = read(&[("SECRET", "hunter2")]).unwrap_err().to_string();
+
+        let expected = if cfg!(feature = "tls") { "is not a file" } else { "`tls` feature" };
+        assert!(error.contains("SIXBELLS_SECRET") && error.contains(expected), "{error}");
+        assert!(!error.contains("hunter2"), "{error}");
+    }
+
+    #[cfg(feature = "tls")]
+    #[test]
+    fn secret_is_read_from_its_file() {
+        use std::io::Write;
+
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(crate::Secret::generate().to_text().as_bytes()).unwrap();
+
+        assert!(setup(&[("SECRET", file.path().to_str().unwrap())]).encryption.is_some());
+    }
+
+    #[test]
+    fn cluster_name_may_include_the_shard_suffix() {
+        let shard_3_of = |name| {
+            let builder = read(&[("CLUSTER", name)]).unwrap().group(3, 8);
+            builder.into_parts(Mode::Strong).map(|(setup, _)| setup.cluster)
+        };
+
+        assert_eq!(shard_3_of("bank").unwrap(), "bank-3-of-8");
+        assert_eq!(shard_3_of("bank-3-of-8").unwrap(), "bank-3-of-8");
+        let error = shard_3_of("bank-2-of-8").unwrap_err().to_string();
+        assert!(error.contains("SIXBELLS_CLUSTER"), "{error}");
+    }
+}
