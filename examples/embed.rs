@@ -3,28 +3,19 @@
 //! A three-node cluster uses the same API: list three peers, and run one process for each.
 
 use serde::{Deserialize, Serialize};
-use sixbells::{Node, StateMachine};
+use sixbells::Node;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Counter(u64);
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-enum Command {
-    Add(u64),
-}
-
-impl StateMachine for Counter {
-    type Command = Command;
-    type Response = u64;
-    type Query = ();
-    type Answer = u64;
-
-    fn apply(&mut self, Command::Add(n): Command) -> u64 {
+#[sixbells::state_machine]
+impl Counter {
+    pub fn add(&mut self, n: u64) -> u64 {
         self.0 = self.0.saturating_add(n);
         self.0
     }
 
-    fn query(&self, (): ()) -> u64 {
+    pub fn get(&self) -> u64 {
         self.0
     }
 }
@@ -36,10 +27,10 @@ async fn main() -> anyhow::Result<()> {
         .peers([(1, "127.0.0.1:7001")])
         .start()
         .await?;
-    let counter = node.handle();
+    let counter = CounterHandle::from(node.handle());
 
-    println!("write -> {}", counter.write(Command::Add(3)).await?);
-    println!("read  -> {}", counter.read(()).await?);
+    println!("write -> {}", counter.add(3).await?);
+    println!("read  -> {}", counter.get().await?);
 
     node.shutdown().await;
     Ok(())

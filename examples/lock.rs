@@ -9,17 +9,16 @@
 //! (Kleppmann, "How to do distributed locking", 2016).
 //!
 //! Leases expire automatically. All nodes see the same cluster time ([`At::time`]), and the state
-//! machine schedules its next expiry with [`StateMachine::due`].
+//! machine schedules its next expiry with `due`.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use sixbells::{At, Node, StateMachine, Time};
+use sixbells::{At, Node, Time};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Locks {
     held: BTreeMap<String, Grant>,
-    last_token: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -29,52 +28,39 @@ struct Grant {
     ends: Time,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-enum Command {
-    /// Acquires a lock for the duration of `lease`.
-    Acquire { lock: String, holder: String, lease: Duration },
-    /// Releases a lock. Has no effect if the token is stale.
-    Release { lock: String, token: u64 },
-}
+#[sixbells::state_machine]
+impl Locks {
+    /// Acquires a lock for the duration of `lease`. Returns a fencing token, or the grant of the
+    /// current holder.
+    pub fn acquire(
+        &mut self,
+        lock: &str,
+        holder: &str,
+        lease: Duration,
+        at: &At,
+    ) -> Result<u64, Grant> {
+        if let Some(grant) = self.held.get(lock).filter(|grant| grant.holder != holder) {
+            return Err(grant.clone());
+        }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-enum Response {
-    Granted { token: u64 },
-    HeldBy(Grant),
-    Released(bool),
-}
-
-impl StateMachine for Locks {
-    type Command = Command;
-    type Response = Response;
-    type Query = String;
-    type Answer = Option<Grant>;
-
-    fn apply(&mut self, command: Command) -> Response {
-        self.apply_at(command, &At::default())
+        // A plain counter would reissue tokens after a restore from backup.
+        let token = at.order();
+        let grant = Grant { holder: holder.to_owned(), token, ends: at.time() + lease };
+        self.held.insert(lock.to_owned(), grant);
+        Ok(token)
     }
 
-    fn apply_at(&mut self, command: Command, at: &At) -> Response {
-        match command {
-            Command::Acquire { lock, holder, lease } => {
-                if let Some(grant) = self.held.get(&lock).filter(|grant| grant.holder != holder) {
-                    return Response::HeldBy(grant.clone());
-                }
-
-                // A plain counter would reissue tokens after a restore from backup.
-                self.last_token = at.order().max(self.last_token + 1);
-                let grant = Grant { holder, token: self.last_token, ends: at.time() + lease };
-                self.held.insert(lock, grant);
-                Response::Granted { token: self.last_token }
-            }
-            Command::Release { lock, token } => {
-                let current = self.held.get(&lock).is_some_and(|grant| grant.token == token);
-                if current {
-                    self.held.remove(&lock);
-                }
-                Response::Released(current)
-            }
+    /// Releases a lock. Returns `false` if the token is stale.
+    pub fn release(&mut self, lock: &str, token: u64) -> bool {
+        let is_current = self.held.get(lock).is_some_and(|grant| grant.token == token);
+        if is_current {
+            self.held.remove(lock);
         }
+        is_current
+    }
+
+    pub fn grant(&self, lock: &str) -> Option<Grant> {
+        self.held.get(lock).cloned()
     }
 
     fn due(&self) -> Option<Time> {
@@ -83,10 +69,6 @@ impl StateMachine for Locks {
 
     fn tick(&mut self, at: &At) {
         self.held.retain(|_, grant| grant.ends > at.time());
-    }
-
-    fn query(&self, lock: String) -> Option<Grant> {
-        self.held.get(&lock).cloned()
     }
 }
 
@@ -111,26 +93,20 @@ impl Storage {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let node = Node::<Locks>::in_memory().await?;
-    let locks = node.handle();
+    let locks = LocksHandle::from(node.handle());
     let lease = Duration::from_secs(1);
-    let acquire =
-        |holder: &str| Command::Acquire { lock: "report".into(), holder: holder.into(), lease };
 
-    let first = locks.write(acquire("ada")).await?;
+    let first = locks.acquire("report", "ada", lease).await?;
     println!("ada requests the lock: {first:?}");
-    println!("bob requests the lock: {:?}", locks.write(acquire("bob")).await?);
+    println!("bob requests the lock: {:?}", locks.acquire("report", "bob", lease).await?);
 
     println!("(ada is paused, and her lease expires)");
-    let second = loop {
-        match locks.write(acquire("bob")).await? {
-            Response::HeldBy(_) => {}
-            granted => break granted,
-        }
-    };
+    let mut grant = locks.grant("report").watch();
+    while grant.next().await?.is_some() {}
+    let second = locks.acquire("report", "bob", lease).await?;
     println!("bob retries:           {second:?}");
 
-    let (Response::Granted { token: ada }, Response::Granted { token: bob }) = (first, second)
-    else {
+    let (Ok(ada), Ok(bob)) = (first, second) else {
         anyhow::bail!("expected both lock requests to be granted");
     };
     let mut storage = Storage::default();
@@ -139,9 +115,9 @@ async fn main() -> anyhow::Result<()> {
     println!("ada resumes and writes with stale token {ada}: {accepted}");
     anyhow::ensure!(!accepted && storage.lines == ["bob's report"], "a fenced write went through");
 
-    let released = locks.write(Command::Release { lock: "report".into(), token: ada }).await?;
-    println!("ada releases with her old token: {released:?}");
-    anyhow::ensure!(released == Response::Released(false), "ada released bob's lock");
+    let released = locks.release("report", ada).await?;
+    println!("ada releases with her old token: {released}");
+    anyhow::ensure!(!released, "ada released bob's lock");
 
     node.shutdown().await;
     Ok(())

@@ -1,10 +1,10 @@
 //! A strongly consistent replicated state machine that you embed in your service.
 //!
-//! You implement [`StateMachine`], a trait with two required methods. sixbells replicates it with
-//! Raft and provides the write-ahead log, snapshots, networking, membership changes and client
-//! retries. The cluster stays available as long as a majority (quorum) of its voters can
-//! communicate. An optional [eventually consistent mode](EventualNode) accepts writes on any node,
-//! even during a network partition.
+//! You write your state as a struct with plain methods, and mark them with [`state_machine`].
+//! sixbells replicates the state with Raft and provides the write-ahead log, snapshots, networking,
+//! membership changes and client retries. The cluster stays available as long as a majority
+//! (quorum) of its voters can communicate. An optional [eventually consistent mode](EventualNode)
+//! accepts writes on any node, even during a network partition.
 //!
 //! # Example
 //!
@@ -12,28 +12,19 @@
 //!
 //! ```no_run
 //! use serde::{Deserialize, Serialize};
-//! use sixbells::{Node, StateMachine};
+//! use sixbells::Node;
 //!
 //! #[derive(Clone, Default, Serialize, Deserialize)]
 //! struct Counter(u64);
 //!
-//! #[derive(Clone, Debug, Serialize, Deserialize)]
-//! enum Command {
-//!     Add(u64),
-//! }
-//!
-//! impl StateMachine for Counter {
-//!     type Command = Command;
-//!     type Response = u64;
-//!     type Query = ();
-//!     type Answer = u64;
-//!
-//!     fn apply(&mut self, Command::Add(n): Command) -> u64 {
+//! #[sixbells::state_machine]
+//! impl Counter {
+//!     pub fn add(&mut self, n: u64) -> u64 {
 //!         self.0 = self.0.saturating_add(n);
 //!         self.0
 //!     }
 //!
-//!     fn query(&self, (): ()) -> u64 {
+//!     pub fn get(&self) -> u64 {
 //!         self.0
 //!     }
 //! }
@@ -45,10 +36,10 @@
 //!         .peers([(1, "127.0.0.1:7001")])
 //!         .start()
 //!         .await?;
-//!     let counter = node.handle();
+//!     let counter = CounterHandle::from(node.handle());
 //!
-//!     println!("write -> {}", counter.write(Command::Add(3)).await?);
-//!     println!("read  -> {}", counter.read(()).await?);
+//!     println!("write -> {}", counter.add(3).await?);
+//!     println!("read  -> {}", counter.get().await?);
 //!
 //!     node.shutdown().await;
 //!     Ok(())
@@ -59,8 +50,8 @@
 //!
 //! | Task | API |
 //! |---|---|
-//! | Define the state and its commands | [`StateMachine`] |
-//! | Start a node | [`Node::builder`], [`Builder`] |
+//! | Define the state and its commands | [`state_machine`], [`StateMachine`] |
+//! | Start a node | [`Node::builder`], [`Builder::from_env`] |
 //! | Serve until a signal or a fault | [`Node::run_until`] |
 //! | Read and write in the node's process | [`Handle`] |
 //! | Read and write from another process | [`Client`] |
@@ -72,7 +63,7 @@
 //! | Tune limits and timeouts | [`Config`], [`ClientConfig`] |
 //! | Handle errors | [`Error`], [`ErrorCode`], [`Refusal`] |
 //! | Accept writes during a partition | [`Builder::start_eventual`], [`EventualNode`] |
-//! | Test your request handlers | [`Node::in_memory`] |
+//! | Test your request handlers | [`Node::in_memory`], [`MemoryCluster`] |
 //! | Test with deterministic simulation | `sim::Test` in the `sixbells-jepsen` crate |
 //!
 //! The package includes a manual. Start with [`docs/tutorial.md`].

@@ -4,7 +4,7 @@
 
 mod tickets;
 
-pub use crate::tickets::{Command, Response, Tickets};
+pub use crate::tickets::*;
 
 #[cfg(doctest)]
 mod pages {

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use sixbells::StateMachine;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Tickets {
@@ -11,50 +10,34 @@ pub struct Tickets {
     pub seats: BTreeMap<u32, String>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Command {
-    Reserve { seat: u32, customer: String },
-    Cancel { seat: u32 },
-}
-
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Response {
-    Done,
+pub enum ReserveError {
     SeatTaken,
     TooManySeats,
 }
 
+#[sixbells::state_machine]
 impl Tickets {
+    pub fn reserve(&mut self, seat: u32, customer: &str) -> Result<(), ReserveError> {
+        if self.seats.contains_key(&seat) {
+            return Err(ReserveError::SeatTaken);
+        }
+        if self.held_by(customer) >= 2 {
+            return Err(ReserveError::TooManySeats);
+        }
+        self.seats.insert(seat, customer.to_owned());
+        Ok(())
+    }
+
+    pub fn cancel(&mut self, seat: u32) {
+        self.seats.remove(&seat);
+    }
+
+    pub fn holder(&self, seat: u32) -> Option<String> {
+        self.seats.get(&seat).cloned()
+    }
+
     pub fn held_by(&self, customer: &str) -> usize {
         self.seats.values().filter(|holder| *holder == customer).count()
-    }
-}
-
-impl StateMachine for Tickets {
-    type Command = Command;
-    type Response = Response;
-    type Query = u32; // A seat number.
-    type Answer = Option<String>; // The customer who holds that seat.
-
-    fn apply(&mut self, command: Command) -> Response {
-        match command {
-            Command::Reserve { seat, customer } => {
-                if self.seats.contains_key(&seat) {
-                    return Response::SeatTaken;
-                }
-                if self.held_by(&customer) >= 2 {
-                    return Response::TooManySeats;
-                }
-                self.seats.insert(seat, customer);
-            }
-            Command::Cancel { seat } => {
-                self.seats.remove(&seat);
-            }
-        }
-        Response::Done
-    }
-
-    fn query(&self, seat: u32) -> Option<String> {
-        self.seats.get(&seat).cloned()
     }
 }

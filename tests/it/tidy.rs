@@ -638,5 +638,6 @@ fn readme_and_crate_docs_match_the_embed_example() {
     let docs = lib.lines().filter_map(|line| line.strip_prefix("//!"));
     let docs: Vec<&str> = docs.map(|line| line.strip_prefix(' ').unwrap_or(line)).collect();
     assert!(docs.join("\n").contains(program.trim()), "src/lib.rs differs from examples/embed.rs");
-    assert!(example.lines().count() <= 60, "examples/embed.rs exceeds 60 lines");
+    let lines = program.lines().filter(|line| !line.is_empty()).count();
+    assert!(lines <= 27, "the README's program has {lines} non-blank lines");
 }
