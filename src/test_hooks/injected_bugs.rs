@@ -110,6 +110,8 @@ pub enum Bug {
     ReadPointSkipped,
     /// Forced recovery treats a live member as lost because it rejects the survivor's RPCs.
     RefusalIsLoss,
+    /// A forced recovery is offered and accepted beside a restored cluster.
+    RestoreOverlooked,
     /// A member uses its own application version instead of the one the cluster has agreed on.
     ReleaseAhead,
     /// A member accepts a notice of its removal from any cluster.

@@ -5,7 +5,8 @@
 //! warning names the affected members and the reason, or the setting to change. The checks do not
 //! influence elections.
 //!
-//! A forced recovery is suggested only if there is no sign that the unreachable members are alive.
+//! A forced recovery is suggested only if there is no sign that the unreachable members are alive,
+//! or that another cluster has taken their place.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,6 +26,10 @@ use crate::{
             liveness::{leader_timeout, round_trip_max},
         },
         raft::types::to_peer,
+        split_brain::{
+            identify::probe_lost_member,
+            rules::{RecoveryObstacle, recovery_obstacle},
+        },
     },
     transport::{Peer, RpcError},
     why::warnings::WarningKind,
@@ -150,6 +155,16 @@ impl<R: Runtime> HealthMonitor<R> {
             missing.join("; ")
         );
 
+        if let Some(addr) = self.find_other_cluster(&rtts).await {
+            let advice = format!(
+                "a member of another cluster with the same name runs at {addr}. If that cluster has \
+                 replaced this one, as after a restore, stop this node. To continue from this \
+                 node's data instead, stop that cluster first"
+            );
+            self.report_cache.set_suggested_recovery(None);
+            return self.ctx.warnings.raise_with_advice(WarningKind::NoLeader, text, Some(advice));
+        }
+
         let last = self.ctx.log.upgrade().and_then(|log| log.state().last);
         let has_moved = self.ctx.changed_address().is_some() || self.has_stale_address().await;
         let recovery = presumed_lost(&rtts, has_moved).zip(last);
@@ -177,6 +192,23 @@ impl<R: Runtime> HealthMonitor<R> {
 
         self.report_cache.set_suggested_recovery(recovery);
         self.ctx.warnings.raise_with_advice(WarningKind::NoLeader, text, advice);
+    }
+
+    /// Returns the address of a voter at which a member of another cluster responds instead.
+    async fn find_other_cluster(&self, rtts: &BTreeMap<u64, RttResult>) -> Option<String> {
+        let cluster_id = self.ctx.cluster_meta.cluster_id();
+        let probes = rtts.iter().map(async |(node, rtt)| {
+            let code = rtt.as_ref().err()?.fact;
+            if !matches!(code, ErrorCode::OtherDisk | ErrorCode::OtherNode) {
+                return None;
+            }
+            let member = self.ctx.voter(*node)?;
+            let addr = self.ctx.transport.resolve(*node, &member.addr);
+            let probe = probe_lost_member::<R>(&*self.ctx.transport, *node, &addr).await;
+            let obstacle = recovery_obstacle(cluster_id, &member, &probe, false);
+            (obstacle == Some(RecoveryObstacle::OtherCluster)).then_some(addr)
+        });
+        join_all(probes).await.into_iter().flatten().next()
     }
 
     /// Returns the live leader that the reachable voters report in their latest term.

@@ -7,7 +7,8 @@
 //! # Invariants
 //!
 //! - Recovery is rejected if a member that was declared lost responds, even by rejecting the
-//!   connection. If a majority later turns out to be alive, split-brain detection takes over.
+//!   connection, or if a member of another cluster has its address. If a majority later turns out
+//!   to be alive, split-brain detection takes over.
 //! - Recovery is idempotent: afterwards, the lost nodes are not members and there is nothing to do.
 //! - The new cluster has a new ID and marks all other members as removed, so an old disk that
 //!   reappears is rejected.
@@ -15,19 +16,15 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use openraft::{EntryPayload, Membership, alias::StoredMembershipOf};
 
 use super::index_bump::first_log_id_after_restore;
 use crate::{
-    compat::protocol_version,
     error::{Error, StartError},
-    error_code::ErrorCode,
-    runtime::{Instant, Runtime},
+    runtime::Runtime,
     status::strong::Member,
     storage::{
         ClusterMeta, Identity, LogStore, Peers, PreviousCluster, SnapshotFile, SnapshotStore,
@@ -40,16 +37,15 @@ use crate::{
             types::{TypeConfig, log_id_to_raft, to_entry},
         },
         shared::{INDEX_BUMP, clock::wall_clock_ms},
-        split_brain::rules::{LostMemberProbe, liveness_evidence},
+        split_brain::{
+            identify::probe_lost_member,
+            rules::{RecoveryObstacle, recovery_obstacle},
+        },
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::{ANY_CLUSTER_ID, Kind, Lane, Message, Peer, Transport, rpc::NodeInfo, versioned},
+    transport::Transport,
     types::{ids::LogId, text::format_list},
 };
-
-/// The timeout and number of attempts for probing a lost member, which may only be slow.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-const PROBE_ATTEMPTS: u32 = 3;
 
 /// How much of the log to read at a time.
 const LOG_READ_BYTES: u64 = 1 << 20;
@@ -120,18 +116,17 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
             cluster_meta.peers.get(node).filter(|configured| **configured != member.addr);
         for addr in [Some(&member.addr), configured].into_iter().flatten() {
             let probe = probe_lost_member::<R>(transport, *node, addr).await;
-            if let Some(evidence) = liveness_evidence(member, &probe, reassigned.contains(node)) {
-                return Some(format!("node {node} is not lost: {evidence}. Its address is {addr}"));
+            let is_reassigned = reassigned.contains(node);
+            if let Some(obstacle) =
+                recovery_obstacle(cluster_meta.cluster_id(), member, &probe, is_reassigned)
+            {
+                return Some(describe_obstacle(obstacle, *node, addr));
             }
         }
         None
     });
-    if let Some(alive) = join_all(probes).await.into_iter().flatten().next() {
-        return Err(StartError::Config(format!(
-            "recover: {alive}. Stop that node permanently first, or omit it from the list of lost \
-             nodes. If you are sure that a different node now uses that address, append `!` to \
-             the lost node's ID, as in `2!`"
-        )));
+    if let Some(obstacle) = join_all(probes).await.into_iter().flatten().next() {
+        return Err(StartError::Config(format!("recover: {obstacle}")));
     }
 
     let local = members.get(&identity.node).cloned().unwrap_or_default();
@@ -194,44 +189,29 @@ pub(crate) async fn finish_forced_recovery<R: Runtime>(
     cluster_meta.join::<R>(cluster_id).await.map_err(write_error)
 }
 
-/// Probes a member that the operator has declared lost.
-async fn probe_lost_member<R: Runtime>(
-    transport: &dyn Transport,
-    node_id: u64,
-    addr: &str,
-) -> LostMemberProbe {
-    let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
-    let mut code = ErrorCode::Unknown;
-    for _ in 0..PROBE_ATTEMPTS {
-        let next_attempt_at = R::Instant::now() + PROBE_TIMEOUT;
-        // A probe has no request ID. Its `request` field carries this build's protocol version.
-        let probe = Message {
-            kind: Kind::Probe,
-            request: protocol_version::REQUEST_HEADER,
-            body: Bytes::new(),
-        };
-
-        match transport
-            .call_explained(ANY_CLUSTER_ID, &peer, Lane::Control, probe, PROBE_TIMEOUT)
-            .await
-        {
-            Ok(reply) => match versioned::read_reply::<NodeInfo>(&reply) {
-                Ok(NodeInfo { disk_id: disk, .. }) => {
-                    return LostMemberProbe::Responded { disk_id: disk };
-                }
-                Err(_) => return LostMemberProbe::Failed(ErrorCode::Refused),
-            },
-            Err(error) => code = error.fact,
+/// Explains why `node`, whose address is `addr`, cannot be treated as lost.
+fn describe_obstacle(obstacle: RecoveryObstacle, node: u64, addr: &str) -> String {
+    let stop_it = "Stop that node permanently first, or omit it from the list of lost nodes";
+    let or_override = format!(
+        "If you are sure that an unrelated node now uses that address, append `!` to the lost \
+         node's ID, as in `{node}!`"
+    );
+    match obstacle {
+        RecoveryObstacle::Responds => {
+            format!("node {node} is not lost: it responds. Its address is {addr}. {stop_it}")
         }
-
-        // Retry inconclusive failures: DNS may have failed briefly, or a proxy may have responded.
-        if !matches!(code, ErrorCode::Unknown | ErrorCode::NameNotFound | ErrorCode::NotANode) {
-            break;
-        }
-        // Wait out the transport's reconnect backoff, during which calls fail without an attempt.
-        R::sleep_until(next_attempt_at).await;
+        RecoveryObstacle::Rejects => format!(
+            "node {node} is not lost: it rejects this node's connections (check that both have the \
+             same secret and cluster name, and valid certificates). Its address is {addr}. \
+             {stop_it}. {or_override}"
+        ),
+        RecoveryObstacle::OtherCluster => format!(
+            "a member of another cluster with the same name runs at {addr}, the address of node \
+             {node}. After a recovery, both clusters would accept writes. If that cluster has \
+             replaced this one, as after a restore, leave this node stopped. To continue from this \
+             node's data instead, stop that cluster first. {or_override}"
+        ),
     }
-    LostMemberProbe::Failed(code)
 }
 
 /// Whether a recovery has already run on a log that used to end at `old_last` and now ends at

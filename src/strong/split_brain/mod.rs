@@ -27,6 +27,8 @@
 //! # Invariants
 //!
 //! - Fenced requests are rejected before they are proposed, so the error is definite.
+//! - A forced recovery is neither offered nor accepted beside another cluster that runs at the lost
+//!   members' addresses. That cluster has other disks, so no fence would go up afterwards.
 //! - A recovered node accepts no writes before its first check. It may have stopped because of a
 //!   split brain, and then been restarted.
 //! - A node that bootstrapped alone and was fenced restarts fenced.
@@ -35,4 +37,5 @@
 
 pub(super) mod fence;
 pub(super) mod guard;
+pub(super) mod identify;
 pub(super) mod rules;

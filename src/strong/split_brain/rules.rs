@@ -7,7 +7,8 @@
 //! # Rules
 //!
 //! - A member that rejects a connection counts as alive and blocks a forced recovery, unless the
-//!   operator states that another node now has its address.
+//!   operator states that another node now has its address. So does a member of another cluster
+//!   at that address, but not an empty node.
 //! - The original is serving if one of its members, still on the same disk, belongs to it and
 //!   follows a leader with a quorum. The fork polls those members and they notify the fork, because
 //!   the network may work in only one direction.
@@ -126,33 +127,49 @@ impl AccidentalBootstrap {
 /// The result of probing a member that the operator has declared lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LostMemberProbe {
-    /// A node responded with this disk ID.
-    Responded { disk_id: u64 },
+    /// A node responded. It has no `cluster_id` if it is not initialized.
+    Responded { disk_id: u64, cluster_id: Option<u64> },
     /// The probe failed with this error code.
     Failed(ErrorCode),
 }
 
-/// Returns the evidence that a member is still alive, if any, as a clause for an error message.
+/// Why a forced recovery must not treat a member as lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RecoveryObstacle {
+    /// The member responds from its own disk.
+    Responds,
+    /// A node rejects connections at the member's address.
+    Rejects,
+    /// A member of another cluster runs at that address.
+    OtherCluster,
+}
+
+/// Decides whether `probe` rules out a forced recovery of cluster `cluster_id` without `member`.
 ///
-/// `is_addr_reassigned` means that the operator knows that the node rejecting connections at this
-/// address is not the member.
-pub(crate) fn liveness_evidence(
+/// `is_addr_reassigned` means that the operator knows that the node at this address is unrelated.
+pub(crate) fn recovery_obstacle(
+    cluster_id: u64,
     member: &Member,
     probe: &LostMemberProbe,
     is_addr_reassigned: bool,
-) -> Option<&'static str> {
-    match probe {
-        LostMemberProbe::Responded { disk_id: disk } if *disk == member.disk => Some("it responds"),
+) -> Option<RecoveryObstacle> {
+    match *probe {
+        LostMemberProbe::Responded { disk_id, .. } if disk_id == member.disk => {
+            Some(RecoveryObstacle::Responds)
+        }
+        _ if is_addr_reassigned => None,
+        // Clusters that predate cluster IDs all have ID 0, so it does not identify this one.
+        // Injected bug `RestoreOverlooked`: treat a member of another cluster as an empty node.
+        LostMemberProbe::Responded { cluster_id: Some(other), .. }
+            if (other != cluster_id || other == 0) && !bug_injected(Bug::RestoreOverlooked) =>
+        {
+            Some(RecoveryObstacle::OtherCluster)
+        }
         // Injected bug `RefusalIsLoss`: treat a member that rejects connections as lost.
         LostMemberProbe::Failed(code)
-            if code.peer_may_be_alive()
-                && !is_addr_reassigned
-                && !bug_injected(Bug::RefusalIsLoss) =>
+            if code.peer_may_be_alive() && !bug_injected(Bug::RefusalIsLoss) =>
         {
-            Some(
-                "it rejects this node's connections (check that both have the same secret and \
-                 cluster name, and valid certificates)",
-            )
+            Some(RecoveryObstacle::Rejects)
         }
         LostMemberProbe::Responded { .. } | LostMemberProbe::Failed(_) => None,
     }
@@ -336,9 +353,8 @@ mod tests {
     fn member_that_rejects_connections_is_not_lost() {
         let member = &original_cluster().members[&2];
         let is_lost = |probe, is_addr_reassigned| {
-            liveness_evidence(member, &probe, is_addr_reassigned).is_none()
+            recovery_obstacle(ORIGINAL, member, &probe, is_addr_reassigned).is_none()
         };
-        assert!(!is_lost(LostMemberProbe::Responded { disk_id: 12 }, true));
         for rejection in [
             ErrorCode::Refused,
             ErrorCode::OtherSecret,
@@ -352,7 +368,6 @@ mod tests {
             is_lost(LostMemberProbe::Failed(ErrorCode::Refused), true),
             "the operator can override"
         );
-        assert!(is_lost(LostMemberProbe::Responded { disk_id: 99 }, false), "its disk is gone");
         for failure in [
             ErrorCode::OtherNode,
             ErrorCode::OtherDisk,
@@ -362,6 +377,22 @@ mod tests {
         ] {
             assert!(is_lost(LostMemberProbe::Failed(failure), false), "{failure:?}");
         }
+    }
+
+    #[test]
+    fn operator_can_override_another_cluster_but_not_the_member_itself() {
+        let member = &original_cluster().members[&2];
+        let obstacle = |disk_id, cluster_id, is_addr_reassigned| {
+            let probe = LostMemberProbe::Responded { disk_id, cluster_id };
+            recovery_obstacle(ORIGINAL, member, &probe, is_addr_reassigned)
+        };
+
+        assert_eq!(obstacle(99, Some(FORK), false), Some(RecoveryObstacle::OtherCluster));
+        assert_eq!(obstacle(99, Some(FORK), true), None);
+        assert_eq!(obstacle(12, Some(ORIGINAL), true), Some(RecoveryObstacle::Responds));
+        assert_eq!(obstacle(12, Some(FORK), true), Some(RecoveryObstacle::Responds));
+        assert_eq!(obstacle(99, None, false), None, "an empty node");
+        assert_eq!(obstacle(13, Some(ORIGINAL), false), None, "node 3 has taken the address");
     }
 
     #[test]

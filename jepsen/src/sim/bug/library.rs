@@ -50,6 +50,13 @@ fn restore_after_clock_skew(plan: &mut Plan) {
     );
 }
 
+fn restore_beside_added_member(plan: &mut Plan) {
+    set_operator_actions(
+        plan,
+        &[OperatorAction::Add, OperatorAction::Backup, OperatorAction::Restore(0, true)],
+    );
+}
+
 fn recover_while_partitioned(plan: &mut Plan) {
     set_operator_actions(
         plan,
@@ -297,6 +304,8 @@ bugs! { STRONG Strong:
         "both sides of a split brain keep acknowledging writes";
     "refusal-is-loss" Bug::Library(Lib::RefusalIsLoss), 20, &[3, 5], &[Kind::Schism], unchanged,
         "forced recovery treats peers that reject connections as lost";
+    "restore-overlooked" Bug::Library(Lib::RestoreOverlooked), 10, &[3], &[Kind::Order], restore_beside_added_member,
+        "a forced recovery is offered and accepted beside a restored cluster";
     "removal-believed" Bug::Library(Lib::RemovalBelieved), 20, &[3], &[Kind::Schism], unchanged,
         "a member obeys a removal notice from a different cluster";
     "data-forgotten" Bug::Library(Lib::DataForgotten), 10, &[3, 5], &[Kind::FreshStart], unchanged,

@@ -5,13 +5,14 @@
 //! failing sequence is shrunk like any other fault schedule.
 //!
 //! - `scenario` executes the actions, and `remediation` follows the recommendations of `sixbells
-//!   why`.
+//!   why`. After a restore, `old_node` does so on a member of the old cluster.
 //! - `checks` verifies the cluster after each action, and `external_client` does so from a client's
 //!   view.
 //! - `uniqueness` and `safety` hold the checks that need no running cluster.
 
 mod checks;
 mod external_client;
+mod old_node;
 mod remediation;
 mod safety;
 pub(crate) mod scenario;

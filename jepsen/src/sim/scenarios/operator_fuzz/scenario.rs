@@ -315,6 +315,9 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
                     .await;
                     self.safety.borrow_mut().set_inherited(self.current, commands);
                     world::reach("the operator restored a backup");
+                    if pace == Pace::Careful {
+                        self.follow_advice_on_old_node().await?;
+                    }
                 }
             }
             OperatorAction::Wipe(keep_others_running) => {

@@ -1,0 +1,76 @@
+//! Asks whichever node runs at an address who it is.
+//!
+//! The request names no disk ID, so a node of another cluster responds too. Unlike `Prober`, this
+//! records nothing about the node, and works before Raft has started.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::rules::LostMemberProbe;
+use crate::{
+    compat::protocol_version,
+    error_code::ErrorCode,
+    runtime::{Instant, Runtime},
+    transport::{ANY_CLUSTER_ID, Kind, Lane, Message, Peer, Transport, rpc::NodeInfo, versioned},
+};
+
+/// The timeout and number of attempts for probing a lost member, which may only be slow.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_ATTEMPTS: u32 = 3;
+
+/// Probes the node at `addr` once. If `node` is given, only a node with that ID responds.
+pub(in crate::strong) async fn identify(
+    transport: &dyn Transport,
+    node: Option<u64>,
+    addr: &str,
+    timeout: Duration,
+) -> Result<NodeInfo, ErrorCode> {
+    let peer = Peer { addr: addr.to_owned(), node, disk: None };
+    // A probe has no request ID. Its `request` field carries this build's protocol version.
+    let probe = Message {
+        kind: Kind::Probe,
+        request: protocol_version::REQUEST_HEADER,
+        body: Bytes::new(),
+    };
+
+    let call = transport.call_explained(ANY_CLUSTER_ID, &peer, Lane::Control, probe, timeout);
+    let reply = call.await.map_err(|error| error.fact)?;
+    versioned::read_reply(&reply).map_err(|_rejection| ErrorCode::Refused)
+}
+
+/// Finds out what runs at the address of a member that appears to be lost.
+pub(in crate::strong) async fn probe_lost_member<R: Runtime>(
+    transport: &dyn Transport,
+    node_id: u64,
+    addr: &str,
+) -> LostMemberProbe {
+    let mut code = ErrorCode::Unknown;
+    for _ in 0..PROBE_ATTEMPTS {
+        let next_attempt_at = R::Instant::now() + PROBE_TIMEOUT;
+        code = match identify(transport, Some(node_id), addr, PROBE_TIMEOUT).await {
+            Ok(info) => return responded(&info),
+            // A restored cluster may use the same machines with other node IDs.
+            Err(ErrorCode::OtherNode) => {
+                let info = identify(transport, None, addr, PROBE_TIMEOUT).await;
+                return info.map_or(LostMemberProbe::Failed(ErrorCode::OtherNode), |info| {
+                    responded(&info)
+                });
+            }
+            Err(code) => code,
+        };
+
+        // Retry inconclusive failures: DNS may have failed briefly, or a proxy may have responded.
+        if !matches!(code, ErrorCode::Unknown | ErrorCode::NameNotFound | ErrorCode::NotANode) {
+            break;
+        }
+        // Wait out the transport's reconnect backoff, during which calls fail without an attempt.
+        R::sleep_until(next_attempt_at).await;
+    }
+    LostMemberProbe::Failed(code)
+}
+
+fn responded(info: &NodeInfo) -> LostMemberProbe {
+    let cluster_id = info.initialized.then_some(info.cluster_id);
+    LostMemberProbe::Responded { disk_id: info.disk_id, cluster_id }
+}
