@@ -455,7 +455,7 @@ async fn diagnose(cluster: &AdminClient) -> anyhow::Result<Why> {
 
 async fn print_table(cli: &Cli, render: fn(&Why) -> String) -> anyhow::Result<u8> {
     let why = diagnose(&cli.cluster.connect()?).await?;
-    cli.print(&why, || render(&why))?;
+    cli.print(&why, || render(&why) + &render::not_shown(&why))?;
     Ok(if why.findings.is_empty() { 0 } else { PROBLEMS_FOUND })
 }
 
@@ -483,7 +483,7 @@ async fn watch(cli: &Cli) -> anyhow::Result<()> {
 fn render_watch(why: &Why) -> String {
     let first =
         why.findings.first().map(|finding| format!("\n{}\n", render::one_line(&finding.summary)));
-    format!("{}{}", render::status(why), first.unwrap_or_default())
+    format!("{}{}{}", render::status(why), render::not_shown(why), first.unwrap_or_default())
 }
 
 impl Cli {

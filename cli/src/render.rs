@@ -83,6 +83,22 @@ pub(crate) fn members(why: &Why) -> String {
     out
 }
 
+/// Names the nodes that the tables leave out, one per line.
+pub(crate) fn not_shown(why: &Why) -> String {
+    let mut out = String::new();
+    for other in &why.others {
+        let addr = one_line(other.addr().unwrap_or("an unknown address"));
+        let is_copy = why.reports.iter().any(|shown| shown.cluster_id == other.cluster_id);
+        let reason = if is_copy || other.cluster_id == 0 {
+            "a second process with this ID".to_owned()
+        } else {
+            format!("in another cluster, with ID {:016x}", other.cluster_id)
+        };
+        let _ = writeln!(out, "Not shown: node {} at {addr} ({reason}).", other.status.id);
+    }
+    out
+}
+
 /// Summarizes the findings in one sentence, which also explains the non-zero exit code.
 fn problems_found(count: usize) -> String {
     let noun = if count == 1 { "problem" } else { "problems" };
@@ -288,6 +304,22 @@ mod tests {
             "4     d:1      learner (joining)",
         ];
         assert_eq!(members(&diagnosis(10)).lines().collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn nodes_of_other_clusters_are_named() {
+        let mut why = diagnosis(10);
+        assert_eq!(not_shown(&why), "");
+
+        why.reports[0].cluster_id = 7;
+        why.others = vec![why.reports[0].clone(); 2];
+        why.others[0].moved_to = Some("copy:1".into());
+        why.others[1].cluster_id = 8;
+        let expected = [
+            "Not shown: node 1 at copy:1 (a second process with this ID).",
+            "Not shown: node 1 at a:1 (in another cluster, with ID 0000000000000008).",
+        ];
+        assert_eq!(not_shown(&why).lines().collect::<Vec<_>>(), expected);
     }
 
     #[test]

@@ -155,6 +155,9 @@ impl AdminClient {
     /// Diagnoses the cluster and suggests remedies, using reports from every member that is
     /// reachable directly or through another member.
     ///
+    /// If the addresses belong to several clusters, this describes the one with the most addresses,
+    /// or else the first. A finding names the others.
+    ///
     /// # Errors
     /// Returns [`Error::Unavailable`], with the reason for each address, if no member is reachable.
     pub async fn why(&self) -> Result<Why, Error> {
@@ -205,7 +208,7 @@ impl AdminClient {
 
     /// Fetches the diagnosis of the node at `addr`.
     async fn fetch_diagnosis(&self, addr: &str) -> Result<Why, Error> {
-        match read_self_describing_reply::<Why>(
+        let diagnosis = match read_self_describing_reply::<Why>(
             &self.query_node(addr, &StatusRequest::Diagnose, DIAGNOSIS_TIMEOUT).await?,
         ) {
             Err(Error::Refused(_)) => {
@@ -225,10 +228,11 @@ impl AdminClient {
                     },
                 );
                 let others = others.collect();
-                Ok(Why::from_reports(status.id, vec![Report::from_status(status)], others))
+                Why::from_reports(status.id, vec![Report::from_status(status)], others)
             }
-            diagnosis => diagnosis,
-        }
+            diagnosis => diagnosis?,
+        };
+        Ok(diagnosis.with_cluster_id(self.transport.cluster_of(&any_node_at(addr))))
     }
 
     /// Traces a request through the cluster. `request` is a request ID from an error or log line,

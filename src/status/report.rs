@@ -26,6 +26,16 @@ use crate::{
 pub struct Report {
     /// The member's status.
     pub status: Status,
+    /// The random ID that tells the member's cluster from others of the same name, or 0 if unknown.
+    #[serde(default)]
+    pub cluster_id: u64,
+    /// Identifies the member's process. It differs after each restart, and between copies of a data
+    /// directory. 0 if unknown.
+    #[serde(default)]
+    pub incarnation: u64,
+    /// The peers whose node ID and address now belong to another cluster, with that cluster's ID.
+    #[serde(default)]
+    pub in_other_cluster: BTreeMap<u64, u64>,
     /// The member's wall-clock time, in milliseconds since the Unix epoch.
     #[doc(alias = "wall_time")]
     #[serde(default)]
@@ -239,10 +249,20 @@ pub struct MemberWarning {
 }
 
 impl Report {
+    /// Returns the address that the member advertises, if it knows one.
+    pub fn addr(&self) -> Option<&str> {
+        let Status { id, voters, learners, .. } = &self.status;
+        let recorded = voters.get(id).or(learners.get(id)).map(|member| &member.addr);
+        self.moved_to.as_ref().or(recorded).or(self.peers.get(id)).map(String::as_str)
+    }
+
     /// Creates a report with only a status, which is all that older builds can provide.
     pub(crate) fn from_status(status: Status) -> Self {
         Self {
             status,
+            cluster_id: 0,
+            incarnation: 0,
+            in_other_cluster: BTreeMap::new(),
             date_ms: 0,
             ahead_ms: 0,
             up_ms: 0,

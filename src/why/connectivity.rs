@@ -210,7 +210,7 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
         .voters
         .iter()
         .copied()
-        .filter(is_unreachable)
+        .filter(|node| is_unreachable(node) && !view.in_other_cluster.contains_key(node))
         .partition(|node| has_tls_failure(view, *node));
     // Other rules cover voters that are reachable but have stopped, or that reject TLS.
     if missing.is_empty() || view.live_voter_count() + tls_failing.len() >= view.quorum_size() {
@@ -259,6 +259,10 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
 
 /// Returns the forced-recovery instructions for the survivor with the most up-to-date log.
 pub(super) fn recovery_instructions(view: &ClusterView<'_>) -> Vec<String> {
+    if !view.in_other_cluster.is_empty() {
+        return Vec::new();
+    }
+
     let candidates = view
         .reports
         .iter()
@@ -409,6 +413,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
         may_have_moved
             || view.replay_entries_left(node).is_some()
             || view.lost_disks.contains_key(&node)
+            || view.in_other_cluster.contains_key(&node)
             || view.stopped.contains_key(&node)
             || has_tls_failure(view, node)
     };

@@ -11,6 +11,7 @@
 //! [`docs/runbook.md`]: https://docs.rs/crate/sixbells/latest/source/docs/runbook.md
 
 mod advice;
+mod clusters;
 mod connectivity;
 mod eventual_rules;
 pub(crate) mod finding;
@@ -62,18 +63,44 @@ pub struct Why {
     /// The status of each reachable member in eventual mode. Empty in strong mode.
     #[serde(default)]
     pub replicas: Vec<EventualStatus>,
+    /// The reports that are not part of the cluster described here: those of another cluster with
+    /// the same name, or of a second process with a member's ID. Empty in eventual mode.
+    #[serde(default)]
+    pub others: Vec<Report>,
 }
 
 impl Why {
-    /// Diagnoses a strong-mode cluster from the collected reports.
+    /// Diagnoses a strong-mode cluster from the collected reports, starting with the collector's.
     pub(crate) fn from_reports(
+        collector_id: u64,
+        reports: Vec<Report>,
+        unreachable: BTreeMap<u64, UnreachableMember>,
+    ) -> Self {
+        let (reports, others) = clusters::split(reports);
+        Self::from_one_cluster(collector_id, reports, unreachable, others)
+    }
+
+    /// Diagnoses the cluster that `reports` belong to, and names the `others`.
+    fn from_one_cluster(
         collector_id: u64,
         mut reports: Vec<Report>,
         unreachable: BTreeMap<u64, UnreachableMember>,
+        others: Vec<Report>,
     ) -> Self {
         reports.sort_by_key(|report| report.status.id);
-        let findings = strong_rules::diagnose(&reports, &unreachable);
-        Self { from: collector_id, findings, reports, silent: unreachable, replicas: Vec::new() }
+        let others = clusters::without_repeats(&reports, others);
+
+        let mut findings = strong_rules::diagnose(&reports, &unreachable);
+        let view = view::ClusterView::new(&reports, &unreachable);
+        clusters::report_others(&view, &others, &mut findings);
+        Self {
+            from: collector_id,
+            findings,
+            reports,
+            silent: unreachable,
+            others,
+            ..Self::default()
+        }
     }
 
     /// Diagnoses an eventual-mode cluster from the collected statuses.
@@ -84,13 +111,20 @@ impl Why {
     ) -> Self {
         replicas.sort_by_key(|replica| replica.id);
         let findings = eventual_rules::diagnose(&replicas, &unreachable);
-        Self { from: collector_id, findings, reports: Vec::new(), silent: unreachable, replicas }
+        Self { from: collector_id, findings, silent: unreachable, replicas, ..Self::default() }
     }
 
     /// Merges the data collected by two nodes and recomputes the findings.
     ///
-    /// A member counts as unreachable only if neither node reached it.
+    /// A member counts as unreachable only if neither node reached it. If `other` describes another
+    /// cluster, or a copy of this one, its reports become [`others`](Self::others).
     pub fn merge(self, other: Self) -> Self {
+        let mut others = [self.others, other.others].concat();
+        if clusters::are_separate(&self.reports, &other.reports) {
+            others.extend(other.reports);
+            return Self::from_one_cluster(self.from, self.reports, self.silent, others);
+        }
+
         let mut reports = self.reports;
         let mut unreachable = self.silent;
         let mut replicas = self.replicas;
@@ -116,10 +150,23 @@ impl Why {
         unreachable.retain(|node, _| replicas.iter().all(|replica| replica.id != *node));
 
         if replicas.is_empty() {
-            Self::from_reports(self.from, reports, unreachable)
+            Self::from_one_cluster(self.from, reports, unreachable, others)
         } else {
             Self::from_replicas(self.from, replicas, unreachable)
         }
+    }
+
+    /// Fills in the cluster ID, which older builds send only in their handshake.
+    pub(crate) fn with_cluster_id(mut self, cluster_id: u64) -> Self {
+        for report in self.reports.iter_mut().filter(|report| report.cluster_id == 0) {
+            report.cluster_id = cluster_id;
+        }
+        self
+    }
+
+    /// Returns the ID of a cluster in eventual mode, once it has one.
+    fn eventual_cluster_id(&self) -> Option<u64> {
+        self.replicas.iter().map(|replica| replica.number).find(|id| *id != 0)
     }
 
     /// Returns the cluster's name.
@@ -174,30 +221,61 @@ impl Why {
     }
 }
 
-/// Keeps the diagnoses of the cluster that most addresses belong to, and returns a finding for the
-/// other addresses. They cannot be merged, because node IDs are unique only within a cluster.
-pub(crate) fn select_main_cluster(responses: Vec<(&String, Why)>) -> (Vec<Why>, Option<Finding>) {
-    let names = || responses.iter().map(|(_, diagnosis)| diagnosis.cluster_name());
-    // `max_by_key` returns the last maximum, so reverse to let the first address win a tie.
-    let most_common =
-        names().rev().max_by_key(|name| names().filter(|other| other == name).count());
-    let name = most_common.unwrap_or_default().to_owned();
-    let (selected, others): (Vec<_>, Vec<_>) =
-        responses.into_iter().partition(|(_, diagnosis)| diagnosis.cluster_name() == name);
-    let others = others
-        .iter()
-        .map(|(addr, diagnosis)| format!("{addr} is in {:?}", diagnosis.cluster_name()));
-    let others: Vec<String> = others.collect();
-    let mismatch = (!others.is_empty()).then(|| {
-        view::finding(
+/// Returns the diagnoses to merge, starting with the cluster that most addresses belong to. Those
+/// that [`Why::merge`] could not keep apart are replaced by findings: clusters with another name
+/// and, in eventual mode, with another ID.
+pub(crate) fn select_main_cluster(mut responses: Vec<(&String, Why)>) -> (Vec<Why>, Vec<Finding>) {
+    let mut findings = Vec::new();
+
+    let other_names =
+        drop_minority(&mut responses, |why| Some(format!("{:?}", why.cluster_name())));
+    if let Some((name, evidence)) = other_names {
+        findings.push(view::finding(
             Cause::NotAMember,
-            format!("The addresses belong to different clusters; only {name:?} is shown."),
-            others,
+            format!("The addresses belong to different clusters; only {name} is shown."),
+            evidence,
             "Query each cluster or shard separately. If a listed node should belong to this \
              cluster, correct its cluster name or group.",
-        )
+        ));
+    }
+
+    let other_ids = drop_minority(&mut responses, |why| {
+        why.eventual_cluster_id().map(|id| format!("cluster {id:016x}"))
     });
-    (selected.into_iter().map(|(_, diagnosis)| diagnosis).collect(), mismatch)
+    if let Some((id, evidence)) = other_ids {
+        findings.push(view::finding(
+            Cause::TwoClusters,
+            format!("Another cluster with the same name is running; only {id} is shown."),
+            evidence,
+            "Query each cluster separately. List each node in the `peers` of only one cluster, and \
+             give each cluster a unique name.",
+        ));
+    }
+
+    let mut diagnoses: Vec<Why> = responses.into_iter().map(|(_, why)| why).collect();
+    clusters::sort_main_cluster_first(&mut diagnoses);
+    (diagnoses, findings)
+}
+
+/// Drops the responses whose `label` differs from the most common one. If there were any, returns
+/// that label, and a line of evidence for each of them.
+fn drop_minority(
+    responses: &mut Vec<(&String, Why)>,
+    label: fn(&Why) -> Option<String>,
+) -> Option<(String, Vec<String>)> {
+    let labels: Vec<String> = responses.iter().filter_map(|(_, why)| label(why)).collect();
+    // `max_by_key` returns the last maximum, so reverse to let the first address win a tie.
+    let main = labels.iter().rev().max_by_key(|it| labels.iter().filter(|l| l == it).count())?;
+
+    let mut evidence = Vec::new();
+    responses.retain(|(addr, why)| match label(why) {
+        Some(other) if other != *main => {
+            evidence.push(format!("{addr} is in {other}"));
+            false
+        }
+        _ => true,
+    });
+    (!evidence.is_empty()).then(|| (main.clone(), evidence))
 }
 
 /// Returns a finding for the addresses at which the caller failed to reach running members. The

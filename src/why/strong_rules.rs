@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    advice, connectivity,
+    advice, clusters, connectivity,
     finding::{Finding, UnreachableMember},
     progress,
     roster::Roster,
@@ -53,7 +53,8 @@ const RECENT_SECONDS: usize = 10;
 
 type Rule = fn(&ClusterView<'_>) -> Vec<Finding>;
 
-const RULES: [Rule; 22] = [
+const RULES: &[Rule] = &[
+    clusters::member_in_other_cluster,
     two_leaders,
     no_state_has_a_majority,
     node_stopped,
@@ -143,7 +144,7 @@ fn replacement_advice(view: &ClusterView<'_>, id: u64) -> String {
 }
 
 /// Detects two leaders whose quorums have no voter in common. Their clusters do not contact each
-/// other, so only a caller that asks both can tell.
+/// other, so only a caller that asks both can tell. Reports with a cluster ID never get this far.
 fn two_leaders(view: &ClusterView<'_>) -> Vec<Finding> {
     let Some(leader) = view.leader.map(|report| &report.status) else { return Vec::new() };
     let mut warnings = view.reports.iter().flat_map(|report| &report.troubles);
@@ -289,7 +290,7 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
 }
 
 /// Finds learners left over from an earlier cluster. They reject the current leader, because they
-/// know its node ID with a different disk ID.
+/// know its node ID with a different disk ID. Reports with a cluster ID never get this far.
 fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
     // Continue only if there is a leader and some member rejects its disk ID.
     view.leader.filter(|leader| view.lost_disks.contains_key(&leader.status.id))?;
@@ -331,7 +332,8 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     if let Some(leftover) = leftover_learners(view) {
         return vec![leftover];
     }
-    let lost = view.lost_disks.iter().map(|(node, message)| {
+    let lost = view.lost_disks.iter().filter(|(node, _)| !view.in_other_cluster.contains_key(node));
+    let lost = lost.map(|(node, message)| {
         let otherwise = if view.is_read_replica(*node) {
             format!(
                 "If that disk is lost, add a learner with a new ID (`sixbells members add \

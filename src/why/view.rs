@@ -29,6 +29,8 @@ pub(super) struct ClusterView<'a> {
     pub(super) leader_id: Option<u64>,
     /// Members that restarted without their data, each with the resulting handshake error.
     pub(super) lost_disks: BTreeMap<u64, String>,
+    /// Members whose node ID and address now belong to another cluster, with that cluster's ID.
+    pub(super) in_other_cluster: BTreeMap<u64, u64>,
     /// Members that the others cannot find because their address has changed.
     pub(super) moved: Vec<u64>,
     /// Members that have stopped, with the reason. If the process has exited, the reason comes from
@@ -65,6 +67,9 @@ impl<'a> ClusterView<'a> {
         // An error's `fact` is its code. `OtherDisk` means that the node has a new disk ID.
         let lost_disks = rpc_errors.filter(|(_, reason)| reason.fact == ErrorCode::OtherDisk);
         let lost_disks = lost_disks.map(|(node, reason)| (node, reason.text)).collect();
+
+        let in_other_cluster = reports.iter().flat_map(|report| report.in_other_cluster.clone());
+        let in_other_cluster = in_other_cluster.collect();
 
         let peer_reported = reports.iter().flat_map(Report::stopped_peers);
         let peer_reported = peer_reported.filter(|(node, _)| unreachable.contains_key(node));
@@ -104,6 +109,7 @@ impl<'a> ClusterView<'a> {
             leader,
             leader_id,
             lost_disks,
+            in_other_cluster,
             moved,
             stopped,
         }
@@ -174,6 +180,7 @@ impl<'a> ClusterView<'a> {
             self.report(**node).is_none()
                 && self.unreachable_code(**node) != ErrorCode::NotListening
                 && !self.lost_disks.contains_key(*node)
+                && !self.in_other_cluster.contains_key(*node)
                 && !self.stopped.contains_key(*node)
         };
         self.is_formed() && self.voters.iter().filter(may_run).count() >= self.quorum_size()

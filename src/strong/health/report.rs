@@ -26,6 +26,7 @@ use crate::{
         context::{cluster_view::Leader, liveness::round_trip_max},
         raft::types::to_peer,
         shared::clock::wall_clock_ms,
+        split_brain::identify::identify,
     },
     transport::{
         ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError, Transport,
@@ -78,7 +79,8 @@ impl<R: Runtime> HealthMonitor<R> {
             async { self.ctx.live_leader().is_none() && self.has_stale_address().await };
         let (rtts, has_stale_address) = join(join_all(rtts), has_stale_address).await;
         let rtts: BTreeMap<_, _> = rtts.into_iter().collect();
-        let one_way_leader = self.detect_one_way_leader(&rtts).await;
+        let (one_way_leader, in_other_cluster) =
+            join(self.detect_one_way_leader(&rtts), self.peers_in_other_cluster(&rtts)).await;
 
         let is_leader = matches!(self.ctx.leader(), Leader::Local);
         let members = self.ctx.membership();
@@ -97,6 +99,9 @@ impl<R: Runtime> HealthMonitor<R> {
         let status = self.status();
         let apply_lag = self.ctx.apply_lag();
         let report = Report {
+            cluster_id: self.ctx.cluster_meta.cluster_id(),
+            incarnation: self.ctx.cluster_meta.incarnation(),
+            in_other_cluster,
             date_ms: wall_clock_ms::<R>(),
             up_ms: self.ctx.stats.now_us() / 1_000,
             peers: self.ctx.cluster_meta.peers.clone(),
@@ -130,6 +135,26 @@ impl<R: Runtime> HealthMonitor<R> {
             ..Report::from_status(status)
         };
         report.with_peers(rtts, self.ctx.stats.peer_stop_reasons())
+    }
+
+    /// Returns the ID of the cluster that each peer has joined instead of this one. The handshake
+    /// error alone does not tell such a peer from an empty node.
+    async fn peers_in_other_cluster(
+        &self,
+        rtts: &BTreeMap<u64, Result<u64, CodedError>>,
+    ) -> BTreeMap<u64, u64> {
+        let own_id = self.ctx.cluster_meta.cluster_id();
+        let probes = self.peers().into_iter().map(async |(node, peer)| {
+            let code = rtts.get(&node)?.as_ref().err()?.fact;
+            if !matches!(code, ErrorCode::OtherDisk | ErrorCode::OtherCluster) {
+                return None;
+            }
+            let addr = self.ctx.transport.resolve(node, &peer.addr);
+            let info =
+                identify(&*self.ctx.transport, Some(node), &addr, PING_TIMEOUT).await.ok()?;
+            (info.initialized && info.cluster_id != own_id).then_some((node, info.cluster_id))
+        });
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
     /// Returns the leader if pinging it failed but its messages still arrive. Waiting for a new

@@ -137,7 +137,8 @@ impl<R: Runtime> SplitBrainGuard<R> {
             (false, _) => {
                 format!(
                     "{evidence}. Node {from} is probably a decommissioned machine. The local \
-                     cluster remains available. Stop node {from} unless you need its data"
+                     cluster remains available. Stop node {from} of the second cluster, unless \
+                     you need its data"
                 )
             }
         };

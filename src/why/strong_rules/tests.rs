@@ -349,9 +349,35 @@ fn shards_are_not_merged() {
     let responses = vec![(&a, first.clone()), (&b, second.clone()), (&c, second.clone())];
     let (kept, mismatch) = crate::why::select_main_cluster(responses);
     assert_eq!(kept, [second.clone(), second.clone()]);
-    assert_eq!(mismatch.unwrap().evidence, [r#"a:1 is in "bank-0-of-2""#]);
+    assert_eq!(mismatch[0].evidence, [r#"a:1 is in "bank-0-of-2""#]);
     assert!(second.to_string().starts_with("Group 1 of 2: Node 1 is the leader"), "{second}");
-    assert_eq!(crate::why::select_main_cluster(vec![(&a, first.clone())]), (vec![first], None));
+    assert_eq!(crate::why::select_main_cluster(vec![(&a, first.clone())]), (vec![first], vec![]));
+}
+
+/// A member may restart between two requests of one `sixbells why`.
+#[test]
+fn restart_is_not_a_second_process() {
+    let diagnosis = |incarnation, up_ms| {
+        let mut reports = healthy();
+        (reports[1].incarnation, reports[1].up_ms) = (incarnation, up_ms);
+        why(&reports, &[])
+    };
+
+    assert_eq!(diagnosis(1, 60_000).merge(diagnosis(2, 900)).findings, []);
+
+    // A clone of a whole machine may even advertise the same address.
+    let cloned = diagnosis(1, 60_000).merge(diagnosis(2, 60_000));
+    assert_eq!(cloned.findings[0].summary, "Node 2 responds from two processes.");
+}
+
+#[test]
+fn older_builds_are_told_apart_by_the_cluster_id_of_their_handshake() {
+    let diagnosis = |cluster_id| why(&healthy(), &[]).with_cluster_id(cluster_id);
+
+    assert_eq!(diagnosis(7).merge(diagnosis(7)).merge(diagnosis(0)).findings, []);
+
+    let merged = diagnosis(7).merge(diagnosis(8));
+    assert_eq!((merged.findings[0].cause, merged.others.len()), (Cause::TwoClusters, 3));
 }
 
 #[test]

@@ -8,3 +8,4 @@ mod faults;
 mod lost_disk;
 mod repair;
 mod split_brain;
+mod two_clusters;
