@@ -1,6 +1,6 @@
 //! The steps that both modes take to claim a data directory at startup, and to release it.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{io::ErrorKind, path::Path, sync::Arc, time::Duration};
 
 use super::{Disk, Identity, LOG_FORMAT_FILE, LogState, LogStore, backup::STAGED_BACKUP, markers};
 use crate::{
@@ -60,9 +60,14 @@ pub(crate) async fn claim<R: Runtime>(
 /// Checks that an initialized data directory still has its log in `log_dir`. The log's format file
 /// is durable before the identity is written, so if it is missing, the log and vote were deleted.
 pub(crate) fn require_log(log_dir: &Path) -> Result<(), StartError> {
-    if log_dir.join(LOG_FORMAT_FILE).is_file() {
-        return Ok(());
+    match log_dir.join(LOG_FORMAT_FILE).metadata() {
+        Ok(file) if file.is_file() => return Ok(()),
+        Ok(_) => {}
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
+        // The log may be intact, for example in a directory that belongs to another user.
+        Err(error) => return Err(StartError::io(format!("read {}", log_dir.display()), error)),
     }
+
     let reason =
         "this node was started before, but its log is missing from the data directory".to_owned();
     Err(StartError::Damaged(Corruption { file: log_dir.to_owned(), offset: 0, reason }))
@@ -118,5 +123,21 @@ impl StorageHandles {
         if R::blocking(move || drop((log, disk))).await.is_err() {
             tracing::warn!("failed to close the log cleanly");
         }
+    }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    /// Permissions do not apply to root, so a symlink loop stands in for them.
+    #[test]
+    fn unreadable_log_is_not_reported_as_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        let log_dir = dir.path().join("wal");
+        assert!(matches!(require_log(&log_dir), Err(StartError::Damaged(_))));
+
+        std::os::unix::fs::symlink(&log_dir, &log_dir).unwrap();
+        assert!(matches!(require_log(&log_dir), Err(StartError::Io { .. })));
     }
 }
