@@ -2,7 +2,7 @@
 //!
 //! A peer's version is unknown until it connects to this process.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::runtime::sync::Mutex;
 
@@ -17,6 +17,11 @@ impl PeerVersions {
             let mut versions = self.0.lock();
             versions.insert(node_id, version);
         }
+    }
+
+    /// The nodes that have ever connected to this process.
+    pub(crate) fn callers(&self) -> BTreeSet<u64> {
+        self.0.lock().keys().copied().collect()
     }
 
     /// Whether all `nodes` support protocol version `version`, or `None` if that is not yet known.

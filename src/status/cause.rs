@@ -65,6 +65,8 @@ causes! {
     /// The nodes have different `peers` lists, so the cluster cannot bootstrap. In eventual mode,
     /// the nodes disagree about the membership.
     PeersDiffer "peers-differ";
+    /// A member listens on or advertises a loopback address, which other machines cannot reach.
+    LoopbackAddress "loopback-address";
     /// A secret or certificate is unusable or about to expire, or the members' TLS settings are
     /// incompatible.
     Certificates "certificates";
@@ -138,6 +140,8 @@ impl Cause {
             // The node is at its connection limit, or has too many unauthenticated connections.
             ErrorCode::Full | ErrorCode::Strangers => Self::Connections,
             ErrorCode::BacklogFull => Self::Overload,
+            // The node does not listen at an address that other machines can reach.
+            ErrorCode::NotListening => Self::LoopbackAddress,
             ErrorCode::DiskHangs => Self::SlowDisk,
             ErrorCode::DiskFull => Self::FullDisk,
             ErrorCode::Damaged => Self::DamagedDisk,

@@ -27,6 +27,7 @@ pub(crate) mod audit;
 pub(crate) mod encryption;
 mod handshake_info;
 mod header;
+pub(crate) mod loopback;
 pub mod memory;
 mod rights;
 pub(crate) mod rpc;
@@ -38,7 +39,7 @@ pub(crate) mod tls;
 pub(crate) mod versioned;
 pub mod wire;
 
-use std::{fmt, future::ready, sync::Arc, time::Duration};
+use std::{fmt, future::ready, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -419,6 +420,17 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// What is wrong with the address, as a phrase such as "has no port".
     fn member_address(&self, addr: &str) -> Result<String, String> {
         Ok(addr.to_owned())
+    }
+
+    /// Returns the socket address that this node listens on, if it has one. A node uses it to warn
+    /// that other machines cannot connect.
+    fn bound_addr(&self) -> Option<SocketAddr> {
+        None
+    }
+
+    /// Returns what `addr` resolves to on this machine. By default, host names do not resolve.
+    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Option<SocketAddr>> {
+        Box::pin(ready(addr.parse().ok()))
     }
 
     /// Binds the listen address without serving requests yet.

@@ -16,6 +16,10 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              restore the backup into a new cluster."
         }
         Cause::PeersDiffer => "Give all initial members the same `peers`, then restart them.",
+        Cause::LoopbackAddress => {
+            "Restart that node with an address that the other machines can reach: `listen` sets \
+             where it listens, and `peers` or `advertise` where the others connect."
+        }
         Cause::NotAMember => {
             "If the node that is not a member should join, add it with an ID that has never been \
              used. Run `sixbells members add`, or `sixbells members replace` if it replaces a lost \

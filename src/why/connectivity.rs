@@ -8,7 +8,10 @@
 //! time or error for each peer, `heard` lists the peers whose pings arrived, and `follows` names a
 //! leader that the member receives from but cannot reach.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use super::{
     advice,
@@ -17,6 +20,7 @@ use super::{
     view::{ClusterView, capitalize, finding, format_micros, format_nodes},
 };
 use crate::{
+    config::address::is_loopback,
     error_code::ErrorCode,
     status::{cause::Cause, report::Report},
 };
@@ -28,6 +32,30 @@ const CHECK_FIREWALLS: &str =
 fn unreachable_evidence(view: &ClusterView<'_>, node: u64) -> Option<String> {
     let UnreachableMember { addr, reason, .. } = view.unreachable.get(&node)?;
     Some(format!("node {node} at {addr}: {reason}"))
+}
+
+/// Finds unreachable members whose address is loopback, while a reporting member's is not. Their
+/// own warning about it cannot be collected.
+pub(super) fn loopback_member(view: &ClusterView<'_>) -> Vec<Finding> {
+    // A host name may resolve to a loopback address too, so only an IP address counts.
+    let is_remote = |addr: &str| addr.parse::<SocketAddr>().is_ok() && !is_loopback(addr);
+    let remote = view.reports.iter().find(|report| report.addr().is_some_and(is_remote));
+    let Some(remote) = remote.map(|report| report.status.id) else { return Vec::new() };
+
+    let unreachable = view.unreachable.iter().filter(|(_, member)| is_loopback(&member.addr));
+    let findings = unreachable.map(|(node, member)| {
+        finding(
+            Cause::LoopbackAddress,
+            format!(
+                "Node {node} advertises the loopback address {}, so node {remote} cannot connect \
+                 from another machine.",
+                member.addr
+            ),
+            unreachable_evidence(view, *node).into_iter().collect(),
+            advice::for_cause(Cause::LoopbackAddress),
+        )
+    });
+    findings.collect()
 }
 
 /// Finds members that reject each other's secrets or certificates.

@@ -60,6 +60,7 @@ const RULES: &[Rule] = &[
     node_stopped,
     lost_disk,
     full_disk,
+    connectivity::loopback_member,
     connectivity::tls_mismatch,
     connectivity::address_changed,
     connectivity::quorum_lost,

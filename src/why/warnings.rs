@@ -88,6 +88,8 @@ pub(crate) enum WarningKind {
     PreferredLeader,
     /// The node was started with settings that are ignored or unsafe.
     Settings,
+    /// This node's address is loopback, but another member's is not.
+    Loopback,
     /// This member of a larger cluster would bootstrap a second one if it lost its disk.
     LoneFounder,
     /// In eventual mode, the state machine has set a timer, so the node rejects writes.
@@ -115,6 +117,7 @@ impl From<WarningKind> for why::Cause {
             WarningKind::HighLatency => Self::SlowNetwork,
             WarningKind::PeerMismatch(_) => Self::PeersDiffer,
             WarningKind::CopiedDisk(_) | WarningKind::LostEntries(_) => Self::CopiedDisk,
+            WarningKind::Loopback => Self::LoopbackAddress,
             WarningKind::Joining => Self::ChangeWaiting,
             WarningKind::SplitBrain => Self::TwoClusters,
             WarningKind::Unresponsive(_) => Self::MemberDown,

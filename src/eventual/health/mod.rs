@@ -10,13 +10,13 @@ mod status;
 pub(super) mod wall_clock;
 mod why;
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use self::monitor::EventualHealth;
 use super::{context::EventualContext, store::ReplicaStore};
 use crate::{
     command::state_monitor::StateMonitor, machine::erased::catch_panic, runtime::Runtime,
-    why::warnings::WarningKind,
+    transport::loopback::LoopbackCheck, why::warnings::WarningKind,
 };
 
 const UNSUPPORTED_TIMER: &str = "writes are rejected, because the state machine has set a timer. \
@@ -43,6 +43,19 @@ impl<R: Runtime> HealthReporter<R> {
     /// Raises the permanent warning about the node's settings, if there is one.
     pub(crate) fn set_settings_warning(&self, text: Option<String>) {
         self.health.warnings.set(WarningKind::Settings, text);
+    }
+
+    /// Warns while a loopback address keeps the other members from connecting.
+    pub(super) async fn update_loopback_warning(&self, callers: BTreeSet<u64>) {
+        let members = self.ctx.membership().members.nodes.clone();
+        let check = LoopbackCheck {
+            transport: &self.ctx.transport,
+            node: self.ctx.identity.node,
+            members,
+            setting: "peers",
+            callers,
+        };
+        self.health.warnings.set(WarningKind::Loopback, check.warning().await);
     }
 
     /// Warns while a pending timer makes this node reject writes.

@@ -135,6 +135,7 @@ impl<R: Runtime> EventualHealth<R> {
             (WarningKind::StateHashFailed, ErrorCode::Unknown),
             (WarningKind::ChangedResponse, ErrorCode::Unknown),
             (WarningKind::Undecodable, ErrorCode::Unreadable),
+            (WarningKind::Loopback, ErrorCode::NotListening),
             (WarningKind::Settings, ErrorCode::Unknown),
             (WarningKind::UnsupportedTimer, ErrorCode::Misconfigured),
         ];

@@ -20,7 +20,7 @@
 //!   application version that first applied them. The log records it as
 //!   `OperationLogEntry::InitialAppVersion`.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
@@ -146,6 +146,11 @@ impl<R: Runtime> VersionNegotiator<R> {
         if self.proposer.accept_local(proposal, &mut Token::default(), deadline).await.is_ok() {
             tracing::info!(release, "all members now run this application version");
         }
+    }
+
+    /// The peers that have connected to this process.
+    pub(in crate::eventual) fn callers(&self) -> BTreeSet<u64> {
+        self.peer_versions.callers()
     }
 
     /// Records the protocol version of a peer that has connected.

@@ -1,6 +1,6 @@
 //! The routing table, and a [`Transport`] that sends requests according to it.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use super::{RelayRequest, RelayResponse, RelayedKind};
 use crate::{
@@ -135,6 +135,14 @@ impl Transport for RelayTransport {
 
     fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
         self.direct.listen(service)
+    }
+
+    fn bound_addr(&self) -> Option<SocketAddr> {
+        self.direct.bound_addr()
+    }
+
+    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Option<SocketAddr>> {
+        self.direct.look_up(addr)
     }
 
     fn warnings(&self) -> Vec<String> {

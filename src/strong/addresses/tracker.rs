@@ -306,6 +306,7 @@ impl<R: Runtime> AddressTracker<R> {
     ) -> Result<(), CodedError> {
         // `passport.start` is the incarnation from the caller's handshake.
         let (Some(node), incarnation) = (caller.node, caller.passport.start) else { return Ok(()) };
+        self.ctx.transport.record_member_call(node);
         let latest = self.ctx.transport.latest_incarnation(node);
         // Incarnation 0 means that the caller reported none.
         if incarnation == latest || incarnation == 0 {

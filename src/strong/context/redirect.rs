@@ -9,6 +9,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -49,6 +50,8 @@ struct MemberLocation {
     new_addr: Option<String>,
     /// Its earlier addresses, from which RPCs are redirected.
     old_addrs: Vec<String>,
+    /// Whether it has connected to this node's address in the membership.
+    has_called: bool,
 }
 
 impl RedirectingTransport {
@@ -66,6 +69,17 @@ impl RedirectingTransport {
         let mut members = self.members();
         let member = members.entry(node_id).or_default();
         member.incarnation = member.incarnation.max(incarnation);
+    }
+
+    /// Records that a member has connected to this node's address in the membership.
+    pub(in crate::strong) fn record_member_call(&self, node_id: u64) {
+        self.members().entry(node_id).or_default().has_called = true;
+    }
+
+    /// The members that have connected to this node's address in the membership.
+    pub(in crate::strong) fn member_callers(&self) -> BTreeSet<u64> {
+        let members = self.members();
+        members.iter().filter(|(_, member)| member.has_called).map(|(node, _)| *node).collect()
     }
 
     /// Records that this incarnation responded at the member's known address.
@@ -187,6 +201,14 @@ impl Transport for RedirectingTransport {
 
     fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
         self.inner.listen(service)
+    }
+
+    fn bound_addr(&self) -> Option<SocketAddr> {
+        self.inner.bound_addr()
+    }
+
+    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Option<SocketAddr>> {
+        self.inner.look_up(addr)
     }
 
     fn warnings(&self) -> Vec<String> {

@@ -14,14 +14,18 @@ use crate::{
         APPLY_BACKLOG_AFTER, APPLY_BLOCKED_AFTER, DISK_LIVENESS_TIMEOUT, DISK_STALL_TIMEOUT,
         Health, disk_stall_message,
     },
-    storage::Identity,
+    storage::{Identity, Peers},
     strong::shared::stats::{SAMPLE_POLL_INTERVAL, SampleInputs},
     telemetry::{metric, process},
+    transport::loopback::LoopbackCheck,
     why::warnings::WarningKind,
 };
 
 /// How often to measure free disk space, and to check that the data directory exists.
 const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often to check for a loopback address, which a new member can turn into a problem.
+const LOOPBACK_INTERVAL: Duration = Duration::from_secs(3);
 
 impl<R: Runtime> HealthMonitor<R> {
     /// Records a statistics sample and refreshes the health gauges, at most once per second.
@@ -124,6 +128,37 @@ impl<R: Runtime> HealthMonitor<R> {
                 .then(|| format!("`apply` is {} s behind the committed log", lag.delay.as_secs()));
             self.ctx.warnings.set(WarningKind::ApplyBlocked, blocked);
             self.ctx.warnings.set(WarningKind::SlowApply, backlog);
+        }
+    }
+
+    /// Warns while a loopback address keeps the other members from connecting.
+    pub(in crate::strong) async fn loopback_loop(&self) {
+        let node = self.ctx.identity.node;
+        let peers = &self.ctx.cluster_meta.peers;
+        loop {
+            // Sleep first, so that members that can connect have done so.
+            R::sleep(LOOPBACK_INTERVAL).await;
+
+            let membership = self.ctx.membership();
+            let mut members: Peers =
+                membership.nodes().map(|(id, it)| (*id, it.addr.clone())).collect();
+            let callers = if members.is_empty() {
+                members.clone_from(peers);
+                self.ctx.peer_versions.callers()
+            } else {
+                // A call to a seed address does not show that the advertised address works.
+                self.ctx.transport.member_callers()
+            };
+            members.extend(self.ctx.changed_address().map(|addr| (node, addr.clone())));
+
+            let check = LoopbackCheck {
+                transport: &*self.ctx.transport,
+                node,
+                members,
+                setting: if peers.contains_key(&node) { "peers" } else { "advertise" },
+                callers,
+            };
+            self.ctx.warnings.set(WarningKind::Loopback, check.warning().await);
         }
     }
 

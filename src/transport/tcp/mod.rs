@@ -415,6 +415,14 @@ impl Transport for TcpTransport {
         self.links.client_link(node).map_or(0, |queue| queue.read_count())
     }
 
+    fn bound_addr(&self) -> Option<SocketAddr> {
+        self.local_addr()
+    }
+
+    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Option<SocketAddr>> {
+        Box::pin(async { self.resolver.resolve(addr).await.ok()?.first().copied() })
+    }
+
     fn bind(&self) -> BoxFuture<'_, Result<(), StartError>> {
         Box::pin(async move {
             let listener = self.bind_listener().await?;

@@ -7,4 +7,5 @@ mod deploy;
 mod deploy_logging;
 mod diagnostics;
 mod log_volume;
+mod loopback;
 mod slow_admin_ops;
