@@ -19,6 +19,7 @@ pub(crate) mod backup;
 mod checksum_writer;
 mod cluster_meta;
 mod cooperative_io;
+pub(crate) mod copy_marker;
 pub(crate) mod data_dir;
 mod disk;
 pub(crate) mod divergence_marker;

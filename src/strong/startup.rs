@@ -48,7 +48,7 @@ use crate::{
     machine::erased::MachineVtable,
     runtime::{Runtime, low_priority},
     storage::{
-        ClusterMeta, Disk, Identity, LogStore, SnapshotFile,
+        ClusterMeta, Disk, Identity, LogStore, SnapshotFile, copy_marker,
         data_dir::{self, StorageHandles},
         divergence_marker::DivergenceMarker,
         markers,
@@ -243,14 +243,16 @@ impl Startup {
         Ok(backup)
     }
 
-    /// Fails if a restore was interrupted and is no longer requested. Returns the marker that the
-    /// node left if it stopped because its state had diverged.
+    /// Fails if the directory is a copy, or if a restore was interrupted and is no longer
+    /// requested. Returns the marker that the node left if its state had diverged.
     async fn check_markers<R: Runtime>(
         &self,
         contents: Contents,
     ) -> Result<Option<DivergenceMarker>, StartError> {
         let disk = self.disk.clone();
+        let node = self.new_identity.node;
         let found = R::blocking(move || {
+            copy_marker::check(&*disk, node)?;
             let mut interrupted_restore = markers::pending_restore(&*disk)?;
             if interrupted_restore.is_some() && contents == Contents::HasData {
                 // The restore finished, but its marker was not removed.

@@ -258,6 +258,11 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
                 format!("Node {id} has lost acknowledged log entries, so it"),
                 &format!("{}.", capitalize(&replace)),
             ),
+            ErrorCode::Replaced => (
+                Cause::CopiedDisk,
+                format!("This process of node {id} runs on a copied data directory, so it"),
+                "Disable this process's service, and query the original cluster instead.",
+            ),
             ErrorCode::OtherCluster => (
                 Cause::TwoClusters,
                 format!(

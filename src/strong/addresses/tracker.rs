@@ -11,7 +11,8 @@
 //! - A new address is accepted only if a newer incarnation responds there, and the member no longer
 //!   responds at the old address.
 //! - A clone that was found alongside its member is rejected for the lifetime of this process, even
-//!   if the member goes down. It is no longer recognized once it restarts.
+//!   if the member goes down. It is no longer recognized once it restarts, so a clone that
+//!   can reach its member also marks its own directory (`health::copy_check`).
 //! - A connection is rejected if the member has since restarted or is running elsewhere. Both sides
 //!   report the reason.
 //! - The leader commits new addresses to the membership, so that they survive restarts and reach
@@ -337,7 +338,10 @@ impl<R: Runtime> AddressTracker<R> {
             && ![0, incarnation].contains(&info.incarnation)
         {
             self.ctx.transport.record_clone(node, incarnation);
-            return Err(self.warn_of_clone(node, &format!("is also running at {addr}")));
+            return Err(self.warn_of_clone(
+                node,
+                &format!("is running at its recorded address {addr}, and elsewhere too"),
+            ));
         }
 
         self.ctx.transport.record_incarnation(node, incarnation);

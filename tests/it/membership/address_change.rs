@@ -38,11 +38,11 @@ async fn whole_cluster_can_change_addresses() {
 async fn clone_of_running_member_is_rejected() {
     let mut deployment = Deployment::start_cluster().await;
 
-    let copied = deployment.storage["n2"].copy();
-    deployment.storage.insert("copy".into(), copied);
-    deployment.start(2, "copy", &[(1, "n1"), (2, "copy"), (3, "n3")]).await;
+    // A copy that can reach its original would stop by itself.
+    deployment.network.cut("copy", "n2");
+    deployment.start_copy().await;
 
-    for addr in ["n1", "n3", "copy"] {
+    for addr in ["n1", "n3"] {
         deployment.wait_for_warning(addr, "from a copy of its data directory").await;
     }
 
@@ -68,9 +68,9 @@ async fn clone_of_running_member_is_rejected() {
 async fn detected_clone_stays_excluded_during_partition() {
     let mut deployment = Deployment::start_cluster().await;
 
-    let copied = deployment.storage["n2"].copy();
-    deployment.storage.insert("copy".into(), copied);
-    deployment.start(2, "copy", &[(1, "n1"), (2, "copy"), (3, "n3")]).await;
+    // A copy that can reach its original would stop by itself.
+    deployment.network.cut("copy", "n2");
+    deployment.start_copy().await;
 
     for addr in ["n1", "n3"] {
         deployment.wait_for_warning(addr, "from a copy of its data directory").await;

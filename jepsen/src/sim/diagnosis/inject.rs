@@ -166,7 +166,11 @@ impl DiagnosisRun {
                 SimRuntime::sleep(Duration::from_secs(5)).await;
                 disk_swap::restart_with_disk(cluster, node, copy).await;
             }
-            DiagnosisCase::SecondCopy => drop(disk_swap::start_clone(cluster, node, disk.copy())),
+            DiagnosisCase::SecondCopy => {
+                // A copy that can reach its original stops by itself.
+                cluster.network.cut(disk_swap::SPARE_HOST, node);
+                drop(disk_swap::start_clone(cluster, node, disk.copy()));
+            }
             DiagnosisCase::HalfChange => self.interrupt_membership_change().await?,
             DiagnosisCase::Stumbling => self.start_leader_pauses(),
             DiagnosisCase::Restarted => {

@@ -38,7 +38,7 @@ use crate::{
 pub(super) const ROLLBACK_DOWNTIME: Duration = Duration::from_secs(3);
 
 /// The host that runs a cloned disk. No node or client uses this ID.
-const SPARE_HOST: Host = 900;
+pub(crate) const SPARE_HOST: Host = 900;
 
 /// Runs the scenario for `fault`. Does nothing for other fault kinds, or with a single node.
 ///

@@ -1,0 +1,39 @@
+//! The "copied" file, which keeps a copy of a member's data directory from starting.
+//!
+//! Peers can tell a copy from its original only while both run. Without the file, a restarted copy
+//! would take the member's place as soon as the original is down.
+
+use std::io;
+
+use super::{Disk, atomic_file};
+use crate::error::StartError;
+
+const FILE: &str = "copied";
+
+/// Durably records that the original of this directory was found running at `original_addr`.
+pub(crate) fn write(disk: &dyn Disk, original_addr: &str) -> io::Result<()> {
+    atomic_file::write(disk, FILE, &original_addr)
+}
+
+/// Fails if the directory of `node` is marked as a copy.
+pub(crate) fn check(disk: &dyn Disk, node: u64) -> Result<(), StartError> {
+    let original_addr = match atomic_file::read::<String>(disk, FILE) {
+        Ok(None) => return Ok(()),
+        Ok(Some(addr)) => addr,
+        // Only the message depends on the contents.
+        Err(StartError::Damaged(_)) => "another address".to_owned(),
+        Err(error) => return Err(error),
+    };
+    Err(StartError::Config(explain(disk, node, &original_addr)))
+}
+
+/// Tells the operator why a copy does not run, and how to proceed.
+pub(crate) fn explain(disk: &dyn Disk, node: u64, original_addr: &str) -> String {
+    format!(
+        "this data directory is a copy: node {node} was found running on the original at \
+         {original_addr}. Delete the copy. To start a separate cluster with this data, restore a \
+         backup. To move node {node}, stop it before you copy its directory. If the original is \
+         lost and you need the copy for a forced recovery, delete the file {}",
+        disk.path(FILE).display()
+    )
+}

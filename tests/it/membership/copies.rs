@@ -1,0 +1,116 @@
+//! Tests that a copy of a data directory stays out of its cluster, and that only a copy does.
+
+use sixbells::{ErrorCode, Node, storage::Disk, why::Cause};
+
+use crate::support::{Deployment, Ledger, PEERS, eventually, sleep_secs};
+
+const WITH_COPY: [(u64, &str); 3] = [(1, "n1"), (2, "copy"), (3, "n3")];
+
+impl Deployment {
+    /// Starts a copy of the running node 2 at the address "copy".
+    pub(super) async fn start_copy(&mut self) {
+        self.storage.insert("copy".into(), self.storage["n2"].copy());
+        self.start(2, "copy", &WITH_COPY).await;
+    }
+
+    async fn wait_until_copy_stops(&self) {
+        let has_stopped = || self.nodes["copy"].fault_code() == Some(ErrorCode::Replaced);
+        eventually("the copy stops", has_stopped).await;
+    }
+
+    fn is_marked(&self, addr: &str) -> bool {
+        self.storage[addr].disk.open("copied").is_ok()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_stays_out_during_a_rolling_restart() {
+    let mut deployment = Deployment::start_cluster().await;
+    deployment.start_copy().await;
+    deployment.wait_until_copy_stops().await;
+    assert_eq!(deployment.nodes["copy"].why().await.findings[0].cause, Cause::CopiedDisk);
+    deployment.stop("copy").await;
+
+    // Node 3 forgets the copy, and a supervisor restarts the copy while the original is down.
+    deployment.stop("n3").await;
+    deployment.start(3, "n3", &PEERS).await;
+    deployment.stop("n2").await;
+    let error = deployment.recover(2, "copy", &WITH_COPY, &[]).await.unwrap_err().to_string();
+    assert!(error.contains("is a copy") && error.contains("at n2"), "{error}");
+
+    deployment.start(2, "n2", &PEERS).await;
+    assert_eq!(deployment.increment("n2", 1, 1).await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejection_by_peers_does_not_mark_a_copy() {
+    let mut deployment = Deployment::start_cluster().await;
+    deployment.network.cut("copy", "n2");
+    deployment.start_copy().await;
+
+    deployment.wait_for_warning("n1", "from a copy of its data directory").await;
+    sleep_secs(5).await;
+    assert!(!deployment.is_marked("copy"));
+
+    deployment.network.heal();
+    deployment.wait_until_copy_stops().await;
+    assert!(deployment.is_marked("copy") && !deployment.is_marked("n2"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn operator_can_clear_the_mark_for_a_forced_recovery() {
+    let mut deployment = Deployment::start_cluster().await;
+    deployment.start_copy().await;
+    deployment.wait_until_copy_stops().await;
+    for addr in ["copy", "n1", "n2", "n3"] {
+        deployment.stop(addr).await;
+    }
+
+    let error = deployment.recover(2, "copy", &WITH_COPY, &[1, 3]).await.unwrap_err();
+    assert!(error.to_string().contains("delete the file"), "{error}");
+
+    deployment.storage["copy"].disk.remove("copied").unwrap();
+    deployment.recover(2, "copy", &WITH_COPY, &[1, 3]).await.unwrap();
+    assert_eq!(deployment.increment("copy", 1, 1).await, 2);
+}
+
+/// Node 2 restarts before its move is recorded, and an empty node 2 appears at its old address.
+#[tokio::test(start_paused = true)]
+async fn moved_member_is_not_marked_even_if_it_restarts_at_once() {
+    let mut deployment = Deployment::start_cluster().await;
+    let moved = [(1, "n1"), (2, "new2"), (3, "n3")];
+    deployment.move_storage("n2", "new2").await;
+    deployment.start(2, "n2", &[]).await;
+
+    deployment.start(2, "new2", &moved).await;
+    deployment.stop("new2").await;
+    deployment.start(2, "new2", &moved).await;
+
+    deployment.wait_for_voters("new2", ["n1", "new2", "n3"]).await;
+    assert_eq!(deployment.increment("new2", 1, 1).await, 2);
+    assert!(!deployment.is_marked("new2"));
+}
+
+/// Node 2 advertises a new name, but its recorded address still leads to it.
+#[tokio::test(start_paused = true)]
+async fn member_with_an_alias_is_not_marked() {
+    let mut deployment = Deployment::start_cluster().await;
+
+    deployment.stop("n2").await;
+    deployment.start(2, "n2", &[(1, "n1"), (2, "alias"), (3, "n3")]).await;
+    sleep_secs(5).await;
+
+    assert_eq!(deployment.increment("n2", 1, 1).await, 2);
+    assert!(!deployment.is_marked("n2"));
+}
+
+/// A node that listens on all interfaces does not know whether its address has changed.
+#[tokio::test(start_paused = true)]
+async fn copy_without_an_address_is_marked() {
+    let deployment = Deployment::start_cluster().await;
+
+    let environment = deployment.storage["n2"].copy().environment(&deployment.network, "copy");
+    let copy = Node::<Ledger>::builder(2).start_on(environment).await.unwrap();
+
+    eventually("the copy stops", || copy.fault_code() == Some(ErrorCode::Replaced)).await;
+}
