@@ -1,5 +1,7 @@
 //! Tests that a copy of a data directory stays out of its cluster, and that only a copy does.
 
+use std::io::Write;
+
 use sixbells::{ErrorCode, Node, storage::Disk, why::Cause};
 
 use crate::support::{Deployment, Ledger, PEERS, eventually, sleep_secs};
@@ -113,4 +115,18 @@ async fn copy_without_an_address_is_marked() {
     let copy = Node::<Ledger>::builder(2).start_on(environment).await.unwrap();
 
     eventually("the copy stops", || copy.fault_code() == Some(ErrorCode::Replaced)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn released_copy_marker_is_honoured_even_if_corrupt() {
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/NEWFORMAT/copied.tar.gz");
+    let marker = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap().stdout;
+    let mut deployment = Deployment::start_cluster().await;
+    deployment.stop("n2").await;
+
+    for (contents, addr) in [(&marker[..], "at 127.0.0.1:"), (&marker[1..], "at another address")] {
+        deployment.storage["n2"].disk.create("copied").unwrap().write_all(contents).unwrap();
+        let error = deployment.recover(2, "n2", &PEERS, &[]).await.unwrap_err().to_string();
+        assert!(error.contains("is a copy") && error.contains(addr), "{error}");
+    }
 }
