@@ -119,7 +119,7 @@ async fn copy_without_an_address_is_marked() {
 
 #[tokio::test(start_paused = true)]
 async fn released_copy_marker_is_honoured_even_if_corrupt() {
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/NEWFORMAT/copied.tar.gz");
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/8fe0d4b/copied.tar.gz");
     let marker = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap().stdout;
     let mut deployment = Deployment::start_cluster().await;
     deployment.stop("n2").await;
