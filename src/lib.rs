@@ -242,7 +242,8 @@ pub use why::Why;
 /// Define [`tick`](StateMachine::tick), [`due`](StateMachine::due), [`since`](StateMachine::since),
 /// [`commutes`](StateMachine::commutes), [`data_name`](StateMachine::data_name),
 /// [`RELEASE`](StateMachine::RELEASE) and [`MAY_LOSE`](StateMachine::MAY_LOSE) in the same block,
-/// without `pub`. The attribute does not see other `impl` blocks.
+/// without `pub`. The attribute does not see other `impl` blocks. `tick` and `due` require each
+/// other.
 ///
 /// [`ENCODING`](StateMachine::ENCODING) is rejected, because bincode would store the order of the
 /// methods. To set it, or for a generic state, implement the trait by hand.

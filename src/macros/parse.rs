@@ -91,6 +91,7 @@ pub(crate) fn machine(block: &mut ItemImpl) -> Result<Machine> {
             _ => {}
         }
     }
+    errors.extend(incomplete_timer(&hooks, &rejected));
 
     if let Type::Path(path) = &ty
         && let Some(last) = path.path.segments.last()
@@ -107,6 +108,31 @@ pub(crate) fn machine(block: &mut ItemImpl) -> Result<Machine> {
 fn hook(name: &Ident, attributes: &[Attribute]) -> Option<Hook> {
     let is_hook = HOOKS.iter().any(|hook| name == hook);
     is_hook.then(|| Hook { name: name.clone(), cfg: select(attributes, &["cfg"]) })
+}
+
+/// Rejects `tick` without `due`, and the reverse. The trait's default for the missing one would
+/// compile, and nothing would ever expire.
+fn incomplete_timer(hooks: &[Hook], rejected: &[Signature]) -> Option<Error> {
+    let find = |name: &str| hooks.iter().map(|hook| &hook.name).find(|hook| *hook == name);
+    let (present, missing, message) = match (find("tick"), find("due")) {
+        (Some(tick), None) => (
+            tick,
+            "due",
+            "`tick` never runs without `due`. Add `fn due(&self) -> Option<Time>` to this block, \
+             or rename this method",
+        ),
+        (None, Some(due)) => (
+            due,
+            "tick",
+            "`due` sets a timer that nothing handles. Add `fn tick(&mut self, at: &At)` to this \
+             block, or rename this method",
+        ),
+        _ => return None,
+    };
+
+    // A hook that is `pub` by mistake already has its own error.
+    let is_reported = rejected.iter().any(|signature| signature.ident == missing);
+    (!is_reported).then(|| Error::new_spanned(present, message))
 }
 
 /// Reads a `pub` function. Returns `None` if it has no `self`, as in a constructor.

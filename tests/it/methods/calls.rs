@@ -110,6 +110,9 @@ impl Register {
 
     #[cfg(not(test))]
     fn due(&self) -> Undefined {}
+
+    #[cfg(not(test))]
+    fn tick(&mut self, at: Undefined) {}
 }
 
 #[tokio::test(start_paused = true)]

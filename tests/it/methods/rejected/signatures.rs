@@ -90,6 +90,24 @@ impl NoDefault { //~ Default
     pub fn get(&self) {}
 }
 
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(crate = "bells::__serde")]
+pub struct NoDue;
+
+#[bells::state_machine(crate = bells)]
+impl NoDue {
+    fn tick(&mut self, _at: &At) {} //~ never runs without `due`
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(crate = "bells::__serde")]
+pub struct NoTick;
+
+#[bells::state_machine(crate = bells)]
+impl NoTick {
+    fn due(&self) -> Option<bells::Time> { None } //~ a timer that nothing handles
+}
+
 pub struct Generic<T>(T);
 
 #[bells::state_machine(crate = bells)]
