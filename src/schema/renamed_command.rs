@@ -34,7 +34,8 @@ impl Schema {
             Some(format!(
                 "the command `{owner}::{old}` is on disk but missing from this application \
                  version. If it was renamed to `{new}`, add `#[serde(rename = \"{old}\")]` to \
-                 that method or variant. To drop the command, list \"{owner}::{old}\" in \
+                 that method or variant. To drop the command, take a snapshot with the previous \
+                 version, so that it is not replayed, and list \"{owner}::{old}\" in \
                  `StateMachine::MAY_LOSE`"
             ))
         })

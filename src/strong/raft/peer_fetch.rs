@@ -88,7 +88,8 @@ impl WriterVersion {
             }
             Self::Unknown => {
                 "restart this node with an application version that can decode the entry, such \
-                 as the version on the leader"
+                 as the version on the leader or the one that this node ran before. To remove a \
+                 command, first take a snapshot with a version that has it"
             }
         }
     }

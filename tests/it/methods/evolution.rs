@@ -181,6 +181,37 @@ async fn deliberate_rename_or_removal_starts() {
     run::<unrelated::Bank>(&mut with_payment_in_snapshot().await).await;
 }
 
+/// Without another member to fetch the state from, a node must replay its own log.
+#[tokio::test(start_paused = true)]
+async fn advice_for_a_removed_method_that_is_still_in_the_log_works() {
+    let mut hosts = hosts(1);
+    let node = hosts.start::<first::Bank>(1).await;
+    let bank = first::BankHandle::from(node.handle());
+    bank.pay(10).once("k").await.unwrap();
+    bank.pay(1).await.unwrap();
+    node.shutdown().await;
+
+    let error = hosts.try_start::<renamed::Bank>(1).await.unwrap_err().to_string();
+    assert!(error.contains("take a snapshot with the previous version"), "{error}");
+
+    // The node may learn that the entries are committed only after it has started.
+    let error = match hosts.try_start::<dropped::Bank>(1).await {
+        Ok(node) => node.stopped().await,
+        Err(error) => error.to_string(),
+    };
+    for advice in ["the one that this node ran before", "first take a snapshot"] {
+        assert!(error.contains(advice), "{error}");
+    }
+
+    let node = hosts.start::<first::Bank>(1).await;
+    node.read_with(|_| ()).await.unwrap();
+    node.snapshot().await.unwrap();
+    node.shutdown().await;
+
+    let node = hosts.start::<dropped::Bank>(1).await;
+    assert_eq!(dropped::BankHandle::from(node.handle()).send(1).await, Ok(12));
+}
+
 #[tokio::test(start_paused = true)]
 async fn hand_written_service_switches_and_keeps_its_data() {
     let mut hosts = hosts(3);
