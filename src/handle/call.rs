@@ -56,6 +56,9 @@ impl<S: StateMachine, T> Write<S, T> {
 
     /// Sends the command through `lead`, which fences it to that run of a leader task.
     ///
+    /// The command goes to the cluster that `lead` leads, even if the typed handle belongs to
+    /// another cluster or shard.
+    ///
     /// # Errors
     /// Fails like [`Lead::write`].
     pub async fn fenced(self, lead: &Lead<S>) -> Result<T, Error> {

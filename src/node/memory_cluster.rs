@@ -130,6 +130,9 @@ impl<S: StateMachine> MemoryCluster<S> {
     }
 
     /// Crashes a node, which keeps its data. Does nothing if the node is already stopped.
+    ///
+    /// A [leader task](Node::while_leading) borrows its node, so this cannot be called while one is
+    /// running. To test such a task's failover, [`isolate`](Self::isolate) the leader instead.
     #[doc(alias = "kill", alias = "crash")]
     #[track_caller]
     pub fn stop(&mut self, id: u64) {
