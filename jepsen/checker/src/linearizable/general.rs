@@ -9,7 +9,7 @@ use super::erased::{CallSpan, ErasedHistory};
 use super::frontier::SearchResult;
 use super::machine::{Machine, TimedCall};
 use super::object::{Contradiction, Decision};
-use super::{Method, key_value, race, sole_writer, tie_refinement, verify};
+use super::{Method, expiry, key_value, race, sole_writer, tie_refinement, verify};
 use crate::budget::{Budget, Exhausted};
 
 /// The result for a general model. Calls are identified by their index in the object.
@@ -69,7 +69,7 @@ pub(super) fn search(
 }
 
 /// Passes `run` a machine for each of the two searches, and the calls to search. The shortcuts for
-/// a key are applied, none of which changes the set of linearizations.
+/// a key are applied, none of which changes the verdict.
 pub(super) fn with_machines<T>(
     history: &dyn ErasedHistory,
     calls: &[CallSpan],
@@ -87,6 +87,7 @@ pub(super) fn with_machines<T>(
     }
 
     let dfs = Machine::for_model(classes.effects.clone(), &mut *dfs);
-    let bfs = Machine::for_model(classes.effects, &mut *bfs);
+    let expiries = expiry::by_class(history, calls, &classes.calls);
+    let bfs = Machine::for_model(classes.effects, &mut *bfs).with_expiries(expiries);
     run(dfs, bfs, &classes.calls)
 }

@@ -78,11 +78,7 @@ pub(super) fn distinctions(
     let mut highest_version = 0;
     for span in calls {
         let access = history.value_access(span.call)?;
-        let value = match access.kind {
-            AccessKind::Refusal { expected } => expected,
-            _ => access.effect.observes,
-        };
-        observed.extend(value.map(|value| (value, ())));
+        observed.extend(access.named_value().map(|value| (value, ())));
         written.extend(access.effect.writes);
         let version = access.expected_version.max(access.returned_version);
         highest_version = highest_version.max(version.unwrap_or(0));

@@ -14,6 +14,7 @@ use super::footprint::table_bytes;
 use super::object::NEVER;
 use super::register_op::{NO_VALUE, RegisterOp};
 use crate::budget::{Budget, Exhausted};
+use crate::collection::Map;
 
 /// The absence of an ID. As the result of a step, it means that the call is impossible.
 pub(super) const NO_ID: u32 = u32::MAX;
@@ -48,11 +49,29 @@ pub(super) struct ClassifiedCalls {
     pub(super) calls: Vec<TimedCall>,
 }
 
+/// The time after which the crashed calls of a class need not be tried as such.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Expiry {
+    pub(super) time: u64,
+    /// The class that the calls are equivalent to from then on. Without one, they are useless.
+    pub(super) joins: Option<u32>,
+}
+
+/// The expiry of each class of crashed calls.
+#[derive(Default)]
+pub(super) struct Expiries {
+    pub(super) exact: Map<u32, Expiry>,
+    /// Earlier expiries, which make the search faster but may hide a linearization.
+    pub(super) early: Option<Map<u32, Expiry>>,
+}
+
 /// A state machine over state IDs and class IDs.
 pub(super) struct Machine<'a> {
     effects: Vec<ClassEffect>,
     /// The model, unless the state is a single value.
     model: Option<CachedModel<'a>>,
+    /// Empty unless the model is a key.
+    expiries: Expiries,
 }
 
 /// A model with a cache of its transitions.
@@ -65,13 +84,26 @@ struct CachedModel<'a> {
 impl<'a> Machine<'a> {
     /// Creates a machine for a register.
     pub(super) fn for_register(effects: Vec<ClassEffect>) -> Self {
-        Self { effects, model: None }
+        Self { effects, model: None, expiries: Expiries::default() }
     }
 
     /// Creates a machine for an arbitrary model.
     pub(super) fn for_model(effects: Vec<ClassEffect>, states: &'a mut dyn StateSpace) -> Self {
         let model = Some(CachedModel { states, transitions: HashMap::default(), charged_bytes: 0 });
-        Self { effects, model }
+        Self { effects, model, expiries: Expiries::default() }
+    }
+
+    pub(super) fn with_expiries(self, expiries: Expiries) -> Self {
+        Self { expiries, ..self }
+    }
+
+    pub(super) fn expiry(&self, class: u32) -> Option<Expiry> {
+        self.expiries.early.as_ref().unwrap_or(&self.expiries.exact).get(&class).copied()
+    }
+
+    /// Switches to the exact expiries. Returns whether that changed any.
+    pub(super) fn drop_early_expiries(&mut self) -> bool {
+        self.expiries.early.take().is_some()
     }
 
     /// Whether the state space is known to stay finite even if calls repeat without limit.

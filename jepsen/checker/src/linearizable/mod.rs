@@ -42,6 +42,7 @@
 mod anomaly;
 mod dispatch;
 mod erased;
+mod expiry;
 mod explanation;
 mod failure_point;
 mod footprint;

@@ -37,6 +37,10 @@ const HEAD: u32 = 0;
 /// No call.
 const NONE: u32 = u32::MAX;
 
+/// Scanning this many crashed calls counts as an extra step. Otherwise the steps would get slower
+/// with the length of the history, and this search would take most of the time of a race.
+const SCANNED_PER_STEP: u64 = 128;
+
 /// A call to linearize, as an index into either the completed or the crashed calls.
 #[derive(Clone, Copy, Debug)]
 enum Choice {
@@ -93,6 +97,8 @@ pub(super) struct DepthFirstSearch<'a, 'm> {
     /// The number of candidates examined. Each may scan all calls in flight, so the deadline is
     /// also checked within a step.
     examined: u64,
+    /// The number of crashed calls, or words of their bit set, that the last step scanned.
+    scanned: u64,
 }
 
 impl<'a, 'm> DepthFirstSearch<'a, 'm> {
@@ -132,6 +138,7 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
             stack: Vec::new(),
             furthest_return: 0,
             examined: 0,
+            scanned: 0,
         }
     }
 
@@ -152,7 +159,8 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
             if steps_left == 0 {
                 return Ok(SearchResult::Unfinished);
             }
-            steps_left -= 1;
+            steps_left = steps_left.saturating_sub(1 + self.scanned / SCANNED_PER_STEP);
+            self.scanned = 0;
             budget.poll()?;
 
             if let Some((choice, state)) = self.choose(budget)? {
@@ -210,6 +218,7 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
             if invoked > first_return {
                 break;
             }
+            self.scanned += 1;
             let previous = self.previous_in_class[index as usize];
             // An identical call cannot substitute for this one while its tied predecessor blocks
             // it.
@@ -333,6 +342,7 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
         let start = self.linearized_prefix / 64;
         let mut words = vec![start as u64, u64::from(self.state)];
         words.extend(&self.crashed_used);
+        self.scanned += self.crashed_used.len() as u64;
         let mut remaining = self.linearized_count - start * 64;
         for word in &self.linearized[start..] {
             if remaining == 0 {

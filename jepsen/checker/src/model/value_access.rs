@@ -18,6 +18,24 @@ pub struct ValueAccess {
     pub(crate) returned_version: Option<u64>,
 }
 
+impl ValueAccess {
+    /// Returns the value that the call read, or compared the key with.
+    pub(crate) fn named_value(&self) -> Option<Datum> {
+        match self.kind {
+            AccessKind::Refusal { expected } => expected,
+            _ => self.effect.observes,
+        }
+    }
+
+    /// Returns the version that the key had right after the call, if the call shows it.
+    pub(crate) fn version_after(&self) -> Option<u64> {
+        match (self.kind, self.returned_version) {
+            (AccessKind::Put, None) => self.expected_version?.checked_add(1),
+            (_, returned) => returned,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum AccessKind {
     Get,

@@ -83,10 +83,6 @@ impl Explainer<'_> {
 
     /// Returns the version that the key had right after the call, if the call shows it.
     fn version_after(&self, entry: IndexedCall) -> Option<u64> {
-        let access = self.history.value_access(entry.history_index)?;
-        match (access.kind, access.returned_version) {
-            (AccessKind::Put, None) => access.expected_version?.checked_add(1),
-            (_, returned) => returned,
-        }
+        self.history.value_access(entry.history_index)?.version_after()
     }
 }

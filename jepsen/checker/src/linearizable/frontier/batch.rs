@@ -57,10 +57,8 @@ impl<const L: usize, const N: usize> FrontierPass<'_, '_, L, N> {
             }
             let mut crashed_used = BitSet::EMPTY;
             for (group, count) in &saved.crashed_used {
-                let base = self.crashed.groups[*group].first_bit;
-                base.into_iter()
-                    .flat_map(|base| base..base + count)
-                    .for_each(|bit| crashed_used.insert(bit));
+                let bits = self.crashed.groups[*group].bits.clone();
+                bits.take(*count).for_each(|bit| crashed_used.insert(bit));
             }
 
             let [unlinearized, optional] = bits;
@@ -76,8 +74,8 @@ impl<const L: usize, const N: usize> FrontierPass<'_, '_, L, N> {
 
         // Crashed calls from earlier batches are available from the start.
         for (index, group) in self.crashed.groups.iter().enumerate() {
-            let old = group.calls.iter().filter(|call| self.calls[**call as usize].invoked == 0);
-            self.crashed_invoked[index] = old.count();
+            let old = group.calls.iter().filter(|old| self.calls[old.call as usize].invoked == 0);
+            self.add_crashed(index, old.count());
         }
         Some(self)
     }

@@ -80,11 +80,12 @@ impl<const L: usize, const N: usize> Hash for FrontierConfig<L, N> {
 /// avoids compiling a sort for each `L` and `N`.
 pub(super) type SortKey = (u32, u32, u32);
 
-/// Keeps `width` configurations, taking the most promising of each state in turn. `configs` must be
-/// sorted by state and then by cost.
+/// Keeps `width` configurations. The first `diverse` are the most promising of each state in turn,
+/// and the rest are the most promising overall. `configs` must be sorted by state and then by cost.
 pub(super) fn truncate_beam<const L: usize, const N: usize>(
     configs: &mut Vec<FrontierConfig<L, N>>,
     width: usize,
+    diverse: usize,
 ) {
     // Sort the best configuration of every state first, then the second best, and so on.
     let mut sort_keys: Vec<SortKey> = Vec::with_capacity(configs.len());
@@ -98,6 +99,11 @@ pub(super) fn truncate_beam<const L: usize, const N: usize>(
         sort_keys.push((position.1, config.cost(), index));
     }
     sort_keys.sort_unstable();
+    if diverse < width {
+        let rest = &mut sort_keys[diverse..];
+        rest.iter_mut().for_each(|(rank, ..)| *rank = 0);
+        rest.sort_unstable();
+    }
     sort_keys.truncate(width);
     let mut kept: Vec<u32> = sort_keys.into_iter().map(|(_, _, index)| index).collect();
     kept.sort_unstable();

@@ -5,24 +5,52 @@
 //! treated as an unlimited supply. An unlimited supply over-approximates the possible
 //! linearizations: a refutation remains valid, but a linearization must be checked for overuse.
 //!
-//! The calls of a group are sorted by invocation, so those available at any event form a prefix.
+//! A group expires once its calls no longer matter. Its unused calls may then join another group
+//! that has become equivalent, as [`expiry`](super::super::expiry) describes. Groups that are never
+//! in use at the same time share their bits, so a long history needs no more than a short one.
+//!
+//! The calls of a group are sorted by the event at which they become available to it, so those
+//! available at any event form a prefix.
 
 use std::collections::BinaryHeap;
+use std::ops::Range;
 
 use super::super::machine::{Machine, NO_ID, TimedCall, to_u32};
 use super::bit_set::BitSet;
-use crate::collection::Map;
+use super::pass::CallEvent;
+use crate::collection::{Map, sort_by_u64_key};
+
+/// A group of up to this many calls is either counted to its end or not at all. The limit is low in
+/// unit tests, so that their small histories exceed it.
+const COUNTED_CALLS_MIN: usize = if cfg!(test) { 1 } else { 64 };
 
 /// The crashed calls of one class.
 #[derive(Clone, Debug)]
 pub(super) struct CrashedGroup {
     pub(super) class: u32,
-    /// The calls, sorted by invocation.
-    pub(super) calls: Vec<u32>,
-    /// The index of the group's first bit, if the group is counted.
-    pub(super) first_bit: Option<usize>,
-    /// The last event at which any call can observe the value that this group writes.
+    /// The calls, including those that join from other groups.
+    pub(super) calls: Vec<CrashedCall>,
+    /// The group's bits. Once it has more calls available than bits, its supply is unlimited.
+    pub(super) bits: Range<usize>,
+    /// The last event at which the group may be needed.
     pub(super) useful_until: u32,
+    /// The group that the unused calls join after that event.
+    pub(super) joins: Option<usize>,
+}
+
+/// A call of a group.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CrashedCall {
+    pub(super) call: u32,
+    /// The first event at which the group can use the call. It is 0 in an incomplete history.
+    pub(super) available_from: u32,
+}
+
+/// A group that must be counted for as long as it has at most `calls` calls available.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct CountRequest {
+    pub(super) group: usize,
+    pub(super) calls: usize,
 }
 
 /// The crashed calls of an object.
@@ -31,6 +59,8 @@ pub(super) struct CrashedCalls {
     pub(super) groups: Vec<CrashedGroup>,
     /// Maps each class to its group, or to `NONE`.
     by_class: Vec<u32>,
+    /// The number of bits that the counted groups need.
+    pub(super) bit_count: usize,
 }
 
 const NONE: u32 = u32::MAX;
@@ -38,9 +68,21 @@ const NONE: u32 = u32::MAX;
 impl CrashedCalls {
     /// Groups the crashed calls of a complete history. `spans` holds each call's invocation and
     /// return events.
-    pub(super) fn new(calls: &[TimedCall], spans: &[(u32, u32)], machine: &Machine<'_>) -> Self {
+    pub(super) fn new(
+        calls: &[TimedCall],
+        events: &[CallEvent],
+        spans: &[(u32, u32)],
+        machine: &Machine<'_>,
+    ) -> Self {
         let mut crashed = Self::without_expiry(calls);
-        crashed.compute_expiry(calls, spans, machine);
+        for member in crashed.groups.iter_mut().flat_map(|group| &mut group.calls) {
+            member.available_from = spans[member.call as usize].0;
+        }
+        if machine.is_register() {
+            crashed.compute_register_expiry(calls, spans, machine);
+        } else {
+            crashed.apply_model_expiry(calls, events, machine);
+        }
         crashed
     }
 
@@ -48,7 +90,7 @@ impl CrashedCalls {
     /// may observe it.
     pub(super) fn without_expiry(calls: &[TimedCall]) -> Self {
         let classes = calls.iter().map(|call| call.class as usize + 1).max().unwrap_or(0);
-        let mut crashed = Self { groups: Vec::new(), by_class: vec![NONE; classes] };
+        let mut crashed = Self { groups: Vec::new(), by_class: vec![NONE; classes], bit_count: 0 };
         for (index, call) in (0_u32..).zip(calls) {
             if call.is_completed() {
                 continue;
@@ -56,27 +98,59 @@ impl CrashedCalls {
             let group = &mut crashed.by_class[call.class as usize];
             if *group == NONE {
                 *group = to_u32(crashed.groups.len());
-                let class = call.class;
-                let calls = Vec::new();
                 crashed.groups.push(CrashedGroup {
-                    class,
-                    calls,
-                    first_bit: None,
+                    class: call.class,
+                    calls: Vec::new(),
+                    bits: 0..0,
                     useful_until: u32::MAX,
+                    joins: None,
                 });
             }
-            crashed.groups[*group as usize].calls.push(index);
+            let member = CrashedCall { call: index, available_from: 0 };
+            crashed.groups[*group as usize].calls.push(member);
         }
         crashed
+    }
+
+    /// Converts the machine's expiry times to events, and lists each call in the group that it joins.
+    fn apply_model_expiry(
+        &mut self,
+        calls: &[TimedCall],
+        events: &[CallEvent],
+        machine: &Machine<'_>,
+    ) {
+        let time_of = |event: &CallEvent| {
+            let call = &calls[event.call as usize];
+            if event.is_return { call.returned } else { call.invoked }
+        };
+        for index in 0..self.groups.len() {
+            let Some(expiry) = machine.expiry(self.groups[index].class) else { continue };
+            let expired_from =
+                to_u32(events.partition_point(|event| time_of(event) <= expiry.time)).max(1);
+            let joins = expiry.joins.and_then(|class| self.group_of(class));
+            self.groups[index].useful_until = expired_from - 1;
+            self.groups[index].joins = joins;
+
+            let Some(joined) = joins else { continue };
+            for mut member in self.groups[index].calls.clone() {
+                member.available_from = member.available_from.max(expired_from);
+                self.groups[joined].calls.push(member);
+            }
+        }
+        for group in &mut self.groups {
+            sort_by_u64_key(&mut group.calls, |member| member.available_from.into());
+        }
     }
 
     /// Computes when each group expires. A group is useful until the last completed call that
     /// observes its value has returned, and for as long as any other group that observes its value
     /// is useful.
-    fn compute_expiry(&mut self, calls: &[TimedCall], spans: &[(u32, u32)], machine: &Machine<'_>) {
-        if !machine.is_register() {
-            return;
-        }
+    fn compute_register_expiry(
+        &mut self,
+        calls: &[TimedCall],
+        spans: &[(u32, u32)],
+        machine: &Machine<'_>,
+    ) {
         let mut last_seen = LastObserved::default();
         for (call, span) in calls.iter().zip(spans).filter(|(call, _)| call.is_completed()) {
             last_seen.record(machine.effect(call.class).0, span.1);
@@ -103,31 +177,46 @@ impl CrashedCalls {
         Some(group as usize)
     }
 
-    /// Returns the number of bits that the counted groups need.
-    pub(super) fn bit_count(&self) -> usize {
-        let counted = self.groups.iter().filter(|group| group.first_bit.is_some());
-        counted.map(|group| group.calls.len()).sum()
+    /// Counts a group to its end, with bits that no other group shares.
+    pub(super) fn count_all(&mut self, group: usize) {
+        let group = &mut self.groups[group];
+        group.bits = self.bit_count..self.bit_count + group.calls.len();
+        self.bit_count = group.bits.end;
     }
 
-    /// Starts counting the given groups by allocating bits for them.
-    pub(super) fn start_counting(&mut self, groups: &[u32]) {
-        let mut base = self.bit_count();
-        for group in groups {
-            let group = &mut self.groups[*group as usize];
-            if group.first_bit.is_none() {
-                group.first_bit = Some(base);
-                base += group.calls.len();
-            }
+    /// Counts the requested groups in addition to those counted so far, and reassigns all bits.
+    pub(super) fn start_counting(&mut self, requests: &[CountRequest]) {
+        for request in requests {
+            let group = &mut self.groups[request.group];
+            // Doubling limits the number of passes that end with another request for this group.
+            let wanted = COUNTED_CALLS_MIN.max(2 * request.calls).max(group.bits.len());
+            group.bits = 0..wanted.min(group.calls.len());
         }
+
+        let mut counted: Vec<usize> = (0..self.groups.len()).collect();
+        counted.retain(|group| !self.groups[*group].bits.is_empty());
+        sort_by_u64_key(&mut counted, |group| self.groups[*group].calls[0].available_from.into());
+
+        // For each bit, the last event at which a group needs it.
+        let mut needed_until: Vec<u32> = Vec::new();
+        for group in counted {
+            let group = &mut self.groups[group];
+            let start = group.calls[0].available_from;
+            let size = group.bits.len();
+            let is_free = |bits: &[u32]| bits.iter().all(|until| *until < start);
+            let first = needed_until.windows(size).position(is_free).unwrap_or(needed_until.len());
+            group.bits = first..first + size;
+            needed_until.resize(needed_until.len().max(group.bits.end), 0);
+            needed_until[group.bits.clone()].fill(group.useful_until);
+        }
+        self.bit_count = needed_until.len();
     }
 
     /// Returns the bits of a group, which are empty unless it is counted.
     pub(super) fn mask<const N: usize>(&self, group: usize) -> BitSet<N> {
-        let mut bits = BitSet::EMPTY;
-        if let Some(base) = self.groups[group].first_bit {
-            (base..base + self.groups[group].calls.len()).for_each(|bit| bits.insert(bit));
-        }
-        bits
+        let mut mask = BitSet::EMPTY;
+        self.groups[group].bits.clone().for_each(|bit| mask.insert(bit));
+        mask
     }
 }
 

@@ -22,6 +22,7 @@
 //!    supply. If there is no linearization even then, there is none at all. If the linearization
 //!    with the fewest crashed calls overuses a class, later passes count that class. This is
 //!    counterexample-guided abstraction refinement.
+//! 8. *Expiry*, for registers and keys. A crashed call is tried only for as long as it matters.
 //!
 //! The caller is responsible for verifying the resulting linearization.
 
@@ -37,11 +38,11 @@ mod visited;
 use std::collections::BTreeMap;
 
 pub(super) use self::batch::{BatchOutcome, Checkpoint, SavedConfig};
-use self::crashed::CrashedCalls;
+use self::crashed::{CountRequest, CrashedCalls};
 pub(super) use self::pass::CallEvent;
 use self::pass::{FrontierPass, PassInput, PassResult};
 use self::path::{LinearizationBuilder, Overused};
-use super::machine::{Machine, TimedCall, to_u32};
+use super::machine::{Machine, TimedCall};
 use crate::budget::{Budget, Exhausted};
 
 /// The result of one search attempt. Calls are identified by their index in the object.
@@ -61,6 +62,8 @@ pub(super) enum SearchResult {
 const INITIAL_WIDTH: usize = 4;
 /// The factor by which the beam grows after a failed pass.
 const WIDTH_GROWTH: usize = 4;
+/// If a beam of this width fails, early expiries are more likely to be at fault than the beam.
+const EARLY_EXPIRY_WIDTH_MAX: usize = 256;
 /// The maximum number of crashed calls that can be counted.
 const COUNTED_CRASHES_MAX: usize = 512;
 
@@ -90,11 +93,10 @@ impl<'a, 'm> Frontier<'a, 'm> {
         tie_predecessors: &'a BTreeMap<u32, u32>,
     ) -> Self {
         let (events, spans) = sorted_events(calls);
-        let mut crashed = CrashedCalls::new(calls, &spans, &machine);
+        let mut crashed = CrashedCalls::new(calls, &events, &spans, &machine);
         // An unlimited supply of calls could lead to ever new states.
         if !machine.is_finite() {
-            let all: Vec<u32> = (0..to_u32(crashed.groups.len())).collect();
-            crashed.start_counting(&all);
+            (0..crashed.groups.len()).for_each(|group| crashed.count_all(group));
         }
         let max_in_flight = peak_in_flight(calls, &events, 0);
         Self {
@@ -129,6 +131,15 @@ impl<'a, 'm> Frontier<'a, 'm> {
         let (pass, steps_left) = self.run_pass(steps, budget)?;
         self.steps_used += steps - steps_left;
 
+        // Early expiries may be the reason why the pass got stuck.
+        if let PassResult::Stuck { truncated, .. } = pass
+            && (!truncated || self.width >= EARLY_EXPIRY_WIDTH_MAX)
+            && self.machine.drop_early_expiries()
+        {
+            self.crashed = CrashedCalls::new(self.calls, &self.events, &self.spans, &self.machine);
+            return Ok(SearchResult::Unfinished);
+        }
+
         let paths = match pass {
             PassResult::OverCapacity => return Ok(SearchResult::OverCapacity),
             PassResult::OutOfSteps => return Ok(SearchResult::Unfinished),
@@ -149,7 +160,7 @@ impl<'a, 'm> Frontier<'a, 'm> {
         let builder =
             LinearizationBuilder { calls, spans, tie_predecessors, crashed: &self.crashed };
         // If every path overuses crashed calls, start counting as few groups as possible.
-        let mut fewest: Option<Vec<u32>> = None;
+        let mut fewest: Option<Vec<CountRequest>> = None;
         for path in paths {
             match builder.resolve_steps(&path) {
                 Ok(steps) => {
@@ -173,7 +184,7 @@ impl<'a, 'm> Frontier<'a, 'm> {
         steps: u64,
         budget: &mut Budget,
     ) -> Result<(PassResult, u64), Exhausted> {
-        match (self.max_in_flight, self.crashed.bit_count()) {
+        match (self.max_in_flight, self.crashed.bit_count) {
             (0..=64, 0) => self.run_pass_sized::<1, 0>(steps, budget),
             (0..=64, 1..=128) => self.run_pass_sized::<1, 2>(steps, budget),
             (0..=64, 129..=512) => self.run_pass_sized::<1, 8>(steps, budget),
@@ -206,14 +217,14 @@ pub(super) fn check_batch(
     budget: &mut Budget,
 ) -> Result<BatchOutcome<Checkpoint>, Exhausted> {
     let mut crashed = CrashedCalls::without_expiry(calls);
-    for group in 0..to_u32(crashed.groups.len()) {
-        if crashed.bit_count() + crashed.groups[group as usize].calls.len() <= COUNTED_CRASHES_MAX {
-            crashed.start_counting(&[group]);
+    for group in 0..crashed.groups.len() {
+        if crashed.bit_count + crashed.groups[group].calls.len() <= COUNTED_CRASHES_MAX {
+            crashed.count_all(group);
         }
     }
     let tie_predecessors = BTreeMap::new();
     let input = PassInput { calls, tie_predecessors: &tie_predecessors, crashed: &crashed };
-    match (peak_in_flight(calls, events, start.pending.len()), crashed.bit_count()) {
+    match (peak_in_flight(calls, events, start.pending.len()), crashed.bit_count) {
         (0..=64, 0) => check_batch_sized::<1, 0>(machine, input, events, start, width, budget),
         (0..=64, _) => check_batch_sized::<1, 8>(machine, input, events, start, width, budget),
         (65..=256, _) => check_batch_sized::<4, 8>(machine, input, events, start, width, budget),

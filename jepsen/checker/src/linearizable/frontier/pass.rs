@@ -16,7 +16,7 @@ use super::super::footprint::{table_bytes, vec_bytes};
 use super::super::machine::{Machine, NO_ID, TimedCall, to_u32};
 use super::bit_set::BitSet;
 use super::config::{FrontierConfig, SortKey, split_optional, truncate_beam};
-use super::crashed::CrashedCalls;
+use super::crashed::{CrashedCalls, CrashedGroup};
 use super::in_flight::InFlightCalls;
 use super::path::{Linearized, PathTree, ROOT};
 use super::visited::Visited;
@@ -75,8 +75,10 @@ pub(super) struct FrontierPass<'a, 'm, const L: usize, const N: usize> {
     pub(super) window: InFlightCalls<L>,
     /// The slot of each call while it is in flight.
     pub(super) slots: Vec<usize>,
-    /// For each group of crashed calls, the number invoked so far.
-    pub(super) crashed_invoked: Vec<usize>,
+    /// For each group of crashed calls, the number that have become available so far.
+    crashed_available: Vec<usize>,
+    /// The groups that have calls available and have not expired, in ascending order.
+    live_groups: Vec<usize>,
     /// The current frontier.
     pub(super) configs: Vec<FrontierConfig<L, N>>,
     /// The candidates for the next frontier.
@@ -126,7 +128,8 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
             width,
             window: InFlightCalls::new(),
             slots: vec![0; calls.len()],
-            crashed_invoked: vec![0; crashed.groups.len()],
+            crashed_available: vec![0; crashed.groups.len()],
+            live_groups: Vec::new(),
             configs: vec![initial],
             candidates: Vec::new(),
             sort_keys: Vec::new(),
@@ -171,20 +174,14 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
 
         for (number, event) in (0_u32..).zip(events) {
             self.event = number;
+            while let Some((_, group)) = expiries.next_if(|(expiry, _)| *expiry < number) {
+                self.on_expiry(group);
+            }
             if !event.is_return {
                 if !self.on_invoke(event.call, budget)? {
                     return Ok(PassResult::OverCapacity);
                 }
                 continue;
-            }
-
-            // Clear the counts of expired groups, so that configurations that differ only in those
-            // counts merge.
-            while let Some((_, group)) = expiries.next_if(|(expiry, _)| *expiry < number) {
-                let mask = self.crashed.mask(group);
-                self.configs
-                    .iter_mut()
-                    .for_each(|c| c.crashed_used = c.crashed_used.without(&mask));
             }
 
             self.on_return(event.call, budget)?;
@@ -219,12 +216,63 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
         budget.charge(bytes)
     }
 
+    /// Makes `count` more calls available to a group, unless it has expired.
+    pub(super) fn add_crashed(&mut self, group: usize, count: usize) {
+        if count == 0 || self.crashed.groups[group].useful_until < self.event {
+            return;
+        }
+        if let Err(position) = self.live_groups.binary_search(&group) {
+            self.live_groups.insert(position, group);
+        }
+        self.crashed_available[group] += count;
+        if !self.is_counted(group) {
+            self.clear_count(group);
+        }
+    }
+
+    fn is_counted(&self, group: usize) -> bool {
+        self.crashed_available[group] <= self.crashed.groups[group].bits.len()
+    }
+
+    /// Forgets how many calls of a group were used, so that configurations that differ only in that
+    /// count merge.
+    fn clear_count(&mut self, group: usize) {
+        let mask = self.crashed.mask(group);
+        for config in &mut self.configs {
+            config.crashed_used = config.crashed_used.without(&mask);
+        }
+    }
+
+    /// Retires a group. If its calls join another group, those already used count as used there.
+    fn on_expiry(&mut self, group: usize) {
+        let Ok(position) = self.live_groups.binary_search(&group) else { return };
+        self.live_groups.remove(position);
+
+        if let Some(joined) = self.crashed.groups[group].joins {
+            self.add_crashed(joined, self.crashed_available[group]);
+            if self.is_counted(joined) && self.live_groups.contains(&joined) {
+                let mask = self.crashed.mask(group);
+                for config in &mut self.configs {
+                    let used = config.crashed_used;
+                    let bits = self.crashed.groups[joined].bits.clone();
+                    let free = bits.filter(|bit| !used.contains(*bit));
+                    for bit in free.take(used.intersection(&mask).count() as usize) {
+                        config.crashed_used.insert(bit);
+                    }
+                }
+            }
+        }
+        self.clear_count(group);
+    }
+
     /// Handles an invocation. Returns `false` if there is no free slot.
     fn on_invoke(&mut self, call: u32, budget: &mut Budget) -> Result<bool, Exhausted> {
         let TimedCall { class, .. } = self.calls[call as usize];
         if !self.calls[call as usize].is_completed() {
             if let Some(group) = self.crashed.group_of(class) {
-                self.crashed_invoked[group] += 1;
+                let CrashedGroup { useful_until, joins, .. } = self.crashed.groups[group];
+                let has_expired = useful_until < self.event;
+                self.add_crashed(if has_expired { joins.unwrap_or(group) } else { group }, 1);
             }
             return Ok(true);
         }
@@ -426,21 +474,18 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
         budget: &mut Budget,
     ) -> Result<(), Exhausted> {
         let available = config.unlinearized.union(&config.optional).without(&self.window.reads);
-        for group in 0..self.crashed.groups.len() {
+        for index in 0..self.live_groups.len() {
+            let group = self.live_groups[index];
             let class = self.crashed.groups[group].class;
-            let invoked = self.crashed_invoked[group];
-            if invoked == 0 || self.crashed.groups[group].useful_until < self.event {
-                continue;
-            }
             if unobserved_write && self.machine.is_blind_write(class) {
                 continue;
             }
 
             let mut next = config;
-            if let Some(base) = self.crashed.groups[group].first_bit {
-                let Some(bit) =
-                    (base..base + invoked).find(|bit| !config.crashed_used.contains(*bit))
-                else {
+            if self.is_counted(group) {
+                let bits = self.crashed.groups[group].bits.clone();
+                let mut usable = bits.take(self.crashed_available[group]);
+                let Some(bit) = usable.find(|bit| !config.crashed_used.contains(*bit)) else {
                     continue;
                 };
                 next.crashed_used.insert(bit);
@@ -564,7 +609,11 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
         }
         if self.configs.len() > self.width {
             self.truncated = true;
-            truncate_beam(&mut self.configs, self.width);
+            // An unlimited supply of crashed puts reaches as many versions as the beam has room
+            // for. If they filled it, no width would ever keep two configurations of one state.
+            let is_key = self.machine.is_finite() && !self.machine.is_register();
+            let diverse = if is_key { self.width / 2 } else { self.width };
+            truncate_beam(&mut self.configs, self.width, diverse);
         }
         Ok(())
     }

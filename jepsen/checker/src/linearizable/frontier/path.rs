@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::super::footprint::vec_bytes;
 use super::super::machine::{Machine, NO_ID, TimedCall, to_u32};
 use super::super::object::NEVER;
-use super::crashed::CrashedCalls;
+use super::crashed::{CountRequest, CrashedCalls};
 use crate::budget::{Budget, Exhausted};
 
 /// The parent of a path's first step.
@@ -116,9 +116,9 @@ impl PathTree {
     }
 }
 
-/// The groups from which a path used more crashed calls than had been invoked.
+/// The groups to count, because a path used more crashed calls than were available.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Overused(pub(super) Vec<u32>);
+pub(super) struct Overused(pub(super) Vec<CountRequest>);
 
 /// Converts a path into a linearization.
 pub(super) struct LinearizationBuilder<'a> {
@@ -174,29 +174,52 @@ impl LinearizationBuilder<'_> {
         &self,
         path: &[(Linearized, u32)],
     ) -> Result<Vec<(u32, u32)>, Overused> {
-        let mut used = vec![0_usize; self.crashed.groups.len()];
-        let mut overused = Vec::new();
+        let groups = &self.crashed.groups;
+        let mut is_used = vec![false; self.calls.len()];
+        let mut is_in_path = vec![false; groups.len()];
+        // For each group, a position before which all calls are used.
+        let mut next = vec![0_usize; groups.len()];
+        // For each overused group, the number of calls that were available at its last overuse.
+        let mut overused = BTreeMap::new();
         let mut steps = Vec::with_capacity(path.len());
         for &(linearized, event) in path {
-            let call = match linearized {
-                Linearized::Call(call) => call,
-                Linearized::CrashedGroup(group) => {
-                    let next = &mut used[group as usize];
-                    *next += 1;
-                    match self.crashed.groups[group as usize].calls.get(*next - 1) {
-                        Some(&call) if self.spans[call as usize].0 <= event => call,
-                        _ => {
-                            overused.push(group);
-                            continue;
-                        }
-                    }
+            let group = match linearized {
+                Linearized::Call(call) => {
+                    steps.push((call, event));
+                    continue;
                 }
+                Linearized::CrashedGroup(group) => group as usize,
             };
+
+            is_in_path[group] = true;
+            let members = &groups[group].calls;
+            let available = members.partition_point(|member| member.available_from <= event);
+            while next[group] < available && is_used[members[next[group]].call as usize] {
+                next[group] += 1;
+            }
+            if next[group] == available {
+                overused.insert(group, available);
+                continue;
+            }
+            let call = members[next[group]].call;
+            is_used[call as usize] = true;
             steps.push((call, event));
         }
-        overused.sort_unstable();
-        overused.dedup();
-        if overused.is_empty() { Ok(steps) } else { Err(Overused(overused)) }
+        if overused.is_empty() {
+            return Ok(steps);
+        }
+
+        let mut requests: Vec<_> =
+            overused.iter().map(|(&group, &calls)| CountRequest { group, calls }).collect();
+        // A counted group is overused only if it got calls that were used before they joined it.
+        for (index, group) in groups.iter().enumerate() {
+            let Some(joined) = group.joins else { continue };
+            let was_counted = |available: &usize| *available <= groups[joined].bits.len();
+            if is_in_path[index] && overused.get(&joined).is_some_and(was_counted) {
+                requests.push(CountRequest { group: index, calls: group.calls.len() });
+            }
+        }
+        Err(Overused(requests))
     }
 
     /// Assigns each completed call without a step to a gap, where gap `i` precedes step `i`.

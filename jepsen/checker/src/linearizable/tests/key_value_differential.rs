@@ -124,6 +124,79 @@ fn random_history(rng: &mut SmallRng, features: Features) -> Vec<TestCall> {
     calls
 }
 
+/// The parameters of [`history_with_timeouts`].
+struct Timeouts {
+    length: u64,
+    /// The share of updates that time out.
+    rate: f64,
+    /// The share of calls that use the previous state.
+    stale_rate: f64,
+    /// The maximum time between a call's effect and its invocation or return.
+    spread: u64,
+    has_deletes: bool,
+}
+
+/// Records a store with unique values, whose clients often compare the key with the value of an
+/// update that timed out. Such a value stops mattering only after the last of those comparisons.
+fn history_with_timeouts(
+    rng: &mut SmallRng,
+    features: Features,
+    shape: &Timeouts,
+) -> Vec<TestCall> {
+    let has_versions = features == Features::Versions;
+    let functions = ["get", "put", "put", "cas", "cas", "cas", "cas", "delete"];
+    let functions = &functions[..functions.len() - usize::from(!shape.has_deletes)];
+    let mut previous = Store::new();
+    let mut current = Store::new();
+    let mut calls: Vec<TestCall> = Vec::new();
+
+    for number in 0..shape.length {
+        let f = functions[rng.random_range(0..functions.len())];
+        let recent = calls[calls.len().saturating_sub(3)..].iter().map(|call| Some(call.value));
+        let guesses: Vec<_> = recent.chain([current.last().copied(); 3]).collect();
+        let is_guarded = has_versions && f != "get" && rng.random_bool(0.4);
+        let known = if rng.random() { &current } else { &previous };
+        let point = shape.spread + 2 * number;
+        let mut call = TestCall {
+            f,
+            value: number.cast_signed(),
+            expected: guesses[rng.random_range(0..guesses.len())],
+            expected_version: is_guarded.then_some(known.len() as i64),
+            returns_version: has_versions && rng.random_bool(0.7),
+            process: number,
+            invoked: point - rng.random_range(0..=shape.spread),
+            returned: Some(point + rng.random_range(0..=shape.spread)),
+            reply: (None, Value::Nil),
+        };
+        if number > 0 && f != "get" && rng.random_bool(shape.rate) {
+            call.returned = None;
+        }
+
+        let is_stale = rng.random_bool(shape.stale_rate);
+        let mut store = if is_stale { previous.clone() } else { current.clone() };
+        call.reply = call.execute(&mut store);
+        let takes_effect = call.returned.is_some() || rng.random();
+        if takes_effect && !is_stale && store != current {
+            previous = std::mem::replace(&mut current, store);
+        }
+        calls.push(call);
+    }
+
+    calls.sort_by_key(|call| call.invoked);
+    calls
+}
+
+fn short_history_with_timeouts(rng: &mut SmallRng, features: Features) -> Vec<TestCall> {
+    let shape = Timeouts {
+        length: rng.random_range(6..=12),
+        rate: 0.35,
+        stale_rate: 0.4,
+        spread: rng.random_range(0..=2),
+        has_deletes: rng.random(),
+    };
+    history_with_timeouts(rng, features, &shape)
+}
+
 /// Tries every order of `calls`, which are sorted by invocation.
 fn is_linearizable(calls: &[TestCall], store: &Store) -> bool {
     if calls.iter().all(|call| call.returned.is_none()) {
@@ -133,16 +206,23 @@ fn is_linearizable(calls: &[TestCall], store: &Store) -> bool {
         let must_wait = calls[..index].iter().any(|other| {
             other.process == call.process || other.returned.is_some_and(|end| end < call.invoked)
         });
-        let mut store = store.clone();
+        let mut next = store.clone();
+        let reply = call.execute(&mut next);
+        // A crashed call that changes nothing might as well be left out.
+        let fits = if call.returned.is_some() { reply == call.reply } else { next != *store };
         !must_wait
-            && (call.execute(&mut store) == call.reply || call.returned.is_none())
-            && is_linearizable(&[&calls[..index], &calls[index + 1..]].concat(), &store)
+            && fits
+            && is_linearizable(&[&calls[..index], &calls[index + 1..]].concat(), &next)
     })
 }
 
 /// Runs the frontier search alone, because the depth-first search wins the race on small histories.
 /// Returns `None` if the search ignored a tie of a crashed call, which it may.
-fn frontier_accepts(model: &mut KeyValue, operations: &[Operation]) -> Option<bool> {
+fn frontier_accepts(
+    model: &mut KeyValue,
+    operations: &[Operation],
+    budget: &mut Budget,
+) -> Option<bool> {
     let (calls, _) = model.calls(operations).unwrap();
     let (history, partitions) = TypedHistory::new(&calls, model).unwrap();
     let indexes = partitions.calls_of(0);
@@ -153,7 +233,6 @@ fn frontier_accepts(model: &mut KeyValue, operations: &[Operation]) -> Option<bo
         .collect();
 
     let result = general::with_machines(&history, &spans, |_, machine, timed| {
-        let budget = &mut Budget::new(Duration::MAX, 1 << 28);
         let mut frontier = Frontier::new(machine, timed, ties);
         loop {
             match frontier.attempt(u64::MAX, budget).unwrap() {
@@ -174,27 +253,32 @@ fn frontier_accepts(model: &mut KeyValue, operations: &[Operation]) -> Option<bo
     }
 }
 
-fn compare_with_brute_force(features: Features) {
+fn to_model_and_operations(calls: &[TestCall], features: Features) -> (KeyValue, Vec<Operation>) {
+    let model = match features {
+        Features::Deletes | Features::Refusals => KeyValue::new(Register::with_cas()),
+        Features::Versions => KeyValue::versioned(Register::with_cas()),
+    };
+    let operations =
+        calls.iter().enumerate().map(|(index, call)| call.to_operation(index, features));
+    (model, operations.collect())
+}
+
+fn compare_with_brute_force(
+    features: Features,
+    generate: fn(&mut SmallRng, Features) -> Vec<TestCall>,
+) {
     let first = std::env::var("SIXBELLS_SEED").map_or(0, |seed| seed.parse().unwrap());
-    let cases = crate::test_scale::case_count(2000, 40_000);
+    let cases = crate::test_scale::case_count(2000, 50_000);
     let mut valid = 0;
     for seed in first..first + cases {
-        let calls = random_history(&mut SmallRng::seed_from_u64(seed), features);
-        let operations: Vec<_> = calls
-            .iter()
-            .enumerate()
-            .map(|(index, call)| call.to_operation(index, features))
-            .collect();
-        let mut model = match features {
-            Features::Deletes | Features::Refusals => KeyValue::new(Register::with_cas()),
-            Features::Versions => KeyValue::versioned(Register::with_cas()),
-        };
+        let calls = generate(&mut SmallRng::seed_from_u64(seed), features);
+        let (mut model, operations) = to_model_and_operations(&calls, features);
 
         let budget = &mut Budget::new(Duration::MAX, 1 << 28);
         let verdict = check_operations(&mut model, &operations, Clock::Nanoseconds, &[], budget);
         let expected = is_linearizable(&calls, &Store::new());
         assert_ne!(
-            frontier_accepts(&mut model, &operations),
+            frontier_accepts(&mut model, &operations, budget),
             Some(!expected),
             "{calls:#?}\nreplay with SIXBELLS_SEED={seed}"
         );
@@ -209,15 +293,42 @@ fn compare_with_brute_force(features: Features) {
 
 #[test]
 fn deletes_agree_with_brute_force() {
-    compare_with_brute_force(Features::Deletes);
+    compare_with_brute_force(Features::Deletes, random_history);
 }
 
 #[test]
 fn refusals_agree_with_brute_force() {
-    compare_with_brute_force(Features::Refusals);
+    compare_with_brute_force(Features::Refusals, random_history);
 }
 
 #[test]
 fn versions_agree_with_brute_force() {
-    compare_with_brute_force(Features::Versions);
+    compare_with_brute_force(Features::Versions, random_history);
+}
+
+#[test]
+fn refusals_with_timeouts_agree_with_brute_force() {
+    compare_with_brute_force(Features::Refusals, short_history_with_timeouts);
+}
+
+#[test]
+fn versions_with_timeouts_agree_with_brute_force() {
+    compare_with_brute_force(Features::Versions, short_history_with_timeouts);
+}
+
+#[test]
+fn frontier_steps_grow_linearly_despite_timeouts() {
+    for (features, has_deletes) in [(Features::Refusals, true), (Features::Versions, false)] {
+        let steps = |length| {
+            let shape = Timeouts { length, rate: 0.1, stale_rate: 0.0, spread: 4, has_deletes };
+            let calls = history_with_timeouts(&mut SmallRng::seed_from_u64(1), features, &shape);
+            let (mut model, operations) = to_model_and_operations(&calls, features);
+            let budget = &mut Budget::new(Duration::MAX, 1 << 28);
+            assert_eq!(frontier_accepts(&mut model, &operations, budget), Some(true));
+            budget.steps_taken()
+        };
+        let short = steps(1200);
+        let long = steps(4800);
+        assert!(long < 12 * short, "{features:?}: {short} steps, then {long}");
+    }
 }
