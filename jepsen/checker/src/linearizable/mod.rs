@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | [`Method::LogOrder`] | Histories with log indexes | `O(n log n)` |
 //! | [`Method::Zones`] | Registers with unique written values | `O(n log n)` |
-//! | [`Method::Obvious`] | Simple violations in registers with repeated values | `O(n log n)` |
+//! | [`Method::Obvious`] | Simple violations in registers and keys | `O(n log n)` |
 //! | [`Method::Procedure`] | Sets, queues, lists and locks | Depends on the model |
 //! | [`Method::Frontier`] | Any model; best at refuting | Linear in `n`, up to exponential in `p` |
 //! | [`Method::Search`] | Any model; best at finding a linearization | Worst-case exponential |
@@ -45,6 +45,7 @@ mod erased;
 mod expiry;
 mod explanation;
 mod failure_point;
+mod false_refusal;
 mod footprint;
 mod frontier;
 mod general;
@@ -179,7 +180,7 @@ impl Method {
             Method::LogOrder => "replayed in log index order: O(n log n)",
             Method::Zones => "written values are unique: O(n log n), even with unknown outcomes",
             Method::Obvious => {
-                "a value was read before it was written or after it was overwritten: O(n log n)"
+                "a few operations contradict each other, whatever the others did: O(n log n)"
             }
             Method::Procedure => "model-specific algorithm: near-linear",
             Method::Frontier => {

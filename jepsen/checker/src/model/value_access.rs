@@ -27,6 +27,18 @@ impl ValueAccess {
         }
     }
 
+    /// Returns the version that the key had right before the call, if the call shows it.
+    pub(crate) fn version_before(&self) -> Option<u64> {
+        match self.kind {
+            AccessKind::Get => self.returned_version,
+            AccessKind::Put => self
+                .expected_version
+                .or(self.returned_version.and_then(|version| version.checked_sub(1))),
+            AccessKind::Delete => self.expected_version,
+            AccessKind::Refusal { .. } => None,
+        }
+    }
+
     /// Returns the version that the key had right after the call, if the call shows it.
     pub(crate) fn version_after(&self) -> Option<u64> {
         match (self.kind, self.returned_version) {

@@ -358,3 +358,26 @@ fn read_of_an_old_version_is_a_stale_read_and_shows_both_writers() {
 
     check(&history(3), "versioned-kv").assert_verdict(1, "version mismatch");
 }
+
+#[test]
+fn refusal_between_two_sightings_of_a_state_needs_no_search() {
+    // Without memory, a search ends as unknown.
+    for (operations, model, code) in [
+        ("put 1; cas [1 2] :result false; get 1", "kv", 1),
+        ("put 1 :type :info; get 1; cas [1 2] :result false; cas [1 3]", "kv", 1),
+        ("put 1 :version 0; put 2 :version 1 :result false; get 1 :version 1", "versioned-kv", 1),
+        // In each of these, the state may have changed and come back.
+        ("put 1; put 1 :type :info; cas [1 2] :result false; get 1", "kv", 2),
+        ("put 0; cas [0 2] :result false; get 0", "kv --initial 0", 2),
+        (
+            "put 1 :new_version 1; delete nil :type :info; put 2 :version 1 :result false; get 1 :version 1",
+            "versioned-kv",
+            2,
+        ),
+        // This refusal has a second condition.
+        ("put 1; cas [1 2] :version 5 :result false; get 1", "versioned-kv", 2),
+    ] {
+        let part = if code == 1 { "false refusal on key 7" } else { "memory" };
+        check(&records(operations), &format!("{model} --memory 0")).assert_verdict(code, part);
+    }
+}

@@ -19,8 +19,8 @@ use super::partition::{self, Partitions};
 use super::register_op::RegisterOp;
 use super::zones::buffers::ZoneBuffers;
 use super::{
-    LocatedVerdict, Method, Order, Progress, Verdict, failure_point, general, key_value, log_order,
-    register, shrink, ties,
+    LocatedVerdict, Method, Order, Progress, Verdict, failure_point, false_refusal, general,
+    key_value, log_order, register, shrink, ties,
 };
 use crate::budget::{Budget, Exhausted};
 use crate::call::Call;
@@ -297,6 +297,11 @@ impl HistoryChecker<'_> {
             key_value::find_value_violation(self.history, &subhistory.calls, buffers)
         {
             return Ok(ObjectResult::contradiction(counterexample, method));
+        }
+
+        if let Some(found) = false_refusal::find(self.history, &subhistory.calls) {
+            let result = general::ModelResult::Contradiction(found);
+            return Ok(ObjectResult::from_model(result, Method::Obvious));
         }
 
         let (result, method) =
