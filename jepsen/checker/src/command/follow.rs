@@ -121,7 +121,11 @@ impl<M: HistoryModel> OnlineChecker for Stream<M> {
     }
 
     fn push(&mut self, operation: &Operation) -> Result<(), String> {
-        let (input, output) = self.model_mut().read(&Action::of(operation))?;
+        let action = Action::of(operation);
+        if self.model_mut().reports_failure(&action) {
+            return Ok(());
+        }
+        let (input, output) = self.model_mut().read(&action)?;
         let Operation { process, invoked, returned, log_index, .. } = *operation;
         Stream::push(self, Call { process, input, output, invoked, returned, log_index });
         Ok(())

@@ -142,6 +142,16 @@ impl<M: Model> Model for Keyed<M> {
 }
 
 impl<M: HistoryModel> HistoryModel for Keyed<M> {
+    fn reports_failure(&self, action: &Action<'_>) -> bool {
+        let without_key = |value| match Value::as_pair(value) {
+            Some((_, value)) if !self.is_unkeyed => value,
+            _ => value,
+        };
+        let input = without_key(action.input);
+        let value = without_key(action.value);
+        self.inner.reports_failure(&Action { input, value, ..*action })
+    }
+
     fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
         let (key, input) = self.split_key(action.input)?;
         let (completed, value) = match action.value {

@@ -177,6 +177,12 @@ pub trait HistoryModel: Model {
     #[doc(alias = "parse")]
     fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String>;
 
+    /// Whether the result of an `ok` operation means that it had no effect, as when a try-lock
+    /// returns `false`. Such an operation is omitted like a failed one.
+    fn reports_failure(&self, _action: &Action<'_>) -> bool {
+        false
+    }
+
     /// Converts operations into calls, and returns each call's index in `operations`. Failed
     /// operations and reads with an unknown outcome are omitted, because they had no effect.
     ///
@@ -186,10 +192,11 @@ pub trait HistoryModel: Model {
         let mut calls = Vec::with_capacity(operations.len());
         let mut sources = Vec::with_capacity(operations.len());
         for (source, operation) in operations.iter().enumerate() {
-            if operation.outcome == Outcome::Fail {
+            let action = Action::of(operation);
+            if operation.outcome == Outcome::Fail || self.reports_failure(&action) {
                 continue;
             }
-            let read = self.read(&Action::of(operation));
+            let read = self.read(&action);
             let (input, output) =
                 read.map_err(|reason| OpError { index: operation.index, reason })?;
             if operation.outcome == Outcome::Info && self.read_only(&input) {

@@ -117,6 +117,10 @@ impl Model for FencedMutex {
 }
 
 impl HistoryModel for FencedMutex {
+    fn reports_failure(&self, action: &Action<'_>) -> bool {
+        super::returned_false(action)
+    }
+
     fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
         match (action.f, action.outcome) {
             ("acquire" | "lock", Outcome::Ok) => {

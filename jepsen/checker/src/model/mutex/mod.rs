@@ -1,8 +1,8 @@
 //! The model of a lock.
 //!
-//! The operations are `acquire` (`lock`) and `release` (`unlock`), each of which is `ok` only if it
-//! took effect. As in Jepsen, the model does not track the owner: it ignores operation values, and
-//! only requires acquires and releases to alternate. [`FencedMutex`] also checks fencing tokens.
+//! The operations are `acquire` (`lock`) and `release` (`unlock`). One that is `ok` took effect,
+//! unless it returned `false`. As in Jepsen, the model does not track the owner: it only requires
+//! acquires and releases to alternate. [`FencedMutex`] also checks fencing tokens.
 //!
 //! [`alternation`] checks a history in `O(n log n)`, regardless of concurrency and crashes.
 
@@ -12,6 +12,7 @@ mod token_order;
 
 use super::{Action, Effect, HistoryModel, Model, Read, Words};
 use crate::datum::Datum;
+use crate::history::{Outcome, Value};
 use crate::linearizable::{Decision, Object};
 
 pub use fenced::{FencedInput, FencedMutex, FencedState, Holder};
@@ -91,11 +92,25 @@ impl Model for Mutex {
 }
 
 impl HistoryModel for Mutex {
+    fn reports_failure(&self, action: &Action<'_>) -> bool {
+        returned_false(action)
+    }
+
     fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
         match action.f {
             "acquire" | "lock" => Ok((MutexInput::Acquire, None)),
             "release" | "unlock" => Ok((MutexInput::Release, None)),
             other => Err(format!("the model `mutex` has no operation `{other}`")),
         }
+    }
+}
+
+/// Whether a lock operation reported that it had no effect.
+fn returned_false(action: &Action<'_>) -> bool {
+    match action.f {
+        "acquire" | "lock" => action.outcome == Outcome::Ok && *action.value == Value::Bool(false),
+        // A client that writes all fields may use `false` for the missing result of a release.
+        "release" | "unlock" => action.condition_held() == Some(false),
+        _ => false,
     }
 }
