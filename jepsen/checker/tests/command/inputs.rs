@@ -3,6 +3,8 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
+use crate::findings;
+
 /// Pipes `input` to `check`, and returns the exit code and everything that was printed.
 fn run(input: &[u8], arguments: &str) -> (i32, String) {
     let mut child = Command::new(env!("CARGO_BIN_EXE_sixbells-checker"))
@@ -289,4 +291,41 @@ fn messages_about_outcome_columns_are_accurate() {
     }
     assert_check(&table("success", "0", "1"), "register", 254, "(success is false)");
     assert_check(&table("status", "timeout", "ok"), "register", 254, "as after a timeout");
+}
+
+#[test]
+fn kind_names_the_operation_unless_another_field_does() {
+    for history in [
+        r#"{"Kind":"Put","Key":"a","Value":1,"Call":1,"Return":2}"#,
+        r#"{"f":"put","kind":"slow","key":"a","value":1,"call":1,"return":2}"#,
+        r#"{"type":"put","kind":"slow","key":"a","value":1,"call":1,"return":2}"#,
+        "kind,key,value,call,return\nput,a,1,1,2\n",
+    ] {
+        findings::check(history, "kv").assert_verdict(0, "holds for 1 operation");
+    }
+}
+
+#[test]
+fn initial_value_may_be_negative() {
+    let history = r#"{"f":"read","value":-1,"call":1,"return":2}"#;
+    findings::check(history, "register --initial -1").assert_verdict(0, "holds");
+}
+
+#[test]
+fn first_record_may_exceed_the_detection_window() {
+    let value = "x".repeat(1 << 20);
+    for history in [
+        format!(r#"{{"f":"write","value":"{value}","call":1,"return":2}}"#),
+        format!(r#"{{:f :write :value "{value}" :call 1 :return 2}}"#),
+    ] {
+        findings::check(&history, "register").assert_verdict(0, "holds for 1 operation");
+    }
+}
+
+/// This does not measure time: quadratic work would make it hang.
+#[test]
+fn deeply_nested_objects_are_rejected() {
+    let value = r#"{"a":"#.repeat(200_000) + "1" + &"}".repeat(200_000);
+    let history = format!(r#"{{"process":0,"type":"invoke","f":"write","value":{value}}}"#) + "\n";
+    findings::check(&history, "register").assert_verdict(254, "history:1: not JSON");
 }

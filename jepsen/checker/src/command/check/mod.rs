@@ -69,6 +69,7 @@ pub struct CheckArgs {
     consistency: Option<transactions::Level>,
     /// Initial value of a register, key or counter, as EDN.
     #[arg(long, value_name = "VALUE", default_value = "nil", value_parser = parse_edn)]
+    #[arg(allow_negative_numbers = true)]
     initial: Value,
     /// Treat a read of nil as an unknown value, as Knossos does. By default, nil means the initial
     /// value.

@@ -134,16 +134,17 @@ pub(crate) enum RecordLayout {
 impl RecordLayout {
     /// Detects the layout from the first client record. Returns `None` for ordinary events.
     pub(crate) fn detect(mut records: impl Iterator<Item = Fields>) -> Option<Self> {
-        let is_client_record = |fields: &Fields| {
-            let is_nemesis = get_field(fields, &CLIENT_FIELDS)
-                .is_some_and(|raw_process| raw_process.to_name() == "nemesis");
-            // An informational event in an ordinary history may also have a start and an end.
-            let is_interval = || {
-                Self::from_record(fields).is_some() && get_field(fields, &[TIME_FIELD]).is_none()
-            };
-            !is_nemesis && (event_type(fields) != Some(EventType::Info) || is_interval())
-        };
-        Self::from_record(&records.find(is_client_record)?)
+        Self::from_record(&records.find(Self::is_client_record)?)
+    }
+
+    /// Whether a record belongs to a client, and so reveals the layout.
+    pub(crate) fn is_client_record(fields: &Fields) -> bool {
+        let is_nemesis = get_field(fields, &CLIENT_FIELDS)
+            .is_some_and(|raw_process| raw_process.to_name() == "nemesis");
+        // An informational event in an ordinary history may also have a start and an end.
+        let is_interval =
+            || Self::from_record(fields).is_some() && get_field(fields, &[TIME_FIELD]).is_none();
+        !is_nemesis && (event_type(fields) != Some(EventType::Info) || is_interval())
     }
 
     /// Returns the layout of a table that has columns for a start and an end time.
@@ -327,6 +328,12 @@ impl RecordConverter {
         if self.layout == RecordLayout::CompletionsOnly {
             take_non_nil(&mut fields, &FUNCTION_FIELDS);
             fields.push(("f".into(), Value::from("txn")));
+        }
+        // `kind` is only a fallback, because a record with `f` may use it for something else.
+        if get_field(&fields, &FUNCTION_FIELDS).is_none()
+            && let Some(kind) = take_non_nil(&mut fields, &["kind"])
+        {
+            fields.push(("f".into(), kind));
         }
         let input = remove_field(&mut fields, &["input"]);
         let output = remove_field(&mut fields, &OUTPUT_FIELDS);

@@ -5,6 +5,7 @@ use super::jepsen::{self, EdnEventReader};
 use super::jsonl::{self, JsonEventReader};
 use super::{log, table};
 use crate::history::events::batch::ChunkParser;
+use crate::history::events::parsed_event::Fields;
 use crate::history::events::records::RecordLayout;
 
 /// A history file format.
@@ -64,16 +65,20 @@ impl Syntax {
     /// Detects the record layout from the start of the input. Returns `None` for ordinary events.
     pub(crate) fn record_layout(self, start: &str) -> Option<RecordLayout> {
         match self {
-            Syntax::Edn => {
-                let mut edn = EdnReader::new(start);
-                edn.enter_sequence().ok()?;
-                RecordLayout::detect(std::iter::from_fn(|| {
-                    jepsen::parse_record(edn.next_form().ok()??.1).ok()
-                }))
-            }
+            Syntax::Edn => RecordLayout::detect(leading_edn_records(start)),
             Syntax::Jsonl => RecordLayout::detect(jsonl::leading_records(start)),
             Syntax::Table => table::record_layout(start),
             Syntax::Log | Syntax::Txt => None,
+        }
+    }
+
+    /// Whether `start` is long enough for [`record_layout`](Self::record_layout).
+    pub(crate) fn reveals_layout(self, start: &str) -> bool {
+        let is_client_record = |fields| RecordLayout::is_client_record(&fields);
+        match self {
+            Syntax::Edn => leading_edn_records(start).any(is_client_record),
+            Syntax::Jsonl => jsonl::leading_records(start).any(is_client_record),
+            Syntax::Table | Syntax::Log | Syntax::Txt => true,
         }
     }
 
@@ -85,6 +90,18 @@ impl Syntax {
             Syntax::Log | Syntax::Txt | Syntax::Table => None,
         }
     }
+}
+
+/// Iterates over the maps at the start of `text`, up to the first one that fails to parse.
+fn leading_edn_records(text: &str) -> impl Iterator<Item = Fields> {
+    let mut edn = EdnReader::new(text);
+    let is_readable = edn.enter_sequence().is_ok();
+    std::iter::from_fn(move || {
+        if !is_readable {
+            return None;
+        }
+        jepsen::parse_record(edn.next_form().ok()??.1).ok()
+    })
 }
 
 /// Whether the first key is a string, possibly inside an array. EDN events use keywords.

@@ -29,7 +29,8 @@ use crate::history::formats::table;
 use crate::history::pairing::{Clock, OperationCollector};
 use crate::history::{Process, Skipped};
 
-/// The number of bytes used to detect the format. A log can be long before its first event.
+/// The number of bytes used to detect the format, unless the first record needs more. A log can be
+/// long before its first event.
 pub(super) const DETECT_BYTES: usize = 1 << 20;
 
 /// The location of the input.
@@ -95,7 +96,8 @@ fn with_source<T>(
         let limit = u64::try_from(DETECT_BYTES).unwrap_or(u64::MAX);
         let file = File::open(path).map_err(failed)?;
         file.take(limit).read_to_end(&mut start).map_err(failed)?;
-        if !decode::needs_decoding(&start) && !line_prefixes::needs_stripping(&start) {
+        let is_plain = !decode::needs_decoding(&start) && !line_prefixes::needs_stripping(&start);
+        if is_plain && detection_text(&start, format).is_some() {
             let source = DetectedInput::new(name, origin, &start, bytes, format);
             let read = read(&DetectedInput { time_field, ..source });
             return read.map_err(|error| unsupported::with_format_hint(error, &start));
@@ -135,7 +137,8 @@ impl<'a> DetectedInput<'a> {
         format: Format,
     ) -> Self {
         let has_bom = start.starts_with(BYTE_ORDER_MARK);
-        let start = utf8_prefix(&start[if has_bom { BYTE_ORDER_MARK.len() } else { 0 }..]);
+        let start =
+            detection_text(start, format).unwrap_or_else(|| utf8_prefix(start, DETECT_BYTES));
         let syntax = Syntax::detect(start, format);
         let closing = syntax.closing_bracket(start);
         let splitter = match syntax {
@@ -319,9 +322,25 @@ impl<'a> DetectedInput<'a> {
     }
 }
 
-/// Returns the longest valid UTF-8 prefix of at most [`DETECT_BYTES`].
-fn utf8_prefix(bytes: &[u8]) -> &str {
-    let start = &bytes[..bytes.len().min(DETECT_BYTES)];
+/// Returns a prefix of `bytes` that includes the first operation, or `None` if there is none.
+fn detection_text(bytes: &[u8], format: Format) -> Option<&str> {
+    let mut limit = DETECT_BYTES;
+    loop {
+        let text = utf8_prefix(bytes, limit);
+        if Syntax::detect(text, format).reveals_layout(text) {
+            return Some(text);
+        }
+        if limit >= bytes.len() {
+            return None;
+        }
+        limit = limit.saturating_mul(4);
+    }
+}
+
+/// Returns the longest valid UTF-8 prefix of at most `limit` bytes, without a byte order mark.
+fn utf8_prefix(bytes: &[u8], limit: usize) -> &str {
+    let bytes = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
+    let start = &bytes[..bytes.len().min(limit)];
     match str::from_utf8(start) {
         Ok(text) => text,
         Err(error) => str::from_utf8(&start[..error.valid_up_to()]).unwrap_or_default(),

@@ -41,10 +41,34 @@ struct ObjectError {
 /// last one, and `allow_last_line` must be set.
 pub(crate) fn skip_truncated_object(text: &str, allow_last_line: bool) -> Option<usize> {
     let line = text.lines().next()?;
-    let next =
-        |offset: &usize| serde_json::from_str::<fast_path::JsonFields>(&line[*offset..]).is_ok();
-    let next = memchr::memmem::find_iter(line.as_bytes(), "{\"").skip(1).find(next);
+    let is_next_event = |offset: &usize| {
+        let object = &line[*offset..];
+        *offset > 0
+            && object.starts_with("{\"")
+            && serde_json::from_str::<fast_path::JsonFields>(object).is_ok()
+    };
+    let next = last_object_start(line.as_bytes()).filter(is_next_event);
     next.or_else(|| (allow_last_line && line.len() == text.len()).then_some(text.len()))
+}
+
+/// Returns the offset of the brace that matches the last closing brace of `line`. Scanning
+/// backwards is the only way to tell strings from structure if the start of the line is cut off.
+fn last_object_start(line: &[u8]) -> Option<usize> {
+    let mut depth = 0_usize;
+    let mut in_string = false;
+    for (offset, byte) in line.iter().enumerate().rev() {
+        match byte {
+            b'"' => {
+                let backslashes = line[..offset].iter().rev().take_while(|byte| **byte == b'\\');
+                in_string ^= backslashes.count() % 2 == 0;
+            }
+            b'}' if !in_string => depth += 1,
+            b'{' if !in_string && depth <= 1 => return Some(offset),
+            b'{' if !in_string => depth -= 1,
+            _ => {}
+        }
+    }
+    None
 }
 
 impl<'a> JsonEventReader<'a> {
