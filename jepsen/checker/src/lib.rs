@@ -43,6 +43,7 @@
 //! - Every linearizability search is limited by a [`Budget`](budget::Budget).
 //! - A malformed operation produces an [`OpError`] with its position, never a verdict.
 
+mod abbreviate;
 mod assertion;
 pub mod budget;
 pub mod call;

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use super::evidence::Access;
 use super::offline::{ModelConfig, ModelName};
 use super::versions;
+use crate::abbreviate::{PHRASE_CHARS_MAX, abbreviate};
 use crate::history::{Clock, FieldKind, Operation, Outcome, SmolStr, Value};
 use crate::model::AddAndGetCounter;
 use crate::report::Check;
@@ -71,6 +72,7 @@ impl Hints<'_> {
                     .or_else(|| self.version_hint(culprit)),
                 _ => self.value_hint(culprit),
             });
+        let hint = hint.map(|hint| abbreviate(hint, PHRASE_CHARS_MAX));
         let hints = [hint, self.key_hint(), outcome_hint(self.unknown_fields)];
         for check in checks {
             for hint in hints.iter().flatten() {

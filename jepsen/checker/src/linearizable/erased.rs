@@ -11,6 +11,7 @@ use super::machine::{ClassifiedCalls, NO_ID, StateSpace};
 use super::object::{Decision, NEVER, Object, ObjectCall};
 use super::partition::Partitions;
 use super::register_op::RegisterOp;
+use crate::abbreviate::{PHRASE_CHARS_MAX, abbreviate};
 use crate::call::Call;
 use crate::datum::Datum;
 use crate::model::{Distinctions, Effect, Model, ValueAccess, Words};
@@ -220,6 +221,7 @@ impl<M: Model> ErasedHistory for TypedHistory<'_, M> {
 
     fn describe(&self, call: u32) -> Words {
         let call = self.call(call);
-        self.model.words(&call.input, call.answer())
+        let Words { verb, noun } = self.model.words(&call.input, call.answer());
+        Words { verb: abbreviate(verb, PHRASE_CHARS_MAX), noun: abbreviate(noun, PHRASE_CHARS_MAX) }
     }
 }

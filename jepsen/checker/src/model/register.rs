@@ -4,6 +4,7 @@
 //! can be anything except lists and vectors, which usually indicate a keyed history.
 
 use super::{Action, Effect, HistoryModel, Model, Read, Words};
+use crate::abbreviate::{VALUE_CHARS_MAX, abbreviate};
 use crate::datum::{Datum, Dictionary};
 use crate::history::{Outcome, Value};
 
@@ -104,7 +105,7 @@ impl Model for Register {
     }
 
     fn value_words(&self, value: Datum) -> String {
-        self.resolve(value).to_string()
+        abbreviate(self.resolve(value).to_string(), VALUE_CHARS_MAX)
     }
 
     fn state_words(&self, state: &Datum) -> String {
@@ -114,16 +115,16 @@ impl Model for Register {
     fn words(&self, input: &RegisterInput, output: Option<&Datum>) -> Words {
         let (verb, noun) = match input {
             RegisterInput::Read => {
-                let value =
-                    output.map_or_else(|| "something".into(), |v| self.resolve(*v).to_string());
+                let value = output.map_or_else(|| "something".into(), |v| self.value_words(*v));
                 (format!("read {value}"), format!("read of {value}"))
             }
             RegisterInput::Write(value) => {
-                let value = self.resolve(*value);
+                let value = self.value_words(*value);
                 (format!("wrote {value}"), format!("write of {value}"))
             }
             RegisterInput::Cas(from, to) => {
-                let change = format!("from {} to {}", self.resolve(*from), self.resolve(*to));
+                let change =
+                    format!("from {} to {}", self.value_words(*from), self.value_words(*to));
                 (format!("did a cas {change}"), format!("cas {change}"))
             }
         };

@@ -25,6 +25,7 @@ use super::machine::to_u32;
 use super::object::Piece;
 use super::{Anomaly, LocatedVerdict, Method, Verdict};
 use crate::Explanation;
+use crate::abbreviate::{PHRASE_CHARS_MAX, abbreviate};
 use crate::datum::Datum;
 use crate::faults::FaultInterval;
 use crate::history::Clock;
@@ -200,7 +201,7 @@ impl Explainer<'_> {
                 subject,
                 anomaly,
                 sentence,
-                mentioned: counterexample.to_vec(),
+                mentioned: self.select_for_argument(counterexample),
             });
         }
         // The counterexample is large if shrinking timed out, which leaves no time to compare all
@@ -218,6 +219,24 @@ impl Explainer<'_> {
             .or_else(|| self.explain_conflicting_reads(tail))
     }
 
+    /// Selects the calls to list with an algorithm's own explanation: those that it names, and the
+    /// latest of the others.
+    fn select_for_argument(&self, counterexample: &[IndexedCall]) -> Vec<IndexedCall> {
+        let named: BTreeSet<u32> = (self.argument.iter())
+            .filter_map(|fragment| match fragment {
+                Piece::Subject(index) | Piece::Noun(index) => {
+                    Some(self.call_at(*index).history_index)
+                }
+                Piece::Text(_) | Piece::Gap(..) => None,
+            })
+            .collect();
+        let latest_from = counterexample.len().saturating_sub(LISTED_MAX);
+        let selected = (counterexample.iter().enumerate()).filter(|(position, entry)| {
+            *position >= latest_from || named.contains(&entry.history_index)
+        });
+        selected.map(|(_, entry)| *entry).collect()
+    }
+
     fn call_at(&self, index: u32) -> IndexedCall {
         let history_index = self.object_calls[index as usize];
         IndexedCall { history_index, call: self.history.meta(history_index) }
@@ -225,7 +244,7 @@ impl Explainer<'_> {
 
     fn format_fragment(&self, fragment: &Piece) -> String {
         match fragment {
-            Piece::Text(text) => text.clone(),
+            Piece::Text(text) => abbreviate(text.clone(), PHRASE_CHARS_MAX),
             Piece::Subject(index) => self.format_clause(self.call_at(*index)),
             Piece::Noun(index) => self.format_noun(self.call_at(*index)),
             Piece::Gap(first, second) => {
