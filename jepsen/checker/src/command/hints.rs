@@ -18,12 +18,15 @@ use crate::{OpError, Verdict};
 /// The maximum number of conflicting operations to examine. Each costs a pass over the history.
 const EXAMINED_MAX: usize = 8;
 
+/// The maximum number of unknown fields to list by name.
+const LISTED_FIELDS_MAX: usize = 8;
+
 /// Field names that suggest a key, in addition to those that contain "key".
 const KEY_NAMES: [&str; 10] =
     ["k", "id", "name", "path", "register", "reg", "object", "item", "row", "account"];
 
 /// Strings that suggest an outcome wherever they occur in a field name.
-const OUTCOME_STEMS: [&str; 10] = [
+const OUTCOME_STEMS: [&str; 13] = [
     "error",
     "exception",
     "timeout",
@@ -34,6 +37,9 @@ const OUTCOME_STEMS: [&str; 10] = [
     "success",
     "abort",
     "cancel",
+    "indeterminate",
+    "uncertain",
+    "ambiguous",
 ];
 
 /// Strings that suggest an outcome only as whole words, because they also occur in other words.
@@ -75,6 +81,7 @@ impl Hints<'_> {
         let hint = hint.map(|hint| abbreviate(hint, PHRASE_CHARS_MAX));
         let hints = [hint, self.key_hint(), outcome_hint(self.unknown_fields)];
         for check in checks {
+            append_ignored_fields(check, self.unknown_fields);
             for hint in hints.iter().flatten() {
                 append(check, hint);
             }
@@ -307,6 +314,23 @@ pub(super) fn append(check: &mut Check, hint: &str) {
     if let Verdict::Invalid { explanation } = &mut check.verdict {
         explanation.sentence += &format!(". Hint: {hint}");
     }
+}
+
+/// Names the skipped fields in the explanation of `check`, if it is a violation. Any of them may
+/// hold something that would change the verdict, and CI often shows only the last line.
+pub(super) fn append_ignored_fields(check: &mut Check, unknown_fields: &[SmolStr]) {
+    if let Verdict::Invalid { explanation } = &mut check.verdict
+        && !unknown_fields.is_empty()
+    {
+        explanation.sentence += &format!(" (ignored fields: {})", list_fields(unknown_fields));
+    }
+}
+
+/// Joins the first few field names.
+pub(super) fn list_fields(names: &[SmolStr]) -> String {
+    let listed: Vec<&str> = names.iter().take(LISTED_FIELDS_MAX).map(SmolStr::as_str).collect();
+    let more = if names.len() > LISTED_FIELDS_MAX { ", .." } else { "" };
+    format!("{}{more}", listed.join(", "))
 }
 
 /// Points out skipped fields that may mark operations as failed or timed out.

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::Verdict;
 use crate::command::evidence::Evidence;
-use crate::command::hints::{append, outcome_hint};
+use crate::command::hints::{append, append_ignored_fields, outcome_hint};
 use crate::history::Clock;
 use crate::history::stream::{StreamSource, StreamedHistory, fold_with_hints};
 use crate::page::Page;
@@ -79,6 +79,7 @@ impl CheckArgs {
             "anomalies": anomalies, "fails": level_name(fails), "holds": level_name(holds),
         });
         let mut check = Check { name: level.name().to_owned(), verdict, details };
+        append_ignored_fields(&mut check, &others);
         if let Some(hint) = outcome_hint(&others) {
             append(&mut check, &hint);
         }

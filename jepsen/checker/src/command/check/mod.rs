@@ -38,7 +38,7 @@ use self::time_scale::{TimeScale, TimeSource, TimeUnit};
 use super::annotation::{self, Annotation, Severity};
 use super::evidence::Evidence;
 use super::follow::{FollowOptions, FollowOutcome};
-use super::hints::Hints;
+use super::hints::{Hints, list_fields};
 use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck, lowercase_name};
 use super::{BadArguments, is_user_error, refusals, stale_junit, versions};
 
@@ -649,9 +649,6 @@ fn write(path: &Path, text: &str) -> anyhow::Result<()> {
 
 const LINE_ORDER_NOTE: &str = "the history has no timestamps, so events are ordered by line";
 
-/// The maximum number of unknown fields to list by name.
-const LISTED_FIELDS_MAX: usize = 8;
-
 /// Returns a note about reads that were ignored because of an error. An error such as "not found"
 /// may really be the result of the read, so the user should know.
 fn ignored_reads_note(operations: &[Operation]) -> Option<String> {
@@ -703,7 +700,5 @@ fn unknown_fields_note(names: &[SmolStr]) -> String {
     if names.is_empty() {
         return "skipped unknown fields".to_owned();
     }
-    let listed: Vec<&str> = names.iter().take(LISTED_FIELDS_MAX).map(SmolStr::as_str).collect();
-    let more = if names.len() > LISTED_FIELDS_MAX { ", .." } else { "" };
-    format!("skipped {}: {}{more}", counted(names.len(), "unknown field"), listed.join(", "))
+    format!("skipped {}: {}", counted(names.len(), "unknown field"), list_fields(names))
 }
