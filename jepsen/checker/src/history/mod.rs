@@ -36,6 +36,8 @@ pub(crate) use events::timestamp::UNIX_SECONDS;
 pub use events::value;
 pub use file::{Format, History, InputError, Operations, Skipped};
 pub use formats::{edn, elle, jepsen, jsonl};
+#[cfg(feature = "cli")]
+pub(crate) use input::concatenation::Concatenation;
 pub use input::{file, follow, stream};
 pub use pairing::{Clock, Operation, Outcome};
 pub use recorder::{Completion, Recorder, Worker};

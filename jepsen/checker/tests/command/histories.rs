@@ -80,7 +80,7 @@ fn summary_reports_worst_of_several_files() {
     let stdout = String::from_utf8(output.stdout).unwrap();
     let last = stdout.lines().last().unwrap();
     assert!(last.starts_with("3 histories, ") && last.contains("lost-update"), "{last}");
-    assert!(stdout.contains("if they are one history, check them together"), "{stdout}");
+    assert!(stdout.contains("if they are one history, pass --merge"), "{stdout}");
 }
 
 /// Report files agree with stdout, and requesting them does not change stdout.

@@ -329,3 +329,24 @@ fn deeply_nested_objects_are_rejected() {
     let history = format!(r#"{{"process":0,"type":"invoke","f":"write","value":{value}}}"#) + "\n";
     findings::check(&history, "register").assert_verdict(254, "history:1: not JSON");
 }
+
+#[test]
+fn merged_files_are_one_history_even_if_a_writer_was_killed() {
+    let write = r#"{"client":0,"f":"write","value":"}","call":1,"return":2}"#;
+    let read = r#"{"client":1,"f":"read","value":"}","call":3,"return":4}"#;
+    let check = |first: &str, second: &str| {
+        let arguments = ["a", "b", "--merge", "--model", "register", "--github", "--html", "page"];
+        findings::check_files(&[("a", first), ("b", second)], &arguments)
+    };
+
+    for cut in 0..write.len() {
+        let run = check(&format!("{write}\n{}", &write[..cut]), &format!("\u{feff}[{read}]"));
+        run.assert_verdict(0, "holds for 2 operations");
+        assert_eq!(run.output.contains("incomplete last record of a"), cut > 0, "{}", run.output);
+    }
+
+    let run = check(write, &format!("\n{}", read.replace(r#""}""#, "null")));
+    run.assert_verdict(1, "process 1 read nil");
+    assert!(run.output.starts_with("::error file=b,line=2,"), "{}", run.output);
+    check(write, &format!("{{\"client\":\n{read}\n{read}")).assert_verdict(254, "b:1: not JSON");
+}

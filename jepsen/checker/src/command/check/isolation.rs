@@ -115,7 +115,7 @@ impl CheckArgs {
             line = culprit.map_or(0, |index| history.line(index));
         }
 
-        Ok(FileResult { report: Report { took: Some(started.elapsed()), ..report }, page, line })
+        Ok(FileResult::new(Report { took: Some(started.elapsed()), ..report }, page, line))
     }
 }
 

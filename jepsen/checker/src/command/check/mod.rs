@@ -43,6 +43,7 @@ use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck, lowerca
 use super::{BadArguments, is_user_error, refusals, stale_junit, versions};
 
 mod isolation;
+mod merge;
 mod options;
 mod progress;
 mod time_scale;
@@ -60,6 +61,10 @@ pub struct CheckArgs {
     /// The data type that the history operates on.
     #[arg(long, value_enum)]
     model: ModelName,
+    /// Check the files together as one history, as when each client wrote its own file. They need
+    /// timestamps from one clock, and distinct process IDs.
+    #[arg(long, conflicts_with = "follow")]
+    merge: bool,
     /// Treat values as [key value] pairs, and check each key as a separate object.
     #[arg(long)]
     keyed: bool,
@@ -115,7 +120,7 @@ pub struct CheckArgs {
     /// Also print the verdict as a GitHub Actions annotation.
     #[arg(long, conflicts_with = "json")]
     github: bool,
-    /// Also write an HTML page that shows the history and the violation. Takes one file.
+    /// Also write an HTML page that shows the history and the violation. Takes one history.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
     /// Also write a JUnit XML file, with one test suite for each history.
@@ -124,8 +129,8 @@ pub struct CheckArgs {
 }
 
 /// The hint printed when one of several files is invalid, in case they are per-client logs.
-const SEPARATE_FILES_HINT: &str = "each file was checked separately; if they are one history, check them \
-                     together: cat FILES | sixbells-checker check - ...";
+const SEPARATE_FILES_HINT: &str =
+    "each file was checked separately; if they are one history, pass --merge";
 
 /// The file name that selects standard input.
 const STANDARD_INPUT: &str = "-";
@@ -169,6 +174,7 @@ impl CheckArgs {
 
         let results: Vec<anyhow::Result<FileResult>> = match (self.follow, self.files.as_slice()) {
             (true, [file]) => vec![self.follow(file)],
+            (_, [_, _, ..]) if self.merge => vec![self.check_merged()],
             (_, files) => files
                 .iter()
                 .map(|file| self.check_source(&HistorySource::from_arg(file)?))
@@ -293,7 +299,7 @@ impl CheckArgs {
         summary
     }
 
-    fn annotation(&self, FileResult { report, line, .. }: &FileResult) -> Annotation {
+    fn annotation(&self, FileResult { report, file, line, .. }: &FileResult) -> Annotation {
         // A check of transactions is named after its consistency level.
         let property = match report.checks.first() {
             Some(check) if self.model.transaction_workload().is_some() => &check.name,
@@ -312,9 +318,8 @@ impl CheckArgs {
                 (Severity::Error, "not checked".to_owned())
             }
         };
-        let file = report.subject.clone();
         let text = report.verdict();
-        Annotation { level, file, line: *line, title, text }
+        Annotation { level, file: file.clone(), line: *line, title, text }
     }
 }
 
@@ -322,8 +327,16 @@ impl CheckArgs {
 struct FileResult {
     report: Report,
     page: Option<String>,
+    /// The file that an annotation points to.
+    file: String,
     /// The line of the offending operation, or 0 if there is none.
     line: usize,
+}
+
+impl FileResult {
+    fn new(report: Report, page: Option<String>, line: usize) -> Self {
+        Self { file: report.subject.clone(), report, page, line }
+    }
 }
 
 /// The source of a history.
@@ -373,7 +386,7 @@ impl CheckArgs {
     fn check_file_count(&self) -> Result<(), BadArguments> {
         let count = self.files.len();
         for (option, is_set) in [("--html", self.html.is_some()), ("--follow", self.follow)] {
-            if is_set && count > 1 {
+            if is_set && count > 1 && !self.merge {
                 let reason = format!("{option} takes one history, but {count} were given");
                 return Err(BadArguments(reason));
             }
@@ -451,7 +464,7 @@ impl CheckArgs {
                 report.notes.extend(refusals::skipped_note(self.model, &others));
                 report.notes.extend(self.unused_by_follow());
                 evidence.add_to(&mut report, self.require_evidence);
-                Ok(FileResult { report, page: None, line: 0 })
+                Ok(FileResult::new(report, None, 0))
             }
             FollowOutcome::SuspectedViolation { process } => {
                 // Confirm the violation offline. Omit the last line if it is still being written.
@@ -506,7 +519,7 @@ impl CheckArgs {
             }
             _ => None,
         };
-        Ok(FileResult { report: Report { took: Some(started.elapsed()), ..report }, page, line })
+        Ok(FileResult::new(Report { took: Some(started.elapsed()), ..report }, page, line))
     }
 
     /// Reads the operations. The events are kept only if the page or the version fields need them.

@@ -9,6 +9,8 @@
 //!
 //! This is the top layer of `history`: it uses `formats`, `pairing` and `events`.
 
+#[cfg(feature = "cli")]
+pub(super) mod concatenation;
 mod decode;
 pub mod file;
 pub mod follow;
