@@ -6,7 +6,10 @@ inputs:
     required: true
   model:
     description: The data type that the history operates on, such as register, kv or list-append.
-    required: true
+    default: ''
+  model-command:
+    description: Instead of `model`, a program that implements your own model, such as `python3 model.py`.
+    default: ''
   args:
     description: More arguments for `sixbells-checker check`, separated by whitespace. Quotes are not interpreted.
     default: ''
@@ -40,6 +43,7 @@ runs:
         CHECKER: ${{ steps.install.outputs.checker }}
         HISTORY: ${{ inputs.history }}
         MODEL: ${{ inputs.model }}
+        MODEL_COMMAND: ${{ inputs.model-command }}
         ARGS: ${{ inputs.args }}
         REQUIRE_EVIDENCE: ${{ inputs.require-evidence }}
     - if: ${{ !cancelled() && steps.check.outputs.report }}

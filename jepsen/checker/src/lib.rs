@@ -34,7 +34,8 @@
 //!    or JUnit XML ([`junit`]). [`faults`] and [`nodes`] annotate reports with faults and leader
 //!    changes, which never affect the verdict.
 //!
-//! The default `cli` feature adds the `command` module and the `sixbells-checker` binary.
+//! The default `cli` feature adds the `sixbells-checker` binary and the `command` module, whose
+//! `main_with` runs all of these steps with your own model.
 //!
 //! # Guarantees
 //!

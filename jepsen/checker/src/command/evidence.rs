@@ -101,6 +101,12 @@ impl Evidence {
         let succeeded = operation.outcome == Outcome::Ok;
         self.operations += 1;
         self.successes += usize::from(succeeded);
+        // The names of a custom model's operations mean nothing, but each has a checked result.
+        if model.name == ModelName::Custom {
+            self.update_observed |= succeeded;
+            return;
+        }
+
         let access = Access::of(operation);
         if access == Access::Read {
             self.read_attempted = true;

@@ -77,6 +77,11 @@ impl FollowOptions<'_> {
                           before it can start: check the complete file without --follow";
             return Err(BadArguments(reason.to_owned()).into());
         }
+        if self.model.name == ModelName::Custom {
+            let reason = "--follow does not support a custom model: check the complete file \
+                          without --follow";
+            return Err(BadArguments(reason.to_owned()).into());
+        }
         if self.model.name == ModelName::VersionedKv {
             let reason =
                 "--follow does not support versions: check the complete file without --follow";

@@ -71,6 +71,7 @@ impl Hints<'_> {
             .filter(|culprit| culprit.outcome == Outcome::Ok)
             .find_map(|culprit| match self.model.name {
                 ModelName::Counter => self.counter_hint(culprit),
+                ModelName::Custom => None,
                 name if name.checks_refusals() => self
                     .value_hint(culprit)
                     .or_else(|| self.retry_hint(culprit))
@@ -123,7 +124,7 @@ impl Hints<'_> {
     }
 
     fn key_hint(&self) -> Option<String> {
-        if self.model.has_keys() {
+        if self.model.has_keys() || self.model.name == ModelName::Custom {
             return None;
         }
         let field = self.unknown_fields.iter().find(|field| {

@@ -60,6 +60,9 @@ pub(super) enum ModelName {
     /// Transactions over registers: [[:w 7 3] [:r 8 2]]. See --consistency.
     #[value(alias = "txn-rw-register")]
     RwRegister,
+    /// The user's own model, from `--model-command` or [`main_with`](super::main_with).
+    #[value(skip)]
+    Custom,
 }
 
 impl ModelName {
@@ -176,10 +179,11 @@ impl ModelConfig {
                 self.visit_keyed(self.offset(AddAndGetCounter::new()), visitor)
             }
             ModelName::Counter => self.visit_keyed(self.offset(Counter::new()), visitor),
-            // Callers handle the transaction models earlier, so in practice this is `Append`.
-            ModelName::Append | ModelName::ListAppend | ModelName::RwRegister => {
-                self.visit_keyed(AppendList::new(), visitor)
-            }
+            // Callers handle transactions and custom models earlier, so this is `Append`.
+            ModelName::Append
+            | ModelName::ListAppend
+            | ModelName::RwRegister
+            | ModelName::Custom => self.visit_keyed(AppendList::new(), visitor),
             ModelName::Mutex => self.visit_keyed(Mutex::new(), visitor),
             ModelName::FencedMutex => self.visit_keyed(FencedMutex::new(), visitor),
         }
@@ -244,6 +248,15 @@ pub(super) struct CheckResults {
 }
 
 impl OfflineCheck<'_> {
+    /// Checks `operations` against the user's own model.
+    pub(super) fn run_custom<M: HistoryModel + 'static>(
+        self,
+        model: M,
+        operations: &[Operation],
+    ) -> Result<CheckResults, OpError> {
+        self.model.clone().visit_keyed(model, CheckVisitor { check: self, operations })
+    }
+
     /// Checks `operations` for linearizability. A grow-only set is also checked for lost elements.
     pub(super) fn run(mut self, operations: &[Operation]) -> Result<CheckResults, OpError> {
         if let Some(strings) = super::kv::select_string_model(&mut self.model, operations)? {

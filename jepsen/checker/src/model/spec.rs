@@ -4,7 +4,10 @@ use std::fmt::Debug;
 use std::hash::Hash;
 use std::marker::PhantomData;
 
-use super::Model;
+use serde::de::DeserializeOwned;
+
+use super::{Action, HistoryModel, Model, Read};
+use crate::history::{Outcome, Value};
 
 /// A [`Model`] defined by a closure.
 ///
@@ -21,6 +24,9 @@ use super::Model;
 /// });
 /// # let _ = counter;
 /// ```
+///
+/// To check history files, derive `Deserialize` for the input and output. The input must be an
+/// enum: an operation's `f` selects the variant, and its argument holds the variant's data.
 #[derive(Clone, Debug)]
 pub struct Spec<S, I, O, F, K = ()> {
     name: &'static str,
@@ -126,5 +132,24 @@ where
 
     fn state_bytes(&self, state: &S) -> usize {
         (self.state_bytes)(state)
+    }
+}
+
+impl<S, I, O, F, K> HistoryModel for Spec<S, I, O, F, K>
+where
+    Self: Model<Input = I, Output = O>,
+    I: DeserializeOwned,
+    O: DeserializeOwned,
+{
+    fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
+        let Action { f, input, value, outcome } = *action;
+        let variant = Value::Map([(Value::from(f), input.clone())].into());
+        let input = variant.decode().map_err(|why| format!("cannot read this `{f}`: {why}"))?;
+        if outcome != Outcome::Ok {
+            return Ok((input, None));
+        }
+        let output =
+            value.decode().map_err(|why| format!("cannot read the result of `{f}`: {why}"))?;
+        Ok((input, Some(output)))
     }
 }

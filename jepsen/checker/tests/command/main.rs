@@ -1,6 +1,7 @@
 //! End-to-end tests of the `sixbells-checker` binary.
 //!
 //! - `check_options`: the options and output of `check`.
+//! - `custom_model`: models that another program implements.
 //! - `findings`: anomalies, hints, weak evidence and the files that CI reads.
 //! - `generate`: synthetic histories in every format.
 //! - `histories`: verdicts and exit codes for recorded histories.
@@ -9,6 +10,9 @@
 
 #[cfg(test)]
 mod check_options;
+#[cfg(test)]
+#[cfg(unix)]
+mod custom_model;
 #[cfg(test)]
 mod findings;
 #[cfg(test)]

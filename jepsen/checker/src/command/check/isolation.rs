@@ -14,7 +14,7 @@ use crate::Verdict;
 use crate::command::evidence::Evidence;
 use crate::command::hints::{append, append_ignored_fields, outcome_hint};
 use crate::history::Clock;
-use crate::history::stream::{StreamSource, StreamedHistory, fold_with_hints};
+use crate::history::stream::{StreamedHistory, fold_with_hints};
 use crate::page::Page;
 use crate::plural::counted;
 use crate::report::{Check, Report};
@@ -30,10 +30,7 @@ impl CheckArgs {
         let started = Instant::now();
         let mut is_untimed = true;
         let time_field = self.time_field.clone().unwrap_or_default();
-        let input = match source {
-            HistorySource::File(path) => StreamSource::File(path),
-            HistorySource::Bytes(name, bytes) => StreamSource::Bytes(name, bytes),
-        };
+        let input = source.as_stream();
         let model = self.model_config(self.keyed);
 
         let init = || (Transactions::new(workload), [0_usize; 3], Evidence::default());

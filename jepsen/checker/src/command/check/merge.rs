@@ -2,13 +2,16 @@
 
 use std::mem::take;
 
-use super::{CheckArgs, FileResult, HistorySource};
+use super::{CheckArgs, CustomCheck, FileResult, HistorySource};
 use crate::history::{Concatenation, InputError, stream};
 use crate::plural::counted;
 
 impl CheckArgs {
     /// Checks all files together. Errors and annotations point to the original file and line.
-    pub(super) fn check_merged(&self) -> anyhow::Result<FileResult> {
+    pub(super) fn check_merged(
+        &self,
+        custom: Option<CustomCheck<'_>>,
+    ) -> anyhow::Result<FileResult> {
         let mut merged = Concatenation::default();
         for file in &self.files {
             let (name, bytes) = match HistorySource::from_arg(file)? {
@@ -21,7 +24,7 @@ impl CheckArgs {
         let first = self.files[0].display().to_string();
         let name = format!("{first} and {}", counted(self.files.len() - 1, "more file"));
         let source = HistorySource::Bytes(name, take(&mut merged.text));
-        let mut result = self.check_source(&source).map_err(|mut error| {
+        let mut result = self.check_source(&source, custom).map_err(|mut error| {
             if let Some(input) = error.downcast_mut::<InputError>()
                 && let Some(location) = merged.locate(input.line)
             {

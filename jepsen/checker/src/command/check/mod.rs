@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use crate::budget::Budget;
 use crate::faults;
 use crate::history::edn::EdnReader;
+use crate::history::stream::StreamSource;
 use crate::history::{
     Clock, Event, Format, History, InputError, InputHints, Operation, Operations, Outcome,
     ProcessNames, Skipped, SmolStr, TimeField, Value,
@@ -32,8 +33,9 @@ use crate::terminal::ColorChoice;
 use crate::transactions;
 use crate::{OpError, Verdict};
 use anyhow::Context;
-use clap::{Args, ValueEnum};
+use clap::{ArgGroup, Args, ValueEnum};
 
+use self::custom::CustomCheck;
 use self::time_scale::{TimeScale, TimeSource, TimeUnit};
 use super::annotation::{self, Annotation, Severity};
 use super::evidence::Evidence;
@@ -42,6 +44,7 @@ use super::hints::{Hints, list_fields};
 use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck, lowercase_name};
 use super::{BadArguments, is_user_error, refusals, stale_junit, versions};
 
+mod custom;
 mod isolation;
 mod merge;
 mod options;
@@ -54,13 +57,18 @@ const DEFAULT_MEMORY_MIB: usize = 1024;
 
 /// Check recorded histories against a model.
 #[derive(Debug, Args)]
+#[command(group(ArgGroup::new("specification").required(true).args(["model", "model_command"])))]
 pub struct CheckArgs {
     /// History files to check. Use `-` for standard input.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
     /// The data type that the history operates on.
     #[arg(long, value_enum)]
-    model: ModelName,
+    model: Option<ModelName>,
+    /// A program that implements your own model, with its arguments. It is started without a shell,
+    /// and answers one JSON line for each line that it reads; see "Custom models" in the README.
+    #[arg(long, value_name = "COMMAND")]
+    model_command: Option<String>,
     /// Check the files together as one history, as when each client wrote its own file. They need
     /// timestamps from one clock, and distinct process IDs.
     #[arg(long, conflicts_with = "follow")]
@@ -165,6 +173,18 @@ impl CheckArgs {
     /// Fails if the arguments conflict, a history cannot be read, or an output file cannot be
     /// written. An unreadable history does not stop the others from being reported.
     pub fn run(&self) -> anyhow::Result<Exit> {
+        match &self.model_command {
+            Some(command) => self.run_with_program(command),
+            None => self.check_files(None),
+        }
+    }
+
+    fn model(&self) -> ModelName {
+        self.model.unwrap_or(ModelName::Custom)
+    }
+
+    /// Checks every history with the `custom` model or else the built-in one, and reports the results.
+    fn check_files(&self, custom: Option<CustomCheck<'_>>) -> anyhow::Result<Exit> {
         if let Err(error) = self.check_file_count().and_then(|()| self.check_output_paths()) {
             if let Some(path) = &self.junit {
                 stale_junit::replace(path, &error.0);
@@ -174,10 +194,10 @@ impl CheckArgs {
 
         let results: Vec<anyhow::Result<FileResult>> = match (self.follow, self.files.as_slice()) {
             (true, [file]) => vec![self.follow(file)],
-            (_, [_, _, ..]) if self.merge => vec![self.check_merged()],
+            (_, [_, _, ..]) if self.merge => vec![self.check_merged(custom)],
             (_, files) => files
                 .iter()
-                .map(|file| self.check_source(&HistorySource::from_arg(file)?))
+                .map(|file| self.check_source(&HistorySource::from_arg(file)?, custom))
                 .collect(),
         };
 
@@ -302,7 +322,7 @@ impl CheckArgs {
     fn annotation(&self, FileResult { report, file, line, .. }: &FileResult) -> Annotation {
         // A check of transactions is named after its consistency level.
         let property = match report.checks.first() {
-            Some(check) if self.model.transaction_workload().is_some() => &check.name,
+            Some(check) if self.model().transaction_workload().is_some() => &check.name,
             _ => "linearizable",
         };
         let allows_unknown = self.allows_unknown(std::slice::from_ref(report));
@@ -360,6 +380,13 @@ impl<'a> HistorySource<'a> {
         let mut bytes = Vec::new();
         io::stdin().lock().read_to_end(&mut bytes).context("cannot read standard input")?;
         Ok(HistorySource::Bytes("standard input".to_owned(), bytes))
+    }
+
+    fn as_stream(&self) -> StreamSource<'_> {
+        match self {
+            HistorySource::File(path) => StreamSource::File(path),
+            HistorySource::Bytes(name, bytes) => StreamSource::Bytes(name, bytes),
+        }
     }
 
     fn operations(&self, format: Format, time_field: &TimeField) -> Result<Operations, InputError> {
@@ -446,11 +473,11 @@ impl CheckArgs {
 
         match outcome {
             FollowOutcome::NeedsOfflineCheck | FollowOutcome::NeedsKeyedModel => {
-                self.check_source(&HistorySource::File(file))
+                self.check_source(&HistorySource::File(file), None)
             }
             // The page needs the whole history.
             FollowOutcome::Finished { .. } if self.html.is_some() => {
-                self.check_source(&HistorySource::File(file))
+                self.check_source(&HistorySource::File(file), None)
             }
             FollowOutcome::Finished { check, skipped, others, evidence } => {
                 let mut report = Report {
@@ -460,8 +487,8 @@ impl CheckArgs {
                     took: Some(started.elapsed()),
                     ..Report::default()
                 };
-                report.notes.extend(versions::skipped_note(self.model, &others));
-                report.notes.extend(refusals::skipped_note(self.model, &others));
+                report.notes.extend(versions::skipped_note(self.model(), &others));
+                report.notes.extend(refusals::skipped_note(self.model(), &others));
                 report.notes.extend(self.unused_by_follow());
                 evidence.add_to(&mut report, self.require_evidence);
                 Ok(FileResult::new(report, None, 0))
@@ -470,8 +497,8 @@ impl CheckArgs {
                 // Confirm the violation offline. Omit the last line if it is still being written.
                 let mut text = fs::read(file)?;
                 text.truncate(memchr::memrchr(b'\n', &text).map_or(0, |end| end + 1));
-                let mut result =
-                    self.check_source(&HistorySource::Bytes(file.display().to_string(), text))?;
+                let mut result = self
+                    .check_source(&HistorySource::Bytes(file.display().to_string(), text), None)?;
                 if result.report.exit() == Exit::Valid {
                     let why = format!(
                         "--follow could not linearize an operation of process {process}, but a \
@@ -488,9 +515,13 @@ impl CheckArgs {
         }
     }
 
-    fn check_source(&self, source: &HistorySource<'_>) -> anyhow::Result<FileResult> {
+    fn check_source(
+        &self,
+        source: &HistorySource<'_>,
+        custom: Option<CustomCheck<'_>>,
+    ) -> anyhow::Result<FileResult> {
         self.check_model_options()?;
-        if let Some(workload) = self.model.transaction_workload() {
+        if let Some(workload) = self.model().transaction_workload() {
             return self.check_transactions(source, workload);
         }
 
@@ -501,9 +532,12 @@ impl CheckArgs {
         let events = history.as_mut().map_or(&mut [][..], |history| &mut history.events);
         scale.convert_events(events);
 
-        let mut results = self
-            .check_operations(&paired, events)
-            .map_err(|OpError { index, reason }| paired.error_at(index, reason))?;
+        let mut results = self.check_operations(&paired, events, custom).map_err(|error| {
+            match error.downcast() {
+                Ok(OpError { index, reason }) => paired.error_at(index, reason).into(),
+                Err(other) => other,
+            }
+        })?;
         substitute_all_names(&mut results, &paired.names);
         let line = results.culprit.map_or(0, |index| paired.error_at(index, "").line);
         let order = results.linearization.take();
@@ -522,10 +556,17 @@ impl CheckArgs {
         Ok(FileResult::new(Report { took: Some(started.elapsed()), ..report }, page, line))
     }
 
-    /// Reads the operations. The events are kept only if the page or the version fields need them.
+    /// Reads the operations. The events are kept only if the page or the model needs them.
     fn load(&self, source: &HistorySource<'_>) -> anyhow::Result<(Operations, Option<History>)> {
         let time_field = self.time_field.clone().unwrap_or_default();
-        let has_versions = self.model == ModelName::VersionedKv;
+        if self.model() == ModelName::Custom {
+            let history =
+                History::read_verbatim(source.as_stream(), self.format.into(), &time_field)?;
+            let (clock, operations) = history.operations()?;
+            return Ok((Operations::from_paired(&history, clock, operations), Some(history)));
+        }
+
+        let has_versions = self.model() == ModelName::VersionedKv;
         if self.html.is_none() && !has_versions {
             let mut paired = source.operations(self.format.into(), &time_field)?;
             paired.operations.iter_mut().for_each(lowercase_name);
@@ -545,10 +586,11 @@ impl CheckArgs {
         &self,
         paired: &Operations,
         events: &[Event],
-    ) -> Result<CheckResults, OpError> {
+        custom: Option<CustomCheck<'_>>,
+    ) -> anyhow::Result<CheckResults> {
         let Operations { operations, others: unknown_fields, .. } = paired;
         let clock = paired.clock;
-        unsupported::check_supported(clock, operations)?;
+        unsupported::check_supported(self.model(), clock, operations)?;
 
         let model = self.model_config(paired.keyed);
         let hints = Hints { model: &model, clock, operations, unknown_fields };
@@ -563,9 +605,10 @@ impl CheckArgs {
             explain: self.explain,
         };
         let print = |elapsed| progress::print(&paired.name, progress, elapsed, self.timeout);
-        let mut results =
-            progress::report_while(progress::INTERVAL, print, || check.run(operations))
-                .map_err(|error| hints.add_to_error(error))?;
+        let mut results = progress::report_while(progress::INTERVAL, print, || match custom {
+            Some(custom) => custom(check, operations),
+            None => Ok(check.run(operations).map_err(|error| hints.add_to_error(error))?),
+        })?;
         hints.add_to(&mut results.checks);
         results.evidence = Evidence::from_operations(&model, operations);
         Ok(results)
@@ -573,12 +616,12 @@ impl CheckArgs {
 
     /// Returns the model options. `keyed` is set if the history has explicit key fields.
     fn model_config(&self, keyed: bool) -> ModelConfig {
-        let Self { model: name, initial, nil_unknown, .. } = self;
+        let Self { initial, nil_unknown, .. } = self;
         let initial = initial.clone();
         let keyed = keyed || self.keyed;
         let nil_unknown = *nil_unknown;
         ModelConfig {
-            name: *name,
+            name: self.model(),
             keyed,
             initial,
             nil_unknown,
@@ -601,8 +644,8 @@ impl CheckArgs {
         let Operations { name, operations, skipped, others: unknown_fields, .. } = paired;
         let clock = paired.clock;
         let mut notes = skipped_notes(skipped, unknown_fields);
-        notes.extend(versions::skipped_note(self.model, unknown_fields));
-        notes.extend(refusals::skipped_note(self.model, unknown_fields));
+        notes.extend(versions::skipped_note(self.model(), unknown_fields));
+        notes.extend(refusals::skipped_note(self.model(), unknown_fields));
         notes.extend(refusals::count_note(&self.model_config(paired.keyed), operations));
         notes.extend(ignored_reads_note(operations));
         if clock == Clock::Positions && !operations.is_empty() {

@@ -8,14 +8,14 @@ use crate::history::{Clock, InputHints, Value};
 impl CheckArgs {
     /// Rejects options that contradict the model.
     pub(super) fn check_model_options(&self) -> Result<(), BadArguments> {
-        let is_transactional = self.model.transaction_workload().is_some();
+        let is_transactional = self.model().transaction_workload().is_some();
         let has_initial = self.initial != Value::Nil;
         let reason = if is_transactional && (self.keyed || self.nil_unknown || has_initial) {
             "--keyed, --initial and --nil-unknown do not apply to transactions: each \
              micro-operation has its own key, and a read of nil means that the key was never written"
         } else if !is_transactional && self.consistency.is_some() {
             "--consistency requires --model list-append or --model rw-register"
-        } else if self.model == ModelName::Counter
+        } else if self.model() == ModelName::Counter
             && !matches!(self.initial, Value::Nil | Value::Int(_))
         {
             "--initial must be an integer for --model counter"
@@ -54,17 +54,21 @@ impl CheckArgs {
     }
 
     fn unused_by_model(&self) -> Vec<String> {
-        let options: &[_] = match self.model {
+        let options: &[_] = match self.model() {
             ModelName::Register
             | ModelName::CasRegister
             | ModelName::Kv
             | ModelName::VersionedKv
             | ModelName::Counter => &[],
+            ModelName::Custom if self.model_command.is_some() => {
+                &[("--nil-unknown", self.nil_unknown)]
+            }
             ModelName::Set
             | ModelName::Queue
             | ModelName::Append
             | ModelName::Mutex
-            | ModelName::FencedMutex => {
+            | ModelName::FencedMutex
+            | ModelName::Custom => {
                 &[("--initial", self.initial != Value::Nil), ("--nil-unknown", self.nil_unknown)]
             }
             ModelName::ListAppend | ModelName::RwRegister => &[

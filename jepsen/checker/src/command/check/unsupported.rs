@@ -3,6 +3,7 @@
 //! A check that depends on real-time order must never pass a history that has none. Each message
 //! tells the user what to do instead.
 
+use crate::command::offline::ModelName;
 use crate::history::{Clock, Operation};
 use crate::transactions::{Level, Order};
 use crate::{OpError, Verdict};
@@ -12,8 +13,8 @@ pub(super) const UNTIMED_NOTE: &str =
     "the transactions have no start or end times, so only the order within a process is known";
 
 const BANK_WORKLOAD_HINT: &str = "this is Jepsen's bank workload, which has no built-in model: record each \
-                    transfer as a transaction with its reads and writes, or implement a custom \
-                    model with the library";
+                    transfer as a transaction with its reads and writes, or pass a custom \
+                    model with --model-command";
 
 /// Whether `operation` is a transaction without start and end times, which the parser sets to 0.
 pub(super) fn is_untimed(clock: Clock, operation: &Operation) -> bool {
@@ -21,20 +22,24 @@ pub(super) fn is_untimed(clock: Clock, operation: &Operation) -> bool {
     clock == Clock::Nanoseconds && is_at_zero && operation.f == "txn"
 }
 
-/// Rejects histories that no built-in linearizability model can check.
-pub(super) fn check_supported(clock: Clock, operations: &[Operation]) -> Result<(), OpError> {
+/// Rejects histories that the linearizability model `model` cannot check.
+pub(super) fn check_supported(
+    model: ModelName,
+    clock: Clock,
+    operations: &[Operation],
+) -> Result<(), OpError> {
     let Some(first) = operations.first() else { return Ok(()) };
     let transfer = operations.iter().find(|operation| {
         operation.f == "transfer" && operation.input.to_string().contains("amount")
     });
     let (index, reason) = match transfer {
-        Some(transfer) => (transfer.index, BANK_WORKLOAD_HINT),
-        None if operations.iter().all(|operation| is_untimed(clock, operation)) => (
+        Some(transfer) if model != ModelName::Custom => (transfer.index, BANK_WORKLOAD_HINT),
+        _ if operations.iter().all(|operation| is_untimed(clock, operation)) => (
             first.index,
             "this model needs real-time order, but the transactions have no start or end times: \
              use --model list-append or --model rw-register",
         ),
-        None => return Ok(()),
+        _ => return Ok(()),
     };
     Err(OpError { index, reason: reason.to_owned() })
 }

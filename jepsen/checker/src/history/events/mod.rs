@@ -13,6 +13,7 @@ pub(super) mod hints;
 pub(super) mod line_map;
 pub(super) mod parse_error;
 pub(super) mod parsed_event;
+mod plain_json;
 pub(super) mod process_names;
 pub(super) mod records;
 pub(super) mod skipped;

@@ -181,10 +181,20 @@ pub(crate) fn is_function_field(name: &str) -> bool {
     FUNCTION_FIELDS.iter().any(|function| matches_name(name, function))
 }
 
+/// How to read the result of a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Results {
+    /// As the built-in models expect it. For example, `"ok"` only acknowledges a write.
+    Interpreted,
+    /// Unchanged, because only a custom model knows what its operations return.
+    Verbatim,
+}
+
 /// Converts the records of one file to events.
 #[derive(Debug)]
 pub(crate) struct RecordConverter {
     layout: RecordLayout,
+    results: Results,
     /// The number of operations so far.
     count: u64,
     /// The line of the first operation.
@@ -228,9 +238,10 @@ pub(crate) struct OperationRecord {
 }
 
 impl RecordConverter {
-    pub(crate) fn new(layout: RecordLayout) -> Self {
+    pub(crate) fn new(layout: RecordLayout, results: Results) -> Self {
         Self {
             layout,
+            results,
             count: 0,
             first_line: 0,
             pending: Vec::new(),
@@ -339,6 +350,10 @@ impl RecordConverter {
         let output = remove_field(&mut fields, &OUTPUT_FIELDS);
         let mut f = get_field(&fields, &FUNCTION_FIELDS).map(Value::to_name).unwrap_or_default();
         f.make_ascii_lowercase();
+        if self.results == Results::Verbatim {
+            // The rules below apply to the function names of the built-in models.
+            f.clear();
+        }
         let (outcome, output) = interpret_ack(&f, &fields, outcome, output)?;
 
         let is_read = parsed_event::is_read(&f);

@@ -23,7 +23,7 @@ use super::{decode, line_prefixes, unsupported};
 use crate::history::events::batch::{Batch, ChunkPosition, TimeField};
 use crate::history::events::line_map::LineMap;
 use crate::history::events::parse_error::ParseError;
-use crate::history::events::records::{RecordConverter, RecordLayout};
+use crate::history::events::records::{RecordConverter, RecordLayout, Results};
 use crate::history::formats::syntax::{Format, Syntax};
 use crate::history::formats::table;
 use crate::history::pairing::{Clock, OperationCollector};
@@ -49,6 +49,27 @@ pub(super) fn read_history(
     config: ParallelConfig,
 ) -> Result<History, InputError> {
     with_source(name, origin, format, time_field, config, |source| source.read_history(config))
+}
+
+#[cfg(feature = "cli")]
+impl History {
+    /// Reads a history for a custom model, without interpreting the results of its records.
+    pub(crate) fn read_verbatim(
+        source: super::stream::StreamSource<'_>,
+        format: Format,
+        time_field: &TimeField,
+    ) -> Result<Self, InputError> {
+        use super::stream::StreamSource;
+
+        let (name, origin) = match source {
+            StreamSource::File(path) => (path.display().to_string(), InputLocation::File(path)),
+            StreamSource::Bytes(name, bytes) => (name.to_owned(), InputLocation::Memory(bytes)),
+        };
+        let config = ParallelConfig::default();
+        with_source(&name, origin, format, time_field, config, |input| {
+            DetectedInput { results: Results::Verbatim, ..input.clone() }.read_history(config)
+        })
+    }
 }
 
 /// Reads a history, pairing its events into operations as they are parsed.
@@ -113,6 +134,7 @@ fn should_parallelize(bytes: usize, config: ParallelConfig) -> bool {
 }
 
 /// An input whose format has been detected.
+#[derive(Clone)]
 struct DetectedInput<'a> {
     name: &'a str,
     origin: InputLocation<'a>,
@@ -121,6 +143,7 @@ struct DetectedInput<'a> {
     syntax: Syntax,
     /// The record layout, or `None` for ordinary events.
     layout: Option<RecordLayout>,
+    results: Results,
     /// The closing bracket to expect, if the events are wrapped in a vector or list.
     closing: Option<u8>,
     splitter: ChunkSplitter,
@@ -147,7 +170,19 @@ impl<'a> DetectedInput<'a> {
         };
         let time_field = &TimeField::Unsaid;
         let layout = syntax.record_layout(start);
-        Self { name, origin, bytes, syntax, layout, closing, splitter, has_bom, time_field }
+        let results = Results::Interpreted;
+        Self {
+            name,
+            origin,
+            bytes,
+            syntax,
+            layout,
+            results,
+            closing,
+            splitter,
+            has_bom,
+            time_field,
+        }
     }
 
     fn read_history(&self, config: ParallelConfig) -> Result<History, InputError> {
@@ -294,7 +329,8 @@ impl<'a> DetectedInput<'a> {
 
         let mut batch = Batch::new(self.time_field);
         let mut merger = ChunkMerger::default();
-        batch.records = self.layout.map(|layout| Box::new(RecordConverter::new(layout)));
+        batch.records =
+            self.layout.map(|layout| Box::new(RecordConverter::new(layout, self.results)));
         let parsed = (self.syntax.parser())(text, ChunkPosition::Whole, &mut batch)
             .and_then(|()| batch.finish_records());
 

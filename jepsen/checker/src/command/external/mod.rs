@@ -1,0 +1,252 @@
+//! A model that another program implements, for `--model-command`. The README has the protocol.
+//!
+//! The program may return several next states, but [`Model::step`] returns one. A state of this
+//! model is therefore the set of all states that the program could be in, and a call is impossible
+//! if that set becomes empty.
+//!
+//! `step` cannot fail either. After a failure of the program, it rejects every call, which ends the
+//! search quickly. The caller must then discard the verdict: see [`ExternalModel::confirm_replies`].
+
+mod program;
+mod reply;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use self::program::Program;
+use self::reply::{CanonicalJson, Init};
+use crate::abbreviate::{PHRASE_CHARS_MAX, VALUE_CHARS_MAX, abbreviate};
+use crate::collection::Map;
+use crate::history::{Outcome, SmolStr, Value};
+use crate::linearizable::ALLOCATION_BYTES;
+use crate::model::{Action, HistoryModel, Model, Read, Words};
+use crate::terminal::escape_line;
+
+const INIT_REQUEST: &str = r#"{"type":"init"}"#;
+const INIT_FORMAT: &str = r#"{"state": STATE}, optionally with "keyed": true"#;
+
+/// The time limit for a reply. The first may take longer, because the program may be compiling.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit for a reply if the check itself gets even less.
+const REPLY_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
+/// The cache may use this fraction of the search's memory limit, in addition to that limit.
+const CACHE_FRACTION: usize = 4;
+
+/// The time and memory limits of the check.
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    pub(super) timeout: Duration,
+    pub(super) memory: usize,
+}
+
+/// The model. Its clones share one program.
+#[derive(Clone)]
+pub(super) struct ExternalModel {
+    command: String,
+    init: Rc<Init>,
+    initial: CanonicalJson,
+    session: Rc<RefCell<Session>>,
+}
+
+/// An operation, without its result.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct ExternalInput {
+    f: SmolStr,
+    argument: CanonicalJson,
+    key: Option<CanonicalJson>,
+}
+
+/// The conversation with the program.
+struct Session {
+    /// The program, or the reason why it was stopped.
+    program: Result<Program, String>,
+    reply_timeout: Duration,
+    /// The replies to `step` requests. Both searches, the verification and the explanation ask
+    /// largely the same questions.
+    transitions: Map<String, Vec<CanonicalJson>>,
+    transition_bytes: usize,
+    transition_bytes_max: usize,
+}
+
+impl ExternalModel {
+    /// Starts the program. Unless `initial` is nil, it replaces the program's initial state.
+    pub(super) fn start(command: &str, initial: &Value, limits: Limits) -> Result<Self, String> {
+        let mut session = Session {
+            program: Program::start(command),
+            reply_timeout: limits.timeout.max(REPLY_TIMEOUT_MIN),
+            transitions: Map::default(),
+            transition_bytes: 0,
+            transition_bytes_max: limits.memory / CACHE_FRACTION,
+        };
+        let init = session
+            .ask(INIT_REQUEST, reply::init, INIT_FORMAT)
+            .map_err(|failure| format_failure(command, &failure))?;
+        session.reply_timeout = session.reply_timeout.min(REPLY_TIMEOUT);
+
+        let initial = match &init.state {
+            Some(state) if *initial == Value::Nil => state.clone(),
+            _ => to_json(initial),
+        };
+        let session = Rc::new(RefCell::new(session));
+        Ok(Self { command: command.to_owned(), init: Rc::new(init), initial, session })
+    }
+
+    /// Fails unless all replies so far can be trusted. It repeats the first request, because one
+    /// extra line would have shifted every later reply to the wrong request.
+    pub(super) fn confirm_replies(&self) -> Result<(), String> {
+        let mut session = self.session.borrow_mut();
+        let parse = |line: &str| reply::init(line).filter(|init| *init == *self.init);
+        let expected =
+            "the same reply as at the start (it must print exactly one line for each request)";
+        let confirmed = session.ask(INIT_REQUEST, parse, expected);
+        confirmed.map(drop).map_err(|failure| format_failure(&self.command, &failure))
+    }
+}
+
+impl Session {
+    /// Sends `request` and parses the reply, which must look as `expected` says. After a failure,
+    /// every request fails in the same way.
+    fn ask<T>(
+        &mut self,
+        request: &str,
+        parse: impl FnOnce(&str) -> Option<T>,
+        expected: &str,
+    ) -> Result<T, String> {
+        let program = self.program.as_mut().map_err(|failure| failure.clone())?;
+        let failure = match program.ask(request, self.reply_timeout) {
+            Ok(line) => match parse(&line) {
+                Some(parsed) => return Ok(parsed),
+                None => {
+                    let line = abbreviate(line.trim_end().to_owned(), PHRASE_CHARS_MAX);
+                    format!("printed `{}` instead of {expected}", escape_line(&line))
+                }
+            },
+            Err(failure) => failure,
+        };
+
+        let request = abbreviate(request.to_owned(), PHRASE_CHARS_MAX);
+        let failure = format!("{failure}. The request was {request}");
+        self.program = Err(failure.clone());
+        Err(failure)
+    }
+
+    /// Returns the states that a `step` request leads to, or `None` if the program has failed.
+    fn next_states(&mut self, request: String) -> Option<Vec<CanonicalJson>> {
+        self.program.as_ref().ok()?;
+        if let Some(states) = self.transitions.get(&request) {
+            return Some(states.clone());
+        }
+        let states = self.ask(&request, reply::states, r#"{"states": [STATE, ..]}"#).ok()?;
+
+        self.transition_bytes += request.len() + set_bytes(&states) + 2 * size_of::<String>();
+        if self.transition_bytes > self.transition_bytes_max {
+            self.transitions = Map::default();
+            self.transition_bytes = 0;
+        }
+        self.transitions.insert(request, states.clone());
+        Some(states)
+    }
+}
+
+impl Model for ExternalModel {
+    type Input = ExternalInput;
+    type Output = CanonicalJson;
+    /// The possible states, sorted and never empty.
+    type State = Vec<CanonicalJson>;
+    type Key = Option<CanonicalJson>;
+
+    fn name(&self) -> &str {
+        &self.command
+    }
+
+    fn initial(&self) -> Self::State {
+        vec![self.initial.clone()]
+    }
+
+    fn step(
+        &self,
+        states: &Self::State,
+        input: &ExternalInput,
+        output: Option<&CanonicalJson>,
+    ) -> Option<Self::State> {
+        let mut call = call_fields(&input.f, &input.argument);
+        if let Some(output) = output {
+            call += &format!(r#","output":{output}"#);
+        }
+
+        let mut session = self.session.borrow_mut();
+        let mut next = Vec::new();
+        for state in states {
+            let request = format!(r#"{{"type":"step",{call},"state":{state}}}"#);
+            next.extend(session.next_states(request)?);
+        }
+        next.sort_unstable();
+        next.dedup();
+        (!next.is_empty()).then_some(next)
+    }
+
+    fn key(&self, input: &ExternalInput) -> Self::Key {
+        input.key.clone()
+    }
+
+    fn key_words(&self, key: &Self::Key) -> Option<String> {
+        key.as_deref().map(str::to_owned)
+    }
+
+    fn state_bytes(&self, states: &Self::State) -> usize {
+        set_bytes(states)
+    }
+
+    fn state_words(&self, states: &Self::State) -> String {
+        states.join(" or ")
+    }
+
+    fn words(&self, input: &ExternalInput, output: Option<&CanonicalJson>) -> Words {
+        let shorten = |json: &str| abbreviate(json.to_owned(), VALUE_CHARS_MAX);
+        let noun = match &*input.argument {
+            "null" => input.f.to_string(),
+            argument => format!("{} {}", input.f, shorten(argument)),
+        };
+        let verb = match output {
+            Some(output) => format!("called {noun} and got {}", shorten(output)),
+            None => format!("called {noun}"),
+        };
+        Words { verb, noun }
+    }
+}
+
+impl HistoryModel for ExternalModel {
+    fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
+        let mut input =
+            ExternalInput { f: action.f.into(), argument: to_json(action.input), key: None };
+        if self.init.is_keyed {
+            let request = format!(r#"{{"type":"key",{}}}"#, call_fields(action.f, &input.argument));
+            input.key =
+                Some(self.session.borrow_mut().ask(&request, reply::key, r#"{"key": KEY}"#)?);
+        }
+        let output = (action.outcome == Outcome::Ok).then(|| to_json(action.value));
+        Ok((input, output))
+    }
+}
+
+/// Formats the fields of a request that identify the operation.
+fn call_fields(f: &str, argument: &str) -> String {
+    format!(r#""f":{},"input":{argument}"#, serde_json::Value::from(f))
+}
+
+fn to_json(value: &Value) -> CanonicalJson {
+    value.to_plain_json().to_string().into()
+}
+
+/// Estimates the memory that a set of states uses.
+fn set_bytes(states: &[CanonicalJson]) -> usize {
+    let overhead = size_of::<CanonicalJson>() + 2 * ALLOCATION_BYTES;
+    size_of::<Vec<CanonicalJson>>()
+        + states.iter().map(|state| state.len() + overhead).sum::<usize>()
+}
+
+fn format_failure(command: &str, failure: &str) -> String {
+    format!("the model command `{command}` {failure}")
+}
