@@ -36,7 +36,8 @@
 //! profile override that halves the run time.
 //!
 //! To check that a new version of your application can read the data of an earlier one, use
-//! [`types::check`].
+//! [`types::check`]. To check a history that the clients of your running service recorded, use
+//! [`check_histories`].
 //!
 //! # Modules
 //!
@@ -86,6 +87,8 @@ mod deprecated;
 pub use sixbells_checker::{faults, history, junit, model, page, report, terminal};
 #[doc(hidden)]
 pub use sixbells_test::store;
+
+pub use checker::service::check_histories;
 
 /// The version of the `rand` crate that generators must use.
 pub use rand;

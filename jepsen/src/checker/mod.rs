@@ -6,8 +6,10 @@
 //! eventual mode. [`convergence`] compares the final states of the replicas.
 
 pub mod convergence;
+mod encoded_state;
 pub mod eventual;
 pub mod replay;
+pub(crate) mod service;
 
 pub use sixbells_checker::{Explanation, OpError, Verdict, budget, call, linearizable, set, stats};
 

@@ -1,25 +1,16 @@
 //! Adapts the user's state machine to a [`Model`] for the
 //! [`linearizable`](crate::checker::linearizable) search.
 //!
-//! States are compared by their snapshot encoding. This is sound because anything that the encoding
-//! omits is lost on restart, so no result may depend on it. If equal states have different
-//! encodings, the search is only slower.
-//!
 //! Operations with equal requests and results map to equal calls, so the search tries only one of
 //! them. [`Model::effect`] is not implemented, because commands and queries are opaque.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::hash::{Hash, Hasher};
-use std::rc::Rc;
 
 use sixbells::StateMachine;
 
 use super::{Act, Typed};
+use crate::checker::encoded_state::EncodedState;
 use crate::{checker::call::Call, model::Model};
-
-/// The estimated memory overhead of a state, in addition to its encoded size.
-const STATE_OVERHEAD_BYTES: usize = 64;
 
 /// The state machine `S` as a sequential specification.
 pub(super) struct MachineModel<'a, S: StateMachine> {
@@ -27,12 +18,6 @@ pub(super) struct MachineModel<'a, S: StateMachine> {
     /// For each operation, the index of the first operation with an equal request, and of the first
     /// with both an equal request and an equal result.
     representatives: Vec<(usize, usize)>,
-}
-
-/// A state that is compared and hashed by its encoding.
-pub(super) struct EncodedState<S> {
-    bytes: Rc<[u8]>,
-    machine: Rc<S>,
 }
 
 impl<'a, S: StateMachine> MachineModel<'a, S> {
@@ -68,10 +53,6 @@ impl<'a, S: StateMachine> MachineModel<'a, S> {
         });
         calls.unzip()
     }
-
-    fn state(machine: S) -> EncodedState<S> {
-        EncodedState { bytes: sixbells::encode(&machine).into(), machine: Rc::new(machine) }
-    }
 }
 
 impl<S: StateMachine> Model for MachineModel<'_, S> {
@@ -87,7 +68,7 @@ impl<S: StateMachine> Model for MachineModel<'_, S> {
     }
 
     fn initial(&self) -> EncodedState<S> {
-        Self::state(S::default())
+        EncodedState::new(S::default())
     }
 
     fn step(
@@ -101,7 +82,7 @@ impl<S: StateMachine> Model for MachineModel<'_, S> {
                 let mut machine = S::clone(&state.machine);
                 let actual = machine.apply(command.clone());
                 let result_matches = response.as_ref().is_none_or(|response| *response == actual);
-                (output.is_none() || result_matches).then(|| Self::state(machine))
+                (output.is_none() || result_matches).then(|| EncodedState::new(machine))
             }
             Act::Read { query, answer } => {
                 let result_matches =
@@ -119,32 +100,6 @@ impl<S: StateMachine> Model for MachineModel<'_, S> {
     }
 
     fn state_bytes(&self, state: &EncodedState<S>) -> usize {
-        state.bytes.len() + STATE_OVERHEAD_BYTES
-    }
-}
-
-impl<S> Clone for EncodedState<S> {
-    fn clone(&self) -> Self {
-        Self { bytes: Rc::clone(&self.bytes), machine: Rc::clone(&self.machine) }
-    }
-}
-
-impl<S> fmt::Debug for EncodedState<S> {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{:?}", self.bytes)
-    }
-}
-
-impl<S> PartialEq for EncodedState<S> {
-    fn eq(&self, other: &Self) -> bool {
-        self.bytes == other.bytes
-    }
-}
-
-impl<S> Eq for EncodedState<S> {}
-
-impl<S> Hash for EncodedState<S> {
-    fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.bytes.hash(hasher);
+        state.bytes()
     }
 }

@@ -1,0 +1,265 @@
+//! Checks recorded histories of a sixbells service, with its own state machine as the model.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use sixbells::StateMachine;
+
+use super::encoded_state::EncodedState;
+use super::replay::Act;
+use crate::history::{Outcome, Value};
+use crate::model::{Action, HistoryModel, Model, Read, Words};
+
+/// The entry point of a program that checks whether histories of the service `S` are linearizable.
+///
+/// The program takes the files and options of `sixbells-checker check`, except `--model`, and has
+/// the same reports and exit codes. Put it in `examples/check.rs`, for example:
+///
+/// ```no_run
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Bank;
+/// # impl sixbells::StateMachine for Bank {
+/// #     type Command = ();
+/// #     type Response = ();
+/// #     type Query = ();
+/// #     type Answer = ();
+/// #     fn apply(&mut self, (): ()) {}
+/// #     fn query(&self, (): ()) {}
+/// # }
+/// fn main() -> std::process::ExitCode {
+///     sixbells_jepsen::check_histories::<Bank>()
+/// }
+/// ```
+///
+/// Record a command as a `write` and a query as a `read`. The `input` and `output` are your own
+/// types, as `serde_json` writes them. If a call returns an error, set `type` to `fail` if the error
+/// [is definite](sixbells::Error::is_definite), and to `info` otherwise.
+///
+/// ```json
+/// {"client":1,"f":"write","input":{"Deposit":["ann",5]},"output":{"Ok":5},"call":10,"return":20}
+/// {"client":2,"f":"write","input":{"Deposit":["bob",1]},"type":"info","call":15}
+/// {"client":1,"f":"read","input":{"Balance":"ann"},"output":5,"call":30,"return":40}
+/// ```
+///
+/// If the commands and queries on different keys are independent, add a `key` field to every
+/// record. Each key is then checked on its own state, which is much faster.
+///
+/// # What it cannot check
+///
+/// - **Timers and time.** The model never calls [`tick`](StateMachine::tick), and calls
+///   [`apply`](StateMachine::apply) without the cluster's time, log index or client. A result that
+///   depends on any of them is reported as a violation. Use [`sim::Test`](crate::sim::Test) for
+///   such a service.
+/// - **Mistakes in `apply` and `query`**, because they define the correct results.
+/// - **Weaker guarantees.** Leave local and bounded-staleness reads out of the history. Eventual
+///   mode is not linearizable.
+/// - **A cluster that already has data.** The model starts from `S::default()`, so the history must
+///   include every command since then, all handled by this version of `S`.
+///
+/// The search tries commands in orders that never occurred. If `apply` panics on one of them, the
+/// program exits with 255.
+pub fn check_histories<S: StateMachine>() -> ExitCode {
+    sixbells_checker::command::main_with(&ServiceModel::<S>::default())
+}
+
+/// The state machine `S` as a model. Its types need not be hashable, so inputs and outputs are
+/// indexes into `acts`.
+#[derive(Clone, Default)]
+struct ServiceModel<S: StateMachine> {
+    acts: Vec<Act<S>>,
+    /// The index of each act, by whether it is a write, its request and its result.
+    indexes: BTreeMap<(bool, Value, Option<Value>), usize>,
+}
+
+impl<S: StateMachine> ServiceModel<S> {
+    fn intern(
+        &mut self,
+        is_write: bool,
+        request: &Value,
+        result: Option<&Value>,
+    ) -> Result<usize, String> {
+        let key = (is_write, request.clone(), result.cloned());
+        if let Some(index) = self.indexes.get(&key) {
+            return Ok(*index);
+        }
+
+        let act = if is_write {
+            Act::Write {
+                command: decode(request, "command")?,
+                response: result.map(|result| decode(result, "response")).transpose()?,
+            }
+        } else {
+            Act::Read {
+                query: decode(request, "query")?,
+                answer: result.map(|result| decode(result, "answer")).transpose()?,
+            }
+        };
+        self.indexes.insert(key, self.acts.len());
+        self.acts.push(act);
+        Ok(self.acts.len() - 1)
+    }
+}
+
+fn decode<T: serde::de::DeserializeOwned>(value: &Value, role: &str) -> Result<T, String> {
+    value.decode().map_err(|why| format!("cannot read the {role}: {why}"))
+}
+
+impl<S: StateMachine> Model for ServiceModel<S> {
+    /// The act that has the request, and no result.
+    type Input = usize;
+    /// The act that has both the request and the result.
+    type Output = usize;
+    type State = EncodedState<S>;
+    type Key = ();
+
+    fn name(&self) -> &'static str {
+        S::data_name()
+    }
+
+    fn initial(&self) -> EncodedState<S> {
+        EncodedState::new(S::default())
+    }
+
+    fn step(
+        &self,
+        state: &EncodedState<S>,
+        input: &usize,
+        output: Option<&usize>,
+    ) -> Option<EncodedState<S>> {
+        match &self.acts[*output.unwrap_or(input)] {
+            Act::Write { command, response } => {
+                let mut machine = S::clone(&state.machine);
+                let actual = machine.apply(command.clone());
+                let fits = response.as_ref().is_none_or(|response| *response == actual);
+                fits.then(|| EncodedState::new(machine))
+            }
+            Act::Read { query, answer } => {
+                let actual = state.machine.query(query.clone());
+                answer.as_ref().is_none_or(|answer| *answer == actual).then(|| state.clone())
+            }
+        }
+    }
+
+    fn key(&self, _input: &usize) {}
+
+    fn read_only(&self, input: &usize) -> bool {
+        matches!(self.acts[*input], Act::Read { .. })
+    }
+
+    fn state_bytes(&self, state: &EncodedState<S>) -> usize {
+        state.bytes()
+    }
+
+    fn state_words(&self, state: &EncodedState<S>) -> String {
+        // JSON cannot represent every state, such as a map whose keys are tuples.
+        serde_json::to_string(&*state.machine).unwrap_or_else(|_| format!("{state:?}"))
+    }
+
+    fn words(&self, input: &usize, output: Option<&usize>) -> Words {
+        let (noun, result) = match &self.acts[*output.unwrap_or(input)] {
+            Act::Write { command, response } => (
+                format!("command {command:?}"),
+                response.as_ref().map(|response| format!("{response:?}")),
+            ),
+            Act::Read { query, answer } => {
+                (format!("query {query:?}"), answer.as_ref().map(|answer| format!("{answer:?}")))
+            }
+        };
+        let verb = match result {
+            Some(result) => format!("sent the {noun} and got {result}"),
+            None => format!("sent the {noun}"),
+        };
+        Words { verb, noun }
+    }
+}
+
+impl<S: StateMachine> HistoryModel for ServiceModel<S> {
+    fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
+        let is_write = match action.f {
+            "write" => true,
+            "read" => false,
+            other => {
+                return Err(format!(
+                    "unknown operation `{other}`: record a command as `write`, and a query as `read`"
+                ));
+            }
+        };
+        let input = self.intern(is_write, action.input, None)?;
+        if action.outcome != Outcome::Ok {
+            return Ok((input, None));
+        }
+        Ok((input, Some(self.intern(is_write, action.input, Some(action.value))?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+    use crate::checker::{OpError, Verdict, budget::Budget, linearizable};
+    use crate::history::{Format, Operations};
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Bank(BTreeMap<String, u64>);
+
+    #[derive(Clone, Debug, Serialize, Deserialize)]
+    enum Command {
+        Deposit(String, u64),
+    }
+
+    impl StateMachine for Bank {
+        type Command = Command;
+        type Response = u64;
+        type Query = String;
+        type Answer = Option<u64>;
+
+        fn apply(&mut self, Command::Deposit(account, amount): Command) -> u64 {
+            let balance = self.0.entry(account).or_default();
+            *balance += amount;
+            *balance
+        }
+
+        fn query(&self, account: String) -> Option<u64> {
+            self.0.get(&account).copied()
+        }
+    }
+
+    /// Checks a deposit of 5 and a deposit of 1 that timed out, followed by a read of `balance`.
+    fn check(balance: &str) -> Result<Verdict, OpError> {
+        let history = r#"
+            {"client":1,"f":"write","input":{"Deposit":["ann",5]},"output":5,"call":1,"return":2}
+            {"client":2,"f":"write","input":{"Deposit":["ann",1]},"type":"info","call":3}
+            {"client":1,"f":"read","input":"ann","output":BALANCE,"call":4,"return":5}"#;
+        let Operations { operations, clock, .. } =
+            Operations::parse("history", &history.replace("BALANCE", balance), Format::Auto)
+                .unwrap();
+        let model = &mut ServiceModel::<Bank>::default();
+        let budget = &mut Budget::new(Duration::MAX, 1 << 28);
+        linearizable::check_operations(model, &operations, clock, &[], budget).map(Verdict::from)
+    }
+
+    #[test]
+    fn command_with_an_unknown_outcome_may_or_may_not_be_applied() {
+        for balance in ["5", "6"] {
+            assert_eq!(check(balance).unwrap().word(), "valid");
+        }
+    }
+
+    #[test]
+    fn violation_is_explained_in_the_types_of_the_service() {
+        let Ok(Verdict::Invalid { explanation }) = check("null") else { panic!("no violation") };
+        for part in [r#"process 1 sent the query "ann" and got None"#, r#"{"ann":5} or {"ann":6}"#]
+        {
+            assert!(explanation.sentence.contains(part), "{explanation}");
+        }
+    }
+
+    #[test]
+    fn result_of_another_type_is_an_input_error() {
+        let error = check(r#""five""#).unwrap_err();
+        assert!(error.reason.starts_with("cannot read the answer: invalid type"), "{error}");
+    }
+}
