@@ -9,7 +9,7 @@ use std::{
 
 use sixbells::{Role, Why, storage::LogId, why::Report};
 
-const HEAD: [&str; 9] = [
+const HEAD: [&str; 10] = [
     "node",
     "address",
     "role",
@@ -19,6 +19,7 @@ const HEAD: [&str; 9] = [
     "apply lag",
     "writes/s",
     "disk p99",
+    "version",
 ];
 
 /// Renders `sixbells status`: one row per member, then a summary line.
@@ -27,7 +28,7 @@ pub(crate) fn status(why: &Why) -> String {
         return replicas(why);
     }
     let leader = why.reports.iter().find(|report| Some(report.status.id) == why.leader());
-    let mut rows: Vec<(u64, [String; 9])> =
+    let mut rows: Vec<(u64, [String; 10])> =
         why.reports.iter().map(|report| (report.status.id, row(report, leader))).collect();
     rows.extend(why.silent.iter().map(|(node, silent)| {
         let role = "unreachable".to_owned();
@@ -42,11 +43,15 @@ pub(crate) fn status(why: &Why) -> String {
             dash(),
             dash(),
             dash(),
+            dash(),
         ];
         (*node, row)
     }));
     let mut out = table(HEAD, rows);
     let _ = write!(out, "\n{}.", why.who_leads());
+    if let Some(sentence) = active_version(why) {
+        let _ = write!(out, " {sentence}");
+    }
     if let Some(time) = leader.or(why.reports.first()).and_then(|report| report.status.time) {
         let _ = write!(out, " Cluster time is {time}.");
     }
@@ -73,14 +78,38 @@ pub(crate) fn members(why: &Why) -> String {
             members.insert(*id, (&member.addr, kind));
         }
     }
-    let rows = members
-        .into_iter()
-        .map(|(id, (addr, kind))| (id, [id.to_string(), addr.clone(), kind.to_owned()]));
-    let mut out = table(["node", "address", "membership"], rows.collect());
+
+    let strong = why.reports.iter().map(|report| (report.status.id, report.status.running_release));
+    let eventual = why.replicas.iter().map(|replica| (replica.id, replica.running_release));
+    let versions: BTreeMap<_, _> = strong.chain(eventual).collect();
+    let rows = members.into_iter().map(|(id, (addr, kind))| {
+        let version = version_cell(versions.get(&id).copied().flatten());
+        (id, [id.to_string(), addr.clone(), kind.to_owned(), version])
+    });
+    table(["node", "address", "membership", "version"], rows.collect()) + &footer(why)
+}
+
+/// Renders the application version that a member runs, if it has reported one.
+fn version_cell(version: Option<u32>) -> String {
+    version.map_or_else(|| "-".into(), |version| version.to_string())
+}
+
+/// Names the active application version. A cluster has none before its first command.
+fn active_version(why: &Why) -> Option<String> {
+    let strong = why.reports.iter().map(|report| (report.status.encoding, report.status.release));
+    let eventual = why.replicas.iter().map(|replica| (replica.encoding, replica.release));
+    let versions =
+        strong.chain(eventual).filter_map(|(encoding, version)| encoding.and(Some(version)));
+    versions.max().map(|version| format!("Version {version} is active."))
+}
+
+/// Renders the line below a table, if there is anything to say.
+fn footer(why: &Why) -> String {
+    let mut sentences = Vec::from_iter(active_version(why));
     if !why.findings.is_empty() {
-        let _ = writeln!(out, "\n{}", problems_found(why.findings.len()));
+        sentences.push(problems_found(why.findings.len()));
     }
-    out
+    if sentences.is_empty() { String::new() } else { format!("\n{}\n", sentences.join(" ")) }
 }
 
 /// Names the nodes that the tables leave out, one per line.
@@ -128,9 +157,9 @@ fn table<const N: usize>(head: [&str; N], mut rows: Vec<(u64, [String; N])>) -> 
 
 /// The table of members in eventual mode, which has no leader.
 fn replicas(why: &Why) -> String {
-    const HEAD: [&str; 7] =
-        ["node", "address", "state", "final", "tentative", "revoked", "waiting for"];
-    let mut rows: Vec<(u64, [String; 7])> = Vec::new();
+    const HEAD: [&str; 8] =
+        ["node", "address", "state", "final", "tentative", "revoked", "waiting for", "version"];
+    let mut rows: Vec<(u64, [String; 8])> = Vec::new();
     for replica in &why.replicas {
         let state = match (&replica.fault, &replica.outdated, replica.waits_for) {
             (Some(_), ..) => "stopped",
@@ -149,22 +178,19 @@ fn replicas(why: &Why) -> String {
             replica.tentative.to_string(),
             replica.revoked.to_string(),
             waits.unwrap_or_else(|| "-".into()),
+            version_cell(replica.running_release),
         ];
         rows.push((replica.id, row));
     }
     for (node, silent) in &why.silent {
-        let mut row = [const { String::new() }; 7].map(|_| "-".to_owned());
+        let mut row = [const { String::new() }; 8].map(|_| "-".to_owned());
         (row[0], row[1], row[2]) = (node.to_string(), silent.addr.clone(), "unreachable".into());
         rows.push((*node, row));
     }
-    let mut out = table(HEAD, rows);
-    if !why.findings.is_empty() {
-        let _ = writeln!(out, "\n{}", problems_found(why.findings.len()));
-    }
-    out
+    table(HEAD, rows) + &footer(why)
 }
 
-fn row(report: &Report, leader: Option<&Report>) -> [String; 9] {
+fn row(report: &Report, leader: Option<&Report>) -> [String; 10] {
     let status = &report.status;
     let member = status.voters.get(&status.id).or_else(|| status.learners.get(&status.id));
     let addr = member.map(|member| member.addr.clone());
@@ -196,6 +222,7 @@ fn row(report: &Report, leader: Option<&Report>) -> [String; 9] {
         or_dash(last.map(|second| second.commands.to_string())),
         #[expect(clippy::cast_precision_loss, reason = "it is shown with one digit")]
         or_dash(sync.map(|us| format!("{:.1} ms", us as f64 / 1e3))),
+        version_cell(status.running_release),
     ]
 }
 
@@ -297,11 +324,11 @@ mod tests {
     #[test]
     fn members_lists_voters_and_learners_even_if_they_did_not_respond() {
         let expected = [
-            "node  address  membership",
-            "1     a:1      voter",
-            "2     b:1      voter",
-            "3     c:1      learner (reader)",
-            "4     d:1      learner (joining)",
+            "node  address  membership         version",
+            "1     a:1      voter              -",
+            "2     b:1      voter              -",
+            "3     c:1      learner (reader)   -",
+            "4     d:1      learner (joining)  -",
         ];
         assert_eq!(members(&diagnosis(10)).lines().collect::<Vec<_>>(), expected);
     }
@@ -320,6 +347,19 @@ mod tests {
             "Not shown: node 1 at a:1 (in another cluster, with ID 0000000000000008).",
         ];
         assert_eq!(not_shown(&why).lines().collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn tables_show_the_running_and_the_active_version() {
+        let mut why = diagnosis(10);
+        let leader = &mut why.reports[0].status;
+        leader.encoding = Some(sixbells::Encoding::MessagePack);
+        leader.release = 3;
+        leader.running_release = Some(4);
+        for text in [status(&why), members(&why)] {
+            assert!(text.lines().nth(1).unwrap().ends_with(" 4"), "{text}");
+            assert!(text.contains("Version 3 is active."), "{text}");
+        }
     }
 
     #[test]

@@ -350,6 +350,13 @@ function memberWarnings({ status, report, unreachableReason, leaderPing }) {
 
 const formatInteger = (value) => (isNumber(value) ? integerFormat.format(value) : null);
 
+/// Formats the version that a member runs, and the active one if that differs.
+function formatAppVersion(status) {
+  const running = formatInteger(status?.running_release);
+  const active = status?.encoding ? formatInteger(status.release) : null;
+  return running && active && running !== active ? `${running} (${active} active)` : running ?? active;
+}
+
 /// Formats the member that is blocking finality, and for how long.
 const formatBlockedOn = (blockedOn) => (blockedOn ? `node ${sanitize(blockedOn.node)}, ${formatDuration(blockedOn.ms / 1000)}` : null);
 
@@ -357,7 +364,7 @@ const EVENTUAL_COLUMNS = [
   ["Node", "", (member) => sanitize(member.id)],
   ["Address", "address", (member) => sanitize(member.address)],
   ["Role", "role", (member) => roleOf(member)[0]],
-  ["App version", "number", ({ status }) => formatInteger(status?.release)],
+  ["App version", "number", ({ status }) => formatAppVersion(status)],
   ["Final", "number", ({ status }) => formatInteger(status?.stable)],
   ["Tentative", "number", ({ status }) => formatInteger(status?.tentative)],
   ["Revocations", "number", ({ status }) => formatInteger(status?.revoked)],
@@ -377,6 +384,7 @@ const STRONG_COLUMNS = [
   ["Round trip", "number", ({ leaderPing }) => (isNumber(leaderPing?.Ok) ? formatLatency(leaderPing.Ok) : leaderPing?.Err ? "none" : null)],
   ["fsync p99", "number", ({ report }) => formatFsyncP99(report)],
   ["Free disk space", "number", ({ report }) => (isNumber(report?.disk_free_bytes) ? formatBytes(report.disk_free_bytes) : null)],
+  ["App version", "number", ({ status }) => formatAppVersion(status)],
   ["Warnings", "notes", null],
 ];
 

@@ -53,7 +53,8 @@ causes! {
     /// A member found corrupt data on its disk.
     #[doc(alias = "corruption")]
     DamagedDisk "damaged-disk";
-    /// A member cannot read data written by a different application version.
+    /// A member cannot read data written by a different application version, or holds back an
+    /// upgrade.
     #[doc(alias = "version skew")]
     ReleasesDiffer "releases-differ";
     /// A member has stopped because of a fault.

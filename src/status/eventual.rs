@@ -93,6 +93,13 @@ pub struct EventualStatus {
     /// requests to them. They do not block finality.
     #[serde(default)]
     pub relayed: BTreeMap<u64, u64>,
+    /// The application version that this node runs, or `None` if its sixbells build does not report
+    /// it. While it is above [`release`](Self::release), an upgrade is unfinished.
+    #[serde(default)]
+    pub running_release: Option<u32>,
+    /// The node's uptime in milliseconds, or 0 if its sixbells build does not report it.
+    #[serde(default)]
+    pub up_ms: u64,
 }
 
 impl EventualStatus {

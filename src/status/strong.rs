@@ -124,6 +124,10 @@ pub struct Status {
     /// measured about once per second. Members that have not responded recently are omitted.
     #[serde(default)]
     pub apply_lag: BTreeMap<u64, u64>,
+    /// The application version that this node runs, or `None` if its sixbells build does not report
+    /// it. While it is above [`release`](Self::release), an upgrade is unfinished.
+    #[serde(default)]
+    pub running_release: Option<u32>,
 }
 
 impl Status {

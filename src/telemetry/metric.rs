@@ -371,6 +371,8 @@ table! {
     REVOKED Counter "sixbells_eventual_revoked_answers_total" "Tentative responses from this node that were later revoked (eventual mode)";
     CLOSED_TIMESTAMP_AGE Gauge "sixbells_eventual_promise_age_seconds" "Time spent waiting for each peer to report progress or store a write; the longest delays finality \
          (eventual mode)";
+    RELEASE_RUNNING Gauge "sixbells_release_running" "Application version (RELEASE) that this node runs";
+    RELEASE_ACTIVE Gauge "sixbells_release_active" "Application version that the cluster has activated; lower than the running one during an upgrade";
     WARNINGS Gauge "sixbells_warnings" "Number of active warnings in the node's status";
     ALIVE Gauge "sixbells_alive" "Whether the node passes its liveness check (1 or 0)";
     READY Gauge "sixbells_ready" "Whether the node is ready to serve requests (1 or 0)";

@@ -53,6 +53,7 @@ added_fields! {
         8 time = None;
         11 readers = std::collections::BTreeSet::new();
         13 apply_lag = std::collections::BTreeMap::new();
+        15 running_release = None;
     }
     NodeInfo {
         2 cluster_id = 0;
@@ -85,6 +86,8 @@ added_fields! {
         8 fault_fact = None;
         11 left = Vec::new();
         13 relayed = std::collections::BTreeMap::new();
+        15 running_release = None;
+        15 up_ms = 0;
     }
 }
 

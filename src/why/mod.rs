@@ -18,6 +18,7 @@ pub(crate) mod finding;
 mod progress;
 mod roster;
 mod strong_rules;
+mod unfinished_upgrade;
 mod view;
 pub(crate) mod warnings;
 
@@ -93,6 +94,7 @@ impl Why {
         let mut findings = strong_rules::diagnose(&reports, &unreachable);
         let view = view::ClusterView::new(&reports, &unreachable);
         clusters::report_others(&view, &others, &mut findings);
+        findings.extend(unfinished_upgrade::from_reports(&reports));
         Self {
             from: collector_id,
             findings,
@@ -110,7 +112,8 @@ impl Why {
         unreachable: BTreeMap<u64, UnreachableMember>,
     ) -> Self {
         replicas.sort_by_key(|replica| replica.id);
-        let findings = eventual_rules::diagnose(&replicas, &unreachable);
+        let mut findings = eventual_rules::diagnose(&replicas, &unreachable);
+        findings.extend(unfinished_upgrade::from_replicas(&replicas));
         Self { from: collector_id, findings, silent: unreachable, replicas, ..Self::default() }
     }
 

@@ -166,6 +166,7 @@ fn status(addr: &str) -> Status {
         readers: [].into(),
         lag: BTreeMap::default(),
         apply_lag: [].into(),
+        running_release: None,
         quorum_ack_age_ms: None,
         sessions: 0,
         idempotency_keys: 0,

@@ -60,6 +60,8 @@ impl EventualStatus {
             warning_facts: Vec::new(),
             left: replica.drained_peers(),
             relayed: BTreeMap::new(),
+            running_release: Some(tentative_log.current().applier.running_app_version()),
+            up_ms: 0,
         }
     }
 
@@ -138,7 +140,8 @@ impl<R: Runtime> HealthReporter<R> {
             .chain(self.ctx.transport.warnings_explained())
             .chain(membership_warnings)
             .chain(backlog_warning);
-        EventualStatus { relayed, ..status }.with_node_state(
+        let up_ms = self.ctx.wall_clock.uptime_ms().unsigned_abs();
+        EventualStatus { relayed, up_ms, ..status }.with_node_state(
             &self.ctx.config,
             &self.ctx.membership().members,
             self.store.log().as_deref(),

@@ -83,6 +83,9 @@ impl<R: Runtime> HealthReporter<R> {
             metric::CLOSED_TIMESTAMP_AGE.set_labelled(&[("peer", &node.to_string())], 0.0);
         }
         let replica = self.store.replica();
+        metric::RELEASE_RUNNING.set(self.ctx.machine.app_version.into());
+        metric::RELEASE_ACTIVE
+            .set(replica.tentative().current().applier.effective_app_version().into());
         metric::TENTATIVE.set(replica.tentative().len() as f64);
         for (node, stalled) in self.health.stall_times(&replica) {
             metric::CLOSED_TIMESTAMP_AGE

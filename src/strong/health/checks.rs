@@ -113,7 +113,11 @@ impl<R: Runtime> HealthMonitor<R> {
         let lag = self.ctx.apply_lag();
         metric::APPLY_LAG.set(lag.entries as f64);
         metric::APPLY_DELAY.set(lag.delay.as_secs_f64());
-        metric::WARNINGS.set(self.status().warnings.len() as f64);
+        let status = self.status();
+        metric::WARNINGS.set(status.warnings.len() as f64);
+        metric::RELEASE_RUNNING.set(self.ctx.machine.app_version.into());
+        // A cluster has no active version before its first command.
+        metric::RELEASE_ACTIVE.set(status.encoding.map_or(-1.0, |_| status.release.into()));
     }
 
     /// Warns while `apply` is blocked or behind.

@@ -94,6 +94,7 @@ impl<R: Runtime> HealthMonitor<R> {
             warnings,
             encoding: self.ctx.state.version().map(|version| version.encoding),
             release: self.ctx.state.version().map_or(0, |version| version.app_version),
+            running_release: Some(self.ctx.machine.app_version),
             // Cluster time: the later of the last applied timestamp and the running clock.
             time: self
                 .ctx

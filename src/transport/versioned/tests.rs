@@ -100,6 +100,7 @@ fn status_is_compatible_with_all_versions() {
         time: Some(Time::from_millis(25)),
         readers: [26].into(),
         apply_lag: [(27, 28)].into(),
+        running_release: Some(29),
     };
     type Id = Option<(u64, u64)>;
     type Members = Vec<(u64, (&'static str, u64))>;
@@ -127,6 +128,7 @@ fn status_is_compatible_with_all_versions() {
             row(8, Some(25_u64), None),
             row(11, vec![26_u64], vec![]),
             row(13, vec![(27_u64, 28_u64)], vec![]),
+            row(15, Some(29_u32), None),
         ],
     );
 }
@@ -205,6 +207,8 @@ fn eventual_status_is_compatible_with_all_versions() {
         warning_facts: vec![ErrorCode::Full],
         left: vec![21],
         relayed: [(22, 23)].into(),
+        running_release: Some(24),
+        up_ms: 25,
         fault_fact: Some(ErrorCode::DiskFull),
     };
     let first = (
@@ -225,6 +229,7 @@ fn eventual_status_is_compatible_with_all_versions() {
             row(8, (vec!["full"], Some("disk-full")), (vec![], None)),
             row(11, vec![21_u64], vec![]),
             row(13, vec![(22_u64, 23_u64)], vec![]),
+            row(15, (Some(24_u32), 25_u64), (None, 0)),
         ],
     );
 }
