@@ -125,6 +125,7 @@ mod machine;
 mod node;
 #[doc(hidden)]
 pub mod plant;
+mod replay_check;
 pub mod runtime;
 #[doc(hidden)]
 pub mod schema;

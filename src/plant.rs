@@ -4,7 +4,7 @@
 //! point, as in FoundationDB, forces a legal but unusual path. The functions that enable the hooks
 //! exist only with the `plant` Cargo feature (as in "to plant a bug").
 
-pub use crate::test_hooks::injected_bugs::Bug;
+pub use crate::test_hooks::{injected_bugs::Bug, trial_replay::is_trial_replay};
 #[cfg(any(test, feature = "plant"))]
 pub use crate::{
     runtime::clock_skew::set_clock_skew,

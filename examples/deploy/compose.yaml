@@ -13,6 +13,7 @@ x-environment: &environment
   SIXBELLS_SECRET: /run/secrets/cluster
   # For the recovery procedures in docs/containers.md. Empty values have no effect.
   SIXBELLS_SKIP: ${SIXBELLS_SKIP:-}
+  SIXBELLS_ACCEPT_REPLAY: ${SIXBELLS_ACCEPT_REPLAY:-}
   SIXBELLS_RECOVER: ${SIXBELLS_RECOVER:-}
 
 x-node: &node

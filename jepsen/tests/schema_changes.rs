@@ -87,6 +87,8 @@ async fn start<S: StateMachine>(dir: &Path) -> Result<Node<S>, String> {
         heartbeat,
         election_timeout: 3 * heartbeat..6 * heartbeat,
         request_timeout: Duration::from_secs(60),
+        // `Log` stores how its command type prints, so the replay check would refuse any change.
+        state_hash_entries: 0,
         ..Config::default()
     };
     let node = Node::<S>::builder(1).peers([(1, "127.0.0.1:1")]).listen("127.0.0.1:0");

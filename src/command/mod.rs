@@ -14,6 +14,7 @@
 //! | [`fencing`] | Fencing tokens for the leader task |
 //! | [`version`] | The encoding and application version that the members have agreed on |
 //! | [`state_hash`] | Periodic state hashes, which detect divergence |
+//! | [`timed_hashes`] | State hashes that are due by time, for quiet clusters |
 //! | [`state_monitor`] | Periodic checks for mistakes in the application's state type |
 //! | [`divergence`] | Decides which member is wrong if states diverge |
 //! | [`entry_content`] | The public description of a log entry |
@@ -33,5 +34,6 @@ pub(crate) mod state_monitor;
 mod stored_state;
 #[cfg(test)]
 pub(crate) mod test_machine;
+pub(crate) mod timed_hashes;
 pub(crate) mod trailer;
 pub(crate) mod version;

@@ -19,7 +19,7 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::applier::Applier;
+use super::{applier::Applier, timed_hashes::TimedHashes};
 use crate::{
     encoding::payload::{field_hashes::FieldPaths, hasher::ListOrder},
     machine::table,
@@ -104,6 +104,8 @@ pub(crate) struct StateHashes {
     interval_entries: u64,
     /// Notified when a hash was attempted, and when the node closes.
     changed: Notify,
+    /// The hashes that are due by time instead of by index.
+    pub(crate) timed: Arc<TimedHashes>,
     inner: Mutex<StateHashesInner>,
 }
 
@@ -140,6 +142,7 @@ impl StateHashes {
         Arc::new(Self {
             interval_entries: interval,
             changed: Notify::new(),
+            timed: TimedHashes::new(interval > 0),
             inner: Mutex::default(),
         })
     }
@@ -272,9 +275,11 @@ impl StateHashes {
 
     /// Returns the recent hashes to send to a peer. Each appears under its index with
     /// `UNORDERED_SETS_FLAG` set, and also under its plain index if older builds compute the same
-    /// value.
+    /// hash there.
     pub(crate) fn published(&self) -> BTreeMap<u64, u64> {
-        let mut published = BTreeMap::new();
+        let timed = self.timed.values().into_iter();
+        let mut published: BTreeMap<_, _> =
+            timed.map(|(index, hash)| (index | UNORDERED_SETS_FLAG, hash)).collect();
         for (index, hash) in &self.lock().recent {
             published.insert(index | UNORDERED_SETS_FLAG, hash.value);
             if !hash.has_sets {
@@ -286,7 +291,8 @@ impl StateHashes {
 
     /// Returns the hash at `index`, if it is still retained.
     pub(crate) fn at(&self, index: u64) -> Option<StateHash> {
-        self.lock().recent.get(&index).map(|hash| StateHash::clone(hash))
+        let hash = self.lock().recent.get(&index).map(|hash| StateHash::clone(hash));
+        hash.or_else(|| self.timed.at(index))
     }
 
     /// Returns the last index at which the state matched another member's.
@@ -301,7 +307,8 @@ impl StateHashes {
 
     /// Records that the state at `index` matched another member's.
     pub(crate) fn record_match(&self, index: u64) {
-        self.lock().last_matched_index = Some(index);
+        let last = &mut self.lock().last_matched_index;
+        *last = Some(index).max(*last);
     }
 
     fn lock(&self) -> MutexGuard<'_, StateHashesInner> {

@@ -206,9 +206,10 @@ pub struct Config {
     /// and is capped at 10% of one core, so large states are compared less often. Members with
     /// different intervals compare at common multiples.
     ///
-    /// In eventual mode, the interval counts final operations, and a node that finds it has
-    /// diverged stops. A node also hashes its state at shutdown, and fails to start if replaying
-    /// its log produces a different state.
+    /// Members also compare once a minute, and when they are idle. In eventual mode, the interval
+    /// counts final operations.
+    ///
+    /// A value of 0 disables the [replay check](crate::StartError::ReplayDiffers) too.
     pub state_hash_entries: u64,
 
     /// The maximum number of tentative operations in eventual mode. Further writes fail with

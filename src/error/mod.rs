@@ -427,6 +427,19 @@ pub enum StartError {
     #[error(transparent)]
     Damaged(#[from] Corruption),
 
+    /// This build replays the log to another state than the previous build had, so it would change
+    /// the effect of acknowledged writes. The previous build can still start.
+    #[error("{reason}")]
+    #[non_exhaustive]
+    ReplayDiffers {
+        /// The path of a field that differs. Empty if the difference is outside any named field.
+        field: String,
+        /// The ID of this build, for [`Builder::accept_replay`](crate::Builder::accept_replay).
+        build_id: String,
+        /// The explanation, with the ways forward.
+        reason: String,
+    },
+
     /// An I/O operation failed.
     #[error("failed to {context}: {source}")]
     Io {

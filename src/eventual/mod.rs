@@ -39,6 +39,7 @@
 //! | `log/` | Operations, responses and revocation notices on disk | |
 //! | `context` | Configuration, network, signals and stop state | |
 //! | `startup` | The phases of [`Eventual::open`] | |
+//! | `replay` | The trial replay that checks a new build | |
 //! | `store` | The replica lock and the storage handles | [`ReplicaStore`] |
 //! | `requests/` | Writes, reads and receipts | [`WriteService`], [`Proposer`], [`ReadService`] |
 //! | `sync/` | Replication and finality | [`SyncSender`], [`SyncReceiver`], [`Finalizer`] |
@@ -63,6 +64,7 @@ mod health;
 pub(crate) mod log;
 pub(crate) mod membership;
 mod relay;
+mod replay;
 pub(crate) mod replica;
 pub(crate) mod requests;
 mod snapshots;
@@ -70,12 +72,11 @@ mod startup;
 mod store;
 mod sync;
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use self::{
     context::EventualContext,
     health::{HealthReporter, monitor::EventualHealth, wall_clock::SmoothedClock},
-    log::OperationLog,
     membership::{
         change::MembershipService, drain::Drainer, handshake::HandshakeService,
         paxos_rpc::PaxosService, probe::PeerProber, split_brain::SplitBrainResolver,
@@ -86,26 +87,24 @@ use self::{
         outcomes::ReceiptService, propose::Proposer, read::ReadService, write::WriteService,
     },
     snapshots::{backup::BackupService, compaction::SnapshotService},
+    startup::Recovered,
     store::ReplicaStore,
     sync::{
         clock::ClockDriver, divergence::DivergenceDetector, finality::Finalizer,
-        receiver::SyncReceiver, sender::SyncSender, state_hash::StateHashLogger,
+        receiver::SyncReceiver, sender::SyncSender,
     },
 };
 use crate::{
-    admission::{Admission, schema_registry::StartupSchemaCheck},
-    command::{applier::Applier, state_monitor::StateMonitor},
-    config::Config,
+    admission::Admission,
+    command::state_monitor::StateMonitor,
     error::StartError,
     error_code::ErrorCode,
-    machine::erased::MachineVtable,
+    replay_check::{ReplayCheck, ReplayOptions},
     runtime::{self, Runtime},
-    storage::{
-        Disk, Identity, LogStore, SnapshotStore, divergence_marker::DivergenceMarker,
-        ignore_flush_result,
-    },
+    storage::ignore_flush_result,
     transfer::snapshot_receiver::SnapshotReceiver,
     transport::Transport,
+    why::warnings::WarningKind,
 };
 
 pub(crate) use self::{
@@ -116,6 +115,7 @@ pub(crate) use self::{
         session::CausalSessionBackend,
     },
     snapshots::backup::restore,
+    startup::Startup,
 };
 
 pub use self::{
@@ -141,7 +141,7 @@ pub(crate) struct Eventual<R: Runtime> {
     drainer: Arc<Drainer<R>>,
     membership: Arc<MembershipService<R>>,
     handshakes: Arc<HandshakeService<R>>,
-    state_hashes: Arc<StateHashLogger<R>>,
+    replay_check: Arc<ReplayCheck>,
     snapshots: Arc<SnapshotService<R>>,
     backups: BackupService<R>,
     sender: Arc<SyncSender<R>>,
@@ -157,80 +157,56 @@ pub(crate) struct Eventual<R: Runtime> {
 
 impl<R: Runtime> Eventual<R> {
     /// Recovers the node from its snapshot and log. Does not start the background tasks.
-    pub(crate) fn open(
-        machine: MachineVtable,
-        identity: Identity,
-        config: Arc<Config>,
-        peers: BTreeMap<u64, String>,
-        log: Arc<dyn LogStore>,
-        disk: Arc<dyn Disk>,
+    pub(crate) async fn open(
+        startup: Startup,
+        options: ReplayOptions,
         transport: Arc<dyn Transport>,
     ) -> Result<Arc<Self>, StartError> {
-        // A new log uses this as its first incarnation. Every restart increases the incarnation, so
-        // staying below 2^63 prevents an overflow.
-        let incarnation_seed = R::random_below(u64::MAX >> 1);
-        let (log, mut recovered) =
-            OperationLog::open(log, identity.node, incarnation_seed, machine.app_version)
-                .map_err(|e| StartError::io("read the operation log", e))?;
-        let members = startup::recover_membership(&recovered, peers);
-        let logged_app_version = recovered.metadata.initial_app_version;
+        let recover_error = |error| StartError::io("recover", error);
+        let recovered = R::blocking(move || startup.recover::<R>(options));
+        let (recovered, check) = recovered.await.map_err(recover_error)??;
 
-        let schema_check = StartupSchemaCheck::read(machine, &*disk)?;
-        startup::check_logged_commands(&schema_check, &*disk, &recovered)?;
+        let mut recovered = check.verify::<R, _>(recovered, Recovered::replay_on_copy).await?;
+        recovered.compare_with_own_record::<R>(&check);
 
-        let (snapshots, snapshot) = SnapshotStore::open(disk.clone())
-            .map_err(|e| StartError::io("open the snapshots", e))?;
-        // The 0 is a placeholder for the initial application version, which the replay sets.
-        let mut empty_applier =
-            schema_check.configure_applier(Applier::new_eventual((machine.create)(), 0));
+        let opened = R::blocking(move || Self::from_recovered(recovered, check, transport));
+        opened.await.map_err(recover_error)?
+    }
 
-        // A logged state hash is comparable only if the state's schema is unchanged, and the hash
-        // is not that of a diverged state. The fingerprint is inverted if the state has sets.
-        let diverged = DivergenceMarker::read(&*disk)?;
-        let schema_fingerprint = (machine.app_schema)().state_fingerprint();
-        let logged_hash = recovered.metadata.state_hash;
-        recovered.metadata.state_hash = logged_hash.filter(|state_hash| {
-            [schema_fingerprint, !schema_fingerprint].contains(&state_hash.schema_fingerprint)
-                && diverged.is_none()
-                && config.state_hash_entries > 0
-        });
-
-        let replay = startup::LogReplay {
-            identity: &identity,
-            config: &config,
-            members: &members,
-            snapshot: snapshot.as_ref(),
-            empty_applier: &mut empty_applier,
-            app_version: machine.app_version,
-        };
-        let (mut replica, initial_app_version) = replay.run(&mut recovered)?;
-        if logged_hash != recovered.metadata.state_hash {
-            startup::clear_state_hash(&log, schema_fingerprint);
-        }
-        drop(recovered);
+    /// Records that this build now uses the data directory, and creates the node. This blocks.
+    fn from_recovered(
+        recovered: Recovered,
+        replay_check: Arc<ReplayCheck>,
+        transport: Arc<dyn Transport>,
+    ) -> Result<Arc<Self>, StartError> {
+        let Recovered { machine, identity, config, disk, log, mut replica, .. } = recovered;
         log.migrate_legacy_log(replica.version_vector());
 
         let wall_clock = SmoothedClock::new();
         startup::check_wall_clock(&mut replica, wall_clock.now_ms());
 
-        startup::check_compacted_commands(&schema_check, &*disk, &replica)?;
         let weak_disk = Arc::downgrade(&disk);
-        let schemas = schema_check.into_registry(disk)?;
-        if logged_app_version.is_none() {
-            log.save_metadata(
-                log::OperationLogEntry::InitialAppVersion(initial_app_version),
-                ignore_flush_result(),
-            );
+        let schemas = recovered.schema_check.into_registry(disk)?;
+        for entry in recovered.metadata_to_log {
+            log.save_metadata(entry, ignore_flush_result());
         }
 
         let transport = RelayTransport::new(replica.author(), transport);
         let ctx = Arc::new(EventualContext::new(
-            identity, config, machine, transport, schemas, wall_clock, members,
+            identity,
+            config,
+            machine,
+            transport,
+            schemas,
+            wall_clock,
+            recovered.members,
         ));
+        let Recovered { snapshots, snapshot, diverged, .. } = recovered;
         let snapshot_receiver = SnapshotReceiver::new(snapshots.clone());
         let store = Arc::new(ReplicaStore::new(ctx.clone(), replica, log, snapshots, snapshot));
-        let divergence = DivergenceDetector::new(ctx.clone(), store.clone(), weak_disk, diverged);
-        Ok(Arc::new(Self::assemble(ctx, store, snapshot_receiver, Arc::new(divergence))))
+        let divergence =
+            Arc::new(DivergenceDetector::new(ctx.clone(), store.clone(), weak_disk, diverged));
+        Ok(Arc::new(Self::assemble(ctx, store, snapshot_receiver, divergence, replay_check)))
     }
 
     /// Creates the components in dependency order.
@@ -239,6 +215,7 @@ impl<R: Runtime> Eventual<R> {
         store: Arc<ReplicaStore<R>>,
         snapshot_receiver: SnapshotReceiver,
         divergence: Arc<DivergenceDetector<R>>,
+        replay_check: Arc<ReplayCheck>,
     ) -> Self {
         let admission = Arc::new(Admission::new(&ctx.config).with_schemas(ctx.schemas.clone()));
         let proposer = Arc::new(Proposer::new(ctx.clone(), store.clone()));
@@ -257,12 +234,11 @@ impl<R: Runtime> Eventual<R> {
 
         let health = Arc::new(EventualHealth::new());
         let reporter = Arc::new(HealthReporter::new(ctx.clone(), store.clone(), health.clone()));
-        let state_hashes = Arc::new(StateHashLogger::new(ctx.clone(), store.clone()));
+        reporter.report_changed_response(&replay_check);
         let snapshots = Arc::new(SnapshotService::new(
             ctx.clone(),
             store.clone(),
             health.clone(),
-            state_hashes.clone(),
             snapshot_receiver,
         ));
         let backups = BackupService::new(ctx.clone(), store.clone());
@@ -327,7 +303,7 @@ impl<R: Runtime> Eventual<R> {
             drainer,
             membership,
             handshakes,
-            state_hashes,
+            replay_check,
             snapshots,
             backups,
             sender,
@@ -357,6 +333,14 @@ impl<R: Runtime> Eventual<R> {
         runtime::spawn::<R>(self.finalizer.clone().finality_loop());
         runtime::spawn::<R>(self.snapshots.clone().compaction_loop());
         runtime::spawn::<R>(self.reporter.clone().disk_space_loop());
+
+        let state = Arc::downgrade(&self.store);
+        let timed = self.store.replica().tentative().hashes().timed.clone();
+        runtime::spawn::<R>(self.replay_check.clone().record_loop::<R>(state, timed.clone()));
+        let node = self.clone();
+        runtime::spawn::<R>(async move {
+            node.divergence.timed_check_loop(&timed, node.reporter.warnings()).await;
+        });
     }
 
     /// Runs periodic maintenance until the node stops: checks for a duplicate of this node,
@@ -366,6 +350,9 @@ impl<R: Runtime> Eventual<R> {
         let mut state_monitor = StateMonitor::new();
         let mut pass = 0;
         while self.ctx.ensure_running().is_ok() {
+            self.reporter
+                .warnings()
+                .set(WarningKind::Nondeterministic, self.replay_check.warning());
             R::sleep(MAINTENANCE_INTERVAL).await;
             self.reporter.check_state(&mut state_monitor);
             if let Err(error) = self.prober.check_duplicate_node(&local_addr).await {
@@ -384,7 +371,7 @@ impl<R: Runtime> Eventual<R> {
     /// Shuts down gracefully: drains, stops all tasks and releases the data directory.
     pub(crate) async fn stop(&self) {
         self.drainer.drain_for_shutdown().await;
-        self.state_hashes.hash_on_shutdown().await;
+        self.replay_check.record_on_shutdown::<R>(self.store.clone()).await;
         self.close();
         self.backups.close().await;
         self.snapshots.close().await;

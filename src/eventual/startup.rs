@@ -1,10 +1,11 @@
 //! The phases in which a node recovers from its data directory.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
     log::{FinalStateHash, OperationLog, OperationLogEntry, RecoveredLog},
     membership::state::EventualMembership,
+    replay::position_of,
     replica::{
         Replica, ReplicaConfig, ReplicaError,
         backlog::Volume,
@@ -19,15 +20,121 @@ use crate::{
     config::Config,
     encoding::payload::Encoding,
     error::StartError,
-    storage::{Disk, Identity, ReadPacing, SnapshotFile, ignore_flush_result},
+    machine::erased::MachineVtable,
+    replay_check::{ReplayCheck, ReplayOptions},
+    runtime::Runtime,
+    storage::{
+        Disk, Identity, LogStore, SnapshotFile, SnapshotStore, divergence_marker::DivergenceMarker,
+    },
 };
 
 /// How many earlier application versions to try when replaying a log that does not record which
 /// version wrote it.
 const LEGACY_APP_VERSIONS_TO_TRY: u32 = 16;
 
+/// The settings and the storage that a node starts with.
+pub(crate) struct Startup {
+    pub(crate) machine: MachineVtable,
+    pub(crate) identity: Identity,
+    pub(crate) config: Arc<Config>,
+    pub(crate) peers: BTreeMap<u64, String>,
+    pub(crate) log: Arc<dyn LogStore>,
+    pub(crate) disk: Arc<dyn Disk>,
+}
+
+/// A node that has replayed its log, but has written nothing that locks out the previous build.
+pub(super) struct Recovered {
+    pub(super) machine: MachineVtable,
+    pub(super) identity: Identity,
+    pub(super) config: Arc<Config>,
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) log: OperationLog,
+    pub(super) replica: Replica,
+    pub(super) members: EventualMembership,
+    pub(super) snapshots: SnapshotStore,
+    pub(super) snapshot: Option<SnapshotFile>,
+    pub(super) schema_check: StartupSchemaCheck,
+    pub(super) diverged: Option<DivergenceMarker>,
+    /// What to log once the node is certain to start.
+    pub(super) metadata_to_log: Vec<OperationLogEntry>,
+}
+
+impl Startup {
+    /// Checks the schema, and replays the log on top of the snapshot. This blocks.
+    pub(super) fn recover<R: Runtime>(
+        self,
+        options: ReplayOptions,
+    ) -> Result<(Recovered, Arc<ReplayCheck>), StartError> {
+        let Self { machine, identity, config, peers, log, disk } = self;
+        // A new log uses this as its first incarnation. Every restart increases the incarnation, so
+        // staying below 2^63 prevents an overflow.
+        let incarnation_seed = R::random_below(u64::MAX >> 1);
+        let (log, mut logged) =
+            OperationLog::open(log, identity.node, incarnation_seed, machine.app_version)
+                .map_err(|e| StartError::io("read the operation log", e))?;
+        let members = recover_membership(&logged, peers);
+
+        let schema_check = StartupSchemaCheck::read(machine, &*disk)?;
+        check_logged_commands(&schema_check, &*disk, &logged)?;
+
+        let (snapshots, snapshot) = SnapshotStore::open(disk.clone())
+            .map_err(|e| StartError::io("open the snapshots", e))?;
+        // The 0 is a placeholder for the initial application version, which the replay sets.
+        let mut empty_applier =
+            schema_check.configure_applier(Applier::new_eventual((machine.create)(), 0));
+
+        // An older build's state hash is checked once, and then cleared with a count of 0.
+        let mut metadata_to_log = Vec::new();
+        let schema_fingerprint = (machine.app_schema)().state_fingerprint();
+        if logged.metadata.state_hash.is_some_and(|state_hash| state_hash.op_count > 0) {
+            let cleared = FinalStateHash { op_count: 0, hash: 0, schema_fingerprint };
+            metadata_to_log.push(OperationLogEntry::StateHash(cleared));
+        }
+        // That hash is comparable only if the state's schema is unchanged, and the hash is not that
+        // of a diverged state. The fingerprint is inverted if the state has sets.
+        let diverged = DivergenceMarker::read(&*disk)?;
+        logged.metadata.state_hash = logged.metadata.state_hash.filter(|state_hash| {
+            [schema_fingerprint, !schema_fingerprint].contains(&state_hash.schema_fingerprint)
+                && diverged.is_none()
+                && config.state_hash_entries > 0
+        });
+
+        let replay = LogReplay {
+            identity: &identity,
+            config: &config,
+            members: &members,
+            snapshot: snapshot.as_ref(),
+            empty_applier: &mut empty_applier,
+            app_version: machine.app_version,
+        };
+        let (replica, initial_app_version) = replay.run(&mut logged)?;
+        if logged.metadata.initial_app_version.is_none() {
+            metadata_to_log.push(OperationLogEntry::InitialAppVersion(initial_app_version));
+        }
+        check_compacted_commands(&schema_check, &*disk, &replica)?;
+
+        let log_end = position_of(replica.tentative().final_count());
+        let check = ReplayCheck::open(machine, options, &config, &disk, Some(log_end))?;
+        let recovered = Recovered {
+            machine,
+            identity,
+            config,
+            disk,
+            log,
+            replica,
+            members,
+            snapshots,
+            snapshot,
+            schema_check,
+            diverged,
+            metadata_to_log,
+        };
+        Ok((recovered, check))
+    }
+}
+
 /// Returns the logged membership, or the configured `peers` if the log has none.
-pub(super) fn recover_membership(
+fn recover_membership(
     recovered: &RecoveredLog,
     peers: BTreeMap<u64, String>,
 ) -> EventualMembership {
@@ -44,7 +151,7 @@ pub(super) fn recover_membership(
 }
 
 /// Fails if a schema change would alter the meaning of a logged command.
-pub(super) fn check_logged_commands(
+fn check_logged_commands(
     schema_check: &StartupSchemaCheck,
     disk: &dyn Disk,
     recovered: &RecoveredLog,
@@ -62,7 +169,7 @@ pub(super) fn check_logged_commands(
 }
 
 /// Checks the schema for the commands that the snapshot covers, which are no longer available.
-pub(super) fn check_compacted_commands(
+fn check_compacted_commands(
     schema_check: &StartupSchemaCheck,
     disk: &dyn Disk,
     replica: &Replica,
@@ -74,20 +181,20 @@ pub(super) fn check_compacted_commands(
 }
 
 /// The inputs for replaying the log on top of the snapshot.
-pub(super) struct LogReplay<'a> {
-    pub(super) identity: &'a Identity,
-    pub(super) config: &'a Config,
-    pub(super) members: &'a EventualMembership,
-    pub(super) snapshot: Option<&'a SnapshotFile>,
-    pub(super) empty_applier: &'a mut Applier,
+struct LogReplay<'a> {
+    identity: &'a Identity,
+    config: &'a Config,
+    members: &'a EventualMembership,
+    snapshot: Option<&'a SnapshotFile>,
+    empty_applier: &'a mut Applier,
     /// The running application version.
-    pub(super) app_version: u32,
+    app_version: u32,
 }
 
 impl LogReplay<'_> {
     /// Replays the log, repeatedly if necessary, and returns the replica and its initial
     /// application version. Removes the state hash from `recovered` if replays disagree on it.
-    pub(super) fn run(self, recovered: &mut RecoveredLog) -> Result<(Replica, u32), StartError> {
+    fn run(self, recovered: &mut RecoveredLog) -> Result<(Replica, u32), StartError> {
         let mut initial_app_version =
             recovered.metadata.initial_app_version.unwrap_or(self.app_version);
         let mut versions_to_try = self.fallback_app_versions(recovered);
@@ -161,11 +268,8 @@ impl LogReplay<'_> {
         let mut applier = self.empty_applier.to_initial_state();
         applier.set_initial_app_version(initial_app_version);
         applier.start_clone_check();
-        match self.snapshot {
-            Some(file) => snapshot::load(file, ReadPacing::FullSpeed, applier)
-                .map_err(|e| StartError::io("load the snapshot", e)),
-            None => Ok((ReplicaState { applier, op_count: 0 }, FinalPrefix::default())),
-        }
+        snapshot::load_or_empty(self.snapshot, applier)
+            .map_err(|e| StartError::io("load the snapshot", e))
     }
 }
 
@@ -175,12 +279,6 @@ fn replica_config(config: &Config) -> ReplicaConfig {
         clock_skew_max_ms: i64::try_from(config.clock_ahead_max.as_millis()).unwrap_or(i64::MAX),
         state_hash_entries: config.state_hash_entries,
     }
-}
-
-/// Logs that there is no state hash, which an operation count of 0 stands for.
-pub(super) fn clear_state_hash(log: &OperationLog, schema_fingerprint: u64) {
-    let cleared = FinalStateHash { op_count: 0, hash: 0, schema_fingerprint };
-    log.save_metadata(OperationLogEntry::StateHash(cleared), ignore_flush_result());
 }
 
 /// Makes the replica distrust a wall clock that does not fit its last timestamp.

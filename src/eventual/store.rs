@@ -33,7 +33,7 @@ use crate::{
         Runtime,
         sync::{Mutex, MutexGuard},
     },
-    storage::{FlushCallback, ReadPacing, SnapshotFile, SnapshotStore},
+    storage::{FlushCallback, SnapshotFile, SnapshotStore},
 };
 
 /// Receives the result of a log fsync.
@@ -107,6 +107,13 @@ impl<R: Runtime> ReplicaStore<R> {
                 {
                     replica.tentative().hashes().spawn_hash::<R>(count, applier);
                 }
+                if let Some(state) = replica.take_minute_state() {
+                    replica
+                        .tentative()
+                        .hashes()
+                        .timed
+                        .spawn_hash::<R>(state.op_count, state.applier);
+                }
                 return Ok(value);
             }
             Ok(Err(fault)) => ErrorCode::Unknown.with_message(fault.to_string()),
@@ -155,11 +162,7 @@ impl<R: Runtime> ReplicaStore<R> {
         &self,
         replica: &Replica,
     ) -> std::io::Result<(ReplicaState, FinalPrefix)> {
-        let applier = replica.empty_applier();
-        match self.snapshot() {
-            Some(file) => snapshot_file::load(&file, ReadPacing::FullSpeed, applier),
-            None => Ok((ReplicaState { applier, op_count: 0 }, FinalPrefix::default())),
-        }
+        snapshot_file::load_or_empty(self.snapshot().as_ref(), replica.empty_applier())
     }
 
     /// Locks the replica, even if the node has stopped. Use [`with_replica`](Self::with_replica)

@@ -132,6 +132,8 @@ pub(crate) struct MachineVtable {
     pub(crate) app_version: u32,
     /// See [`StateMachine::data_name`].
     pub(crate) data_name: fn() -> &'static str,
+    /// The full name of the state machine's type.
+    pub(crate) type_name: fn() -> &'static str,
     /// Decodes and re-encodes a command, which drops fields that this version does not know.
     pub(crate) reencode_command: fn(&[u8]) -> Result<Bytes, CodecError>,
     pub(crate) reencode_query: fn(&[u8]) -> Result<Bytes, CodecError>,
@@ -156,6 +158,7 @@ impl<S: StateMachine> TypedMachine<S> {
         encoding: S::ENCODING,
         app_version: S::RELEASE,
         data_name: S::data_name,
+        type_name: std::any::type_name::<S>,
         reencode_command: |command| reencode(&Self::decode_command(command)?, command),
         reencode_query: |query| reencode(&Self::decode_query(query)?, query),
         app_schema: Self::traced_schema,

@@ -22,6 +22,7 @@ use crate::{
         erased::{MachineVtable, TypedMachine},
         shard::{Grouped, Shard},
     },
+    replay_check::ReplayOptions,
     runtime::Runtime,
     storage::LogEngine,
     strong::ForceRecovery,
@@ -90,6 +91,7 @@ impl<S: StateMachine> Builder<S> {
             restore_from: None,
             force_recovery: ForceRecovery::default(),
             skip_command: None,
+            replay: ReplayOptions::default(),
             encryption: None,
             admin_addr: None,
             admin_host_names: Vec::new(),
@@ -385,6 +387,26 @@ impl<S: StateMachine> Builder<S> {
     #[doc(alias = "poison pill")]
     pub fn skip_command(mut self, id: impl Into<String>) -> Self {
         self.setup.skip_command = Some(id.into());
+        self
+    }
+
+    /// Lets one build start although it changes the effect of past commands. Copy `build_id` from
+    /// its [error](StartError::ReplayDiffers), where it follows `SIXBELLS_ACCEPT_REPLAY=`. That
+    /// environment variable has the same effect. Every other build ignores the setting.
+    ///
+    /// **Stop all members, and start them all with this setting.** A member that accepts the new
+    /// history alone diverges from the others. Read [`docs/upgrades.md`] first.
+    ///
+    /// [`docs/upgrades.md`]: https://docs.rs/crate/sixbells/latest/source/docs/upgrades.md
+    pub fn accept_replay(mut self, build_id: impl Into<String>) -> Self {
+        self.setup.replay.accepted_build = Some(build_id.into());
+        self
+    }
+
+    /// Replaces the checksum of the executable, so that a test can deploy another build.
+    #[doc(hidden)]
+    pub fn simulate_executable(mut self, checksum: u64) -> Self {
+        self.setup.replay.simulated_executable = Some(checksum);
         self
     }
 

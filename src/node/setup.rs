@@ -20,6 +20,7 @@ use crate::{
     eventual::{self, Eventual},
     executor::NodeRuntime,
     machine::erased::MachineVtable,
+    replay_check::ReplayOptions,
     runtime::{BoxFuture, Runtime, TokioRuntime, low_priority},
     storage::{
         ClusterMeta, Disk, Identity, LogEngine, LogStore, OsDisk, backup::STAGED_BACKUP, data_dir,
@@ -90,6 +91,7 @@ pub(crate) struct NodeSetup {
     pub(crate) force_recovery: ForceRecovery,
     /// The ID of a panicking command to skip, as the operator wrote it.
     pub(crate) skip_command: Option<String>,
+    pub(crate) replay: ReplayOptions,
     pub(crate) encryption: Option<Arc<dyn Encryption>>,
     /// The listen address of the admin HTTP server.
     pub(crate) admin_addr: Option<String>,
@@ -236,6 +238,7 @@ impl NodeSetup {
             seeds,
             restore_from: self.restore_from,
             force_recovery: self.force_recovery,
+            replay: self.replay,
             preferred_leader: self.preferred_leader,
             settings_warning,
             repaired_corruption: self.repaired_corruption,
@@ -357,10 +360,8 @@ impl NodeSetup {
         let config = Arc::new(self.config);
         let peers = self.peers;
         let network = transport.clone();
-        let opened = R::blocking(move || {
-            Eventual::<R>::open(machine, identity, config, peers, log, disk, network)
-        });
-        let eventual = opened.await.map_err(|e| StartError::io("recover", e))??;
+        let startup = eventual::Startup { machine, identity, config, peers, log, disk };
+        let eventual = Eventual::<R>::open(startup, self.replay, network).await?;
 
         let listening = async {
             eventual.ensure_not_diverged().await?;

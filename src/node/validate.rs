@@ -142,6 +142,7 @@ mod tests {
             restore_from: None,
             force_recovery: crate::strong::ForceRecovery::default(),
             skip_command: None,
+            replay: Default::default(),
             encryption: None,
             admin_addr: None,
             admin_host_names: Vec::new(),

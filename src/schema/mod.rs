@@ -17,6 +17,7 @@
 //! | `renamed_command` | Detects a command that was renamed without an alias |
 //! | `stored_values` | Applies those rules to the stored values of opaque types |
 //! | `value` | Finds the parts of one command or query that a schema would ignore |
+//! | `field_types` | Tells which fields of a state two builds can compare by hash |
 //! | `variant` | Names the enum variant of an encoded value |
 //! | `app_schema`, `history` | The schemas of one application version, and their history |
 //!
@@ -25,6 +26,7 @@
 
 pub(crate) mod app_schema;
 mod compare;
+mod field_types;
 pub(crate) mod history;
 mod probe;
 mod renamed_command;
@@ -176,7 +178,7 @@ impl Schema {
 
     /// Resolves a type reference to its definition and name. Any other type is returned with the
     /// name `owner`, which is `Enum::Variant` for a variant's content.
-    fn resolve<'a>(&'a self, ty: &'a Type, owner: &'a str) -> (&'a Type, &'a str) {
+    fn resolve<'a: 'b, 'b>(&'a self, ty: &'a Type, owner: &'b str) -> (&'a Type, &'b str) {
         match ty {
             Type::Named(name) => (self.types.get(name).unwrap_or(&Type::Any), name),
             Type::Defaulted(inner) => self.resolve(inner, owner),

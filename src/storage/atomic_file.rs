@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind, Read, Write};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::Disk;
+use super::{Disk, DiskFile};
 use crate::{
     encoding::codec::{self, CodecError},
     error::{Corruption, StartError},
@@ -26,17 +26,34 @@ pub(super) fn temp_name(name: &str) -> String {
 
 /// Replaces the file atomically. It is durable on return.
 pub(super) fn write<T: Serialize>(disk: &dyn Disk, name: &str, value: &T) -> io::Result<()> {
+    write_temporary(disk, name, value)?.sync()?;
+    disk.rename(&temp_name(name), name)?;
+    // Fsync the directory, which makes the rename durable.
+    disk.sync_names()
+}
+
+/// Replaces the file without an fsync. It survives a killed process, but a power failure may leave
+/// it outdated or corrupt.
+pub(super) fn write_unsynced<T: Serialize>(
+    disk: &dyn Disk,
+    name: &str,
+    value: &T,
+) -> io::Result<()> {
+    write_temporary(disk, name, value)?.flush()?;
+    disk.rename(&temp_name(name), name)
+}
+
+fn write_temporary<T: Serialize>(
+    disk: &dyn Disk,
+    name: &str,
+    value: &T,
+) -> io::Result<Box<dyn DiskFile>> {
     let mut bytes = codec::encode_tagged(value);
     let crc = crc32fast::hash(&bytes);
     bytes.extend_from_slice(&crc.to_le_bytes());
-    let temporary = temp_name(name);
-    let mut file = disk.create(&temporary)?;
+    let mut file = disk.create(&temp_name(name))?;
     file.write_all(&bytes)?;
-    file.sync()?;
-    drop(file);
-    disk.rename(&temporary, name)?;
-    // Fsync the directory, which makes the rename durable.
-    disk.sync_names()
+    Ok(file)
 }
 
 /// Converts a failed write into a startup error that names the file.

@@ -28,6 +28,7 @@ use super::{
         scan, sled_format,
     },
     skip_files::{self, CommandId, PANIC_FILE, PLEDGE_FILE, PanicRecord, SKIPPED_FILE},
+    state_record::StateRecord,
 };
 use crate::{
     command::applier::Applier,
@@ -77,6 +78,7 @@ pub(crate) fn fuzz_metadata_file(bytes: &[u8]) -> bool {
         | check_round_trip::<StoredClusterMeta>(bytes)
         | check_round_trip::<PreviousCluster>(bytes)
         | check_round_trip::<DivergenceMarker>(bytes)
+        | check_round_trip::<StateRecord>(bytes)
         | read(bytes)
         | read(&with_trailing_checksum(bytes))
 }

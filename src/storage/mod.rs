@@ -23,6 +23,7 @@ pub(crate) mod copy_marker;
 pub(crate) mod data_dir;
 mod disk;
 pub(crate) mod divergence_marker;
+pub(crate) mod executable;
 // The `plant` feature enables the test kit's hooks, such as bug injection and fuzz targets.
 #[cfg(any(test, feature = "plant"))]
 pub(crate) mod fuzz;
@@ -33,6 +34,7 @@ pub(crate) mod markers;
 pub(crate) mod skip_files;
 mod snapshot_gc;
 pub(crate) mod snapshots;
+pub(crate) mod state_record;
 
 pub use crate::types::ids::LogId;
 

@@ -22,6 +22,7 @@
 //! | `addresses` | Seed addresses and address changes | [`AddressTracker`] |
 //! | `upgrade` | The cluster version, during rolling upgrades | [`VersionGate`] |
 //! | `snapshots` | Snapshots, log compaction, backups, forced recovery | [`SnapshotService`] |
+//! | `replay` | The trial replay that checks a new build | |
 //! | `bootstrap` | Forming a new cluster | [`Bootstrap`] |
 //! | `leader` | Heartbeats, cluster time, leader-only work | [`LeaderService`], [`ClockSync`] |
 //! | `membership` | Membership changes | [`MembershipService`] |
@@ -66,6 +67,7 @@ mod raft;
 mod read_index;
 mod recovery;
 pub(crate) mod repair;
+mod replay;
 mod requests;
 mod rpc;
 mod schemas;
@@ -115,6 +117,7 @@ use crate::{
     compat::peer_versions::PeerVersions,
     config::Config,
     machine::erased::MachineVtable,
+    replay_check::ReplayCheck,
     runtime::Runtime,
     storage::{ClusterMeta, Identity},
     transport::Transport,
@@ -155,6 +158,7 @@ pub(crate) struct Strong<R: Runtime> {
     pub(crate) bootstrap: Arc<Bootstrap<R>>,
     pub(crate) health: Arc<HealthMonitor<R>>,
     consistency: Arc<ConsistencyChecker<R>>,
+    replay_check: Arc<ReplayCheck>,
     raft_rpc: Arc<RaftRpcHandler<R>>,
     // Shared with the components. The node reads them only to respond to probes.
     fence: Arc<SplitBrainFence>,
@@ -172,6 +176,7 @@ struct NodeParts<R: Runtime> {
     transport: Arc<RedirectingTransport>,
     identity: Identity,
     machine: MachineVtable,
+    replay_check: Arc<ReplayCheck>,
 }
 
 impl<R: Runtime> Strong<R> {
@@ -187,6 +192,7 @@ impl<R: Runtime> Strong<R> {
             transport,
             identity,
             machine,
+            replay_check,
         } = parts;
         let state_hashes = shared.state_hashes.clone();
 
@@ -312,6 +318,7 @@ impl<R: Runtime> Strong<R> {
             bootstrap,
             health,
             consistency,
+            replay_check,
             raft_rpc,
             fence,
             state_hashes,
@@ -325,6 +332,9 @@ impl<R: Runtime> Strong<R> {
         if let Some(Err(error)) = self.ctx.unless_disk_stalls(self.ctx.raft.try_shutdown()).await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
         }
+        self.ctx
+            .unless_disk_stalls(self.replay_check.record_on_shutdown::<R>(self.ctx.clone()))
+            .await;
         let state = self.ctx.state.clone();
         let _ = R::blocking(move || state.release_storage()).await;
         self.snapshots.close_transfers().await;

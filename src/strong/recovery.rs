@@ -42,7 +42,7 @@ pub(super) struct Recovered<R: Runtime> {
 }
 
 /// Loads the node's identity and state, and fails if any data is missing. A new directory is not
-/// initialized until [`data_dir::claim`].
+/// initialized until [`data_dir::claim`], and the caller must install the state's tables.
 pub(super) fn recover<R: Runtime>(
     machine: MachineVtable,
     expected: Identity,
@@ -96,7 +96,7 @@ pub(super) fn recover<R: Runtime>(
                 )
             })
         }
-        None => SharedState::from_snapshot(checkpointer, applier, snapshot.as_ref())
+        None => SharedState::from_snapshot_staged(checkpointer, applier, snapshot.as_ref())
             .map_err(|e| StartError::io("load the snapshot", e)),
     }?;
 

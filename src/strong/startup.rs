@@ -29,6 +29,7 @@ use super::{
         state_machine::StateMachineStore,
     },
     recovery::{self, Recovered},
+    replay::replay_on_copy,
     rpc::dispatch::StrongService,
     shared::SharedHandles,
     skip::{SkipStartup, service::StartupListener},
@@ -46,6 +47,7 @@ use crate::{
     error::{Corruption, StartError},
     error_code::ErrorCode,
     machine::erased::MachineVtable,
+    replay_check::{ReplayCheck, ReplayOptions},
     runtime::{Runtime, low_priority},
     storage::{
         ClusterMeta, Disk, Identity, LogStore, SnapshotFile, copy_marker,
@@ -73,6 +75,7 @@ pub(crate) struct Startup {
     pub(crate) restore_from: Option<PathBuf>,
     pub(crate) force_recovery: ForceRecovery,
     pub(crate) skip_command: Option<CommandId>,
+    pub(crate) replay: ReplayOptions,
     pub(crate) preferred_leader: Option<u64>,
     pub(crate) settings_warning: Option<String>,
     /// Corruption that an earlier attempt to start found, and that has been repaired since.
@@ -88,7 +91,8 @@ impl Startup {
         make_transport: impl FnOnce(&Identity) -> Arc<dyn Transport>,
     ) -> Result<(Arc<Strong<R>>, StorageHandles), StartError> {
         let machine = self.machine;
-        let (recovered, mut skip) = self.load::<R>().await?;
+        let (recovered, replay_check) = self.load::<R>().await?;
+        let (recovered, mut skip) = self.inspect_skip(recovered).await?;
         let Recovered { identity, is_new, snapshots, mut snapshot, mut state, schema_check } =
             recovered;
         let snapshot_last = snapshot.as_ref().and_then(|file| file.meta.last);
@@ -159,7 +163,8 @@ impl Startup {
                     transport: transport.clone(),
                     config: self.config.clone(),
                 })
-                .with_panic_journal(skip.journal.clone());
+                .with_panic_journal(skip.journal.clone())
+                .with_replay_check(replay_check.clone());
         shared.warnings.set(WarningKind::Settings, self.settings_warning.clone());
         self.finish_skip(skip, &store).await?;
         if let Some(corruption) = &self.repaired_corruption {
@@ -178,21 +183,49 @@ impl Startup {
             transport,
             identity,
             machine,
+            replay_check,
         };
         self.serve(parts, pending_restore, listener).await
     }
 
-    /// Loads the data directory, and checks whether a command that panics has to be skipped.
-    async fn load<R: Runtime>(&self) -> Result<(Recovered<R>, SkipStartup), StartError> {
+    /// Loads the data directory, and checks that this build would not rewrite its history.
+    async fn load<R: Runtime>(&self) -> Result<(Recovered<R>, Arc<ReplayCheck>), StartError> {
+        let machine = self.machine;
+        let expected = self.new_identity.clone();
+        let options = self.replay.clone();
+        let config = self.config.clone();
+        let disk = self.disk.clone();
+        let log = self.log.clone();
+        let log_end = if self.repaired_corruption.is_none() { log.state().last } else { None };
+
+        let loaded = R::blocking(move || {
+            let recovered = recovery::recover::<R>(machine, expected, &disk, &*log)?;
+            let check = ReplayCheck::open(machine, options, &config, &disk, log_end)?;
+            Ok::<_, StartError>((recovered, check))
+        });
+        let (recovered, check) = loaded.await.map_err(|e| StartError::io("recover", e))??;
+
+        let data = (recovered.state.clone(), self.log.clone());
+        check.verify::<R, _>(data, replay_on_copy).await?;
+        Ok((recovered, check))
+    }
+
+    /// Installs the state's tables, and checks whether a command that panics has to be skipped.
+    async fn inspect_skip<R: Runtime>(
+        &self,
+        mut recovered: Recovered<R>,
+    ) -> Result<(Recovered<R>, SkipStartup), StartError> {
         let machine = self.machine;
         let requested = self.skip_command;
         let expected = self.new_identity.clone();
         let disk = self.disk.clone();
         let log = self.log.clone();
 
-        let recovered = R::blocking(move || {
-            let recover = || recovery::recover::<R>(machine, expected.clone(), &disk, &*log);
-            let mut recovered = recover()?;
+        let inspected = R::blocking(move || {
+            let install_tables = |state: &SharedState<R>| {
+                state.install_tables().map_err(|e| StartError::io("load the snapshot", e))
+            };
+            install_tables(&recovered.state)?;
             let skip = SkipStartup::inspect(
                 requested,
                 (machine.data_name)(),
@@ -202,11 +235,12 @@ impl Startup {
             )?;
             if skip.may_have_changed_state() {
                 drop(recovered);
-                recovered = recover()?;
+                recovered = recovery::recover::<R>(machine, expected, &disk, &*log)?;
+                install_tables(&recovered.state)?;
             }
             Ok::<_, StartError>((recovered, skip))
         });
-        recovered.await.map_err(|e| StartError::io("recover", e))?
+        inspected.await.map_err(|e| StartError::io("recover", e))?
     }
 
     /// Checks that the directory suits the requested restore or forced recovery. Returns the backup

@@ -20,6 +20,7 @@ use super::{
 use crate::{
     command::state_monitor::StateMonitor,
     runtime::{Instant, Runtime, spawn},
+    why::warnings::WarningKind,
 };
 
 /// How long after startup a node keeps checking whether it was removed, even though it has a
@@ -43,6 +44,10 @@ impl<R: Runtime> Strong<R> {
         spawn::<R>(async move { node.snapshots.snapshot_loop().await });
         let node = self.clone();
         spawn::<R>(async move { node.consistency.consistency_check_loop().await });
+        let state = Arc::downgrade(&self.ctx);
+        spawn::<R>(
+            self.replay_check.clone().record_loop::<R>(state, self.state_hashes.timed.clone()),
+        );
         let schemas = self.ctx.schemas.clone();
         spawn::<R>(async move { schemas.persist_loop::<R>().await });
         let node = self.clone();
@@ -59,6 +64,9 @@ impl<R: Runtime> Strong<R> {
     /// Runs the loops that never return. Most share one task. All are dropped when the node closes.
     async fn run_loops(self: Arc<Self>) {
         let _reads = spawn_scoped::<R>(self.barrier.clone().shared_read_index_loop());
+
+        let consistency = self.consistency.clone();
+        let _timed_checks = spawn_scoped::<R>(async move { consistency.timed_check_loop().await });
 
         // Watches get their own task because they wait for the state lock, which a blocked `apply`
         // holds.
@@ -133,6 +141,7 @@ impl<R: Runtime> Strong<R> {
             self.ctx.state.with_idle_applier(|applier, index| {
                 state_monitor.poll(applier, index, &self.ctx.warnings);
             });
+            self.ctx.warnings.set(WarningKind::Nondeterministic, self.replay_check.warning());
 
             // Check before the first sleep, so that a member that was removed while it was down
             // stops as soon as possible.

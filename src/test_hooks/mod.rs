@@ -8,3 +8,4 @@
 pub(crate) mod apply_cost;
 pub(crate) mod buggify;
 pub(crate) mod injected_bugs;
+pub(crate) mod trial_replay;

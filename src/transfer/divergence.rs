@@ -107,7 +107,7 @@ pub(crate) async fn fetch_state_hash(
 }
 
 /// Returns each peer that responds, with its hash at `index` if it has one.
-async fn fetch_peer_hashes(
+pub(crate) async fn fetch_peer_hashes(
     transport: &dyn Transport,
     peers: &BTreeMap<u64, String>,
     index: u64,

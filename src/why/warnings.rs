@@ -45,6 +45,8 @@ pub(crate) enum WarningKind {
     UnstableOrder,
     /// The latest attempt to hash the state failed.
     StateHashFailed,
+    /// One build has computed two different states from the same log.
+    Nondeterministic,
     /// In eventual mode, the replay at startup changed a response that was already final.
     ChangedResponse,
     /// This application version cannot decode a log entry or a peer's snapshot.
@@ -113,6 +115,7 @@ impl From<WarningKind> for why::Cause {
             WarningKind::SharedState
             | WarningKind::UnstableOrder
             | WarningKind::StateHashFailed
+            | WarningKind::Nondeterministic
             | WarningKind::ChangedResponse => Self::Other,
             WarningKind::HighLatency => Self::SlowNetwork,
             WarningKind::PeerMismatch(_) => Self::PeersDiffer,

@@ -655,7 +655,9 @@ fn rolling_upgrade_passes_under_load() {
 #[ignore = "slow: run by .ci/run"]
 fn detects_behaviour_change_not_gated_on_release() {
     let message = panic_message(upgrade::<true>);
-    assert!(message.contains("change that is not gated on `At::release`"), "{message}");
+    // The upgraded node refuses to start, unless it has no record and diverges instead.
+    let advice = ["`at.release()`", "change that is not gated on `At::release`"];
+    assert!(advice.iter().any(|advice| message.contains(advice)), "{message}");
 }
 
 /// The default faults must not keep a test of a few seeds from reaching the new version.

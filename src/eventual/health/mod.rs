@@ -13,10 +13,14 @@ mod why;
 use std::{collections::BTreeSet, sync::Arc};
 
 use self::monitor::EventualHealth;
-use super::{context::EventualContext, store::ReplicaStore};
+use super::{context::EventualContext, replay::position_of, store::ReplicaStore};
 use crate::{
-    command::state_monitor::StateMonitor, machine::erased::catch_panic, runtime::Runtime,
-    transport::loopback::LoopbackCheck, why::warnings::WarningKind,
+    command::state_monitor::StateMonitor,
+    machine::erased::catch_panic,
+    replay_check::ReplayCheck,
+    runtime::Runtime,
+    transport::loopback::LoopbackCheck,
+    why::warnings::{WarningKind, Warnings},
 };
 
 const UNSUPPORTED_TIMER: &str = "writes are rejected, because the state machine has set a timer. \
@@ -30,14 +34,25 @@ pub(crate) struct HealthReporter<R: Runtime> {
 }
 
 impl<R: Runtime> HealthReporter<R> {
-    /// Creates the reporter of a node that has just replayed its log, and reports on that replay.
     pub(super) fn new(
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         health: Arc<EventualHealth<R>>,
     ) -> Self {
-        changed_response::report(&store.replica(), ctx.machine, &health.warnings);
         Self { ctx, store, health }
+    }
+
+    /// Reports a final response that the replay at startup has changed, unless `check` covers the
+    /// whole final state. A reworded response is then known to be harmless.
+    pub(super) fn report_changed_response(&self, check: &ReplayCheck) {
+        let replica = self.store.replica();
+        if !check.covers(position_of(replica.tentative().final_count())) {
+            changed_response::report(&replica, self.ctx.machine, &self.health.warnings);
+        }
+    }
+
+    pub(super) fn warnings(&self) -> &Warnings<R> {
+        &self.health.warnings
     }
 
     /// Raises the permanent warning about the node's settings, if there is one.

@@ -133,6 +133,8 @@ impl<R: Runtime> EventualHealth<R> {
             (WarningKind::SharedState, ErrorCode::Unknown),
             (WarningKind::UnstableOrder, ErrorCode::Unknown),
             (WarningKind::StateHashFailed, ErrorCode::Unknown),
+            (WarningKind::Nondeterministic, ErrorCode::Unknown),
+            (WarningKind::StateDiffers, ErrorCode::Unknown),
             (WarningKind::ChangedResponse, ErrorCode::Unknown),
             (WarningKind::Undecodable, ErrorCode::Unreadable),
             (WarningKind::Loopback, ErrorCode::NotListening),

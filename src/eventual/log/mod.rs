@@ -147,7 +147,8 @@ pub(super) enum OperationLogEntry {
     HlcOffset(HlcOffset),
 }
 
-/// The hash of the final state after `op_count` operations.
+/// The hash of the final state after `op_count` operations, as older builds logged it. It is checked
+/// once, at the first start of a build that has the [replay check](crate::replay_check).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FinalStateHash {
     pub(crate) op_count: u64,
@@ -485,11 +486,6 @@ impl OperationLog {
     /// other entries, they accumulate even on an idle node.
     pub(crate) fn ceiling_count(&self) -> u64 {
         self.state().ceiling_count
-    }
-
-    /// Returns the last logged hash of the final state.
-    pub(crate) fn state_hash(&self) -> Option<FinalStateHash> {
-        self.state().metadata.state_hash
     }
 
     /// Logs the HLC offset if it has grown.

@@ -552,6 +552,11 @@ impl Replica {
         self.tentative.take_state_to_hash()
     }
 
+    /// Takes the final state after the first operation of a minute, if it is due for hashing.
+    pub(crate) fn take_minute_state(&mut self) -> Option<ReplicaState> {
+        self.tentative.take_minute_state()
+    }
+
     /// Advances the HLC so that future timestamps are above `timestamp`.
     pub(crate) fn observe_timestamp(&mut self, timestamp: HlcTimestamp) {
         self.clock.observe(timestamp);

@@ -32,7 +32,6 @@ use crate::{
             tentative_log::{FinalPrefix, ReplicaState},
         },
         store::ReplicaStore,
-        sync::state_hash::StateHashLogger,
     },
     runtime::{Instant, Runtime, low_priority, yield_now},
     storage::{ReadPacing, SnapshotFile, SnapshotStore},
@@ -79,7 +78,6 @@ pub(in crate::eventual) struct SnapshotService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     health: Arc<EventualHealth<R>>,
-    state_hashes: Arc<StateHashLogger<R>>,
     snapshot_receiver: SnapshotReceiver,
 }
 
@@ -88,10 +86,9 @@ impl<R: Runtime> SnapshotService<R> {
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         health: Arc<EventualHealth<R>>,
-        state_hashes: Arc<StateHashLogger<R>>,
         snapshot_receiver: SnapshotReceiver,
     ) -> Self {
-        Self { ctx, store, health, state_hashes, snapshot_receiver }
+        Self { ctx, store, health, snapshot_receiver }
     }
 
     /// Takes a snapshot whenever one is due, and compacts the log. Runs until the node stops.
@@ -155,11 +152,6 @@ impl<R: Runtime> SnapshotService<R> {
     /// Runs one compaction pass.
     async fn compact_once(&self, history: &mut SnapshotHistory) -> Result<(), Error> {
         self.snapshot_if_due(history).await?;
-        if let Some((count, hash)) =
-            self.store.with_replica(|replica| Ok(replica.tentative().hashes().newest()))?
-        {
-            self.state_hashes.log_state_hash(count, &hash);
-        }
 
         let may_be_overruled =
             self.ctx.membership().members.may_be_overruled(self.ctx.wall_clock.now_ms());

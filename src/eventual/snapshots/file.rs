@@ -38,6 +38,17 @@ pub(in crate::eventual) fn load(
     ))
 }
 
+/// Like [`load`], but returns the initial state if there is no snapshot.
+pub(in crate::eventual) fn load_or_empty(
+    file: Option<&SnapshotFile>,
+    applier: Applier,
+) -> io::Result<(ReplicaState, FinalPrefix)> {
+    match file {
+        Some(file) => load(file, ReadPacing::FullSpeed, applier),
+        None => Ok((ReplicaState { applier, op_count: 0 }, FinalPrefix::default())),
+    }
+}
+
 impl SnapshotState for ReplicaState {
     fn layout(&self) -> SnapshotLayout {
         self.applier.layout()

@@ -6,13 +6,18 @@
 //! repaired.
 
 use std::{
+    collections::BTreeMap,
     io,
     sync::{Arc, Weak},
     time::Duration,
 };
 
 use crate::{
-    command::{divergence::outvoted_by, state_hash::StateHash},
+    command::{
+        divergence::outvoted_by,
+        state_hash::StateHash,
+        timed_hashes::{COMPARISON_TICK, ComparisonSchedule, TimedHashes},
+    },
     encoding::{
         codec,
         payload::observed_schema::{SchemaSummary, first_conflict},
@@ -21,11 +26,14 @@ use crate::{
     eventual::{context::EventualContext, store::ReplicaStore},
     runtime::{Runtime, low_priority},
     storage::{Disk, divergence_marker::DivergenceMarker},
-    transfer::divergence::{Divergence, Voters, ensure_resolved, fetch_state_hash},
+    transfer::divergence::{
+        Divergence, Voters, ensure_resolved, fetch_peer_hashes, fetch_state_hash,
+    },
     transport::{
         Kind, Message, Peer,
         rpc::{self, StatusRequest},
     },
+    why::warnings::{WarningKind, Warnings},
 };
 
 /// Timeout for fetching a peer's schema.
@@ -118,19 +126,84 @@ impl<R: Runtime> DivergenceDetector<R> {
 
         let wins_ties = false;
         let Some(winner) = outvoted_by(local.value, &peer_hashes, wins_ties) else { return Ok(()) };
+        Err(self.stop_diverged(count, &local, (winner, peer_hashes[&winner]), &disagreeing).await)
+    }
+
+    /// Compares the newest timed hash with the peers', until the node stops. Only a majority that
+    /// shares another hash stops this node.
+    pub(in crate::eventual) async fn timed_check_loop(
+        &self,
+        timed: &TimedHashes,
+        warnings: &Warnings<R>,
+    ) {
+        let mut schedule = ComparisonSchedule::default();
+        while self.ctx.ensure_running().is_ok() {
+            R::sleep(COMPARISON_TICK).await;
+            let Some((count, local)) = schedule.next(timed) else { continue };
+
+            let members = self.ctx.membership().members.nodes.clone();
+            let quorum = members.len() / 2 + 1;
+            let hashes = self.collect_hashes(count, local.value, members).await;
+            let is_majority = |hash| hashes.values().filter(|it| **it == hash).count() >= quorum;
+            if is_majority(local.value) {
+                schedule.confirm();
+                warnings.clear(WarningKind::StateDiffers);
+                continue;
+            }
+
+            let disagreeing = hashes.keys().copied().filter(|node| hashes[node] != local.value);
+            let disagreeing: Vec<u64> = disagreeing.collect();
+            if let Some(&winner) = disagreeing.iter().find(|node| is_majority(hashes[*node])) {
+                self.stop_diverged(count, &local, (winner, hashes[&winner]), &disagreeing).await;
+            } else if let Some(node) = disagreeing.first() {
+                let text = format!(
+                    "after {count} operations, the state of node {} differs from that of node \
+                     {node}, and no majority has confirmed it. Check that `apply` is \
+                     deterministic; see docs/runbook.md#state-differs",
+                    self.ctx.identity.node
+                );
+                warnings.raise(WarningKind::StateDiffers, text);
+            }
+        }
+    }
+
+    /// Returns the members' hashes after `count` operations by node ID, including the local one.
+    /// Omits a hash that may differ only because of the member's version.
+    async fn collect_hashes(
+        &self,
+        count: u64,
+        local_hash: u64,
+        mut members: BTreeMap<u64, String>,
+    ) -> BTreeMap<u64, u64> {
+        members.remove(&self.ctx.identity.node);
+        let mut hashes = BTreeMap::from([(self.ctx.identity.node, local_hash)]);
+        for (node, hash) in fetch_peer_hashes(&self.ctx.transport, &members, count).await {
+            let Some(StateHash { value, .. }) = hash else { continue };
+            if value == local_hash
+                || matches!(self.compare_app(node).await, Some(PeerVersion::Same))
+            {
+                hashes.insert(node, value);
+            }
+        }
+        hashes
+    }
+
+    /// Records that this node has lost to `winner`, a node ID and its hash, and stops.
+    async fn stop_diverged(
+        &self,
+        count: u64,
+        local: &StateHash,
+        winner: (u64, u64),
+        disagreeing: &[u64],
+    ) -> Error {
         let mut peers = self.ctx.membership().members.nodes.clone();
         peers.retain(|node, _| disagreeing.contains(node));
-        let divergence = Divergence {
-            index: count,
-            position: format!("{count} operations"),
-            local: &local,
-            winner: (winner, peer_hashes[&winner]),
-            peers,
-        };
+        let position = format!("{count} operations");
+        let divergence = Divergence { index: count, position, local, winner, peers };
 
         let reason = divergence.record::<R>(&self.ctx.transport, &self.disk).await;
         self.ctx.halt(reason.clone());
-        Err(Error::Stopped(reason.text))
+        Error::Stopped(reason.text)
     }
 
     /// Returns whether a peer's build hashes sets as this one does, or `None` if the peer does not

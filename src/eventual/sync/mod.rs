@@ -9,4 +9,3 @@ pub(super) mod peer_errors;
 pub(super) mod receiver;
 pub(super) mod sender;
 mod stage;
-pub(super) mod state_hash;

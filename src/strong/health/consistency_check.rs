@@ -4,7 +4,8 @@
 //! out stops. The state is not repaired, because a snapshot from a peer would only hide the bug.
 //!
 //! A comparison is undecided if the missing hashes could change its result. The member then warns,
-//! and leaves the decision to a later comparison.
+//! and leaves the decision to a later comparison. For a [timed hash](crate::command::timed_hashes),
+//! only a majority decides.
 //!
 //! # Invariants
 //!
@@ -24,7 +25,10 @@ use super::{
     hash_vote::{Ballot, HashVote},
 };
 use crate::{
-    command::state_hash::{StateHash, StateHashes},
+    command::{
+        state_hash::{StateHash, StateHashes},
+        timed_hashes::{COMPARISON_TICK, ComparisonSchedule},
+    },
     encoding::{
         codec,
         payload::observed_schema::{SchemaSummary, first_conflict},
@@ -90,24 +94,48 @@ impl<R: Runtime> ConsistencyChecker<R> {
             };
             last_compared = Some(index);
 
-            let vote = self.collect_votes(index, &local, &mut expected_mismatches).await;
+            let deadline = R::Instant::now() + self.ctx.config.request_timeout;
+            let vote = self.collect_votes(index, &local, deadline, &mut expected_mismatches).await;
             if let Some(winner) = vote.outvoted_by() {
                 return self.stop_diverged(index, &local, winner, &vote).await;
             }
+            self.report(index, &vote);
+        }
+    }
 
-            if vote.has_match() {
-                self.state_hashes.record_match(index);
+    /// Compares the newest timed hash with the peers', until the node diverges.
+    pub(in crate::strong) async fn timed_check_loop(&self) {
+        let mut schedule = ComparisonSchedule::default();
+        let mut expected_mismatches = ExpectedMismatches::default();
+        loop {
+            R::sleep(COMPARISON_TICK).await;
+            let Some((index, local)) = schedule.next(&self.state_hashes.timed) else { continue };
+
+            // Poll only once, because the schedule repeats the comparison.
+            let deadline = R::Instant::now();
+            let vote = self.collect_votes(index, &local, deadline, &mut expected_mismatches).await;
+            if let Some(winner) = vote.opposed_by_majority() {
+                return self.stop_diverged(index, &local, winner, &vote).await;
             }
-            let dissenter = vote.dissenters().next();
-            match dissenter {
-                Some((node, _)) if !vote.has_majority() => {
-                    self.report_undecided(index, node, &vote);
-                }
-                _ if vote.has_match() || vote.has_majority() => {
-                    self.ctx.warnings.clear(WarningKind::StateDiffers);
-                }
-                _ => {}
+
+            self.report(index, &vote);
+            if vote.has_majority() {
+                schedule.confirm();
             }
+        }
+    }
+
+    /// Updates the status after a vote that this node has not lost.
+    fn report(&self, index: u64, vote: &HashVote) {
+        if vote.has_match() {
+            self.state_hashes.record_match(index);
+        }
+        match vote.dissenters().next() {
+            Some((node, _)) if !vote.has_majority() => self.report_undecided(index, node, vote),
+            _ if vote.has_match() || vote.has_majority() => {
+                self.ctx.warnings.clear(WarningKind::StateDiffers);
+            }
+            _ => {}
         }
     }
 
@@ -146,14 +174,14 @@ impl<R: Runtime> ConsistencyChecker<R> {
     }
 
     /// Polls the members for their hashes at `index`, until all have one, the result is certain or
-    /// the request timeout elapses.
+    /// `deadline` has passed.
     async fn collect_votes(
         &self,
         index: u64,
         local: &StateHash,
+        deadline: R::Instant,
         expected_mismatches: &mut ExpectedMismatches,
     ) -> HashVote {
-        let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let membership = self.ctx.membership();
         let mut vote = HashVote {
             local_hash: local.value,

@@ -58,11 +58,19 @@ impl HashVote {
         (rank(hash) > best_case).then_some((node, hash))
     }
 
+    /// Returns the ID and the hash of a voter that differs from this node, if a majority of each
+    /// voter set shares that hash.
+    pub(super) fn opposed_by_majority(&self) -> Option<(u64, u64)> {
+        self.dissenters().find(|(_, hash)| self.is_majority(*hash))
+    }
+
     /// Whether a majority of each voter set shares the local hash.
     pub(super) fn has_majority(&self) -> bool {
-        self.voter_sets
-            .iter()
-            .all(|voters| self.votes_for(self.local_hash, voters) * 2 > voters.len())
+        self.is_majority(self.local_hash)
+    }
+
+    fn is_majority(&self, hash: u64) -> bool {
+        self.voter_sets.iter().all(|voters| self.votes_for(hash, voters) * 2 > voters.len())
     }
 
     /// Whether any other member shares the local hash.

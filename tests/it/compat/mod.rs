@@ -1,5 +1,6 @@
 //! Tests compatibility between versions of the library and of the application.
 
+mod deployments;
 mod incompatible_data;
 mod released;
 mod schema_evolution;

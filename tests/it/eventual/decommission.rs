@@ -386,9 +386,9 @@ async fn changed_apply_cannot_rewrite_final_state() {
     let mut hosts = Hosts::new(1, Config::default());
     assert_eq!(run_single_node::<Shop<1>>(&mut hosts, 10_000).await.unwrap(), 30);
     let error = run_single_node::<Shop<2>>(&mut hosts, 10_000).await.unwrap_err().to_string();
-    assert!(error.contains("changes a state") && error.contains("at.release()"), "{error}");
+    assert!(error.contains("the field `fees`") && error.contains("at.release()"), "{error}");
     assert_eq!(run_single_node::<Shop<1>>(&mut hosts, 10_000).await.unwrap(), 60);
-    // The override that the error suggests: disable state hashing for one run.
+    // Disabling state hashing for one run discards the recorded hash.
     assert_eq!(run_single_node::<Shop<2>>(&mut hosts, 0).await.unwrap(), 180);
     assert_eq!(run_single_node::<Shop<2>>(&mut hosts, 10_000).await.unwrap(), 240);
 }

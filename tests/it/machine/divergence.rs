@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Config, Error, Node, Role, StateMachine,
+    Config, Error, Node, Role, StartError, StateMachine,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::Disk,
     why::Cause,
@@ -290,7 +290,11 @@ async fn rollback_of_every_member_clears_the_marker() {
     nodes[1].shutdown().await;
     nodes[0].shutdown().await;
 
-    let leader = hosts.start::<Correct>(1).await;
+    // The leader has no marker, so it refuses to change its history until it is told to.
+    let error = hosts.try_start::<Correct>(1).await.unwrap_err();
+    let StartError::ReplayDiffers { build_id, .. } = error else { panic!("{error}") };
+    let leader = hosts.builder::<Correct>(1).accept_replay(build_id);
+    let leader = leader.start_on(hosts.environment(1)).await.unwrap();
     let _follower = hosts.start::<Correct>(2).await;
     assert_eq!(leader.handle().read(()).await, Ok(0));
 }

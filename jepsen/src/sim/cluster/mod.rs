@@ -392,11 +392,16 @@ impl<S: StateMachine> Cluster<S> {
         let seeds = joins
             .then(|| self.active_nodes().into_iter().map(|seed| self.address_of(seed)).collect());
 
+        // Two restarts in three deploy another build with the same behaviour, or roll one back.
+        let incarnation = self.lock().get(&node).map_or(0, |server| server.incarnation);
+        let executable = digest((node, incarnation)) % 3;
+
         let survivor = self.forced_recovery.lock().unwrap_or_else(PoisonError::into_inner);
         let recovery = survivor.as_ref().filter(|(survivor, _)| *survivor == node);
         StartOptions {
             node,
             listen: listen_addr,
+            executable,
             preferred_leader: self.plan.prefers.get(&node).copied(),
             config: self.config(),
             peers,

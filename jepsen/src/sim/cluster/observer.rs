@@ -2,9 +2,10 @@
 //!
 //! [`SimObserver`] reports what a [`Subject`] applies and restores to the
 //! [`oracle`](crate::sim::invariants::oracle)s and the trace. It also tells the state machine which
-//! injected bug is active. It has no state of its own.
+//! injected bug is active. It has no state of its own. It does not report the trial replay of a new
+//! build, which runs on a copy of the state.
 
-use sixbells::{At, StateMachine};
+use sixbells::{At, StateMachine, plant::is_trial_replay};
 
 use crate::{
     machine::instrumented::{self, Witness},
@@ -26,12 +27,18 @@ const DIVERGING_NODE: Host = 2;
 
 impl Witness for SimObserver {
     fn applied(number: u64, position: u64, chain: u64) {
+        if is_trial_replay() {
+            return world::reach("a redeployed node checked its replay");
+        }
         world::trace("apply", chain, || format!("operation {number} at position {position}"));
         let node = world::current_host();
         world::observe(&Observation::Applied { node, position, command: number, chain });
     }
 
     fn placed(position: u64, at: &At) {
+        if is_trial_replay() {
+            return;
+        }
         let node = world::current_host();
         let at = *at;
         world::record_applied_time(std::time::Duration::from_millis(at.time().as_millis()));
@@ -39,6 +46,9 @@ impl Witness for SimObserver {
     }
 
     fn ticked(position: u64, at: &At) {
+        if is_trial_replay() {
+            return;
+        }
         let node = world::current_host();
         let at = *at;
         world::observe(&Observation::Ticked { node, position, at });
@@ -49,6 +59,9 @@ impl Witness for SimObserver {
     }
 
     fn restored(position: u64, chain: u64) {
+        if is_trial_replay() {
+            return;
+        }
         world::observe(&Observation::Restored { node: world::current_host(), position, chain });
     }
 

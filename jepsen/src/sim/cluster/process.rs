@@ -47,14 +47,17 @@ pub(crate) struct StartOptions {
     pub(crate) lost: Vec<Host>,
     /// The preferred leader.
     pub(crate) preferred_leader: Option<Host>,
+    /// Identifies the executable. A node with another one than before checks its replay.
+    pub(crate) executable: u64,
 }
 
 impl StartOptions {
     /// Converts the options into a node builder for state machine `S`.
     pub(crate) fn into_builder<S: StateMachine>(self) -> Builder<S> {
-        let Self { node, listen, config, peers, seeds, backup, lost, preferred_leader } = self;
+        let Self { node, listen, config, peers, seeds, backup, lost, preferred_leader, executable } =
+            self;
         let builder = Node::builder(node).cluster(CLUSTER).listen(listen).config(config);
-        let builder = builder.peers(peers).recover(lost);
+        let builder = builder.peers(peers).recover(lost).simulate_executable(executable);
         let builder = seeds.into_iter().fold(builder, Builder::join);
         let builder = preferred_leader.into_iter().fold(builder, Builder::prefer_leader);
         match backup {

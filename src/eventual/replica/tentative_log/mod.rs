@@ -243,6 +243,8 @@ pub(crate) struct TentativeLog {
     hashes: Arc<StateHashes>,
     /// A final state that is waiting to be hashed.
     state_to_hash: Option<ReplicaState>,
+    /// Likewise, the final state after the first operation of a minute.
+    minute_state: Option<ReplicaState>,
     /// The first operation that cannot be decoded, and the error. While this is set, the current
     /// state is incomplete.
     undecodable: Option<(OrderKey, String)>,
@@ -273,6 +275,7 @@ impl TentativeLog {
             current,
             hashes,
             state_to_hash: None,
+            minute_state: None,
             undecodable: None,
             commute_misses: 0,
             stats: ReplayStats::default(),
@@ -558,13 +561,24 @@ impl TentativeLog {
             let (timestamp, _) = *key;
             timestamp <= up_to && undecodable.is_none_or(|undecodable| *key < undecodable)
         };
+        let time_of = |(timestamp, _): OrderKey| Time::from_millis(timestamp.wall_ms());
+        let mut minute_count = None;
         for (key, entry) in tentative.take_while(|(key, _)| is_final(key)) {
+            if let Some(previous) = self.last_final_key
+                && self.hashes.timed.is_due(time_of(previous), time_of(*key))
+            {
+                minute_count = Some(self.final_count + 1);
+            }
             self.last_final_key = Some(*key);
             self.final_count += 1;
             self.final_bytes += entry.bytes();
             self.tentative_bytes -= entry.bytes();
         }
+
         // Capture the state at each newly final count at which members compare hashes.
+        if let Some(count) = minute_count {
+            self.minute_state = self.state_at(count, up_to)?.map(|state| state.capture_guarded());
+        }
         while let Some(count) =
             self.hashes.next_candidate_index(scanned_count).filter(|next| *next <= self.final_count)
         {
@@ -722,6 +736,11 @@ impl TentativeLog {
     /// Takes the final state that is due for hashing, if any.
     pub(crate) fn take_state_to_hash(&mut self) -> Option<ReplicaState> {
         self.state_to_hash.take()
+    }
+
+    /// Takes the final state after the first operation of a minute, if it is due for hashing.
+    pub(crate) fn take_minute_state(&mut self) -> Option<ReplicaState> {
+        self.minute_state.take()
     }
 
     /// Returns the tentative operations, oldest first.

@@ -218,23 +218,41 @@ impl<R: Runtime> SharedState<R> {
         applier: Applier,
         snapshot: Option<&SnapshotFile>,
     ) -> io::Result<Self> {
+        let state = Self::from_snapshot_staged(checkpointer, applier, snapshot)?;
+        state.install_tables()?;
+        Ok(state)
+    }
+
+    /// Like [`from_snapshot`](Self::from_snapshot), but leaves the snapshot's tables in a staging
+    /// file until [`install_tables`](Self::install_tables) is called.
+    pub(in crate::strong) fn from_snapshot_staged(
+        checkpointer: Arc<Checkpointer>,
+        applier: Applier,
+        snapshot: Option<&SnapshotFile>,
+    ) -> io::Result<Self> {
         let state = match snapshot {
             None => ReplicatedState::new(applier),
             Some(file) => {
-                let mut state = ReplicatedState::from_snapshot(
+                let state = ReplicatedState::from_snapshot(
                     applier,
                     file,
                     ReadPacing::FullSpeed,
                     &checkpointer,
                 )?;
                 // If the snapshot has no tables, any table file on disk is obsolete.
-                if !state.install_tables(&checkpointer)? {
+                if state.staged_tables.is_none() {
                     checkpointer.discard()?;
                 }
                 state
             }
         };
         Self::new(checkpointer, state)
+    }
+
+    /// Replaces the node's table file with the staged one, if there is one. A build that keeps
+    /// those rows in a `BTreeMap` cannot start afterwards.
+    pub(in crate::strong) fn install_tables(&self) -> io::Result<()> {
+        self.mutate(|state| state.install_tables(&self.checkpointer).map(drop))
     }
 
     /// Loads the state from the last table checkpoint.
@@ -460,6 +478,16 @@ impl<R: Runtime> SharedState<R> {
         Ok(self.covered.is_empty().then_some(captured))
     }
 
+    /// Captures the applier to hash it, with its last applied entry. Returns `None` whenever
+    /// [`capture_for_snapshot`](Self::capture_for_snapshot) has no state either.
+    pub(in crate::strong) fn capture_for_hash(&self) -> Option<(LogId, Applier)> {
+        let captured = self.with_state(|state| {
+            let applied = state.applied?;
+            self.covered.is_empty().then(|| (applied, state.applier.capture().guarded()))
+        });
+        captured.ok()?
+    }
+
     /// Like [`capture_for_snapshot`](Self::capture_for_snapshot), but also freezes the tables for a
     /// checkpoint.
     pub(super) fn capture_for_checkpoint(
@@ -646,6 +674,10 @@ impl<R: Runtime> ReplicatedState<R> {
     /// Hashes the state for comparison between members. This is slow.
     pub(in crate::strong) fn state_hash(&self) -> io::Result<u64> {
         self.applier.hash()
+    }
+
+    pub(in crate::strong) fn into_applier(self) -> Applier {
+        self.applier
     }
 
     /// See [`Applier::into_deep_copy`].

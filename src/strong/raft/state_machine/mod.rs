@@ -33,13 +33,14 @@ use super::{
 };
 use crate::{
     command::{
-        applier::Outcome,
+        applier::{Applier, Outcome},
         batch::{ProposalBatch, position},
         proposal::{Proposal, ProposalKind},
     },
     error::is_disk_full,
     error_code::{CodedError, ErrorCode},
     machine::table::{CheckpointHeader, CheckpointOutcome, WithTableRows, take_dirty_bytes},
+    replay_check::ReplayCheck,
     runtime::{
         Instant as _, Runtime, low_priority, spawn,
         sync::{Mutex, MutexGuard},
@@ -53,7 +54,7 @@ use crate::{
         injected_bugs::{Bug, bug_injected},
     },
     transfer::snapshot_sender::{RebuildThrottle, warn_corrupt_snapshot},
-    types::{ids::LogId, text::format_optional},
+    types::{ids::LogId, text::format_optional, time::Time},
     why::warnings::WarningKind,
 };
 
@@ -69,6 +70,8 @@ pub(crate) struct StateMachineStore<R: Runtime> {
     fetcher: Option<Arc<SnapshotFetcher>>,
     /// Records a panic in `apply` on disk, so that an operator can skip the command.
     panic_journal: Option<Arc<PanicJournal>>,
+    /// Compares the replay with the state that this build had before its restart.
+    replay_check: Option<Arc<ReplayCheck>>,
     pending_peer_snapshot: Arc<Mutex<Option<PendingPeerSnapshot<R>>>>,
     /// Held while a snapshot file is written on demand for a transfer.
     materialize_lock: Arc<tokio::sync::Mutex<()>>,
@@ -143,6 +146,7 @@ impl<R: Runtime> Clone for StateMachineStore<R> {
             shared: self.shared.clone(),
             fetcher: self.fetcher.clone(),
             panic_journal: self.panic_journal.clone(),
+            replay_check: self.replay_check.clone(),
             pending_peer_snapshot: self.pending_peer_snapshot.clone(),
             materialize_lock: self.materialize_lock.clone(),
             snapshot_lock: self.snapshot_lock.clone(),
@@ -168,6 +172,7 @@ impl<R: Runtime> StateMachineStore<R> {
             shared,
             fetcher: None,
             panic_journal: None,
+            replay_check: None,
             pending_peer_snapshot: Arc::default(),
             materialize_lock: Arc::default(),
             snapshot_lock: Arc::default(),
@@ -183,6 +188,28 @@ impl<R: Runtime> StateMachineStore<R> {
     /// Enables recording a panic in `apply`, so that an operator can skip the command.
     pub(crate) fn with_panic_journal(self, journal: Arc<PanicJournal>) -> Self {
         Self { panic_journal: Some(journal), ..self }
+    }
+
+    /// Enables comparing the replay with the recorded state.
+    pub(crate) fn with_replay_check(self, check: Arc<ReplayCheck>) -> Self {
+        Self { replay_check: Some(check), ..self }
+    }
+
+    /// Hashes the state after entry `id` in the background if that is the recorded entry, or the
+    /// first of a minute. `previous_time` is the cluster time before the entry.
+    fn hash_if_due(&self, id: LogId, previous_time: Option<Time>, applier: &Applier) {
+        if let Some(check) = &self.replay_check
+            && check.own_position() == Some(id)
+        {
+            check.on_replayed::<R>(applier);
+        }
+
+        let timed = &self.shared.state_hashes.timed;
+        if let Some((previous_time, time)) = previous_time.zip(applier.time())
+            && timed.is_due(previous_time, time)
+        {
+            timed.spawn_hash::<R>(id.index, applier.capture().guarded());
+        }
     }
 
     /// If `error` is a panic in `entry`, records it and returns an error that describes it.
@@ -681,10 +708,12 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
             #[cfg(any(test, feature = "plant"))]
             self.simulate_apply_cost(id, batch.as_ref()).await;
 
+            let previous_time = self.state.cluster_time();
             let applied = self.state.apply(id, entry.payload, |applier, timing| {
                 if let Some(journal) = &self.panic_journal {
                     journal.on_applied(id.index)?;
                 }
+                self.hash_if_due(id, previous_time, applier);
                 // If a state hash is due at this index, clone the state to hash it in the
                 // background.
                 let state_to_hash = self

@@ -9,9 +9,12 @@ use crate::{
     Config, StateMachine,
     command::{proposal::ProposalKind, test_machine::Sum},
     encoding::codec,
-    eventual::{Eventual, replica::hlc::HlcTimestamp, requests::dispatch::EventualService},
+    eventual::{
+        Eventual, Startup, replica::hlc::HlcTimestamp, requests::dispatch::EventualService,
+    },
     handle::backend::Backend,
     machine::erased::TypedMachine,
+    replay_check::ReplayOptions,
     runtime::{TokioRuntime, sync::Mutex},
     status::eventual::ReplicaId,
     storage::{Identity, MemoryDisk, MemoryLog},
@@ -43,9 +46,9 @@ async fn start_with<S: StateMachine<Command = u64>>(config: Config) -> Arc<Event
     let (peers, config) = (BTreeMap::from([(1, "a".into())]), Arc::new(config));
     let log = Arc::new(MemoryLog::new());
     let disk = Arc::new(MemoryDisk::default());
-    let opened =
-        Eventual::open(TypedMachine::<S>::VTABLE, identity, config, peers, log, disk, transport);
-    let eventual = opened.unwrap();
+    let startup =
+        Startup { machine: TypedMachine::<S>::VTABLE, identity, config, peers, log, disk };
+    let eventual = Eventual::open(startup, ReplayOptions::default(), transport).await.unwrap();
     eventual.start_tasks("a:1".into());
     // This write waits for the first timestamp ceiling to become durable.
     eventual.write(None, &0_u64).await.unwrap();

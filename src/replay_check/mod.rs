@@ -1,0 +1,248 @@
+//! Keeps a deployment from rewriting history, in both modes.
+//!
+//! A node rebuilds its state by replaying its log, so an edit to `apply` also changes what the old
+//! commands did. To notice that, a running node [records](recorder) a hash of its state. Another
+//! build first replays the log on a copy, up to the recorded position. If it arrives at another
+//! state, it refuses to start.
+//!
+//! Frequent snapshots would avoid the replay, but detect nothing: old and new members would still
+//! apply new commands differently, and a wrong state would become permanent.
+//!
+//! # Invariants
+//!
+//! - A build is never refused on a record of its own, nor if two of its replays differ. Its `apply`
+//!   is then not deterministic, which only raises a warning.
+//! - Responses are not compared, and neither are fields whose types have changed.
+//! - The check precedes every write that could keep the previous build from starting again.
+//! - If the check cannot be made, the node starts.
+
+mod recorder;
+mod running_build;
+
+use std::{
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
+
+use self::{recorder::Progress, running_build::RunningBuild};
+use crate::{
+    command::applier::Applier,
+    config::Config,
+    encoding::payload::field_hashes::in_field,
+    error::StartError,
+    machine::{
+        erased::{MachineVtable, catch_panic},
+        table::take_dirty_bytes,
+    },
+    runtime::{self, Instant, Runtime, low_priority},
+    storage::{Disk, divergence_marker::DivergenceMarker, state_record::StateRecord},
+    test_hooks::trial_replay::as_trial_replay,
+    types::ids::LogId,
+};
+
+pub(crate) use self::recorder::LiveState;
+
+/// The environment variable that lists the builds whose replay is accepted.
+const ACCEPT_ENV: &str = "SIXBELLS_ACCEPT_REPLAY";
+
+/// The pause between two replays. With less, a clock in seconds would look deterministic.
+const REPLAY_PAUSE: Duration = Duration::from_millis(1_100);
+
+/// The builder's settings for the check.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ReplayOptions {
+    /// The ID of a build whose replay is accepted, as the operator wrote it.
+    pub(crate) accepted_build: Option<String>,
+    /// Stands in for the checksum of the executable.
+    pub(crate) simulated_executable: Option<u64>,
+}
+
+/// Replays the log in `T` on a copy of its snapshot, up to a position. Returns `None` if the
+/// snapshot covers the position, or if the log does not lead there.
+pub(crate) type Replay<T> = fn(&T, LogId) -> Option<Applier>;
+
+/// Checks a node's replay against the record of its previous run, and keeps that record current.
+pub(crate) struct ReplayCheck {
+    build: RunningBuild,
+    build_id: Option<u64>,
+    accepted_build: Option<String>,
+    is_enabled: bool,
+    /// Weak, so that a dropped node releases its data directory.
+    disk: Weak<dyn Disk>,
+    /// The record of an earlier run.
+    previous: Option<StateRecord>,
+    /// The warning that `apply` is not deterministic.
+    warning: OnceLock<String>,
+    /// Locked while a state is hashed, and while the file is written.
+    progress: tokio::sync::Mutex<Progress>,
+}
+
+impl ReplayCheck {
+    /// Reads the record of a node whose log ends at `log_end`. This blocks.
+    ///
+    /// `log_end` is `None` if the data was repaired, because it is then partly another member's.
+    pub(crate) fn open(
+        machine: MachineVtable,
+        options: ReplayOptions,
+        config: &Config,
+        disk: &Arc<dyn Disk>,
+        log_end: Option<LogId>,
+    ) -> Result<Arc<Self>, StartError> {
+        let is_enabled = config.state_hash_entries > 0;
+        let mut previous = StateRecord::read(&**disk);
+        if let Some(record) = &previous {
+            // A diverged node recovers precisely by replaying its log to another state.
+            let has_diverged = DivergenceMarker::read(&**disk)?.is_some();
+            if !is_enabled || has_diverged || Some(record.position) > log_end {
+                StateRecord::remove(&**disk)
+                    .map_err(|e| StartError::io("remove the recorded state hash", e))?;
+                previous = None;
+            }
+        }
+
+        let build = RunningBuild::new(machine, options.simulated_executable);
+        Ok(Arc::new(Self {
+            build_id: previous.as_ref().and_then(|_| build.id()),
+            build,
+            accepted_build: options.accepted_build,
+            is_enabled,
+            disk: Arc::downgrade(disk),
+            previous,
+            warning: OnceLock::new(),
+            progress: tokio::sync::Mutex::default(),
+        }))
+    }
+
+    /// Returns the record and this build's ID, if the record is known to be another build's.
+    fn record_of_other_build(&self) -> Option<(&StateRecord, u64)> {
+        let (record, build_id) = self.previous.as_ref().zip(self.build_id)?;
+        (record.build_id? != build_id).then_some((record, build_id))
+    }
+
+    /// Fails if this is another build than before, and `replay` leads to another state. Otherwise
+    /// hands `data` back.
+    pub(crate) async fn verify<R: Runtime, T: Send + 'static>(
+        self: &Arc<Self>,
+        data: T,
+        replay: Replay<T>,
+    ) -> Result<T, StartError> {
+        let Some((recorded, build_id)) = self.record_of_other_build() else { return Ok(data) };
+        let index = recorded.position.index;
+
+        let started = R::Instant::now();
+        let (data, first) = self.trial::<R, T>(data, replay, recorded.position).await?;
+        let Some(first) = first else { return Ok(data) };
+        let Some(field) = recorded.differing_field(&first) else {
+            let elapsed = R::Instant::now() - started;
+            tracing::info!(index, ?elapsed, "this build replays the log to the recorded state");
+            return Ok(data);
+        };
+
+        R::sleep(REPLAY_PAUSE).await;
+        let (data, second) = self.trial::<R, T>(data, replay, recorded.position).await?;
+        let Some(second) = second else { return Ok(data) };
+        if let Some(field) = first.differing_field(&second) {
+            self.warn_of_nondeterminism(field);
+            return Ok(data);
+        }
+
+        let build_id = format!("{build_id:016x}");
+        if !self.is_accepted(&build_id) {
+            return Err(refusal(recorded, field, build_id));
+        }
+        tracing::warn!(
+            index,
+            field,
+            "accepting that this build changes the effect of past commands"
+        );
+        Ok(data)
+    }
+
+    /// Replays the log on a copy, and hashes the result. A replay that panics has no result, so the
+    /// ordinary start gets to report the panic.
+    async fn trial<R: Runtime, T: Send + 'static>(
+        self: &Arc<Self>,
+        data: T,
+        replay: Replay<T>,
+        position: LogId,
+    ) -> Result<(T, Option<StateRecord>), StartError> {
+        let check = self.clone();
+        let finished = R::blocking(move || {
+            let trial = || check.build.record_of(position, &replay(&data, position)?).ok();
+            let record = as_trial_replay(|| catch_panic(trial)).ok().flatten();
+            // Writes to the copy's tables must not count towards the next checkpoint.
+            take_dirty_bytes();
+            (data, record)
+        });
+        finished.await.map_err(|e| StartError::io("check the replay", e))
+    }
+
+    fn is_accepted(&self, build_id: &str) -> bool {
+        let from_env = std::env::var(ACCEPT_ENV).ok();
+        let mut accepted =
+            from_env.iter().chain(&self.accepted_build).flat_map(|ids| ids.split(','));
+        accepted.any(|id| id.trim().eq_ignore_ascii_case(build_id))
+    }
+
+    /// Returns the position at which the ordinary replay must call [`on_replayed`]. A build needs
+    /// no trial for a record of its own, because it starts whatever the result.
+    ///
+    /// [`on_replayed`]: Self::on_replayed
+    #[inline]
+    pub(crate) fn own_position(&self) -> Option<LogId> {
+        let record = self.previous.as_ref()?;
+        self.record_of_other_build().is_none().then_some(record.position)
+    }
+
+    /// Compares the state at [`own_position`](Self::own_position) in the background.
+    pub(crate) fn on_replayed<R: Runtime>(self: &Arc<Self>, state: &Applier) {
+        let check = self.clone();
+        let state = state.capture().guarded();
+        let compare = move || {
+            let recorded = check.previous.as_ref()?;
+            let replayed = check.build.record_of(recorded.position, &state).ok()?;
+            recorded.differing_field(&replayed).map(|field| check.warn_of_nondeterminism(field))
+        };
+        runtime::spawn::<R>(async move { drop(low_priority::<R, _>(compare).await) });
+    }
+
+    /// Returns whether the check covers every field of the state at `position`.
+    pub(crate) fn covers(&self, position: LogId) -> bool {
+        self.previous.as_ref().is_some_and(|record| {
+            record.position == position
+                && record.fields.get("").map(|root| &root.ty) == self.build.field_types().get("")
+        })
+    }
+
+    fn warn_of_nondeterminism(&self, field: &str) {
+        self.warning.get_or_init(|| {
+            format!(
+                "`apply` is not deterministic: one build has computed two different states{} from \
+                 the same log, so a restart changes the effect of past commands. Look for a clock, \
+                 a random number, a setting or the order of a `HashMap`; see \
+                 docs/service.md#keep-it-deterministic",
+                in_field(field)
+            )
+        });
+    }
+
+    /// Returns a warning if the replay has shown that `apply` is not deterministic.
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.warning.get().cloned()
+    }
+}
+
+fn refusal(recorded: &StateRecord, field: &str, build_id: String) -> StartError {
+    let reason = format!(
+        "this build would rewrite history: replaying the log up to index {} changes the state{}. \
+         The data is untouched. Either (1) return to the previous build, which ends the outage if \
+         all members were redeployed at once; (2) raise `RELEASE` above {}, and apply the new rule \
+         only once `at.release()` has reached it; or (3) to accept the new history, stop all \
+         members, and start them all with {ACCEPT_ENV}={build_id}. See \
+         docs/upgrades.md#the-replay-check",
+        recorded.position.index,
+        in_field(field),
+        recorded.app_version
+    );
+    StartError::ReplayDiffers { field: field.to_owned(), build_id, reason }
+}

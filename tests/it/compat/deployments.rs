@@ -1,0 +1,558 @@
+//! Tests that deploying an edited `apply` cannot rewrite history, and that harmless edits start.
+
+use std::{
+    collections::BTreeMap,
+    io::{Read, Write},
+    time::Duration,
+};
+
+use futures_util::future::LocalBoxFuture;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use sixbells::{
+    At, Builder, Config, EventualNode, Handle, Mode, Node, StartError, StateMachine, Table, Why,
+    runtime::{Runtime, TokioRuntime},
+    storage::Disk,
+    why::Cause,
+};
+
+use crate::support::{
+    Hosts, IDS, PausedRuntime, addr, eventually, real_time, sleep_secs, with_retries,
+};
+
+/// Defines one build of a shop that sells seats. `sell` returns the price, or why it refuses.
+macro_rules! build {
+    ($name:ident, $release:literal, [$($field:tt)*], [$($argument:tt)*], $sell:expr) => {
+        mod $name {
+            use super::*;
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub(super) struct Shop {
+                $($field)*
+                prices: BTreeMap<u32, u64>,
+            }
+
+            #[derive(Clone, Debug, Serialize, Deserialize)]
+            pub(super) struct Buy {
+                pub(super) seat: u32,
+                $($argument)*
+            }
+
+            impl StateMachine for Shop {
+                const RELEASE: u32 = $release;
+                type Command = Buy;
+                type Response = Result<(), String>;
+                type Query = ();
+                type Answer = usize;
+
+                fn apply(&mut self, buy: Buy) -> Self::Response {
+                    self.apply_at(buy, &At::default())
+                }
+
+                fn apply_at(&mut self, buy: Buy, at: &At) -> Self::Response {
+                    let sell: fn(usize, &Buy, &At) -> Result<u64, &'static str> = $sell;
+                    self.prices.insert(buy.seat, sell(self.prices.len(), &buy, at)?);
+                    Ok(())
+                }
+
+                fn query(&self, (): ()) -> usize {
+                    self.prices.len()
+                }
+            }
+        }
+    };
+    ($name:ident, $release:literal, [$($field:tt)*], $sell:expr) => {
+        build!($name, $release, [$($field)*], [#[serde(default)] pub(super) discount: u64], $sell);
+    };
+}
+
+fn sell(sold: usize, limit: usize, discount: u64) -> Result<u64, &'static str> {
+    if sold < limit { Ok(100 - discount) } else { Err("sold out") }
+}
+
+build!(original, 0, [], |sold, buy, _| sell(sold, 2, buy.discount));
+build!(edited, 0, [], |sold, buy, _| sell(sold, 1, buy.discount));
+build!(edited_with_field, 0, [#[serde(default)] notes: Vec<String>,], |sold, buy, _| sell(sold, 1, buy.discount));
+build!(without_discount, 0, [], [], |sold, _, _| sell(sold, 2, 0));
+build!(reworded, 0, [], |sold, buy, _| sell(sold, 2, buy.discount).or(Err("no seats are left")));
+build!(refactored, 0, [#[serde(default)] notes: Vec<String>,], |sold, buy, _| sell(sold + 1, 3, buy.discount));
+build!(guarded, 1, [], |sold, buy, at| sell(sold, 2 - at.release() as usize, buy.discount));
+build!(panicking, 0, [], |sold, buy, _| {
+    assert_ne!(buy.seat, UNLUCKY_SEAT, "this panic is part of the test");
+    sell(sold, 2, buy.discount)
+});
+build!(clocked, 0, [], |sold, _, _| sell(sold, 2, 0).and(Ok(TokioRuntime::wall().as_secs())));
+
+const UNLUCKY_SEAT: u32 = 13;
+
+const RECORD_FILE: &str = "state-hash";
+
+/// A node of any build, in either mode.
+enum Member {
+    Strong(Node<original::Shop>),
+    Eventual(EventualNode<original::Shop>),
+}
+
+impl Member {
+    fn handle(&self) -> Handle<original::Shop> {
+        match self {
+            Self::Strong(node) => node.handle(),
+            Self::Eventual(node) => node.handle(),
+        }
+    }
+
+    fn warnings(&self) -> String {
+        match self {
+            Self::Strong(node) => node.status().warnings.concat(),
+            Self::Eventual(node) => node.status().warnings.concat(),
+        }
+    }
+
+    fn fault(&self) -> Option<String> {
+        match self {
+            Self::Strong(node) => node.status().fault,
+            Self::Eventual(node) => node.status().fault,
+        }
+    }
+
+    async fn why(&self) -> Why {
+        match self {
+            Self::Strong(node) => node.why().await,
+            Self::Eventual(node) => node.why().await,
+        }
+    }
+
+    async fn shutdown(&self) {
+        match self {
+            Self::Strong(node) => node.shutdown().await,
+            Self::Eventual(node) => node.shutdown().await,
+        }
+    }
+
+    fn has_tentative_writes(&self) -> bool {
+        matches!(self, Self::Eventual(node) if node.status().tentative > 0)
+    }
+}
+
+type Started<'a> = LocalBoxFuture<'a, Result<Member, StartError>>;
+
+/// Starts a node of one build.
+type Build = fn(&mut Deployment, u64) -> Started<'_>;
+
+fn build<S: StateMachine>(cluster: &mut Deployment, id: u64) -> Started<'_> {
+    Box::pin(cluster.start_with(id, cluster.hosts.builder::<S>(id)))
+}
+
+/// Like [`build`], but in another executable, as after an upgrade of sixbells.
+fn rebuild<S: StateMachine>(cluster: &mut Deployment, id: u64) -> Started<'_> {
+    Box::pin(cluster.start_with(id, cluster.hosts.builder::<S>(id).simulate_executable(1)))
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Stop {
+    Graceful,
+    Killed,
+    PowerCut,
+}
+
+const MODES: [Mode; 2] = [Mode::Strong, Mode::Eventual];
+
+fn modes_and_stops() -> impl Iterator<Item = (Mode, Stop)> {
+    let stops = [Stop::Graceful, Stop::Killed, Stop::PowerCut];
+    MODES.into_iter().flat_map(move |mode| stops.map(|stop| (mode, stop)))
+}
+
+struct Deployment {
+    mode: Mode,
+    hosts: Hosts,
+    members: BTreeMap<u64, Member>,
+}
+
+impl Deployment {
+    /// Starts three members, which sell two seats and refuse a third.
+    async fn with_sales(mode: Mode, build: Build) -> Self {
+        // Rare heartbeats make idle time cheap to simulate.
+        let config = Config {
+            heartbeat: Duration::from_millis(250),
+            election_timeout: Duration::from_secs(1)..Duration::from_secs(2),
+            ..Config::default()
+        };
+        let hosts = Hosts::new(3, config);
+        let mut cluster = Self { mode, hosts, members: BTreeMap::new() };
+        for id in IDS {
+            cluster.start(id, build).await.unwrap();
+        }
+
+        let shop = cluster.members[&1].handle();
+        for seat in 1..=3 {
+            let buy = original::Buy { seat, discount: 10 };
+            let sold = with_retries(async || shop.write_once(&seat.to_string(), buy.clone()).await);
+            assert_eq!(sold.await.is_ok(), seat <= 2);
+        }
+        for id in IDS {
+            assert_eq!(cluster.seats_sold(id).await, 2);
+        }
+        cluster
+    }
+
+    async fn start_with<S: StateMachine>(
+        &mut self,
+        id: u64,
+        builder: Builder<S>,
+    ) -> Result<Member, StartError> {
+        let environment = self.hosts.environment(id);
+        Ok(match self.mode {
+            Mode::Strong => Member::Strong(builder.start_on(environment).await?.spoken_to_as()),
+            Mode::Eventual => {
+                let node = builder.start_eventual_with::<PausedRuntime>(environment).await?;
+                Member::Eventual(node.spoken_to_as())
+            }
+        })
+    }
+
+    async fn start(&mut self, id: u64, build: Build) -> Result<(), StartError> {
+        let member = build(self, id).await?;
+        self.members.insert(id, member);
+        Ok(())
+    }
+
+    async fn stop(&mut self, id: u64, stop: Stop) {
+        if !matches!(stop, Stop::Graceful) {
+            // A node records its state about a second after a change.
+            sleep_secs(2).await;
+        }
+        let member = self.members.remove(&id).unwrap();
+        match stop {
+            Stop::Graceful => member.shutdown().await,
+            Stop::Killed => drop(self.hosts.storage.insert(id, self.hosts.storage[&id].copy())),
+            Stop::PowerCut => self.hosts.crash_storage(id),
+        }
+    }
+
+    /// Replaces a member's build with one that starts unchecked, as a lagging member's may.
+    async fn redeploy_unchecked(&mut self, id: u64, build: Build) {
+        self.stop(id, Stop::Graceful).await;
+        self.hosts.storage[&id].disk.remove(RECORD_FILE).unwrap();
+        self.start(id, build).await.unwrap();
+    }
+
+    /// Sends commands for a while, so often that the cluster is never idle.
+    async fn stay_busy(&self, seconds: u64) {
+        let shop = self.members[&1].handle();
+        for _ in 0..seconds / 5 {
+            let buy = original::Buy { seat: 4, discount: 0 };
+            with_retries(async || shop.write(buy.clone()).await).await.unwrap_err();
+            sleep_secs(5).await;
+        }
+    }
+
+    fn stopped_members(&self) -> Vec<u64> {
+        IDS.into_iter().filter(|id| self.members[id].fault().is_some()).collect()
+    }
+
+    async fn seats_sold(&self, id: u64) -> usize {
+        let is_final = || !self.members.values().any(Member::has_tentative_writes);
+        eventually("all writes are final", is_final).await;
+        with_retries(async || self.members[&id].handle().read(()).await).await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn edits_that_change_the_state_are_refused() {
+    let edits: [(&str, Build); 3] = [
+        ("a changed rule", build::<edited::Shop>),
+        ("a changed rule beside an added field", build::<edited_with_field::Shop>),
+        ("a command that lost a field", build::<without_discount::Shop>),
+    ];
+    for (mode, stop) in modes_and_stops() {
+        for (edit, new) in edits {
+            println!("{edit}, {mode} mode, {stop:?}");
+            let mut cluster = Deployment::with_sales(mode, build::<original::Shop>).await;
+
+            cluster.stop(1, stop).await;
+            let error = cluster.start(1, new).await.unwrap_err().to_string();
+
+            for part in ["`prices`", "previous build", "at.release()", "SIXBELLS_ACCEPT_REPLAY="] {
+                assert!(error.contains(part), "{error}");
+            }
+            let sold = with_retries(async || cluster.members[&2].handle().read(()).await).await;
+            assert_eq!(sold, 2, "the other members keep serving");
+            cluster.start(1, build::<original::Shop>).await.unwrap();
+            assert_eq!(cluster.seats_sold(1).await, 2);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn edits_that_keep_the_state_start() {
+    let original: Build = build::<original::Shop>;
+    let edits: [(&str, Build, Build); 4] = [
+        ("a reworded response", original, build::<reworded::Shop>),
+        ("a refactoring", original, build::<refactored::Shop>),
+        ("a correct RELEASE", original, build::<guarded::Shop>),
+        ("a newer sixbells", original, rebuild::<original::Shop>),
+    ];
+    for (mode, stop) in modes_and_stops() {
+        for (edit, old, new) in edits {
+            println!("{edit}, {mode} mode, {stop:?}");
+            let mut cluster = Deployment::with_sales(mode, old).await;
+
+            for id in IDS {
+                cluster.stop(id, stop).await;
+                cluster.start(id, new).await.unwrap();
+            }
+
+            for id in IDS {
+                assert_eq!(cluster.seats_sold(id).await, 2);
+                let warnings = cluster.members[&id].warnings();
+                assert!(!warnings.contains("`apply`"), "{warnings}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn fix_for_a_panic_starts() {
+    for (mode, stop) in modes_and_stops() {
+        let mut cluster = Deployment::with_sales(mode, build::<panicking::Shop>).await;
+        sleep_secs(2).await;
+        let unlucky = original::Buy { seat: UNLUCKY_SEAT, discount: 0 };
+        cluster.members[&1].handle().write(unlucky).await.unwrap_err();
+
+        for id in IDS {
+            cluster.stop(id, stop).await;
+            cluster.start(id, build::<original::Shop>).await.unwrap();
+        }
+
+        assert_eq!(cluster.seats_sold(1).await, 2, "{mode} mode, {stop:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn clock_in_apply_starts_with_a_warning() {
+    let builds: [Build; 2] = [build::<clocked::Shop>, rebuild::<clocked::Shop>];
+    for (mode, stop) in modes_and_stops() {
+        for next in builds {
+            println!("{mode} mode, {stop:?}");
+            let mut cluster = Deployment::with_sales(mode, build::<clocked::Shop>).await;
+
+            cluster.stop(1, stop).await;
+            sleep_secs(1).await;
+            cluster.start(1, next).await.unwrap();
+
+            let warning = "is not deterministic: one build has computed two different states in \
+                the field `prices`";
+            eventually("node 1 warns", || cluster.members[&1].warnings().contains(warning)).await;
+            let why = cluster.members[&2].why().await.to_string();
+            assert!(why.contains(warning), "{why}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_that_are_redeployed_at_once_all_refuse_until_they_accept_the_new_history() {
+    for mode in MODES {
+        let mut cluster = Deployment::with_sales(mode, build::<original::Shop>).await;
+        for id in IDS {
+            cluster.stop(id, Stop::Killed).await;
+        }
+
+        let mut accepted = String::new();
+        for id in IDS {
+            let error = cluster.start(id, build::<edited::Shop>).await.unwrap_err();
+            let StartError::ReplayDiffers { field, build_id, .. } = error else {
+                panic!("{error}")
+            };
+            assert_eq!(field, "prices");
+            accepted = build_id;
+        }
+        for id in IDS {
+            let builder = cluster.hosts.builder::<edited::Shop>(id).accept_replay(&accepted);
+            let member = cluster.start_with(id, builder).await.unwrap();
+            cluster.members.insert(id, member);
+        }
+        assert_eq!(cluster.seats_sold(1).await, 1);
+
+        // The rollback changes history again, and the forgotten setting does not cover it.
+        cluster.stop(1, Stop::Killed).await;
+        let rollback = cluster.hosts.builder::<original::Shop>(1).accept_replay(&accepted);
+        let refused = cluster.start_with(1, rollback).await;
+        assert!(matches!(refused, Err(StartError::ReplayDiffers { .. })));
+        cluster.start(1, build::<edited::Shop>).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_rolls_back_before_its_version_is_active() {
+    for mode in MODES {
+        let mut cluster = Deployment::with_sales(mode, build::<original::Shop>).await;
+        let builds: [Build; 2] = [build::<guarded::Shop>, build::<original::Shop>];
+
+        for next in builds {
+            cluster.stop(1, Stop::Killed).await;
+            cluster.start(1, next).await.unwrap();
+            assert_eq!(cluster.seats_sold(1).await, 2);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn torn_record_is_ignored_and_replaced() {
+    for mode in MODES {
+        let mut cluster = Deployment::with_sales(mode, build::<original::Shop>).await;
+        cluster.stop(1, Stop::Graceful).await;
+        let disk = &cluster.hosts.storage[&1].disk;
+        let mut record = Vec::new();
+        disk.open(RECORD_FILE).unwrap().read_to_end(&mut record).unwrap();
+        disk.create(RECORD_FILE).unwrap().write_all(&record[..record.len() / 2]).unwrap();
+
+        cluster.start(1, build::<refactored::Shop>).await.unwrap();
+        assert_eq!(cluster.seats_sold(1).await, 2);
+
+        cluster.stop(1, Stop::Killed).await;
+        cluster.start(1, build::<edited::Shop>).await.unwrap_err();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_member_writes_no_further_record() {
+    for mode in MODES {
+        let cluster = Deployment::with_sales(mode, build::<original::Shop>).await;
+        sleep_secs(5).await;
+        let disk = &cluster.hosts.storage[&1].disk;
+
+        disk.remove(RECORD_FILE).unwrap();
+        sleep_secs(20).await;
+
+        assert!(disk.open(RECORD_FILE).is_err());
+    }
+}
+
+/// A new member has no record, so only the comparison with its peers can stop it.
+#[tokio::test(start_paused = true)]
+async fn new_member_with_an_edited_rule_stops_in_an_idle_cluster() {
+    let mut cluster = Deployment::with_sales(Mode::Strong, build::<original::Shop>).await;
+    cluster.start(4, build::<edited::Shop>).await.unwrap();
+    let Member::Strong(node) = &cluster.members[&1] else { unreachable!() };
+    node.add(4, addr(4)).await.unwrap();
+
+    eventually("node 4 stops", || cluster.members[&4].fault().is_some()).await;
+
+    assert!(cluster.members[&4].fault().unwrap().contains("in the field `prices`"));
+    assert_eq!(cluster.stopped_members(), [0; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn diverged_member_stops_within_a_minute_and_can_roll_back() {
+    for (mode, is_busy) in MODES.into_iter().flat_map(|mode| [(mode, false), (mode, true)]) {
+        println!("{mode} mode, busy: {is_busy}");
+        let mut cluster = Deployment::with_sales(mode, build::<original::Shop>).await;
+        cluster.redeploy_unchecked(3, build::<edited::Shop>).await;
+
+        if is_busy {
+            cluster.stay_busy(75).await;
+        } else {
+            sleep_secs(20).await;
+        }
+        assert_eq!(cluster.stopped_members(), [3]);
+
+        cluster.stop(3, Stop::Graceful).await;
+        cluster.start(3, build::<original::Shop>).await.unwrap();
+        assert_eq!(cluster.seats_sold(3).await, 2);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_that_all_differ_warn_and_keep_serving() {
+    for mode in MODES {
+        let mut cluster = Deployment::with_sales(mode, build::<original::Shop>).await;
+        cluster.redeploy_unchecked(2, build::<edited::Shop>).await;
+        cluster.redeploy_unchecked(3, build::<clocked::Shop>).await;
+
+        sleep_secs(20).await;
+
+        assert_eq!(cluster.stopped_members(), [0; 0]);
+        let why = cluster.members[&1].why().await.to_string();
+        assert!(why.contains("differs from that of node"), "{why}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn why_names_the_member_that_holds_back_an_upgrade() {
+    for mode in MODES {
+        let mut cluster = Deployment::with_sales(mode, build::<original::Shop>).await;
+        for id in [2, 3] {
+            cluster.stop(id, Stop::Graceful).await;
+            cluster.start(id, build::<guarded::Shop>).await.unwrap();
+        }
+        sleep_secs(15).await;
+        assert_eq!(cluster.members[&2].why().await.findings, [], "it may be in progress");
+
+        sleep_secs(50).await;
+        let why = cluster.members[&2].why().await;
+        let [finding] = &why.findings[..] else { panic!("{why}") };
+        assert_eq!(finding.cause, Cause::ReleasesDiffer);
+        assert!(finding.summary.contains("version 1 is waiting for node 1, so version 0"), "{why}");
+    }
+}
+
+/// A state whose map becomes a table in the same deployment that edits its rule.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(bound = "")]
+struct Stock<Rows: SeatRows> {
+    rows: Rows,
+    sold: u64,
+}
+
+trait SeatRows: Clone + Default + Serialize + DeserializeOwned + Send + Sync + 'static {
+    const COUNTS_AS: u64;
+    fn add(&mut self, seat: u32);
+}
+
+impl SeatRows for BTreeMap<u32, u32> {
+    const COUNTS_AS: u64 = 1;
+    fn add(&mut self, seat: u32) {
+        self.insert(seat, seat);
+    }
+}
+
+impl SeatRows for Table<u32, u32> {
+    const COUNTS_AS: u64 = 2;
+    fn add(&mut self, seat: u32) {
+        self.insert(seat, seat);
+    }
+}
+
+impl<Rows: SeatRows> StateMachine for Stock<Rows> {
+    type Command = u32;
+    type Response = ();
+    type Query = ();
+    type Answer = u64;
+
+    fn apply(&mut self, seat: u32) {
+        self.rows.add(seat);
+        self.sold += Rows::COUNTS_AS;
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.sold
+    }
+}
+
+/// Loading the snapshot imports its rows into a table file, which the old build could not open.
+#[tokio::test]
+async fn refused_migration_to_a_table_leaves_the_data_to_the_old_build() {
+    type Old = Stock<BTreeMap<u32, u32>>;
+    let dir = tempfile::tempdir().unwrap();
+    let old = real_time::single_node::<Old>(dir.path()).start().await.unwrap();
+    with_retries(async || old.handle().write_once("first", 1).await).await;
+    old.snapshot().await.unwrap();
+    with_retries(async || old.handle().write_once("second", 2).await).await;
+    old.shutdown().await;
+
+    let new = real_time::single_node::<Stock<Table<u32, u32>>>(dir.path()).start().await;
+    assert!(matches!(new, Err(StartError::ReplayDiffers { .. })), "{new:?}");
+
+    let old = real_time::single_node::<Old>(dir.path()).start().await.unwrap();
+    assert_eq!(with_retries(async || old.handle().read(()).await).await, 2);
+    old.shutdown().await;
+}
