@@ -3,6 +3,8 @@
 use std::{
     collections::BTreeMap,
     io::{Read, Write},
+    path::Path,
+    process::Command,
     time::Duration,
 };
 
@@ -555,4 +557,56 @@ async fn refused_migration_to_a_table_leaves_the_data_to_the_old_build() {
     let old = real_time::single_node::<Old>(dir.path()).start().await.unwrap();
     assert_eq!(with_retries(async || old.handle().read(()).await).await, 2);
     old.shutdown().await;
+}
+
+/// Starts a single node on real files, and returns how many seats it has sold after a purchase.
+async fn run_on_files<S: StateMachine>(
+    mode: Mode,
+    dir: &Path,
+    seat: u32,
+) -> Result<usize, StartError> {
+    let builder = real_time::single_node::<S>(dir.join(format!("recorded-{mode}")));
+    let member = match mode {
+        Mode::Strong => Member::Strong(builder.start().await?.spoken_to_as()),
+        Mode::Eventual => Member::Eventual(builder.start_eventual().await?.spoken_to_as()),
+    };
+
+    let buy = original::Buy { seat, discount: 10 };
+    with_retries(async || member.handle().write(buy.clone()).await).await.ok();
+    eventually("the write is final", || !member.has_tentative_writes()).await;
+    let sold = with_retries(async || member.handle().read(()).await).await;
+    member.shutdown().await;
+    Ok(sold)
+}
+
+/// With `SIXBELLS_KEEP`, also saves this build's fixture in that directory.
+#[tokio::test]
+async fn recorded_state_of_every_release_is_checked() {
+    const FIXTURE: &str = "recorded.tar.gz";
+    let tar = |flags: &str, file: &Path, dir: &Path| {
+        let mut tar = Command::new("tar");
+        tar.arg(flags).arg(file).arg("-C").arg(dir).arg(".");
+        assert!(tar.status().unwrap().success());
+    };
+    if let Ok(kept) = std::env::var("SIXBELLS_KEEP") {
+        let dir = tempfile::tempdir().unwrap();
+        for (mode, seat) in MODES.into_iter().flat_map(|mode| [(mode, 1), (mode, 2)]) {
+            run_on_files::<original::Shop>(mode, dir.path(), seat).await.unwrap();
+        }
+        tar("czf", &Path::new(&kept).join(FIXTURE), dir.path());
+    }
+
+    let releases = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data"));
+    let files = releases.unwrap().map(|release| release.unwrap().path().join(FIXTURE));
+    let files: Vec<_> = files.filter(|file| file.is_file()).collect();
+    assert!(!files.is_empty());
+
+    for (file, mode) in files.iter().flat_map(|file| MODES.map(|mode| (file, mode))) {
+        let dir = tempfile::tempdir().unwrap();
+        tar("xzf", file, dir.path());
+
+        let refused = run_on_files::<edited::Shop>(mode, dir.path(), 3).await;
+        assert!(matches!(refused, Err(StartError::ReplayDiffers { .. })), "{refused:?}");
+        assert_eq!(run_on_files::<reworded::Shop>(mode, dir.path(), 3).await.unwrap(), 2);
+    }
 }
