@@ -1,8 +1,12 @@
 //! Request validation and admission control.
 //!
-//! At most `Config::in_flight_max` requests and `Config::in_flight_bytes_max` bytes (rounded up to
-//! whole KiB) are in flight. Excess requests are rejected immediately, because queueing them would
-//! only make every caller time out. The error is [definite](Error::is_definite).
+//! At most `Config::in_flight_max` writes and `Config::in_flight_bytes_max` bytes (rounded up to
+//! whole KiB) are in flight. Excess requests are rejected immediately, with a
+//! [definite](Error::is_definite) error. Reads have the same limits, but their own permits, so that
+//! waiting writes cannot crowd them out.
+//!
+//! These limits bound memory. In strong mode, the leader's proposal queue also bounds the time that
+//! a write waits.
 //!
 //! A command is also validated before it is proposed, because every member must be able to apply it
 //! once it is in the log. It is checked against the [`ClusterVersion`]: the encoding and the
@@ -36,10 +40,8 @@ use crate::{
 /// A node's limits on incoming commands and queries.
 #[derive(Debug)]
 pub(crate) struct Admission {
-    /// One permit per in-flight request.
-    request_limit: ConcurrencyLimit,
-    /// One permit per KiB of in-flight payload.
-    kib_limit: ConcurrencyLimit,
+    writes: Limits,
+    reads: Limits,
     command_bytes_max: usize,
     /// The limit on client sessions. It is copied into proposals, so that all members evict the
     /// same sessions even if their configurations differ.
@@ -53,6 +55,24 @@ pub(crate) struct Admission {
     shard: Option<Shard>,
 }
 
+/// The limits on one class of requests.
+#[derive(Debug)]
+struct Limits {
+    /// One permit per in-flight request.
+    requests: ConcurrencyLimit,
+    /// One permit per KiB of in-flight payload.
+    kib: ConcurrencyLimit,
+}
+
+impl Limits {
+    fn new(config: &Config) -> Self {
+        Self {
+            requests: ConcurrencyLimit::new(config.in_flight_max),
+            kib: ConcurrencyLimit::new(kib(config.in_flight_bytes_max)),
+        }
+    }
+}
+
 /// The capacity held by an admitted request, released on drop.
 #[derive(Debug)]
 pub(crate) struct AdmissionPermit<'a> {
@@ -63,8 +83,8 @@ pub(crate) struct AdmissionPermit<'a> {
 impl Admission {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
-            request_limit: ConcurrencyLimit::new(config.in_flight_max),
-            kib_limit: ConcurrencyLimit::new(kib(config.in_flight_bytes_max)),
+            writes: Limits::new(config),
+            reads: Limits::new(config),
             command_bytes_max: config.command_bytes_max,
             sessions_max: config.sessions_max,
             keys_max: config.keys_max,
@@ -185,7 +205,7 @@ impl Admission {
 
     /// The number of requests in flight.
     pub(crate) fn in_flight(&self) -> usize {
-        self.request_limit.in_use()
+        self.writes.requests.in_use() + self.reads.requests.in_use()
     }
 
     /// The total number of requests rejected because of overload.
@@ -193,14 +213,28 @@ impl Admission {
         self.rejected_count.load(Relaxed)
     }
 
-    /// Reserves capacity for one request with a payload of `bytes`, or fails with `Overloaded`.
+    /// Counts a request that was admitted, and then rejected because of overload.
+    pub(crate) fn count_rejection(&self) {
+        self.rejected_count.fetch_add(1, Relaxed);
+    }
+
+    /// Reserves capacity for one write with a payload of `bytes`, or fails with `Overloaded`.
     pub(crate) fn admit(&self, bytes: usize) -> Result<AdmissionPermit<'_>, Error> {
+        self.acquire(&self.writes, bytes)
+    }
+
+    /// Like [`admit`](Self::admit), for a read.
+    pub(crate) fn admit_read(&self, bytes: usize) -> Result<AdmissionPermit<'_>, Error> {
+        self.acquire(&self.reads, bytes)
+    }
+
+    fn acquire<'a>(&self, limits: &'a Limits, bytes: usize) -> Result<AdmissionPermit<'a>, Error> {
         let reject = |resource: &'static str| {
-            self.rejected_count.fetch_add(1, Relaxed);
+            self.count_rejection();
             overloaded(resource, format!("too many {resource} in flight"))
         };
-        let request = self.request_limit.try_acquire(1).ok_or_else(|| reject("requests"))?;
-        let kib = self.kib_limit.try_acquire(kib(bytes)).ok_or_else(|| reject("bytes"))?;
+        let request = limits.requests.try_acquire(1).ok_or_else(|| reject("requests"))?;
+        let kib = limits.kib.try_acquire(kib(bytes)).ok_or_else(|| reject("bytes"))?;
         Ok(AdmissionPermit { _request: request, _kib: kib })
     }
 }
@@ -244,6 +278,7 @@ mod tests {
         assert!(refused.is_definite() && refused.to_string().contains("bytes"), "{refused}");
         let _second = admission.admit(1).unwrap();
         assert!(admission.admit(0).unwrap_err().to_string().contains("requests"));
+        admission.admit_read(3_000).unwrap();
         drop(first);
         admission.admit(2_000).unwrap();
     }

@@ -80,13 +80,13 @@ pub struct Config {
     /// it stopped.
     pub snapshot_timeout: Duration,
 
-    /// The maximum number of in-flight requests on this node. Further requests fail with
-    /// `Overloaded`. Default: 4,096.
+    /// The maximum number of in-flight writes on this node, and separately of reads. Further
+    /// requests fail with `Overloaded`. Default: 4,096.
     #[doc(alias = "backpressure")]
     pub in_flight_max: usize,
 
-    /// The maximum total size of in-flight commands on this node. Further requests fail with
-    /// `Overloaded`. Default: 64 MiB.
+    /// The maximum total size of in-flight commands on this node, and separately of queries.
+    /// Further requests fail with `Overloaded`. Default: 64 MiB.
     ///
     /// Must be at least `command_bytes_max`.
     pub in_flight_bytes_max: usize,

@@ -147,7 +147,7 @@ impl<R: Runtime> ReadService<R> {
             let Some(missing) = missing else { return Ok(()) };
             if permit.is_none() {
                 // Waiting requests count towards the in-flight limit, with a size of 0 bytes.
-                permit = Some(self.admission.admit(0)?);
+                permit = Some(self.admission.admit_read(0)?);
             }
             if R::timeout_at(deadline, exchanged).await.is_err() {
                 return Err(Error::NotYet(missing));

@@ -109,7 +109,7 @@ impl<R: Runtime> ReadService<R> {
     ) -> Result<T, Error> {
         require_runtime::<R>()?;
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
-        let _permit = self.admission.admit(bytes)?;
+        let _permit = self.admission.admit_read(bytes)?;
         loop {
             match self.read_after_barrier(request_id, deadline, &run_query).await {
                 Ok(result) => return result,
@@ -157,7 +157,7 @@ impl<R: Runtime> ReadService<R> {
         {
             return Ok(result);
         }
-        let _permit = self.admission.admit(query.len())?;
+        let _permit = self.admission.admit_read(query.len())?;
         let started = self.read_clocks();
         let result = self.query_after_barrier(request_id, query, deadline).await?;
         self.staleness.mark_fresh(started);
@@ -385,7 +385,7 @@ impl<R: Runtime> ReadService<R> {
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
         self.admission.validate_query(query, self.ctx.state.version())?;
-        let _permit = self.admission.admit(query.len())?;
+        let _permit = self.admission.admit_read(query.len())?;
         self.query_after_barrier(request_id, query, deadline).await
     }
 
@@ -411,7 +411,7 @@ impl<R: Runtime> ReadService<R> {
             requests.iter().map(|request| request.remaining).max().unwrap_or_default();
         let (mut callers, queries) = pending::admit_batch::<R, _>(requests, |query, _| {
             self.admission.validate_query(&query, self.ctx.state.version())?;
-            let permit = self.admission.admit(query.len())?;
+            let permit = self.admission.admit_read(query.len())?;
             Ok((query, permit))
         });
 
@@ -487,7 +487,7 @@ impl<R: Runtime> ReadService<R> {
         spawn::<R>(async move {
             let result = async {
                 // The caller's admission permit cannot move into this task, so take a new one.
-                let _permit = reads.admission.admit(query.len())?;
+                let _permit = reads.admission.admit_read(query.len())?;
                 #[cfg(any(test, feature = "plant"))]
                 reads.simulate_query_cost(id).await;
                 let read = reads

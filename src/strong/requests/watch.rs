@@ -177,7 +177,7 @@ impl<R: Runtime> WatchService<R> {
     ) -> Result<Option<WatchEvent>, Error> {
         self.admission.validate_query(&query, self.ctx.state.version())?;
         let Some(cursor) = cursor else {
-            let _permit = self.admission.admit(query.len())?;
+            let _permit = self.admission.admit_read(query.len())?;
             let evaluate = |lock: QueryLock<'_, R>| lock.query_for_watch(&query, &|_| true);
             let (cursor, query_result) =
                 self.reads.read_after_barrier(request_id, deadline, evaluate).await??;
