@@ -72,6 +72,11 @@ impl<R: Runtime> VersionGate<R> {
         deadline: R::Instant,
     ) -> Result<ClusterVersion, Error> {
         let _guard = self.version_lock.lock().await;
+        // The callers that waited for the lock must not each run a barrier in turn.
+        if let Some(version) = self.ctx.state.version() {
+            return Ok(version);
+        }
+
         // An earlier leader may have committed a version that this node has not applied yet.
         self.barrier.read_barrier(random_request_id::<R>(), deadline).await?;
         if let Some(version) = self.ctx.state.version() {
