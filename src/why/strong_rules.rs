@@ -666,8 +666,8 @@ fn unpromoted_learners<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = Fi
     })
 }
 
-/// Finds members that are at 90% of their in-flight limit, or whose recent rejections number at
-/// least 20 and at least 2% of the applied commands.
+/// Finds members that warn of overload, that are at 90% of their in-flight limit, or whose recent
+/// rejections number at least 20 and at least 2% of the applied commands.
 fn overload(view: &ClusterView<'_>) -> Vec<Finding> {
     let findings = view.reports.iter().filter_map(|report| {
         let recent_sum = |count: fn(&StatsSample) -> u64| {
@@ -678,9 +678,14 @@ fn overload(view: &ClusterView<'_>) -> Vec<Finding> {
         let is_nearly_full =
             report.in_flight_max > 0 && report.in_flight * 10 >= report.in_flight_max * 9;
         let has_many_rejections = rejected >= 20 && rejected * 50 >= applied;
+        let warning = report.troubles.iter().find(|warning| warning.cause == Cause::Overload);
 
-        (is_nearly_full || has_many_rejections).then(|| {
+        (warning.is_some() || is_nearly_full || has_many_rejections).then(|| {
             let Report { in_flight, in_flight_max, .. } = report;
+            let cause = match warning {
+                Some(warning) => warning.text.clone(),
+                None => format!("{in_flight} requests are in flight; the limit is {in_flight_max}"),
+            };
             finding(
                 Cause::Overload,
                 format!("Node {} is receiving more requests than it can handle.", report.status.id),
@@ -689,7 +694,7 @@ fn overload(view: &ClusterView<'_>) -> Vec<Finding> {
                         "in the last {RECENT_SECONDS} s, the node rejected {rejected} commands \
                          and applied {applied}"
                     ),
-                    format!("{in_flight} requests are in flight; the limit is {in_flight_max}"),
+                    cause,
                 ],
                 "Reduce the client load, and make sure that clients do not add their own retries \
                  on top of the library's. Also check for a slow `apply`.",

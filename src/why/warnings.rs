@@ -17,8 +17,8 @@ use crate::{
     why,
 };
 
-/// Lifetime of a warning about slow watches, a bootstrap mismatch or a copied disk, unless it is
-/// raised again.
+/// Lifetime of a warning about overload, slow watches, a bootstrap mismatch or a copied disk,
+/// unless it is raised again.
 const SHORT_TTL: Duration = Duration::from_secs(10);
 
 /// Lifetime of a warning about slow application code or repaired corruption, unless it is raised
@@ -98,6 +98,8 @@ pub(crate) enum WarningKind {
     UnsupportedTimer,
     /// Evaluating all watched queries takes seconds.
     SlowWatches,
+    /// The leader is rejecting writes, because they arrive faster than it can complete them.
+    Overload,
 }
 
 impl From<WarningKind> for why::Cause {
@@ -134,6 +136,7 @@ impl From<WarningKind> for why::Cause {
             WarningKind::Corruption => Self::DamagedDisk,
             WarningKind::TimeAhead => Self::TimeAhead,
             WarningKind::SlowWatches => Self::SlowWatches,
+            WarningKind::Overload => Self::Overload,
         }
     }
 }
@@ -302,6 +305,7 @@ impl<R: Runtime> Warnings<R> {
             let ttl = match kind {
                 WarningKind::PeerMismatch(_)
                 | WarningKind::CopiedDisk(_)
+                | WarningKind::Overload
                 | WarningKind::SlowWatches => SHORT_TTL,
                 WarningKind::SlowCode | WarningKind::Corruption => LONG_TTL,
                 _ => return true,

@@ -3,13 +3,15 @@
 //! A fast disk and loopback hide both costs. These tests run on the simulator's clock, so their
 //! results are the same on every machine. Add `--nocapture` to see them.
 //!
-//! `link_graphs` and `remedies` measure the downtime that lasting faults cost, and `eventual_merge`
-//! the work that follows a partition in eventual mode.
+//! `link_graphs` and `remedies` measure the downtime that lasting faults cost, `overload` the
+//! goodput beyond the capacity, and `eventual_merge` the work that follows a partition in eventual
+//! mode.
 
 #![cfg(test)]
 
 mod eventual_merge;
 mod link_graphs;
+mod overload;
 mod remedies;
 mod testbed;
 

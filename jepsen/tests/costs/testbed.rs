@@ -61,7 +61,7 @@ pub(crate) enum Request {
 /// The origin of requests.
 #[derive(Clone)]
 pub(crate) struct Caller {
-    host: Host,
+    pub(crate) host: Host,
     pub(crate) handle: Handle<Counter>,
 }
 

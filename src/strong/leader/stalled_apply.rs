@@ -7,15 +7,24 @@
 //! A voter must be well ahead to take over, so a command that is slow on every member causes no
 //! transfer. A slow query is no reason for one either, unless it appears to hang, because the next
 //! leader would be sent the same queries.
+//!
+//! A leader that is merely slow keeps its backlog in the proposal queue, where no voter can get
+//! ahead of it. It transfers leadership to a voter that is mostly idle meanwhile.
 
-use std::{cmp::Reverse, sync::atomic::Ordering, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
 use futures_util::future::join_all;
 
 use super::{LeaderService, handover::HandoverBackoff};
 use crate::{
     runtime::{Instant, Runtime},
-    strong::{context::cluster_view::Leader, shared::stats::apply_progress::ApplyLag},
+    strong::{
+        context::cluster_view::Leader,
+        shared::{
+            proposal_queue::{QueueState, window::Limit},
+            stats::apply_progress::ApplyLag,
+        },
+    },
     test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
@@ -28,6 +37,37 @@ const AHEAD_MAX: Duration = Duration::from_secs(10);
 
 /// How long queries may delay the leader's `apply` without causing a transfer.
 const QUERY_DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// To take over, a voter must have been found idle this many times more often than busy.
+const IDLE_CHECKS_MIN: u32 = 8;
+
+/// For each member, by how many checks it was found idle more often than busy, while writes were
+/// waiting for the leader's `apply`. A member must be twice as fast as the leader to gain on average.
+#[derive(Default)]
+struct IdleChecks(BTreeMap<u64, u32>);
+
+impl IdleChecks {
+    /// Records a check at which writes were waiting, and returns the members that may take over.
+    fn record(&mut self, lag: &ApplyLag) -> Vec<u64> {
+        // A longer delay means a long command, which a voter may just have finished a little sooner.
+        let is_leader_busy = lag.entries > 0 && lag.delay < 2 * AHEAD_MIN;
+        let mut successors = Vec::new();
+        for (node, peer) in &lag.peers {
+            let checks = self.0.entry(*node).or_default();
+            let is_idle = is_leader_busy && peer.is_current && peer.entries == 0;
+            *checks = if is_idle { *checks + 1 } else { checks.saturating_sub(1) };
+            if is_idle && *checks >= IDLE_CHECKS_MIN {
+                successors.push(*node);
+            }
+        }
+        successors
+    }
+
+    /// Records a check at which no write was waiting.
+    fn decay(&mut self) {
+        self.0.values_mut().for_each(|checks| *checks = checks.saturating_sub(1));
+    }
+}
 
 /// Returns the members that are far enough ahead to take over, the furthest first.
 fn successors(lag: &ApplyLag) -> Vec<u64> {
@@ -46,9 +86,14 @@ impl<R: Runtime> LeaderService<R> {
     pub(in crate::strong) async fn stalled_apply_loop(&self) {
         let mut backoff = HandoverBackoff::<R>::new();
         let mut excused_until = R::Instant::now();
+        let mut idle_checks = IdleChecks::default();
         loop {
             R::sleep(CHECK_INTERVAL).await;
             let lag = self.ctx.apply_lag();
+            let is_holding = self.proposals.state() == QueueState::Held(Limit::Commands);
+            if !is_holding {
+                idle_checks.decay();
+            }
 
             // Let a query finish, and allow time to apply the entries that have waited for it.
             if self.ctx.state.waits_for_readers.load(Ordering::Relaxed) {
@@ -58,7 +103,7 @@ impl<R: Runtime> LeaderService<R> {
                 continue;
             }
 
-            if lag.delay < CHECK_INTERVAL
+            if (lag.delay < CHECK_INTERVAL && !is_holding)
                 || !matches!(self.ctx.leader(), Leader::Local)
                 || !backoff.has_elapsed()
                 // Injected bug `NoStalledHandover`: never give up leadership.
@@ -68,9 +113,13 @@ impl<R: Runtime> LeaderService<R> {
             {
                 continue;
             }
+
             self.probe_voters().await;
-            for successor in successors(&self.ctx.apply_lag()) {
+            let lag = self.ctx.apply_lag();
+            let idle = if is_holding { idle_checks.record(&lag) } else { Vec::new() };
+            for successor in successors(&lag).into_iter().chain(idle) {
                 if self.hand_over(successor, "`apply` is behind", &mut backoff).await {
+                    idle_checks = IdleChecks::default();
                     break;
                 }
             }
@@ -111,5 +160,24 @@ mod tests {
         assert_eq!(successors_at(3, &[(2, 2), (3, 2), (4, 1)]), [3, 2]);
         assert!(successors_at(12, &[(2, 3), (3, 0)]).is_empty());
         assert_eq!(successors_at(600, &[(2, 10), (3, 9)]), [2]);
+    }
+
+    /// Node 2 is always idle, and node 3 at every other check.
+    #[test]
+    fn idle_successor_must_be_mostly_idle_while_the_leader_makes_progress() {
+        let successors_after = |checks: u64, delay_secs| {
+            let mut idle_checks = IdleChecks::default();
+            let peer = |entries| PeerLag { entries, is_current: true, ..PeerLag::default() };
+            let results = (0..checks).map(|check| {
+                let peers = BTreeMap::from([(2, peer(0)), (3, peer(check % 2))]);
+                let delay = Duration::from_secs(delay_secs);
+                idle_checks.record(&ApplyLag { entries: 1, delay, peers, ..ApplyLag::default() })
+            });
+            results.last().unwrap()
+        };
+
+        assert!(successors_after(7, 0).is_empty());
+        assert_eq!(successors_after(99, 0), [2]);
+        assert!(successors_after(99, 60).is_empty());
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod inflight_dedup;
 pub(super) mod propose;
 pub(super) mod read;
 mod running_queries;
+mod shedding;
 pub(super) mod staleness;
 pub(super) mod watch;
 pub(super) mod watch_registry;

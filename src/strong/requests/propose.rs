@@ -9,7 +9,8 @@
 //! pipelined when an fsync and a round trip take longer than that. It also means that a leader
 //! without a quorum keeps submitting batches, which openraft rejects with a definite error. If
 //! tables change faster than they can be checkpointed, the task pauses after each batch to apply
-//! backpressure.
+//! backpressure. While the queue holds proposals back, the task [sheds](super::shedding) those that
+//! have waited too long.
 //!
 //! # Invariants
 //!
@@ -21,14 +22,17 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use openraft::{
     alias::CommittedLeaderIdOf, async_runtime::watch::WatchReceiver, errors::ClientWriteError,
     raft::ClientWriteResult,
 };
 use tokio::sync::oneshot;
 
-use super::inflight_dedup::{InflightDedup, RetryKey};
+use super::{
+    inflight_dedup::{InflightDedup, RetryKey},
+    shedding::Shedder,
+};
 use crate::{
     admission::{
         Admission, AdmissionPermit,
@@ -58,7 +62,10 @@ use crate::{
         schemas::SchemaChecker,
         shared::{
             decode::decode_error,
-            proposal_queue::{InflightBatch, ProposalQueue, QueueState, Timestamp, WriteResult},
+            proposal_queue::{
+                InflightBatch, ProposalQueue, QueueState, Timestamp, WriteResult,
+                window::{entry_commands_max, hold_time_max},
+            },
             stats::flight_recorder::EntryStep,
         },
         upgrade::VersionGate,
@@ -109,8 +116,12 @@ impl<R: Runtime> Proposer<R> {
     /// Hands batches of queued proposals to openraft until the node closes.
     pub(in crate::strong) async fn propose_loop(&self) {
         let mut flush_at = R::Instant::now();
+        let mut shedder = Shedder::new(&self.ctx, &self.proposals);
+        let window = &self.ctx.stats.apply_window;
         loop {
-            while let Some(inflight) = self.proposals.next_batch(R::Instant::now() >= flush_at) {
+            while let Some(inflight) =
+                self.proposals.next_batch(R::Instant::now() >= flush_at, window.commands())
+            {
                 // Stamp the entry with the replicated cluster time. The slow path may first
                 // have to poll the members' clocks.
                 let time = match self.clock_sync.try_next_timestamp() {
@@ -123,6 +134,7 @@ impl<R: Runtime> Proposer<R> {
                 let delay = self.ctx.compaction.throttle.batch_delay(self.ctx.stats.now_us());
                 if !delay.is_zero() {
                     R::sleep(delay).await;
+                    shedder.on_throttled();
                 }
                 flush_at = R::Instant::now() + BATCH_DELAY_MAX;
             }
@@ -130,6 +142,9 @@ impl<R: Runtime> Proposer<R> {
             let changed = self.proposals.changed.notified();
             match self.proposals.state() {
                 QueueState::Waiting => drop(R::timeout_at(flush_at, changed).await),
+                QueueState::Held(limit) => {
+                    drop(R::timeout_at(shedder.on_held(limit), changed).await);
+                }
                 QueueState::Empty => changed.await,
                 QueueState::Closed => return,
             }
@@ -155,13 +170,10 @@ impl<R: Runtime> Proposer<R> {
         let on_complete = move |result| {
             let write_result = to_write_result::<R>(result);
             if let Ok((LogId { index, .. }, _)) = &write_result {
+                let now_us = stats.now_us();
                 stats.record_span(EntryStep::Queued, *index..=*index, arrived_us, proposed_us);
-                stats.record_span(
-                    EntryStep::Proposed,
-                    *index..=*index,
-                    proposed_us,
-                    stats.now_us(),
-                );
+                stats.record_span(EntryStep::Proposed, *index..=*index, proposed_us, now_us);
+                inflight.latency = Some(Duration::from_micros(now_us.saturating_sub(proposed_us)));
             }
             inflight.complete(write_result);
         };
@@ -260,12 +272,9 @@ impl<R: Runtime> Proposer<R> {
     ) {
         metric::PROPOSALS.add(proposals.len() as u64);
         let mut retry_keys: Vec<_> = proposals.iter().map(RetryKey::of).collect();
-        let (submission, mut receiver) = self.proposals.enqueue(
-            proposals,
-            Timestamp::IfEnabled,
-            term_guard,
-            self.ctx.stats.to_uptime_us(started),
-        );
+        let deadline = callers.iter().flatten().map(|caller| caller.deadline).max();
+        let (submission, mut receiver) =
+            self.enqueue(proposals, term_guard, started, deadline.unwrap_or(started));
 
         let mut timed_out = Vec::new();
         let on_timeout = |caller_index: usize, caller: AdmittedRequest<'a, _, A>| {
@@ -313,17 +322,34 @@ impl<R: Runtime> Proposer<R> {
     ) -> Result<Vec<Outcome>, Error> {
         let started = R::Instant::now();
         metric::PROPOSALS.add(proposals.len() as u64);
-        let result = R::timeout_at(
-            deadline,
-            self.proposals.submit(proposals, self.ctx.stats.to_uptime_us(started)),
-        )
-        .await;
+        let (_, receiver) = self.enqueue(proposals, None, started, deadline);
+        let result = R::timeout_at(deadline, receiver).await;
         self.record_commit_latency(started);
         let result = result.map_or_else(
             |_elapsed| Err(timeout_outcome_unknown()),
             |result| self.ctx.result_or_stopped(result),
         );
         result.map(|(_, outcomes)| outcomes).inspect_err(|error| self.record_failed_proposal(error))
+    }
+
+    /// Queues a submission that is rejected if it cannot reach Raft well before `deadline`.
+    fn enqueue(
+        &self,
+        proposals: Vec<Proposal>,
+        term_guard: Option<&TermGuard>,
+        started: R::Instant,
+        deadline: R::Instant,
+    ) -> (u64, oneshot::Receiver<WriteResult>) {
+        let arrived_us = self.ctx.stats.to_uptime_us(started);
+        let hold_time = hold_time_max(deadline.saturating_duration_since(started));
+        let expires_us = self.ctx.stats.to_uptime_us(started + hold_time);
+        self.proposals.enqueue(
+            proposals,
+            Timestamp::IfEnabled,
+            term_guard,
+            arrived_us,
+            Some(expires_us),
+        )
     }
 
     fn decode_and_admit(
@@ -401,6 +427,8 @@ impl<R: Runtime> Proposer<R> {
         metric::PROPOSALS_FAILED.add_labelled(&[("reason", reason)], 1);
         if !error.is_definite() {
             self.ctx.stats.record_unknown_outcome();
+        } else if matches!(error, Error::Overloaded(_)) {
+            self.admission.count_rejection();
         }
     }
 
@@ -441,8 +469,9 @@ impl<R: Runtime> Proposer<R> {
         self.propose(None, proposal, deadline).await.map_err(rpc::stopped_as_unknown)
     }
 
-    /// Handles independent proposals that arrived together. They share a log entry, but each has
-    /// its own deadline and response. For several commands from one caller, see `propose_many`.
+    /// Handles independent proposals that arrived together. They share a log entry unless `apply`
+    /// is slow, but each has its own deadline and response. For several commands from one caller,
+    /// see `propose_many`.
     pub(in crate::strong) async fn handle_propose_batch(self: &Arc<Self>, requests: Vec<Request>) {
         let started = R::Instant::now();
         let running = self.ctx.ensure_running().map_err(rpc::stopped_as_not_leader);
@@ -458,16 +487,23 @@ impl<R: Runtime> Proposer<R> {
             if remaining.is_zero() { Err(timeout_not_proposed()) } else { Ok(admitted) }
         });
 
-        if !proposals.is_empty() {
-            self.submit_and_wait(None, &mut callers, proposals, started, |caller, outcome| {
-                // Proposals that reject a reused key are never batched.
-                caller.reply(
-                    &outcome
-                        .and_then(|outcome| outcome.for_caller(false))
-                        .map_err(rpc::stopped_as_unknown),
-                );
-            })
-            .await;
+        let respond = |caller: AdmittedRequest<'_, _>, outcome: Result<Outcome, Error>| {
+            // Proposals that reject a reused key are never batched.
+            let outcome = outcome.and_then(|outcome| outcome.for_caller(false));
+            caller.reply(&outcome.map_err(rpc::stopped_as_unknown));
+        };
+
+        let entry_max = entry_commands_max(self.ctx.stats.apply_window.commands());
+        if proposals.len() > entry_max {
+            // A submission is never split, so a large one would overfill the window.
+            let mut proposals = proposals.into_iter();
+            let parts = callers.chunks_mut(entry_max).map(|callers| {
+                let part = proposals.by_ref().take(callers.len()).collect();
+                self.submit_and_wait(None, callers, part, started, respond)
+            });
+            join_all(parts.collect::<Vec<_>>()).await;
+        } else if !proposals.is_empty() {
+            self.submit_and_wait(None, &mut callers, proposals, started, respond).await;
         }
     }
 

@@ -683,6 +683,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         let mut applied_range = None;
         let mut commands = 0;
         let mut slice_start = R::Instant::now();
+        let mut entry_start = slice_start;
 
         while let Some((mut entry, responder)) = entries.try_next().await? {
             let id = log_id_from_raft::<R>(&entry.log_id);
@@ -775,6 +776,10 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                     dirty_bytes,
                     self.shared.stats.now_us(),
                 );
+                let now = R::Instant::now();
+                self.shared.stats.apply_window.record(count_commands(&outcomes), now - entry_start);
+                entry_start = now;
+
                 let time = self.state.cluster_time().unwrap_or_default();
                 self.shared.change_buffer.push(id.index, time, batch, outcomes, duplicates);
 
@@ -782,7 +787,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 if self.shared.compaction.unapplied.is_full() {
                     Box::pin(self.load_offered_snapshot(id)).await?;
                 }
-                if R::Instant::now() - slice_start >= TIME_SLICE {
+                if now - slice_start >= TIME_SLICE {
                     // One call may work off a long backlog, so report the progress as it is made.
                     self.record_applied(
                         applied_range.take(),
@@ -854,6 +859,12 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
     ) -> Result<Option<SnapshotOf<TypeConfig<R>, SnapshotFile>>, io::Error> {
         self.current_snapshot().map(to_snapshot::<R>).transpose()
     }
+}
+
+/// Counts the outcomes that belong to commands of the application.
+fn count_commands(outcomes: &[Outcome]) -> usize {
+    let is_internal = |outcome: &Outcome| matches!(outcome, Outcome::NoResult | Outcome::Opened(_));
+    outcomes.iter().filter(|outcome| !is_internal(outcome)).count()
 }
 
 /// Counts the duplicates that were the library's own retries. Duplicates with an idempotency key

@@ -6,18 +6,26 @@
 //! If no batch is in flight, the next one is released immediately, so a lone proposal never waits.
 //! Otherwise it is released when the in-flight batches have been applied, when it is full, or when
 //! the caller forces a flush. Batches therefore grow with the load, and many proposals share one
-//! fsync and one round trip. Admission and timeouts are the caller's job.
+//! fsync and one round trip.
+//!
+//! Raft gets only a [`Window`] of work, and the queue *holds* the rest. A held submission has not
+//! been logged, so it fails with a definite `Overloaded` when it expires.
 //!
 //! # Invariants
 //!
 //! - Proposals are logged in submission order, and a submission is never split.
 //! - A submission is proposed once, or it fails. If it may have been logged, the error is
 //!   indefinite.
+//! - A submission without a command of the application is never rejected because of overload.
 
-use std::{collections::VecDeque, mem, sync::Arc};
+pub(in crate::strong) mod window;
+
+use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, oneshot};
 
+use self::window::{Limit, Window, Work, entry_commands_max};
+use super::stats::apply_window::WORK_MAX;
 use crate::{
     command::{
         applier::Outcome,
@@ -25,7 +33,7 @@ use crate::{
         proposal::{Proposal, ProposalKind},
         version::ClusterVersion,
     },
-    error::Error,
+    error::{Error, overloaded},
     handle::leadership::TermGuard,
     runtime::sync::{Mutex, MutexGuard},
     types::{ids::LogId, time::Time},
@@ -48,8 +56,8 @@ pub(crate) struct ProposalQueue {
 #[derive(Debug, Default)]
 struct ProposalQueueInner {
     waiting: VecDeque<Submission>,
-    /// The total size of the waiting proposals.
-    waiting_bytes: usize,
+    waiting_work: Work,
+    window: Window,
     /// The total number of submissions so far.
     submission_count: u64,
     /// Whether the last batch ended only because the next submission requires a different term. The
@@ -58,6 +66,19 @@ struct ProposalQueueInner {
     /// The number of batches that were proposed and have no result yet.
     batches_in_flight: usize,
     closed: bool,
+}
+
+impl ProposalQueueInner {
+    fn push_back(&mut self, submission: Submission) {
+        self.waiting_work += submission.work;
+        self.waiting.push_back(submission);
+    }
+
+    fn pop_front(&mut self) -> Option<Submission> {
+        let first = self.waiting.pop_front()?;
+        self.waiting_work -= first.work;
+        Some(first)
+    }
 }
 
 /// When the entry of a submission gets a timestamp.
@@ -70,8 +91,11 @@ pub(in crate::strong) enum Timestamp {
 }
 
 /// Whether the queue has submissions to hand out.
+#[derive(Debug, PartialEq, Eq)]
 pub(in crate::strong) enum QueueState {
     Waiting,
+    /// The first submission must wait for room in the window.
+    Held(Limit),
     Empty,
     Closed,
 }
@@ -79,8 +103,12 @@ pub(in crate::strong) enum QueueState {
 /// Proposals that were submitted together and go into the same entry.
 #[derive(Debug)]
 struct Submission {
+    /// The position among all submissions, from 1.
+    number: u64,
     proposals: Vec<Proposal>,
-    bytes: usize,
+    work: Work,
+    /// When to reject the submission if it is still held. `None` if it is never rejected.
+    expires_us: Option<u64>,
     timestamp: Timestamp,
     /// If set, the proposals are appended only if this node is the leader in this term.
     required_term: Option<u64>,
@@ -94,6 +122,11 @@ struct Submission {
 pub(in crate::strong) struct InflightBatch {
     queue: Arc<ProposalQueue>,
     submissions: Vec<Submission>,
+    work: Work,
+    /// The size of this batch and of those that were in flight before it.
+    pipeline_bytes: usize,
+    /// How long the batch took to commit and apply, once it has.
+    pub(in crate::strong) latency: Option<Duration>,
     /// Precedes the submissions in the entry. See
     /// [`reserve_tick_position`](Self::reserve_tick_position).
     no_op: Option<Proposal>,
@@ -107,7 +140,7 @@ impl ProposalQueue {
         proposals: Vec<Proposal>,
         arrived_us: u64,
     ) -> oneshot::Receiver<WriteResult> {
-        let (_, receiver) = self.enqueue(proposals, Timestamp::IfEnabled, None, arrived_us);
+        let (_, receiver) = self.enqueue(proposals, Timestamp::IfEnabled, None, arrived_us, None);
         receiver
     }
 
@@ -118,7 +151,7 @@ impl ProposalQueue {
         proposals: Vec<Proposal>,
         arrived_us: u64,
     ) -> oneshot::Receiver<WriteResult> {
-        let (_, receiver) = self.enqueue(proposals, Timestamp::Always, None, arrived_us);
+        let (_, receiver) = self.enqueue(proposals, Timestamp::Always, None, arrived_us, None);
         receiver
     }
 
@@ -130,20 +163,24 @@ impl ProposalQueue {
         arrived_us: u64,
     ) -> oneshot::Receiver<WriteResult> {
         let (_, receiver) =
-            self.enqueue(vec![proposal], Timestamp::Always, Some(term_guard), arrived_us);
+            self.enqueue(vec![proposal], Timestamp::Always, Some(term_guard), arrived_us, None);
         receiver
     }
 
     /// Queues a submission. Returns its number, for [`was_dequeued`](Self::was_dequeued), and the
     /// receiver for its result. `term_guard` is set if the submission comes from a leader task.
+    /// With `expires_us`, the submission may be rejected because of overload.
     pub(in crate::strong) fn enqueue(
         &self,
         proposals: Vec<Proposal>,
         timestamp: Timestamp,
         term_guard: Option<&TermGuard>,
         arrived_us: u64,
+        expires_us: Option<u64>,
     ) -> (u64, oneshot::Receiver<WriteResult>) {
-        let bytes = proposals.iter().map(|proposal| proposal.bytes().len()).sum();
+        let work = Work::of(&proposals);
+        // Opening a session costs next to nothing, and all of a client's writes wait for it.
+        let expires_us = if work.commands > 0 { expires_us } else { None };
         let (responder, receiver) = oneshot::channel();
 
         let mut queue = self.lock();
@@ -155,14 +192,22 @@ impl ProposalQueue {
             return (0, receiver);
         }
 
+        let waiting_work = queue.waiting_work;
+        if expires_us.is_some() && queue.window.sheds(waiting_work, arrived_us) {
+            drop(queue);
+            drop(responder.send(Err(backlog_error())));
+            return (0, receiver);
+        }
+
         queue.submission_count += 1;
         let submission_number = queue.submission_count;
         // If the queue is closed, the sender is dropped, which the caller sees as a shutdown.
         if !queue.closed {
-            queue.waiting_bytes += bytes;
-            queue.waiting.push_back(Submission {
+            queue.push_back(Submission {
+                number: submission_number,
                 proposals,
-                bytes,
+                work,
+                expires_us,
                 timestamp,
                 required_term: term_guard.map(|term_guard| term_guard.term),
                 arrived_us,
@@ -176,17 +221,22 @@ impl ProposalQueue {
 
     /// Whether a submission has left the queue.
     pub(in crate::strong) fn was_dequeued(&self, submission: u64) -> bool {
-        let queue = self.lock();
-        // The queue is FIFO, so the waiting submissions have the highest numbers.
-        submission + queue.waiting.len() as u64 <= queue.submission_count
+        self.lock().waiting.binary_search_by_key(&submission, |waiting| waiting.number).is_err()
     }
 
-    /// Dequeues the next batch if it is ready. With `flush`, it does not wait for in-flight
-    /// batches.
-    pub(in crate::strong) fn next_batch(self: &Arc<Self>, flush: bool) -> Option<InflightBatch> {
+    /// Dequeues the next batch if it is ready, and fits in a window of `commands_max` commands. With
+    /// `flush`, it does not wait for in-flight batches.
+    pub(in crate::strong) fn next_batch(
+        self: &Arc<Self>,
+        flush: bool,
+        commands_max: usize,
+    ) -> Option<InflightBatch> {
         let mut queue = self.lock();
+        queue.window.size.commands = commands_max;
+        let full = Work { commands: entry_commands_max(commands_max), bytes: BATCH_BYTES };
         if queue.batches_in_flight > 0
-            && queue.waiting_bytes < BATCH_BYTES
+            && queue.waiting_work.bytes < full.bytes
+            && queue.waiting_work.commands < full.commands
             && !flush
             && !queue.split_by_term
         {
@@ -195,31 +245,79 @@ impl ProposalQueue {
 
         queue.split_by_term = false;
         let mut submissions: Vec<Submission> = Vec::new();
-        let mut bytes = 0;
-        while let Some(next) = queue.waiting.front() {
+        let mut work = Work::default();
+        while let Some(next) = queue.waiting.front()
+            && queue.window.limit_for(next.work).is_none()
+        {
             if let Some(first) = submissions.first() {
                 let term_differs = next.required_term != first.required_term;
-                if term_differs || bytes + next.bytes > BATCH_BYTES {
+                let total = work + next.work;
+                if term_differs || total.bytes > full.bytes || total.commands > full.commands {
                     queue.split_by_term = term_differs;
                     break;
                 }
             }
 
-            queue.waiting_bytes -= next.bytes;
-            let next = queue.waiting.pop_front().expect("invariant: the queue is non-empty");
+            let next = queue.pop_front().expect("invariant: the queue is non-empty");
             // A caller that timed out was told that the outcome is unknown, so it is safe to drop
             // its proposals.
             if !next.responder.is_closed() {
-                bytes += next.bytes;
+                work += next.work;
+                queue.window.in_flight += next.work;
                 submissions.push(next);
             }
+        }
+        if queue.waiting.is_empty() {
+            queue.window.on_queue_drained();
         }
 
         if submissions.is_empty() {
             return None;
         }
         queue.batches_in_flight += 1;
-        Some(InflightBatch { queue: self.clone(), submissions, no_op: None })
+        Some(InflightBatch {
+            queue: self.clone(),
+            submissions,
+            work,
+            pipeline_bytes: queue.window.in_flight.bytes,
+            latency: None,
+            no_op: None,
+        })
+    }
+
+    /// Rejects the submissions that have expired, and drops those whose callers have left. Returns
+    /// whether the queue is shedding load. This visits every submission, because deadlines differ.
+    pub(in crate::strong) fn shed(&self, now_us: u64) -> bool {
+        let mut queue = self.lock();
+        let mut younger = queue.waiting_work;
+        for _ in 0..queue.waiting.len() {
+            let next = queue.pop_front().expect("invariant: the queue is non-empty");
+            younger -= next.work;
+            let is_lost =
+                next.responder.is_closed() || next.expires_us.is_some_and(|at| at <= now_us);
+            // A caller that leaves after a short wait is no sign of overload.
+            let is_overdue = next.expires_us.is_some()
+                && Duration::from_micros(now_us.saturating_sub(next.arrived_us)) >= WORK_MAX;
+
+            if is_lost && is_overdue {
+                queue.window.record_loss(next.work, now_us);
+            }
+            // Prefer the youngest writes, because remote callers cancel without telling the leader.
+            if is_lost || (is_overdue && queue.window.sheds(younger, now_us)) {
+                drop(next.responder.send(Err(backlog_error())));
+            } else {
+                queue.push_back(next);
+            }
+        }
+        queue.window.is_shedding(now_us)
+    }
+
+    /// Fails all waiting submissions with `error`, which must be definite.
+    pub(in crate::strong) fn reject_all(&self, error: &Error) {
+        let mut queue = self.lock();
+        while let Some(waiting) = queue.pop_front() {
+            drop(waiting.responder.send(Err(error.clone())));
+        }
     }
 
     /// Closes the queue and fails the waiting submissions.
@@ -227,7 +325,7 @@ impl ProposalQueue {
         let mut queue = self.lock();
         queue.closed = true;
         let waiting = mem::take(&mut queue.waiting);
-        queue.waiting_bytes = 0;
+        queue.waiting_work = Work::default();
         drop(queue);
         drop(waiting);
         self.changed.notify_one();
@@ -236,12 +334,10 @@ impl ProposalQueue {
     pub(in crate::strong) fn state(&self) -> QueueState {
         let queue = self.lock();
         if queue.closed {
-            QueueState::Closed
-        } else if queue.waiting.is_empty() {
-            QueueState::Empty
-        } else {
-            QueueState::Waiting
+            return QueueState::Closed;
         }
+        let Some(first) = queue.waiting.front() else { return QueueState::Empty };
+        queue.window.limit_for(first.work).map_or(QueueState::Waiting, QueueState::Held)
     }
 
     fn lock(&self) -> MutexGuard<'_, ProposalQueueInner> {
@@ -310,9 +406,19 @@ impl InflightBatch {
 
 impl Drop for InflightBatch {
     fn drop(&mut self) {
-        self.queue.lock().batches_in_flight -= 1;
+        let mut queue = self.queue.lock();
+        queue.batches_in_flight -= 1;
+        queue.window.in_flight -= self.work;
+        if let Some(latency) = self.latency {
+            queue.window.record_commit(self.pipeline_bytes, latency);
+        }
+        drop(queue);
         self.queue.changed.notify_one();
     }
+}
+
+fn backlog_error() -> Error {
+    overloaded("backlog", "writes arrive faster than the cluster can commit and apply them")
 }
 
 #[cfg(test)]

@@ -18,20 +18,23 @@ fn request_ids(batch: &InflightBatch) -> Vec<u128> {
 
 const ID: LogId = LogId { term: 1, index: 7 };
 
+/// A window that these tests do not fill.
+const WIDE: usize = 1_000;
+
 /// A lone proposal is released immediately. Those that arrive while it is in flight form one batch.
 #[test]
 fn waiting_proposals_are_batched_in_order() {
     let queue = Arc::new(ProposalQueue::default());
     let mut lone = submit(&queue, &[1]);
-    let first = queue.next_batch(false).unwrap();
+    let first = queue.next_batch(false, WIDE).unwrap();
     let (mut pair, mut last) = (submit(&queue, &[3, 4]), submit(&queue, &[5]));
-    assert!(queue.next_batch(false).is_none(), "a batch is in flight");
+    assert!(queue.next_batch(false, WIDE).is_none(), "a batch is in flight");
     assert_eq!(request_ids(&first), [1]);
     first.complete(Ok((ID, vec![Outcome::Opened(1)])));
-    let rest = queue.next_batch(false).unwrap();
+    let rest = queue.next_batch(false, WIDE).unwrap();
     assert_eq!(request_ids(&rest), [3, 4, 5]);
     let mut flushed = submit(&queue, &[6]);
-    let early = queue.next_batch(true).unwrap();
+    let early = queue.next_batch(true, WIDE).unwrap();
     assert_eq!(request_ids(&early), [6], "a flush does not wait");
     rest.complete(Ok((ID, (3..6).map(Outcome::Opened).collect())));
     let opened = |numbers: &[u64]| numbers.iter().copied().map(Outcome::Opened).collect::<Vec<_>>();
@@ -49,17 +52,17 @@ fn submission_is_never_split_and_full_batch_does_not_wait() {
     let _receivers: Vec<_> = (0..4).map(|n| queue.submit(vec![proposal(n, half)], 0)).collect();
     let mut in_flight = Vec::new();
     for n in 0..3 {
-        let full = queue.next_batch(false).unwrap();
+        let full = queue.next_batch(false, WIDE).unwrap();
         assert_eq!(request_ids(&full), [n], "two do not fit");
         in_flight.push(full);
     }
-    assert!(queue.next_batch(false).is_none(), "the remainder is not a full batch");
-    assert_eq!(request_ids(&queue.next_batch(true).unwrap()), [3], "a flush does not wait");
+    assert!(queue.next_batch(false, WIDE).is_none(), "the remainder is not a full batch");
+    assert_eq!(request_ids(&queue.next_batch(true, WIDE).unwrap()), [3], "a flush does not wait");
     let _more_than_full = queue.submit(vec![proposal(8, half), proposal(9, half)], 0);
     drop(queue.submit(vec![proposal(10, half)], 0));
     drop(in_flight);
-    assert_eq!(request_ids(&queue.next_batch(false).unwrap()), [8, 9]);
-    assert!(queue.next_batch(true).is_none(), "an abandoned submission is dropped");
+    assert_eq!(request_ids(&queue.next_batch(false, WIDE).unwrap()), [8, 9]);
+    assert!(queue.next_batch(true, WIDE).is_none(), "an abandoned submission is dropped");
 }
 
 /// When openraft stops, it drops its batches. Callers must neither hang nor get a definite error.
@@ -67,7 +70,7 @@ fn submission_is_never_split_and_full_batch_does_not_wait() {
 fn dropped_submissions_close_their_channels() {
     let queue = Arc::new(ProposalQueue::default());
     let mut first = submit(&queue, &[1]);
-    drop(queue.next_batch(false).unwrap());
+    drop(queue.next_batch(false, WIDE).unwrap());
     assert_eq!(first.try_recv(), Err(oneshot::error::TryRecvError::Closed));
     let mut waiting = submit(&queue, &[2]);
     queue.close();
@@ -75,7 +78,7 @@ fn dropped_submissions_close_their_channels() {
     for receiver in [&mut waiting, &mut late] {
         assert_eq!(receiver.try_recv(), Err(oneshot::error::TryRecvError::Closed));
     }
-    assert!(queue.next_batch(false).is_none());
+    assert!(queue.next_batch(false, WIDE).is_none());
 }
 
 /// A leader task that has ended must not interleave its writes with those of its successor.
@@ -85,10 +88,77 @@ fn write_from_ended_leader_task_is_rejected() {
     let epoch = LeaderTaskRun::new(3);
     let term_guard = epoch.term_guard();
     let write =
-        || queue.enqueue(vec![proposal(1, 8)], Timestamp::IfEnabled, Some(&term_guard), 0).1;
+        || queue.enqueue(vec![proposal(1, 8)], Timestamp::IfEnabled, Some(&term_guard), 0, None).1;
     let mut in_time = write();
     drop(epoch);
     assert!(matches!(write().try_recv(), Ok(Err(Error::NotLeader { .. }))));
     assert!(in_time.try_recv().is_err(), "the earlier write is still queued");
-    assert_eq!(queue.next_batch(true).unwrap().required_term(), Some(3));
+    assert_eq!(queue.next_batch(true, WIDE).unwrap().required_term(), Some(3));
+}
+
+const SECOND: u64 = 1_000_000;
+
+/// Submits a command that arrives at `now_us` and expires two seconds later.
+fn write(queue: &ProposalQueue, n: u64, now_us: u64) -> oneshot::Receiver<WriteResult> {
+    let expires_us = Some(now_us + 2 * SECOND);
+    queue.enqueue(vec![proposal(n, 8)], Timestamp::IfEnabled, None, now_us, expires_us).1
+}
+
+fn is_rejected(receiver: &mut oneshot::Receiver<WriteResult>) -> bool {
+    matches!(receiver.try_recv(), Ok(Err(Error::Overloaded(_))))
+}
+
+/// Returns a queue whose window of two commands is full, and the batch that fills it.
+fn full_queue() -> (Arc<ProposalQueue>, InflightBatch) {
+    let queue = Arc::<ProposalQueue>::default();
+    let _receiver = submit(&queue, &[1, 2]);
+    let batch = queue.next_batch(true, 2).unwrap();
+    (queue, batch)
+}
+
+#[test]
+fn full_window_delays_writes_without_rejecting_them() {
+    let (queue, batch) = full_queue();
+    let mut writes: Vec<_> = (3..100).map(|n| write(&queue, n, 0)).collect();
+
+    assert!(queue.next_batch(true, 2).is_none());
+    assert_eq!(queue.state(), QueueState::Held(Limit::Commands));
+    assert!(!queue.shed(SECOND) && !writes.iter_mut().any(is_rejected));
+
+    drop(batch);
+    assert_eq!(request_ids(&queue.next_batch(false, 2).unwrap()), [3]);
+}
+
+#[test]
+fn write_expires_behind_one_that_has_more_time() {
+    let (queue, _batch) = full_queue();
+    let enqueue = |n, expires_us| {
+        queue.enqueue(vec![proposal(n, 8)], Timestamp::IfEnabled, None, 0, Some(expires_us))
+    };
+    let (patient, _receiver) = enqueue(3, 9 * SECOND);
+    let (hasty, mut receiver) = enqueue(4, SECOND);
+
+    assert!(!queue.shed(SECOND), "one expiry proves no overload");
+
+    assert!(is_rejected(&mut receiver));
+    assert!(queue.was_dequeued(hasty) && !queue.was_dequeued(patient));
+}
+
+#[test]
+fn shedding_keeps_one_window_of_writes_and_all_internal_proposals() {
+    let (queue, _batch) = full_queue();
+    let open = || {
+        let open = Proposal::new(9, ProposalKind::OpenSession { sessions_max: 1 }, &[]);
+        queue.enqueue(vec![open], Timestamp::IfEnabled, None, 0, Some(0)).1
+    };
+    let mut internal = vec![open(), queue.submit_timestamped(Vec::new(), 0)];
+    let mut writes = [0, 0, SECOND, SECOND, SECOND].map(|now_us| write(&queue, 3, now_us));
+
+    assert!(queue.shed(2 * SECOND));
+    internal.push(open());
+
+    assert_eq!(writes.each_mut().map(is_rejected), [true, true, true, false, false]);
+    assert!(is_rejected(&mut write(&queue, 4, 2 * SECOND)));
+    assert!(!internal.iter_mut().any(is_rejected));
+    assert!(!is_rejected(&mut write(&queue, 5, 3 * SECOND)), "shedding has ended");
 }

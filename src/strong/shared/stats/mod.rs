@@ -9,6 +9,7 @@
 //! separate; see [`metric`](crate::telemetry::metric).
 
 pub(in crate::strong) mod apply_progress;
+pub(in crate::strong) mod apply_window;
 pub(in crate::strong) mod flight_recorder;
 mod index_ages;
 pub(in crate::strong) mod lag;
@@ -32,6 +33,7 @@ use tokio::sync::Notify;
 
 use self::{
     apply_progress::ApplyProgress,
+    apply_window::ApplyWindow,
     flight_recorder::{EntrySpan, EntryStep, FlightRecorder},
     lag::LagTracker,
     replaying_peers::ReplayingPeers,
@@ -94,6 +96,7 @@ pub(crate) struct NodeStats<R: Runtime> {
     pub(in crate::strong) lag: LagTracker,
     pub(in crate::strong) replaying_peers: ReplayingPeers,
     pub(in crate::strong) apply_progress: ApplyProgress,
+    pub(in crate::strong) apply_window: ApplyWindow,
     /// Notified after each time slice within a long run of applied entries.
     pub(in crate::strong) slice_applied: Notify,
 }
@@ -156,6 +159,7 @@ impl<R: Runtime> NodeStats<R> {
             lag: LagTracker::default(),
             replaying_peers: ReplayingPeers::default(),
             apply_progress: ApplyProgress::default(),
+            apply_window: ApplyWindow::default(),
             slice_applied: Notify::new(),
         }
     }

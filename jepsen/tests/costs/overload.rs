@@ -1,0 +1,315 @@
+//! A cluster that is offered more than it can take keeps its goodput, rejects the excess with
+//! definite errors, and recovers as soon as the load drops.
+//!
+//! The load is open-loop: writes start on schedule, however slowly the cluster responds.
+
+use std::{cell::Cell, collections::BTreeMap, ops::Range, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::{join, join_all};
+use sixbells::{Config, Error, plant::set_apply_cost_hook, runtime::AsyncRuntime, why::Cause};
+use sixbells_jepsen::{
+    nemesis::Link,
+    sim::{SimRuntime, world},
+};
+
+use crate::{
+    LAN, WRITE, ms,
+    testbed::{Caller, Request, Testbed, run_on, simulate},
+};
+
+/// How long the cluster has to adapt to a change of load.
+const SETTLE: Duration = ms(5_000);
+const OVERLOAD: Duration = ms(8_000);
+
+thread_local! {
+    /// The duration of one `apply` call, on nodes 1 to 3.
+    static COSTS: Cell<[Duration; 3]> = Cell::default();
+}
+
+fn set_costs(costs: [Duration; 3]) {
+    COSTS.set(costs);
+    set_apply_cost_hook(Some(|node| COSTS.get()[usize::try_from(node).unwrap() - 1]));
+}
+
+/// Makes every node apply `capacity` commands per second.
+fn set_capacity(capacity: u32) {
+    set_costs([ms(1_000) / capacity; 3]);
+}
+
+/// What each call writes.
+#[derive(Clone, Copy)]
+struct Writes {
+    /// More than one command makes it a `write_many`.
+    commands: u32,
+    bytes: usize,
+    /// When the caller cancels the call.
+    patience: Option<Duration>,
+}
+
+const SINGLE: Writes = Writes { commands: 1, bytes: 16, patience: None };
+
+/// One command's time span and result, which is `None` if it was cancelled.
+struct Sample {
+    span: Range<Duration>,
+    result: Option<Result<u64, Error>>,
+}
+
+impl Writes {
+    fn send(self, caller: &Caller) -> impl Future<Output = Vec<Sample>> + use<> {
+        let handle = caller.handle.clone();
+        run_on(caller.host, async move {
+            let started = world::now();
+            let commands = vec![Bytes::from(vec![0; self.bytes]); self.commands as usize];
+            let patience = self.patience.unwrap_or(ms(60_000));
+            let results = SimRuntime::timeout(patience, handle.write_many(commands)).await;
+            let mut results = results.unwrap_or_default().into_iter();
+            let sample = |_| Sample { span: started..world::now(), result: results.next() };
+            (0..self.commands).map(sample).collect()
+        })
+    }
+
+    /// Starts `rate` commands per second, on each caller in turn. The inner future is their results.
+    async fn offer(
+        self,
+        callers: &[Caller],
+        rate: u32,
+        duration: Duration,
+    ) -> impl Future<Output = Vec<Sample>> + use<> {
+        let started = world::now();
+        let mut next = started;
+        let mut pending = Vec::new();
+        while next < started + duration {
+            pending.push(self.send(&callers[pending.len() % callers.len()]));
+            next += ms(1_000) * self.commands / rate;
+            SimRuntime::sleep(next.saturating_sub(world::now())).await;
+        }
+        async { join_all(pending).await.into_iter().flatten().collect() }
+    }
+}
+
+/// Returns a caller on each node, and a client.
+async fn all_callers(testbed: &Testbed) -> Vec<Caller> {
+    let mut callers = Vec::from(testbed.roles().map(|node| testbed.at(node)));
+    callers.push(testbed.client().await);
+    callers
+}
+
+/// Reads on every node and checks its readiness, twice per second.
+async fn assert_nodes_serve(testbed: &Testbed, duration: Duration) {
+    let end = world::now() + duration;
+    while world::now() < end {
+        for node in testbed.roles() {
+            testbed.at(node).send(Request::Read).await.unwrap();
+            let ready = world::on(node, || testbed.node(node).ready());
+            assert!(ready.is_ok(), "node {node}: {ready}");
+        }
+        SimRuntime::sleep(ms(500)).await;
+    }
+}
+
+/// Offers `factor` times the `capacity`, and then half of it.
+async fn assert_survives(
+    testbed: &Testbed,
+    callers: &[Caller],
+    writes: Writes,
+    capacity: u32,
+    factor: u32,
+) {
+    let term = testbed.term();
+    let applied_before = testbed.at(1).handle.read(());
+    let applied_before = run_on(1, applied_before).await.unwrap();
+    let started = world::now();
+
+    let load = async {
+        let overload = writes.offer(callers, factor * capacity, OVERLOAD).await;
+        let settling = writes.offer(callers, capacity / 2, SETTLE).await;
+        let recovered = Writes { commands: 1, ..writes }.offer(callers, capacity / 2, ms(500));
+        let recovered = recovered.await.await;
+        ([overload.await, settling.await], recovered)
+    };
+    let ((samples, recovered), ()) = join(load, assert_nodes_serve(testbed, OVERLOAD)).await;
+
+    let mut counts = BTreeMap::<&str, u32>::new();
+    for Sample { span, result } in samples.iter().flatten().chain(&recovered) {
+        let outcome = match result {
+            Some(Ok(_)) if (SETTLE..OVERLOAD).contains(&(span.end - started)) => "goodput",
+            Some(Ok(_)) => "other successes",
+            Some(Err(Error::Overloaded(_))) => "rejected",
+            Some(Err(error)) => {
+                assert!(!error.is_definite(), "{error}");
+                "unknown"
+            }
+            None => "cancelled",
+        };
+        *counts.entry(outcome).or_default() += 1;
+    }
+    println!("{factor} times {capacity} writes/s: {counts:?}");
+    let count = |outcome| counts.get(outcome).copied().unwrap_or(0);
+    let goodput = f64::from(count("goodput")) / (OVERLOAD - SETTLE).as_secs_f64();
+    assert!(goodput >= 0.8 * f64::from(capacity), "goodput: {goodput:.0} writes/s");
+    assert!(99 * count("unknown") <= count("rejected"), "{counts:?}");
+
+    for Sample { span, result } in recovered {
+        assert!(matches!(result, Some(Ok(_))), "no recovery: {result:?}");
+        assert!(span.end - span.start <= ms(250), "no recovery: {span:?}");
+    }
+    assert_eq!(testbed.term(), term);
+
+    let applied = run_on(1, testbed.at(1).handle.read(())).await.unwrap() - applied_before;
+    let succeeded = u64::from(count("goodput") + count("other successes"));
+    let in_doubt = u64::from(count("unknown") + count("cancelled"));
+    assert!((succeeded..=succeeded + in_doubt).contains(&applied), "{applied} were applied");
+}
+
+fn assert_survives_slow_apply(writes: Writes, capacity: u32, factor: u32) {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let callers = all_callers(testbed).await;
+        set_capacity(capacity);
+        assert_survives(testbed, &callers, writes, capacity, factor).await;
+    });
+}
+
+#[test]
+fn twice_a_capacity_of_40() {
+    assert_survives_slow_apply(SINGLE, 40, 2);
+}
+
+#[test]
+fn ten_times_a_capacity_of_40() {
+    assert_survives_slow_apply(SINGLE, 40, 10);
+}
+
+#[test]
+fn twice_a_capacity_of_400() {
+    assert_survives_slow_apply(SINGLE, 400, 2);
+}
+
+#[test]
+fn ten_times_a_capacity_of_400() {
+    assert_survives_slow_apply(SINGLE, 400, 10);
+}
+
+#[test]
+fn overload_by_write_many() {
+    assert_survives_slow_apply(Writes { commands: 16, ..SINGLE }, 40, 10);
+}
+
+#[test]
+fn overload_by_callers_that_cancel() {
+    assert_survives_slow_apply(Writes { patience: Some(ms(1_000)), ..SINGLE }, 40, 10);
+}
+
+#[test]
+fn overload_by_a_sudden_slowdown() {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let callers = all_callers(testbed).await;
+        SINGLE.offer(&callers, 400, ms(1_000)).await.await;
+
+        set_capacity(40);
+        assert_survives(testbed, &callers, SINGLE, 40, 10).await;
+    });
+}
+
+#[test]
+fn overload_of_a_thin_link() {
+    const BYTES: u32 = 20_000;
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let [leader, followers @ ..] = testbed.roles();
+        let callers = [testbed.at(leader), testbed.client().await];
+        let links = followers.map(|to| Link { from: leader, to });
+        testbed.network.limit_bandwidth(&links, (40 * BYTES).try_into().unwrap(), ms(3_600_000));
+
+        let writes = Writes { bytes: BYTES as usize, ..SINGLE };
+        assert_survives(testbed, &callers, writes, 40, 4).await;
+    });
+}
+
+/// The transport delivers the writes of a burst together, but they must not enter the log together.
+#[test]
+fn burst_on_one_connection_leaves_no_outcome_unknown() {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let client = testbed.client().await;
+        set_capacity(20);
+        client.send(WRITE).await.unwrap();
+
+        let results = join_all((0..400).map(|_| client.send(WRITE))).await;
+
+        assert!(results.iter().flatten().count() >= 50);
+        for error in results.iter().filter_map(|result| result.as_ref().err()) {
+            assert!(matches!(error, Error::Overloaded(_)), "{error}");
+        }
+    });
+}
+
+#[test]
+fn slow_command_and_election_below_capacity_fail_no_write() {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let [leader, follower, _] = testbed.roles();
+        let callers = [testbed.at(follower), testbed.client().await];
+        set_capacity(40);
+
+        let faults = async {
+            SimRuntime::sleep(ms(500)).await;
+            set_capacity(1);
+            // One caller that gives up is no reason to reject the others.
+            SimRuntime::sleep(ms(500)).await;
+            Writes { patience: Some(ms(450)), ..SINGLE }.send(&testbed.at(leader)).await;
+            set_capacity(40);
+
+            SimRuntime::sleep(ms(4_000)).await;
+            testbed.kill(leader);
+        };
+        let (samples, ()) = join(SINGLE.offer(&callers, 32, ms(9_000)), faults).await;
+
+        for Sample { span, result } in samples.await {
+            assert!(matches!(result, Some(Ok(_))), "{span:?}: {result:?}");
+        }
+    });
+}
+
+#[test]
+fn leader_that_alone_is_slow_hands_over_before_writes_fail() {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let [leader, ..] = testbed.roles();
+        let callers = all_callers(testbed).await;
+        set_costs([1, 2, 3].map(|node| if node == leader { ms(25) } else { Duration::ZERO }));
+
+        for Sample { span, result } in SINGLE.offer(&callers, 80, ms(6_000)).await.await {
+            assert!(matches!(result, Some(Ok(_))), "{span:?}: {result:?}");
+        }
+        assert_ne!(testbed.roles()[0], leader);
+    });
+}
+
+#[test]
+fn waiting_writes_leave_room_for_reads() {
+    simulate(1, LAN, Config { in_flight_max: 8, ..Config::default() }, async |testbed| {
+        let leader = testbed.at(testbed.roles()[0]);
+        set_capacity(40);
+
+        let writes = join_all((0..8).map(|_| leader.send(WRITE)));
+        SimRuntime::sleep(ms(10)).await;
+
+        leader.send(Request::Read).await.unwrap();
+        assert!(writes.await.iter().all(Result::is_ok));
+    });
+}
+
+#[test]
+fn why_reports_rejections_beside_their_cause() {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let [_, follower, _] = testbed.roles();
+        set_capacity(40);
+        drop(SINGLE.offer(&[testbed.at(follower)], 200, SETTLE).await);
+
+        let node = testbed.node(follower);
+        let why = run_on(follower, async move { node.why().await }).await;
+
+        let [finding] = &why.findings[..] else { panic!("{why}") };
+        let evidence = finding.evidence.join("\n");
+        assert_eq!(finding.cause, Cause::Overload, "{why}");
+        assert!(evidence.contains("rejected") && !evidence.contains("rejected 0"), "{why}");
+        assert!(evidence.contains("`apply` takes about 25ms per command"), "{why}");
+    });
+}

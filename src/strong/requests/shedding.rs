@@ -1,0 +1,75 @@
+//! Sweeps the proposal queue while it holds writes back, and warns operators of an overload.
+
+use std::time::Duration;
+
+use crate::{
+    error::Error,
+    runtime::{Instant, Runtime},
+    strong::{
+        context::{NodeContext, cluster_view::Leader},
+        shared::proposal_queue::{ProposalQueue, window::Limit},
+    },
+    why::warnings::WarningKind,
+};
+
+/// The time between sweeps, each of which visits every waiting submission.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Removes the submissions that should wait no longer.
+pub(super) struct Shedder<'a, R: Runtime> {
+    ctx: &'a NodeContext<R>,
+    proposals: &'a ProposalQueue,
+    next_sweep_at: R::Instant,
+}
+
+impl<'a, R: Runtime> Shedder<'a, R> {
+    pub(super) fn new(ctx: &'a NodeContext<R>, proposals: &'a ProposalQueue) -> Self {
+        Self { ctx, proposals, next_sweep_at: R::Instant::now() }
+    }
+
+    /// Sweeps a queue that waits for `limit`, if that is due. Returns when to call again.
+    pub(super) fn on_held(&mut self, limit: Limit) -> R::Instant {
+        if !self.try_start_sweep() {
+            return self.next_sweep_at;
+        }
+
+        if self.ctx.live_leader() != Some(self.ctx.identity.node) {
+            // The batches in flight may never make room, so send the callers to the next leader.
+            let leader = match self.ctx.leader() {
+                Leader::Remote(id, member) => Some((id, member.addr)),
+                Leader::Local | Leader::Unknown => None,
+            };
+            self.proposals.reject_all(&Error::NotLeader { leader });
+        } else if self.proposals.shed(self.ctx.stats.now_us()) {
+            self.warn(&match (limit, self.ctx.stats.apply_window.limiting_cost()) {
+                (Limit::Commands, Some(cost)) => {
+                    format!("`apply` takes about {cost:.0?} per command")
+                }
+                (Limit::Commands, None) => "earlier writes are slow to commit or apply".into(),
+                (Limit::Bytes, _) => "their size exceeds the network or disk bandwidth".into(),
+            });
+        }
+        self.next_sweep_at
+    }
+
+    /// Sweeps a queue that has waited for a table checkpoint, if that is due.
+    pub(super) fn on_throttled(&mut self) {
+        if self.try_start_sweep() && self.proposals.shed(self.ctx.stats.now_us()) {
+            self.warn("they change tables faster than checkpoints can save them");
+        }
+    }
+
+    fn try_start_sweep(&mut self) -> bool {
+        let now = R::Instant::now();
+        let is_due = now >= self.next_sweep_at;
+        if is_due {
+            self.next_sweep_at = now + SWEEP_INTERVAL;
+        }
+        is_due
+    }
+
+    fn warn(&self, cause: &str) {
+        let text = format!("the leader is rejecting excess writes, because {cause}");
+        self.ctx.warnings.raise(WarningKind::Overload, text);
+    }
+}

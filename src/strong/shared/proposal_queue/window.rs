@@ -1,0 +1,195 @@
+//! Decides how much work Raft may have, and when the leader is overloaded.
+//!
+//! The [`Window`] has two limits. The one in commands follows the speed of `apply`; see
+//! [`ApplyWindow`](crate::strong::shared::stats::apply_window::ApplyWindow). The one in bytes
+//! follows the rate at which entries commit, which a thin link or a slow disk limits.
+//!
+//! Both are estimates, so a full window only delays writes. An overload is proven once a window's
+//! worth of delayed writes has expired or been cancelled without the queue draining. The leader
+//! then *sheds* load: it keeps one window waiting, and rejects the rest at once. A stall or a burst
+//! that clears in time therefore causes no rejection.
+
+use std::{
+    ops::{Add, AddAssign, SubAssign},
+    time::Duration,
+};
+
+use crate::{command::proposal::Proposal, strong::shared::stats::apply_window::WORK_MAX};
+
+/// How long the bytes in the window take to commit. This includes the fsync and the round trip, so
+/// it is far above both, or they would close the window.
+const COMMIT_TIME_MAX: Duration = Duration::from_secs(1);
+
+const INITIAL_BYTES: usize = 1 << 20;
+const BYTES_MIN: usize = 1 << 18;
+
+/// How many entries share a window, so that some replicate while another is applied.
+const ENTRIES_PER_WINDOW: usize = 4;
+
+/// How long shedding continues after the last rejection, in microseconds.
+const SHEDDING_US: u64 = 1_000_000;
+
+/// An amount of proposals.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Work {
+    /// The number of proposals that reach the application's `apply`.
+    pub(super) commands: usize,
+    pub(super) bytes: usize,
+}
+
+impl Work {
+    pub(super) fn of(proposals: &[Proposal]) -> Self {
+        Self {
+            commands: proposals.iter().filter(|proposal| !proposal.command().is_empty()).count(),
+            bytes: proposals.iter().map(|proposal| proposal.bytes().len()).sum(),
+        }
+    }
+}
+
+impl Add for Work {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { commands: self.commands + other.commands, bytes: self.bytes + other.bytes }
+    }
+}
+
+impl AddAssign for Work {
+    fn add_assign(&mut self, other: Self) {
+        *self = *self + other;
+    }
+}
+
+impl SubAssign for Work {
+    fn sub_assign(&mut self, other: Self) {
+        self.commands -= other.commands;
+        self.bytes -= other.bytes;
+    }
+}
+
+/// The limit of the window that holds a submission back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::strong) enum Limit {
+    Commands,
+    Bytes,
+}
+
+/// The work that Raft has, and may have. Times are microseconds of uptime.
+#[derive(Debug)]
+pub(super) struct Window {
+    pub(super) size: Work,
+    pub(super) in_flight: Work,
+    /// The work that has waited in vain since the queue was last empty.
+    lost: Work,
+    shedding_until_us: u64,
+}
+
+impl Default for Window {
+    fn default() -> Self {
+        Self {
+            size: Work { commands: usize::MAX, bytes: INITIAL_BYTES },
+            in_flight: Work::default(),
+            lost: Work::default(),
+            shedding_until_us: 0,
+        }
+    }
+}
+
+impl Window {
+    /// Returns the limit that `next` must wait for. Work that exceeds the whole window goes alone.
+    pub(super) fn limit_for(&self, next: Work) -> Option<Limit> {
+        let total = self.in_flight + next;
+        if self.in_flight.commands == 0 || next.commands == 0 {
+            None
+        } else if total.commands > self.size.commands {
+            Some(Limit::Commands)
+        } else if total.bytes > self.size.bytes {
+            Some(Limit::Bytes)
+        } else {
+            None
+        }
+    }
+
+    /// Records that an entry took `latency` to commit and apply. `bytes` were in flight when it was
+    /// proposed, including its own.
+    pub(super) fn record_commit(&mut self, bytes: usize, latency: Duration) {
+        // The latency of a few bytes says nothing about bandwidth.
+        if bytes < BYTES_MIN / 2 {
+            return;
+        }
+        let fits = bytes as u128 * COMMIT_TIME_MAX.as_micros() / latency.as_micros().max(1);
+        // Limit the growth, because a rate limiter may let a short burst through at full speed.
+        let ceiling = self.size.bytes.max(4 * bytes);
+        self.size.bytes = usize::try_from(fits).unwrap_or(usize::MAX).clamp(BYTES_MIN, ceiling);
+    }
+
+    /// Records that `work` has expired or was cancelled after it was held for long.
+    pub(super) fn record_loss(&mut self, work: Work, now_us: u64) {
+        self.lost += work;
+        if self.is_filled_by(self.lost) {
+            self.shedding_until_us = now_us + SHEDDING_US;
+        }
+    }
+
+    pub(super) fn on_queue_drained(&mut self) {
+        self.lost = Work::default();
+    }
+
+    pub(super) fn is_shedding(&self, now_us: u64) -> bool {
+        now_us < self.shedding_until_us
+    }
+
+    /// Decides whether to reject a submission because `others` are waiting too. Each rejection
+    /// prolongs the shedding.
+    pub(super) fn sheds(&mut self, others: Work, now_us: u64) -> bool {
+        let sheds = self.is_shedding(now_us) && self.is_filled_by(others);
+        if sheds {
+            self.shedding_until_us = now_us + SHEDDING_US;
+        }
+        sheds
+    }
+
+    /// Whether `work` keeps the cluster busy for [`WORK_MAX`].
+    fn is_filled_by(&self, work: Work) -> bool {
+        const SHARE: usize = (COMMIT_TIME_MAX.as_millis() / WORK_MAX.as_millis()) as usize;
+        work.commands >= self.size.commands || work.bytes >= self.size.bytes / SHARE
+    }
+}
+
+/// The most commands that should share an entry, given a window of `commands`.
+pub(in crate::strong) fn entry_commands_max(commands: usize) -> usize {
+    commands.div_ceil(ENTRIES_PER_WINDOW)
+}
+
+/// How long a write that has `time` left may be held: for half of it, or less if the rest would be
+/// too short to get through a full window.
+pub(in crate::strong) fn hold_time_max(time: Duration) -> Duration {
+    time.saturating_sub(2 * WORK_MAX).clamp(time / 8, time / 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn byte_limit_follows_bandwidth_but_not_latency() {
+        let mut window = Window::default();
+        let mut commit = |bytes, millis| {
+            window.record_commit(bytes, Duration::from_millis(millis));
+            window.size.bytes
+        };
+
+        assert_eq!(commit(1_000, 3_000), MIB, "a small entry on a slow disk");
+        assert_eq!([commit(MIB, 85), commit(4 * MIB, 85)], [4 * MIB, 16 * MIB], "a long link");
+        assert_eq!(commit(16 * MIB, 2_000), 8 * MIB, "a thin link");
+        assert_eq!(commit(MIB, 60_000), BYTES_MIN);
+    }
+
+    #[test]
+    fn write_keeps_time_to_get_through_the_window() {
+        let hold_ms = |millis| hold_time_max(Duration::from_millis(millis)).as_millis();
+        assert_eq!([5_000, 1_000, 700, 400, 0].map(hold_ms), [2_500, 500, 200, 50, 0]);
+    }
+}

@@ -1,0 +1,86 @@
+//! Estimates how many commands the leader may have in Raft at once.
+//!
+//! A command in the log must be applied however long that takes, whereas one in the leader's queue
+//! can still be rejected with a definite error. So Raft gets only [`WORK_MAX`] of work at a time.
+//!
+//! The estimate uses the time to apply an entry, and not the latency of writes, so that a slow
+//! fsync or a distant quorum does not shrink it. Followers measure too, so a new leader starts with
+//! an estimate.
+
+use std::{
+    sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
+
+/// How long the commands in the window take to apply.
+pub(in crate::strong) const WORK_MAX: Duration = Duration::from_millis(250);
+
+/// The window before any command has been applied.
+const INITIAL_WINDOW: usize = 16;
+
+/// One command can replicate while another is applied.
+const WINDOW_MIN: usize = 2;
+
+/// By how much each applied command may widen the window, which so quadruples per round trip.
+const GROWTH_PER_COMMAND: usize = 3;
+
+/// The number of commands that this node applies in [`WORK_MAX`].
+#[derive(Debug)]
+pub(in crate::strong) struct ApplyWindow {
+    commands: AtomicUsize,
+    /// The mean time per command in the last entry, in nanoseconds.
+    command_ns: AtomicU64,
+}
+
+impl Default for ApplyWindow {
+    fn default() -> Self {
+        Self { commands: AtomicUsize::new(INITIAL_WINDOW), command_ns: AtomicU64::new(0) }
+    }
+}
+
+impl ApplyWindow {
+    pub(in crate::strong) fn commands(&self) -> usize {
+        self.commands.load(Relaxed)
+    }
+
+    /// Records an applied entry. The window shrinks at once, but grows gradually, so that one cheap
+    /// command does not release the whole queue.
+    pub(in crate::strong) fn record(&self, commands: usize, elapsed: Duration) {
+        let Some(command_ns) = nanos(elapsed).checked_div(commands as u64) else { return };
+        let fits = usize::try_from(nanos(WORK_MAX) / command_ns.max(1)).unwrap_or(usize::MAX);
+        let grown = self.commands() + GROWTH_PER_COMMAND * commands;
+        self.commands.store(grown.min(fits).max(WINDOW_MIN), Relaxed);
+        self.command_ns.store(command_ns, Relaxed);
+    }
+
+    /// The time per command, if that is what limits the window. It is not while the window grows.
+    pub(in crate::strong) fn limiting_cost(&self) -> Option<Duration> {
+        let command_ns = self.command_ns.load(Relaxed);
+        let window_ns = command_ns.saturating_mul(self.commands() as u64);
+        (window_ns >= nanos(WORK_MAX) / 2).then(|| Duration::from_nanos(command_ns))
+    }
+}
+
+fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn window_shrinks_at_once_and_grows_with_what_was_applied() {
+        let window = ApplyWindow::default();
+        let record = |commands, millis| {
+            window.record(commands, Duration::from_millis(millis));
+            (window.commands(), window.limiting_cost().map(|cost| cost.as_millis()))
+        };
+
+        assert_eq!(record(0, 900), (16, None), "an entry without commands says nothing");
+        assert_eq!(record(16, 0), (64, None));
+        assert_eq!(record(4, 100), (10, Some(25)));
+        assert_eq!(record(1, 1), (13, None));
+        assert_eq!(record(1, 9_000), (2, Some(9_000)));
+    }
+}
