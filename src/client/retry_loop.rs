@@ -34,7 +34,7 @@ use crate::{
     command::client_session::ResendPermit,
     compat::protocol_version,
     config::mode::Mode,
-    error::{Error, expired},
+    error::{Error, expired, overloaded},
     error_code::ErrorCode,
     runtime::{Instant, Runtime},
     test_hooks::buggify::{self, BuggifyPoint},
@@ -366,6 +366,10 @@ impl<R: Runtime> ClientCore<R> {
         let message = request.message(delivery);
         let reply = self.call_monitored(to, cluster_id, message, policy, now, timeout).await;
         let reply = reply.map_err(|failure| match failure {
+            // The node is busy, so treat this like its own rejection, and not as an outage.
+            AttemptFailure::Transport(error) if error.is_backlog() => {
+                AttemptFailure::Response(overloaded("backlog", error.reason().text))
+            }
             AttemptFailure::Transport(error) if R::Instant::now() >= now + timeout => {
                 AttemptFailure::Transport(self.timeout_error(to, &error, timeout))
             }

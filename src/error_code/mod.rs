@@ -156,7 +156,8 @@ error_codes! {
     56 Repairing "repairing";
     /// The member's state machine panicked.
     57 Panicked "panicked";
-    /// In eventual mode, the member rejects writes until more of its operations are final.
+    /// In eventual mode, the member rejects writes until more of its operations are final. For a
+    /// request that was not sent, the node has yet to answer too many earlier ones.
     58 BacklogFull "backlog-full";
 }
 

@@ -159,6 +159,11 @@ impl RpcError {
         matches!(self.error, CallError::Lost { .. })
     }
 
+    /// Whether the request was not sent because the peer is busy with this caller's earlier ones.
+    pub(crate) fn is_backlog(&self) -> bool {
+        self.fact == ErrorCode::BacklogFull && !self.was_sent()
+    }
+
     /// Returns the error code and reason, without the peer's name.
     pub(crate) fn reason(self) -> CodedError {
         let (CallError::NotSent { reason, .. } | CallError::Lost { reason, .. }) = self.error;

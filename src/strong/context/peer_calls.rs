@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use super::{NodeContext, liveness::round_trip_max};
 use crate::{
     compat::protocol_version,
-    error::Error,
+    error::{Error, overloaded},
     error_code::CodedError,
     runtime::{BoxFuture, Instant, Runtime},
     status::strong::{Member, Status},
@@ -54,8 +54,15 @@ impl<R: Runtime> NodeContext<R> {
     ) -> Result<T, Error> {
         let peer = to_peer(id, member);
         let remaining = deadline - R::Instant::now();
-        let reply = self.transport.call(&peer, Lane::Client, request, remaining).await?;
-        rpc::read_reply(&reply)
+        let call =
+            self.transport.call_explained(ANY_CLUSTER_ID, &peer, Lane::Client, request, remaining);
+        match call.await {
+            Ok(reply) => rpc::read_reply(&reply),
+            Err(failure) if failure.is_backlog() => {
+                Err(overloaded("backlog", failure.reason().text))
+            }
+            Err(failure) => Err(failure.error.into()),
+        }
     }
 
     /// Fetches a member's status. Returns `None` if the member responds with an error.

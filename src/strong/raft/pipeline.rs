@@ -55,7 +55,7 @@ const IN_FLIGHT_MAX: usize = 256;
 const SERIAL_IN_FLIGHT_MAX: usize = 8;
 
 /// The most bytes in flight, as a multiple of `Config::append_bytes_max` and in total. A TCP
-/// connection serves no more than the latter at a time.
+/// connection of an older build serves no more than the latter at a time.
 const IN_FLIGHT_BATCHES_MAX: u64 = 16;
 const IN_FLIGHT_BYTES_MAX: u64 = 16 << 20;
 

@@ -30,6 +30,7 @@ mod rejections;
 mod replies;
 mod sequencer;
 mod server;
+mod slots;
 mod socket;
 mod stream;
 mod tasks;
@@ -280,7 +281,7 @@ impl TcpTransport {
             let Some(queue) = self.link(to, lane) else {
                 return Err(CallFailure::not_sent("closed", "the transport is closed"));
             };
-            match queue.enqueue(request, cluster_id, timeout) {
+            match queue.enqueue(request, lane, cluster_id, timeout) {
                 Ok(handle) if self.tasks.is_current_runtime() => return handle.reply().await,
                 // The link's timer runs on another runtime, which may be stalled, so enforce the
                 // timeout here as well.

@@ -9,14 +9,21 @@
 //! do not retain their bodies, and cancelled ones are removed. A request for one cluster is never
 //! sent to a node of another.
 //!
+//! [Metered](super::slots) requests have a queue of their own, which the others overtake. One that
+//! waits for slots for half of its time fails, because the peer could hardly finish it in time. One
+//! that is cancelled after it was sent stays until its reply or deadline, as it does on the peer.
+//!
 //! Every request ends with a reply, a timeout or a link failure. [`PendingRequests::timeout_loop`]
 //! uses a single timer, because per-request timers would almost always be cancelled without firing.
 
-use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+use std::{convert::Infallible, mem, pin::pin, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, oneshot};
 
-use super::frame_batch::FrameBatch;
+use super::{
+    frame_batch::FrameBatch,
+    slots::{METERED_SLOTS, is_metered, slots_needed},
+};
 use crate::{
     command::seq_map::SeqMap,
     error_code::{CodedError, ErrorCode},
@@ -25,7 +32,7 @@ use crate::{
         sync::{Mutex, MutexGuard},
     },
     transport::{
-        Message, cluster_ids_compatible,
+        Lane, Message, cluster_ids_compatible,
         wire::{self, Frame},
     },
 };
@@ -71,11 +78,8 @@ pub(super) struct PendingRequests {
 struct PendingRequestsState {
     /// The next call ID, which matches a reply to its request.
     next_call_id: u64,
-    /// Requests that have not been written yet, by call ID.
-    queued: SeqMap<QueuedCall>,
-    queued_bytes: usize,
-    /// Requests that await a reply, by call ID.
-    sent: SeqMap<SentCall>,
+    unmetered: Calls,
+    metered: Calls,
     /// A lower bound on all deadlines. `None` implies that there are no requests.
     next_deadline: Option<Instant>,
     /// The last connection error, while the link is backing off.
@@ -95,17 +99,34 @@ struct PendingRequestsState {
     cluster_id: u64,
 }
 
+/// The requests of one class, which are sent in order.
+#[derive(Debug, Default)]
+struct Calls {
+    /// Requests that have not been written yet, by call ID.
+    queued: SeqMap<QueuedCall>,
+    queued_bytes: usize,
+    /// Requests that await a reply, by call ID.
+    sent: SeqMap<SentCall>,
+    /// The slots that the sent requests take, if they are metered.
+    sent_slots: u32,
+}
+
 #[derive(Debug)]
 struct QueuedCall {
     message: Message,
     /// The required cluster ID, or 0 for any.
     cluster_id: u64,
+    /// The slots that the request takes, or 0 if it is not metered.
+    slots: u32,
+    /// When the request stops waiting for slots.
+    hold_until: Instant,
     deadline: Instant,
     reply_tx: ReplySender,
 }
 
 #[derive(Debug)]
 struct SentCall {
+    slots: u32,
     sent_at: Instant,
     deadline: Instant,
     reply_tx: ReplySender,
@@ -130,6 +151,16 @@ impl CallFailure {
         Self { was_sent: true, ..Self::not_sent(metric_label, reason) }
     }
 
+    /// The peer has not answered enough earlier requests for this one to be sent.
+    fn backlog() -> Self {
+        let reason = "the node has too many unanswered requests from this process";
+        Self {
+            was_sent: false,
+            metric_label: "queue_full",
+            reason: ErrorCode::BacklogFull.with_message(reason),
+        }
+    }
+
     fn unreachable(reason: CodedError) -> Self {
         Self { was_sent: false, metric_label: "unreachable", reason }
     }
@@ -151,6 +182,7 @@ impl PendingRequests {
     pub(super) fn enqueue(
         self: &Arc<Self>,
         message: Message,
+        lane: Lane,
         cluster_id: u64,
         timeout: Duration,
     ) -> Result<ReplyHandle, EnqueueError> {
@@ -164,23 +196,33 @@ impl PendingRequests {
         if !cluster_ids_compatible(state.cluster_id, cluster_id) {
             return Err(EnqueueError::Failed(CallFailure::wrong_cluster()));
         }
-        let bytes = state.queued_bytes + message.body.len();
-        if state.queued.len() >= QUEUED_MAX || bytes > QUEUED_BYTES_MAX {
-            return Err(EnqueueError::Failed(CallFailure::not_sent(
-                "queue_full",
-                "send queue full",
-            )));
-        }
 
         let call_id = state.next_call_id;
-        let timeout = timeout.min(TIMEOUT_MAX);
-        let deadline = Instant::now() + timeout;
-        let (reply_tx, reply) = oneshot::channel();
         state.next_call_id += 1;
-        state.queued_bytes = bytes;
-        state.queued.push(call_id, QueuedCall { message, cluster_id, deadline, reply_tx });
-        if state.next_deadline.is_none_or(|soonest| deadline < soonest) {
-            state.next_deadline = Some(deadline);
+        let is_metered = is_metered(lane, &message);
+        let calls = if is_metered { &mut state.metered } else { &mut state.unmetered };
+        let bytes = calls.queued_bytes + message.body.len();
+        if calls.queued.len() >= QUEUED_MAX || bytes > QUEUED_BYTES_MAX {
+            return Err(EnqueueError::Failed(if calls.is_out_of_slots() {
+                CallFailure::backlog()
+            } else {
+                CallFailure::not_sent("queue_full", "send queue full")
+            }));
+        }
+
+        let timeout = timeout.min(TIMEOUT_MAX);
+        let now = Instant::now();
+        let deadline = now + timeout;
+        let (slots, hold_until) =
+            if is_metered { (slots_needed(&message), now + timeout / 2) } else { (0, deadline) };
+        let (reply_tx, reply) = oneshot::channel();
+        calls.queued_bytes = bytes;
+        calls.queued.push(
+            call_id,
+            QueuedCall { message, cluster_id, slots, hold_until, deadline, reply_tx },
+        );
+        if state.next_deadline.is_none_or(|soonest| hold_until < soonest) {
+            state.next_deadline = Some(hold_until);
             self.deadline_changed.notify_one();
         }
         drop(state);
@@ -190,13 +232,14 @@ impl PendingRequests {
             pending: Arc::clone(self),
             call_id,
             timeout,
+            is_metered,
             reply_rx: reply,
             is_complete: false,
         })
     }
 
     pub(super) fn queued_count(&self) -> usize {
-        self.lock().queued.len()
+        self.lock().queued_count()
     }
 
     /// Makes the link connect, or restarts its idle timeout if it is connected.
@@ -208,37 +251,29 @@ impl PendingRequests {
     /// Whether a connection was requested since the last attempt to connect, or the last
     /// disconnection.
     pub(super) fn take_connection_request(&self) -> bool {
-        std::mem::take(&mut self.lock().is_connection_requested)
+        mem::take(&mut self.lock().is_connection_requested)
     }
 
     /// Whether a request is queued and at least one other is pending. More are then likely to
     /// follow, so batching is worthwhile.
     pub(super) fn is_worth_batching(&self) -> bool {
         let state = self.lock();
-        !state.queued.is_empty() && state.queued.len() + state.sent.len() > 1
+        state.queued_count() > 0 && state.queued_count() + state.sent_count() > 1
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        let state = self.lock();
-        state.queued.is_empty() && state.sent.is_empty()
+        self.lock().is_idle()
     }
 
     /// Encodes queued requests into `batch` until it is full, and marks them as sent.
     pub(super) fn drain(&self, batch: &mut FrameBatch) {
         let mut state = self.lock();
-        if state.queued.is_empty() {
+        if !state.unmetered.can_send() && !state.metered.can_send() {
             return;
         }
         let now = Instant::now();
-        while !batch.is_full()
-            && let Some((call_id, QueuedCall { message, deadline, reply_tx, .. })) =
-                state.queued.pop_first()
-        {
-            state.queued_bytes -= message.body.len();
-            let remaining = deadline.saturating_duration_since(now);
-            batch.push(Frame { call_id, remaining, message });
-            state.sent.push(call_id, SentCall { sent_at: now, deadline, reply_tx });
-        }
+        state.unmetered.drain(batch, now);
+        state.metered.drain(batch, now);
         state.silent_since.get_or_insert(now);
     }
 
@@ -257,12 +292,24 @@ impl PendingRequests {
     /// Delivers a reply. Returns `false` if the caller has stopped waiting.
     pub(super) fn deliver_reply(&self, call_id: u64, reply: Message) -> bool {
         let mut state = self.lock();
-        let sent = state.sent.remove(call_id);
-        if state.sent.is_empty() {
+        let sent = self.remove_sent(&mut state, call_id);
+        if state.sent_count() == 0 {
             state.silent_since = None;
         }
         drop(state);
         sent.is_some_and(|sent| sent.reply_tx.send(Ok(reply)).is_ok())
+    }
+
+    /// Removes a sent request, and wakes the writer if it is waiting for that request's slots.
+    fn remove_sent(&self, state: &mut PendingRequestsState, call_id: u64) -> Option<SentCall> {
+        let Some(call) = state.metered.sent.remove(call_id) else {
+            return state.unmetered.sent.remove(call_id);
+        };
+        if state.metered.is_out_of_slots() {
+            self.request_queued.notify_one();
+        }
+        state.metered.sent_slots -= call.slots;
+        Some(call)
     }
 
     /// Records a new connection to `cluster_id`, and fails requests queued for a different cluster.
@@ -270,14 +317,8 @@ impl PendingRequests {
         let mut state = self.lock();
         state.is_silent = false;
         state.cluster_id = cluster_id;
-        let mismatched = state
-            .queued
-            .iter()
-            .filter(|(_, call)| !cluster_ids_compatible(call.cluster_id, cluster_id));
-        let mismatched: Vec<u64> = mismatched.map(|(id, _)| id).collect();
-        let mismatched: Vec<_> =
-            mismatched.into_iter().filter_map(|id| state.queued.remove(id)).collect();
-        state.queued_bytes -= mismatched.iter().map(|call| call.message.body.len()).sum::<usize>();
+        let mismatched =
+            state.remove_queued_if(|call| !cluster_ids_compatible(call.cluster_id, cluster_id));
         drop(state);
         for call in mismatched {
             drop(call.reply_tx.send(Err(CallFailure::wrong_cluster())));
@@ -308,9 +349,10 @@ impl PendingRequests {
     pub(super) fn fail_sent(&self, metric_label: &'static str, reason: &str) {
         let mut state = self.lock();
         state.silent_since = None;
-        let sent = std::mem::take(&mut state.sent);
+        state.metered.sent_slots = 0;
+        let sent = [mem::take(&mut state.unmetered.sent), mem::take(&mut state.metered.sent)];
         drop(state);
-        for call in sent.into_values() {
+        for call in sent.into_iter().flat_map(SeqMap::into_values) {
             // Ignore callers that have stopped waiting.
             drop(call.reply_tx.send(Err(CallFailure::lost(metric_label, reason))));
         }
@@ -320,9 +362,9 @@ impl PendingRequests {
     pub(super) fn mark_down(&self, reason: &CodedError) {
         let mut state = self.lock();
         state.connect_error = Some(reason.clone());
-        let queued = state.take_queued();
+        let queued = state.remove_queued_if(|_| true);
         drop(state);
-        for call in queued.into_values() {
+        for call in queued {
             drop(call.reply_tx.send(Err(CallFailure::unreachable(reason.clone()))));
         }
     }
@@ -335,7 +377,7 @@ impl PendingRequests {
     /// Ends the link if no request is pending. Returns whether the link has ended.
     pub(super) fn retire_if_idle(&self) -> bool {
         let mut state = self.lock();
-        state.is_retired |= state.queued.is_empty() && state.sent.is_empty();
+        state.is_retired |= state.is_idle();
         state.is_retired
     }
 
@@ -343,9 +385,9 @@ impl PendingRequests {
     pub(super) fn close(&self, reason: &str) {
         let mut state = self.lock();
         state.is_retired = true;
-        let queued = state.take_queued();
+        let queued = state.remove_queued_if(|_| true);
         drop(state);
-        for call in queued.into_values() {
+        for call in queued {
             drop(call.reply_tx.send(Err(CallFailure::not_sent("closed", reason))));
         }
         self.fail_sent("closed", reason);
@@ -368,8 +410,17 @@ impl PendingRequests {
     fn fail_expired(&self) -> Option<Instant> {
         let mut state = self.lock();
         let now = Instant::now();
-        let queued = state.queued.iter().map(|(id, call)| (id, call.deadline));
-        let sent = state.sent.iter().map(|(id, call)| (id, call.deadline));
+        let held_too_long = if state.metered.is_out_of_slots() {
+            state.remove_queued_if(|call| call.slots > 0 && call.hold_until <= now)
+        } else {
+            Vec::new()
+        };
+
+        let queued = state.queued().map(|(id, call)| {
+            (id, if now < call.hold_until { call.hold_until } else { call.deadline })
+        });
+        let sent = state.unmetered.sent.iter().chain(state.metered.sent.iter());
+        let sent = sent.map(|(id, call)| (id, call.deadline));
         let mut expired = Vec::new();
         let mut next_deadline = None::<Instant>;
         for (id, deadline) in queued.chain(sent) {
@@ -380,6 +431,10 @@ impl PendingRequests {
         }
         state.next_deadline = next_deadline;
         drop(state);
+
+        for call in held_too_long {
+            drop(call.reply_tx.send(Err(CallFailure::backlog())));
+        }
         for id in expired {
             self.time_out(id);
         }
@@ -403,15 +458,12 @@ impl PendingRequests {
     fn abandon(&self, call_id: u64, silence_threshold: Duration) -> Option<(ReplySender, bool)> {
         let mut state = self.lock();
         let now = Instant::now();
-        let (reply_tx, sent, sent_at) =
-            match (state.queued.remove(call_id), state.sent.remove(call_id)) {
-                (Some(queued), _) => {
-                    state.queued_bytes -= queued.message.body.len();
-                    (queued.reply_tx, false, now)
-                }
-                (None, Some(sent)) => (sent.reply_tx, true, sent.sent_at),
-                (None, None) => return None,
-            };
+        let (reply_tx, sent, sent_at) = if let Some(queued) = state.remove_queued(call_id) {
+            (queued.reply_tx, false, now)
+        } else {
+            let sent = self.remove_sent(&mut state, call_id)?;
+            (sent.reply_tx, true, sent.sent_at)
+        };
 
         let is_silent = state.silent_since.is_some_and(|since| {
             since <= sent_at
@@ -427,9 +479,60 @@ impl PendingRequests {
 }
 
 impl PendingRequestsState {
-    fn take_queued(&mut self) -> SeqMap<QueuedCall> {
-        self.queued_bytes = 0;
-        std::mem::take(&mut self.queued)
+    fn queued_count(&self) -> usize {
+        self.unmetered.queued.len() + self.metered.queued.len()
+    }
+
+    fn sent_count(&self) -> usize {
+        self.unmetered.sent.len() + self.metered.sent.len()
+    }
+
+    fn is_idle(&self) -> bool {
+        self.queued_count() + self.sent_count() == 0
+    }
+
+    fn queued(&self) -> impl Iterator<Item = (u64, &QueuedCall)> {
+        self.unmetered.queued.iter().chain(self.metered.queued.iter())
+    }
+
+    fn remove_queued(&mut self, call_id: u64) -> Option<QueuedCall> {
+        self.unmetered.remove_queued(call_id).or_else(|| self.metered.remove_queued(call_id))
+    }
+
+    fn remove_queued_if(&mut self, condition: impl Fn(&QueuedCall) -> bool) -> Vec<QueuedCall> {
+        let ids: Vec<u64> =
+            self.queued().filter(|(_, call)| condition(call)).map(|(id, _)| id).collect();
+        ids.into_iter().filter_map(|id| self.remove_queued(id)).collect()
+    }
+}
+
+impl Calls {
+    fn is_out_of_slots(&self) -> bool {
+        self.sent_slots >= METERED_SLOTS
+    }
+
+    fn can_send(&self) -> bool {
+        !self.queued.is_empty() && !self.is_out_of_slots()
+    }
+
+    fn remove_queued(&mut self, call_id: u64) -> Option<QueuedCall> {
+        let call = self.queued.remove(call_id)?;
+        self.queued_bytes -= call.message.body.len();
+        Some(call)
+    }
+
+    fn drain(&mut self, batch: &mut FrameBatch, now: Instant) {
+        while !batch.is_full()
+            && !self.is_out_of_slots()
+            && let Some((call_id, call)) = self.queued.pop_first()
+        {
+            let QueuedCall { message, slots, deadline, reply_tx, .. } = call;
+            self.queued_bytes -= message.body.len();
+            self.sent_slots += slots;
+            let remaining = deadline.saturating_duration_since(now);
+            batch.push(Frame { call_id, remaining, message });
+            self.sent.push(call_id, SentCall { slots, sent_at: now, deadline, reply_tx });
+        }
     }
 }
 
@@ -441,6 +544,7 @@ pub(super) struct ReplyHandle {
     /// The request's timeout. A cancelled request marks the connection as dead only if the peer has
     /// been silent for at least this long.
     timeout: Duration,
+    is_metered: bool,
     reply_rx: oneshot::Receiver<Result<Message, CallFailure>>,
     /// Whether the request has ended, so that dropping the handle has nothing to cancel.
     is_complete: bool,
@@ -471,7 +575,13 @@ impl ReplyHandle {
 
 impl Drop for ReplyHandle {
     fn drop(&mut self) {
-        if !self.is_complete {
+        if self.is_complete {
+            return;
+        }
+        if self.is_metered {
+            // If the request was sent, it still holds its slots on the peer.
+            drop(self.pending.lock().remove_queued(self.call_id));
+        } else {
             drop(self.pending.abandon(self.call_id, self.timeout));
         }
     }

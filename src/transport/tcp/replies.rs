@@ -10,15 +10,11 @@ use tokio::{
     task::yield_now,
 };
 
-use super::{frame_batch::FrameBatch, stream::StreamError};
+use super::{frame_batch::FrameBatch, slots::SLOTS_PER_CONNECTION, stream::StreamError};
 use crate::{
     runtime::sync::{Mutex, MutexGuard},
     transport::{Message, wire::Frame},
 };
-
-/// Flow-control slots per connection. A small request takes one. By default, a client keeps fewer
-/// requests in flight, which leaves capacity to probe a slow node.
-pub(super) const SLOTS_PER_CONNECTION: u32 = 2_048;
 
 /// A reply waiting to be written.
 pub(super) struct QueuedReply {

@@ -34,8 +34,9 @@ use super::{
     preauth::{HANDSHAKES_MAX, HandshakeSlot, PendingHandshakes},
     rate_limit::{HandshakeRateLimiter, KNOWN_ADDRESS_TTL},
     rejections::{ConnectionLimit, RejectionStats},
-    replies::{QueuedReply, ReplyQueue, SLOTS_PER_CONNECTION, write_replies},
+    replies::{QueuedReply, ReplyQueue, write_replies},
     sequencer::{LaneSequencer, LaneTicket},
+    slots::{SLOTS_PER_CONNECTION, slots_needed},
     socket,
     stream::{FrameReader, StreamError},
     tasks::TaskGroup,
@@ -53,9 +54,6 @@ use crate::{
         wire::{FRAME_BYTES_MAX, Frame, FrameError, HEADER_BYTES, HELLO_BYTES_MAX},
     },
 };
-
-/// Body bytes per slot. A connection has at most 16 MiB, or one larger request, in flight.
-const SLOT_BYTES: usize = 1 << 13;
 
 /// Maximum concurrent client-lane requests, counted separately for clients and members. This is a
 /// backstop for the node's own admission control.
@@ -493,19 +491,18 @@ impl TcpServer {
                 self.dispatch(connection, &mut batch);
             }
 
-            let slots =
-                match Arc::clone(&connection.slots).try_acquire_many_owned(slots_needed(&frame)) {
-                    Ok(slots) => slots,
-                    Err(_none) => {
-                        // Dispatch the batch before waiting, because it holds slots until it is
-                        // served.
-                        self.dispatch(connection, &mut batch);
-                        connection.long_polls.on_slots_exhausted();
-                        let slots =
-                            Arc::clone(&connection.slots).acquire_many_owned(slots_needed(&frame));
-                        slots.await.map_err(|_closed| StreamError::Closed)?
-                    }
-                };
+            let needed = slots_needed(&frame.message);
+            let slots = match Arc::clone(&connection.slots).try_acquire_many_owned(needed) {
+                Ok(slots) => slots,
+                Err(_none) => {
+                    // Dispatch the batch before waiting, because it holds slots until it is
+                    // served.
+                    self.dispatch(connection, &mut batch);
+                    connection.long_polls.on_slots_exhausted();
+                    let slots = Arc::clone(&connection.slots).acquire_many_owned(needed);
+                    slots.await.map_err(|_closed| StreamError::Closed)?
+                }
+            };
 
             let AuditClass { admin_op, is_reencode } = AuditClass::from_message(&frame.message);
             let mut audited = None;
@@ -684,13 +681,6 @@ where
     let message = rpc::reply::<()>(message.request, &Err(error));
     connection.replies.push(QueuedReply { call_id, message, slots });
     Ok(())
-}
-
-/// The slots that a request takes.
-fn slots_needed(frame: &Frame) -> u32 {
-    u32::try_from(frame.message.body.len() / SLOT_BYTES + 1)
-        .unwrap_or(SLOTS_PER_CONNECTION)
-        .min(SLOTS_PER_CONNECTION)
 }
 
 fn count_rejected_connection(reason: &'static str) {

@@ -145,7 +145,7 @@ async fn watch_between_two_polls_keeps_its_turn() {
     TokioRuntime::select2(pin!(join_all(others)), pin!(absent)).await;
 }
 
-/// The node is not told that a feed was dropped, and a connection has slots for 2,048 requests.
+/// The node is not told that a feed was dropped, and a connection has slots for 4,096 requests.
 #[tokio::test]
 async fn dropped_change_feeds_do_not_stall_their_client() {
     let (mut cluster, client) = start_on_tcp().await;
@@ -154,7 +154,7 @@ async fn dropped_change_feeds_do_not_stall_their_client() {
     let position = watch.position();
 
     let churn = async {
-        for _ in 0..6 {
+        for _ in 0..11 {
             let mut feeds: Vec<_> = (0..400).map(|_| client.changes(position)).collect();
             let mut polls: Vec<_> = feeds.iter_mut().map(|feed| Box::pin(feed.next())).collect();
             assert!(polls.iter_mut().all(|poll| poll.now_or_never().is_none()));

@@ -128,7 +128,8 @@ async fn non_reading_peer_gets_backpressure() {
     assert!(TokioRuntime::timeout(SECOND, sent).await.is_err(), "sending never stopped");
     let begun = begun.load(SeqCst);
     // Slots, and what fits into the sockets' buffers on loopback.
-    assert!(begun < 3_000, "{begun} requests were served for a peer that reads nothing");
+    let expected_max = slots::SLOTS_PER_CONNECTION as usize + 1_000;
+    assert!(begun < expected_max, "{begun} requests were served for a peer that reads nothing");
 }
 
 /// A peer that stops reading is disconnected, because its replies pin memory.

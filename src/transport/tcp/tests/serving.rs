@@ -4,7 +4,10 @@ use std::sync::atomic::AtomicBool;
 
 use futures_util::future::join_all;
 
-use super::{replies::SLOTS_PER_CONNECTION, *};
+use super::{
+    slots::{METERED_SLOTS, SLOTS_PER_CONNECTION},
+    *,
+};
 use crate::transport::{Request, Turn};
 
 /// Bodies of all sizes, request IDs and deadlines arrive intact on every lane.
@@ -190,23 +193,79 @@ async fn slots_bound_in_flight_requests() {
     assert!(calls.into_iter().eq(0..u64::from(SLOTS_PER_CONNECTION + 500)));
 }
 
-/// Size counts as well as number: sixteen requests of 1 MiB fill the connection's 16 MiB.
+/// Size counts as well as number: requests of 1 MiB fill the connection's 32 MiB.
 #[tokio::test]
 async fn large_requests_take_more_slots() {
     let service = GatedService::new();
     let server = start_server(options(1), service.clone()).await;
     let (caller, to) = (client(), peer(&server));
     let calls = join_all(
-        (0..40).map(|_| caller.call(&to, Lane::Client, request(vec![0; 1 << 20]), LONG_TIMEOUT)),
+        (0..40).map(|_| caller.call(&to, Lane::Control, request(vec![0; 1 << 20]), LONG_TIMEOUT)),
     );
     let release = async {
-        eventually("as many as fit", || service.received() == 15).await;
+        eventually("as many as fit", || service.received() == 31).await;
         TokioRuntime::sleep(Duration::from_millis(50)).await;
-        assert_eq!(service.received(), 15);
+        assert_eq!(service.received(), 31);
         service.release(40);
     };
     let (replies, ()) = tokio::join!(calls, release);
     assert!(replies.iter().all(Result::is_ok));
+}
+
+/// Answers status requests at once, and passes the other requests to `gated`.
+fn with_prompt_status(gated: &Arc<GatedService>) -> Arc<dyn Service> {
+    let gated = gated.clone();
+    Arc::new(FnService(move |request: Message, remaining| match request.kind {
+        Kind::Status => echo().serve(request, remaining),
+        _ => gated.serve(request, remaining),
+    }))
+}
+
+async fn probe(caller: &TcpTransport, to: &Peer) {
+    let status = Message { kind: Kind::Status, ..request("") };
+    caller.call(to, Lane::Client, status, LONG_TIMEOUT / 4).await.unwrap();
+}
+
+#[tokio::test]
+async fn probe_overtakes_more_commands_than_the_connection_has_slots_for() {
+    for (count, bytes, sent) in [(40, 1 << 20, 16), (4_096, 1, METERED_SLOTS as usize)] {
+        let service = GatedService::new();
+        let server = start_server(options(1), with_prompt_status(&service)).await;
+        let (caller, to) = (client(), peer(&server));
+        let command = request(vec![0; bytes]);
+
+        let write = |_| caller.call(&to, Lane::Client, command.clone(), LONG_TIMEOUT);
+        let probe_and_release = async {
+            eventually("the commands arrive", || service.received() >= sent).await;
+            probe(&caller, &to).await;
+            assert_eq!(service.received(), sent);
+            service.release(count);
+        };
+
+        let (replies, ()) = tokio::join!(join_all((0..count).map(write)), probe_and_release);
+        assert!(replies.iter().all(Result::is_ok));
+    }
+}
+
+#[tokio::test]
+async fn cancelled_commands_keep_their_slots_until_they_are_answered() {
+    let service = GatedService::new();
+    let server = start_server(options(1), with_prompt_status(&service)).await;
+    let (caller, to) = (client(), peer(&server));
+    let command = request(vec![0; 1 << 20]);
+    let write = |timeout| caller.call_explained(0, &to, Lane::Client, command.clone(), timeout);
+    tokio::select! {
+        _ = join_all((0..16).map(|_| write(LONG_TIMEOUT))) => panic!("the gate is closed"),
+        () = eventually("the commands arrive", || service.received() == 16) => {}
+    }
+
+    let held = write(SECOND / 5).await.unwrap_err();
+    assert!(held.is_backlog(), "{held}");
+    probe(&caller, &to).await;
+
+    service.release(17);
+    write(LONG_TIMEOUT).await.unwrap();
+    assert_eq!(service.received(), 17);
 }
 
 /// All clients reconnect at once after a failover. Those that overflow the listen backlog would

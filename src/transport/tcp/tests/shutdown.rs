@@ -89,14 +89,15 @@ async fn no_call_is_lost_between_two_links() {
     }
 }
 
-/// A cancelled call is removed, whether or not it was sent.
+/// A cancelled call that is not metered is removed, whether or not it was sent.
 #[tokio::test]
 async fn cancelled_calls_are_removed() {
     let service = GatedService::new();
     let server = start_server(options(1), service.clone()).await;
     let (caller, to) = (client(), peer(&server));
     for _ in 0..10 {
-        let call = caller.call(&to, Lane::Client, request("x"), LONG_TIMEOUT);
+        let read = Message { kind: Kind::Read, ..request("x") };
+        let call = caller.call(&to, Lane::Client, read, LONG_TIMEOUT);
         assert!(TokioRuntime::timeout(SECOND / 20, call).await.is_err());
     }
     assert!(caller.link(&to, Lane::Client).unwrap().is_idle());
