@@ -154,7 +154,8 @@ impl Startup {
         finish_forced_recovery::<R>(&identity, &cluster_meta, &state).await?;
 
         let shared = SharedHandles::new(&self.config, snapshot.as_ref());
-        let pre_vote_guard = Arc::new(PreVoteGuard::default());
+        let pre_vote_guard =
+            Arc::new(PreVoteGuard::new(identity.node, self.log.state().vote, &self.config));
         let store =
             StateMachineStore::new(state, snapshots, snapshot, self.log.clone(), shared.clone())
                 .with_peer_fetcher(SnapshotFetcher {

@@ -141,11 +141,70 @@ fn brief_failures_to_call_the_leader_cause_no_handover() {
             testbed.network.filter(followers.map(|from| Link { from, to: leader }));
             SimRuntime::sleep(ms(1_300)).await;
             testbed.network.heal();
-            SimRuntime::sleep(ms(1_000)).await;
+            SimRuntime::sleep(ms(2_000)).await;
         }
 
         assert_eq!(testbed.term(), term);
     });
+}
+
+#[test]
+fn leader_whose_port_is_mostly_blocked_hands_over() {
+    for phase_ms in [0, 200, 400, 600] {
+        simulate(1, LAN, Config::default(), async |testbed| {
+            let [leader, followers @ ..] = testbed.roles();
+            SimRuntime::sleep(ms(phase_ms)).await;
+
+            for _ in 0..3 {
+                testbed.network.filter(followers.map(|from| Link { from, to: leader }));
+                SimRuntime::sleep(ms(2_000)).await;
+                testbed.network.heal();
+                SimRuntime::sleep(ms(400)).await;
+            }
+
+            assert_ne!(testbed.roles()[0], leader, "at a phase of {phase_ms} ms");
+        });
+    }
+}
+
+#[test]
+fn leader_in_a_crash_loop_is_replaced_for_good() {
+    for seed in 1..=4 {
+        simulate(seed, LAN, Config::default(), async |testbed| {
+            let [crashing, ..] = testbed.roles();
+            let term = testbed.term();
+
+            for _ in 0..3 {
+                testbed.kill(crashing);
+                SimRuntime::sleep(ms(100)).await;
+                testbed.start(crashing).await;
+                SimRuntime::sleep(ms(2_900)).await;
+            }
+
+            assert_ne!(testbed.roles()[0], crashing);
+            assert_eq!(testbed.term(), term + 1);
+        });
+    }
+}
+
+/// The worst case for a restart: the former leader has the longest log, and no other node can win.
+#[test]
+fn former_leader_soon_campaigns_if_no_other_node_can_win() {
+    for seed in 1..=4 {
+        simulate(seed, LAN, Config::default(), async |testbed| {
+            let [leader, follower, other] = testbed.roles();
+            testbed.kill(follower);
+            testbed.at(leader).send(WRITE).await.unwrap();
+            testbed.kill(leader);
+            testbed.kill(other);
+
+            join_all([leader, follower].map(|node| testbed.start(node))).await;
+            let delay = time_until(|| testbed.status(leader).leader == Some(leader)).await;
+
+            println!("a leader after {delay:?}");
+            assert!(delay < ms(1_500), "{delay:?}");
+        });
+    }
 }
 
 #[test]

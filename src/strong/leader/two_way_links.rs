@@ -36,18 +36,43 @@ use crate::{
 /// the transport's backoff after a brief fault.
 const HANDOVER_AFTER_TIMEOUTS: u32 = 5;
 
+/// The leader also hands over if this many of the last [`RECENT_CHECKS`] checks have failed, because
+/// a port that opens now and then passes an occasional check.
+const RECENT_FAILURES_MIN: usize = 5;
+const RECENT_CHECKS: usize = 7;
+
+/// Whether each of the leader's recent checks has failed, oldest first.
+#[derive(Default)]
+struct RecentChecks([bool; RECENT_CHECKS]);
+
+impl RecentChecks {
+    fn record(&mut self, has_failed: bool) {
+        self.0.rotate_left(1);
+        self.0[RECENT_CHECKS - 1] = has_failed;
+    }
+
+    fn have_mostly_failed(&self) -> bool {
+        self.0.iter().filter(|has_failed| **has_failed).count() >= RECENT_FAILURES_MIN
+    }
+}
+
 impl<R: Runtime> LeaderService<R> {
     /// Gives up leadership if too few voters can call this node.
     pub(in crate::strong) async fn two_way_link_loop(&self) {
         let handover_after = HANDOVER_AFTER_TIMEOUTS * self.ctx.config.election_timeout.end;
         let mut backoff = HandoverBackoff::<R>::new();
         let mut failing_since = None;
+        let mut recent = RecentChecks::default();
         loop {
             let started = R::Instant::now();
             let is_leader = self.ctx.live_leader() == Some(self.ctx.identity.node);
-            if !is_leader || self.has_two_way_quorum().await {
+            let has_failed = is_leader && !self.has_two_way_quorum().await;
+            recent.record(has_failed);
+
+            if !has_failed {
                 failing_since = None;
-            } else if failing_since.get_or_insert(started).elapsed() >= handover_after
+            } else if (failing_since.get_or_insert(started).elapsed() >= handover_after
+                || recent.have_mostly_failed())
                 && backoff.has_elapsed()
             {
                 self.hand_over_to_linked_voter(&mut backoff).await;

@@ -186,9 +186,9 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
         request: VoteRequest<TypeConfig<R>>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
-        if self.shared.pre_vote_guard.is_suppressed() {
+        if self.shared.pre_vote_guard.is_suppressed() || self.shared.pre_vote_guard.is_deferring() {
             let suppressed = AnyError::error(
-                "not starting an election, because another election is in progress",
+                "not starting an election, because another election may be in progress",
             );
             return Err(RPCError::Network(NetworkError::new(&suppressed)));
         }

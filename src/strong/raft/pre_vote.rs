@@ -1,7 +1,7 @@
 //! Additional rules for when a node campaigns and grants pre-votes.
 //!
 //! openraft decides when a node becomes a candidate, and guarantees election safety.
-//! [`PreVoteGuard`] holds a node back in two cases.
+//! [`PreVoteGuard`] holds a node back in three cases.
 //!
 //! **Against a better candidate.** A pre-vote is not exclusive, so two simultaneous candidates can
 //! both win it and then split the vote. With a 150 ms round trip, most elections end that way. So
@@ -11,6 +11,10 @@
 //!
 //! **During an election on slow disks.** A node whose vote was slow to fsync neither requests nor
 //! grants pre-votes until that election has had time to finish. See `SlowDiskElection`.
+//!
+//! **After a leader's restart.** The followers wait out its lease before they campaign, but the
+//! restarted node does not, so a node in a crash loop would win every election. It therefore lets
+//! the others campaign first. It still grants pre-votes meanwhile.
 
 use std::{
     cmp::Ordering,
@@ -22,10 +26,12 @@ use openraft::raft::VoteRequest;
 
 use super::types::{TypeConfig, log_id_from_raft};
 use crate::{
+    config::Config,
     runtime::{
         Instant, Runtime,
         sync::{Mutex, MutexGuard},
     },
+    storage::Vote,
     types::ids::LogId,
 };
 
@@ -35,6 +41,8 @@ pub(crate) struct PreVoteGuard<R: Runtime> {
     candidacy: Mutex<Option<Candidacy<R>>>,
     /// The end of the period in which pre-votes are suppressed for a slow election.
     suppressed_until: Mutex<Option<R::Instant>>,
+    /// When this node may first campaign, if it was the leader when it stopped.
+    deferred_until: Option<R::Instant>,
     /// Whether a vote request has timed out since this node last knew a leader.
     vote_timed_out: AtomicBool,
 }
@@ -68,12 +76,27 @@ impl<R: Runtime> Default for PreVoteGuard<R> {
         Self {
             candidacy: Mutex::default(),
             suppressed_until: Mutex::default(),
+            deferred_until: None,
             vote_timed_out: AtomicBool::new(false),
         }
     }
 }
 
 impl<R: Runtime> PreVoteGuard<R> {
+    /// Creates the guard of a node that starts with the saved `vote`.
+    pub(in crate::strong) fn new(node_id: u64, vote: Option<Vote>, config: &Config) -> Self {
+        let was_leader = vote.is_some_and(|vote| vote.committed && vote.voted_for == node_id);
+        // The followers campaign after the lease and an election timeout, and then need a moment.
+        let head_start = 2 * config.election_timeout.end + config.election_timeout.start / 2;
+        let deferred_until = was_leader.then(|| R::Instant::now() + head_start);
+        Self { deferred_until, ..Self::default() }
+    }
+
+    /// Whether this node still lets the others campaign first.
+    pub(super) fn is_deferring(&self) -> bool {
+        self.deferred_until.is_some_and(|until| R::Instant::now() < until)
+    }
+
     /// Keeps this node from requesting or granting pre-votes for the given duration.
     pub(super) fn suppress_for(&self, duration: Duration) {
         let mut until = self.suppressed_until.lock();
