@@ -343,6 +343,9 @@ fn report_failure(
     if let Some(scenario) = shrunk.slow.slow_member {
         println!("  first: {scenario}");
     }
+    if shrunk.slow.overload {
+        println!("  first: an overload");
+    }
     if let Some(scenario) = shrunk.large_values {
         println!("  first: {scenario}");
     }

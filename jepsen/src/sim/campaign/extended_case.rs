@@ -24,6 +24,7 @@ use crate::{
         scenarios::{
             join::JoinPlan,
             large_values::{self, LargeValues},
+            overload,
             partial_network::{self, PartialNetwork},
             slow_member::{self, SlowMember},
         },
@@ -67,10 +68,10 @@ impl Campaign {
     pub fn extended_case(&self, seed: u64, kinds: &[SlowKind]) -> ExtendedCase {
         let mut base = self.case(seed);
         let slow = match self.planted {
-            Some(bug) => SlowPlan { slow_member: bug.slow_member(), slow_steps: Vec::new() },
+            Some(bug) => SlowPlan { slow_member: bug.slow_member(), ..SlowPlan::default() },
             None => SlowPlan::draw(&base.plan, kinds, self.frame.insist),
         };
-        if slow.slow_member.is_some() {
+        if slow.slow_member.is_some() || slow.overload {
             SlowMember::tune(&mut base.plan);
         }
         let partial_network = match self.planted {
@@ -136,6 +137,7 @@ impl ExtendedCase {
         try_change(&|case| case.large_values = None);
         try_change(&|case| case.partial_network = None);
         try_change(&|case| case.slow.slow_member = None);
+        try_change(&|case| case.slow.overload = false);
         for step in &self.slow.slow_steps {
             try_change(&|case| case.slow.slow_steps.retain(|other| other != step));
         }
@@ -161,6 +163,11 @@ impl ExtraSteps<Workbench> for ExtendedCase {
             {
                 let result = slow_member::run_scenario(cluster, clients, scenario).await;
                 result.map_err(|error| format!("with {scenario}: {error}"))?;
+            }
+
+            if self.slow.overload && SlowMember::can_run(&self.base.plan) {
+                let result = overload::run_scenario(cluster, clients).await;
+                result.map_err(|error| format!("with an overload: {error}"))?;
             }
 
             if let Some(scenario) = self.large_values

@@ -24,10 +24,14 @@ pub enum SlowKind {
     Member,
     /// A node's `query` is slow, and delays `apply`. Requires strong mode and the `plant` feature.
     Query,
+    /// A scenario in which clients offer more writes than the members can apply. Requires strong
+    /// mode, three nodes and the `plant` feature.
+    Overload,
 }
 
 impl SlowKind {
-    pub(crate) const ALL: [Self; 4] = [Self::Bandwidth, Self::Apply, Self::Member, Self::Query];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Bandwidth, Self::Apply, Self::Member, Self::Query, Self::Overload];
 
     /// Returns the kinds that this build supports in `mode`.
     pub fn supported(mode: Mode) -> &'static [Self] {
@@ -49,6 +53,7 @@ impl SlowKind {
             Self::Apply => "slowdown: slow-apply",
             Self::Member => "slowdown: slow-member",
             Self::Query => "slowdown: slow-query",
+            Self::Overload => "slowdown: overload",
         }
     }
 }
@@ -96,6 +101,8 @@ pub(crate) struct SlowStep {
 pub(crate) struct SlowPlan {
     /// The scenario to run before the safety phase.
     pub(crate) slow_member: Option<SlowMember>,
+    /// Whether to run the overload scenario after it.
+    pub(crate) overload: bool,
     pub(crate) slow_steps: Vec<SlowStep>,
 }
 
@@ -105,8 +112,12 @@ impl SlowPlan {
         let rng = &mut SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x736c_6f77);
         let mut slow = Self::default();
         for kind in kinds {
-            // The scenario is rarer, because it doubles the length of a run.
-            let probability = if *kind == SlowKind::Member { 0.15 } else { 0.25 };
+            // The scenarios are rarer, because each doubles the length of a run.
+            let probability = match kind {
+                SlowKind::Member => 0.15,
+                SlowKind::Overload => 0.1,
+                SlowKind::Bandwidth | SlowKind::Apply | SlowKind::Query => 0.25,
+            };
             if !insist && !rng.random_bool(probability) {
                 continue;
             }
@@ -123,6 +134,7 @@ impl SlowPlan {
                     slow.slow_member = SlowMember::SUPPORTED.choose(rng).copied();
                 }
                 SlowKind::Member => {}
+                SlowKind::Overload => slow.overload = SlowMember::can_run(plan),
                 SlowKind::Query => {
                     slow.schedule(plan, &[300, 3_500].map(millis).map(Slowdown::SlowQuery), rng);
                 }
@@ -152,6 +164,8 @@ impl SlowPlan {
     pub(crate) fn slows_apply(&self) -> bool {
         let steps = self.slow_steps.iter().map(|step| step.slowdown);
         let mut slowdowns = steps.chain(self.slow_member.map(SlowMember::slowdown));
-        slowdowns.any(|slowdown| matches!(slowdown.kind(), SlowKind::Apply | SlowKind::Query))
+        self.overload
+            || slowdowns
+                .any(|slowdown| matches!(slowdown.kind(), SlowKind::Apply | SlowKind::Query))
     }
 }

@@ -13,6 +13,7 @@ pub(crate) mod join;
 pub(crate) mod large_values;
 pub(crate) mod lasting_faults;
 pub mod operator_fuzz;
+pub(crate) mod overload;
 pub(crate) mod partial_network;
 pub(crate) mod restore;
 pub(crate) mod rolling_upgrade;

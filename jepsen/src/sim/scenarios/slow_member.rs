@@ -311,7 +311,7 @@ impl<'a> SlowMemberRun<'a> {
     }
 }
 
-async fn wait_until_all_ready(cluster: &Cluster<Workbench>) -> Result<(), String> {
+pub(super) async fn wait_until_all_ready(cluster: &Cluster<Workbench>) -> Result<(), String> {
     for node in cluster.active_nodes() {
         let is_ready =
             async || cluster.ask(node, async |node| node.ready()).await?.is_ok().then_some(());
@@ -338,6 +338,10 @@ impl Writer {
     pub(super) fn new(clients: &mut Clients<Workbench>, nodes: &[Host]) -> Self {
         let client = clients.new_client(nodes, RoutingPolicy::Sticky);
         Self { clients: clients.clone(), process: client.host, client }
+    }
+
+    pub(super) fn host(&self) -> Host {
+        self.client.host
     }
 
     /// Returns whether the write was acknowledged.
