@@ -313,3 +313,28 @@ fn why_reports_rejections_beside_their_cause() {
         assert!(evidence.contains("`apply` takes about 25ms per command"), "{why}");
     });
 }
+
+#[test]
+fn retry_of_a_large_write_joins_the_original_unless_that_is_cancelled() {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let [leader, follower, _] = testbed.roles();
+        set_capacity(2);
+        let write = |node, key: &'static str, patience| {
+            let handle = testbed.at(node).handle;
+            run_on(node, async move {
+                SimRuntime::timeout(patience, handle.write_once(key, vec![0; 100_000].into()))
+                    .await
+                    .ok()
+            })
+        };
+
+        for (key, patience, duplicates) in [("joined", SETTLE, 0), ("cancelled", ms(200), 1)] {
+            let original = write(leader, key, patience);
+            SimRuntime::sleep(ms(100)).await;
+            let retry = write(follower, key, SETTLE).await.unwrap();
+
+            assert!(retry.is_ok() && original.await.is_none_or(|original| original == retry));
+            assert_eq!(testbed.status(leader).duplicates, duplicates, "{key}");
+        }
+    });
+}

@@ -4,8 +4,9 @@
 //! to the log, a slow disk would get even more to write, and no response would ever arrive in time.
 //! A retry therefore waits for the result of the original proposal.
 //!
-//! Only proposals whose callers timed out are tracked, and only until they complete. After that,
-//! the session table deduplicates retries.
+//! Tracking every proposal would cost throughput. So only large proposals, and those whose callers
+//! timed out, are tracked, and only until they complete. After that, the session table deduplicates
+//! retries.
 //!
 //! # Invariants
 //!
@@ -14,6 +15,7 @@
 
 use std::{
     collections::BTreeMap,
+    mem,
     sync::atomic::{AtomicBool, Ordering},
 };
 
@@ -31,6 +33,10 @@ use crate::{
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::RequestId,
 };
+
+/// The size from which a proposal is tracked from the start. Logging it twice would cost far more,
+/// and the transport delivers it alone.
+pub(super) const TRACKED_BYTES_MIN: usize = 1 << 16;
 
 type RetryResult = Result<Outcome, Error>;
 
@@ -72,10 +78,10 @@ impl RetryKey {
     }
 }
 
-/// The retries that are waiting for each timed-out request.
+/// The retries that are waiting for each tracked request.
 type RetryWaiters = BTreeMap<RetryKey, Vec<oneshot::Sender<RetryResult>>>;
 
-/// The in-flight proposals whose callers have timed out.
+/// The in-flight proposals that retries can join.
 #[derive(Debug, Default)]
 pub(crate) struct InflightDedup {
     /// Whether `requests` is non-empty. This lets nearly every command skip the lock.
@@ -83,9 +89,45 @@ pub(crate) struct InflightDedup {
     requests: Mutex<RetryWaiters>,
 }
 
+/// The tracked proposals of one submission, each with its index. If the submitter is cancelled,
+/// dropping this releases the retries, which then propose the command themselves.
+pub(super) struct Tracker<'a> {
+    dedup: &'a InflightDedup,
+    proposals: Vec<(usize, RetryKey)>,
+}
+
+impl Tracker<'_> {
+    /// Starts tracking the proposal at `index`, if it has a key.
+    pub(super) fn track(&mut self, index: usize, key: Option<RetryKey>) {
+        let Some(key) = key else { return };
+        self.dedup.track(key.clone());
+        self.proposals.push((index, key));
+    }
+
+    /// Returns the tracked proposals, which the caller must [complete](InflightDedup::complete).
+    pub(super) fn take(&mut self) -> Vec<(usize, RetryKey)> {
+        mem::take(&mut self.proposals)
+    }
+
+    pub(super) fn complete(&mut self, result: Option<&WriteResult>) {
+        if !self.proposals.is_empty() {
+            self.dedup.complete(&self.take(), result);
+        }
+    }
+}
+
+impl Drop for Tracker<'_> {
+    fn drop(&mut self) {
+        self.complete(None);
+    }
+}
+
 impl InflightDedup {
-    /// Starts tracking a request whose caller has timed out.
-    pub(super) fn track(&self, key: RetryKey) {
+    pub(super) fn new_tracker(&self) -> Tracker<'_> {
+        Tracker { dedup: self, proposals: Vec::new() }
+    }
+
+    fn track(&self, key: RetryKey) {
         self.lock().entry(key).or_default();
         self.has_requests.store(true, Ordering::Relaxed);
     }

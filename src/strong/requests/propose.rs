@@ -30,7 +30,7 @@ use openraft::{
 use tokio::sync::oneshot;
 
 use super::{
-    inflight_dedup::{InflightDedup, RetryKey},
+    inflight_dedup::{InflightDedup, RetryKey, TRACKED_BYTES_MIN},
     shedding::Shedder,
 };
 use crate::{
@@ -272,17 +272,20 @@ impl<R: Runtime> Proposer<R> {
     ) {
         metric::PROPOSALS.add(proposals.len() as u64);
         let mut retry_keys: Vec<_> = proposals.iter().map(RetryKey::of).collect();
+        let mut tracked = self.inflight_dedup.new_tracker();
+        if let [proposal] = &proposals[..]
+            && proposal.bytes().len() >= TRACKED_BYTES_MIN
+        {
+            tracked.track(0, retry_keys[0].take());
+        }
+
         let deadline = callers.iter().flatten().map(|caller| caller.deadline).max();
         let (submission, mut receiver) =
             self.enqueue(proposals, term_guard, started, deadline.unwrap_or(started));
 
-        let mut timed_out = Vec::new();
         let on_timeout = |caller_index: usize, caller: AdmittedRequest<'a, _, A>| {
             self.record_failed_proposal(&timeout_outcome_unknown());
-            if let Some(key) = retry_keys[caller_index].take() {
-                self.inflight_dedup.track(key.clone());
-                timed_out.push((caller_index, key));
-            }
+            tracked.track(caller_index, retry_keys[caller_index].take());
             respond(caller, Err(timeout_outcome_unknown()));
         };
         let received =
@@ -290,12 +293,10 @@ impl<R: Runtime> Proposer<R> {
         self.record_commit_latency(started);
 
         let Some(received) = received else {
-            return self.track_abandoned(timed_out, submission, receiver);
+            return self.track_abandoned(tracked.take(), submission, receiver);
         };
         let result = self.ctx.result_or_stopped(received);
-        if !timed_out.is_empty() {
-            self.inflight_dedup.complete(&timed_out, Some(&result));
-        }
+        tracked.complete(Some(&result));
 
         match result {
             Ok((LogId { term, index }, outcomes)) => {
@@ -454,7 +455,7 @@ impl<R: Runtime> Proposer<R> {
         });
     }
 
-    /// Whether an earlier attempt of the encoded `proposal` has timed out but may still commit.
+    /// Whether an earlier attempt of the encoded `proposal` is tracked, and may still commit.
     pub(in crate::strong) fn is_retry_of_inflight(&self, proposal: &Bytes) -> bool {
         self.inflight_dedup.contains(proposal)
     }
