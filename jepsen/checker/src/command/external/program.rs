@@ -33,7 +33,7 @@ impl Program {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .map_err(|error| format!("cannot be started: {error}"))?;
+            .map_err(|error| describe_start_failure(program, &error))?;
         let mut input = child.stdin.take().expect("standard input is piped");
         let mut output = BufReader::new(child.stdout.take().expect("standard output is piped"));
 
@@ -84,6 +84,28 @@ impl Drop for Program {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// Explains why `program` did not start. The system's error can mislead: it reports a script as
+/// missing if its interpreter is.
+fn describe_start_failure(program: &str, error: &io::Error) -> String {
+    let path = Path::new(program);
+    let is_script = path.is_file() && path.components().count() > 1;
+    let advice = match error.kind() {
+        io::ErrorKind::PermissionDenied if is_script => {
+            "make it executable with `chmod +x`, or name its interpreter, as in `python3 model.py`"
+        }
+        _ if is_script => {
+            "the file exists, so check that it starts with a `#!` line that names an installed \
+             interpreter and does not end in CRLF"
+        }
+        io::ErrorKind::NotFound if path.is_file() => "write `./` before a file in this directory",
+        io::ErrorKind::NotFound => {
+            "the first word must be a program, as no shell interprets `cd`, `~` or `NAME=value`"
+        }
+        _ => return format!("cannot be started: {error}"),
+    };
+    format!("cannot be started: {error}. Hint: {advice}")
 }
 
 /// Writes a request and reads one line, which is empty at the end of the output.
@@ -137,5 +159,20 @@ mod tests {
         let words = split_words(r#" python3  "my models\q.py" --name='a "b"' '' "#).unwrap();
         assert_eq!(words, ["python3", r"my models\q.py", r#"--name=a "b""#, ""]);
         assert!(split_words("python3 'model.py").is_err());
+    }
+
+    #[test]
+    fn failure_to_start_comes_with_advice() {
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
+        for (program, kind, advice) in [
+            (file, io::ErrorKind::PermissionDenied, "chmod +x"),
+            (file, io::ErrorKind::NotFound, "CRLF"),
+            (file, io::ErrorKind::Other, "`#!` line"),
+            ("Cargo.toml", io::ErrorKind::NotFound, "write `./`"),
+            ("DEBUG=1", io::ErrorKind::NotFound, "no shell"),
+        ] {
+            let message = describe_start_failure(program, &kind.into());
+            assert!(message.contains(advice), "{message}");
+        }
     }
 }
