@@ -66,6 +66,16 @@ fn unknown_result_differs_from_null() {
 }
 
 #[test]
+fn violation_points_out_a_model_that_rejects_unknown_outcomes() {
+    let operations = [json!({"f": "add", "error": "timeout"}), json!({"f": "get", "output": 1})];
+    check_with_script("", &operations, &[]).assert_verdict(1, "no state for any add whose outcome");
+
+    let run = check_with_script(r#"*'"add"'*) states 2 ;;"#, &operations, &[]);
+    run.assert_verdict(1, "called get and got 1");
+    assert!(!run.output.contains("Hint"), "{}", run.output);
+}
+
+#[test]
 fn results_reach_the_model_unchanged() {
     for (f, output) in [("put", json!("ok")), ("write", json!(false)), ("acquire", json!(false))] {
         let cases = format!(r#"*'"input":1,"output":{output},'*) states 0 ;;"#);

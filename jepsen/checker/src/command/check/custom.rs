@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::CheckArgs;
-use crate::command::BadArguments;
 use crate::command::external::{ExternalModel, Limits};
 use crate::command::offline::{CheckResults, OfflineCheck};
+use crate::command::{BadArguments, hints};
 use crate::history::Operation;
 use crate::model::HistoryModel;
 use crate::report::Exit;
@@ -42,7 +42,12 @@ impl CheckArgs {
             let model = started.clone().map_err(BadArguments)?;
             let results = check.run_custom(model.clone(), operations);
             model.confirm_replies().map_err(BadArguments)?;
-            Ok(results?)
+            let hint = model.take_unknown_outcome_hint();
+            let mut results = results?;
+            if let Some(hint) = hint {
+                results.checks.iter_mut().for_each(|check| hints::append(check, &hint));
+            }
+            Ok(results)
         }))
     }
 }

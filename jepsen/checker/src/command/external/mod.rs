@@ -11,6 +11,8 @@ mod program;
 mod reply;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::mem::take;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -68,6 +70,8 @@ struct Session {
     transitions: Map<String, Vec<CanonicalJson>>,
     transition_bytes: usize,
     transition_bytes_max: usize,
+    /// For each function that was tried with an unknown outcome, whether that ever led to a state.
+    accepts_unknown: BTreeMap<SmolStr, bool>,
 }
 
 impl ExternalModel {
@@ -79,6 +83,7 @@ impl ExternalModel {
             transitions: Map::default(),
             transition_bytes: 0,
             transition_bytes_max: limits.memory / CACHE_FRACTION,
+            accepts_unknown: BTreeMap::new(),
         };
         let init = session
             .ask(INIT_REQUEST, reply::init, INIT_FORMAT)
@@ -102,6 +107,17 @@ impl ExternalModel {
             "the same reply as at the start (it must print exactly one line for each request)";
         let confirmed = session.ask(INIT_REQUEST, parse, expected);
         confirmed.map(drop).map_err(|failure| format_failure(&self.command, &failure))
+    }
+
+    /// Returns a hint if, since the last call, the program never let some function take effect with
+    /// an unknown outcome. That happens if it mistakes an absent `output` for `null`.
+    pub(super) fn take_unknown_outcome_hint(&self) -> Option<String> {
+        let functions = take(&mut self.session.borrow_mut().accepts_unknown);
+        let (f, _) = functions.into_iter().find(|(_, is_accepted)| !is_accepted)?;
+        Some(format!(
+            "the model returned no state for any {f} whose outcome is unknown; if a request has no \
+             `output`, the model must allow every result"
+        ))
     }
 }
 
@@ -181,6 +197,9 @@ impl Model for ExternalModel {
         for state in states {
             let request = format!(r#"{{"type":"step",{call},"state":{state}}}"#);
             next.extend(session.next_states(request)?);
+        }
+        if output.is_none() {
+            *session.accepts_unknown.entry(input.f.clone()).or_default() |= !next.is_empty();
         }
         next.sort_unstable();
         next.dedup();
