@@ -76,6 +76,15 @@ fn violation_points_out_a_model_that_rejects_unknown_outcomes() {
 }
 
 #[test]
+fn get_with_an_error_may_take_effect() {
+    let cases = r#"*'"get"'*|*'"state":1}') states 1 ;;"#;
+    let operations = [json!({"f": "get", "error": "timeout"}), json!({"f": "is-empty"})];
+    let run = check_with_script(cases, &operations, &[]);
+    run.assert_verdict(0, "holds");
+    assert!(!run.output.contains("ignored"), "{}", run.output);
+}
+
+#[test]
 fn results_reach_the_model_unchanged() {
     for (f, output) in [("put", json!("ok")), ("write", json!(false)), ("acquire", json!(false))] {
         let cases = format!(r#"*'"input":1,"output":{output},'*) states 0 ;;"#);

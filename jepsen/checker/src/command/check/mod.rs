@@ -647,7 +647,10 @@ impl CheckArgs {
         notes.extend(versions::skipped_note(self.model(), unknown_fields));
         notes.extend(refusals::skipped_note(self.model(), unknown_fields));
         notes.extend(refusals::count_note(&self.model_config(paired.keyed), operations));
-        notes.extend(ignored_reads_note(operations));
+        // A custom model sees every operation, because its `get` may change the state.
+        if self.model() != ModelName::Custom {
+            notes.extend(ignored_reads_note(operations));
+        }
         if clock == Clock::Positions && !operations.is_empty() {
             notes.push(LINE_ORDER_NOTE.to_owned());
         }
