@@ -350,3 +350,17 @@ fn merged_files_are_one_history_even_if_a_writer_was_killed() {
     assert!(run.output.starts_with("::error file=b,line=2,"), "{}", run.output);
     check(write, &format!("{{\"client\":\n{read}\n{read}")).assert_verdict(254, "b:1: not JSON");
 }
+
+#[test]
+fn violation_points_out_a_lost_operation_record() {
+    let read = r#"{"client":1,"f":"read","value":9,"call":5,"return":6}"#;
+    let write = r#"{"client":0,"f":"write","value":9,"call":3,"ret"#;
+    let hint = "Hint: an incomplete record was skipped";
+    findings::check(&format!("{read}\n{write}"), "register").assert_verdict(1, hint);
+    let arguments = ["a", "b", "--merge", "--model", "register"];
+    findings::check_files(&[("a", write), ("b", read)], &arguments).assert_verdict(1, hint);
+
+    let run = findings::check_files(&[("a", "\n"), ("b", read)], &arguments);
+    run.assert_verdict(1, "never written");
+    assert!(!run.output.contains(hint), "{}", run.output);
+}

@@ -16,14 +16,21 @@ impl CheckArgs {
         for file in &self.files {
             let (name, bytes) = match HistorySource::from_arg(file)? {
                 HistorySource::File(path) => stream::read_to_memory(path)?,
-                HistorySource::Bytes(name, bytes) => (name, bytes),
+                HistorySource::Bytes(name, bytes) | HistorySource::Truncated(name, bytes) => {
+                    (name, bytes)
+                }
             };
             merged.push(&name, &bytes)?;
         }
 
         let first = self.files[0].display().to_string();
         let name = format!("{first} and {}", counted(self.files.len() - 1, "more file"));
-        let source = HistorySource::Bytes(name, take(&mut merged.text));
+        let text = take(&mut merged.text);
+        let source = if merged.truncated.is_empty() {
+            HistorySource::Bytes(name, text)
+        } else {
+            HistorySource::Truncated(name, text)
+        };
         let mut result = self.check_source(&source, custom).map_err(|mut error| {
             if let Some(input) = error.downcast_mut::<InputError>()
                 && let Some(location) = merged.locate(input.line)

@@ -40,7 +40,7 @@ use self::time_scale::{TimeScale, TimeSource, TimeUnit};
 use super::annotation::{self, Annotation, Severity};
 use super::evidence::Evidence;
 use super::follow::{FollowOptions, FollowOutcome};
-use super::hints::{Hints, list_fields};
+use super::hints::{self, Hints, list_fields};
 use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck, lowercase_name};
 use super::{BadArguments, is_user_error, refusals, stale_junit, versions};
 
@@ -139,6 +139,11 @@ pub struct CheckArgs {
 /// The hint printed when one of several files is invalid, in case they are per-client logs.
 const SEPARATE_FILES_HINT: &str =
     "each file was checked separately; if they are one history, pass --merge";
+
+/// With separate events, a lost last line is harmless: either the request was never sent, or its
+/// outcome is unknown. With one record per operation, the whole operation is missing.
+const LOST_RECORD_HINT: &str = "an incomplete record was skipped, and its operation may have taken \
+    effect; if clients can be killed, record invocations and completions as separate events";
 
 /// The file name that selects standard input.
 const STANDARD_INPUT: &str = "-";
@@ -364,6 +369,8 @@ enum HistorySource<'a> {
     File(&'a Path),
     /// A name for messages, and the contents.
     Bytes(String, Vec<u8>),
+    /// The same, after an incomplete record was removed from the contents.
+    Truncated(String, Vec<u8>),
 }
 
 impl<'a> HistorySource<'a> {
@@ -385,14 +392,16 @@ impl<'a> HistorySource<'a> {
     fn as_stream(&self) -> StreamSource<'_> {
         match self {
             HistorySource::File(path) => StreamSource::File(path),
-            HistorySource::Bytes(name, bytes) => StreamSource::Bytes(name, bytes),
+            HistorySource::Bytes(name, bytes) | HistorySource::Truncated(name, bytes) => {
+                StreamSource::Bytes(name, bytes)
+            }
         }
     }
 
     fn operations(&self, format: Format, time_field: &TimeField) -> Result<Operations, InputError> {
         match self {
             HistorySource::File(path) => Operations::read_with(path, format, time_field),
-            HistorySource::Bytes(name, bytes) => {
+            HistorySource::Bytes(name, bytes) | HistorySource::Truncated(name, bytes) => {
                 Operations::from_bytes_with(name, bytes, format, time_field)
             }
         }
@@ -401,7 +410,7 @@ impl<'a> HistorySource<'a> {
     fn history(&self, format: Format, time_field: &TimeField) -> Result<History, InputError> {
         match self {
             HistorySource::File(path) => History::read_with(path, format, time_field),
-            HistorySource::Bytes(name, bytes) => {
+            HistorySource::Bytes(name, bytes) | HistorySource::Truncated(name, bytes) => {
                 History::from_bytes_with(name, bytes, format, time_field)
             }
         }
@@ -538,6 +547,11 @@ impl CheckArgs {
                 Err(other) => other,
             }
         })?;
+        let lost_line =
+            matches!(source, HistorySource::Truncated(..)) || paired.skipped.other_lines > 0;
+        if lost_line && paired.hints.has_records {
+            results.checks.iter_mut().for_each(|check| hints::append(check, LOST_RECORD_HINT));
+        }
         substitute_all_names(&mut results, &paired.names);
         let line = results.culprit.map_or(0, |index| paired.error_at(index, "").line);
         let order = results.linearization.take();
