@@ -108,6 +108,12 @@ impl Hints<'_> {
             return Some("without a `key` field, write values as [key [version value]]".to_owned());
         }
 
+        if is_versioned && operation.f == "cas" && self.attempted(operation).is_none() {
+            let hint = "if no operation has a `version` or `new_version` field, values are read as \
+                [version value]; to check a history without versions, use --model kv";
+            return Some(hint.to_owned());
+        }
+
         let action = self.model.action(operation);
         if Access::of(operation) == Access::Read || action.argument().is_ok() {
             return None;

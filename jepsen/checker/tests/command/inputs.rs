@@ -364,3 +364,12 @@ fn violation_points_out_a_lost_operation_record() {
     run.assert_verdict(1, "never written");
     assert!(!run.output.contains(hint), "{}", run.output);
 }
+
+#[test]
+fn merging_events_with_operation_records_names_the_cause() {
+    let event = r#"{"time":1,"process":0,"type":"invoke","f":"write","value":1}"#;
+    let record = r#"{"client":1,"f":"read","value":1,"call":5,"return":6}"#;
+    let arguments = ["a", "b", "--merge", "--model", "register"];
+    findings::check_files(&[("a", event), ("b", record)], &arguments)
+        .assert_verdict(254, "b:1: this record is a whole operation");
+}

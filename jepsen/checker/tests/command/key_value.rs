@@ -133,6 +133,7 @@ fn versions_count_the_writes_of_a_key() {
         ("put 5; delete nil :type :info; put 6 :version 0; get nil :version 0", 1, "stale read"),
         ("put 5 :version -1", 254, "not a non-negative integer"),
         ("put 5; get 5", 254, "has no version"),
+        ("cas [nil 5]", 254, "without versions, use --model kv"),
     ] {
         check(&records(operations), "versioned-kv").assert_verdict(code, part);
     }

@@ -117,6 +117,14 @@ pub(crate) fn check_not_operation_record(
     if unknown.len() < 2 {
         return Ok(());
     }
+    let names: Vec<SmolStr> = unknown.iter().map(SmolStr::from).collect();
+    if super::records::RecordLayout::from_columns(&names).is_some() {
+        return Err(
+            "this record is a whole operation, but the history starts with separate events for \
+            invocations and completions: use one format throughout"
+                .to_owned(),
+        );
+    }
     Err(format!(
         "the event has no type. If it is a whole operation, name its timestamps `call` and \
          `return` (unrecognized fields: {})",
