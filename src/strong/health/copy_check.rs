@@ -6,6 +6,8 @@
 //!   could stop a majority.
 //! - A node that is configured with its recorded address is never marked, so an original and its
 //!   copy cannot stop each other.
+//! - If the original appears only after this node has begun to replicate, the node is not marked.
+//!   It has moved, and may hold acknowledged writes that the directory at the old address lacks.
 
 use std::time::Duration;
 
@@ -23,6 +25,10 @@ impl<R: Runtime> HealthMonitor<R> {
     /// not enough, because the original may be restarting or unreachable.
     pub(in crate::strong) async fn copy_check_loop(&self) {
         let node = self.ctx.identity.node;
+        let last_at_start = self.ctx.log.upgrade().and_then(|log| log.state().last);
+        let last_at_start = last_at_start.map_or(0, |id| id.index);
+        let mut was_original_absent = false;
+
         loop {
             // The membership is empty for a moment after startup, and until a new node is added.
             let Some(recorded) = self.ctx.membership().get_node(&node).cloned() else {
@@ -36,14 +42,22 @@ impl<R: Runtime> HealthMonitor<R> {
             match identify(&*self.ctx.transport, Some(node), &recorded.addr, PROBE_TIMEOUT).await {
                 Ok(info) if info.disk_id == self.ctx.identity.disk => {
                     // The same incarnation is this process, under another name.
-                    if info.incarnation != self.ctx.cluster_meta.incarnation() {
+                    let is_self = info.incarnation == self.ctx.cluster_meta.incarnation();
+                    let has_moved = was_original_absent && self.has_replicated(last_at_start);
+                    if !is_self && !has_moved {
                         self.stop_as_copy(recorded.addr).await;
                     }
                     return;
                 }
-                _ => R::sleep(PROBE_INTERVAL).await,
+                _ => was_original_absent = true,
             }
+            R::sleep(PROBE_INTERVAL).await;
         }
+    }
+
+    /// Whether this process has followed a leader, or has committed a new entry as the leader.
+    fn has_replicated(&self, last_at_start: u64) -> bool {
+        self.ctx.stats.lag.append_count() > 0 || self.ctx.log_indexes().committed > last_at_start
     }
 
     async fn stop_as_copy(&self, original_addr: String) {

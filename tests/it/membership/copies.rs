@@ -93,6 +93,43 @@ async fn moved_member_is_not_marked_even_if_it_restarts_at_once() {
     assert!(!deployment.is_marked("new2"));
 }
 
+/// The old machines start again before the new addresses are recorded.
+#[tokio::test(start_paused = true)]
+async fn moved_cluster_that_has_accepted_writes_is_not_marked() {
+    let mut deployment = Deployment::start_cluster().await;
+    let moved = [(1, "new1"), (2, "new2"), (3, "new3")];
+    for ((_, from), (_, to)) in PEERS.into_iter().zip(moved) {
+        deployment.stop(from).await;
+        deployment.storage.insert(to.into(), deployment.storage[from].copy());
+    }
+    deployment.start_all(&moved).await;
+    assert_eq!(deployment.increment("new2", 1, 1).await, 2);
+
+    assert!(!deployment.has_voters("new2", ["new1", "new2", "new3"]));
+    deployment.start_all(&PEERS).await;
+    sleep_secs(5).await;
+
+    for (_, addr) in moved {
+        assert!(!deployment.is_marked(addr), "{addr}");
+    }
+    assert_eq!(deployment.increment("new2", 1, 1).await, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_of_a_whole_running_cluster_are_marked() {
+    let mut deployment = Deployment::start_cluster().await;
+    let copies = [(1, "copy1"), (2, "copy2"), (3, "copy3")];
+    for ((_, from), (_, to)) in PEERS.into_iter().zip(copies) {
+        deployment.storage.insert(to.into(), deployment.storage[from].copy());
+    }
+
+    deployment.start_all(&copies).await;
+
+    let are_marked = || copies.iter().all(|(_, addr)| deployment.is_marked(addr));
+    eventually("every copy is marked", are_marked).await;
+    assert_eq!(deployment.increment("n2", 1, 1).await, 2);
+}
+
 /// Node 2 advertises a new name, but its recorded address still leads to it.
 #[tokio::test(start_paused = true)]
 async fn member_with_an_alias_is_not_marked() {
