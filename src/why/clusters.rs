@@ -112,8 +112,8 @@ pub(super) fn member_in_other_cluster(view: &ClusterView<'_>) -> Vec<Finding> {
         format!(
             "Decide which cluster has the right data. If the other cluster has replaced this one, \
              as after a restore, stop {}. To continue from the data shown here instead, stop that \
-             cluster first, and run `sixbells why` again. Keep the data directories until you are \
-             sure.",
+             cluster first, disable its services, and run `sixbells why` again. Keep the data \
+             directories until you are sure.",
             shown.join(" and ")
         )
     };

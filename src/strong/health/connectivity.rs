@@ -159,7 +159,7 @@ impl<R: Runtime> HealthMonitor<R> {
             let advice = format!(
                 "a member of another cluster with the same name runs at {addr}. If that cluster has \
                  replaced this one, as after a restore, stop this node. To continue from this \
-                 node's data instead, stop that cluster first"
+                 node's data instead, stop that cluster first, and disable its services"
             );
             self.report_cache.set_suggested_recovery(None);
             return self.ctx.warnings.raise_with_advice(WarningKind::NoLeader, text, Some(advice));

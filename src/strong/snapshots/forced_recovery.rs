@@ -209,7 +209,7 @@ fn describe_obstacle(obstacle: RecoveryObstacle, node: u64, addr: &str) -> Strin
             "a member of another cluster with the same name runs at {addr}, the address of node \
              {node}. After a recovery, both clusters would accept writes. If that cluster has \
              replaced this one, as after a restore, leave this node stopped. To continue from this \
-             node's data instead, stop that cluster first. {or_override}"
+             node's data instead, stop that cluster first, and disable its services. {or_override}"
         ),
     }
 }
