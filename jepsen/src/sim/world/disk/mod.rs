@@ -236,9 +236,11 @@ impl SimDisk {
         state.fs.flip_bit(|name| match name.contains('/') {
             // Skip the log's spare files, which are reused without being read.
             true => name.ends_with(".wal") || name.ends_with("/format"),
-            // Table rows and their checksums are read on demand rather than at startup.
+            // Table rows and their checksums are read on demand rather than at startup, and a
+            // damaged state hash record is ignored by design.
             false => {
                 !name.starts_with(TABLES_FILE)
+                    && name != "state-hash"
                     && !name.starts_with("temporary")
                     && (parse_snapshot_name(name).is_none() || newest.as_deref() == Some(name))
             }
