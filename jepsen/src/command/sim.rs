@@ -323,7 +323,7 @@ fn report_failure(
     };
 
     let replay = replay_command(&case.base, args);
-    eprintln!("seed {seed} failed; shrinking the test case");
+    eprintln!("seed {seed} failed: {violation}\nshrinking the test case");
     let shrunk = case.shrink(violation.oracle, SHRINK_ATTEMPTS);
     let outcome = shrunk.run(None);
     let folder = RunFolder::create(&args.store, "sim", seed, &replay)?;
