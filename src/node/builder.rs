@@ -395,7 +395,8 @@ impl<S: StateMachine> Builder<S> {
     /// environment variable has the same effect. Every other build ignores the setting.
     ///
     /// **Stop all members, and start them all with this setting.** A member that accepts the new
-    /// history alone diverges from the others. Read [`docs/upgrades.md`] first.
+    /// history alone diverges from the others. The exception is a member that returns to the build
+    /// that the others still run. Read [`docs/upgrades.md`] first.
     ///
     /// [`docs/upgrades.md`]: https://docs.rs/crate/sixbells/latest/source/docs/upgrades.md
     pub fn accept_replay(mut self, build_id: impl Into<String>) -> Self {

@@ -146,9 +146,8 @@ impl ReplayCheck {
             return Ok(data);
         }
 
-        let build_id = format!("{build_id:016x}");
-        if !self.is_accepted(&build_id) {
-            return Err(refusal(recorded, field, build_id));
+        if !self.is_accepted() {
+            return Err(refusal(recorded, field, format_build_id(build_id)));
         }
         tracing::warn!(
             index,
@@ -177,11 +176,13 @@ impl ReplayCheck {
         finished.await.map_err(|e| StartError::io("check the replay", e))
     }
 
-    fn is_accepted(&self, build_id: &str) -> bool {
+    /// Returns whether the operator has accepted that this build changes history.
+    pub(crate) fn is_accepted(&self) -> bool {
+        let Some(build_id) = self.build_id.map(format_build_id) else { return false };
         let from_env = std::env::var(ACCEPT_ENV).ok();
         let mut accepted =
             from_env.iter().chain(&self.accepted_build).flat_map(|ids| ids.split(','));
-        accepted.any(|id| id.trim().eq_ignore_ascii_case(build_id))
+        accepted.any(|id| id.trim().eq_ignore_ascii_case(&build_id))
     }
 
     /// Returns the position at which the ordinary replay must call [`on_replayed`]. A build needs
@@ -232,14 +233,19 @@ impl ReplayCheck {
     }
 }
 
+fn format_build_id(build_id: u64) -> String {
+    format!("{build_id:016x}")
+}
+
 fn refusal(recorded: &StateRecord, field: &str, build_id: String) -> StartError {
     let reason = format!(
         "this build would rewrite history: replaying the log up to index {} changes the state{}. \
          The data is untouched. Either (1) return to the previous build, which ends the outage if \
          all members were redeployed at once; (2) raise `RELEASE` above {}, and apply the new rule \
          only once `at.release()` has reached it; or (3) to accept the new history, stop all \
-         members, and start them all with {ACCEPT_ENV}={build_id}. See \
-         docs/upgrades.md#the-replay-check",
+         members, and start them all with {ACCEPT_ENV}={build_id}. If the other members already \
+         run this build and have the right state, as when you roll back one member, restart only \
+         this node with that setting. See docs/upgrades.md#the-replay-check",
         recorded.position.index,
         in_field(field),
         recorded.app_version

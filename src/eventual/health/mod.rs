@@ -43,10 +43,12 @@ impl<R: Runtime> HealthReporter<R> {
     }
 
     /// Reports a final response that the replay at startup has changed, unless `check` covers the
-    /// whole final state. A reworded response is then known to be harmless.
+    /// whole final state. A reworded response is then known to be harmless. An operator who has
+    /// accepted the new history expects the change.
     pub(super) fn report_changed_response(&self, check: &ReplayCheck) {
         let replica = self.store.replica();
-        if !check.covers(position_of(replica.tentative().final_count())) {
+        let is_covered = check.covers(position_of(replica.tentative().final_count()));
+        if !is_covered && !check.is_accepted() {
             changed_response::report(&replica, self.ctx.machine, &self.health.warnings);
         }
     }

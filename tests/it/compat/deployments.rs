@@ -383,6 +383,40 @@ async fn members_that_are_redeployed_at_once_all_refuse_until_they_accept_the_ne
     }
 }
 
+/// The added field keeps the record from covering the whole state, as a record that lags would.
+#[tokio::test(start_paused = true)]
+async fn accepted_history_raises_no_warning_to_stop_the_deployment() {
+    let mut cluster = Deployment::with_sales(Mode::Eventual, build::<original::Shop>).await;
+    cluster.stop(1, Stop::Killed).await;
+    let error = cluster.start(1, build::<edited_with_field::Shop>).await.unwrap_err();
+    let StartError::ReplayDiffers { build_id, .. } = error else { panic!("{error}") };
+
+    let builder = cluster.hosts.builder::<edited_with_field::Shop>(1).accept_replay(&build_id);
+    let warnings = cluster.start_with(1, builder).await.unwrap().warnings();
+
+    assert!(!warnings.contains("Stop the deployment"), "{warnings}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_member_with_an_edited_rule_rolls_back_while_the_others_serve() {
+    for mode in MODES {
+        let mut cluster = Deployment::with_sales(mode, build::<original::Shop>).await;
+        cluster.redeploy_unchecked(3, build::<edited::Shop>).await;
+        cluster.stop(3, Stop::Killed).await;
+
+        let error = cluster.start(3, build::<original::Shop>).await.unwrap_err();
+        assert!(error.to_string().contains("restart only this node"), "{error}");
+        let StartError::ReplayDiffers { build_id, .. } = error else { panic!("{error}") };
+        let builder = cluster.hosts.builder::<original::Shop>(3).accept_replay(&build_id);
+        let member = cluster.start_with(3, builder).await.unwrap();
+        cluster.members.insert(3, member);
+
+        sleep_secs(20).await;
+        assert_eq!(cluster.stopped_members(), [0; 0]);
+        assert_eq!(cluster.seats_sold(3).await, 2);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn member_rolls_back_before_its_version_is_active() {
     for mode in MODES {
