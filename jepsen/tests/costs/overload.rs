@@ -1,7 +1,7 @@
 //! A cluster that is offered more than it can take keeps its goodput, rejects the excess with
 //! definite errors, and recovers as soon as the load drops.
 //!
-//! The load is open-loop: writes start on schedule, however slowly the cluster responds.
+//! Most of the load is open-loop: writes start on schedule, however slowly the cluster responds.
 
 use std::{cell::Cell, collections::BTreeMap, ops::Range, time::Duration};
 
@@ -55,6 +55,12 @@ struct Sample {
     result: Option<Result<u64, Error>>,
 }
 
+impl Sample {
+    fn has_failed(&self) -> bool {
+        matches!(self.result, Some(Err(_)))
+    }
+}
+
 impl Writes {
     fn send(self, caller: &Caller) -> impl Future<Output = Vec<Sample>> + use<> {
         let handle = caller.handle.clone();
@@ -86,6 +92,28 @@ impl Writes {
         }
         async { join_all(pending).await.into_iter().flatten().collect() }
     }
+}
+
+/// Runs `writers` callers that each wait for one write before they start the next.
+async fn closed_loop(
+    writes: Writes,
+    caller: &Caller,
+    writers: u32,
+    duration: Duration,
+) -> Vec<Sample> {
+    let end = world::now() + duration;
+    let writer = async |number| {
+        SimRuntime::sleep(ms(2_000) * number / writers).await;
+        let mut samples = Vec::new();
+        while world::now() < end {
+            samples.extend(writes.send(caller).await);
+            if samples.last().is_some_and(Sample::has_failed) {
+                SimRuntime::sleep(ms(500)).await;
+            }
+        }
+        samples
+    };
+    join_all((0..writers).map(writer)).await.into_iter().flatten().collect()
 }
 
 /// Returns a caller on each node, and a client.
@@ -222,6 +250,76 @@ fn overload_of_a_thin_link() {
 
         let writes = Writes { bytes: BYTES as usize, ..SINGLE };
         assert_survives(testbed, &callers, writes, 40, 4).await;
+    });
+}
+
+/// Runs writers that queue up for 1.5 s at a capacity of 40 writes/s, which is within their
+/// deadline. Their writes may fail only for a few seconds after `stall`.
+async fn assert_shedding_ends(testbed: &Testbed, writes: Writes, stall: impl Future<Output = ()>) {
+    let caller = testbed.at(testbed.roles()[0]);
+    let stall = async {
+        SimRuntime::sleep(ms(4_000)).await;
+        let started = world::now();
+        stall.await;
+        started..world::now() + ms(8_000)
+    };
+    let (samples, disturbed) = join(closed_loop(writes, &caller, 60, ms(18_000)), stall).await;
+
+    let failures = Vec::from_iter(samples.iter().filter(|sample| sample.has_failed()));
+    assert!(failures.len() > 60, "the stall caused no shedding");
+    for Sample { span, result } in failures {
+        assert!(disturbed.contains(&span.end), "{span:?} is outside {disturbed:?}: {result:?}");
+    }
+}
+
+#[test]
+fn shedding_ends_after_a_stall_of_apply() {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        set_capacity(40);
+        let stall = async {
+            set_capacity(5);
+            SimRuntime::sleep(ms(2_000)).await;
+            set_capacity(40);
+        };
+        assert_shedding_ends(testbed, SINGLE, stall).await;
+    });
+}
+
+#[test]
+fn shedding_ends_after_a_stall_of_a_thin_link() {
+    const BYTES: u32 = 50_000;
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let [leader, followers @ ..] = testbed.roles();
+        let links = followers.map(|to| Link { from: leader, to });
+        let set_capacity = |writes: u32| {
+            let rate = (writes * BYTES).try_into().unwrap();
+            testbed.network.limit_bandwidth(&links, rate, ms(3_600_000));
+        };
+
+        set_capacity(40);
+        let stall = async {
+            set_capacity(10);
+            SimRuntime::sleep(ms(2_000)).await;
+            set_capacity(40);
+        };
+        assert_shedding_ends(testbed, Writes { bytes: BYTES as usize, ..SINGLE }, stall).await;
+    });
+}
+
+/// The leader now and then checks whether it can stop shedding. That must not take so long that it
+/// works for callers who have left.
+#[test]
+fn lasting_overload_keeps_accepted_writes_fast() {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let caller = testbed.at(testbed.roles()[0]);
+        set_capacity(40);
+        let settled = world::now() + SETTLE;
+
+        let samples = SINGLE.offer(&[caller], 400, ms(12_000)).await.await;
+
+        for Sample { span, .. } in samples.iter().filter(|sample| !sample.has_failed()) {
+            assert!(span.start < settled || span.end - span.start < ms(1_500), "{span:?}");
+        }
     });
 }
 

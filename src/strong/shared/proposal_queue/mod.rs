@@ -24,7 +24,7 @@ use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, oneshot};
 
-use self::window::{Limit, Window, Work, entry_commands_max};
+use self::window::{Backlog, Limit, Window, Work, entry_commands_max};
 use super::stats::apply_window::WORK_MAX;
 use crate::{
     command::{
@@ -78,6 +78,17 @@ impl ProposalQueueInner {
         let first = self.waiting.pop_front()?;
         self.waiting_work -= first.work;
         Some(first)
+    }
+
+    /// Returns `None` if no waiting submission can expire.
+    fn backlog(&self) -> Option<Backlog> {
+        let first = self.waiting.front()?;
+        Some(Backlog {
+            len: self.waiting.len() as u64,
+            first_number: first.number,
+            first_arrived_us: first.arrived_us,
+            last_expires_us: self.waiting.iter().filter_map(|waiting| waiting.expires_us).max()?,
+        })
     }
 }
 
@@ -289,6 +300,10 @@ impl ProposalQueue {
     /// whether the queue is shedding load. This visits every submission, because deadlines differ.
     pub(in crate::strong) fn shed(&self, now_us: u64) -> bool {
         let mut queue = self.lock();
+        if let Some(backlog) = queue.backlog() {
+            queue.window.check_trial(&backlog, now_us);
+        }
+
         let mut younger = queue.waiting_work;
         for _ in 0..queue.waiting.len() {
             let next = queue.pop_front().expect("invariant: the queue is non-empty");

@@ -8,6 +8,10 @@
 //! worth of delayed writes has expired or been cancelled without the queue draining. The leader
 //! then *sheds* load: it keeps one window waiting, and rejects the rest at once. A stall or a burst
 //! that clears in time therefore causes no rejection.
+//!
+//! Rejections do not show whether the overload lasts, because a fixed number of callers who could
+//! all be served in time keep coming back too. So the leader regularly stops shedding for a
+//! [`Trial`].
 
 use std::{
     ops::{Add, AddAssign, SubAssign},
@@ -28,6 +32,9 @@ const ENTRIES_PER_WINDOW: usize = 4;
 
 /// How long shedding continues after the last rejection, in microseconds.
 const SHEDDING_US: u64 = 1_000_000;
+
+/// How long shedding continues before a [`Trial`], and how long that lasts, in microseconds.
+const TRIAL_US: u64 = 5_000_000;
 
 /// An amount of proposals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,14 +81,51 @@ pub(in crate::strong) enum Limit {
     Bytes,
 }
 
+/// A pause in the shedding, in which the queue may grow. Shedding resumes as soon as the queue is
+/// too long to clear in time, because waiting for expiries would delay the accepted writes.
+#[derive(Debug)]
+struct Trial {
+    starts_us: u64,
+    /// Since when the queue has been behind, and which submission was first then.
+    behind_since: Option<(u64, u64)>,
+}
+
+/// The submissions that are waiting.
+pub(super) struct Backlog {
+    pub(super) len: u64,
+    pub(super) first_number: u64,
+    pub(super) first_arrived_us: u64,
+    pub(super) last_expires_us: u64,
+}
+
+impl Trial {
+    /// Whether `backlog` would expire at the pace that the queue has had. The window is no measure
+    /// of that, because one slow command shrinks it.
+    fn fails(&mut self, backlog: &Backlog, in_flight: Work, now_us: u64) -> bool {
+        let is_long_ago = |at_us| Duration::from_micros(now_us.saturating_sub(at_us)) >= WORK_MAX;
+        if !is_long_ago(backlog.first_arrived_us) {
+            self.behind_since = None;
+            return false;
+        }
+
+        let (since_us, first_then) =
+            *self.behind_since.get_or_insert((now_us, backlog.first_number));
+        // Entries commit in bursts, so those in flight may all be about to finish.
+        let served = backlog.first_number - first_then + in_flight.commands.max(1) as u64;
+        let cleared_us = now_us + (now_us - since_us) * backlog.len / served;
+        is_long_ago(since_us) && cleared_us > backlog.last_expires_us
+    }
+}
+
 /// The work that Raft has, and may have. Times are microseconds of uptime.
 #[derive(Debug)]
 pub(super) struct Window {
     pub(super) size: Work,
     pub(super) in_flight: Work,
-    /// The work that has waited in vain since the queue was last empty.
+    /// The work that has waited in vain since the queue was last empty, or shedding started.
     lost: Work,
     shedding_until_us: u64,
+    trial: Option<Trial>,
 }
 
 impl Default for Window {
@@ -91,6 +135,7 @@ impl Default for Window {
             in_flight: Work::default(),
             lost: Work::default(),
             shedding_until_us: 0,
+            trial: None,
         }
     }
 }
@@ -127,8 +172,26 @@ impl Window {
     pub(super) fn record_loss(&mut self, work: Work, now_us: u64) {
         self.lost += work;
         if self.is_filled_by(self.lost) {
-            self.shedding_until_us = now_us + SHEDDING_US;
+            self.start_shedding(now_us);
         }
+    }
+
+    /// Resumes shedding if a trial is under way, and fails on the `backlog`.
+    pub(super) fn check_trial(&mut self, backlog: &Backlog, now_us: u64) {
+        // If the shedding had ended by itself, a new overload needs a new proof.
+        if let Some(trial) = &mut self.trial
+            && self.shedding_until_us == trial.starts_us
+            && (trial.starts_us..trial.starts_us + TRIAL_US).contains(&now_us)
+            && trial.fails(backlog, self.in_flight, now_us)
+        {
+            self.start_shedding(now_us);
+        }
+    }
+
+    fn start_shedding(&mut self, now_us: u64) {
+        self.lost = Work::default();
+        self.shedding_until_us = now_us + SHEDDING_US;
+        self.trial = Some(Trial { starts_us: now_us + TRIAL_US, behind_since: None });
     }
 
     pub(super) fn on_queue_drained(&mut self) {
@@ -140,11 +203,11 @@ impl Window {
     }
 
     /// Decides whether to reject a submission because `others` are waiting too. Each rejection
-    /// prolongs the shedding.
+    /// prolongs the shedding, until the next trial.
     pub(super) fn sheds(&mut self, others: Work, now_us: u64) -> bool {
         let sheds = self.is_shedding(now_us) && self.is_filled_by(others);
-        if sheds {
-            self.shedding_until_us = now_us + SHEDDING_US;
+        if sheds && let Some(trial) = &self.trial {
+            self.shedding_until_us = trial.starts_us.min(now_us + SHEDDING_US);
         }
         sheds
     }
