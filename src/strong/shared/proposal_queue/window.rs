@@ -5,9 +5,9 @@
 //! follows the rate at which entries commit, which a thin link or a slow disk limits.
 //!
 //! Both are estimates, so a full window only delays writes. An overload is proven once a window's
-//! worth of delayed writes has expired or been cancelled without the queue draining. The leader
-//! then *sheds* load: it keeps one window waiting, and rejects the rest at once. A stall or a burst
-//! that clears in time therefore causes no rejection.
+//! worth of delayed writes has expired or been cancelled in a short time, without the queue
+//! draining. The leader then *sheds* load: it keeps one window waiting, and rejects the rest at
+//! once. A stall or a burst that clears in time therefore causes no rejection.
 //!
 //! Rejections do not show whether the overload lasts, because a fixed number of callers who could
 //! all be served in time keep coming back too. So the leader regularly stops shedding for a
@@ -32,6 +32,9 @@ const ENTRIES_PER_WINDOW: usize = 4;
 
 /// How long shedding continues after the last rejection, in microseconds.
 const SHEDDING_US: u64 = 1_000_000;
+
+/// The period within which losses add up to a proof of overload, in microseconds.
+const LOSS_PERIOD_US: u64 = 2_000_000;
 
 /// How long shedding continues before a [`Trial`], and how long that lasts, in microseconds.
 const TRIAL_US: u64 = 5_000_000;
@@ -122,8 +125,10 @@ impl Trial {
 pub(super) struct Window {
     pub(super) size: Work,
     pub(super) in_flight: Work,
-    /// The work that has waited in vain since the queue was last empty, or shedding started.
+    /// The work that has waited in vain since `lost_since_us`, unless the queue has been empty or
+    /// shedding has started since.
     lost: Work,
+    lost_since_us: u64,
     shedding_until_us: u64,
     trial: Option<Trial>,
 }
@@ -134,6 +139,7 @@ impl Default for Window {
             size: Work { commands: usize::MAX, bytes: INITIAL_BYTES },
             in_flight: Work::default(),
             lost: Work::default(),
+            lost_since_us: 0,
             shedding_until_us: 0,
             trial: None,
         }
@@ -170,6 +176,11 @@ impl Window {
 
     /// Records that `work` has expired or was cancelled after it was held for long.
     pub(super) fn record_loss(&mut self, work: Work, now_us: u64) {
+        if self.lost == Work::default() || now_us > self.lost_since_us + LOSS_PERIOD_US {
+            self.lost = Work::default();
+            self.lost_since_us = now_us;
+        }
+
         self.lost += work;
         if self.is_filled_by(self.lost) {
             self.start_shedding(now_us);
@@ -248,6 +259,22 @@ mod tests {
         assert_eq!([commit(MIB, 85), commit(4 * MIB, 85)], [4 * MIB, 16 * MIB], "a long link");
         assert_eq!(commit(16 * MIB, 2_000), 8 * MIB, "a thin link");
         assert_eq!(commit(MIB, 60_000), BYTES_MIN);
+    }
+
+    /// The queue of a busy leader may never drain, so old losses must not add up.
+    #[test]
+    fn occasional_losses_prove_no_overload() {
+        let sheds_at_interval = |interval_us: u64| {
+            let mut window = Window::default();
+            window.size.commands = 10;
+            (1..=100).any(|n| {
+                window.record_loss(Work { commands: 1, bytes: 50 }, n * interval_us);
+                window.is_shedding(n * interval_us)
+            })
+        };
+
+        assert!(!sheds_at_interval(1_000_000));
+        assert!(sheds_at_interval(100_000));
     }
 
     #[test]
