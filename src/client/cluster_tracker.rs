@@ -9,7 +9,8 @@
 //! - The client stays with its cluster as long as that cluster has a leader.
 //! - Otherwise, if several clusters have a leader, none is chosen, because the user has mixed up
 //!   their addresses.
-//! - Only the members in the latest status are stored, up to [`MEMBERS_MAX`].
+//! - Only the members in the latest refresh are stored, with those that a node without a quorum has
+//!   named since, up to [`MEMBERS_MAX`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -108,10 +109,7 @@ impl ClusterTracker {
 
     /// Replaces the membership with that in `status`, and schedules the next refresh.
     pub(super) fn update(&mut self, status: &Status, configured: &[String], now: Duration) {
-        let members = status.voters.iter().chain(&status.learners);
-        let discovered = members.filter(|(_, member)| !contains_addr(configured, &member.addr));
-        let discovered = discovered.map(|(node, member)| (*node, member.addr.clone()));
-        let discovered = discovered.take(MEMBERS_MAX).collect();
+        let discovered = unconfigured_members(status, configured).take(MEMBERS_MAX).collect();
         self.refresh_interval = if self.discovered_addrs == discovered {
             REFRESH_INTERVAL_MAX.min(2 * self.refresh_interval)
         } else {
@@ -119,6 +117,15 @@ impl ClusterTracker {
         };
         self.discovered_addrs = discovered;
         self.refresh_at = now + self.refresh_interval;
+    }
+
+    /// Adds the unknown members in `status`, and forgets none, because the status may be stale.
+    pub(super) fn add_members(&mut self, status: &Status, configured: &[String]) {
+        for (node, addr) in unconfigured_members(status, configured) {
+            if self.discovered_addrs.len() < MEMBERS_MAX {
+                self.discovered_addrs.entry(node).or_insert(addr);
+            }
+        }
     }
 
     /// Makes a refresh due immediately, because the membership may have changed.
@@ -193,6 +200,16 @@ impl ClusterTracker {
         self.leader_seen_at = now;
         Ok(previous_id != 0 && previous_id != chosen_id)
     }
+}
+
+/// Returns the ID and address of each member in `status` whose address is not `configured`.
+fn unconfigured_members(
+    status: &Status,
+    configured: &[String],
+) -> impl Iterator<Item = (u64, String)> {
+    let members = status.voters.iter().chain(&status.learners);
+    let unconfigured = members.filter(|(_, member)| !contains_addr(configured, &member.addr));
+    unconfigured.map(|(node, member)| (*node, member.addr.clone()))
 }
 
 /// Returns whether `addrs` contains an address equivalent to `addr`.

@@ -280,6 +280,12 @@ impl<R: Runtime> ClientCore<R> {
         // A node in eventual mode rejects this request, which also shows that it is alive.
         let status: Status = versioned::read_reply(&reply).or(Err(Verdict::Serving))?;
         self.selector().record_node_id(addr, status.id);
+        // Only a success triggers a refresh. If this is the last node that the client can reach,
+        // the probe is its only way to learn of the members that can serve.
+        if Verdict::from_status(&status) == Verdict::NoQuorum {
+            let cluster_id = self.transport.cluster_of(&any_node_at(addr));
+            self.selector().add_members(cluster_id, &status);
+        }
         Ok(status)
     }
 

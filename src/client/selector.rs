@@ -404,6 +404,13 @@ impl EndpointSelector {
         }
     }
 
+    /// Adds the members that a node of the cluster `cluster_id` names, unless that is another cluster.
+    pub(super) fn add_members(&mut self, cluster_id: u64, status: &Status) {
+        if cluster_ids_compatible(cluster_id, self.tracker.cluster_id()) {
+            self.tracker.add_members(status, &self.configured_addrs);
+        }
+    }
+
     /// Returns whether a membership refresh is due and, if so, schedules the next one.
     pub(super) fn try_start_refresh(&mut self, now: Duration) -> bool {
         self.tracker.try_start_refresh(now)

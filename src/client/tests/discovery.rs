@@ -55,6 +55,26 @@ async fn client_survives_replacement_of_all_members() {
     assert_eq!(net.destinations_since(before)[..4], ["a", "b", "c", "d"]);
 }
 
+/// Two members were replaced since the last refresh, and the third is cut off from the new ones.
+#[tokio::test(start_paused = true)]
+async fn client_learns_of_new_members_from_a_node_without_a_quorum() {
+    let net = MockNetwork::new(|sent| match (sent.to.as_str(), sent.kind) {
+        _ if sent.at < ms(100) => MockAction::Serve,
+        ("a", Kind::Status) | ("d", _) => MockAction::Serve,
+        ("a", _) => MockAction::Hang,
+        _ => MockAction::NotSent,
+    });
+    net.form_cluster(7, &["a", "b", "c"]);
+    let client = net.fresh_client();
+    assert_eq!(client.write(1).await, Ok(1));
+
+    TokioRuntime::sleep(ms(200)).await;
+    net.form_cluster(7, &["d", "e", "a"]);
+    net.inner.lock().nodes.get_mut("a").unwrap().1.leader = None;
+
+    assert_eq!(client.read(()).await, Ok(1));
+}
+
 /// A redirect to an unknown node shows that the membership has changed.
 #[tokio::test(start_paused = true)]
 async fn unknown_leader_triggers_membership_refresh() {
