@@ -18,7 +18,9 @@ use std::{
     time::Duration,
 };
 
-use sixbells::{Error, ErrorCode, Node, StateMachine, Status, runtime::AsyncRuntime};
+use sixbells::{
+    Error, ErrorCode, Node, StateMachine, Status, runtime::AsyncRuntime, storage::Disk,
+};
 
 use super::{
     Members, OperatorAction, Peers,
@@ -70,6 +72,8 @@ pub(super) struct OperatorScenario<'a, S: StateMachine> {
     recovery_target: Option<Host>,
     /// Whether a partition or a name resolution failure is active.
     pub(super) is_partitioned: bool,
+    /// Whether a member has returned to the old application version.
+    has_rolled_back: bool,
     /// Each backup, with its source cluster and the minimum number of commands that it contains.
     backups: Vec<(BackupFile, ClusterIndex, u64)>,
 }
@@ -114,6 +118,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
         offline: BTreeSet::new(),
         recovery_target: None,
         is_partitioned: false,
+        has_rolled_back: false,
         backups: Vec::new(),
     };
     let suspended_client = ExternalClient::new(cluster, clients.next_host() + 1);
@@ -328,6 +333,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
             }
             OperatorAction::DatesAhead => self.set_wall_clock_skew(WALL_CLOCK_SKEW),
             OperatorAction::GoBack(members) => {
+                self.has_rolled_back = true;
                 let members = self.select_members(members);
                 self.switch_version(&members, AppVersion::Old).await;
             }
@@ -574,6 +580,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         self.check().await?;
 
         let commands = eventually("the replicas have not converged", async || {
+            self.remove_member_that_diverged_in_rollback().await;
             let states = strong_replicas(cluster).await?;
             states
                 .iter()
@@ -582,6 +589,21 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         });
         let commands = commands.await?;
         self.safety.borrow().check_final(self.current, commands)
+    }
+
+    /// A rolled-back member may lose the values of fields that only the new version has. The states
+    /// then differ, and a member that is outvoted rightly stops. Any other divergence is a failure.
+    async fn remove_member_that_diverged_in_rollback(&mut self) {
+        if !self.has_rolled_back {
+            return;
+        }
+
+        let has_diverged =
+            |node: Host| self.cluster.disk(node).is_some_and(|disk| disk.open("diverged").is_ok());
+        let diverged = (0..).zip(self.members()).find(|(_, node)| has_diverged(*node));
+        if let Some((index, _)) = diverged {
+            self.run_admin_op(OperatorAction::Remove(index), Pace::Careful).await;
+        }
     }
 }
 
