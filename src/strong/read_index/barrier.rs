@@ -143,7 +143,7 @@ impl<R: Runtime> ReadBarrier<R> {
             return from_raft.await;
         }
 
-        match select(from_raft, Box::pin(self.rounds.read_index(&self.ctx))).await {
+        match select(from_raft, self.rounds.read_index(&self.ctx)).await {
             Either::Left((result, _)) => result,
             Either::Right((Some(read_index), _)) => Ok(read_index),
             Either::Right((None, from_raft)) => from_raft.await,

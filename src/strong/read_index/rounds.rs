@@ -12,13 +12,16 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{
+    FutureExt, StreamExt,
+    future::{Shared, WeakShared},
+    stream::FuturesUnordered,
+};
 use openraft::raft::AppendEntriesRequest;
-use tokio::sync::OnceCell;
 
 use crate::{
     encoding::codec,
-    runtime::{Runtime, sync::Mutex},
+    runtime::{BoxFuture, Runtime, sync::Mutex},
     strong::{
         context::NodeContext,
         raft::{
@@ -37,24 +40,35 @@ pub(super) const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(10);
 /// How long a round collects reads, which limits the rate of heartbeats.
 const ROUND_DELAY: Duration = Duration::from_millis(1);
 
+/// Yields the read index, or `None` if the round did not confirm this node's leadership.
+type Round = BoxFuture<'static, Option<LogId>>;
+
 /// Shares rounds of heartbeats among concurrent reads.
 #[derive(Default)]
 pub(super) struct ReadRounds {
-    /// The result of the round that has not started yet.
-    next: Mutex<Arc<OnceCell<Option<LogId>>>>,
+    /// The round that has not started yet.
+    next: Arc<Mutex<Option<WeakShared<Round>>>>,
 }
 
 impl ReadRounds {
-    /// Returns the read index, or `None` if the round did not confirm this node's leadership.
-    pub(super) async fn read_index<R: Runtime>(&self, ctx: &NodeContext<R>) -> Option<LogId> {
-        let round = self.next.lock().clone();
-        // One read runs the round. If that read is cancelled, another one starts over.
-        let run = || async {
+    /// Joins the next round. Any of its reads drives it, because the first may leave early, when
+    /// it is cancelled or confirmed by openraft.
+    pub(super) fn read_index<R: Runtime>(&self, ctx: &Arc<NodeContext<R>>) -> Shared<Round> {
+        let mut next = self.next.lock();
+        if let Some(round) = next.as_ref().and_then(WeakShared::upgrade) {
+            return round;
+        }
+
+        let slot = self.next.clone();
+        let ctx = ctx.clone();
+        let round = async move {
             R::sleep(ROUND_DELAY).await;
-            *self.next.lock() = Arc::default();
-            run_round(ctx).await
+            *slot.lock() = None;
+            run_round(&ctx).await
         };
-        *round.get_or_init(run).await
+        let round = round.boxed().shared();
+        *next = round.downgrade();
+        round
     }
 }
 
