@@ -162,7 +162,12 @@ impl Transport for RecordingTransport {
             let first = self.inner.call(to, lane, request.clone(), timeout);
             let second = self.inner.call(to, lane, request, timeout);
             let (first, second) = futures_util::future::join(first, second).await;
-            assert!(opens_session || first == second, "copies differ: {first:?}, {second:?}");
+            // The leader may hold one copy back, and crash after it has answered the other.
+            let is_lost = first.is_err() || second.is_err();
+            assert!(
+                opens_session || is_lost || first == second,
+                "copies differ: {first:?}, {second:?}"
+            );
             second
         })
     }
