@@ -287,7 +287,8 @@ fn why_names_a_leader_that_cannot_replicate() {
     simulate(1, LAN, Config::default(), async |testbed| {
         let [leader, follower, _] = testbed.roles();
         block_replication(testbed);
-        SimRuntime::sleep(ms(8_000)).await;
+        // The leader's report crosses the same link, and later has too many samples to do so in time.
+        SimRuntime::sleep(ms(6_000)).await;
 
         let why = why(testbed, follower).await;
 
