@@ -620,11 +620,8 @@ fn fault_free_upgrade_detects_misdecoded_old_command() {
     });
     let test = test.upgrade_from::<old::Shop>().nodes([3]).nemesis([Kind::Upgrade]);
     let message = panic_message(|| test.lasting(Duration::from_secs(3)).simulate(0..1));
-    assert!(
-        message
-            .contains("after the upgrade of node 1, the members return different results for ()"),
-        "{message}"
-    );
+    assert!(message.contains("after the upgrade of node 1"), "{message}");
+    assert!(message.contains("this build would rewrite history"), "{message}");
 }
 
 fn upgrade<const UNGATED: bool>() {
