@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use sixbells::{Client, ClientConfig, Error, StateMachine, runtime::AsyncRuntime};
+use sixbells::{Client, ClientConfig, Error, ErrorCode, StateMachine, runtime::AsyncRuntime};
 
 use super::{
     checks::{StateSummary, summary},
@@ -124,6 +124,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
         let Some((before, _)) = self.read_state(node).await else { return Ok(()) };
 
         let mut error = String::new();
+        let mut needs_upgrade = false;
         let write = async || {
             self.replace_retired_backend(external, &mut node).await;
             let client = external.client.clone();
@@ -136,10 +137,15 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
                 Some(written) => external.run_on_host(written).await?,
                 None => external.run_on_host(async move { client.write(command).await }).await?,
             };
+            needs_upgrade = written.as_ref().is_err_and(|e| e.code() == ErrorCode::OlderRelease);
             written.map_err(|e| error = e.to_string()).ok()
         };
         let written =
             poll_until(CLIENT_TIMEOUT, "a client behind a load balancer cannot write", write).await;
+        // A rolled-back member may support none of this workload's commands.
+        if needs_upgrade && self.has_outdated_node() {
+            return Ok(());
+        }
         written.map_err(|message| format!("{message}: {error}"))?;
         if self.read_state(node).await.is_some_and(|(after, _)| after == before) {
             return Err(
