@@ -155,7 +155,7 @@ fn conflicting_snapshots(plan: &mut Plan) {
     plan.sync = Duration::from_millis(40)..Duration::from_millis(120);
     // The partition is timed to start just after the election.
     let cut = Fault::Partition(PartitionShape::Alone(FaultTarget::Leader));
-    let round = |at| [step(at, 200, Fault::Blackout), step(at + 800, 1_100, cut.clone())];
+    let round = |at| [step(at, 200, Fault::Blackout), step(at + 1_050, 1_100, cut.clone())];
     plan.steps = (1_000..14_000).step_by(2_800).flat_map(round).collect();
 }
 
