@@ -316,7 +316,7 @@ bugs! { STRONG Strong:
         "a live cluster does not notify a cluster that was force-recovered from it";
     "rival-kept-quiet" Bug::Library(Lib::RivalKeptQuiet), 10, &[3], &[Kind::Order], recover_while_partitioned,
         "a follower detects a split brain, but does not notify its leader";
-    "expected-once" Bug::Library(Lib::ExpectedOnce), 10, &[5], &[Kind::Order], concurrent_removals,
+    "expected-once" Bug::Library(Lib::ExpectedOnce), 40, &[5], &[Kind::Order], concurrent_removals,
         "two membership changes that are conditional on the same membership both succeed";
     "reader-unnoted" Bug::Library(Lib::ReaderUnnoted), 10, &[3], &[Kind::Order], add_learner,
         "a learner is indistinguishable from a voter whose addition was interrupted";
