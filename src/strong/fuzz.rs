@@ -6,9 +6,12 @@ use openraft::{
     raft::{AppendEntriesRequest, TransferLeaderRequest, VoteResponse},
 };
 
-use super::raft::{
-    types,
-    wire::{AppendReply, WireVoteRequest},
+use super::{
+    raft::{
+        types,
+        wire::{AppendReply, WireVoteRequest},
+    },
+    read_index::confirmation::Confirmation,
 };
 use crate::{
     error::Error,
@@ -33,6 +36,7 @@ pub(crate) const MESSAGES: &[MessageFuzzer] = &[
     MessageFuzzer::new::<Result<SnapshotReply<VoteOf<FuzzTypeConfig>>, Error>>(),
     MessageFuzzer::new::<Result<LogId, Error>>(),
     MessageFuzzer::new::<Result<BackupChunk, Error>>(),
+    MessageFuzzer::new::<Confirmation>(),
 ];
 
 /// Decodes `bytes` as a log entry and checks that it round-trips. Returns whether it decoded.

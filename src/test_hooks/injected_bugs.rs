@@ -197,6 +197,8 @@ pub enum Bug {
     ReadJoinsLate,
     /// The leader takes a proposal for the retry of a timed-out one if their request IDs are equal.
     JoinByRequestId,
+    /// A follower's request for a read index confirms the leader, even if the two are no majority.
+    MinorityConfirms,
 }
 
 #[cfg(any(test, feature = "plant"))]

@@ -3,15 +3,16 @@
 //! A fast disk and loopback hide both costs. These tests run on the simulator's clock, so their
 //! results are the same on every machine. Add `--nocapture` to see them.
 //!
-//! `link_graphs` and `remedies` measure the downtime that lasting faults cost, `overload` the
-//! goodput beyond the capacity, and `eventual_merge` the work that follows a partition in eventual
-//! mode.
+//! `reads` measures linearizable reads, `link_graphs` and `remedies` the downtime that lasting faults
+//! cost, `overload` the goodput beyond the capacity, and `eventual_merge` the work that follows a
+//! partition in eventual mode.
 
 #![cfg(test)]
 
 mod eventual_merge;
 mod link_graphs;
 mod overload;
+mod reads;
 mod remedies;
 mod testbed;
 
@@ -74,23 +75,7 @@ fn write_waits_for_one_fsync_alone_and_at_most_two_under_load() {
 }
 
 #[test]
-fn read_waits_for_no_fsync() {
-    simulate(1, SLOW_DISK, Config::default(), async |cluster| {
-        let [leader, follower, _] = cluster.roles();
-        for (role, node) in [("leader", leader), ("follower", follower)] {
-            let caller = cluster.at(node);
-            let alone = caller.load(Request::Read, ms(70), 8).await;
-            let (_, steady) =
-                join(caller.load(WRITE, ms(20), 15), caller.load(Request::Read, ms(7), 40)).await;
-            for (load, timings) in [("alone", alone), ("steady", steady)] {
-                let what = format!("fsyncs per read, {role}, {load}");
-                assert_cost(&what, timings.percentile(99), SLOW_DISK.fsync, 0.1);
-            }
-        }
-    });
-}
-
-fn assert_one_round_trip_at_leader_and_two_elsewhere(request: Request) {
+fn write_takes_one_round_trip_at_leader_and_two_elsewhere() {
     simulate(1, LONG_LINKS, long_link_config(), async |cluster| {
         let [leader, follower, _] = cluster.roles();
         for (role, caller, limit) in [
@@ -99,66 +84,11 @@ fn assert_one_round_trip_at_leader_and_two_elsewhere(request: Request) {
             ("client", cluster.client().await, 2.0),
         ] {
             for (load, interval, count) in loads(LONG_LINKS.round_trip) {
-                let timings = caller.load(request, interval, count).await;
-                let what = format!("round trips per {request:?}, {role}, {load}");
+                let timings = caller.load(WRITE, interval, count).await;
+                let what = format!("round trips per write, {role}, {load}");
                 assert_cost(&what, timings.percentile(99), LONG_LINKS.round_trip, limit);
             }
         }
-    });
-}
-
-#[test]
-fn write_takes_one_round_trip_at_leader_and_two_elsewhere() {
-    assert_one_round_trip_at_leader_and_two_elsewhere(WRITE);
-}
-
-#[test]
-fn read_takes_one_round_trip_at_leader_and_two_elsewhere() {
-    assert_one_round_trip_at_leader_and_two_elsewhere(Request::Read);
-}
-
-/// A distant leader confirms reads with its own heartbeats, which must need a majority too.
-#[test]
-fn isolated_distant_leader_serves_no_read() {
-    simulate(1, LONG_LINKS, long_link_config(), async |cluster| {
-        let [leader, ..] = cluster.roles();
-        let caller = cluster.at(leader);
-
-        // The replies for the first read are under way when the second read starts.
-        let before = caller.send(Request::Read);
-        SimRuntime::sleep(LONG_LINKS.round_trip * 3 / 4).await;
-        for follower in &cluster.roles()[1..] {
-            cluster.network.cut(leader, *follower);
-        }
-        let after = caller.send(Request::Read);
-        before.await.unwrap();
-        SimRuntime::sleep(LONG_LINKS.round_trip).await;
-        cluster.isolate(leader);
-        after.await.unwrap_err();
-    });
-}
-
-/// The replies to a new leader's first requests must not confirm a later read.
-#[test]
-fn new_leader_that_is_cut_off_serves_no_read() {
-    with_long_log(1, async |cluster| {
-        let [leader, target, _] = cluster.roles();
-        let node = cluster.node(leader);
-        drop(run_on(leader, async move { node.transfer_leadership(target).await }));
-        time_until(|| cluster.status(target).leader == Some(target)).await;
-
-        // The probes of the log's end have arrived, and their replies are under way.
-        SimRuntime::sleep(LONG_LINKS.round_trip * 3 / 4).await;
-        let cut_at = world::now();
-        for follower in &cluster.roles()[1..] {
-            cluster.network.cut(target, *follower);
-        }
-        let read = cluster.at(target).send(Request::Read);
-
-        SimRuntime::sleep(LONG_LINKS.round_trip).await;
-        let confirmed_ago = ms(cluster.status(target).quorum_ack_age_ms.unwrap());
-        assert!(world::now() - confirmed_ago < cut_at, "confirmed {confirmed_ago:?} ago");
-        read.await.unwrap_err();
     });
 }
 

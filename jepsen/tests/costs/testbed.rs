@@ -244,15 +244,22 @@ impl Testbed {
 
     /// Returns a caller that is one round trip away from every node, and has found the leader.
     pub(crate) async fn client(&self) -> Caller {
+        self.connect(1, Request::Write { bytes: 0 }).await
+    }
+
+    /// Returns a client that has never written, and whose first address is that of node `first`.
+    pub(crate) async fn reading_client(&self, first: Host) -> Caller {
+        self.connect(first, Request::Read).await
+    }
+
+    async fn connect(&self, first: Host, first_request: Request) -> Caller {
         let config = ClientConfig::default();
         let transport = self.network.client(HARNESS, "client:1", &config.cluster);
-        let client = Client::<Counter>::with_transport::<SimRuntime>(
-            transport,
-            self.ids().map(address),
-            config,
-        );
+        let others = self.ids().filter(|id| *id != first);
+        let addrs = [first].into_iter().chain(others).map(address);
+        let client = Client::<Counter>::with_transport::<SimRuntime>(transport, addrs, config);
         let caller = Caller { host: HARNESS, handle: client.unwrap().into() };
-        caller.send(Request::Write { bytes: 0 }).await.unwrap();
+        caller.send(first_request).await.unwrap();
         caller
     }
 }

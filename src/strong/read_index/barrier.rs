@@ -21,13 +21,16 @@ use openraft::{
 
 use super::{
     batcher::ReadBatcher,
+    commit_index,
+    confirmation::Confirmation,
     hedge::hedged,
     rounds::{DISTANT_ROUND_TRIP, ReadRounds},
 };
 use crate::{
+    encoding::codec,
     error::Error,
     error_code::ErrorCode,
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     status::strong::Member,
     strong::{
         context::{NodeContext, cluster_view::Leader},
@@ -135,6 +138,23 @@ impl<R: Runtime> ReadBarrier<R> {
         }
     }
 
+    /// Handles a follower's request for the read index. `body` holds its [`Confirmation`], unless
+    /// it runs an older build.
+    pub(in crate::strong) async fn handle_read_index(
+        &self,
+        body: &[u8],
+        deadline: R::Instant,
+    ) -> Result<LogId, Error> {
+        self.fence.check_read()?;
+        if let Ok(confirmation) = codec::decode::<Confirmation>(body)
+            && let Ok(Some(read_index)) =
+                R::timeout_at(deadline, confirmation.read_index(&self.ctx)).await
+        {
+            return Ok(read_index);
+        }
+        self.read_index(deadline).await
+    }
+
     /// Confirms with a majority that this node is the leader, and returns the read index.
     pub(in crate::strong) async fn read_index(&self, deadline: R::Instant) -> Result<LogId, Error> {
         self.fence.check_read()?;
@@ -173,12 +193,23 @@ impl<R: Runtime> ReadBarrier<R> {
         request_id: RequestId,
         deadline: R::Instant,
     ) -> Result<LogId, Error> {
+        let confirmation = match R::timeout_at(deadline, Confirmation::from_raft(&self.ctx)).await {
+            Ok(confirmation) => confirmation?,
+            Err(_elapsed) => return Err(Error::NotLeader { leader: None }),
+        };
+        let body = Bytes::from(codec::encode(&confirmation));
         let send = |attempt_deadline| {
             let message =
-                Message { kind: Kind::ReadIndex, request: request_id, body: Bytes::new() };
+                Message { kind: Kind::ReadIndex, request: request_id, body: body.clone() };
             self.ctx.call_leader(leader_id, member, message, attempt_deadline)
         };
-        hedged::<R, _, _>(self.ctx.config.election_timeout.end, deadline, send).await
+        let hedge_delay = self.ctx.config.election_timeout.end;
+        let read_index = hedged::<R, _, _>(hedge_delay, deadline, send).await?;
+
+        // Do not wait for longer, because the leader's next heartbeat carries the commit index too.
+        let next_heartbeat = deadline.min(R::Instant::now() + self.ctx.config.heartbeat);
+        drop(R::timeout_at(next_heartbeat, commit_index::advance_to(&self.ctx, read_index)).await);
+        Ok(read_index)
     }
 
     /// Waits until this leader has committed an entry in its own term. openraft rejects a

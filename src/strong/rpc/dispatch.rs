@@ -176,7 +176,7 @@ impl<R: Runtime> Strong<R> {
                 self.reads.handle_local_read(id, &message.body, deadline).await
             }
             StrongRequest::ReadIndex => {
-                let read_index = self.barrier.read_index(deadline).await;
+                let read_index = self.barrier.handle_read_index(&message.body, deadline).await;
                 rpc::reply(id, &read_index.map_err(rpc::stopped_as_not_leader))
             }
             StrongRequest::Raft => self.raft_rpc.handle_raft_rpc(&message, None).await,

@@ -136,6 +136,18 @@ fn paused_leaders(plan: &mut Plan) {
     plan.steps = (1_000..12_000).step_by(3_000).flat_map(round).collect();
 }
 
+/// Repeatedly splits the cluster in halves while every node runs embedded reads. If the leader is in
+/// the minority, the majority elects another one before it falls silent.
+fn split_in_halves(plan: &mut Plan) {
+    high_load(plan);
+    plan.roaming = true;
+    plan.watched = true;
+    plan.limits.heartbeat = Duration::from_millis(50);
+    plan.limits.election_timeout = Duration::from_millis(300)..Duration::from_millis(400);
+    let split = |at| step(at, 2_000, Fault::Partition(PartitionShape::Halves(plan.seed ^ at)));
+    plan.steps = (1_000..12_000).step_by(2_500).map(split).collect();
+}
+
 /// Repeatedly cuts all power, and isolates the next leader before it learns the commit index. That
 /// leader keeps appending client writes until it receives a snapshot that conflicts with them. Its
 /// successor is not disturbed.
@@ -227,6 +239,8 @@ bugs! { STRONG Strong:
         "a read does not wait until the read index has been applied";
     "read-joins-late" Bug::Library(Lib::ReadJoinsLate), 40, &[3], &[Kind::SlowDisk], reads_during_writes,
         "a read joins a read barrier that has already started";
+    "minority-confirms" Bug::Library(Lib::MinorityConfirms), 40, &[5], &[Kind::Partition], split_in_halves,
+        "a follower's read needs only the leader, although the two are no majority";
     "lease-read" Bug::Library(Lib::LeaseRead), 300, &[3], &[Kind::Skew], high_load,
         "a leader with a slow clock serves reads after its lease has expired";
     "reply-passes-for-fresh" Bug::Library(Lib::ReplyPassesForFresh), 40, &[3],

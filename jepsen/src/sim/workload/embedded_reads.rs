@@ -25,7 +25,7 @@ use crate::{
 const BURST_INTERVAL: Duration = Duration::from_millis(300);
 const READS_PER_BURST: u64 = 8;
 
-/// How long a burst lasts, in one-way network delays. A follower's read takes four.
+/// How long a burst lasts, in one-way network delays. A follower's read takes up to four.
 const DELAYS_PER_BURST: u32 = 4;
 
 /// Performs the reads and checks them. Clones share the same state.
