@@ -25,13 +25,33 @@ use sixbells::Mode;
 /// The simulator's faults that can also be injected into real processes in both modes.
 const PROCESS_FAULTS: &[Kind] = &[Kind::Kill, Kind::Pause, Kind::Partition, Kind::Restart];
 
+const SCHEDULE_HELP: &str = "\
+Use a random fault schedule to look for anomalies, not to compare availability. Both modes get the
+same faults and the default limits, and no packets are lost except through those faults. Workloads
+and faults that require strong mode are rejected. Each of the six clients waits for a response
+before its next request, and can fail over to any node, so an outage mostly shows as higher latency
+and fewer operations. The page marks successful requests that took more than 500 ms.
+
+In the table:
+  - Two of the simulated clients are session clients. They switch from node to node, and in eventual
+    mode wait until the new node has all the writes that their session has seen.
+  - The load phase lasts from the end of set-up until the last fault is healed. A request counts as
+    \"during faults\" if a fault was active when it was sent.
+  - A node in eventual mode applies a command again when the order changes or becomes final. The
+    last row gives the average.
+
+A simulated schedule does not save its histories; repeat it with the `replay` command in its output.
+With --processes, they are stored under store/contrast-strong and store/contrast-eventual.";
+
 /// Compare strong and eventual consistency under the same workload and faults.
 ///
 /// By default, one of three nodes is cut off for 10 seconds while a client on each side withdraws
-/// from the same bank account.
+/// from the same bank account. Two more runs measure writes with one node down, and over 50 ms
+/// links.
 #[derive(Debug, Args)]
+#[command(after_long_help = SCHEDULE_HELP)]
 pub(crate) struct ContrastArgs {
-    /// Use real processes instead of the simulator.
+    /// Use real processes instead of the simulator, for the partition or the random faults.
     #[arg(long, conflicts_with = "seeds")]
     processes: bool,
     /// Directory for the results. Each run gets its own folder in it.
@@ -74,24 +94,31 @@ pub(crate) fn run(args: &ContrastArgs) -> anyhow::Result<Exit> {
 
 fn run_scenario(args: &ContrastArgs) -> anyhow::Result<Exit> {
     let replay = args.replay_command(scenario::SEED);
-    let comparison = if args.processes {
+    let runs = if args.processes {
         tokio::runtime::Runtime::new()?.block_on(async {
             let interrupted = shutdown_signal()?;
             tokio::select! {
-                comparison = scenario::testbed::run_processes(&args.store, &replay) => comparison,
+                runs = scenario::testbed::run_processes(&args.store, &replay) => runs,
                 () = interrupted => anyhow::bail!("the run was interrupted"),
             }
         })?
     } else {
         scenario::testbed::simulate()?
     };
+    let comparison = runs.compare()?;
     println!("{}", scenario::text::report(&comparison, ColorChoice::detect()));
+
     let folder = args.create_folder(scenario::SEED)?;
     scenario::files::write(&comparison, folder.path(), &replay)
         .context("cannot write the results")?;
     let history = folder.path().join("eventual.jsonl");
     println!("recheck: cargo jepsen check --model cas-register {}", history.display());
-    Ok(print_verdict(&comparison.outcome(), &folder, &replay))
+    let exit = print_verdict(&comparison.outcome(), &folder, &replay);
+    // After an unexpected result, the verdict is what matters, so it stays the last line.
+    if exit == Exit::Valid {
+        println!("\n{}", scenario::text::ADVICE.join("\n"));
+    }
+    Ok(exit)
 }
 
 fn run_schedule(args: &ContrastArgs, schedule: &ScheduleArgs) -> anyhow::Result<Exit> {

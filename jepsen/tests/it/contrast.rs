@@ -56,19 +56,38 @@ fn assert_documented(page: &str, arguments: &str, output: &str) {
     }
 }
 
+/// Returns the numbers in the strong and the eventual cell of a table row.
+fn row(output: &str, label: &str) -> [Vec<f64>; 2] {
+    let line = output.lines().find_map(|line| line.strip_prefix(&format!("{label}  "))).unwrap();
+    let (strong, eventual) = line.trim().split_once("  ").unwrap();
+    [strong, eventual].map(|cell| cell.split(' ').filter_map(|word| word.parse().ok()).collect())
+}
+
 /// Checks what the scenario must show on any testbed, and the files that it stores.
 fn assert_shows_the_trade_off(dir: &Path, output: &str) {
     for expected in [
         "Strong mode stayed consistent and gave up availability",
-        "the minority served 0% of its requests",
-        "Acknowledged withdrawals total 80.",
+        "Alice's withdrawal was final at once.",
+        "Acknowledged withdrawals total 80. All nodes ended with a balance of 20.",
         "Eventual mode stayed available and gave up consistency",
-        "Bob's withdrawal was acknowledged, then revoked.",
-        "Acknowledged withdrawals total 160.",
+        "Bob's withdrawal was tentative, then final.",
+        "Alice's withdrawal was tentative, then revoked.",
+        "Acknowledged withdrawals total 140. All nodes ended with a balance of 40.",
     ] {
         assert!(output.contains(expected), "{expected}\n{output}");
     }
-    assert!(!output.contains("not exercised"), "{output}");
+    let [strong, eventual] = row(output, "minority: write");
+    assert!(strong[0] == 0.0 && eventual[0] > 0.0 && eventual[2] == 0.0, "{output}");
+    let [strong, eventual] = row(output, "majority: write");
+    assert!(strong[2] > 0.0 && eventual[0] > 0.0 && eventual[2] == 0.0, "{output}");
+    let [strong, _] = row(output, "minority: read_local");
+    assert!(strong[0] > 0.0, "{output}");
+
+    let lines: Vec<_> = output.lines().collect();
+    assert!(lines.len() <= 40, "{output}");
+    let [.., strong, eventual] = lines[..] else { panic!("{output}") };
+    assert!(strong.starts_with("Choose strong") && eventual.starts_with("Choose eventual"));
+
     let folder = dir.join("store/latest");
     let strong = jepsen(&folder, "check --model cas-register strong.jsonl", 0);
     assert!(strong.contains("failed operations are not counted"), "{strong}");
@@ -76,7 +95,11 @@ fn assert_shows_the_trade_off(dir: &Path, output: &str) {
     jepsen(&folder, "check --model counter matrix/strong-read.jsonl", 0);
     jepsen(&folder, "check --model counter matrix/strong-read_local.jsonl", 1);
     let page = fs::read_to_string(folder.join("contrast.html")).unwrap();
-    assert_eq!(page.matches(">counterexample</a>").count(), output.matches("did not hold").count());
+    assert!(!page.contains("not exercised"));
+    assert_eq!(page.matches(">counterexample</a>").count(), page.matches("did not hold").count());
+    assert!(page.contains("<a href='eventual.html'>See the violation"));
+    let violation = fs::read_to_string(folder.join("eventual.html")).unwrap();
+    assert!(violation.contains("double withdrawal: Bob"));
     for rest in page.split("href='").skip(1) {
         let (link, _) = rest.split_once('\'').unwrap();
         assert!(folder.join(link).is_file(), "{link}");
@@ -92,7 +115,7 @@ fn transcripts_in_the_manual_match_the_output() {
     assert_documented("README.md", "contrast", &output);
 
     let output = jepsen(dir.path(), RANDOM_SCHEDULE, 0);
-    assert_documented("docs/contrast.md", RANDOM_SCHEDULE, &output);
+    assert_documented("jepsen/README.md", RANDOM_SCHEDULE, &output);
 }
 
 #[test]
@@ -100,6 +123,19 @@ fn both_forms_show_the_trade_off() {
     let dir = tempfile::tempdir().unwrap();
     let output = jepsen(dir.path(), "contrast", 0);
     assert_shows_the_trade_off(dir.path(), &output);
+
+    // With one node down, eventual mode finalizes nothing, and stops acknowledging at its limit.
+    let [strong, eventual] = row(&output, "other nodes: write");
+    assert_eq!(strong, [100.0; 3], "{output}");
+    assert!((1.0..100.0).contains(&eventual[0]) && eventual[2] == 0.0, "{output}");
+    let [strong, eventual] = row(&output, "writes rejected");
+    assert!(strong.is_empty() && eventual[0] > 0.0, "{output}");
+
+    // Only eventual mode's tentative response takes less than the round trip of 100 simulated ms.
+    let [strong, eventual] = row(&output, "p50 to the response");
+    assert!(strong[0] >= 100.0 && strong[1] >= 200.0 && eventual[0] < 10.0, "{output}");
+    assert_eq!(row(&output, "p50 to finality")[0], strong);
+    assert!(row(&output, "p50 to finality")[1][0] >= 100.0, "{output}");
 
     let output = jepsen(dir.path(), RANDOM_SCHEDULE, 0);
     let overspent = output.lines().find_map(|line| line.strip_prefix("money overspent")).unwrap();

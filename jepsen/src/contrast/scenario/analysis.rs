@@ -1,18 +1,25 @@
 //! Derives the figures and the verdict from the two recordings. It does no I/O.
 //!
 //! A request counts towards a phase only if it started and ended in that phase. One that straddles
-//! the cut or the heal may have used the healthy network, so it is counted separately.
+//! the cut or the heal may have used the healthy network, so it is counted separately. A [`Tally`]
+//! counts such a request as not served.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, fmt, ops::Range, time::Duration};
+
+use sixbells::Mode;
 
 use super::{
-    NODES, OPENING_BALANCE, WITHDRAWAL,
+    FAULT, NODES, OPENING_BALANCE,
     guarantees::{Cell, Guarantee},
     history::History,
-    recording::{Action, ReadMethod, Recording, Reply, Request, Withdrawal, error_kind},
+    recording::{
+        Action, Experiments, ReadMethod, Recording, Reply, Request, SteadyWrites, Withdrawal,
+        Write, error_kind,
+    },
+    seconds,
 };
 use crate::{
-    checker::Verdict,
+    checker::{Explanation, Verdict},
     contrast::{ClientStats, Finding},
     model::Register,
 };
@@ -30,6 +37,7 @@ pub(crate) struct Comparison {
 #[derive(Debug)]
 pub(super) struct Analysis {
     pub(super) recording: Recording,
+    pub(super) experiments: Experiments,
     /// The history of the account.
     pub(super) history: History,
     pub(super) linearizable: Verdict,
@@ -41,6 +49,13 @@ pub(super) struct MatrixRow {
     pub(super) method: ReadMethod,
     pub(super) history: History,
     pub(super) cells: [(Guarantee, Cell); 5],
+}
+
+/// How many of the requests that started during a fault succeeded before it ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Tally {
+    pub(super) succeeded: usize,
+    pub(super) started: usize,
 }
 
 /// A side of the partition.
@@ -60,6 +75,60 @@ pub(super) enum Phase {
     Straddling,
 }
 
+impl Tally {
+    /// Counts the requests that got a response.
+    pub(super) fn served<'a>(
+        requests: impl IntoIterator<Item = &'a Request>,
+        fault: &Range<Duration>,
+    ) -> Self {
+        let mut tally = Self::default();
+        for request in requests {
+            tally.add(request.start, request.result.is_ok().then_some(request.end), fault);
+        }
+        tally
+    }
+
+    /// Counts the writes that were acknowledged, and those that became final.
+    pub(super) fn acknowledged_and_final<'a>(
+        writes: impl IntoIterator<Item = &'a Write>,
+        fault: &Range<Duration>,
+    ) -> [Self; 2] {
+        let mut acknowledged = Self::default();
+        let mut finalized = Self::default();
+        for write in writes {
+            let request = &write.request;
+            acknowledged.add(
+                request.start,
+                request.is_acknowledged().then_some(request.end),
+                fault,
+            );
+            finalized.add(request.start, write.final_at(), fault);
+        }
+        [acknowledged, finalized]
+    }
+
+    fn add(&mut self, start: Duration, success: Option<Duration>, fault: &Range<Duration>) {
+        if fault.contains(&start) {
+            self.started += 1;
+            self.succeeded += usize::from(success.is_some_and(|at| at < fault.end));
+        }
+    }
+
+    pub(super) fn percent(self) -> usize {
+        self.succeeded * 100 / self.started.max(1)
+    }
+
+    pub(super) fn is_most(self) -> bool {
+        self.succeeded * 2 > self.started
+    }
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} of {}", self.succeeded, self.started)
+    }
+}
+
 impl PartitionSide {
     pub(super) const ALL: [(Self, &str); 2] =
         [(Self::Majority, "majority"), (Self::Minority, "minority")];
@@ -75,14 +144,6 @@ impl Phase {
 }
 
 impl Comparison {
-    pub(super) fn new(
-        testbed: &'static str,
-        strong: Recording,
-        eventual: Recording,
-    ) -> anyhow::Result<Self> {
-        Ok(Self { testbed, strong: Analysis::new(strong)?, eventual: Analysis::new(eventual)? })
-    }
-
     pub(super) fn modes(&self) -> [&Analysis; 2] {
         [&self.strong, &self.eventual]
     }
@@ -111,7 +172,7 @@ impl Comparison {
 }
 
 impl Analysis {
-    fn new(recording: Recording) -> anyhow::Result<Self> {
+    pub(super) fn new(recording: Recording, experiments: Experiments) -> anyhow::Result<Self> {
         // Set-up finished before time zero. The checker needs it to know the opening balance.
         let mut requests = vec![Request {
             client: 0,
@@ -122,7 +183,9 @@ impl Analysis {
             result: Ok(Reply::Done),
         }];
         requests.extend_from_slice(&recording.reads);
-        requests.extend(recording.withdrawals.iter().map(|withdrawal| withdrawal.request.clone()));
+        requests.extend(
+            recording.withdrawals.iter().map(|withdrawal| withdrawal.write.request.clone()),
+        );
         let partition = &recording.partition;
         let history = History::new(requests, partition)?;
         let mut matrix = Vec::new();
@@ -132,7 +195,8 @@ impl Analysis {
                 Guarantee::ALL.map(|guarantee| (guarantee, guarantee.check(&history, partition)));
             matrix.push(MatrixRow { method: *method, history, cells });
         }
-        Ok(Self { linearizable: history.check(Register::with_cas()), recording, history, matrix })
+        let linearizable = history.check(Register::with_cas());
+        Ok(Self { recording, experiments, history, linearizable, matrix })
     }
 
     pub(super) fn group(&self, node: u64) -> PartitionSide {
@@ -171,6 +235,13 @@ impl Analysis {
         ClientStats::new(requests().count(), latencies)
     }
 
+    /// The steady writes on one side that were acknowledged, and final, during the partition.
+    pub(super) fn steady_writes(&self, group: PartitionSide) -> [Tally; 2] {
+        let Recording { steady, partition, .. } = &self.recording;
+        let writes = steady.writes.iter().filter(|write| self.group(write.request.node) == group);
+        Tally::acknowledged_and_final(writes, &partition.during)
+    }
+
     /// The number of failed requests of each kind.
     pub(super) fn failures(&self, group: PartitionSide) -> BTreeMap<&'static str, usize> {
         let mut counts = BTreeMap::new();
@@ -181,18 +252,57 @@ impl Analysis {
     }
 
     fn acknowledged(&self) -> impl Iterator<Item = &Withdrawal> {
-        self.recording.withdrawals.iter().filter(|withdrawal| withdrawal.request.is_acknowledged())
+        self.recording
+            .withdrawals
+            .iter()
+            .filter(|withdrawal| withdrawal.write.request.is_acknowledged())
     }
 
     /// The total of all acknowledged withdrawals, including those that were later revoked.
     pub(super) fn withdrawn(&self) -> u32 {
-        self.acknowledged().map(|_| WITHDRAWAL).sum()
+        self.acknowledged().map(|withdrawal| withdrawal.customer.amount).sum()
     }
 
-    /// Whether `read` returned the opening balance after a withdrawal had been acknowledged.
+    /// The first withdrawal that was acknowledged and not revoked.
+    pub(super) fn lasting_withdrawal(&self) -> Option<&Withdrawal> {
+        self.acknowledged().find(|withdrawal| !withdrawal.write.is_revoked())
+    }
+
+    /// Whether `read` missed the lasting withdrawal, although it had been acknowledged.
     pub(super) fn is_stale(&self, read: &Request) -> bool {
-        read.value() == Some(OPENING_BALANCE.into())
-            && self.acknowledged().any(|withdrawal| withdrawal.request.end < read.start)
+        let Some(Withdrawal { customer, write }) = self.lasting_withdrawal() else { return false };
+        let balance = i64::from(OPENING_BALANCE - customer.amount);
+        write.request.end < read.start && read.value().is_some_and(|value| value != balance)
+    }
+
+    /// Explains that the account was overdrawn, if it was. The checker would report only the first
+    /// violation, which is a stale read.
+    pub(super) fn double_withdrawal(&self) -> Option<Explanation> {
+        if self.withdrawn() <= OPENING_BALANCE {
+            return None;
+        }
+        let withdrawals = self.acknowledged().map(|Withdrawal { customer, write }| {
+            format!(
+                "{} (process {}) withdrew {} at node {} at {}",
+                customer.name,
+                write.request.client,
+                customer.amount,
+                write.request.node,
+                seconds(write.request.start)
+            )
+        });
+        let sentence = format!(
+            "double withdrawal: {}. Both were acknowledged, but the account held only \
+             {OPENING_BALANCE}",
+            withdrawals.collect::<Vec<_>>().join(", and ")
+        );
+        let mut culprits = Vec::new();
+        for (request, operation) in self.history.requests.iter().zip(&self.history.operations) {
+            if matches!(request.action, Action::Withdraw(_)) {
+                culprits.push(operation.index);
+            }
+        }
+        Some(Explanation { sentence, culprits, ..Explanation::default() })
     }
 
     /// The cells that the library guarantees, each with a label.
@@ -209,20 +319,37 @@ impl Analysis {
     }
 
     fn violation(&self) -> Option<String> {
-        if let Some(crash) = &self.recording.crash {
+        if let Some(crash) = self.recording.crash.as_ref().or(self.experiments.crash.as_ref()) {
             return Some(crash.clone());
         }
         let Some(account) = &self.recording.converged else {
             return Some("the nodes did not converge after the partition".to_owned());
         };
-        for Withdrawal { customer, revoked, .. } in self.acknowledged() {
-            let problem = match (account.paid.contains(customer), revoked) {
-                (false, None) => "was lost without a revocation",
-                (true, Some(_)) => "was revoked but still took effect",
+        for Withdrawal { customer, write } in self.acknowledged() {
+            let problem = match (account.paid.contains(&customer.name), write.is_revoked()) {
+                (false, false) => "was lost without a revocation",
+                (true, true) => "was revoked but still took effect",
+                _ if write.settled.is_none() => "stayed tentative",
                 _ => continue,
             };
-            return Some(format!("{customer}'s withdrawal {problem}"));
+            return Some(format!("{}'s withdrawal {problem}", customer.name));
         }
+
+        let Experiments { outage, wide_area, .. } = &self.experiments;
+        if let Some(problem) =
+            [&self.recording.steady, outage, wide_area].into_iter().find_map(counter_violation)
+        {
+            return Some(problem);
+        }
+        // In eventual mode, a final write is one that every member has stored.
+        let faults = [(&self.recording.steady, &self.recording.partition.during), (outage, &FAULT)];
+        for (steady, fault) in faults {
+            let [_, finalized] = Tally::acknowledged_and_final(&steady.writes, fault);
+            if self.recording.mode == Mode::Eventual && finalized.succeeded > 0 {
+                return Some("a write became final while a member was unreachable".to_owned());
+            }
+        }
+
         self.required_cells().into_iter().find_map(|(label, cell)| match cell {
             Cell::Violated(explanation) => Some(format!("{label}: {explanation}")),
             _ => None,
@@ -238,5 +365,27 @@ impl Analysis {
             Cell::NotExercised => Some(format!("{label}: not exercised")),
             Cell::Held { .. } | Cell::Violated(_) => None,
         })
+    }
+}
+
+/// Checks that each acknowledged increment became final, and took effect exactly once.
+fn counter_violation(steady: &SteadyWrites) -> Option<String> {
+    let mut acknowledged = 0;
+    let mut unknown = 0;
+    for write in &steady.writes {
+        match &write.request.result {
+            Ok(_) if write.final_at().is_none() => {
+                return Some("an acknowledged increment did not become final".to_owned());
+            }
+            Ok(_) => acknowledged += 1,
+            Err(error) => unknown += i64::from(!error.is_definite()),
+        }
+    }
+    match steady.count {
+        Some(count) if (acknowledged..=acknowledged + unknown).contains(&count) => None,
+        Some(count) => {
+            Some(format!("the counter is {count} after {acknowledged} acknowledged increments"))
+        }
+        None => Some("the counter could not be read".to_owned()),
     }
 }

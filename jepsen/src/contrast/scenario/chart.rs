@@ -1,30 +1,31 @@
 //! Draws both modes on one time axis, as SVG.
 //!
-//! Each side of the partition has a lane with its withdrawal and, for each node, the balance reads
-//! and the node's local state.
+//! In the partition, each side has a lane with its withdrawal, and with the steady writes, the
+//! balance reads and the local state at the customer's node. The outage has only steady writes.
 
 use std::{ops::Range, time::Duration};
 
 use super::{
-    END, HEAL_AT, NODES, PARTITION_AT, READ_INTERVAL, WITHDRAWAL,
+    END, FAULT, NODES, REQUEST_INTERVAL,
     analysis::{Analysis, Comparison, PartitionSide},
-    recording::{Account, Withdrawal, error_kind},
+    recording::{Account, Request, Withdrawal, Write, error_kind},
     seconds, text,
 };
 use crate::{charts::svg::Svg, contrast::describe::capitalize};
 
 const WIDTH: f64 = 1120.0;
 /// The horizontal extent of the time axis.
-const LEFT: f64 = 170.0;
+const LEFT: f64 = 226.0;
 const RIGHT: f64 = WIDTH - 14.0;
 
 // Heights.
 const AXIS: f64 = 42.0;
-const HEADING: f64 = 14.0;
-const CALLOUT: f64 = 28.0;
-const NODE: f64 = 40.0;
-const MODE: f64 = HEADING + 2.0 * CALLOUT + NODES.len() as f64 * NODE + 8.0;
-const HEIGHT: f64 = AXIS + 2.0 * MODE;
+const HEADING: f64 = 30.0;
+/// A row of requests, with the gap below it.
+const TICKS: f64 = 16.0;
+/// A row of labelled periods, with the gap below it.
+const BAR: f64 = 24.0;
+const LANE: f64 = 2.0 * (TICKS + BAR) + 10.0;
 
 /// An upper estimate of a character's width, used to decide whether a label fits.
 const CHARACTER: f64 = 7.0;
@@ -33,96 +34,190 @@ fn x(time: Duration) -> f64 {
     LEFT + (RIGHT - LEFT) * time.min(END).div_duration_f64(END)
 }
 
-pub(super) fn svg(comparison: &Comparison) -> String {
-    let mut svg = Svg::default();
-    svg.rect("band", x(PARTITION_AT)..x(HEAL_AT), 0.0..HEIGHT, "");
+pub(super) fn partition(comparison: &Comparison) -> String {
+    let mode_height = HEADING + 2.0 * LANE;
+    let height = AXIS + 2.0 * mode_height;
     let isolated = comparison.strong.recording.partition.isolated;
-    let partition = format!("Partition: node {isolated} and its clients are cut off");
-    svg.text("middle muted", x(PARTITION_AT / 2), 17.0, "Healthy");
-    svg.text("middle bold partition", x((PARTITION_AT + HEAL_AT) / 2), 17.0, &partition);
-    svg.text("middle muted", x((HEAL_AT + END) / 2), 17.0, "Healed");
+    let mut svg =
+        canvas(height, &format!("Partition: node {isolated} and its clients are cut off"));
+
+    let mut y = AXIS;
+    for analysis in comparison.modes() {
+        draw_heading(&mut svg, analysis, y);
+        y += HEADING;
+        for withdrawal in &analysis.recording.withdrawals {
+            draw_lane(&mut svg, analysis, withdrawal, y);
+            y += LANE;
+        }
+    }
+    svg.finish(WIDTH, height, "Withdrawals, writes, reads and balances over time in both modes")
+}
+
+pub(super) fn outage(comparison: &Comparison) -> String {
+    let mode_height = 3.0 * TICKS;
+    let height = AXIS + 2.0 * mode_height;
+    let killed = comparison.strong.experiments.killed;
+    let mut svg = canvas(height, &format!("Node {killed} is down"));
+
+    let mut top = AXIS;
+    for analysis in comparison.modes() {
+        draw_heading(&mut svg, analysis, top);
+        let mut y = top + 10.0;
+        for node in NODES.into_iter().filter(|node| *node != killed) {
+            draw_row_name(&mut svg, y + 10.0, &format!("node {node}"));
+            draw_writes(&mut svg, &analysis.experiments.outage.writes, node, y);
+            y += TICKS;
+        }
+        top += mode_height;
+    }
+    svg.finish(WIDTH, height, "Writes over time in both modes, while one node is down")
+}
+
+/// Starts a chart with the time axis and the period of the fault.
+fn canvas(height: f64, fault: &str) -> Svg {
+    let mut svg = Svg::default();
+    svg.rect("band", x(FAULT.start)..x(FAULT.end), 0.0..height, "");
+    svg.text("middle muted", x(FAULT.start / 2), 17.0, "Healthy");
+    svg.text("middle bold partition", x((FAULT.start + FAULT.end) / 2), 17.0, fault);
+    svg.text("middle muted", x((FAULT.end + END) / 2), 17.0, "Healed");
     for second in (0..=END.as_secs()).step_by(5) {
         svg.text("middle muted", x(Duration::from_secs(second)), 35.0, &format!("{second} s"));
     }
-    draw_mode(&mut svg, &comparison.strong, AXIS);
-    draw_mode(&mut svg, &comparison.eventual, AXIS + MODE);
-    svg.finish(WIDTH, HEIGHT, "Reads, withdrawals and balances over time in both modes")
+    svg
 }
 
-fn draw_mode(svg: &mut Svg, analysis: &Analysis, top: f64) {
-    let recording = &analysis.recording;
+fn draw_heading(svg: &mut Svg, analysis: &Analysis, top: f64) {
     svg.path("axis", &format!("M0,{top} H{WIDTH}"));
-    svg.text("heading", 0.0, top + 26.0, &capitalize(&format!("{} mode", recording.mode)));
-    let mut y = top + HEADING;
-    for ((group, side), withdrawal) in PartitionSide::ALL.into_iter().zip(&recording.withdrawals) {
-        y += CALLOUT;
-        let lane = y;
-        // The customer's node comes first, so that the callout points at it.
-        let mut nodes = NODES;
-        nodes.sort_by_key(|node| *node != withdrawal.request.node);
-        for node in nodes.into_iter().filter(|node| analysis.group(*node) == group) {
-            draw_reads(svg, analysis, node, y);
-            draw_states(svg, analysis, node, y + 14.0);
-            y += NODE;
-        }
-        svg.text("bold", 0.0, (lane + y) / 2.0 + 1.0, &capitalize(side));
-        svg.path("axis", &format!("M72,{lane} h-5 V{} h5", y - 6.0));
-        draw_withdrawal(svg, withdrawal, lane);
+    svg.text("heading", 0.0, top + 22.0, &capitalize(&format!("{} mode", analysis.recording.mode)));
+}
+
+fn draw_row_name(svg: &mut Svg, baseline: f64, name: &str) {
+    svg.text("end muted", LEFT - 8.0, baseline, name);
+}
+
+fn draw_lane(svg: &mut Svg, analysis: &Analysis, withdrawal: &Withdrawal, top: f64) {
+    let node = withdrawal.write.request.node;
+    let side = match analysis.group(node) {
+        PartitionSide::Majority => "Majority",
+        PartitionSide::Minority => "Minority",
+    };
+    svg.text("bold", 0.0, top + 35.0, side);
+    svg.text("muted", 0.0, top + 51.0, &format!("node {node}"));
+    svg.path("axis", &format!("M72,{top} h-5 v{} h5", LANE - 14.0));
+
+    draw_withdrawal(svg, withdrawal, top);
+    draw_row_name(svg, top + BAR + 10.0, "other writes");
+    draw_writes(svg, &analysis.recording.steady.writes, node, top + BAR);
+    draw_reads(svg, analysis, node, top + BAR + TICKS);
+    draw_states(svg, analysis, node, top + BAR + 2.0 * TICKS);
+}
+
+/// Draws the response as tentative until it is final or revoked.
+fn draw_withdrawal(svg: &mut Svg, Withdrawal { customer, write }: &Withdrawal, y: f64) {
+    let name = format!("{} withdraws {}", customer.name, customer.amount);
+    svg.text("end bold", LEFT - 8.0, y + 14.5, &name);
+    let request = &write.request;
+    if !request.is_acknowledged() {
+        svg.rect("failed", x(request.start)..x(request.start) + 3.0, y..y + 20.0, "");
+        svg.text("bold bad", x(request.start) + 9.0, y + 14.5, &text::fate(write));
+        return;
+    }
+
+    let settled_at = write.settled.map_or(END, |settled| settled.at);
+    if settled_at > request.end {
+        draw_bar(svg, "state pending", request.end..settled_at, y, "tentative response");
+    }
+    if write.is_revoked() {
+        draw_bar(svg, "state undone", settled_at..END, y, "REVOKED");
+    } else if write.settled.is_some() {
+        draw_bar(svg, "state settled", settled_at..END, y, "final");
+    }
+}
+
+fn draw_writes(svg: &mut Svg, writes: &[Write], node: u64, y: f64) {
+    for write in writes.iter().filter(|write| write.request.node == node) {
+        let request = &write.request;
+        let mut result = format!("write {}", text::fate(write));
+        let class = match write.final_at() {
+            _ if request.result.is_err() => "failed",
+            Some(at) => {
+                result += &format!(" ({})", seconds(at));
+                if request.end < FAULT.end && FAULT.end <= at {
+                    "tentative"
+                } else if is_slow(request) {
+                    "slow"
+                } else {
+                    "final"
+                }
+            }
+            None => "tentative",
+        };
+        draw_tick(svg, class, request, y, &result);
     }
 }
 
 fn draw_reads(svg: &mut Svg, analysis: &Analysis, node: u64, y: f64) {
-    svg.text("end muted", LEFT - 8.0, y + 10.0, &format!("node {node} reads"));
-    let half_width = (x(READ_INTERVAL) - LEFT) * 0.38;
+    draw_row_name(svg, y + 10.0, "read");
     for read in analysis.recording.reads.iter().filter(|read| read.node == node) {
         let value = read.value().unwrap_or_default();
         let (class, result) = match &read.result {
             Err(error) => ("failed", format!("read failed ({})", error_kind(error))),
             Ok(_) if analysis.is_stale(read) => ("stale", format!("stale read of {value}")),
-            Ok(_) if read.end - read.start > READ_INTERVAL => {
+            Ok(_) if is_slow(read) => {
                 ("slow", format!("read {value} after {}", seconds(read.end - read.start)))
             }
             Ok(_) => ("ok", format!("read {value}")),
         };
-        // Failures are also shorter, so that they do not differ by colour alone.
-        let height = if read.result.is_ok() { y..y + 12.0 } else { y + 3.5..y + 8.5 };
-        let centre = x(read.start);
-        let tooltip = format!("{}: {result}", seconds(read.start));
-        svg.rect(class, centre - half_width..centre + half_width, height, &tooltip);
+        draw_tick(svg, class, read, y, &result);
     }
 }
 
+fn is_slow(request: &Request) -> bool {
+    request.end - request.start > REQUEST_INTERVAL
+}
+
+/// Draws a request in the slot of [`REQUEST_INTERVAL`] in which it started.
+fn draw_tick(svg: &mut Svg, class: &str, request: &Request, y: f64, result: &str) {
+    let width = x(REQUEST_INTERVAL) - LEFT;
+    let left = LEFT + width * request.start.div_duration_f64(REQUEST_INTERVAL).floor();
+    // Failures are also shorter, so that they do not differ by colour alone.
+    let height = if request.result.is_ok() { y..y + 12.0 } else { y + 3.5..y + 8.5 };
+    let tooltip = format!("{}: {result}", seconds(request.start));
+    svg.rect(class, left + 1.0..left + width - 1.0, height, &tooltip);
+}
+
+/// Draws the node's local state, and marks where it lacks the withdrawal that became final.
 fn draw_states(svg: &mut Svg, analysis: &Analysis, node: u64, y: f64) {
-    svg.text("end muted", LEFT - 8.0, y + 14.0, "balance");
-    let states = &analysis.recording.states;
-    let Some(samples) = states.get(&node) else { return };
-    let majority =
-        states.iter().find(|(node, _)| analysis.group(**node) == PartitionSide::Majority);
-    let majority = majority.map_or(samples, |(_, samples)| samples);
+    draw_row_name(svg, y + 14.0, "read_local");
+    let Some(samples) = analysis.recording.states.get(&node) else { return };
     for (span, account) in spans(samples) {
         let label = match account.paid.as_slice() {
             [] => account.balance.to_string(),
             paid => format!("{}, paid {}", account.balance, paid.join(" and ")),
         };
-        let class = if account.paid.is_empty() { "state" } else { "state paid" };
-        svg.rect(class, x(span.start)..x(span.end) - 1.5, y..y + 20.0, &label);
-        for (other_span, other) in spans(majority) {
-            let start = span.start.max(other_span.start);
-            let end = span.end.min(other_span.end);
-            // Nodes are sampled at slightly different times, so a brief difference means nothing.
-            if other != account && start + 2 * READ_INTERVAL < end {
-                svg.rect("state diverged", x(start)..x(end) - 1.5, y..y + 20.0, &label);
-                if start > span.start {
-                    draw_label(svg, start..end, y, &format!("still {label}"));
-                }
+        let stale_from = match analysis.lasting_withdrawal() {
+            Some(Withdrawal { customer, write }) if !account.paid.contains(&customer.name) => {
+                write.request.end.max(span.start)
             }
+            _ => END,
+        };
+
+        // The state is only sampled, so a brief lag means nothing.
+        if span.end <= stale_from + 2 * REQUEST_INTERVAL {
+            let class = if account.paid.is_empty() { "state" } else { "state paid" };
+            draw_bar(svg, class, span, y, &label);
+        } else if stale_from == span.start {
+            draw_bar(svg, "state diverged", span, y, &label);
+        } else {
+            draw_bar(svg, "state", span.start..stale_from, y, &label);
+            draw_bar(svg, "state diverged", stale_from..span.end, y, &format!("still {label}"));
         }
-        draw_label(svg, span, y, &label);
     }
 }
 
-/// Labels a period of a node's state, if the label fits.
-fn draw_label(svg: &mut Svg, span: Range<Duration>, y: f64, label: &str) {
+/// Draws a period, with its label if that fits.
+fn draw_bar(svg: &mut Svg, class: &str, span: Range<Duration>, y: f64, label: &str) {
+    svg.rect(class, x(span.start)..x(span.end) - 1.5, y..y + 20.0, label);
     if x(span.end) - x(span.start) > label.len() as f64 * CHARACTER {
         svg.text("", x(span.start) + 7.0, y + 14.5, label);
     }
@@ -132,19 +227,4 @@ fn draw_label(svg: &mut Svg, span: Range<Duration>, y: f64, label: &str) {
 fn spans(samples: &[(Duration, Account)]) -> impl Iterator<Item = (Range<Duration>, &Account)> {
     let ends = samples.iter().skip(1).map(|(time, _)| *time).chain([END]);
     samples.iter().zip(ends).map(|((start, account), end)| (*start..end, account))
-}
-
-fn draw_withdrawal(svg: &mut Svg, withdrawal: &Withdrawal, y: f64) {
-    let Withdrawal { customer, request, revoked } = withdrawal;
-    let mut callout = |class: &str, time: Duration, label: &str| {
-        let at = x(time);
-        svg.path(&format!("marker {class}"), &format!("M{at:.1},{} l-5,-11 h10 z", y - 2.0));
-        let start = (at + 9.0).min(WIDTH - label.len() as f64 * CHARACTER);
-        svg.text(&format!("bold {class}"), start, y - 6.0, label);
-    };
-    let label = format!("{customer} withdraws {WITHDRAWAL}: {}", text::response(withdrawal));
-    callout(if request.is_acknowledged() { "" } else { "bad" }, request.start, &label);
-    if let Some(time) = revoked {
-        callout("bad", *time, &format!("{customer}'s withdrawal is revoked"));
-    }
 }

@@ -1,7 +1,7 @@
 //! Runs the script against a cluster, and records what the clients observe.
 //!
-//! Balance reads are open-loop: each starts on schedule even if earlier reads are still waiting, so
-//! an outage cannot hide by slowing the clients down.
+//! Balance reads and steady writes are open-loop: each starts on schedule even if earlier ones are
+//! still waiting, so an outage cannot hide by slowing the clients down.
 //!
 //! Each read method is measured on its own counter by two sequential clients. The roaming client
 //! increments the counter on the majority side and reads it on both sides, because session
@@ -11,6 +11,7 @@
 use std::{
     cell::Cell,
     collections::{BTreeMap, BTreeSet},
+    slice,
     sync::Arc,
     time::Duration,
 };
@@ -23,10 +24,13 @@ use sixbells::{
 };
 
 use super::{
-    CUSTOMERS, DEADLINE, END, HEAL_AT, MAJORITY_WITHDRAWS_AT, MINORITY_WITHDRAWS_AT, NODES,
-    OPENING_BALANCE, PARTITION_AT, READ_INTERVAL, STALENESS_BOUND, WITHDRAWAL,
+    ALICE, BOB, Customer, DEADLINE, END, FAULT, NODES, OPENING_BALANCE, REQUEST_INTERVAL,
+    STALENESS_BOUND,
     pinned::Pinned,
-    recording::{Account, Action, Partition, ReadMethod, Recording, Reply, Request, Withdrawal},
+    recording::{
+        Account, Action, Partition, ReadMethod, Recording, Reply, Request, Settlement,
+        SteadyWrites, Withdrawal, Write,
+    },
     testbed::Testbed,
 };
 use crate::{
@@ -40,8 +44,8 @@ use crate::{
 /// The shared account. A withdrawal moves money from it to the customer's wallet, so that the state
 /// shows which customer was paid.
 const ACCOUNT: u64 = 0;
-/// The customers' account numbers, which are also their client IDs in the history.
-const WALLETS: [u64; 2] = [4, 5];
+/// The counter of the steady writes. The read methods use the keys from 0 upwards.
+const STEADY_COUNTER: i64 = -1;
 
 const ROAMING_CLIENT: u64 = 1;
 const RESIDENT_CLIENT: u64 = 2;
@@ -54,7 +58,8 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// of another.
 type Clients<T> = BTreeMap<u64, Client<Subject<Workbench, <T as Testbed>::Witness>>>;
 
-struct Driver<'a, T: Testbed> {
+/// Sends the script's requests, and keeps its time.
+pub(super) struct Driver<'a, T: Testbed> {
     testbed: &'a T,
     mode: Mode,
     epoch: <T::Runtime as AsyncRuntime>::Instant,
@@ -67,8 +72,9 @@ pub(super) async fn run<T: Testbed>(
     mode: Mode,
     isolated: Option<u64>,
 ) -> anyhow::Result<Recording> {
-    let mut driver = Driver { testbed, mode, epoch: Instant::now(), commands: Cell::new(0) };
+    let mut driver = Driver::new(testbed, mode);
     let readers = driver.connect().await?;
+    let writers = driver.connect().await?;
     let customers = driver.connect().await?;
     let observers = driver.connect().await?;
     let mut probes = Vec::new();
@@ -77,20 +83,20 @@ pub(super) async fn run<T: Testbed>(
     }
 
     driver.open_accounts(&observers).await.context("cannot open the bank accounts")?;
-    let minority = match isolated {
-        Some(node) => node,
-        None => driver.retry(|| testbed.current_leader()).await.context("no leader was elected")?,
-    };
+    let minority = driver.node_or_leader(isolated).await?;
     let majority = minority % NODES.len() as u64 + 1;
+    let [default_read, ..] = ReadMethod::for_mode(mode);
 
-    driver.epoch = Instant::now();
-    let (partition, reads, withdrawals, states, probes) = tokio::join!(
+    driver.reset_clock();
+    let (partition, reads, local_reads, withdrawals, steady, states, probes) = tokio::join!(
         driver.partition(minority),
-        driver.read_balances(&readers),
+        driver.read_balances(&readers, &NODES, default_read),
+        driver.read_balances(&observers, slice::from_ref(&minority), ReadMethod::Local),
         join_all([
-            driver.withdraw(&customers, 0, majority, MAJORITY_WITHDRAWS_AT),
-            driver.withdraw(&customers, 1, minority, MINORITY_WITHDRAWS_AT),
+            driver.withdraw(&customers, minority, BOB),
+            driver.withdraw(&customers, majority, ALICE),
         ]),
+        driver.write_steadily(&writers, &NODES, END),
         join_all(NODES.map(|node| driver.sample_states(&observers, node))),
         join_all(
             probes
@@ -103,7 +109,9 @@ pub(super) async fn run<T: Testbed>(
         mode,
         partition: partition?,
         reads,
+        local_reads,
         withdrawals,
+        steady,
         states: NODES.into_iter().zip(states).collect(),
         converged: driver.retry(|| Driver::<T>::common_state(&observers)).await,
         probes,
@@ -111,12 +119,31 @@ pub(super) async fn run<T: Testbed>(
     })
 }
 
-impl<T: Testbed> Driver<'_, T> {
+impl<'a, T: Testbed> Driver<'a, T> {
+    pub(super) fn new(testbed: &'a T, mode: Mode) -> Self {
+        Self { testbed, mode, epoch: Instant::now(), commands: Cell::new(0) }
+    }
+
+    /// Makes the present the script's time zero.
+    pub(super) fn reset_clock(&mut self) {
+        self.epoch = Instant::now();
+    }
+
+    /// Returns `node`, or waits for a leader if it is `None`.
+    pub(super) async fn node_or_leader(&self, node: Option<u64>) -> anyhow::Result<u64> {
+        match node {
+            Some(node) => Ok(node),
+            None => {
+                self.retry(|| self.testbed.current_leader()).await.context("no leader was elected")
+            }
+        }
+    }
+
     fn now(&self) -> Duration {
         self.epoch.elapsed()
     }
 
-    async fn sleep_until(&self, time: Duration) {
+    pub(super) async fn sleep_until(&self, time: Duration) {
         T::Runtime::sleep(time.saturating_sub(self.now())).await;
     }
 
@@ -127,7 +154,7 @@ impl<T: Testbed> Driver<'_, T> {
             if let Some(value) = attempt().await {
                 return Some(value);
             }
-            T::Runtime::sleep(READ_INTERVAL).await;
+            T::Runtime::sleep(REQUEST_INTERVAL).await;
         }
         None
     }
@@ -144,7 +171,7 @@ impl<T: Testbed> Driver<'_, T> {
     }
 
     /// Connects to every node and opens a session there, so that neither step is measured.
-    async fn connect(&self) -> anyhow::Result<Clients<T>> {
+    pub(super) async fn connect(&self) -> anyhow::Result<Clients<T>> {
         let mut clients = BTreeMap::new();
         for node in NODES {
             let (inner, address) = self.testbed.endpoint(node)?;
@@ -165,7 +192,7 @@ impl<T: Testbed> Driver<'_, T> {
 
     /// Opens the accounts, and waits until every node has them.
     async fn open_accounts(&self, clients: &Clients<T>) -> Option<()> {
-        for (account, deposit) in [(WALLETS[0], 0), (WALLETS[1], 0), (ACCOUNT, OPENING_BALANCE)] {
+        for (account, deposit) in [(ALICE.wallet, 0), (BOB.wallet, 0), (ACCOUNT, OPENING_BALANCE)] {
             let open = bank::Command::Open { account, deposit: deposit.into() };
             self.set_up(clients, NODES[0], Command::Bank(open)).await?;
         }
@@ -178,27 +205,31 @@ impl<T: Testbed> Driver<'_, T> {
         for peer in NODES.into_iter().filter(|node| *node != isolated) {
             links.extend([Link { from: isolated, to: peer }, Link { from: peer, to: isolated }]);
         }
-        self.sleep_until(PARTITION_AT).await;
+        self.sleep_until(FAULT.start).await;
         self.testbed.cut_links(links).await?;
         let start = self.now();
-        self.sleep_until(HEAL_AT).await;
+        self.sleep_until(FAULT.end).await;
         let during = start..self.now();
         self.testbed.cut_links(BTreeSet::new()).await?;
         Ok(Partition { isolated, during })
     }
 
-    async fn read_balances(&self, clients: &Clients<T>) -> Vec<Request> {
-        let [method, ..] = ReadMethod::for_mode(self.mode);
+    async fn read_balances(
+        &self,
+        clients: &Clients<T>,
+        nodes: &[u64],
+        method: ReadMethod,
+    ) -> Vec<Request> {
         let mut reads = Vec::new();
         // The offset keeps reads from racing with the scripted events, which are on whole seconds.
-        let mut due = READ_INTERVAL / 2;
+        let mut due = REQUEST_INTERVAL / 2;
         while due < END {
-            reads.extend(NODES.map(|node| async move {
+            reads.extend(nodes.iter().map(|&node| async move {
                 self.sleep_until(due).await;
                 self.read(clients, node, node, method, balance(ACCOUNT), &mut Token::default())
                     .await
             }));
-            due += READ_INTERVAL;
+            due += REQUEST_INTERVAL;
         }
         join_all(reads).await
     }
@@ -231,19 +262,57 @@ impl<T: Testbed> Driver<'_, T> {
         Request { client, node, action: Action::Read, start, end: self.now(), result }
     }
 
-    /// Withdraws at time `at`. In eventual mode, it then waits for the response to become final.
-    async fn withdraw(
+    async fn withdraw(&self, clients: &Clients<T>, node: u64, customer: Customer) -> Withdrawal {
+        let Customer { wallet, amount, at, .. } = customer;
+        self.sleep_until(at).await;
+        let pay = bank::Command::Pay { from: ACCOUNT, to: wallet, amount: amount.into() };
+        let write = self.write(clients, wallet, node, Action::Withdraw(amount), Command::Bank(pay));
+        Withdrawal { customer, write: write.await }
+    }
+
+    /// Increments the steady counter at each of `nodes` until `end`, and then reads it.
+    pub(super) async fn write_steadily(
         &self,
         clients: &Clients<T>,
-        customer: usize,
-        node: u64,
-        at: Duration,
-    ) -> Withdrawal {
-        self.sleep_until(at).await;
-        let client = WALLETS[customer];
-        let pay = bank::Command::Pay { from: ACCOUNT, to: client, amount: WITHDRAWAL.into() };
-        let command = self.numbered(Command::Bank(pay));
+        nodes: &[u64],
+        end: Duration,
+    ) -> SteadyWrites {
+        // The nodes take turns. Simultaneous writes would confirm each other, and become final
+        // sooner than a single write does.
+        let step = REQUEST_INTERVAL.div_f64(nodes.len() as f64);
+        let mut due = step / 2;
+        let mut writes = Vec::new();
+        for &node in nodes.iter().cycle() {
+            if due >= end {
+                break;
+            }
+            writes.push(async move {
+                self.sleep_until(due).await;
+                let increment = Command::Increment { key: STEADY_COUNTER, by: 1 };
+                self.write(clients, node, node, Action::Increment, increment).await
+            });
+            due += step;
+        }
+        let writes = join_all(writes).await;
 
+        let count = self.retry(|| async {
+            let query = Question::Machine(Query::Count(STEADY_COUNTER));
+            let answer = clients[&nodes[0]].read(query).await.ok()?;
+            number(&answer.of_machine().ok()?).ok()
+        });
+        SteadyWrites { writes, count: count.await }
+    }
+
+    /// Sends a write, and waits until its response is final or revoked.
+    async fn write(
+        &self,
+        clients: &Clients<T>,
+        client: u64,
+        node: u64,
+        action: Action,
+        command: Command,
+    ) -> Write {
+        let command = self.numbered(command);
         let start = self.now();
         let mut receipt = None;
         let result = match self.mode {
@@ -253,23 +322,31 @@ impl<T: Testbed> Driver<'_, T> {
                 written.map(|written| reply(&receipt.insert(written).response))
             }
         };
-        let end = self.now();
+        let request = Request { client, node, action, start, end: self.now(), result };
 
-        let mut revoked = None;
-        if let Some(receipt) = &receipt {
-            let settled = self.retry(|| async { receipt.settled().await.ok() }).await;
-            revoked = matches!(settled, Some(Settled::Revoked(_))).then(|| self.now());
-        }
-        let request = Request { client, node, action: Action::Withdraw, start, end, result };
-        Withdrawal { customer: CUSTOMERS[customer], request, revoked }
+        let Some(receipt) = receipt else {
+            // A response in strong mode is final at once.
+            let settled = Settlement { at: request.end, is_revoked: false };
+            return Write { settled: request.result.is_ok().then_some(settled), request };
+        };
+        let outcome = self
+            .retry(|| async { T::Runtime::timeout(WAIT_MAX, receipt.settled()).await.ok()?.ok() });
+        let settled = outcome.await.map(|outcome| Settlement {
+            at: self.now(),
+            is_revoked: matches!(outcome, Settled::Revoked(_)),
+        });
+        Write { request, settled }
     }
 
     async fn local_state(clients: &Clients<T>, node: u64) -> Option<Account> {
-        let query = Query::All([ACCOUNT, WALLETS[0], WALLETS[1]].map(balance).into());
+        let query = Query::All([ACCOUNT, BOB.wallet, ALICE.wallet].map(balance).into());
         let answer = clients[&node].read_local(Question::Machine(query)).await.ok()?;
         let Ok(Answer::All(balances)) = answer.of_machine() else { return None };
         let (account, wallets) = balances.split_first()?;
-        let paid = wallets.iter().zip(CUSTOMERS).filter(|(wallet, _)| **wallet != Answer::Money(0));
+        let paid = wallets
+            .iter()
+            .zip([BOB.name, ALICE.name])
+            .filter(|(wallet, _)| **wallet != Answer::Money(0));
         Some(Account { balance: number(account).ok()?, paid: paid.map(|(_, name)| name).collect() })
     }
 
@@ -289,7 +366,7 @@ impl<T: Testbed> Driver<'_, T> {
         while self.now() < END {
             let state = Self::local_state(clients, node).await;
             samples.extend(state.map(|state| (self.now(), state)));
-            T::Runtime::sleep(READ_INTERVAL).await;
+            T::Runtime::sleep(REQUEST_INTERVAL).await;
         }
         samples.dedup_by(|later, earlier| later.1 == earlier.1);
         samples

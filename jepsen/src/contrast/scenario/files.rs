@@ -23,7 +23,10 @@ pub(crate) fn write(comparison: &Comparison, folder: &Path, replay: &str) -> io:
         let mode = analysis.recording.mode;
         write_history(&folder.join(format!("{mode}.jsonl")), &analysis.history)?;
         let subject = format!("{mode} mode, account balance (a withdrawal is a cas)");
-        let verdict = analysis.linearizable.clone();
+        let verdict = match analysis.double_withdrawal() {
+            Some(explanation) => Verdict::Invalid { explanation },
+            None => analysis.linearizable.clone(),
+        };
         let timeline = analysis.history.timeline(&subject, "linearizability", verdict);
         fs::write(folder.join(format!("{mode}.html")), timeline)?;
         for row in &analysis.matrix {

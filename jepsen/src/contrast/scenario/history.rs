@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::anyhow;
 
 use super::{
-    OPENING_BALANCE, WITHDRAWAL,
+    OPENING_BALANCE,
     recording::{Action, Partition, Reply, Request},
 };
 use crate::{
@@ -103,7 +103,7 @@ fn client_events(process: u64, request: &Request) -> [Event; 2] {
     let opening = i64::from(OPENING_BALANCE);
     let (function, input) = match request.action {
         Action::Open => ("write", opening.into()),
-        Action::Withdraw => ("cas", Value::pair(opening, opening - i64::from(WITHDRAWAL))),
+        Action::Withdraw(amount) => ("cas", Value::pair(opening, opening - i64::from(amount))),
         Action::Increment => ("add", Value::Int(1)),
         Action::Read => ("read", Value::Nil),
     };

@@ -1,9 +1,13 @@
-//! The scenario's HTML page: the result, the timeline, the measurements and the guarantee matrix.
+//! The scenario's HTML page: the three runs, the advice, and then the details of the reads.
+
+use sixbells::Mode;
 
 use super::{
-    DEADLINE, OPENING_BALANCE, READ_INTERVAL, STALENESS_BOUND,
-    analysis::{Analysis, Comparison, PartitionSide, Phase},
-    chart, files,
+    DEADLINE, OPENING_BALANCE, REQUEST_INTERVAL, STALENESS_BOUND,
+    analysis::{Analysis, Comparison, PartitionSide, Tally},
+    chart,
+    experiments::LINK_DELAY,
+    files,
     guarantees::{Cell, Guarantee},
     text,
 };
@@ -16,6 +20,14 @@ use crate::{
     page::escape,
 };
 
+/// The legend of the steady writes.
+const WRITE_LEGEND: [(&str, &str); 4] = [
+    ("final", "write became final"),
+    ("tentative", "write tentative until the fault ended"),
+    ("failed", "failed"),
+    ("slow", "served after a wait"),
+];
+
 pub(super) fn html(comparison: &Comparison, replay: &str) -> String {
     let mut body =
         format!("<p class='lead'>{}</p>\n", escape(&text::introduction(comparison).join(" ")));
@@ -25,25 +37,30 @@ pub(super) fn html(comparison: &Comparison, replay: &str) -> String {
     }
     body += &format!("<div class='cards'>{}</div>\n", comparison.modes().map(card).concat());
 
-    let legend = [
-        ("ok", "read served"),
-        ("slow", "served after a wait"),
-        ("stale", "served a stale balance"),
-        ("failed", "read failed"),
-        ("state diverged", "state differs from the majority's"),
-    ];
-    body += &figure(&chart::svg(comparison), &legend);
-    body += &matrix(comparison);
+    let read_legend = [("ok", "read served"), ("stale", "stale read")];
+    body += &figure(&chart::partition(comparison), &[&WRITE_LEGEND[..], &read_legend].concat());
+    body += &outage(comparison);
+    body += &wide_area(comparison);
+    body += "<h2>Which mode to choose</h2>\n";
+    body += &format!("<div class='panel'>{}</div>\n", text::ADVICE.join("<br>"));
 
     body += &format!(
-        "<h2>Availability and read latency</h2>\n<p>A client at each node reads the balance every \
-         {} ms, with a deadline of {} s. The two withdrawals are the only writes. {} The chart \
-         draws each request at its start. In strong mode the isolated node was the leader, so the \
-         majority first had to elect a new one.</p>\n",
-        READ_INTERVAL.as_millis(),
+        "<h2>Availability during the partition</h2>\n<p>Every {} ms, a client at each node reads \
+         the balance and increments a counter, with a deadline of {} s. Increments commute, so they \
+         are never revoked. A read is stale if it misses the withdrawal that became final. The \
+         charts draw each request at its start, and the table counts only what succeeded before the \
+         network healed. In strong mode the isolated node was the leader, so the majority first had \
+         to elect a new one.</p>\n",
+        REQUEST_INTERVAL.as_millis(),
         DEADLINE.as_secs(),
-        text::STRADDLING_NOTE
     );
+    body += &text::partition_table(comparison).html();
+    body += &matrix(comparison);
+
+    body += "<h2>Read latency around the partition</h2>\n<p>These tables count the balance reads \
+             and the two withdrawals. A straddling request was in flight when the network was cut \
+             or healed, so it may have used the healthy network. The latencies are those of the \
+             successful requests.</p>\n";
     body += &text::service_table(comparison, "side and phase").html();
     body += "<h2>Failures by kind</h2>\n";
     body += &text::failure_table(comparison, "side").html();
@@ -51,7 +68,30 @@ pub(super) fn html(comparison: &Comparison, replay: &str) -> String {
     body += "<h2>Check the histories yourself</h2>\n<p>Run <code>cargo jepsen check --model \
              cas-register</code> on <a href='strong.jsonl'>strong.jsonl</a> or \
              <a href='eventual.jsonl'>eventual.jsonl</a>.</p>\n";
-    document("One partition, two consistency modes", replay, &body)
+    document("Strong and eventual consistency compared", replay, &body)
+}
+
+fn outage(comparison: &Comparison) -> String {
+    format!(
+        "<h2>One node down</h2>\n<p>Strong mode needs only a majority, so it carries on. Eventual \
+         mode needs every node to make a write final, so <b>nothing becomes final until the node \
+         returns or is removed</b>. The other nodes acknowledge tentative writes up to a limit, and \
+         then reject writes. {} It is simulated, and the dead node was strong mode's leader.</p>\n{}{}",
+        text::limit_note(),
+        figure(&chart::outage(comparison), &WRITE_LEGEND),
+        text::outage_table(comparison).html()
+    )
+}
+
+fn wide_area(comparison: &Comparison) -> String {
+    format!(
+        "<h2>Write latency between distant sites</h2>\n<p>This simulated run has no fault. A \
+         message between two nodes takes {} ms each way, and each client is next to its node. \
+         Strong mode responds once a majority has the write. Eventual mode responds once the \
+         client's own node has it, but that response is tentative.</p>\n{}",
+        LINK_DELAY.as_millis(),
+        text::latency_table(comparison).html()
+    )
 }
 
 /// Summarizes one mode. The figures that show what it gave up are highlighted.
@@ -60,32 +100,44 @@ fn card(analysis: &Analysis) -> String {
     let figure = |value: String, label: &str, is_good| {
         format!("<p><b class='{}'>{value}</b>{label}</p>", tone(is_good))
     };
+    let share =
+        |tally: Tally, label| figure(format!("{}%", tally.percent()), label, tally.is_most());
 
-    let served = analysis.client_stats(PartitionSide::Minority, Phase::During).available();
+    let [minority_acknowledged, _] = analysis.steady_writes(PartitionSide::Minority);
+    let [_, majority_final] = analysis.steady_writes(PartitionSide::Majority);
     let withdrawn = analysis.withdrawn();
-    let stale = text::stale_reads(analysis);
     let figures = [
-        figure(
-            format!("{served}%"),
-            "of minority requests served in the partition",
-            text::is_available(analysis),
-        ),
+        share(minority_acknowledged, "of minority writes acknowledged"),
+        share(majority_final, "of majority writes final during the partition"),
         figure(
             withdrawn.to_string(),
             &format!("withdrawn from a balance of {OPENING_BALANCE}"),
             withdrawn <= OPENING_BALANCE,
         ),
-        figure(stale.to_string(), "stale reads", stale == 0),
     ];
+    let rule = match analysis.recording.mode {
+        Mode::Strong => {
+            "A write is <b>final</b> when it is acknowledged, because a majority has agreed on its \
+             order. No response is ever revoked. The minority cannot write, and serves only \
+             reads that may be stale."
+        }
+        Mode::Eventual => {
+            "Every write is <b>tentative</b> until all nodes have it and agree on its order. Until \
+             then, <b>any write can be revoked, even on the majority side</b>, if an earlier write \
+             arrives and changes its result."
+        }
+    };
 
     let is_violated = matches!(analysis.linearizable, Verdict::Invalid { .. });
     format!(
-        "<section class='panel'><h2>{}</h2><div class='figures'>{}</div><p>The history is \
-         <b class='{}'>{}</b>. <a href='{}.html'>See {}</a></p></section>\n",
+        "<section class='panel'><h2>{}</h2><div class='figures'>{}</div><p>{rule}</p>\
+         <p>The history is <b class='{}'>{}</b>, with {} stale reads. \
+         <a href='{}.html'>See {}</a></p></section>\n",
         text::headline(analysis),
         figures.concat(),
         tone(matches!(analysis.linearizable, Verdict::Valid { .. })),
         text::linearizability(analysis),
+        text::stale_reads(analysis),
         analysis.recording.mode,
         if is_violated { "the violation" } else { "the checker's timeline" },
     )
@@ -93,7 +145,7 @@ fn card(analysis: &Analysis) -> String {
 
 fn matrix(comparison: &Comparison) -> String {
     let mut out = format!(
-        "<h2>Properties of each read method</h2>\n<p>Measured during the same run, on one counter \
+        "<h2>Properties of each read method</h2>\n<p>Measured in the partition run, on one counter \
          per method. Client 1 increments it on the majority side and reads it on both sides. Client \
          2 reads it at the isolated node. The staleness bound is {} s. A counterexample disproves a \
          property; one run cannot prove it.</p>\n<div class='panel'><table>\n<tr><th>method</th>",

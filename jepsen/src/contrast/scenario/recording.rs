@@ -4,6 +4,8 @@ use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use sixbells::{Error, Mode};
 
+use super::Customer;
+
 /// One run of the scenario.
 #[derive(Clone, Debug)]
 pub(super) struct Recording {
@@ -11,8 +13,11 @@ pub(super) struct Recording {
     pub(super) partition: Partition,
     /// The balance reads of the open-loop clients.
     pub(super) reads: Vec<Request>,
-    /// One withdrawal per customer, the majority side first.
+    /// The balance reads with `read_local`, at the isolated node.
+    pub(super) local_reads: Vec<Request>,
+    /// One withdrawal per customer, the minority side first.
     pub(super) withdrawals: Vec<Withdrawal>,
+    pub(super) steady: SteadyWrites,
     /// Each node's local state over time. A sample is kept only if the state changed.
     pub(super) states: BTreeMap<u64, Vec<(Duration, Account)>>,
     /// The state that all nodes ended with, or `None` if they did not converge.
@@ -21,6 +26,29 @@ pub(super) struct Recording {
     pub(super) probes: Vec<(ReadMethod, Vec<Request>)>,
     /// Describes a node that crashed or panicked, if any did.
     pub(super) crash: Option<String>,
+}
+
+/// The runs of one mode that have only steady writes.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Experiments {
+    /// The node that is down for a part of the `outage` run.
+    pub(super) killed: u64,
+    /// The writes at the other two nodes.
+    pub(super) outage: SteadyWrites,
+    /// The writes at every node, in a run with slow links between the nodes.
+    pub(super) wide_area: SteadyWrites,
+    /// The leader in the `wide_area` run, if the mode has one.
+    pub(super) wide_area_leader: Option<u64>,
+    /// Describes a node that crashed or panicked, if any did.
+    pub(super) crash: Option<String>,
+}
+
+/// Open-loop increments of one counter.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SteadyWrites {
+    pub(super) writes: Vec<Write>,
+    /// The counter's value after the last write, if it could be read.
+    pub(super) count: Option<i64>,
 }
 
 /// Which node was cut off, and when.
@@ -44,7 +72,8 @@ pub(super) struct Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Open,
-    Withdraw,
+    /// Withdraws this amount.
+    Withdraw(u32),
     Increment,
     Read,
 }
@@ -59,12 +88,25 @@ pub(super) enum Reply {
     Value(i64),
 }
 
+/// A write, and what became of its response.
+#[derive(Clone, Debug)]
+pub(super) struct Write {
+    pub(super) request: Request,
+    /// `None` if there was no response, or if it was still tentative when the client gave up.
+    pub(super) settled: Option<Settlement>,
+}
+
+/// When the client learned that a response was final or revoked.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Settlement {
+    pub(super) at: Duration,
+    pub(super) is_revoked: bool,
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Withdrawal {
-    pub(super) customer: &'static str,
-    pub(super) request: Request,
-    /// When the client was notified that the response had been revoked.
-    pub(super) revoked: Option<Duration>,
+    pub(super) customer: Customer,
+    pub(super) write: Write,
 }
 
 /// One node's view of the account.
@@ -98,6 +140,18 @@ impl Request {
     /// Whether this is a write that was reported as successful.
     pub(super) fn is_acknowledged(&self) -> bool {
         self.result == Ok(Reply::Done)
+    }
+}
+
+impl Write {
+    pub(super) fn is_revoked(&self) -> bool {
+        self.settled.is_some_and(|settled| settled.is_revoked)
+    }
+
+    /// When the response became final, unless it was revoked.
+    pub(super) fn final_at(&self) -> Option<Duration> {
+        let settled = self.settled?;
+        (!settled.is_revoked).then_some(settled.at)
     }
 }
 

@@ -14,7 +14,12 @@ use sixbells::{
     transport::{Transport, tcp::TcpTransport},
 };
 
-use super::{END, NODES, SEED, analysis::Comparison, clients, recording::Recording};
+use super::{
+    END, NODES, SEED,
+    analysis::{Analysis, Comparison},
+    clients, experiments,
+    recording::Recording,
+};
 use crate::{
     cluster,
     contrast::Setting,
@@ -48,19 +53,41 @@ pub(super) trait Testbed {
     async fn cut_links(&self, links: BTreeSet<Link>) -> anyhow::Result<()>;
 }
 
+/// The recordings of the partition in both modes.
+#[derive(Debug)]
+pub(crate) struct PartitionRuns {
+    testbed: &'static str,
+    strong: Recording,
+    eventual: Recording,
+}
+
+impl PartitionRuns {
+    /// Runs the [`experiments`], and analyzes all runs. The simulator has its own executor, so do
+    /// not call this from a tokio task.
+    pub(crate) fn compare(self) -> anyhow::Result<Comparison> {
+        let strong = experiments::run(Mode::Strong, None)?;
+        let eventual = experiments::run(Mode::Eventual, Some(strong.killed))?;
+        Ok(Comparison {
+            testbed: self.testbed,
+            strong: Analysis::new(self.strong, strong)?,
+            eventual: Analysis::new(self.eventual, eventual)?,
+        })
+    }
+}
+
 /// Runs the scenario in the simulator.
-pub(crate) fn simulate() -> anyhow::Result<Comparison> {
+pub(crate) fn simulate() -> anyhow::Result<PartitionRuns> {
     let strong = simulate_mode(Mode::Strong, None)?;
     let eventual = simulate_mode(Mode::Eventual, Some(strong.partition.isolated))?;
-    Comparison::new("simulated nodes", strong, eventual)
+    Ok(PartitionRuns { testbed: "simulated nodes", strong, eventual })
 }
 
 /// Runs the scenario on real processes. Each mode gets a folder in `store` for its node logs.
 /// Dropping the future kills the processes.
-pub(crate) async fn run_processes(store: &Path, replay: &str) -> anyhow::Result<Comparison> {
+pub(crate) async fn run_processes(store: &Path, replay: &str) -> anyhow::Result<PartitionRuns> {
     let strong = run_mode(Mode::Strong, None, store, replay).await?;
     let eventual = run_mode(Mode::Eventual, Some(strong.partition.isolated), store, replay).await?;
-    Comparison::new("node processes", strong, eventual)
+    Ok(PartitionRuns { testbed: "node processes", strong, eventual })
 }
 
 /// A healthy local network with fast disks.
@@ -73,21 +100,33 @@ fn plan(mode: Mode) -> Plan {
 }
 
 fn simulate_mode(mode: Mode, isolated: Option<u64>) -> anyhow::Result<Recording> {
+    let (recording, crash) = run_simulated(mode, Config::default(), |cluster| async move {
+        clients::run(&*cluster, mode, isolated).await
+    })?;
+    Ok(Recording { crash, ..recording })
+}
+
+/// Runs `script` on a new simulated cluster. Also describes a node that crashed, if any did.
+pub(super) fn run_simulated<V, F: Future<Output = anyhow::Result<V>>>(
+    mode: Mode,
+    config: Config,
+    script: impl FnOnce(Arc<sim::cluster::Cluster<Workbench>>) -> F,
+) -> anyhow::Result<(V, Option<String>)> {
     let settings = Settings { seed: SEED, mode, ..Settings::default() };
     let (result, traces) = World::run(settings, async {
         let cluster = sim::cluster::Cluster::<Workbench>::new(&plan(mode), None);
-        cluster.configure(|config| *config = Config::default());
+        cluster.configure(|current| *current = config);
         join_all(NODES.map(|node| cluster.start(node))).await;
-        let recording = clients::run(&*cluster, mode, isolated).await;
+        let output = script(cluster.clone()).await;
         let stopped = NODES.into_iter().find(|node| !cluster.is_up(*node));
         for node in NODES {
             cluster.retire(node);
         }
-        (recording, stopped.map(|node| format!("node {node} stopped unexpectedly")))
+        (output, stopped.map(|node| format!("node {node} stopped unexpectedly")))
     });
-    let (recording, stopped) = result.map_err(|stop| anyhow!("the simulation failed: {stop}"))?;
+    let (output, stopped) = result.map_err(|stop| anyhow!("the simulation failed: {stop}"))?;
     let panic = traces.panics.first().map(|(host, text)| format!("host {host} panicked: {text}"));
-    Ok(Recording { crash: panic.or(stopped), ..recording? })
+    Ok((output?, panic.or(stopped)))
 }
 
 async fn run_mode(

@@ -5,15 +5,18 @@ use std::time::Duration;
 use sixbells::{Error, Mode};
 
 use super::{
-    HEAL_AT, PARTITION_AT,
-    analysis::{Comparison, PartitionSide, Phase},
+    ALICE, BOB, Customer, FAULT,
+    analysis::{Analysis, Comparison, PartitionSide, Phase, Tally},
     guarantees::{Cell, Guarantee},
     history::History,
-    recording::{Account, Action, Partition, ReadMethod, Recording, Reply, Request, Withdrawal},
+    recording::{
+        Account, Action, Experiments, Partition, ReadMethod, Recording, Reply, Request, Settlement,
+        SteadyWrites, Withdrawal, Write,
+    },
 };
 use crate::contrast::Finding;
 
-const PARTITION: Partition = Partition { isolated: 3, during: PARTITION_AT..HEAL_AT };
+const PARTITION: Partition = Partition { isolated: 3, during: FAULT };
 
 /// A request to the isolated node that takes 10 ms.
 fn request(client: u64, ms: u64, action: Action, result: Result<Reply, Error>) -> Request {
@@ -93,24 +96,47 @@ fn availability_covers_only_reads_at_the_isolated_node_during_the_partition() {
     }
 }
 
+fn settled(request: Request, ms: u64, is_revoked: bool) -> Write {
+    Write { request, settled: Some(Settlement { at: Duration::from_millis(ms), is_revoked }) }
+}
+
+fn unanswered(request: Request) -> Write {
+    Write { request: timed_out(request), settled: None }
+}
+
+fn withdraw(customer: Customer, ms: u64) -> Request {
+    request(customer.wallet, ms, Action::Withdraw(customer.amount), Ok(Reply::Done))
+}
+
 /// A minimal recording of the expected behaviour.
 fn recording(mode: Mode) -> Recording {
-    let alice = Request { node: 1, ..request(4, 7_000, Action::Withdraw, Ok(Reply::Done)) };
-    let bob = request(5, 10_000, Action::Withdraw, Ok(Reply::Done));
-    let (bob, revoked) = match mode {
-        Mode::Strong => (timed_out(bob), None),
-        Mode::Eventual => (bob, Some(HEAL_AT)),
+    let bob = withdraw(BOB, 8_000);
+    let alice = Request { node: 1, ..withdraw(ALICE, 11_000) };
+    let (bob, alice, account) = match mode {
+        Mode::Strong => (
+            unanswered(bob),
+            settled(alice, 11_010, false),
+            Account { balance: 20, paid: vec!["Alice"] },
+        ),
+        Mode::Eventual => (
+            settled(bob, 15_100, false),
+            settled(alice, 15_100, true),
+            Account { balance: 40, paid: vec!["Bob"] },
+        ),
     };
+    let writes = vec![settled(increment(3, 6_000), 15_100, false), unanswered(increment(3, 7_000))];
     Recording {
         mode,
         partition: PARTITION,
-        reads: vec![read(3, 50, 100), read(3, 14_995, 20)],
+        reads: vec![read(3, 50, 100), read(3, 14_995, account.balance)],
+        local_reads: Vec::new(),
         withdrawals: vec![
-            Withdrawal { customer: "Alice", request: alice, revoked: None },
-            Withdrawal { customer: "Bob", request: bob, revoked },
+            Withdrawal { customer: BOB, write: bob },
+            Withdrawal { customer: ALICE, write: alice },
         ],
+        steady: SteadyWrites { writes, count: Some(1) },
         states: [].into(),
-        converged: Some(Account { balance: 20, paid: vec!["Alice"] }),
+        converged: Some(account),
         probes: Vec::new(),
         crash: None,
     }
@@ -119,21 +145,81 @@ fn recording(mode: Mode) -> Recording {
 fn compare(mode: Mode, change: fn(&mut Recording)) -> Comparison {
     let [mut strong, mut eventual] = [Mode::Strong, Mode::Eventual].map(recording);
     change(if mode == Mode::Strong { &mut strong } else { &mut eventual });
-    Comparison::new("nodes", strong, eventual).unwrap()
+    let [strong, eventual] = [strong, eventual].map(|recording| {
+        let idle = SteadyWrites { writes: Vec::new(), count: Some(0) };
+        let experiments =
+            Experiments { outage: idle.clone(), wide_area: idle, ..Experiments::default() };
+        Analysis::new(recording, experiments).unwrap()
+    });
+    Comparison { testbed: "nodes", strong, eventual }
+}
+
+fn breaks(mode: Mode, change: fn(&mut Recording)) -> bool {
+    matches!(compare(mode, change).outcome(), Finding::Broken(broken, _) if broken == mode)
+}
+
+fn set_revoked(write: &mut Write, is_revoked: bool) {
+    write.settled.as_mut().unwrap().is_revoked = is_revoked;
 }
 
 #[test]
 fn a_broken_guarantee_makes_the_run_invalid() {
     assert_eq!(compare(Mode::Strong, |_| {}).outcome(), Finding::AsExpected);
-    let breaks = |mode, change: fn(&mut Recording)| matches!(compare(mode, change).outcome(), Finding::Broken(broken, _) if broken == mode);
-    assert!(breaks(Mode::Strong, |run| run.reads.push(read(3, 8_000, 100))));
+    assert!(breaks(Mode::Strong, |run| run.reads.push(read(3, 12_000, 100))));
     assert!(breaks(Mode::Strong, |run| run.crash = Some("node 1 panicked".to_owned())));
     assert!(breaks(Mode::Eventual, |run| run.converged = None));
-    assert!(breaks(Mode::Eventual, |run| run.withdrawals[1].revoked = None));
-    assert!(breaks(Mode::Eventual, |run| run.withdrawals[0].revoked = Some(HEAL_AT)));
+    assert!(breaks(Mode::Eventual, |run| set_revoked(&mut run.withdrawals[1].write, false)));
+    assert!(breaks(Mode::Eventual, |run| set_revoked(&mut run.withdrawals[0].write, true)));
+    assert!(breaks(Mode::Eventual, |run| run.withdrawals[0].write.settled = None));
     assert!(breaks(Mode::Eventual, |run| {
         run.probes.push((ReadMethod::Session, vec![increment(1, 0), read(1, 20, 0)]));
     }));
+}
+
+#[test]
+fn each_steady_write_must_take_effect_once_and_become_final_only_after_the_fault() {
+    // One write was acknowledged, and the outcome of another is unknown.
+    assert!(breaks(Mode::Strong, |run| run.steady.count = Some(0)));
+    assert!(!breaks(Mode::Strong, |run| run.steady.count = Some(2)));
+    assert!(breaks(Mode::Strong, |run| run.steady.count = Some(3)));
+    assert!(breaks(Mode::Eventual, |run| run.steady.writes[0].settled = None));
+    assert!(breaks(Mode::Eventual, |run| set_revoked(&mut run.steady.writes[0], true)));
+    assert!(breaks(Mode::Eventual, |run| {
+        run.steady.writes[0] = settled(increment(3, 6_000), 6_100, false);
+    }));
+}
+
+#[test]
+fn a_read_is_stale_if_it_misses_the_withdrawal_that_became_final() {
+    let eventual = compare(Mode::Eventual, |_| {}).eventual;
+    let is_stale = |ms, balance| eventual.is_stale(&read(1, ms, balance));
+    assert!(!is_stale(7_000, 100));
+    assert!(is_stale(9_000, 100));
+    assert!(is_stale(12_000, 20));
+    assert!(!is_stale(12_000, 40));
+}
+
+#[test]
+fn the_double_withdrawal_is_blamed_instead_of_an_earlier_stale_read() {
+    let comparison = compare(Mode::Eventual, |run| run.reads.push(read(1, 9_000, 100)));
+    let culprits = comparison.eventual.double_withdrawal().unwrap().culprits;
+    let events = &comparison.eventual.history.events;
+    let starts: Vec<_> = culprits.iter().map(|index| events[*index].time).collect();
+    assert_eq!(starts, [Some(8_000_000_000), Some(11_000_000_000)]);
+    assert_eq!(comparison.strong.double_withdrawal(), None);
+}
+
+#[test]
+fn a_tally_counts_only_what_started_and_succeeded_during_the_fault() {
+    let writes = [
+        settled(increment(1, 4_995), 5_005, false),
+        settled(increment(1, 6_000), 6_010, false),
+        settled(increment(1, 7_000), 15_100, false),
+        unanswered(increment(1, 8_000)),
+        settled(increment(1, 14_995), 15_005, false),
+    ];
+    let tallies = Tally::acknowledged_and_final(&writes, &FAULT);
+    assert_eq!(tallies.map(|tally| tally.to_string()), ["2 of 4", "1 of 4"]);
 }
 
 #[test]

@@ -1,22 +1,33 @@
 //! The terminal report, and the sentences that it shares with the page.
 
+use std::time::Duration;
+
+use sixbells::{Config, Error};
+
 use super::{
-    CUSTOMERS, HEAL_AT, NODES, OPENING_BALANCE, PARTITION_AT, STALENESS_BOUND, WITHDRAWAL,
-    analysis::{Analysis, Comparison, PartitionSide, Phase},
-    guarantees::Guarantee,
-    recording::{Reply, Withdrawal, error_kind},
+    ALICE, BOB, FAULT, NODES, OPENING_BALANCE,
+    analysis::{Analysis, Comparison, PartitionSide, Phase, Tally},
+    experiments::{LINK_DELAY, TENTATIVE_MAX},
+    recording::{Reply, Withdrawal, Write, error_kind},
 };
 use crate::{
     checker::Verdict,
-    contrast::{describe::capitalize, grid::Grid},
+    contrast::{
+        describe::capitalize,
+        grid::Grid,
+        measure::{format_duration, percentile},
+    },
     terminal::{ColorChoice, Tone},
 };
 
-/// Explains the rows of the availability table.
-pub(super) const STRADDLING_NOTE: &str =
-    "A straddling request was in flight when the network was cut or healed.";
+/// When to choose each mode.
+pub(crate) const ADVICE: [&str; 2] = [
+    "Choose strong mode if no response may be revoked, or writes must become final with a node down.",
+    "Choose eventual mode if a distant or cut-off site must accept writes, and you can undo revoked ones.",
+];
 
-/// The report: the result first, then the measurements behind it.
+/// The report: the result first, then the measurements behind it. With the verdict and the advice,
+/// it must fit one screen, so the details are only on the page.
 pub(crate) fn report(comparison: &Comparison, color: ColorChoice) -> String {
     let mut out = introduction(comparison).join("\n") + "\n";
     for analysis in comparison.modes() {
@@ -26,16 +37,13 @@ pub(crate) fn report(comparison: &Comparison, color: ColorChoice) -> String {
         }
     }
 
-    let service = service_table(comparison, "Reads + 2 withdrawals").text();
-    let failures = failure_table(comparison, "Failures").text();
-    let matrix = matrix_table(comparison).text();
-    out += &format!("\n{service}{STRADDLING_NOTE}\n\n{failures}\n{matrix}");
-    let bound = STALENESS_BOUND.as_secs();
-    out + &format!("The staleness bound is {bound} s. The page links to each counterexample.\n")
+    let partition = partition_table(comparison).text();
+    let outage = outage_table(comparison).text();
+    let latency = latency_table(comparison).text();
+    out + &format!("\n{partition}\n{outage}{}\n\n{latency}", limit_note())
 }
 
 pub(super) fn introduction(comparison: &Comparison) -> [String; 2] {
-    let [majority, minority] = CUSTOMERS;
     [
         format!(
             "{} {} hold an account with a balance of {OPENING_BALANCE}. Node {} and its clients \
@@ -43,19 +51,27 @@ pub(super) fn introduction(comparison: &Comparison) -> [String; 2] {
             NODES.len(),
             comparison.testbed,
             comparison.strong.recording.partition.isolated,
-            (HEAL_AT - PARTITION_AT).as_secs()
+            (FAULT.end - FAULT.start).as_secs()
         ),
         format!(
-            "{majority} (majority side) and {minority} (minority side) each try to withdraw \
-             {WITHDRAWAL}."
+            "{} (minority side) tries to withdraw {}. Then {} (majority side) tries to withdraw {}.",
+            BOB.name, BOB.amount, ALICE.name, ALICE.amount
         ),
     ]
 }
 
-/// Whether the minority served most of its requests during the partition.
-pub(super) fn is_available(analysis: &Analysis) -> bool {
-    let stats = analysis.client_stats(PartitionSide::Minority, Phase::During);
-    stats.succeeded * 2 > stats.attempts
+/// Says that the outage does not run with the default limit.
+pub(super) fn limit_note() -> String {
+    let default = Config::default().tentative_operations_max;
+    format!(
+        "This run lowers the limit on tentative writes, tentative_operations_max, from {default} to {TENTATIVE_MAX}."
+    )
+}
+
+/// Whether the minority acknowledged most of its writes during the partition.
+fn is_available(analysis: &Analysis) -> bool {
+    let [acknowledged, _] = analysis.steady_writes(PartitionSide::Minority);
+    acknowledged.is_most()
 }
 
 pub(super) fn headline(analysis: &Analysis) -> String {
@@ -81,38 +97,32 @@ pub(super) fn stale_reads(analysis: &Analysis) -> usize {
     analysis.recording.reads.iter().filter(|read| analysis.is_stale(read)).count()
 }
 
-/// The response that a customer received.
-pub(super) fn response(withdrawal: &Withdrawal) -> String {
-    match &withdrawal.request.result {
-        Ok(Reply::Declined) => "declined".to_owned(),
-        Ok(_) => "acknowledged".to_owned(),
-        Err(error) if error.is_definite() => format!("failed ({})", error_kind(error)),
-        Err(_) => "ended with an unknown outcome".to_owned(),
+/// The response that a customer received, and what became of it.
+pub(super) fn fate(write: &Write) -> String {
+    match (&write.request.result, write.settled) {
+        (Err(error), _) if error.is_definite() => format!("failed ({})", error_kind(error)),
+        (Err(_), _) => "ended with an unknown outcome".to_owned(),
+        (Ok(Reply::Declined), _) => "was declined".to_owned(),
+        (Ok(_), None) => "stayed tentative".to_owned(),
+        (Ok(_), Some(settled)) if settled.is_revoked => "was tentative, then revoked".to_owned(),
+        (Ok(_), Some(settled)) if settled.at > write.request.end => {
+            "was tentative, then final".to_owned()
+        }
+        (Ok(_), Some(_)) => "was final at once".to_owned(),
     }
 }
 
-pub(super) fn withdrawals(analysis: &Analysis) -> String {
-    let describe = |withdrawal: &Withdrawal| {
-        let verb = if withdrawal.request.result.is_ok() { "was " } else { "" };
-        let revoked = if withdrawal.revoked.is_some() { ", then revoked" } else { "" };
-        format!("{}'s withdrawal {verb}{}{revoked}.", withdrawal.customer, response(withdrawal))
-    };
-    analysis.recording.withdrawals.iter().map(describe).collect::<Vec<_>>().join(" ")
-}
-
-fn summary_lines(analysis: &Analysis) -> [String; 4] {
-    let served = |group| analysis.client_stats(group, Phase::During).available();
+fn summary_lines(analysis: &Analysis) -> [String; 3] {
+    let withdrawals =
+        analysis.recording.withdrawals.iter().map(|Withdrawal { customer, write }| {
+            format!("{}'s withdrawal {}.", customer.name, fate(write))
+        });
     let ending = match &analysis.recording.converged {
         Some(account) => format!("All nodes ended with a balance of {}.", account.balance),
         None => "The nodes did not converge.".to_owned(),
     };
     [
-        format!(
-            "During the partition, the minority served {}% of its requests and the majority {}%.",
-            served(PartitionSide::Minority),
-            served(PartitionSide::Majority)
-        ),
-        withdrawals(analysis),
+        withdrawals.collect::<Vec<_>>().join(" "),
         format!("Acknowledged withdrawals total {}. {ending}", analysis.withdrawn()),
         format!(
             "The history is {}, with {} stale reads.",
@@ -120,6 +130,89 @@ fn summary_lines(analysis: &Analysis) -> [String; 4] {
             stale_reads(analysis)
         ),
     ]
+}
+
+/// What each side served during the partition.
+pub(super) fn partition_table(comparison: &Comparison) -> Grid {
+    let mut grid = Grid::new("During the partition", &["strong", "eventual"]);
+    for (group, side) in PartitionSide::ALL {
+        let writes = comparison.modes().map(|analysis| write_cell(analysis.steady_writes(group)));
+        grid.push(format!("{side}: write"), writes);
+
+        let reads = comparison.modes().map(|analysis| {
+            let recording = &analysis.recording;
+            let reads = recording.reads.iter().filter(|read| analysis.group(read.node) == group);
+            format!("{} served", Tally::served(reads, &recording.partition.during))
+        });
+        grid.push(format!("{side}: read"), reads);
+    }
+
+    let local_reads = comparison.modes().map(|Analysis { recording, .. }| {
+        format!("{} served", Tally::served(&recording.local_reads, &recording.partition.during))
+    });
+    grid.push("minority: read_local".to_owned(), local_reads);
+    grid
+}
+
+/// What the other nodes did with their writes while one node was down.
+pub(super) fn outage_table(comparison: &Comparison) -> Grid {
+    let outages = comparison.modes().map(|analysis| &analysis.experiments.outage.writes);
+    let writes = outages.map(|writes| write_cell(Tally::acknowledged_and_final(writes, &FAULT)));
+    let rejections = outages.map(|writes| {
+        let mut requests = writes.iter().map(|write| &write.request);
+        match requests.find(|request| matches!(request.result, Err(Error::Overloaded(_)))) {
+            Some(first) => {
+                format!("after {:.0} s", first.start.saturating_sub(FAULT.start).as_secs_f64())
+            }
+            None => "never".to_owned(),
+        }
+    });
+    let rows = [("other nodes: write", writes), ("writes rejected", rejections)];
+    Grid::by_mode("With one node down", rows.map(|(label, cells)| (label.to_owned(), cells)))
+}
+
+fn write_cell([acknowledged, finalized]: [Tally; 2]) -> String {
+    format!("{acknowledged} acknowledged, {} final", finalized.succeeded)
+}
+
+/// The median write latency on the wide-area network.
+pub(super) fn latency_table(comparison: &Comparison) -> Grid {
+    let row = |label: &str, end: fn(&Write) -> Option<Duration>| {
+        (label.to_owned(), comparison.modes().map(|analysis| latency_cell(analysis, end)))
+    };
+    let rows = [
+        row("p50 to the response", |write| {
+            write.request.result.is_ok().then_some(write.request.end)
+        }),
+        row("p50 to finality", Write::final_at),
+    ];
+    Grid::by_mode(&format!("Writes, {} ms links", LINK_DELAY.as_millis()), rows)
+}
+
+/// The median time until `end`. A follower needs one more round trip, so it has its own figure.
+fn latency_cell(analysis: &Analysis, end: fn(&Write) -> Option<Duration>) -> String {
+    let leader = analysis.experiments.wide_area_leader;
+    let mut at_leader = Vec::new();
+    let mut elsewhere = Vec::new();
+    for write in &analysis.experiments.wide_area.writes {
+        let Some(end) = end(write) else { continue };
+        let latencies =
+            if Some(write.request.node) == leader { &mut at_leader } else { &mut elsewhere };
+        latencies.push(end - write.request.start);
+    }
+
+    let [at_leader, elsewhere] = [at_leader, elsewhere].map(|mut latencies| {
+        latencies.sort_unstable();
+        if latencies.is_empty() {
+            "-".to_owned()
+        } else {
+            format_duration(percentile(&latencies, 50))
+        }
+    });
+    match leader {
+        Some(_) => format!("{at_leader} (leader), {elsewhere} (follower)"),
+        None => elsewhere,
+    }
 }
 
 /// One row per side and phase: its label, then availability and latency in each mode.
@@ -150,17 +243,4 @@ pub(super) fn failure_table(comparison: &Comparison, title: &str) -> Grid {
         (side.to_owned(), cells)
     });
     Grid::by_mode(title, rows)
-}
-
-fn matrix_table(comparison: &Comparison) -> Grid {
-    let mut grid = Grid::new("Read method", &Guarantee::ALL.map(Guarantee::name));
-    for analysis in comparison.modes() {
-        for row in &analysis.matrix {
-            let cells = row.cells.iter().map(|(guarantee, cell)| {
-                cell.label(guarantee.is_required_of(row.method)).to_owned()
-            });
-            grid.push(format!("{} {}", analysis.recording.mode, row.method.name()), cells);
-        }
-    }
-    grid
 }
