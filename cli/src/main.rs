@@ -3,11 +3,15 @@
 //! It is a thin wrapper around [`sixbells::AdminClient`], so applications can perform the same
 //! operations. `render` renders the tables, and [`Cli`] documents the exit codes.
 
+// These macros panic on a closed pipe; use the `output` module.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
+mod output;
 mod redact;
 mod render;
 
 use std::{
-    io::{IsTerminal, Write},
+    io::{ErrorKind, IsTerminal, Write},
     path::PathBuf,
     process::ExitCode,
     time::Duration,
@@ -213,7 +217,7 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => {
             let Some(message) = redact::redact(&error.to_string()) else { error.exit() };
-            eprintln!("{}", render::sanitize(&message));
+            output::note(&render::sanitize(&message));
             return ExitCode::from(BAD_ARGUMENTS);
         }
     };
@@ -221,10 +225,8 @@ fn main() -> ExitCode {
     let result = runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(run(&cli)));
     match result {
         Ok(code) => ExitCode::from(code),
-        // The program that read the output, such as `head`, has closed the pipe.
-        Err(error) if is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("sixbells: {}", error_text(&error));
+            output::note(&format!("sixbells: {}", error_text(&error)));
             let is_config_error = matches!(error.downcast_ref(), Some(StartError::Config(_)));
             ExitCode::from(if is_config_error { BAD_ARGUMENTS } else { FAILED })
         }
@@ -235,11 +237,6 @@ fn main() -> ExitCode {
 fn error_text(error: &anyhow::Error) -> String {
     let message = error.to_string();
     render::sanitize(&redact::redact(&message).unwrap_or(message))
-}
-
-fn is_broken_pipe(error: &anyhow::Error) -> bool {
-    let io = error.downcast_ref::<std::io::Error>();
-    io.is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
 }
 
 impl Cluster {
@@ -299,7 +296,7 @@ async fn run(cli: &Cli) -> anyhow::Result<u8> {
                 biased;
                 stopped = tokio::signal::ctrl_c() => {
                     stopped?;
-                    eprintln!(
+                    output::note(
                         "sixbells: interrupted; the membership change may still complete. Check \
                          with `sixbells members`. It is safe to run the command again."
                     );
@@ -331,7 +328,7 @@ async fn run(cli: &Cli) -> anyhow::Result<u8> {
             };
             progress.end();
             let Some(backup) = backup else {
-                eprintln!("sixbells: interrupted; run the backup again");
+                output::note("sixbells: interrupted; run the backup again");
                 return Ok(INTERRUPTED);
             };
             cli.print(&backup, || format!("{}: {backup}\n", file.display()))?;
@@ -353,9 +350,9 @@ async fn run(cli: &Cli) -> anyhow::Result<u8> {
                 format!("{lines}{} writes exist only in this data directory\n", writes.len())
             };
             cli.print(&writes, text)?;
-            eprintln!(
+            output::note(
                 "note: after a forced recovery, this list is complete only if the node that owns \
-                 this data directory has contacted the surviving members since the recovery"
+                 this data directory has contacted the surviving members since the recovery",
             );
         }
         #[cfg(feature = "tls")]
@@ -363,7 +360,7 @@ async fn run(cli: &Cli) -> anyhow::Result<u8> {
         Command::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(*shell, &mut Cli::command(), "sixbells", &mut text);
-            std::io::stdout().write_all(&text)?;
+            output::print(&String::from_utf8(text)?)?;
         }
     }
     Ok(0)
@@ -375,7 +372,7 @@ fn secret(cli: &Cli, rights: Option<&str>) -> anyhow::Result<()> {
     use sixbells::{Rights, Secret};
 
     let rights = match rights {
-        None => return Ok(writeln!(std::io::stdout(), "{}", Secret::generate().to_text())?),
+        None => return Ok(output::print(&format!("{}\n", Secret::generate().to_text()))?),
         Some("read") => Rights::Read,
         Some("write") => Rights::Write,
         Some(_) => Rights::Administer,
@@ -384,7 +381,7 @@ fn secret(cli: &Cli, rights: Option<&str>) -> anyhow::Result<()> {
     let file =
         file.context("deriving a credential requires the cluster secret; pass --secret FILE")?;
     let credential = Secret::from_file(file)?.credential(rights)?;
-    Ok(writeln!(std::io::stdout(), "{credential}")?)
+    Ok(output::print(&format!("{credential}\n"))?)
 }
 
 /// Returns a note on which writes may be lost by removing member `id` in eventual mode.
@@ -413,12 +410,12 @@ async fn data_loss_note(cluster: &AdminClient, id: u64) -> String {
 async fn execute_change(cluster: &AdminClient, change: &Change) -> anyhow::Result<String> {
     Ok(match change {
         Change::Add { id, addr, reader: true } => {
-            eprintln!("this may take a while: a new node first receives the whole state");
+            output::note("this may take a while: a new node first receives the whole state");
             cluster.add_reader(*id, addr).await?;
             format!("node {id} is now a learner (non-voting read replica)")
         }
         Change::Add { id, addr, reader: false } => {
-            eprintln!("this may take a while: a new node first receives the whole state");
+            output::note("this may take a while: a new node first receives the whole state");
             cluster.add(*id, addr).await?;
             format!("node {id} is now a member")
         }
@@ -428,7 +425,7 @@ async fn execute_change(cluster: &AdminClient, change: &Change) -> anyhow::Resul
             format!("node {id} is no longer a member{warning}")
         }
         Change::Replace { lost, id, addr } => {
-            eprintln!("this may take a while: a new node first receives the whole state");
+            output::note("this may take a while: a new node first receives the whole state");
             let warning = data_loss_note(cluster, *lost).await;
             cluster.replace(*lost, *id, addr).await?;
             format!("node {id} has replaced node {lost}{warning}")
@@ -468,11 +465,13 @@ async fn watch(cli: &Cli) -> anyhow::Result<()> {
             Ok(why) => render_watch(&why),
             Err(error) => format!("{}\n", error_text(&error)),
         };
-        let mut out = std::io::stdout().lock();
         // Move the cursor home and clear the screen.
-        write!(out, "{}{}", if clears { "\x1b[H\x1b[J" } else { "" }, render::sanitize(&text))?;
-        out.flush()?;
-        drop(out);
+        let clear = if clears { "\x1b[H\x1b[J" } else { "" };
+        let mut out = std::io::stdout();
+        match write!(out, "{clear}{}", render::sanitize(&text)).and_then(|()| out.flush()) {
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
+            written => written?,
+        }
         tokio::select! {
             stopped = tokio::signal::ctrl_c() => return Ok(stopped?),
             () = tokio::time::sleep(WATCH_INTERVAL) => {}
@@ -492,7 +491,7 @@ impl Cli {
             true => format!("{}\n", serde_json::to_string(value)?),
             false => text(),
         };
-        Ok(write!(std::io::stdout(), "{}", render::sanitize(&text))?)
+        Ok(output::print(&render::sanitize(&text))?)
     }
 
     fn print_done(&self, what: &str) -> anyhow::Result<()> {

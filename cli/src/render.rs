@@ -257,7 +257,7 @@ impl Progress {
 
     pub(crate) fn end(&self) {
         if self.shown.load(Relaxed) > 0 {
-            eprintln!();
+            crate::output::note("");
         }
     }
 }

@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     kv::{Answer, Command, Kv, Query},
     processes::Cluster,
+    terminal::outln,
 };
 
 const CLIENTS: u64 = 8;
@@ -44,7 +45,7 @@ struct Load {
 pub(crate) async fn run(cluster: &mut Cluster) -> anyhow::Result<()> {
     let client = cluster.client().await?;
     let leader = cluster.wait_for_leader(&client).await?;
-    println!("node {leader} is the leader; {CLIENTS} clients are reading and writing {KEYS} keys");
+    outln!("node {leader} is the leader; {CLIENTS} clients are reading and writing {KEYS} keys");
 
     // The checker assumes that every key starts out absent.
     cluster.delete_keys((0..KEYS).map(|key| format!("key-{key}"))).await?;
@@ -61,21 +62,21 @@ pub(crate) async fn run(cluster: &mut Cluster) -> anyhow::Result<()> {
     let before = load.acknowledged.load(Ordering::Relaxed);
     cluster.kill(leader).await?;
     let killed = Instant::now();
-    println!("killed node {leader} with SIGKILL after {before} acknowledged writes");
+    outln!("killed node {leader} with SIGKILL after {before} acknowledged writes");
 
     let failover = first_write_after(&load, killed).await?;
-    println!("failover: first write acknowledged after {:.0} ms", failover.as_secs_f64() * 1e3);
+    outln!("failover: first write acknowledged after {:.0} ms", failover.as_secs_f64() * 1e3);
     let successor = cluster.wait_for_leader(&client).await?;
-    println!("node {successor} is the new leader");
+    outln!("node {successor} is the new leader");
 
     cluster.restart(leader)?;
-    println!("restarted node {leader} from its data directory");
+    outln!("restarted node {leader} from its data directory");
     sleep(Duration::from_secs(2)).await;
     load.stop.store(true, Ordering::Relaxed);
     while clients.join_next().await.transpose()?.is_some() {}
 
     let keys = wait_for_convergence(cluster).await?;
-    println!("all three nodes converged on the same state ({keys} keys)");
+    outln!("all three nodes converged on the same state ({keys} keys)");
     check_history(&recorder)
 }
 
@@ -184,7 +185,7 @@ fn check_history(recorder: &Recorder) -> anyhow::Result<()> {
         "the history is {}: {verdict:?}",
         verdict.word()
     );
-    println!(
+    outln!(
         "verdict: all {} operations are linearizable; no acknowledged write was lost",
         operations.len()
     );

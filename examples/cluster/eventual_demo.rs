@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     kv::{Answer, Command, Kv, Query},
     processes::Cluster,
-    terminal::stdin_lines,
+    terminal::{outln, stdin_lines},
 };
 
 const SEATS: u64 = 8;
@@ -32,13 +32,13 @@ struct Sale {
 
 pub(crate) async fn run(cluster: &mut Cluster) -> anyhow::Result<()> {
     wait_until_ready(cluster).await?;
-    println!("three nodes are running in eventual mode; each accepts writes without coordination");
+    outln!("three nodes are running in eventual mode; each accepts writes without coordination");
 
     cluster.delete_keys((1..=SEATS).map(|number| format!("seat-{number}"))).await?;
     let other_keys = wait_for_convergence(cluster).await?;
 
     cluster.links.isolate(ISOLATED_NODE);
-    println!("partitioned node {ISOLATED_NODE} from nodes 1 and 2");
+    outln!("partitioned node {ISOLATED_NODE} from nodes 1 and 2");
 
     let mut sales = Vec::new();
     for seller in [1, ISOLATED_NODE] {
@@ -48,16 +48,16 @@ pub(crate) async fn run(cluster: &mut Cluster) -> anyhow::Result<()> {
             sales.push(sell(&client, format!("seat-{number}"), seller).await?);
         }
         let mean_ms = started.elapsed().as_secs_f64() * 1e3 / SEATS as f64;
-        println!("node {seller} sold {SEATS} seats, {mean_ms:.1} ms each: all acknowledged");
+        outln!("node {seller} sold {SEATS} seats, {mean_ms:.1} ms each: all acknowledged");
     }
-    println!(
+    outln!(
         "in strong mode, node {ISOLATED_NODE} would have rejected these writes: it has no majority"
     );
 
     cluster.links.heal();
     let healed = Instant::now();
     let owned = wait_for_convergence(cluster).await? - other_keys;
-    println!(
+    outln!(
         "partition healed; all three nodes converged after {:.0} ms",
         healed.elapsed().as_secs_f64() * 1e3
     );
@@ -82,14 +82,14 @@ async fn check_sales(cluster: &Cluster, sales: &[Sale]) -> anyhow::Result<()> {
         match receipt.settled().await? {
             Settled::Final => ensure!(sold == Answer::Value(Some(buyer.clone())), "{sold:?}"),
             Settled::Revoked(owner) => {
-                println!("{}", revocation_notice(buyer, seat, owner.flatten()));
+                outln!("{}", revocation_notice(buyer, seat, owner.flatten()));
                 revoked += 1;
             }
         }
     }
 
     ensure!(revoked == SEATS, "{revoked} sales were revoked instead of {SEATS}");
-    println!(
+    outln!(
         "verdict: {} sales acknowledged, {revoked} of them revoked and their customers notified; \
          all nodes have the same state",
         sales.len()
@@ -108,9 +108,9 @@ async fn revocation_loop(client: Client<Kv>, node: String) {
     loop {
         match revoked.next().await {
             Ok(RevokedAnswer { command: Command::Claim(seat, buyer), response, .. }) => {
-                println!("{}", revocation_notice(&buyer, &seat, response.flatten()));
+                outln!("{}", revocation_notice(&buyer, &seat, response.flatten()));
             }
-            Ok(RevokedAnswer { command, .. }) => println!("  revocation notice for {command:?}"),
+            Ok(RevokedAnswer { command, .. }) => outln!("  revocation notice for {command:?}"),
             // The node is down, so retry later.
             Err(_) => sleep(Duration::from_secs(1)).await,
         }
@@ -163,17 +163,14 @@ async fn wait_for_convergence(cluster: &Cluster) -> anyhow::Result<usize> {
 }
 
 fn print_instructions(cluster: &Cluster) {
-    println!(
-        "\nThree nodes are running in eventual mode. Their data is in {}.",
-        cluster.data_dir()
-    );
-    println!("To partition node 3, type here:\n\n  cut 3\n\nThen sell a seat twice:\n");
-    println!("  curl -X PUT -d ann '{}/kv/seat-1?claim'", cluster.http_addr(1));
-    println!("  curl -X PUT -d bob '{}/kv/seat-1?claim'", cluster.http_addr(ISOLATED_NODE));
-    println!("  curl {}/kv/seat-1", cluster.http_addr(ISOLATED_NODE));
-    println!("  curl '{}/kv/seat-1?stable'    # no sale is final yet", cluster.http_addr(1));
-    println!("  curl {}/status", cluster.http_addr(1));
-    println!("\nTo heal the partition, type here:\n\n  heal\n\nOne sale is then revoked.");
+    outln!("\nThree nodes are running in eventual mode. Their data is in {}.", cluster.data_dir());
+    outln!("To partition node 3, type here:\n\n  cut 3\n\nThen sell a seat twice:\n");
+    outln!("  curl -X PUT -d ann '{}/kv/seat-1?claim'", cluster.http_addr(1));
+    outln!("  curl -X PUT -d bob '{}/kv/seat-1?claim'", cluster.http_addr(ISOLATED_NODE));
+    outln!("  curl {}/kv/seat-1", cluster.http_addr(ISOLATED_NODE));
+    outln!("  curl '{}/kv/seat-1?stable'    # no sale is final yet", cluster.http_addr(1));
+    outln!("  curl {}/status", cluster.http_addr(1));
+    outln!("\nTo heal the partition, type here:\n\n  heal\n\nOne sale is then revoked.");
     cluster.print_how_to_stop();
 }
 
@@ -191,17 +188,17 @@ pub(crate) async fn run_interactive(cluster: &mut Cluster) -> anyhow::Result<()>
         match words[..] {
             ["cut", id] if cluster.ids().any(|known| known.to_string() == id) => {
                 cluster.links.isolate(id.parse()?);
-                println!("partitioned node {id}; all nodes still accept writes");
+                outln!("partitioned node {id}; all nodes still accept writes");
             }
             ["heal"] => {
                 cluster.links.heal();
                 match wait_for_convergence(cluster).await {
-                    Ok(_) => println!("partition healed; all three nodes converged"),
-                    Err(error) => println!("partition healed, but convergence failed: {error}"),
+                    Ok(_) => outln!("partition healed; all three nodes converged"),
+                    Err(error) => outln!("partition healed, but convergence failed: {error}"),
                 }
             }
             [] => {}
-            _ => println!("unknown command: type cut 1, cut 2, cut 3 or heal"),
+            _ => outln!("unknown command: type cut 1, cut 2, cut 3 or heal"),
         }
     }
 

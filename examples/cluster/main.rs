@@ -12,7 +12,7 @@
 //! The program spawns a copy of itself for each node. Start reading at `kv` and `node`:
 //! - `kv` is the state machine, `node` runs it, and `http` serves its API.
 //! - `processes` supervises the node processes and reports leader changes.
-//! - `terminal` reads the prompt's input and handles signals.
+//! - `terminal` prints, reads the prompt's input and handles signals.
 //! - `demo` is the failover demo.
 //! - `eventual_demo` is the eventual consistency demo, which partitions the network through
 //!   `proxy`.
@@ -21,6 +21,8 @@
     clippy::disallowed_methods,
     reason = "an application uses the real clock and runtime; `runtime` is for the library"
 )]
+// These macros panic on a closed pipe; use `outln!`.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod demo;
 mod eventual_demo;
@@ -107,6 +109,8 @@ async fn main() -> anyhow::Result<()> {
     let outcome = tokio::select! {
         biased;
         signalled = terminal::shutdown_signal() => signalled,
+        // A demo runs to its end, because its exit code is a verdict.
+        () = terminal::STDOUT_CLOSED.notified(), if !arguments.demo => Ok(()),
         result = work => result,
     };
 

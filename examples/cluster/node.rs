@@ -9,7 +9,7 @@ use tokio::net::TcpListener;
 use crate::{
     http,
     kv::{Answer, Kv, Query},
-    terminal::stdin_lines,
+    terminal::{outln, stdin_lines},
 };
 
 #[derive(Args)]
@@ -136,9 +136,7 @@ fn exit_with_startup_error(id: u64, error: &anyhow::Error) -> ! {
         Some(StartError::Bind { .. }) => "; choose other ports with --port",
         _ => "",
     };
-    // Write the line at once, because the other nodes may be failing too.
-    let line = format!("node {id} cannot start: {error}{advice}\n");
-    eprint!("{line}");
+    crate::terminal::print_error(&format!("node {id} cannot start: {error}{advice}"));
     std::process::exit(1)
 }
 
@@ -148,7 +146,7 @@ pub(crate) async fn run(options: Options) -> anyhow::Result<()> {
         Err(error) => exit_with_startup_error(options.id, &error),
     };
     // The parent process waits for this line.
-    println!("started");
+    outln!("started");
 
     let mut outcome = Ok(());
     let stop = async {

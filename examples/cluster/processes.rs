@@ -13,7 +13,11 @@ use tokio::{
     process::{Child, Command},
 };
 
-use crate::{kv::Kv, proxy::Links, terminal::stdin_lines};
+use crate::{
+    kv::Kv,
+    proxy::Links,
+    terminal::{outln, stdin_lines},
+};
 
 const NODES: u64 = 3;
 
@@ -179,7 +183,7 @@ impl Cluster {
     pub(crate) async fn kill_all(&mut self) {
         for child in self.children.iter_mut().flatten() {
             if let Err(error) = child.kill().await {
-                eprintln!("cannot stop a node: {error}");
+                crate::terminal::print_error(&format!("cannot stop a node: {error}"));
             }
         }
     }
@@ -259,11 +263,9 @@ impl Cluster {
 
     pub(crate) fn print_how_to_stop(&self) {
         if self.keeps_data {
-            println!("Ctrl-C stops all nodes and keeps their data.");
+            outln!("Ctrl-C stops all nodes and keeps their data.");
         } else {
-            println!(
-                "Ctrl-C stops all nodes and deletes their data. To keep it, start with --dir."
-            );
+            outln!("Ctrl-C stops all nodes and deletes their data. To keep it, start with --dir.");
         }
     }
 
@@ -272,32 +274,32 @@ impl Cluster {
         let first = leader % NODES + 1;
         let second = first % NODES + 1;
 
-        println!("\nThree nodes are running. Node {leader} is the leader.");
-        println!("Their data is in {}.\n", self.data_dir());
+        outln!("\nThree nodes are running. Node {leader} is the leader.");
+        outln!("Their data is in {}.\n", self.data_dir());
 
-        println!("Send requests to any of them:\n");
-        println!("  curl -X PUT -d hello {}/kv/greeting", self.http_addr(first));
-        println!("  curl {}/kv/greeting", self.http_addr(second));
-        println!(
+        outln!("Send requests to any of them:\n");
+        outln!("  curl -X PUT -d hello {}/kv/greeting", self.http_addr(first));
+        outln!("  curl {}/kv/greeting", self.http_addr(second));
+        outln!(
             "  curl -i '{}/kv/greeting?local'    # may be stale; see the Age header",
             self.http_addr(second)
         );
-        println!("  curl {}/status\n", self.http_addr(first));
+        outln!("  curl {}/status\n", self.http_addr(first));
 
-        println!("Check the cluster's health and diagnose problems:\n");
-        println!("  http://{}/ or http://{}/", self.admin_addr(first), self.admin_addr(second));
-        println!("  curl {}/why", self.admin_addr(first));
-        println!(
+        outln!("Check the cluster's health and diagnose problems:\n");
+        outln!("  http://{}/ or http://{}/", self.admin_addr(first), self.admin_addr(second));
+        outln!("  curl {}/why", self.admin_addr(first));
+        outln!(
             "  cargo run --manifest-path cli/Cargo.toml -- why --at {}    # builds the CLI\n",
             self.addr(second)
         );
 
-        println!("Kill any one node, and the cluster stays available:\n");
+        outln!("Kill any one node, and the cluster stays available:\n");
         for (id, child) in self.ids().zip(&self.children) {
             let pid = child.as_ref().and_then(Child::id);
-            println!("  kill -9 {:<8} # node {id}", pid.map_or("?".into(), |pid| pid.to_string()));
+            outln!("  kill -9 {:<8} # node {id}", pid.map_or("?".into(), |pid| pid.to_string()));
         }
-        println!("\nTo restart node 2 from its data directory, type here:\n\n  start 2\n");
+        outln!("\nTo restart node 2 from its data directory, type here:\n\n  start 2\n");
         self.print_how_to_stop();
     }
 
@@ -307,21 +309,21 @@ impl Cluster {
         let target = self.ids().find(|id| words == ["start", &id.to_string()]);
         let Some(id) = target else {
             if !words.is_empty() {
-                println!("unknown command: type start 1, start 2 or start 3");
+                outln!("unknown command: type start 1, start 2 or start 3");
             }
             return Ok(());
         };
 
         let child = &mut self.children[usize::try_from(id - 1)?];
         if child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None))) {
-            println!("node {id} is already running");
+            outln!("node {id} is already running");
             return Ok(());
         }
 
         self.restart(id)?;
         let child = self.children[usize::try_from(id - 1)?].as_ref();
         let pid = child.and_then(Child::id).unwrap_or_default();
-        println!("restarting node {id} (pid {pid})");
+        outln!("restarting node {id} (pid {pid})");
         Ok(())
     }
 }
@@ -342,9 +344,9 @@ pub(crate) async fn run_interactive(cluster: &mut Cluster) -> anyhow::Result<()>
 
         let current = cluster.current_leader(&client).await;
         match current {
-            Some(leader) if previous != current => println!("node {leader} is now the leader"),
+            Some(leader) if previous != current => outln!("node {leader} is now the leader"),
             None if previous.is_some() => {
-                println!("no leader: writes are blocked until a majority elects one");
+                outln!("no leader: writes are blocked until a majority elects one");
             }
             Some(_) | None => {}
         }

@@ -1,8 +1,8 @@
-//! Input and signals from the terminal, which also work in a background job (`cluster &`).
+//! The terminal's input, output and signals, which also work in a background job (`cluster &`).
 
 use std::{
-    env,
-    io::{IsTerminal, stderr, stdin, stdout},
+    env, fmt,
+    io::{IsTerminal, Write, stderr, stdin, stdout},
     os::unix::process::CommandExt,
     process::Command,
     thread,
@@ -12,8 +12,30 @@ use std::{
 use anyhow::Context;
 use tokio::{
     signal::unix::{SignalKind, signal},
-    sync::mpsc,
+    sync::{Notify, mpsc},
 };
+
+/// Notified when a line cannot be printed, usually because a reader such as `head` has exited.
+pub(crate) static STDOUT_CLOSED: Notify = Notify::const_new();
+
+/// Like `println!`, but notifies [`STDOUT_CLOSED`] instead of panicking.
+macro_rules! outln {
+    ($($text:tt)+) => {
+        $crate::terminal::print_line(format_args!($($text)+))
+    };
+}
+pub(crate) use outln;
+
+pub(crate) fn print_line(line: fmt::Arguments<'_>) {
+    if writeln!(stdout(), "{line}").is_err() {
+        STDOUT_CLOSED.notify_one();
+    }
+}
+
+/// Prints a line with a single write, because the other processes may be failing too.
+pub(crate) fn print_error(line: &str) {
+    let _ = stderr().write_all(format!("{line}\n").as_bytes());
+}
 
 /// Ignores SIGTTIN and SIGTTOU. When a background job uses the terminal, they stop all of its
 /// processes, which would freeze the nodes.

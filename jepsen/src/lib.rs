@@ -57,6 +57,9 @@
 //! - A run does not pass if a requested fault never fired or a check saw no operations, because the
 //!   run did not test what it was meant to.
 
+// These macros panic on a closed pipe; use `outln!` and `errln!`.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 pub mod contrast;
 pub mod generator;
 pub mod sim;
@@ -87,6 +90,8 @@ mod deprecated;
 pub use sixbells_checker::{faults, history, junit, model, page, report, terminal};
 #[doc(hidden)]
 pub use sixbells_test::store;
+
+use sixbells_checker::{errln, outln, output};
 
 pub use checker::service::check_histories;
 

@@ -44,6 +44,9 @@
 //! - Every linearizability search is limited by a [`Budget`](budget::Budget).
 //! - A malformed operation produces an [`OpError`] with its position, never a verdict.
 
+// These macros panic on a closed pipe; use `outln!` and `errln!`.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 mod abbreviate;
 mod assertion;
 pub mod budget;
@@ -60,6 +63,8 @@ pub mod junit;
 pub mod linearizable;
 pub mod model;
 pub mod nodes;
+#[doc(hidden)]
+pub mod output;
 pub mod page;
 mod plural;
 pub mod recorder;

@@ -29,6 +29,8 @@
 // it. The error is in an attribute, because `cfg` removes everything that follows it.
 #![cfg_attr(not(unix), doc = compile_error!("sixbells-test requires Linux or macOS; try WSL 2"))]
 #![cfg(unix)]
+// These macros panic on a closed pipe; use `outln!` and `errln!`.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod builtin_services;
 pub mod command;

@@ -9,6 +9,7 @@
 use std::time::{Duration, Instant};
 
 use crate::{
+    outln,
     report::Exit,
     sim::{
         bug::{BugSpec, catalogue},
@@ -49,9 +50,14 @@ pub(crate) fn run(args: &BugsArgs) -> anyhow::Result<Exit> {
 
     let jobs = args.jobs.unwrap_or_else(seeds::cores);
     let started = Instant::now();
-    println!(
+    outln!(
         "{:<28} {:>6} {:>7}  {:<22} {:>10} {:>8}  description",
-        "bug", "seeds", "budget", "caught by", "simulated", "real"
+        "bug",
+        "seeds",
+        "budget",
+        "caught by",
+        "simulated",
+        "real"
     );
 
     let wanted: Vec<_> = catalogue()
@@ -66,7 +72,7 @@ pub(crate) fn run(args: &BugsArgs) -> anyhow::Result<Exit> {
         if let Some((seed, violation)) = &search.false_alarm {
             lines += &format!("\n    seed {seed} fails without the bug: {violation}");
         }
-        println!("{lines}");
+        outln!("{lines}");
         (search.caught.is_some(), search.false_alarm.is_some())
     };
     let results = seeds::each(0..wanted.len() as u64, parallel_bugs, test_bug, |_, _| false);
@@ -75,7 +81,7 @@ pub(crate) fn run(args: &BugsArgs) -> anyhow::Result<Exit> {
     let caught = results.iter().filter(|(_, (caught, _))| *caught).count();
     let false_alarms = results.iter().filter(|(_, (_, false_alarms))| *false_alarms).count();
     let elapsed = started.elapsed().as_secs_f64();
-    println!("{caught} of {all} bugs caught, {false_alarms} false alarms, in {elapsed:.0} s");
+    outln!("{caught} of {all} bugs caught, {false_alarms} false alarms, in {elapsed:.0} s");
     Ok(if caught == all && false_alarms == 0 { Exit::Valid } else { Exit::HarnessFailure })
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::{BadArguments, shutdown_signal};
 use crate::{
     contrast::{Contrast, Finding, Setting, page, processes, scenario, table},
+    outln,
     report::Exit,
     sim::{Kind, campaign::seeds},
     store::RunFolder,
@@ -106,17 +107,17 @@ fn run_scenario(args: &ContrastArgs) -> anyhow::Result<Exit> {
         scenario::testbed::simulate()?
     };
     let comparison = runs.compare()?;
-    println!("{}", scenario::text::report(&comparison, ColorChoice::detect()));
+    outln!("{}", scenario::text::report(&comparison, ColorChoice::detect()));
 
     let folder = args.create_folder(scenario::SEED)?;
     scenario::files::write(&comparison, folder.path(), &replay)
         .context("cannot write the results")?;
     let history = folder.path().join("eventual.jsonl");
-    println!("recheck: cargo jepsen check --model cas-register {}", history.display());
+    outln!("recheck: cargo jepsen check --model cas-register {}", history.display());
     let exit = print_verdict(&comparison.outcome(), &folder, &replay);
     // After an unexpected result, the verdict is what matters, so it stays the last line.
     if exit == Exit::Valid {
-        println!("\n{}", scenario::text::ADVICE.join("\n"));
+        outln!("\n{}", scenario::text::ADVICE.join("\n"));
     }
     Ok(exit)
 }
@@ -138,25 +139,25 @@ fn run_schedule(args: &ContrastArgs, schedule: &ScheduleArgs) -> anyhow::Result<
     let (seed, shown) = shown.map_or((schedule.seed, first), |(seed, contrast)| (*seed, contrast));
     if schedule.seeds > 1 {
         for (seed, contrast) in &contrasts {
-            println!("{}", summary_line(*seed, contrast));
+            outln!("{}", summary_line(*seed, contrast));
         }
-        println!();
+        outln!("");
     }
 
     let replay = args.replay_command(seed);
     let folder = args.create_folder(seed)?;
     fs::write(folder.path().join("contrast.html"), page::html(shown, &replay))?;
-    println!("{}", table::text(shown));
-    println!("in eventual mode: {}", shown.example());
+    outln!("{}", table::text(shown));
+    outln!("in eventual mode: {}", shown.example());
     for note in shown.notes() {
-        println!("note: {note}");
+        outln!("note: {note}");
     }
     Ok(print_verdict(&shown.outcome(), &folder, &replay))
 }
 
 fn print_verdict(outcome: &Finding, folder: &RunFolder, replay: &str) -> Exit {
-    println!("page: {}", folder.path().join("contrast.html").display());
-    println!("replay: {replay}");
+    outln!("page: {}", folder.path().join("contrast.html").display());
+    outln!("replay: {replay}");
     let exit = outcome.exit();
     let word = match exit {
         Exit::Valid => "valid",
@@ -164,7 +165,7 @@ fn print_verdict(outcome: &Finding, folder: &RunFolder, replay: &str) -> Exit {
         Exit::Unknown => "unknown",
         Exit::BadArguments | Exit::HarnessFailure => "not evidence",
     };
-    println!("{}: {outcome}", ColorChoice::detect().verdict(word));
+    outln!("{}: {outcome}", ColorChoice::detect().verdict(word));
     exit
 }
 

@@ -26,6 +26,7 @@ use crate::{
             Directory, Name, Outcome, ROW, RecoveredState, judge, start, start_with_rows,
         },
     },
+    outln,
     report::Exit,
     sim::campaign::seeds,
     store::RunFolder,
@@ -82,7 +83,7 @@ pub(crate) fn run(args: &DamageArgs) -> anyhow::Result<Exit> {
         let victim = runtime.block_on(kill_under_load(args.log, rows, &folder))?;
         let all = victim.intact.order.len();
         let acknowledged = victim.acknowledged.len();
-        println!(
+        outln!(
             "killed a node that had {rows} table rows and {all} commands ({acknowledged} \
              acknowledged)"
         );
@@ -114,7 +115,7 @@ pub(crate) fn run(args: &DamageArgs) -> anyhow::Result<Exit> {
             Outcome::Harmless => 2,
             Outcome::Wrong(what) => {
                 wrong += 1;
-                println!("seed {seed}, {}, {damage}: {what}", file.display());
+                outln!("seed {seed}, {}, {damage}: {what}", file.display());
                 3
             }
         };
@@ -136,13 +137,17 @@ fn file_kind(file: &Path) -> String {
 }
 
 fn print_table(table: &BTreeMap<String, [u64; 4]>) {
-    println!(
+    outln!(
         "\n{:<24} {:>8} {:>9} {:>9} {:>8}",
-        "file", "detected", "truncated", "harmless", "wrong"
+        "file",
+        "detected",
+        "truncated",
+        "harmless",
+        "wrong"
     );
     let mut totals = [0; 4];
     let row = |name: &str, [detected, truncated, harmless, wrong]: [u64; 4]| {
-        println!("{name:<24} {detected:>8} {truncated:>9} {harmless:>9} {wrong:>8}");
+        outln!("{name:<24} {detected:>8} {truncated:>9} {harmless:>9} {wrong:>8}");
     };
     for (kind, counts) in table {
         row(kind, *counts);

@@ -21,9 +21,11 @@ use crate::{
     charts::performance::Plots,
     client::load::{Pace, Reads},
     cluster::{Plan, Timeouts, tls},
+    errln,
     history::{Clock, Event, pairing},
     junit::{self, Undecided},
     nemesis::Fault,
+    outln,
     page::Page,
     report::{Exit, Report},
     store::RunFolder,
@@ -122,7 +124,7 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
     let name = format!("{}-{}", args.workload, args.mode);
     let folder = RunFolder::create(&args.store, &name, seed, &replay)
         .with_context(|| format!("cannot create a run folder in {}", args.store.display()))?;
-    eprintln!("{}", folder.path().display());
+    errln!("{}", folder.path().display());
     init_logging(&folder)?;
 
     if args.tls {
@@ -159,15 +161,15 @@ pub(crate) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
     let plots = Plots::new(&events, load_phase.unwrap_or(0..u64::MAX));
     write_results(&folder, &report, &results, &events, &plots)
         .context("cannot write the results")?;
-    eprintln!("wrote timeline.html, latency.svg and throughput.svg to {}", report.subject);
+    errln!("wrote timeline.html, latency.svg and throughput.svg to {}", report.subject);
     if report.exit() == Exit::Valid {
         folder.remove_data().context("cannot remove the nodes' data")?;
     }
 
     if args.json {
-        println!("{results}");
+        outln!("{results}");
     } else {
-        println!("{}", report.words_in(ColorChoice::detect()));
+        outln!("{}", report.words_in(ColorChoice::detect()));
     }
     Ok(report.exit())
 }

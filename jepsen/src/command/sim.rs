@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use super::BadArguments;
 use crate::{
+    errln, outln, output,
     report::Exit,
     sim::{
         Kind, bug,
@@ -189,25 +190,22 @@ fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
 fn run_case(args: &SimArgs, case: &ExtendedCase) -> anyhow::Result<Exit> {
     let log = args.trace.as_deref().map(trace_writer).transpose()?;
     let outcome = case.run(log);
-    let mut out = io::stdout().lock();
     for (what, count) in &outcome.traces.reached {
-        writeln!(out, "{what:<42} {count:>9}")?;
+        outln!("{what:<42} {count:>9}");
     }
     let traces = &outcome.traces;
-    writeln!(
-        out,
+    outln!(
         "{:.1} simulated s, {} steps; trace hash {:016x}",
         traces.simulated.as_secs_f64(),
         traces.steps,
         traces.hash
-    )?;
-    drop(out);
+    );
     let seed = case.base.plan.seed;
     match &outcome.violation {
         Some(_) if args.case.is_some() => report_failure(case, &outcome, None),
         Some(_) => report_failure(case, &outcome, Some(args)),
         None => {
-            println!("seed {seed}, {}: {}", case.base.workload, styled_verdict("valid"));
+            outln!("seed {seed}, {}: {}", case.base.workload, styled_verdict("valid"));
             Ok(Exit::Valid)
         }
     }
@@ -221,7 +219,7 @@ fn trace_writer(path: &Path) -> anyhow::Result<Box<dyn FnMut(String)>> {
         if let Err(error) = writeln!(file, "{line}")
             && !std::mem::replace(&mut broken, true)
         {
-            eprintln!("cannot write the trace: {error}");
+            errln!("cannot write the trace: {error}");
         }
     }))
 }
@@ -239,7 +237,11 @@ fn run_seeds(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<
                 "{done} of {count} seeds, {:.0} per minute",
                 seeds_per_minute(done, elapsed)
             );
-            if is_terminal { eprint!("\r{line} ") } else { eprintln!("{line}") }
+            if is_terminal {
+                output::to_stderr(format_args!("\r{line} "));
+            } else {
+                errln!("{line}");
+            }
         }
     };
 
@@ -251,12 +253,12 @@ fn run_seeds(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<
         if args.fresh || campaign.planted.is_some() { u64::MAX } else { THOROUGH_SEEDS_MIN };
     let sweep = campaign.run_batches(args.seed..end, mutate_after, &slow_kinds, jobs, &progress);
     if is_terminal {
-        eprintln!();
+        errln!("");
     }
 
     let elapsed = started.elapsed();
-    println!("{}", sweep.table());
-    println!(
+    outln!("{}", sweep.table());
+    outln!(
         "{} seeds, {:.0} simulated s in {:.1} s on {jobs} threads: {:.0} seeds per minute",
         sweep.seeds,
         sweep.simulated.as_secs_f64(),
@@ -281,19 +283,19 @@ fn report_coverage(
     sweep: &Sweep,
 ) -> anyhow::Result<Exit> {
     if let Some(planted) = campaign.planted {
-        println!("{} was not caught in {} seeds", planted.name, sweep.seeds);
+        outln!("{} was not caught in {} seeds", planted.name, sweep.seeds);
         return Ok(Exit::Valid);
     }
     let mut gaps = sweep.gaps(&campaign.frame.faults);
     gaps.extend(sweep.slowdown_gaps(slow_kinds, &campaign.frame));
     for gap in &gaps {
-        println!("coverage gap: {gap}");
+        outln!("coverage gap: {gap}");
     }
     if gaps.is_empty() {
-        println!("{} seeds: {}", sweep.seeds, styled_verdict("valid"));
+        outln!("{} seeds: {}", sweep.seeds, styled_verdict("valid"));
         return Ok(Exit::Valid);
     }
-    println!("{} seeds: {}: {}", sweep.seeds, styled_verdict("not evidence"), gaps[0]);
+    outln!("{} seeds: {}: {}", sweep.seeds, styled_verdict("not evidence"), gaps[0]);
     Ok(Exit::HarnessFailure)
 }
 
@@ -312,8 +314,8 @@ fn report_failure(
     let Some(violation) = &outcome.violation else { return Ok(Exit::Valid) };
     let seed = case.base.plan.seed;
     let Some(args) = store else {
-        println!("{violation}");
-        println!(
+        outln!("{violation}");
+        outln!(
             "seed {seed}, {}: {}, {}",
             case.base.workload,
             styled_verdict("invalid"),
@@ -323,7 +325,7 @@ fn report_failure(
     };
 
     let replay = replay_command(&case.base, args);
-    eprintln!("seed {seed} failed: {violation}\nshrinking the test case");
+    errln!("seed {seed} failed: {violation}\nshrinking the test case");
     let shrunk = case.shrink(violation.oracle, SHRINK_ATTEMPTS);
     let outcome = shrunk.run(None);
     let folder = RunFolder::create(&args.store, "sim", seed, &replay)?;
@@ -331,9 +333,9 @@ fn report_failure(
     fs::write(&path, serde_json::to_vec_pretty(&shrunk)?)?;
     folder.write_history(&outcome.history)?;
 
-    println!("{}", outcome.violation.as_ref().unwrap_or(violation));
+    outln!("{}", outcome.violation.as_ref().unwrap_or(violation));
     let plan = &shrunk.base.plan;
-    println!(
+    outln!(
         "minimized case: {} nodes, {} clients with at most {} operations, {} faults",
         plan.nodes,
         plan.clients,
@@ -341,19 +343,19 @@ fn report_failure(
         plan.steps.len() + shrunk.slow.slow_steps.len()
     );
     if let Some(scenario) = shrunk.slow.slow_member {
-        println!("  first: {scenario}");
+        outln!("  first: {scenario}");
     }
     if shrunk.slow.overload {
-        println!("  first: an overload");
+        outln!("  first: an overload");
     }
     if let Some(scenario) = shrunk.large_values {
-        println!("  first: {scenario}");
+        outln!("  first: {scenario}");
     }
     if let Some(network) = shrunk.partial_network {
-        println!("  first: {network}");
+        outln!("  first: {network}");
     }
     for step in &plan.steps {
-        println!(
+        outln!(
             "  {:>7.3} s, for {:.3} s: {:?}",
             step.at.as_secs_f64(),
             step.lasting.as_secs_f64(),
@@ -361,7 +363,7 @@ fn report_failure(
         );
     }
     for step in &shrunk.slow.slow_steps {
-        println!(
+        outln!(
             "  {:>7.3} s, for {:.3} s: {:?} on {:?}",
             step.at.as_secs_f64(),
             step.lasting.as_secs_f64(),
@@ -369,11 +371,11 @@ fn report_failure(
             step.target
         );
     }
-    plan.calm.iter().for_each(|fault| println!("  then: {fault:?}"));
+    plan.calm.iter().for_each(|fault| outln!("  then: {fault:?}"));
 
-    println!("replay: cargo jepsen sim --case {}", path.display());
-    println!("replay: {replay}");
-    println!(
+    outln!("replay: cargo jepsen sim --case {}", path.display());
+    outln!("replay: {replay}");
+    outln!(
         "seed {seed}, {}: {}, {}",
         case.base.workload,
         styled_verdict("invalid"),

@@ -326,6 +326,7 @@ impl<S: StateMachine> Test<S> {
     }
 
     /// Runs one plan. Writes its trace if `SIXBELLS_TRACE` is set.
+    #[expect(clippy::print_stderr, reason = "the test harness captures only this macro")]
     fn replay(&self, plan: &Plan) {
         let trace = env::var_os("SIXBELLS_TRACE").map(|path| {
             let file = fs::File::create(&path).unwrap_or_else(|e| panic!("SIXBELLS_TRACE: {e}"));

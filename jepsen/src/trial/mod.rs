@@ -48,6 +48,7 @@ use crate::{
         watcher::Mirror,
     },
     cluster::{Cluster, Death, Plan, Tested, Timeouts, status_poller},
+    errln,
     history::{Clock, Event, EventType, Process, Recorder, Value, Worker, pairing},
     machine::Workbench,
     nemesis::{Fault, Schedule},
@@ -545,6 +546,6 @@ async fn progress_loop(recorder: &Recorder) {
 
 /// Writes a line to standard error for the user, and to the log.
 fn announce(line: &str) {
-    eprintln!("{line}");
+    errln!("{line}");
     tracing::info!("{line}");
 }

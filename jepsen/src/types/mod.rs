@@ -98,6 +98,7 @@ impl SchemaFile {
 /// Panics if the schemas are incompatible or `file` cannot be read. If `file` does not exist,
 /// creates it and then panics, as a reminder to commit it.
 #[doc(alias = "schema evolution")]
+#[expect(clippy::print_stdout, reason = "the test harness captures only this macro")]
 pub fn check<S: StateMachine>(file: impl AsRef<Path>) {
     let file = file.as_ref();
     let current = SchemaFile::for_machine::<S>();

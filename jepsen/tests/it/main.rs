@@ -1,10 +1,13 @@
 //! Integration tests of the test kit, through its public API and its command line.
 //!
+//! - `closed_pipe`: exit codes when nobody reads the output.
 //! - `contrast`: the comparison of strong and eventual mode.
 //! - `nemesis`: fault schedules, against a fake cluster.
 //! - `processes`: complete runs on real processes.
 //! - `simulation`: determinism, detection of injected bugs, and the `Test` API.
 
+#[cfg(test)]
+mod closed_pipe;
 #[cfg(test)]
 mod contrast;
 #[cfg(test)]

@@ -239,3 +239,11 @@ fn nodes_exit_when_the_parent_is_killed() {
         assert!(listen(port).is_ok(), "port {port} is still in use");
     }
 }
+
+#[test]
+fn closed_pipe_stops_the_cluster_quietly() {
+    let sandbox = Sandbox::new();
+
+    assert_eq!(sandbox.cluster_with_closed_stdout(), (true, String::new()));
+    assert_eq!(sandbox.dir().read_dir().unwrap().count(), 0, "the data is deleted");
+}

@@ -60,6 +60,20 @@ impl Sandbox {
         self.run(&format!("--port {} {arguments}", self.port))
     }
 
+    /// Runs the cluster with a standard output that nobody reads. Returns its success and errors.
+    pub(crate) fn cluster_with_closed_stdout(&self) -> (bool, String) {
+        let mut command = Command::new(example());
+        command.args(["--port", &self.port.to_string()]).env("TMPDIR", self.dir());
+        command.env("SIXBELLS_LOG", "off").stdin(Stdio::piped()).stderr(Stdio::piped());
+        let child = {
+            let _guard = SOCKETS.lock().unwrap();
+            let (_, closed) = io::pipe().unwrap();
+            command.stdout(closed).spawn().unwrap()
+        };
+        let output = child.wait_with_output().unwrap();
+        (output.status.success(), String::from_utf8(output.stderr).unwrap())
+    }
+
     /// Runs node 1 as a cluster of its own, which is enough to test the HTTP API.
     pub(crate) fn single_node(&self, mode: &str) -> Process {
         let [rpc, http, admin] = [0, 3, 6].map(|offset| self.addr(offset));

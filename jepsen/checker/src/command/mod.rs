@@ -9,7 +9,7 @@ use std::{fmt, process::ExitCode};
 
 use clap::{Arg, Parser, Subcommand};
 
-use crate::{history::InputError, model::HistoryModel, report::Exit};
+use crate::{errln, history::InputError, model::HistoryModel, report::Exit};
 
 mod annotation;
 mod check;
@@ -123,7 +123,7 @@ pub fn run<C: Parser>(command: impl FnOnce(&C) -> anyhow::Result<Exit>) -> ExitC
     match result {
         Ok(Ok(exit)) => exit.into(),
         Ok(Err(error)) => {
-            eprintln!("{error:#}");
+            errln!("{error:#}");
             let input = is_user_error(&error);
             ExitCode::from(if input { Exit::BadArguments } else { Exit::HarnessFailure })
         }

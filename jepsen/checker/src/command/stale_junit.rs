@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use crate::errln;
 use crate::junit::{self, Undecided};
 use crate::report::Report;
 
@@ -32,7 +33,7 @@ pub(super) fn replace(path: &Path, error: &str) {
     let failures = vec![error.trim_end().to_owned()];
     let report = Report { subject: "arguments".to_owned(), failures, ..Report::default() };
     if let Err(error) = fs::write(path, junit::xml(&[report], Undecided::Error)) {
-        eprintln!("cannot replace the outdated report {}: {error}", path.display());
+        errln!("cannot replace the outdated report {}: {error}", path.display());
     }
 }
 

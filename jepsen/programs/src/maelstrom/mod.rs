@@ -33,6 +33,7 @@ use rand::rngs::SmallRng;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sixbells_checker::command::BadArguments;
 use sixbells_checker::history::{Event, EventType, Process, Value};
+use sixbells_checker::outln;
 use sixbells_checker::report::Exit;
 
 use self::clients::MaelstromClient;
@@ -183,7 +184,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 
     let report =
         test.write_report(&folder, result.err(), quiesced_at, seed, replay, started.elapsed())?;
-    println!("{}", report.words_in(sixbells_checker::terminal::ColorChoice::detect()));
+    outln!("{}", report.words_in(sixbells_checker::terminal::ColorChoice::detect()));
     Ok(report.exit())
 }
 

@@ -9,6 +9,7 @@ use super::{Abort, MaelstromTest, NodeFailure, REPLY_TIMEOUT_SECS, SETUP_CLIENT}
 use crate::message::{Body, Message, body};
 use crate::time::secs_to_nanos;
 use crate::workload::WorkloadKind;
+use sixbells_checker::errln;
 
 /// Seconds that a node gets to write its first output. A language runtime on a busy host can take
 /// longer than [`REPLY_TIMEOUT_SECS`] to start.
@@ -104,7 +105,7 @@ impl MaelstromTest<'_> {
         for pending in self.pending_setup.values_mut().filter(|pending| pending.deadline <= now) {
             let node = &self.nodes[pending.node_index];
             if !node.has_written() && !pending.is_extended {
-                eprintln!(
+                errln!(
                     "{} has written nothing yet; check that it flushes stdout after each line \
                      (waiting up to {STARTUP_TIMEOUT_SECS} s)",
                     node.name

@@ -44,6 +44,7 @@ use sixbells_checker::history::{
 use sixbells_checker::report::{Check, Exit, Report};
 use sixbells_checker::stats::Stats;
 use sixbells_checker::terminal::ColorChoice;
+use sixbells_checker::{errln, outln};
 
 use self::client::ServiceClient;
 use self::placeholders::Placeholders;
@@ -114,7 +115,7 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
         ..Report::default()
     };
     if let Some(warning) = file.warning() {
-        eprintln!("warning: {warning}");
+        errln!("warning: {warning}");
         report.notes.push(warning);
     }
     report.notes.extend(file.default_status_note());
@@ -173,7 +174,7 @@ pub(crate) fn run(options: &Options, path: &Path) -> anyhow::Result<Exit> {
     if report.exit() == Exit::Valid {
         folder.remove_data().context("cannot remove the nodes' data")?;
     }
-    println!("{}", report.words_in(ColorChoice::detect()));
+    outln!("{}", report.words_in(ColorChoice::detect()));
     Ok(report.exit())
 }
 

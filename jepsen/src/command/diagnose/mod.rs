@@ -17,6 +17,7 @@ use clap::Args;
 use self::{case::AnyCase, real::REAL_CASES};
 use super::BadArguments;
 use crate::{
+    outln,
     report::Exit,
     sim::{
         campaign::seeds,
@@ -135,9 +136,13 @@ impl DiagnosisStats {
 }
 
 fn print_report(rows: &BTreeMap<(ClusterKind, AnyCase), DiagnosisStats>) -> Exit {
-    println!(
+    outln!(
         "{:<22} {:<10} {:>5} {:>12} {:>7}  expected cause",
-        "fault", "cluster", "runs", "diagnosed", "fixed"
+        "fault",
+        "cluster",
+        "runs",
+        "diagnosed",
+        "fixed"
     );
 
     let mut runs = 0;
@@ -150,11 +155,13 @@ fn print_report(rows: &BTreeMap<(ClusterKind, AnyCase), DiagnosisStats>) -> Exit
             ClusterKind::Real => "real",
         };
         let expected = case.cause().map_or("none".into(), |cause| cause.to_string());
-        println!(
+        outln!(
             "{case:<22} {cluster:<10} {:>5} {:>12} {:>7}  {expected}",
-            row.runs, row.diagnosed, row.fixed
+            row.runs,
+            row.diagnosed,
+            row.fixed
         );
-        row.failures.iter().for_each(|wrong| println!("    {wrong}"));
+        row.failures.iter().for_each(|wrong| outln!("    {wrong}"));
         unfixed += row.runs - row.fixed;
         match case.cause() {
             None => false_alarms += row.runs - row.diagnosed,
@@ -166,7 +173,7 @@ fn print_report(rows: &BTreeMap<(ClusterKind, AnyCase), DiagnosisStats>) -> Exit
     }
 
     let percent = (diagnosed * 100).checked_div(runs).unwrap_or(100);
-    println!(
+    outln!(
         "`why` listed the correct cause first in {percent} % of {runs} runs, with {false_alarms} false \
          alarms; the runbook's remedy failed in {unfixed} runs"
     );
@@ -174,7 +181,7 @@ fn print_report(rows: &BTreeMap<(ClusterKind, AnyCase), DiagnosisStats>) -> Exit
     let never_diagnosed: Vec<String> =
         never_diagnosed.map(|((_, case), _)| case.to_string()).collect();
     if !never_diagnosed.is_empty() {
-        println!("never diagnosed correctly: {}", never_diagnosed.join(", "));
+        outln!("never diagnosed correctly: {}", never_diagnosed.join(", "));
     }
 
     if percent >= ACCURACY_PERCENT_MIN

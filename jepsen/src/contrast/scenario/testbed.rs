@@ -23,6 +23,7 @@ use super::{
 use crate::{
     cluster,
     contrast::Setting,
+    errln,
     machine::{
         Workbench,
         instrumented::{Unseen, Witness},
@@ -137,7 +138,7 @@ async fn run_mode(
 ) -> anyhow::Result<Recording> {
     let folder = RunFolder::create(store, &format!("contrast-{mode}"), SEED, replay)
         .with_context(|| format!("cannot create a run folder in {}", store.display()))?;
-    eprintln!("running {mode} mode for {} s; logs: {}", END.as_secs(), folder.path().display());
+    errln!("running {mode} mode for {} s; logs: {}", END.as_secs(), folder.path().display());
     let plan = cluster::Plan { nodes: NODES.len() as u64, mode, engine: LogEngine::default() };
     let cluster = cluster::Cluster::start_with_default_config(plan, &folder).await?;
     let recording = clients::run(&cluster, mode, isolated).await;

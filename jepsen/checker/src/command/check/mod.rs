@@ -31,7 +31,7 @@ use crate::report::{self, Check, Exit, Report};
 use crate::stats::Stats;
 use crate::terminal::ColorChoice;
 use crate::transactions;
-use crate::{OpError, Verdict};
+use crate::{OpError, Verdict, errln};
 use anyhow::Context;
 use clap::{ArgGroup, Args, ValueEnum};
 
@@ -240,7 +240,7 @@ impl CheckArgs {
 
         let mut errors = unreadable.into_iter().chain(printed.err()).chain(written.err());
         if let Some(error) = errors.next() {
-            errors.for_each(|error| eprintln!("{error:#}"));
+            errors.for_each(|error| errln!("{error:#}"));
             return Err(error);
         }
         Ok(self.exit(&reports))
@@ -456,7 +456,7 @@ impl CheckArgs {
             return Err(BadArguments(reason.to_owned()).into());
         }
         if !file.exists() {
-            eprintln!("waiting for {}, which does not exist yet", file.display());
+            errln!("waiting for {}, which does not exist yet", file.display());
         }
         if fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
             let reason = format!(
