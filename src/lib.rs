@@ -3,7 +3,7 @@
 //! You write your state as a struct with plain methods, and mark them with [`state_machine`].
 //! sixbells replicates the state with Raft and provides the write-ahead log, snapshots, networking,
 //! membership changes and client retries. The cluster stays available as long as a majority
-//! (quorum) of its voters can communicate. An optional [eventually consistent mode](EventualNode)
+//! (quorum) of its voters can communicate. An optional [eventually consistent mode](eventual_mode)
 //! accepts writes on any node, even during a network partition.
 //!
 //! # Example
@@ -62,7 +62,7 @@
 //! | Shard the state across clusters | [`Grouped`], [`Groups`] |
 //! | Tune limits and timeouts | [`Config`], [`ClientConfig`] |
 //! | Handle errors | [`Error`], [`ErrorCode`], [`Refusal`] |
-//! | Accept writes during a partition | [`Builder::start_eventual`], [`EventualNode`] |
+//! | Accept writes during a partition | [`Builder::start_eventual`], [`eventual_mode`] |
 //! | Test your request handlers | [`Node::in_memory`], [`MemoryCluster`] |
 //! | Test with deterministic simulation | `sim::Test` in the `sixbells-jepsen` crate |
 //!
@@ -115,6 +115,7 @@ mod encoding;
 mod error;
 mod error_code;
 mod eventual;
+pub mod eventual_mode;
 mod executor;
 #[cfg(any(test, feature = "plant"))]
 #[doc(hidden)]
@@ -134,6 +135,7 @@ pub mod storage;
 mod strong;
 mod telemetry;
 mod test_hooks;
+pub mod trace;
 mod transfer;
 pub mod transport;
 mod types;
@@ -147,9 +149,11 @@ pub use encoding::payload::Encoding;
 pub use encoding::payload::encode;
 pub use error::{Corruption, Error, Refusal, StartError, stop_reason::StopReason};
 pub use error_code::{CodedError, ErrorCode};
-pub use eventual::{
-    EventualSession, Receipt, ReceiptId, RevokedAnswer, RevokedAnswers, Settled, Token,
-    UnreplicatedWrite, unreplicated_writes,
+#[doc(hidden)]
+pub use eventual_mode::{
+    BlockedOn, EventualNode, EventualSession, EventualStatus, Receipt, ReceiptId, ReplicaId,
+    RevokedAnswer, RevokedAnswers, Settled, Token, UnreplicatedWrite, VersionVector,
+    unreplicated_writes,
 };
 pub use handle::Handle;
 pub use handle::backend::Aged;
@@ -162,7 +166,6 @@ pub use machine::content_hash::ContentHash;
 pub use machine::shard::Grouped;
 pub use machine::table::{Entry, Iter, Table, ValueMut};
 pub use machine::{At, StateMachine};
-pub use node::eventual::EventualNode;
 pub use node::{
     Node,
     builder::Builder,
@@ -170,12 +173,12 @@ pub use node::{
     memory_cluster::MemoryCluster,
     setup::{Environment, MakeTransport},
 };
-pub use status::eventual::{BlockedOn, EventualStatus, ReplicaId, VersionVector};
 pub use status::health::{Check, Health};
 pub use status::strong::{Member, Role, Status};
-pub use status::trace::{Row, Step, Trace};
 pub use storage::LogEngine;
 pub use telemetry::trace_context::within_trace;
+#[doc(hidden)]
+pub use trace::{Row, Step, Trace};
 pub use transport::Rights;
 #[cfg(feature = "tls")]
 pub use transport::tls::{Secret, Tls};
