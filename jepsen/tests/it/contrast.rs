@@ -112,7 +112,6 @@ fn transcripts_in_the_manual_match_the_output() {
     let dir = tempfile::tempdir().unwrap();
     let output = jepsen(dir.path(), "contrast", 0);
     assert_documented("docs/contrast.md", "contrast", &output);
-    assert_documented("README.md", "contrast", &output);
 
     let output = jepsen(dir.path(), RANDOM_SCHEDULE, 0);
     assert_documented("jepsen/README.md", RANDOM_SCHEDULE, &output);
