@@ -161,9 +161,9 @@ impl<S: StateMachine> Lead<S> {
     ///
     /// Include it in requests to external systems, and have them reject tokens lower than the
     /// highest they have seen. For clusters with mixed sixbells builds, see
-    /// [`docs/earlier-builds.md`].
+    /// [`UPGRADING.md`].
     ///
-    /// [`docs/earlier-builds.md`]: https://docs.rs/crate/sixbells/latest/source/docs/earlier-builds.md
+    /// [`UPGRADING.md`]: https://docs.rs/crate/sixbells/latest/source/UPGRADING.md
     #[doc(alias = "fencing_token")]
     pub fn token(&self) -> u64 {
         self.fencing_token

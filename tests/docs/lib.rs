@@ -35,6 +35,9 @@ mod pages {
     #[doc = include_str!("../../docs/security.md")]
     mod security {}
 
+    #[doc = include_str!("../../docs/serialization.md")]
+    mod serialization {}
+
     #[doc = include_str!("../../docs/service.md")]
     mod service {}
 

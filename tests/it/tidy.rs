@@ -511,6 +511,7 @@ fn manual() -> Vec<(PathBuf, String)> {
         "SECURITY.md",
         "CONTRIBUTING.md",
         "CHANGELOG.md",
+        "UPGRADING.md",
         "jepsen/README.md",
         "jepsen/checker/README.md",
         "jepsen/programs/README.md",

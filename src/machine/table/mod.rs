@@ -140,6 +140,10 @@ pub use self::{
 /// unflushed changes are replayed from the log. A read goes to disk unless its page is cached, and
 /// every write reads the previous value. Cloning a table is cheap.
 ///
+/// Each flush takes four fsyncs, and also rewrites the state outside the tables, including sessions
+/// and idempotency keys. A flush is therefore due once the changed rows are as large as that state,
+/// within limits of 1 MiB and 16 MiB. Every snapshot flushes the tables too.
+///
 /// # Where tables are stored
 /// A table is on disk only in strong mode with a data directory. In unit tests, the checker and
 /// eventual mode, it is an in-memory map.
