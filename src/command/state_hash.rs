@@ -180,13 +180,17 @@ impl StateHashes {
         true
     }
 
-    /// Hashes a captured state in the background.
-    pub(crate) fn spawn_hash<R: Runtime>(self: &Arc<Self>, index: u64, state: Applier) {
+    /// Hashes the result of `state` in the background.
+    pub(crate) fn spawn_hash<R: Runtime>(
+        self: &Arc<Self>,
+        index: u64,
+        state: impl FnOnce() -> io::Result<Applier> + Send + 'static,
+    ) {
         let guard = HashingGuard(self.clone());
         runtime::spawn::<R>(async move {
             let HashingGuard(hashes) = &guard;
             let started = R::Instant::now();
-            match low_priority::<R, _>(move || StateHash::of(&state)).await.and_then(|hash| hash) {
+            match low_priority::<R, _>(|| StateHash::of(&state()?)).await.and_then(|hash| hash) {
                 Ok(hash) => hashes.record(index, hash),
                 Err(error) => {
                     hashes.lock().failed_index = Some(index);
@@ -371,7 +375,7 @@ mod tests {
         assert!(hashes.try_claim(10));
         let caller = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let state = Applier::new(TypedMachine::<Sum>::boxed());
-        caller.block_on(async { hashes.spawn_hash::<TokioRuntime>(10, state) });
+        caller.block_on(async { hashes.spawn_hash::<TokioRuntime>(10, || Ok(state)) });
         assert!(hashes.lock().is_busy, "the hash is in progress");
         drop(caller);
         assert!(hashes.try_claim(20));

@@ -9,6 +9,7 @@
 
 use std::{
     collections::BTreeMap,
+    io,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -77,12 +78,18 @@ impl TimedHashes {
         minute / period != previous_minute / period && self.busy.try_lock().is_ok()
     }
 
-    /// Hashes a captured state in the background.
-    pub(crate) fn spawn_hash<R: Runtime>(self: &Arc<Self>, index: u64, state: Applier) {
+    /// Hashes the result of `state` in the background.
+    pub(crate) fn spawn_hash<R: Runtime>(
+        self: &Arc<Self>,
+        index: u64,
+        state: impl FnOnce() -> io::Result<Applier> + Send + 'static,
+    ) {
         let Ok(guard) = self.busy.clone().try_lock_owned() else { return };
         let hashes = self.clone();
         runtime::spawn::<R>(async move {
-            drop(low_priority::<R, _>(move || hashes.hash(index, &state)).await);
+            drop(
+                low_priority::<R, _>(move || state().map(|state| hashes.hash(index, &state))).await,
+            );
             R::sleep(PAUSE).await;
             drop(guard);
         });

@@ -102,17 +102,12 @@ impl<R: Runtime> ReplicaStore<R> {
         let reason = match result {
             Ok(Ok(value)) => {
                 // `change` may have captured a state for the periodic divergence check.
-                if let Some(ReplicaState { applier, op_count: count }) =
-                    replica.take_state_to_hash()
-                {
-                    replica.tentative().hashes().spawn_hash::<R>(count, applier);
+                if let Some(state) = replica.take_state_to_hash() {
+                    replica.tentative().hashes().spawn_hash::<R>(state.count, || state.replay());
                 }
                 if let Some(state) = replica.take_minute_state() {
-                    replica
-                        .tentative()
-                        .hashes()
-                        .timed
-                        .spawn_hash::<R>(state.op_count, state.applier);
+                    let timed = &replica.tentative().hashes().timed;
+                    timed.spawn_hash::<R>(state.count, || state.replay());
                 }
                 return Ok(value);
             }

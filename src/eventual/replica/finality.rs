@@ -103,11 +103,10 @@ impl Replica {
     }
 
     /// Applies a finality record, which must already be durable.
-    pub(crate) fn finalize(&mut self, finality: FinalityRecord) -> Result<(), ReplicaError> {
+    pub(crate) fn finalize(&mut self, finality: FinalityRecord) {
         self.finality = finality;
-        self.tentative.finalize_up_to(self.finality.final_up_to)?;
+        self.tentative.finalize_up_to(self.finality.final_up_to);
         self.fold_history();
-        Ok(())
     }
 
     /// Returns whether operations have become final without this former member's disk.

@@ -59,7 +59,7 @@ use self::{
     state_hashes::{PeerStateHashes, tag_state_hash},
     tentative_log::{
         FinalPrefix, ReplicaState, TentativeLog, TentativeLogError,
-        background_replay::BackgroundReplay,
+        background_replay::BackgroundReplay, deferred_state::DeferredState,
     },
 };
 use super::log::{
@@ -548,12 +548,12 @@ impl Replica {
     }
 
     /// Takes the final state that is due for hashing, if any.
-    pub(crate) fn take_state_to_hash(&mut self) -> Option<ReplicaState> {
+    pub(crate) fn take_state_to_hash(&mut self) -> Option<DeferredState> {
         self.tentative.take_state_to_hash()
     }
 
     /// Takes the final state after the first operation of a minute, if it is due for hashing.
-    pub(crate) fn take_minute_state(&mut self) -> Option<ReplicaState> {
+    pub(crate) fn take_minute_state(&mut self) -> Option<DeferredState> {
         self.tentative.take_minute_state()
     }
 

@@ -68,7 +68,7 @@ impl Replica {
 
         replica.arrivals.mark_durable(replica.arrivals.count());
         replica.recovered_vector = replica.version_vector.clone();
-        replica.finalize(metadata.finality)?;
+        replica.finalize(metadata.finality);
         Ok(replica)
     }
 

@@ -71,7 +71,10 @@ impl<R: Runtime> Finalizer<R> {
             }
 
             // An error has already stopped the node, which ends the loop.
-            let _ = self.store.with_replica(|replica| replica.finalize(finality));
+            let _ = self.store.with_replica(|replica| {
+                replica.finalize(finality);
+                Ok(())
+            });
             self.release_notices();
 
             // Limit the rate, because each record costs an fsync that delays the next write.

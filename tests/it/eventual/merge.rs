@@ -186,3 +186,23 @@ async fn staged_writes_of_a_removed_member_are_dropped() {
     assert_eq!(cluster.nodes[&2].status().fault, None);
     assert_eq!(operation_count(&cluster, 2), before);
 }
+
+/// `applies` does not count the hashing task, so here it counts the work under the replica lock.
+#[tokio::test(start_paused = true)]
+async fn state_hash_after_an_outage_causes_no_replay_under_the_lock() {
+    let config = Config { state_hash_entries: 500, ..Config::default() };
+    let mut cluster = EventualCluster::start(config).await;
+    cluster.pay(1, 1).await.unwrap();
+    cluster.converge().await;
+
+    cluster.shut_down(3).await;
+    let handle = cluster.nodes[&1].handle();
+    for _ in 0..BACKLOG / 50 {
+        try_join_all((0..50).map(|_| handle.write(0))).await.unwrap();
+    }
+    let applies = cluster.nodes[&1].status().applies;
+
+    cluster.start_node(3).await;
+    cluster.converge().await;
+    assert_eq!(cluster.nodes[&1].status().applies, applies);
+}

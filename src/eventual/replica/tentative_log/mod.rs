@@ -21,7 +21,8 @@
 //!   becomes the base state without any replay.
 //! - A late operation that commutes with all later ones is applied in place, which gives the same
 //!   states and outcomes as a replay.
-//! - A long replay can run on another thread; see [`TentativeLog::prepare_replay`].
+//! - A long replay can run on another thread; see [`TentativeLog::prepare_replay`] and
+//!   [`DeferredState`].
 //!
 //! # Invariants
 //!
@@ -32,6 +33,7 @@
 //!   it is applied or finalized here.
 
 pub(in crate::eventual) mod background_replay;
+pub(in crate::eventual) mod deferred_state;
 mod responses;
 
 use std::{
@@ -42,6 +44,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+use self::deferred_state::DeferredState;
 use super::{backlog::Volume, hlc::HlcTimestamp};
 use crate::{
     command::{
@@ -242,9 +245,9 @@ pub(crate) struct TentativeLog {
     /// Hashes of the final state, by operation count.
     hashes: Arc<StateHashes>,
     /// A final state that is waiting to be hashed.
-    state_to_hash: Option<ReplicaState>,
+    state_to_hash: Option<DeferredState>,
     /// Likewise, the final state after the first operation of a minute.
-    minute_state: Option<ReplicaState>,
+    minute_state: Option<DeferredState>,
     /// The first operation that cannot be decoded, and the error. While this is set, the current
     /// state is incomplete.
     undecodable: Option<(OrderKey, String)>,
@@ -552,7 +555,7 @@ impl TentativeLog {
 
     /// Finalizes the operations with timestamps up to `up_to`, stopping before the first one that
     /// cannot be decoded.
-    pub(crate) fn finalize_up_to(&mut self, up_to: HlcTimestamp) -> Result<(), TentativeLogError> {
+    pub(crate) fn finalize_up_to(&mut self, up_to: HlcTimestamp) {
         let mut scanned_count = self.final_count;
         let from = self.last_final_key.map_or(Unbounded, Excluded);
         let undecodable = self.undecodable.as_ref().map(|(undecodable, _)| *undecodable);
@@ -577,20 +580,18 @@ impl TentativeLog {
 
         // Capture the state at each newly final count at which members compare hashes.
         if let Some(count) = minute_count {
-            self.minute_state = self.state_at(count, up_to)?.map(|state| state.capture_guarded());
+            self.minute_state = Some(self.defer_state(count));
         }
         while let Some(count) =
             self.hashes.next_candidate_index(scanned_count).filter(|next| *next <= self.final_count)
         {
             if self.hashes.try_claim(count) {
-                self.advance_base(count)?;
-                self.state_to_hash = Some(self.base_state.capture_guarded());
+                self.state_to_hash = Some(self.defer_state(count));
             }
             scanned_count = count;
         }
         self.advance_base_to_checkpoint(self.final_count);
         debug_assert!(self.base_state.op_count <= self.final_count, "the base state is final");
-        Ok(())
     }
 
     /// Advances the base state to the last checkpoint with at most `count` operations, without
@@ -666,7 +667,7 @@ impl TentativeLog {
     }
 
     /// Returns the sort key of the last final operation.
-    pub(super) fn frontier(&self) -> Option<OrderKey> {
+    pub(crate) fn frontier(&self) -> Option<OrderKey> {
         self.last_final_key
     }
 
@@ -734,12 +735,12 @@ impl TentativeLog {
     }
 
     /// Takes the final state that is due for hashing, if any.
-    pub(crate) fn take_state_to_hash(&mut self) -> Option<ReplicaState> {
+    pub(crate) fn take_state_to_hash(&mut self) -> Option<DeferredState> {
         self.state_to_hash.take()
     }
 
     /// Takes the final state after the first operation of a minute, if it is due for hashing.
-    pub(crate) fn take_minute_state(&mut self) -> Option<ReplicaState> {
+    pub(crate) fn take_minute_state(&mut self) -> Option<DeferredState> {
         self.minute_state.take()
     }
 

@@ -196,7 +196,7 @@ impl ModelCluster {
         node.replica.arrivals.mark_durable(node.disk.synced.len() as u64);
         if let Some(finality) = node.replica.next_finality() {
             node.disk.finality = finality.clone();
-            node.replica.finalize(finality).unwrap();
+            node.replica.finalize(finality);
         }
     }
 
@@ -453,7 +453,7 @@ impl StateMachine for Fickle {
 
 fn hash_if_due(replica: &mut Replica) {
     if let Some(state) = replica.take_state_to_hash() {
-        replica.tentative().hashes().hash_blocking(state.op_count, &state.applier);
+        replica.tentative().hashes().hash_blocking(state.count, &state.replay().unwrap());
     }
 }
 
@@ -479,7 +479,7 @@ fn nondeterministic_state_machine_is_detected() {
             replicas[at].on_digest(digest).unwrap();
             fault = fault.or(replicas[at].find_divergence());
             if let Some(finality) = replicas[at].next_finality() {
-                replicas[at].finalize(finality).unwrap();
+                replicas[at].finalize(finality);
             }
             hash_if_due(&mut replicas[at]);
             replicas[at].raise_ceiling(HlcTimestamp::from_wall_ms(2_000));

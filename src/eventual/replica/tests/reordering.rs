@@ -107,3 +107,25 @@ fn arrival_order_does_not_affect_state() {
     }
     assert!(10 * applies < 11 * count, "too many replays: {applies} applies for {count} commands");
 }
+
+/// Other members, and earlier builds, reach the same count from other checkpoints.
+#[test]
+fn state_to_hash_has_exactly_the_first_operations() {
+    let all = operations(&mut SmallRng::seed_from_u64(1), false);
+    let log_of = |count: usize, hash_interval: usize| {
+        let (state, final_prefix) = initial_state();
+        let mut log =
+            TentativeLog::new(state, final_prefix, StateHashes::new(hash_interval as u64));
+        log.insert(all[..count].to_vec()).unwrap();
+        log
+    };
+
+    // There is a checkpoint after 64 operations.
+    for count in [1, 63, 64, 65, all.len()] {
+        let mut log = log_of(all.len(), count);
+        log.finalize_up_to(HlcTimestamp(u64::MAX));
+        let mut state = Vec::new();
+        log.take_state_to_hash().unwrap().replay().unwrap().save(&mut state).unwrap();
+        assert!(state == serialize(log_of(count, 0).current()), "after {count} operations");
+    }
+}

@@ -73,7 +73,7 @@ pub(super) fn replicas<const N: usize>(tentative_max: usize) -> [Replica; N] {
 /// Finalizes as much as possible, as if the finality record had been fsynced.
 fn finalize(replica: &mut Replica) {
     if let Some(finality) = replica.next_finality() {
-        replica.finalize(finality).unwrap();
+        replica.finalize(finality);
     }
 }
 
@@ -142,7 +142,7 @@ fn token_requires_its_folded_operations_but_not_their_finality() {
     }));
     local.receive(runs.clone()).unwrap();
     let final_up_to = HlcTimestamp::from_wall_ms(NOW + 8);
-    local.finalize(FinalityRecord { final_up_to, ..FinalityRecord::default() }).unwrap();
+    local.finalize(FinalityRecord { final_up_to, ..FinalityRecord::default() });
 
     let mut token = Token::default();
     token.observe_replica(&local);

@@ -208,7 +208,8 @@ impl<R: Runtime> StateMachineStore<R> {
         if let Some((previous_time, time)) = previous_time.zip(applier.time())
             && timed.is_due(previous_time, time)
         {
-            timed.spawn_hash::<R>(id.index, applier.capture().guarded());
+            let state = applier.capture().guarded();
+            timed.spawn_hash::<R>(id.index, || Ok(state));
         }
     }
 
@@ -743,7 +744,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 self.state.on_table_write();
             }
             if let Some(state) = state_to_hash {
-                self.shared.state_hashes.spawn_hash::<R>(id.index, state);
+                self.shared.state_hashes.spawn_hash::<R>(id.index, || Ok(state));
                 self.shared.state_hashes.wait_if_replaying::<R>().await;
             }
             commands +=
