@@ -477,6 +477,7 @@ impl EndpointSelector {
                 RetryAction::Redirect
             }
             Error::TooLarge(_) | Error::Refused(_) => RetryAction::Stop,
+            Error::NotYet(_) if !error.is_retryable() => RetryAction::Stop,
             error if error.is_applied_without_response() => RetryAction::Stop,
             // In eventual mode (`AnyNode`), another node may still know the session.
             Error::SessionExpired if route.target != RouteTarget::AnyNode => RetryAction::Stop,

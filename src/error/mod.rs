@@ -71,7 +71,11 @@ pub enum Error {
     /// seen, or a read would expose writes that the node has not yet fsynced.
     ///
     /// **Definitely not executed.** Retry later, or on the node that the session last used.
-    #[error("the node is behind: {}. The request was not executed", suffix::text(.0))]
+    /// If [`Error::refusal`] is [`Refusal::Gone`], no node will catch up, so start a new session.
+    #[error("{}: {}. The request was not executed", match suffix::split(.0).1 {
+        Some(ErrorCode::NoLongerKept) => "the session cannot continue",
+        _ => "the node is behind",
+    }, suffix::text(.0))]
     NotYet(String),
 
     /// The outcome is unknown: the request timed out, or the connection or leadership was lost,
@@ -125,10 +129,12 @@ impl Error {
     /// Returns the reason why the request was rejected, if it was.
     ///
     /// This is `Some` for every [`Error::Refused`], and for an [`Error::Unavailable`] caused by a
-    /// node denying the connection, for example because of a wrong secret.
+    /// node denying the connection, for example because of a wrong secret. It is also `Some` for an
+    /// [`Error::NotYet`] whose session has seen a lost write.
     pub fn refusal(&self) -> Option<Refusal> {
         match (self, self.code()) {
             (Error::Refused(_), code) => Some(Refusal::from_code(code)),
+            (Error::NotYet(_), ErrorCode::NoLongerKept) => Some(Refusal::Gone),
             (Error::Unavailable(_), ErrorCode::ShutOut) => Some(Refusal::Forbidden),
             (Error::Unavailable(_), code) if code.is_permanent() || code.is_tls_error() => {
                 Some(Refusal::Misconfigured)
@@ -303,8 +309,8 @@ pub enum Refusal {
     /// The admin operation is not possible right now, because a member is unreachable, lagging,
     /// still running, or out of disk space. Retry once that is resolved.
     NotNow,
-    /// The change-feed position or receipt is no longer retained. Read the current state and resume
-    /// from there.
+    /// The change-feed position, receipt, revocation notice or session's write is no longer
+    /// retained. Read the current state and resume from there.
     Gone,
     /// The idempotency key passed to [`write_once_checked`](crate::Handle::write_once_checked) was
     /// already used for a different command.

@@ -189,15 +189,14 @@ impl<R: Runtime> Eventual<R> {
     ) -> Result<(Bytes, Token), Error> {
         self.reads.validate_query(query)?;
         let wait_deadline = halfway_to::<R>(deadline);
-        if side_effects == SideEffects::Allowed {
-            return self.reads.read_causal(token, query, wait_deadline).await;
+        match side_effects {
+            SideEffects::Allowed => self.reads.wait_for_token(&token, wait_deadline).await?,
+            // A read-only client must not advance the clock that orders other clients' writes.
+            SideEffects::Suppressed => {
+                self.reads.wait_for_operations(&token, wait_deadline).await?;
+            }
         }
-        // A read-only client must not advance the clock that orders other clients' writes. Strip
-        // the token's timestamp for the read, and restore it afterwards.
-        let (result, mut updated_token) =
-            self.reads.read_causal(token.without_timestamp(), query, wait_deadline).await?;
-        updated_token.merge_timestamp(&token);
-        Ok((result, updated_token))
+        self.reads.read_causal(token, query, wait_deadline).await
     }
 
     async fn handle_admin_op(&self, op: AdminRequest) -> Result<(), Error> {

@@ -17,6 +17,8 @@ pub(super) mod propose;
 pub(super) mod read;
 pub(crate) mod receipt;
 pub(crate) mod session;
+#[cfg(test)]
+mod tests;
 pub(crate) mod token;
 pub(super) mod write;
 

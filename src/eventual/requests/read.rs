@@ -134,16 +134,41 @@ impl<R: Runtime> ReadService<R> {
         token: &Token,
         deadline: R::Instant,
     ) -> Result<(), Error> {
+        let blocker = |replica: &mut Replica| {
+            let blocker = self.token_blocker(replica, token);
+            if blocker.is_none() {
+                token.advance_clock_of(replica);
+            }
+            blocker
+        };
+        self.wait_while_blocked(token, blocker, deadline).await
+    }
+
+    /// Like [`wait_for_token`](Self::wait_for_token), but leaves the clock alone.
+    pub(super) async fn wait_for_operations(
+        &self,
+        token: &Token,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
+        self.wait_while_blocked(token, |replica| token.missing_operations(replica), deadline).await
+    }
+
+    /// Waits until `blocker` returns `None`. Fails at once if `token` can never be served.
+    async fn wait_while_blocked(
+        &self,
+        token: &Token,
+        blocker: impl Fn(&mut Replica) -> Option<String>,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
         let mut permit = None;
         loop {
             let exchanged = self.ctx.peer_exchanged.notified();
             let missing = self.store.with_replica(|replica| {
-                let missing = self.token_blocker(replica, token);
-                if missing.is_none() {
-                    token.advance_clock_of(replica);
-                }
-                Ok(missing)
-            })?;
+                Ok(match blocker(replica) {
+                    Some(missing) => token.ensure_not_lost(replica).map(|()| Some(missing)),
+                    None => Ok(None),
+                })
+            })??;
             let Some(missing) = missing else { return Ok(()) };
             if permit.is_none() {
                 // Waiting requests count towards the in-flight limit, with a size of 0 bytes.
@@ -155,15 +180,14 @@ impl<R: Runtime> ReadService<R> {
         }
     }
 
-    /// Runs a query once this node has everything in `token`, then waits until the state that it
-    /// observed is durable.
-    pub(in crate::eventual) async fn read_causal(
+    /// Runs a query, then waits until the state that it observed is durable. This node must already
+    /// have everything in `token`.
+    pub(super) async fn read_causal(
         &self,
         mut token: Token,
         query: &[u8],
         deadline: R::Instant,
     ) -> Result<(Bytes, Token), Error> {
-        self.wait_for_token(&token, deadline).await?;
         let (fsync_tx, synced) = oneshot::channel();
         let result = self.store.with_replica(|replica| {
             if let Some(reason) = replica.read_blocker() {
@@ -196,6 +220,7 @@ impl<R: Runtime> ReadService<R> {
         let query = encode_query(query, self.encoding()?)?;
         self.admission.check_size("query", &query)?;
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
+        self.wait_for_token(&token, deadline).await?;
         self.read_causal(token, &query, deadline).await
     }
 }

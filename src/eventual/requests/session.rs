@@ -81,6 +81,9 @@ impl<S: StateMachine> EventualSession<S> {
     /// [`ClientConfig::deadline`](crate::ClientConfig::deadline). Otherwise fails like
     /// [`Handle::write`](crate::Handle::write) or [`Client::write`](crate::Client::write).
     ///
+    /// If that `NotYet` is not [retryable](Error::is_retryable), the session has seen a write that
+    /// the cluster no longer has. Start a new session.
+    ///
     /// An error leaves the token unchanged. If the outcome is unknown, the command may still be
     /// applied.
     pub async fn write(&mut self, command: S::Command) -> Result<S::Response, Error> {

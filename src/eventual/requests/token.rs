@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    error::Error,
+    error_code::ErrorCode,
     eventual::replica::{
         Replica, digest::contains_op, history_summary::FinalCut, hlc::HlcTimestamp,
     },
@@ -18,8 +20,9 @@ const CUT_SEQUENCE: u64 = 0;
 /// A causal token: the operations and the latest timestamp that a session has observed.
 ///
 /// Those operations are durable on the node that issued the token, so they survive a crash. If that
-/// node loses its disk before replicating them, the session cannot continue, and every node returns
-/// [`Error::NotYet`](crate::Error::NotYet).
+/// node loses its disk before replicating them, or the cluster is restored from a backup, the
+/// session cannot continue, and every node returns [`Error::NotYet`]. Once a later write is final,
+/// that error is immediate and has the reason [`Refusal::Gone`](crate::Refusal::Gone).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     /// The operations (writes) that the session has observed. An entry with [`CUT_SEQUENCE`] stands
@@ -52,11 +55,6 @@ impl Token {
         self.stamp = self.stamp.max(other.stamp);
     }
 
-    /// Returns a token that requires the same operations, but advances no clock.
-    pub(super) fn without_timestamp(&self) -> Self {
-        Self { seen: self.seen.clone(), stamp: HlcTimestamp::default() }
-    }
-
     /// Advances the replica's HLC past this token's timestamp.
     pub(in crate::eventual) fn advance_clock_of(&self, replica: &mut Replica) {
         replica.observe_timestamp(self.stamp);
@@ -75,6 +73,16 @@ impl Token {
             // Injected bug: serves the session without waiting for the operations in its token.
             return None;
         }
+        if let Some(missing) = self.missing_operations(replica) {
+            return Some(missing);
+        }
+        let ahead_ms = self.stamp.wall_ms().saturating_sub(physical_ms);
+        (self.stamp > replica.last_timestamp() && ahead_ms > ahead_max_ms)
+            .then(|| format!("the session's timestamp is {ahead_ms} ms ahead of this node's clock"))
+    }
+
+    /// Describes this token's operations that `replica` lacks, if any.
+    pub(super) fn missing_operations(&self, replica: &Replica) -> Option<String> {
         let mut seen = self.seen.iter();
         if let Some((author, sequence)) =
             seen.find(|(a, s)| !contains_op(replica.version_vector(), **a, **s))
@@ -91,8 +99,21 @@ impl Token {
                     .into(),
             );
         }
-        let ahead_ms = self.stamp.wall_ms().saturating_sub(physical_ms);
-        (self.stamp > replica.last_timestamp() && ahead_ms > ahead_max_ms)
-            .then(|| format!("the session's timestamp is {ahead_ms} ms ahead of this node's clock"))
+        None
+    }
+
+    /// Fails if `replica` lacks an operation that can no longer arrive. No operation in a token is
+    /// later than the token's timestamp, and none can be inserted at or below the frontier's.
+    pub(super) fn ensure_not_lost(&self, replica: &Replica) -> Result<(), Error> {
+        let frontier = replica.tentative().frontier();
+        let is_passed = frontier.is_some_and(|(timestamp, _)| timestamp >= self.stamp);
+        if !is_passed || self.missing_operations(replica).is_none() {
+            return Ok(());
+        }
+        let reason = ErrorCode::NoLongerKept.with_message(
+            "it has seen a write that is not in this cluster's history, because the cluster was \
+             restored from a backup or the write was lost. Start a new session",
+        );
+        Err(Error::from_coded(Error::NotYet, reason))
     }
 }

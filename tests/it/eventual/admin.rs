@@ -4,7 +4,7 @@
 use std::{path::Path, time::Duration};
 
 use sixbells::{
-    Config, Error, ErrorCode, EventualNode, Node,
+    ClientConfig, Config, Error, ErrorCode, EventualNode, Mode, Node, Refusal, Token,
     runtime::{AsyncRuntime, TokioRuntime},
     unreplicated_writes,
     why::Cause,
@@ -251,6 +251,45 @@ async fn eventual_backup_restores_into_both_modes() {
     let strong = single.builder::<Account>(1).restore(&file);
     let strong = strong.start_on(single.environment(1)).await.unwrap();
     assert_eq!(strong.handle().read(()).await, Ok(69));
+}
+
+/// A restored cluster has none of the old operation IDs, so waiting for them is pointless.
+#[tokio::test(start_paused = true)]
+async fn token_from_before_a_restore_fails_without_retries() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("account.backup");
+    let old = EventualCluster::start_paused().await;
+    old.pay(1, 30).await.unwrap();
+    let mut session = old.nodes[&1].session(Token::default());
+    session.read(()).await.unwrap();
+    let token = session.token().clone();
+    old.converge().await;
+    old.nodes[&1].backup(&file).await.unwrap();
+    drop((session, old));
+    TokioRuntime::sleep(Duration::from_secs(2)).await;
+
+    let mut cluster = EventualCluster::new(Config::default());
+    let restored = restore_node_1(&mut cluster, &file).await;
+    cluster.nodes.insert(1, restored);
+    cluster.start_all().await;
+    cluster.pay(2, 1).await.unwrap();
+    eventually("the write is final", || cluster.nodes[&1].read_stable(&()) == Ok(69)).await;
+
+    let config = ClientConfig { mode: Mode::Eventual, ..ClientConfig::default() };
+    let client = cluster.client("customer", config, &[1]);
+    for mut session in [cluster.nodes[&1].session(token.clone()), client.session(token)] {
+        // The clock is paused, so only a wait or a backoff can exceed this.
+        let read = TokioRuntime::timeout(Duration::from_millis(1), session.read(())).await;
+        // A client adds the timestamp of its own last write, which must become final first.
+        let write = TokioRuntime::timeout(Duration::from_secs(1), session.write(1)).await;
+
+        for error in [read.unwrap().unwrap_err(), write.unwrap().unwrap_err()] {
+            assert!(matches!(error, Error::NotYet(_)) && !error.is_retryable(), "{error}");
+            assert_eq!((error.refusal(), error.http_status()), (Some(Refusal::Gone), 410));
+            assert!(error.to_string().starts_with("the session cannot continue"), "{error}");
+        }
+    }
+    assert_eq!(client.session(Token::default()).read(()).await, Ok(69));
 }
 
 /// Operators need to find out which acknowledged writes were lost by removing a node.

@@ -7,18 +7,19 @@ use bytes::Bytes;
 use super::*;
 use crate::{
     Config, StateMachine,
-    command::{proposal::ProposalKind, test_machine::Sum},
+    command::proposal::ProposalKind,
     encoding::codec,
     eventual::{
-        Eventual, Startup, replica::hlc::HlcTimestamp, requests::dispatch::EventualService,
+        Eventual,
+        replica::hlc::HlcTimestamp,
+        requests::{
+            dispatch::EventualService,
+            tests::{start, start_with},
+        },
     },
-    handle::backend::Backend,
-    machine::erased::TypedMachine,
-    replay_check::ReplayOptions,
     runtime::{TokioRuntime, sync::Mutex},
     status::eventual::ReplicaId,
-    storage::{Identity, MemoryDisk, MemoryLog},
-    transport::{Kind, Message, Service, memory::MemoryNetwork},
+    transport::{Kind, Message, Service},
 };
 
 type BatchResponses = Vec<(u128, Result<DecodedWriteResponse, Error>)>;
@@ -34,25 +35,6 @@ fn add(key: &[u8], n: u64) -> Proposal {
 
 fn sum(n: u64) -> Outcome {
     Outcome::Response(codec::encode(&n).into())
-}
-
-async fn start(config: Config) -> Arc<Eventual<TokioRuntime>> {
-    start_with::<Sum>(config).await
-}
-
-async fn start_with<S: StateMachine<Command = u64>>(config: Config) -> Arc<Eventual<TokioRuntime>> {
-    let identity = Identity { cluster: "c".into(), node: 1, disk: 1, engine: "memory".into() };
-    let transport = MemoryNetwork::default().node::<TokioRuntime>("a", &identity);
-    let (peers, config) = (BTreeMap::from([(1, "a".into())]), Arc::new(config));
-    let log = Arc::new(MemoryLog::new());
-    let disk = Arc::new(MemoryDisk::default());
-    let startup =
-        Startup { machine: TypedMachine::<S>::VTABLE, identity, config, peers, log, disk };
-    let eventual = Eventual::open(startup, ReplayOptions::default(), transport).await.unwrap();
-    eventual.start_tasks("a:1".into());
-    // This write waits for the first timestamp ceiling to become durable.
-    eventual.write(None, &0_u64).await.unwrap();
-    eventual
 }
 
 fn body(token: &Token, proposal: Proposal) -> Bytes {
