@@ -146,6 +146,8 @@ impl Cause {
             ErrorCode::DiskHangs => Self::SlowDisk,
             ErrorCode::DiskFull => Self::FullDisk,
             ErrorCode::Damaged => Self::DamagedDisk,
+            // The data directory that identifies the node is gone.
+            ErrorCode::OtherDisk => Self::LostDisk,
             // The node cannot decode what another application version wrote.
             ErrorCode::Unreadable => Self::ReleasesDiffer,
             code if code.is_tls_error() => Self::Certificates,

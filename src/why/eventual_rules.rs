@@ -35,6 +35,10 @@ const FRESH_MS: u64 = 1_000;
 const BACKLOG_ADVICE: &str = "Bring back or remove the member that prevents writes from becoming \
     final. Operations stay tentative while any member is down, isolated or lagging.";
 
+const DELETED_DIRECTORY_ADVICE: &str = "If no other member has its data directory, take a backup \
+    before you stop any node. Otherwise, let the node send its writes to its peers with `hand_over` \
+    or a graceful shutdown, and restart it with an empty data directory.";
+
 /// Runs all rules, and returns their findings with the most likely cause first.
 pub(super) fn diagnose(
     replicas: &[EventualStatus],
@@ -255,6 +259,8 @@ fn member_warnings(replicas: &[EventualStatus]) -> Vec<Finding> {
                 "Follow the instructions in the warning."
             } else if cause == Cause::Overload {
                 BACKLOG_ADVICE
+            } else if cause == Cause::LostDisk {
+                DELETED_DIRECTORY_ADVICE
             } else {
                 advice::for_cause(cause)
             },

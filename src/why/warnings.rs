@@ -202,6 +202,20 @@ impl<R: Runtime> Warnings<R> {
         }
     }
 
+    /// Warns while the data directory of `node` is gone. The log's open files still accept writes,
+    /// so nothing else would notice.
+    pub(crate) fn set_data_dir_deleted(&self, node: u64, is_deleted: bool) {
+        if !is_deleted {
+            return self.clear(WarningKind::DataDirDeleted);
+        }
+        let text = format!(
+            "the data directory of node {node} was deleted or moved, so a restart would lose its data"
+        );
+        let advice = "keep the node running, because its memory may hold the last copy. To save \
+            the state, stop the writes, create the directory again, and run `sixbells backup FILE`";
+        self.raise_with_advice(WarningKind::DataDirDeleted, text, Some(advice.into()));
+    }
+
     /// Stores a warning, and logs it unless it was logged recently.
     fn upsert(
         &self,

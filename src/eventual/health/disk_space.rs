@@ -1,27 +1,36 @@
-//! Monitors free disk space, so that operators are warned before a full disk stops the node.
+//! Monitors free disk space, so that operators are warned before a full disk stops the node, and
+//! whether the data directory still exists.
 
 use std::{sync::Arc, time::Duration};
 
 use super::HealthReporter;
 use crate::{
-    runtime::Runtime, status::health::LOW_DISK_BYTES, telemetry::metric, why::warnings::WarningKind,
+    runtime::Runtime, status::health::LOW_DISK_BYTES, storage::Identity, telemetry::metric,
+    why::warnings::WarningKind,
 };
 
 const DISK_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl<R: Runtime> HealthReporter<R> {
-    /// Updates the gauge and the warning until the node stops. Returns immediately if the first
+    /// Updates the gauge and the warnings until the node stops. Returns immediately if the first
     /// measurement fails, for example on an in-memory disk.
     pub(in crate::eventual) async fn disk_space_loop(self: Arc<Self>) {
         let mut has_measured = false;
         while self.ctx.ensure_running().is_ok()
             && let Some(disk) = self.store.snapshots().map(|snapshots| snapshots.disk())
         {
-            match R::blocking(move || disk.upgrade()?.free()).await {
-                Ok(Some(free_bytes)) => {
+            let polled = R::blocking(move || {
+                let disk = disk.upgrade()?;
+                Some((disk.free(), Identity::is_missing(&*disk)))
+            });
+            let (free_bytes, is_deleted) = polled.await.ok().flatten().unwrap_or((None, false));
+
+            let node = self.ctx.identity.node;
+            self.health.warnings.set_data_dir_deleted(node, is_deleted);
+            match free_bytes {
+                Some(free_bytes) => {
                     has_measured = true;
                     metric::DISK_FREE.set(free_bytes as f64);
-                    let node = self.ctx.identity.node;
                     let warning = (free_bytes < LOW_DISK_BYTES).then(|| {
                         format!(
                             "the disk of node {node} is nearly full: {} MiB are free",
@@ -30,8 +39,8 @@ impl<R: Runtime> HealthReporter<R> {
                     });
                     self.health.warnings.set(WarningKind::LowDiskSpace, warning);
                 }
-                _ if !has_measured => return,
-                _ => {}
+                None if !is_deleted && !has_measured => return,
+                None => {}
             }
             let _ = R::timeout(DISK_SPACE_POLL_INTERVAL, self.ctx.stopped()).await;
         }

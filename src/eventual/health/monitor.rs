@@ -126,6 +126,7 @@ impl<R: Runtime> EventualHealth<R> {
         );
         let codes_by_kind = [
             (WarningKind::DiskStalled, ErrorCode::DiskHangs),
+            (WarningKind::DataDirDeleted, ErrorCode::OtherDisk),
             (WarningKind::Corruption, ErrorCode::Damaged),
             (WarningKind::DiskFull, ErrorCode::DiskFull),
             (WarningKind::LowDiskSpace, ErrorCode::DiskFull),

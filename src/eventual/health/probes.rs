@@ -25,16 +25,13 @@ impl<R: Runtime> HealthReporter<R> {
 
     /// The liveness check. It does not depend on other nodes.
     pub(crate) fn liveness(&self) -> Health {
-        self.check_node_and_disk(DISK_LIVENESS_TIMEOUT)
+        Health::default().with_check("node", self.node_problem(DISK_LIVENESS_TIMEOUT))
     }
 
-    /// Checks that the node is running and that no fsync has been pending for longer than `limit`.
-    fn check_node_and_disk(&self, limit: Duration) -> Health {
+    /// Returns a problem if the node has stopped, or an fsync has been pending for over `limit`.
+    fn node_problem(&self, limit: Duration) -> Option<String> {
         let stopped = self.ctx.ensure_running().err().map(|error| error.to_string());
-        Health::default().with_check(
-            "node",
-            stopped.or_else(|| disk_stall_message(self.health.pending_fsync_duration(), limit)),
-        )
+        stopped.or_else(|| disk_stall_message(self.health.pending_fsync_duration(), limit))
     }
 
     /// The readiness check. Stalled finality is reported but does not fail the check, because one
@@ -63,7 +60,12 @@ impl<R: Runtime> HealthReporter<R> {
                 ms / 1_000
             )
         });
-        self.check_node_and_disk(DISK_STALL_TIMEOUT)
+        // A deleted directory must not fail liveness, because a restart would lose the state.
+        let node_problem = self
+            .node_problem(DISK_STALL_TIMEOUT)
+            .or_else(|| self.health.warnings.message(WarningKind::DataDirDeleted));
+        Health::default()
+            .with_check("node", node_problem)
             .with_check("member", write_rejection)
             .with_check("release", outdated)
             .with_note("finality", blocked_on)

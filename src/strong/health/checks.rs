@@ -173,7 +173,7 @@ impl<R: Runtime> HealthMonitor<R> {
         while let Some(disk) = self.ctx.disk.upgrade() {
             let polled = R::blocking(move || (disk.free(), Identity::is_missing(&*disk))).await;
             let (free_bytes, is_deleted) = polled.unwrap_or((None, false));
-            self.set_deleted_warning(is_deleted);
+            self.ctx.warnings.set_data_dir_deleted(self.ctx.identity.node, is_deleted);
             match free_bytes {
                 Some(free_bytes) => {
                     self.ctx.stats.set_disk_free(free_bytes);
@@ -185,20 +185,5 @@ impl<R: Runtime> HealthMonitor<R> {
             }
             R::sleep(DISK_SPACE_INTERVAL).await;
         }
-    }
-
-    /// Warns while the data directory is gone. The log's open files still accept writes, so nothing
-    /// else would notice.
-    fn set_deleted_warning(&self, is_deleted: bool) {
-        if !is_deleted {
-            return self.ctx.warnings.clear(WarningKind::DataDirDeleted);
-        }
-        let text = format!(
-            "the data directory of node {} was deleted or moved, so a restart would lose its data",
-            self.ctx.identity.node
-        );
-        let advice = "keep the node running, because its memory may hold the last copy. To save \
-            the state, stop the writes, create the directory again, and run `sixbells backup FILE`";
-        self.ctx.warnings.raise_with_advice(WarningKind::DataDirDeleted, text, Some(advice.into()));
     }
 }

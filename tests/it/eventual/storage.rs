@@ -1,6 +1,6 @@
 //! In eventual mode, `why` reports storage problems until they are resolved.
 
-use sixbells::why::Cause;
+use sixbells::{Config, storage::Disk, why::Cause};
 
 use crate::support::{EventualCluster, NodeStorage, eventually, sleep_secs};
 
@@ -24,6 +24,29 @@ async fn low_disk_space_is_reported() {
     assert_reported(&trio, "nearly full").await;
     gate.report_free(1 << 30);
     assert_resolved(&trio).await;
+}
+
+/// The node must stay alive, because it may hold the only copy of its latest writes.
+#[tokio::test(start_paused = true)]
+async fn deleted_data_directory_fails_readiness_but_not_liveness() {
+    // A node monitors only a disk that reports its free space, as a real one does.
+    let mut trio = EventualCluster::new(Config::default());
+    trio.use_faulty_disks().report_free(1 << 40);
+    trio.start_all().await;
+    trio.pay(3, 1).await.unwrap();
+    assert!(trio.nodes[&3].ready().is_ok());
+
+    let disk = &trio.storage[&3].disk;
+    for name in disk.names().unwrap() {
+        disk.remove(&name).unwrap();
+    }
+
+    eventually("node 3 is not ready", || !trio.nodes[&3].ready().is_ok()).await;
+    assert!(trio.nodes[&3].alive().is_ok() && trio.nodes[&1].ready().is_ok());
+    let why = trio.nodes[&1].why().await;
+    assert_eq!(why.findings[0].cause, Cause::LostDisk);
+    assert!(why.findings[0].summary.contains("data directory of node 3"), "{why}");
+    assert!(why.findings[0].next.contains("hand_over"), "{why}");
 }
 
 #[tokio::test(start_paused = true)]
