@@ -52,6 +52,16 @@ impl Error {
         }
     }
 
+    /// Returns the number to pass to [`revoked_answers`](crate::EventualNode::revoked_answers), if
+    /// the node could not resume from the number that it was given. The feed then starts at the
+    /// oldest available notice, so notices may be missing or repeated.
+    pub fn resume_from(&self) -> Option<u64> {
+        if self.refusal() != Some(Refusal::Gone) {
+            return None;
+        }
+        suffix::resume_position(self.raw_message()?)
+    }
+
     /// Returns the status with which an HTTP service should report this error.
     ///
     /// | Status | Meaning |

@@ -4,8 +4,8 @@
 //! added. The code is appended in brackets instead: `this client may only read [forbidden]`. Older
 //! members forward it unchanged.
 //!
-//! Only this suffix, and the request ID or read marker before it, are parsed. Messages without a
-//! code are classified by [`legacy_messages`](crate::compat::legacy_messages).
+//! Only this suffix, and the request ID, resume position or read marker before it, are parsed.
+//! Messages without a code are classified by [`legacy_messages`](crate::compat::legacy_messages).
 
 use super::ErrorCode;
 use crate::types::text::printable;
@@ -33,6 +33,16 @@ pub(crate) fn join_request_id(text: &str, request_id: u128) -> String {
 pub(crate) fn request_id(coded: &str) -> Option<&str> {
     let (_, id) = split(coded).0.rsplit_once("; request ")?;
     (id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
+}
+
+/// Appends the notice number from which to resume to a message that has no code yet.
+pub(crate) fn join_resume_position(text: &str, number: u64) -> String {
+    format!("{text}; resume from {number}")
+}
+
+/// Returns the number that [`join_resume_position`] appended, if any.
+pub(crate) fn resume_position(coded: &str) -> Option<u64> {
+    split(coded).0.rsplit_once("; resume from ")?.1.parse().ok()
 }
 
 /// Ends the message of a read that failed with a variant that could also come from a write.

@@ -260,6 +260,11 @@ impl<R: Runtime> ReplicaStore<R> {
 
     /// Closes the log and the snapshots, which releases the data directory.
     pub(super) async fn close(&self) {
+        if let Some(log) = self.log() {
+            // The replica lock serializes log writes.
+            let _replica = self.replica();
+            log.flush_acks();
+        }
         let storage = self.storage().take();
         if R::blocking(move || drop(storage)).await.is_err() {
             tracing::warn!("failed to close the operation log cleanly");

@@ -293,6 +293,8 @@ struct OperationLogState {
     feed: RevocationFeed,
     /// The revoked responses of all nodes, in case this node must deliver them later.
     outbox: RevocationOutbox,
+    /// Whether the outbox has acknowledgements that are not in the log yet.
+    has_unlogged_acks: bool,
     /// Whether this log has been written by a build that records peers' responses.
     records_peer_responses: bool,
     /// The incarnation since which this log has recorded all local responses.

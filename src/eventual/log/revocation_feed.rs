@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     command::applier::Outcome,
+    error_code::suffix,
     eventual::replica::hlc::HlcTimestamp,
     status::eventual::{ReplicaId, VersionVector},
 };
@@ -36,8 +37,8 @@ pub(super) const NOTICES_MAX: usize = 100_000;
 /// from its size that it may have evicted notices, and must still do so after a restart.
 pub(super) const NOTICE_BYTES_MAX: usize = 256 << 20;
 
-/// The total size above which acknowledged notices lose their commands. Up to this size, a consumer
-/// can read its notices again, for example because it saves its position only now and then.
+/// The total size of the acknowledged notices that keep their commands. A consumer can read those
+/// again, for example because it saves its position only now and then.
 const REREADABLE_BYTES_MAX: usize = 8 << 20;
 
 /// Replaces the command of an acknowledged notice. It is stored, so it cannot change. Like the
@@ -97,7 +98,11 @@ pub(crate) struct RevocationFeed {
     acked_number: u64,
     /// The highest number whose notice has lost its command, or 0.
     dropped_number: u64,
+    /// The size of all notices, which decides about eviction. It includes the responses of those
+    /// that have lost their commands.
     payload_bytes: usize,
+    /// The size of the acknowledged notices that still have their commands.
+    rereadable_bytes: usize,
 }
 
 impl RevocationFeed {
@@ -133,6 +138,7 @@ impl RevocationFeed {
 
     /// Adds a numbered notice, and evicts the oldest if there are too many.
     pub(crate) fn insert(&mut self, notice: RevocationNotice) {
+        debug_assert!(notice.number > self.acked_number, "a new notice is not acknowledged");
         if notice.command == DROPPED_COMMAND {
             // The log may also have older notices, which were evicted with their commands.
             while self.drop_next_command(notice.number) {}
@@ -160,15 +166,18 @@ impl RevocationFeed {
         let (_, oldest) = self.by_number.pop_first()?;
         self.by_operation.remove(&(oldest.author, oldest.sequence));
         self.payload_bytes -= oldest.payload_len();
+        if self.dropped_number < oldest.number && oldest.number <= self.acked_number {
+            self.rereadable_bytes -= oldest.payload_len();
+        }
         Some(oldest)
     }
 
-    /// Returns whether the feed is large, and has acknowledged notices with commands.
+    /// Returns whether too many acknowledged notices still have their commands.
     pub(super) fn has_commands_to_drop(&self) -> bool {
-        self.payload_bytes > REREADABLE_BYTES_MAX && self.dropped_number < self.acked_number
+        self.rereadable_bytes > REREADABLE_BYTES_MAX
     }
 
-    /// Drops the commands of the oldest acknowledged notices, until the feed is small. The caller
+    /// Drops the commands of the oldest acknowledged notices, until the rest fit. The caller
     /// must first record the [`possibly_evicted`](Self::possibly_evicted) operations, because the
     /// feed may no longer be full afterwards.
     pub(super) fn drop_acked_commands(&mut self) {
@@ -179,6 +188,9 @@ impl RevocationFeed {
     fn drop_next_command(&mut self, max_number: u64) -> bool {
         match self.by_number.range_mut(self.dropped_number + 1..).next() {
             Some((number, notice)) if *number <= max_number => {
+                if *number <= self.acked_number {
+                    self.rereadable_bytes -= notice.payload_len();
+                }
                 notice.drop_command(&mut self.payload_bytes);
                 self.dropped_number = *number;
                 true
@@ -214,19 +226,18 @@ impl RevocationFeed {
         let from_start = number == 0 && !self.is_full() && self.dropped_number == 0;
         let is_known = number == start || (number > start && self.by_number.contains_key(&number));
         if !from_start && !is_known {
-            return Err(match self.last_number() {
+            let reason = match self.last_number() {
                 0 => format!(
                     "has no revocations yet, so it cannot resume after revocation {number}. That \
-                     number must have come from a different data directory. To start over, resume \
-                     from 0"
+                     number must have come from a different data directory"
                 ),
                 _ => format!(
                     "cannot resume after revocation {number}, because it was discarded, or the \
                      disk was replaced or rolled back. Only the revocations after {start} are \
-                     available. To continue, resume from {start}, and skip the receipts that you \
-                     have already processed"
+                     available. Skip the receipts that you have already processed"
                 ),
-            });
+            };
+            return Err(suffix::join_resume_position(&reason, start));
         }
 
         let mut bytes = 0;
@@ -249,7 +260,12 @@ impl RevocationFeed {
             return Vec::new();
         }
         let from = std::mem::replace(&mut self.acked_number, number) + 1;
-        self.by_number.range(from..=number).map(|(_, it)| (it.author, it.sequence)).collect()
+        let acked = self.by_number.range(from..=number).map(|(_, notice)| notice);
+
+        // After a restart, the consumer also acknowledges notices that have no commands any more.
+        let rereadable = acked.clone().filter(|notice| notice.number > self.dropped_number);
+        self.rereadable_bytes += rereadable.map(RevocationNotice::payload_len).sum::<usize>();
+        acked.map(|notice| (notice.author, notice.sequence)).collect()
     }
 
     /// Returns the notice for an operation, if the feed has one.

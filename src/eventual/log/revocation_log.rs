@@ -2,13 +2,17 @@
 //!
 //! A revocation is always logged before the entry that makes its operation final. The replica never
 //! compares a final response again, so a crash between the two would otherwise lose the revocation.
+//!
+//! An entry holds the whole outbox state, which grows with restarts. Acknowledgements therefore wait
+//! for [`OperationLog::flush_acks`], and a crash can repeat the notices of the last heartbeat. Every
+//! other change is logged at once.
 
 use std::collections::BTreeSet;
 
 use super::{
     FinalityRecord, OperationLog, OperationLogEntry, OperationLogState,
     revocation_feed::{RevocationFeed, RevocationNotice},
-    revocation_outbox::{LostDisk, RevocationBatch, RevocationOutbox},
+    revocation_outbox::{LostDisk, OutboxState, RevocationBatch, RevocationOutbox},
 };
 use crate::{
     eventual::membership::state::EventualMembership,
@@ -36,20 +40,27 @@ impl OperationLogState {
         notices.into_iter().map(OperationLogEntry::Notice).collect()
     }
 
-    /// Acknowledges the feed's notices up to `number`, and drops commands that are no longer
-    /// needed. `local` is this node's incarnation, and `version_vector` is its version vector.
-    fn ack_notices(&mut self, number: u64, local: ReplicaId, version_vector: &VersionVector) {
-        self.outbox.ack(self.feed.ack(number));
-        if !self.feed.has_commands_to_drop() {
-            return;
-        }
+    /// Acknowledges the feed's notices up to `number`.
+    fn ack_notices(&mut self, number: u64) {
+        self.has_unlogged_acks |= self.outbox.ack(self.feed.ack(number));
+    }
 
+    /// Drops the commands of old acknowledged notices. `local` is this node's incarnation, and
+    /// `version_vector` is its version vector.
+    fn drop_acked_commands(&mut self, local: ReplicaId, version_vector: &VersionVector) {
         // The feed infers evictions from its size, which is about to shrink. Without these marks,
         // a response whose notice was evicted would then be reported as confirmed.
         let mut accepted = version_vector.clone();
         accepted.retain(|author, _| self.has_all_responses_of(*author, local));
         self.outbox.mark_local_unknown(self.feed.possibly_evicted(accepted));
         self.feed.drop_acked_commands();
+    }
+
+    /// Returns the entry that persists the outbox state.
+    fn outbox_entry(&mut self) -> OperationLogEntry {
+        self.records_peer_responses = true;
+        self.has_unlogged_acks = false;
+        OperationLogEntry::Outbox(self.outbox.state.clone())
     }
 }
 
@@ -73,21 +84,55 @@ impl OperationLog {
         let before = state.outbox.state.clone();
         let mut entries = change(state);
         if state.outbox.state != before || !state.records_peer_responses {
-            state.records_peer_responses = true;
-            entries.push(OperationLogEntry::Outbox(state.outbox.state.clone()));
+            entries.push(state.outbox_entry());
+            self.warn_of_new_gaps(&before, &state.outbox.state);
         }
         entries
     }
 
+    /// Warns if this node has taken over an author whose responses it lacks, or has found that it
+    /// lacks those of an author that it took over earlier.
+    fn warn_of_new_gaps(&self, before: &OutboxState, after: &OutboxState) {
+        let authors =
+            &after.adopted_with_unknown_responses() - &before.adopted_with_unknown_responses();
+        let nodes: BTreeSet<u64> = authors.iter().map(|author| author.node).collect();
+        for node in nodes {
+            self.warn_of_unknown_responses(node);
+        }
+    }
+
+    /// Warns if this node has lost responses with an earlier disk. The member that it has just
+    /// replaced may have been delivering their notices.
+    fn warn_if_own_responses_are_lost(&self, version_vector: &VersionVector) {
+        let mut own = version_vector.keys().filter(|author| author.node == self.author.node);
+        if own.any(|author| !self.has_all_responses_of(*author)) {
+            self.warn_of_unknown_responses(self.author.node);
+        }
+    }
+
+    fn warn_of_unknown_responses(&self, issuer: u64) {
+        tracing::warn!(
+            node = self.author.node,
+            "this node has taken over the revocation notices of a removed member or a lost disk, \
+             but does not have all of the responses that node {issuer} gave to clients, so it \
+             cannot tell whether they were revoked. Some notices might never be delivered"
+        );
+    }
+
     /// Changes the outbox state and logs it, without waiting for the fsync.
-    fn update_outbox_state(&self, change: impl FnOnce(&mut OperationLogState)) {
+    fn update_outbox_state<T: Default>(
+        &self,
+        change: impl FnOnce(&mut OperationLogState) -> T,
+    ) -> T {
+        let mut result = T::default();
         let entries = self.update_outbox(|state| {
-            change(state);
+            result = change(state);
             Vec::new()
         });
         if !entries.is_empty() {
             self.append_entries(&entries, ignore_flush_result());
         }
+        result
     }
 
     /// Called at startup. If the log comes from a build that did not record peers' responses, marks
@@ -106,13 +151,12 @@ impl OperationLog {
         local: VersionVector,
         on_durable: FlushCallback,
     ) {
-        let outbox_state = {
-            let outbox = &mut self.state().outbox;
-            outbox.mark_remote_unknown(covered);
-            outbox.mark_local_unknown(local);
-            outbox.state.clone()
-        };
-        self.append_entries(&[OperationLogEntry::Outbox(outbox_state)], on_durable);
+        let entries = self.update_outbox(|state| {
+            state.outbox.mark_remote_unknown(covered);
+            state.outbox.mark_local_unknown(local);
+            Vec::new()
+        });
+        self.append_entries(&entries, on_durable);
     }
 
     /// Persists a new finality record, preceded by the revocations that it causes.
@@ -145,20 +189,11 @@ impl OperationLog {
         version_vector: &VersionVector,
         on_durable: FlushCallback,
     ) {
-        self.update_outbox_state(|state| {
-            state.outbox.on_membership_change(previous_ids, &next.ids(), version_vector);
+        let replaces_successor = self.update_outbox_state(|state| {
+            state.outbox.on_membership_change(previous_ids, &next.ids(), version_vector)
         });
-        for removed in previous_ids
-            .difference(&next.ids())
-            .filter(|removed| self.state().outbox.may_miss_notices_of(**removed))
-        {
-            tracing::warn!(
-                node = self.author.node,
-                "node {removed} was removed, so this node now delivers its revocation notices. \
-                 This node did not receive all of the responses that node {removed} gave to \
-                 clients, so it cannot tell whether those responses were revoked. Some notices \
-                 might never be delivered"
-            );
+        if replaces_successor {
+            self.warn_if_own_responses_are_lost(version_vector);
         }
         self.save_metadata(OperationLogEntry::Members(next.clone()), on_durable);
     }
@@ -170,9 +205,11 @@ impl OperationLog {
         members: &BTreeSet<u64>,
         version_vector: &VersionVector,
     ) {
-        self.update_outbox_state(|state| {
-            state.outbox.on_lost_disk(lost, members, version_vector);
-        });
+        let replaces_successor = self
+            .update_outbox_state(|state| state.outbox.on_lost_disk(lost, members, version_vector));
+        if replaces_successor {
+            self.warn_if_own_responses_are_lost(version_vector);
+        }
     }
 
     /// Adds the unacknowledged notices that this node has taken over as a successor to its feed.
@@ -200,15 +237,27 @@ impl OperationLog {
 
     /// Merges the acknowledgements that a peer reported.
     pub(crate) fn merge_acks(&self, acked: VersionVector) {
-        if !acked.is_empty() {
-            self.update_outbox_state(|state| state.outbox.ack(acked));
-        }
+        let state = &mut *self.state();
+        state.has_unlogged_acks |= state.outbox.ack(acked);
     }
 
     /// Acknowledges this node's notices up to `number`. `version_vector` is this node's version
     /// vector.
     pub(crate) fn ack_notices(&self, number: u64, version_vector: &VersionVector) {
-        self.update_outbox_state(|state| state.ack_notices(number, self.author, version_vector));
+        self.state().ack_notices(number);
+        if self.state().feed.has_commands_to_drop() {
+            self.update_outbox_state(|state| {
+                state.drop_acked_commands(self.author, version_vector);
+            });
+        }
+    }
+
+    /// Logs any new acknowledgements, without waiting for the fsync.
+    pub(crate) fn flush_acks(&self) {
+        if self.state().has_unlogged_acks {
+            let entry = self.state().outbox_entry();
+            self.append_entries(&[entry], ignore_flush_result());
+        }
     }
 }
 
@@ -261,6 +310,11 @@ mod tests {
         state.feed.mark_durable();
     }
 
+    fn ack(state: &mut OperationLogState, number: u64, version_vector: &VersionVector) {
+        state.ack_notices(number);
+        state.drop_acked_commands(AUTHOR, version_vector);
+    }
+
     #[test]
     fn large_revocations_are_evicted_and_never_reported_as_confirmed() {
         let mut state = new_state();
@@ -289,26 +343,30 @@ mod tests {
         revoke(&mut state, 1..=30);
         let version_vector = VersionVector::from([(AUTHOR, 30)]);
 
-        state.ack_notices(10, AUTHOR, &version_vector);
+        ack(&mut state, 10, &version_vector);
         assert_eq!(
             (state.feed.payload_bytes() >> 20, state.outbox.payload_bytes() >> 20),
-            (20, 20)
+            (28, 20)
         );
         assert_eq!(state.feed.read_after(10, 1).unwrap()[0].command.len(), 1 << 20);
 
         // The latest notices can be read again, also after a restart.
-        state.ack_notices(30, AUTHOR, &version_vector);
-        assert_eq!((state.feed.payload_bytes() >> 20, state.outbox.payload_bytes() >> 20), (7, 0));
+        ack(&mut state, 30, &version_vector);
+        assert_eq!((state.feed.payload_bytes() >> 20, state.outbox.payload_bytes() >> 20), (8, 0));
         let mut recovered = RevocationFeed::default();
         state.feed.iter().for_each(|notice| recovered.insert(notice.clone()));
         recovered.start_run(7);
         for feed in [&state.feed, &recovered] {
-            assert_eq!(feed.read_after(23, 1).unwrap()[0].command.len(), 1 << 20);
-            assert!(feed.read_after(22, 1).unwrap_err().contains("resume from 23"));
-            assert!(feed.read_after(0, 1).unwrap_err().contains("resume from 23"));
+            assert_eq!(feed.read_after(22, 1).unwrap()[0].command.len(), 1 << 20);
+            assert!(feed.read_after(21, 1).unwrap_err().contains("resume from 22"));
+            assert!(feed.read_after(0, 1).unwrap_err().contains("resume from 22"));
             assert!((1..=30).all(|sequence| feed.get(AUTHOR, sequence).is_some()));
         }
         assert!(!state.outbox.is_unknown(AUTHOR, 1), "nothing was evicted");
+
+        // The notices without commands do not count when they are acknowledged again.
+        recovered.ack(30);
+        assert!(!recovered.has_commands_to_drop());
     }
 
     /// Only the feed's size tells that notices were evicted because of their number.
@@ -326,7 +384,7 @@ mod tests {
         revoke(&mut state, small + 1..=small + 300);
         revoke(&mut state, small + 301..=small + 301);
         let last_number = state.feed.iter().last().unwrap().number;
-        state.ack_notices(last_number, AUTHOR, &[(earlier_run, 1), (AUTHOR, small + 302)].into());
+        ack(&mut state, last_number, &[(earlier_run, 1), (AUTHOR, small + 302)].into());
 
         assert!(!state.feed.may_have_evicted(AUTHOR.node, HlcTimestamp(1)), "it is no longer full");
         assert!(state.outbox.is_unknown(earlier_run, 1) && state.outbox.is_unknown(AUTHOR, small));

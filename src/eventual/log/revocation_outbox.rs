@@ -86,6 +86,23 @@ pub(crate) struct OutboxState {
     adopted_authors: BTreeSet<ReplicaId>,
 }
 
+impl OutboxState {
+    /// Returns the adopted authors that may have notices which this node cannot deliver, because it
+    /// lacks their responses.
+    pub(super) fn adopted_with_unknown_responses(&self) -> BTreeSet<ReplicaId> {
+        let mut authors = BTreeSet::new();
+        for (author, unknown) in &self.unknown_up_to {
+            let is_adopted =
+                self.adopted_nodes.contains(&author.node) || self.adopted_authors.contains(author);
+            let delivered = self.acked_up_to.get(author).max(self.claimed_up_to.get(author));
+            if is_adopted && Some(unknown) > delivered {
+                authors.insert(*author);
+            }
+        }
+        authors
+    }
+}
+
 /// An operation's author and sequence number.
 type OperationId = (ReplicaId, u64);
 
@@ -188,8 +205,9 @@ impl RevocationOutbox {
     }
 
     /// Records that each author's notices have been acknowledged up to the given operation, and
-    /// drops their commands.
-    pub(super) fn ack(&mut self, acked: impl IntoIterator<Item = OperationId>) {
+    /// drops their commands. Returns whether any acknowledgement was new.
+    pub(super) fn ack(&mut self, acked: impl IntoIterator<Item = OperationId>) -> bool {
+        let mut has_changed = false;
         for (author, sequence) in acked {
             let watermark = self.state.acked_up_to.entry(author).or_default();
             if sequence <= *watermark {
@@ -200,7 +218,9 @@ impl RevocationOutbox {
                 revoked.notice.drop_command(&mut self.payload_bytes);
             }
             *watermark = sequence;
+            has_changed = true;
         }
+        has_changed
     }
 
     /// Marks the outcomes of other nodes' responses up to `up_to` as unknown.
@@ -240,15 +260,17 @@ impl RevocationOutbox {
     }
 
     /// Updates whose notices this node delivers when the members change from `before` to `after`.
-    /// `version_vector` is this node's version vector.
+    /// `version_vector` is this node's version vector. Returns whether this node replaces a member
+    /// that may itself have been a successor.
     pub(super) fn on_membership_change(
         &mut self,
         before: &BTreeSet<u64>,
         after: &BTreeSet<u64>,
         version_vector: &VersionVector,
-    ) {
+    ) -> bool {
         let OutboxState { adopted_nodes: nodes, adopted_authors: authors, claimed_up_to, .. } =
             &mut self.state;
+        let mut replaces_successor = false;
         // The successor is the remaining member with the lowest ID.
         // Injected bug: no member takes over a removed member's notices.
         if before.intersection(after).next() == Some(&self.node_id) && !bug_injected(Bug::NoHeir) {
@@ -262,7 +284,8 @@ impl RevocationOutbox {
                 let known_nodes = version_vector.keys().map(|author| author.node);
                 nodes.extend(known_nodes.filter(|node| !after.contains(node)));
             }
-            if before.difference(after).any(|removed| may_be_successor(*removed, before)) {
+            replaces_successor = before.difference(after).any(|it| may_be_successor(*it, before));
+            if replaces_successor {
                 authors.extend(claimed_up_to.keys());
             }
         }
@@ -271,44 +294,41 @@ impl RevocationOutbox {
         let is_readded = |node: &u64| nodes.contains(node) && after.contains(node);
         authors.extend(version_vector.keys().filter(|author| is_readded(&author.node)));
         nodes.retain(|node| !after.contains(node));
+        replaces_successor
     }
 
     /// Updates whose notices this node delivers after a member has lost its disk. `members` are
-    /// the current members, and `version_vector` is this node's version vector.
+    /// the current members, and `version_vector` is this node's version vector. Returns whether
+    /// this node replaces a disk that may itself have been a successor.
     pub(super) fn on_lost_disk(
         &mut self,
         lost: &LostDisk,
         members: &BTreeSet<u64>,
         version_vector: &VersionVector,
-    ) {
+    ) -> bool {
         let OutboxState { adopted_authors, claimed_up_to, .. } = &mut self.state;
         // Every member remembers these authors, because it may replace their successor later.
         for author in &lost.authors {
             claimed_up_to.entry(*author).or_default();
         }
         if members.iter().find(|other| **other != lost.node) != Some(&self.node_id) {
-            return;
+            return false;
         }
         adopted_authors.extend(&lost.authors);
-        if may_be_successor(lost.node, &lost.members) {
+        let replaces_successor = may_be_successor(lost.node, &lost.members);
+        if replaces_successor {
             // The member's new disk is the successor of the nodes that were removed after the loss.
             let was_member = |node: &u64| lost.members.contains(node) || members.contains(node);
             let removed = version_vector.keys().filter(|author| !was_member(&author.node));
             adopted_authors.extend(claimed_up_to.keys().chain(removed));
         }
+        replaces_successor
     }
 
     /// Returns whether this node is the successor of `author`, an earlier incarnation of a current
     /// member.
     pub(crate) fn has_adopted(&self, author: ReplicaId) -> bool {
         self.state.adopted_authors.contains(&author)
-    }
-
-    /// Returns whether this node is the successor of the removed `node` but is missing some of its
-    /// responses.
-    pub(super) fn may_miss_notices_of(&self, node: u64) -> bool {
-        self.state.adopted_nodes.contains(&node)
-            && self.state.unknown_up_to.keys().any(|author| author.node == node)
     }
 
     /// Takes over the unacknowledged notices of the authors whose successor is this node. Each

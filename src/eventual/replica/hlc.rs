@@ -23,6 +23,7 @@ const LOGICAL_BITS: u32 = 16;
     Eq,
     PartialOrd,
     Ord,
+    Hash,
     serde::Serialize,
     serde::Deserialize,
 )]

@@ -100,9 +100,10 @@ impl<R: Runtime> ReceiptService<R> {
                 && (status == OperationStatus::Missing || !log.has_all_responses_of(id.author)) =>
             {
                 return refused(
-                    "does not know what it answered, because the data directory that recorded its \
-                     response to this write was lost. Check the receipt on the member that has the \
-                     lowest ID among the other members",
+                    "does not know whether its response to this write was revoked, because its \
+                     data directory was replaced or rolled back. If it was replaced, ask the \
+                     other member with the lowest ID. If it was rolled back, or that member does \
+                     not know either, no member can tell, so query the state instead",
                 );
             }
             // The issuer may be a new member that this node does not know yet.

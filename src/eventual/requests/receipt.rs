@@ -38,7 +38,7 @@ use crate::{
 
 /// Identifies a write and the node that accepted it. Persist it to check the write's outcome after
 /// a restart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ReceiptId {
     pub(super) author: ReplicaId,
     pub(super) sequence: u64,
@@ -191,6 +191,9 @@ impl<S: StateMachine> fmt::Debug for RevokedAnswer<S> {
 
 /// An ordered feed of a node's revocation notices, including those that it took over from removed
 /// members.
+///
+/// A notice can be delivered more than once, for example after a takeover or a replaced disk.
+/// Deduplicate notices by [`RevokedAnswer::receipt`].
 pub struct RevokedAnswers<S> {
     backend: Arc<dyn ReceiptBackend>,
     /// The address of the node to query, or `None` for a local node.
@@ -250,7 +253,7 @@ impl<S: StateMachine> RevokedAnswers<S> {
     /// This call is always safe to retry. It returns [`Error::Refused`] if the next notice is
     /// unavailable, because a node retains only the latest 100,000 notices and about 256 MiB, or
     /// 8 MiB once they are acknowledged, or because its data directory was replaced or rolled back.
-    /// The message includes the number to resume from.
+    /// [`Error::resume_from`] returns the number to resume from.
     ///
     /// If a notice cannot be decoded as this application's types, the call returns an error, and
     /// the next call continues after that notice. To read it later, stop consuming, and resume from

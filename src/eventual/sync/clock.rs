@@ -54,7 +54,8 @@ impl<R: Runtime> ClockDriver<R> {
         }
     }
 
-    /// Updates the clock, and returns a new ceiling if one must be persisted.
+    /// Updates the clock, and returns a new ceiling if one must be persisted. Also logs the
+    /// acknowledgements of revocation notices, which may wait for one heartbeat.
     fn tick(&self, was_far_ahead: &mut bool) -> Result<Option<HlcTimestamp>, Error> {
         self.store.with_replica(|replica| {
             if let Some(step_ms) = replica.accept_clock_step(self.ctx.wall_clock.pending_step()) {
@@ -85,6 +86,9 @@ impl<R: Runtime> ClockDriver<R> {
             }
             *was_far_ahead = is_far_ahead;
 
+            if let Some(log) = self.store.log() {
+                log.flush_acks();
+            }
             replica.close_timestamp(now_ms);
             Ok(replica.next_ceiling(now_ms, CEILING_AHEAD_MS))
         })

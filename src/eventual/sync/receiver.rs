@@ -388,6 +388,10 @@ impl<R: Runtime> SyncReceiver<R> {
             if let Source::Request { acked_notices, is_draining } = source {
                 replica.on_request_digest(digest, is_draining)?;
                 log.merge_acks(acked_notices);
+                if is_draining {
+                    // The sender may never report these acknowledgements again.
+                    log.flush_acks();
+                }
             }
             log.append_remote(received, self.store.flush_callback(replica, fsync_tx));
             Ok(Ok(()))

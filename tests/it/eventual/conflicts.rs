@@ -127,3 +127,50 @@ async fn released_log_with_dropped_commands_is_readable() {
     assert_eq!(oldest_kept.command.len(), COMMAND_BYTES);
     node.shutdown().await;
 }
+
+/// Like [`Revisions`], but with small commands and large responses.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Reports(u64);
+
+impl StateMachine for Reports {
+    type Command = ();
+    type Response = String;
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, (): ()) -> String {
+        self.0 += 1;
+        self.0.to_string() + &" ".repeat(MIB)
+    }
+
+    fn query(&self, (): ()) {}
+}
+
+/// Responses outlive their commands, so old ones must not count against the rereadable notices.
+#[tokio::test(start_paused = true)]
+async fn latest_notices_can_be_read_again_after_many_large_responses() {
+    let mut cluster = EventualCluster::<Reports>::on(Hosts::new(3, Config::default()));
+    cluster.start_all().await;
+    let node = &cluster.nodes[&3];
+    with_retries(async || node.handle().write(()).await).await;
+    cluster.converge().await;
+
+    cluster.isolate(3);
+    cluster.nodes[&1].handle().write(()).await.unwrap();
+    sleep_secs(1).await;
+    for _ in 0..12 {
+        node.handle().write(()).await.unwrap();
+    }
+    cluster.network.heal();
+
+    let mut notices = node.revoked_answers(0);
+    let mut numbers = Vec::new();
+    for _ in 0..12 {
+        numbers.push(notices.next().await.unwrap().number);
+    }
+
+    // Eleven notices are acknowledged, and the latest seven of them fit in 8 MiB.
+    assert_eq!(node.revoked_answers(numbers[3]).next().await.unwrap().number, numbers[4]);
+    let error = node.revoked_answers(numbers[2]).next().await.unwrap_err();
+    assert_eq!(error.resume_from(), Some(numbers[3]), "{error}");
+}

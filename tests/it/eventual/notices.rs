@@ -1,4 +1,5 @@
-//! Tests that a consumer that resumes from its saved number never silently skips a revocation.
+//! Tests that neither a consumer that resumes from its saved number, nor a member that takes over
+//! notices, silently skips a revocation.
 
 use std::time::Duration;
 
@@ -8,7 +9,9 @@ use sixbells::{
     storage::LogStore,
 };
 
-use crate::support::{EventualCluster, assert_refused_with, eventually, sleep_secs};
+use crate::support::{
+    EventualCluster, NodeStorage, assert_refused_with, eventually, logging, sleep_secs,
+};
 
 /// Makes node 2 revoke `count` responses.
 async fn revoke(cluster: &EventualCluster, count: usize) {
@@ -30,7 +33,11 @@ async fn revoke(cluster: &EventualCluster, count: usize) {
 
 /// Returns the numbers of node 2's notices after `number`.
 async fn notices_after(cluster: &EventualCluster, number: u64) -> Result<Vec<u64>, Error> {
-    let mut feed = cluster.nodes[&2].revoked_answers(number);
+    notices_of(cluster, 2, number).await
+}
+
+async fn notices_of(cluster: &EventualCluster, id: u64, number: u64) -> Result<Vec<u64>, Error> {
+    let mut feed = cluster.nodes[&id].revoked_answers(number);
     let mut numbers = Vec::new();
     while let Ok(notice) = TokioRuntime::timeout(Duration::from_millis(10), feed.next()).await {
         numbers.push(notice?.number);
@@ -95,4 +102,101 @@ async fn copy_that_is_restored_while_cut_off_does_not_reuse_numbers() {
 
     cluster.restart(2).await;
     assert_cannot_resume(&cluster, saved).await;
+}
+
+/// Each entry holds the whole outbox state, which grows with restarts.
+#[tokio::test(start_paused = true)]
+async fn acknowledgements_share_a_log_entry_and_survive_a_restart() {
+    for is_crash in [true, false] {
+        let mut cluster = EventualCluster::start_paused().await;
+        revoke(&cluster, 50).await;
+        // Only its own log can tell node 2 about its acknowledgements.
+        cluster.isolate(2);
+        sleep_secs(1).await;
+
+        let log_end = || cluster.storage[&2].log.state().last.unwrap().index;
+        let before = log_end();
+        let mut feed = cluster.nodes[&2].revoked_answers(0);
+        for _ in 0..50 {
+            feed.next().await.unwrap();
+        }
+        assert!(log_end() - before < 5, "{} entries", log_end() - before);
+
+        if is_crash {
+            TokioRuntime::sleep(2 * cluster.config.heartbeat).await;
+            let crashed = cluster.storage[&2].crash();
+            cluster.restart_on(2, crashed).await;
+        } else {
+            cluster.restart(2).await;
+        }
+        cluster.network.heal();
+        sleep_secs(3).await;
+
+        replace_disk(&mut cluster, 2).await;
+        assert_eq!(notices_of(&cluster, 1, 0).await.unwrap().len(), 1, "only the last is pending");
+    }
+}
+
+/// Restarts a node on an empty disk, and waits until a later write is final.
+async fn replace_disk(cluster: &mut EventualCluster, id: u64) {
+    cluster.restart_on(id, NodeStorage::default()).await;
+    cluster.pay(id, 0).await.unwrap();
+    cluster.converge().await;
+    sleep_secs(3).await;
+}
+
+/// Revokes a write of `author`, replaces the disk of node 1, and then removes node 2 or replaces
+/// its disk. Returns the warnings about missing responses, all of which must follow the last step.
+async fn takeover_warnings(snapshot_entries: u64, author: u64, is_removed: bool) -> Vec<String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let log = logging::isolated(tracing_subscriber::fmt().with_writer(file.reopen().unwrap()));
+    let _log = tracing::dispatcher::set_default(&log);
+    let warnings = || {
+        let text = std::fs::read_to_string(file.path()).unwrap();
+        let lines = text.lines().filter(|line| line.contains("might never be delivered"));
+        Vec::from_iter(lines.map(str::to_owned))
+    };
+
+    let mut cluster =
+        EventualCluster::start(Config { snapshot_entries, ..Config::default() }).await;
+    cluster.pay(author, 0).await.unwrap();
+    cluster.converge().await;
+    cluster.isolate(author);
+    cluster.pay(3, 1).await.unwrap();
+    sleep_secs(2).await;
+    cluster.pay(author, 1).await.unwrap();
+    cluster.network.heal();
+    cluster.converge().await;
+    sleep_secs(3).await;
+
+    replace_disk(&mut cluster, 1).await;
+    assert_eq!(warnings(), [""; 0], "node 2 has all the responses of node 1");
+
+    if is_removed {
+        cluster.shut_down(2).await;
+        sleep_secs(1).await;
+        cluster.nodes[&3].remove(2).await.unwrap();
+        sleep_secs(3).await;
+    } else {
+        replace_disk(&mut cluster, 2).await;
+    }
+    warnings()
+}
+
+#[tokio::test(start_paused = true)]
+async fn takeover_warns_of_responses_that_a_snapshot_hid() {
+    for is_removed in [true, false] {
+        let warnings = takeover_warnings(2, 2, is_removed).await;
+        assert!(warnings.concat().contains("responses that node 2 gave"), "{warnings:?}");
+    }
+}
+
+/// Node 2 has taken over the notices of node 1's old disk, and they now pass back to node 1.
+#[tokio::test(start_paused = true)]
+async fn takeover_warns_of_responses_on_the_successors_lost_disk() {
+    for is_removed in [true, false] {
+        let warnings = takeover_warnings(50_000, 1, is_removed).await;
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert!(warnings[0].contains("responses that node 1 gave"), "{warnings:?}");
+    }
 }

@@ -40,7 +40,7 @@ async fn receipt_reports_final_or_revoked_response() {
     // Position 57 belongs to another disk.
     let error = client.revoked_answers_of("n3", 57).next().await.unwrap_err();
     assert_refused_with(&error, ErrorCode::NoLongerKept, "resume from");
-    let mut remote_revocations = client.revoked_answers_of("n3", 0);
+    let mut remote_revocations = client.revoked_answers_of("n3", error.resume_from().unwrap());
     assert_eq!(remote_revocations.next().await.unwrap().command, 70);
 
     // A client finds the node that issued the receipt. Other nodes name that node in their error.
@@ -124,6 +124,21 @@ async fn receipt_fails_when_snapshot_hides_outcome() {
     cluster.crash_storage(3);
     cluster.start_node(3).await;
     assert_eq!(cluster.nodes[&3].settled(receipt.id()).await, hidden, "unchanged after a restart");
+}
+
+/// The other members refer to the issuer, so its advice must not lead back to them.
+#[tokio::test(start_paused = true)]
+async fn receipt_from_a_rolled_back_disk_says_that_no_member_knows() {
+    let mut cluster = EventualCluster::start_paused().await;
+    cluster.pay(2, 0).await.unwrap();
+    let copy = cluster.storage[&2].copy();
+    let receipt = cluster.nodes[&2].write_with_receipt(1).await.unwrap().id();
+    cluster.converge().await;
+
+    cluster.restart_on(2, copy).await;
+    cluster.converge().await;
+    let error = cluster.nodes[&2].settled(receipt).await.unwrap_err();
+    assert_refused_with(&error, ErrorCode::NoLongerKept, "no member can tell");
 }
 
 /// Makes zero payments on node 1 until its snapshot covers all earlier writes.
