@@ -19,6 +19,7 @@ use super::{
     Host, Observation, OpOutcome, SimRuntime,
     cluster::{self, Cluster, observer::Subject, upgrade::OldVersion},
     plan::{Plan, RoutingPolicy, variation},
+    scenarios::decommission::RevocationNotices,
     world::{self, Stream, runtime::reference_time},
 };
 use crate::{
@@ -33,6 +34,8 @@ pub(crate) struct Clients<S: StateMachine> {
     record: Record<S>,
     mode: Mode,
     last_host: Host,
+    /// The notices that a scenario consumed before the liveness phase. Clones start without any.
+    pub(crate) notices: RevocationNotices,
 }
 
 /// One simulated client and its routing state.
@@ -51,8 +54,14 @@ pub(crate) struct SimClient<S: StateMachine> {
 
 impl<S: StateMachine> Clone for Clients<S> {
     fn clone(&self) -> Self {
-        let Self { cluster, record, mode, last_host: last } = self;
-        Self { cluster: cluster.clone(), record: record.clone(), mode: *mode, last_host: *last }
+        let Self { cluster, record, mode, last_host: last, .. } = self;
+        Self {
+            cluster: cluster.clone(),
+            record: record.clone(),
+            mode: *mode,
+            last_host: *last,
+            notices: RevocationNotices::default(),
+        }
     }
 }
 
@@ -126,7 +135,13 @@ impl<S: StateMachine> SimClient<S> {
 
 impl<S: StateMachine> Clients<S> {
     pub(crate) fn new(cluster: Arc<Cluster<S>>, record: Record<S>, mode: Mode) -> Self {
-        Self { cluster, record, mode, last_host: CLIENT_ID_BASE }
+        Self {
+            cluster,
+            record,
+            mode,
+            last_host: CLIENT_ID_BASE,
+            notices: RevocationNotices::default(),
+        }
     }
 
     /// Creates a client on a new host. It knows the addresses of `nodes` and tries them in order.

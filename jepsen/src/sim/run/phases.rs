@@ -38,9 +38,8 @@ use crate::{
         },
         plan::{Plan, RoutingPolicy},
         scenarios::{
-            address_change, clock_skew, conflicting_removals,
-            decommission::{self, RevocationNotices},
-            disk_swap, forced_recovery, join, lasting_faults,
+            address_change, clock_skew, conflicting_removals, decommission, disk_swap,
+            forced_recovery, join, lasting_faults,
             operator_fuzz::scenario::{self, Pace},
             split_brain,
         },
@@ -386,7 +385,7 @@ async fn eventual_liveness_phase<S: StateMachine>(
     }
     eventually(not_converged, async || convergence::eventual_replicas(cluster).await).await?;
 
-    let mut notices = RevocationNotices::default();
+    let mut notices = std::mem::take(&mut clients.notices);
     for fault in &plan.calm {
         // Collect revocation notices before a scenario that may discard the disk that holds them.
         let preserves_notices = matches!(fault, Fault::Close(_) | Fault::Overruled(_));

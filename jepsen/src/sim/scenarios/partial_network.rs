@@ -128,6 +128,8 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     cluster.start(victim).await;
     check_finality(cluster, suite, clients, "after a crash").await?;
 
+    // The new disk lacks the earlier responses, so it could not take over their notices later.
+    clients.notices.collect(cluster, &nodes).await;
     restart_with_disk(cluster, victim, cluster.new_disk(victim)).await;
     check_finality(cluster, suite, clients, "after a member started on an empty disk").await?;
     world::reach("scenario: partial-network");
