@@ -9,6 +9,11 @@
 //!
 //! Over a relay, a replication task sends only its digest and closed timestamp. Operations travel
 //! from neighbour to neighbour in ordinary [batches](super::replica::batch), and so do snapshots.
+//! A member passes an operation on once it is several heartbeats late.
+//!
+//! A node looks for a route after a request (`Config::append_timeout`) and a test of the link have
+//! failed, and returns to the direct link once that works. After a TLS error on the direct link, it
+//! uses no relay for that member until the link has worked again.
 //!
 //! # Invariants
 //!

@@ -1,8 +1,9 @@
 //! Describes all of a replica's operations in a size that does not grow with restarts.
 //!
 //! A session's token must cover everything that a replica has, but the version vector has an entry
-//! for every run of every node. The summary *folds* the runs that have ended and are wholly final
-//! into one [`FinalCut`], and lists only the other authors.
+//! for every run of every node, because a member that has lost data may need any of them. The
+//! summary *folds* the runs that have ended and are wholly final into one [`FinalCut`], and lists
+//! only the other authors.
 //!
 //! # Invariants
 //!

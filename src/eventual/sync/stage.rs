@@ -5,6 +5,11 @@
 //! late responses for a slow link. The receiver therefore *stages* such batches and responds at
 //! once. This module only keeps the state and makes the decisions.
 //!
+//! A merge starts once the staged operations outnumber those to reapply, the peer has sent
+//! everything, or no batch has arrived for four `append_timeout`s. All peers together may stage
+//! about as much as this node's own limit on tentative operations. A larger backlog is merged in
+//! parts, each of which costs a replay.
+//!
 //! # Invariants
 //!
 //! - Staged operations never enter a digest, because finality takes a digest as durable. The
