@@ -436,3 +436,6 @@ pub(crate) fn stopped_as_unavailable(error: Error) -> Error {
         error => error,
     }
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

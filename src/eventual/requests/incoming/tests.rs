@@ -1,7 +1,9 @@
-//! Tests of the access that each request requires, and of client identification.
+//! Tests of each request's bytes and required access, and of client identification.
+
+use serde_json::{from_value, json};
 
 use super::*;
-use crate::{command::proposal::ProposalKind, types::ids::LogId};
+use crate::{command::proposal::ProposalKind, transport::rpc::tests::pin, types::ids::LogId};
 
 const READ: RequiredAccess = RequiredAccess::Client(Rights::Read);
 const WRITE: RequiredAccess = RequiredAccess::Client(Rights::Write);
@@ -77,4 +79,25 @@ fn authenticated_name_replaces_the_name_in_a_write() {
         let stamped = writes(Some("boss")).map(|forged| attach_identity(forged, client));
         assert_eq!(stamped, writes(client));
     }
+}
+
+/// These bytes must not change, because different builds exchange them. Requests with private
+/// fields are built from JSON.
+#[test]
+fn golden_bytes() {
+    let author = json!({"node": 1, "incarnation": 2});
+    let receipt = from_value(json!({"author": author, "sequence": 3, "stamp": 4})).unwrap();
+    let write = codec::encode(&ReceiptRequest::Write(Token::default(), proposal(None)));
+    assert_eq!(write, codec::encode(&(0_u32, Token::default(), proposal(None))));
+    pin(ReceiptRequest::AwaitOutcome(receipt), "01. 01_ 02_ 03_ 04_");
+    pin(ReceiptRequest::ListRevocations { after: 1 }, "02. 01_");
+
+    let members = json!({"id": 7, "ancestors": [], "nodes": {"8": "a"}, "removed": {}});
+    let handshake = json!({"mode": "eventual", "node_id": 2, "disk_id": 3, "members": members});
+    pin(from_value::<HandshakeRequest>(handshake).unwrap(), "01. 02_ 03_ 07_00_01_08_01_6100_");
+    let paxos = json!({"ballot": [1, 2], "current": members, "removed": [3], "cluster_id": 4});
+    pin(from_value::<PaxosRequest>(paxos).unwrap(), "01_02_ 07_00_01_08_01_6100_ 00 01_03_ 04_");
+    let relay = json!({"sender": author, "target_id": 3, "target_addr": "a", "path": [4],
+        "kind": "Status", "header": 5, "body": "b"});
+    pin(from_value::<RelayRequest>(relay).unwrap(), "01_02_ 03_ 01_61 01_04_ 03. 05_00_ 01_62");
 }
