@@ -31,22 +31,18 @@ use super::{
     retry_loop::is_less_specific,
 };
 use crate::{
-    compat::protocol_version,
-    encoding::codec,
     error::{Error, StartError},
     error_code::ErrorCode,
     runtime::{AsyncRuntime, Instant as _, Select2, TokioRuntime},
-    status::{eventual::EventualStatus, report::Report, strong::Status, trace::Trace},
+    status::{report::Report, trace::Trace},
     storage::Backup,
     strong::ignore_never_member,
     telemetry::trace_context,
     transport::{
-        ANY_CLUSTER_ID, CallError, Kind, Lane, Message, RpcError, Transport,
-        cluster_ids_compatible,
+        CallError, Lane, RpcError, Transport, cluster_ids_compatible,
         encryption::Encryption,
-        rpc::{self, AdminRequest, StatusRequest, read_self_describing_reply},
+        rpc::{self, AdminRequest, Rpc},
         tcp::{TcpTransport, handshake::ANY_CLUSTER},
-        versioned,
     },
     why::{UnreachableMember, Why, select_main_cluster, unreachable_from_here},
 };
@@ -208,13 +204,10 @@ impl AdminClient {
 
     /// Fetches the diagnosis of the node at `addr`.
     async fn fetch_diagnosis(&self, addr: &str) -> Result<Why, Error> {
-        let diagnosis = match read_self_describing_reply::<Why>(
-            &self.query_node(addr, &StatusRequest::Diagnose, DIAGNOSIS_TIMEOUT).await?,
-        ) {
+        let diagnosis = match self.query_node(addr, rpc::Diagnose, DIAGNOSIS_TIMEOUT).await? {
             Err(Error::Refused(_)) => {
                 // An older sixbells build can only report its status.
-                let reply = self.query_node(addr, &StatusRequest::Status, STATUS_TIMEOUT).await?;
-                let status: Status = versioned::read_reply(&reply)?;
+                let status = self.query_node(addr, rpc::Status, STATUS_TIMEOUT).await??;
                 // Mark the other members as unreachable, so that `AdminClient::why` contacts them
                 // directly.
                 let others = status.voters.iter().chain(&status.learners);
@@ -249,9 +242,7 @@ impl AdminClient {
         })?;
 
         let traces = join_all(self.addrs.iter().map(async |addr| {
-            read_self_describing_reply::<Trace>(
-                &self.query_node(addr, &StatusRequest::TraceAll(id), TRACE_TIMEOUT).await?,
-            )
+            self.query_node(addr, rpc::TraceAll { request_id: id }, TRACE_TIMEOUT).await?
         }));
         let (traces, failed): (Vec<_>, Vec<_>) = traces.await.into_iter().partition(Result::is_ok);
 
@@ -389,8 +380,7 @@ impl AdminClient {
     async fn find_eventual_node(&self) -> Result<String, Vec<Error>> {
         let mut failures = Vec::new();
         for addr in &self.addrs {
-            let reply = self.query_node(addr, &StatusRequest::EventualStatus, STATUS_TIMEOUT).await;
-            match reply.and_then(|reply| versioned::read_reply::<EventualStatus>(&reply)) {
+            match self.query_node(addr, rpc::EventualStatus, STATUS_TIMEOUT).await.flatten() {
                 Ok(_) => return Ok(addr.clone()),
                 Err(error) => failures.push(error),
             }
@@ -413,27 +403,22 @@ impl AdminClient {
         op_result(self.send_op_raw(addr, op).await)
     }
 
-    /// Like [`send_op`](Self::send_op), but returns the raw reply or transport error.
-    async fn send_op_raw(&self, addr: &str, op: &AdminRequest) -> Result<Message, RpcError> {
+    /// Like [`send_op`](Self::send_op), but keeps a transport error apart from the node's error.
+    async fn send_op_raw(
+        &self,
+        addr: &str,
+        op: &AdminRequest,
+    ) -> Result<Result<(), Error>, RpcError> {
         // A snapshot does not depend on the membership, so it needs no precondition.
         let op = match self.expected_members.clone() {
             Some(members) if *op != AdminRequest::Snapshot => {
-                &AdminRequest::IfMembers { members, op: Box::new(op.clone()) }
+                AdminRequest::IfMembers { members, op: Box::new(op.clone()) }
             }
-            _ => op,
+            _ => op.clone(),
         };
-        // An admin operation has no request ID, so `request` is 0. `call_explained` sends the RPC,
-        // and adds an error code to any failure.
-        let message = Message { kind: Kind::Admin, request: 0, body: codec::encode(op).into() };
         self.transport.warm_up_dns(addr).await;
         let to = any_node_at(addr);
-        let call = self.transport.call_explained(
-            ANY_CLUSTER_ID,
-            &to,
-            Lane::Client,
-            message,
-            ADMIN_OP_TIMEOUT,
-        );
+        let call = rpc::AdminOp(op).call(&*self.transport, &to, Lane::Client, ADMIN_OP_TIMEOUT);
         match TokioRuntime::select2(call, pin!(self.wait_until_unresponsive(addr))).await {
             Select2::First(reply) => reply,
             Select2::Second(()) => Err(RpcError::lost(&to, "the node stopped responding")),
@@ -446,7 +431,7 @@ impl AdminClient {
         loop {
             TokioRuntime::sleep(PROBE_INTERVAL).await;
             // A node in eventual mode refuses this request, which also shows that it is alive.
-            if self.query_node(addr, &StatusRequest::Status, PROBE_TIMEOUT).await.is_err() {
+            if self.query_node(addr, rpc::Status, PROBE_TIMEOUT).await.is_err() {
                 return;
             }
         }
@@ -456,8 +441,7 @@ impl AdminClient {
     /// wins. Within a term, the leader's own status wins.
     async fn find_leader(&self) -> Result<String, Error> {
         let statuses = join_all(self.addrs.iter().map(async |addr| {
-            let reply = self.query_node(addr, &StatusRequest::Status, STATUS_TIMEOUT).await?;
-            let status: Status = versioned::read_reply(&reply)?;
+            let status = self.query_node(addr, rpc::Status, STATUS_TIMEOUT).await??;
             Ok::<_, Error>((addr, status))
         }));
 
@@ -512,30 +496,17 @@ impl AdminClient {
     }
 
     /// Sends a read-only request. Retries if the connection breaks, because a load balancer may
-    /// route the next connection to a healthy node.
-    async fn query_node(
+    /// route the next connection to a healthy node. The inner error is the node's reply.
+    async fn query_node<Q: Rpc>(
         &self,
         addr: &str,
-        query: &StatusRequest,
+        query: Q,
         timeout: Duration,
-    ) -> Result<Message, Error> {
-        // In place of a request ID, `REQUEST_HEADER` tells the node this build's protocol version.
-        let body = codec::encode(query).into();
-        let request =
-            Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
-
+    ) -> Result<Result<Q::Reply, Error>, Error> {
         self.transport.warm_up_dns(addr).await;
         let to = any_node_at(addr);
         let started = Instant::now();
-        let call = |timeout| {
-            self.transport.call_explained(
-                ANY_CLUSTER_ID,
-                &to,
-                Lane::Client,
-                request.clone(),
-                timeout,
-            )
-        };
+        let call = |timeout| query.clone().call(&*self.transport, &to, Lane::Client, timeout);
 
         let mut reply = call(timeout).await;
         for _ in 0..QUERY_RETRIES {
@@ -573,11 +544,11 @@ fn explain_failed_lookup(refusal: Error, mut failures: Vec<Error>) -> Error {
     failures.pop().filter(|_| !was_refused).unwrap_or(refusal)
 }
 
-/// Decodes the reply to an admin operation. After a transport error, the outcome is unknown unless
+/// Returns the result of an admin operation. After a transport error, the outcome is unknown unless
 /// nothing was sent.
-fn op_result(reply: Result<Message, RpcError>) -> Result<(), Error> {
+fn op_result(reply: Result<Result<(), Error>, RpcError>) -> Result<(), Error> {
     let rpc_error = match reply {
-        Ok(reply) => return rpc::read_reply(&reply),
+        Ok(result) => return result,
         Err(rpc_error) => rpc_error,
     };
     let text = rpc_error.error.to_string();

@@ -38,7 +38,7 @@ use super::{
     backoff::RetryBudget,
     encoding::EncodingCache,
     liveness::SharedProbe,
-    request::{ClientRequest, RouteTarget, TimeoutPolicy, normalize_addr},
+    request::{ClientRequest, RouteTarget, TimeoutPolicy, normalize_addr, status_request},
     selector::EndpointSelector,
     watch::WATCHES_MAX,
 };
@@ -49,9 +49,8 @@ use crate::{
         client_session::{ClientSession, ResendPermit, SequenceGuard},
         proposal::{IdempotencyKey, Proposal, ProposalKind},
     },
-    compat::protocol_version,
     config::mode::Mode,
-    encoding::{codec, payload::Payload},
+    encoding::payload::Payload,
     error::{Error, overloaded},
     error_code::ErrorCode,
     eventual::Token,
@@ -77,8 +76,7 @@ use crate::{
     transfer::backup::Progress,
     transport::{
         Kind, Message, Transport,
-        rpc::{self, AdminRequest, StatusRequest},
-        versioned,
+        rpc::{self, ProposeBatch, Rpc},
     },
     types::ids::{RequestId, random_request_id},
 };
@@ -91,17 +89,6 @@ const SLOW_WRITE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Placeholder for the session and key limits in a proposal. The leader substitutes its own.
 const USE_LEADER_LIMIT: u64 = u64::MAX;
-
-/// Requests the status of the node that the next write would go to. In place of a request ID,
-/// `REQUEST_HEADER` tells the node this build's protocol version.
-pub(super) const STATUS_REQUEST: ClientRequest<'static, Status> = ClientRequest {
-    kind: Kind::Status,
-    id: protocol_version::REQUEST_HEADER,
-    target: RouteTarget::Leader,
-    body: &Bytes::new,
-    decode: &versioned::read_reply,
-    timeout_policy: TimeoutPolicy::Fixed,
-};
 
 /// The state shared by a client and its clones.
 pub(super) struct ClientCore<R: Runtime> {
@@ -255,15 +242,14 @@ impl<R: Runtime> ClientCore<R> {
         let write = |cluster_id| {
             let send = move |sequences: Vec<SequenceGuard>| async move {
                 let target = self.session_target(cluster_id)?;
-                // Batches have no message kind of their own, so they travel as `Kind::Admin`.
                 let body = &|| {
                     let proposals =
                         SequenceGuard::encode_proposals(&sequences, request_id, commands);
-                    codec::encode(&AdminRequest::ProposeBatch { proposals, forwarded: false })
-                        .into()
+                    ProposeBatch { proposals, forwarded: false }.body()
                 };
+                let decode = &ProposeBatch::read_reply;
                 let request =
-                    ClientRequest::new(Kind::Admin, request_id, target, body, &rpc::read_reply)
+                    ClientRequest::new(ProposeBatch::KIND, request_id, target, body, decode)
                         .with_timeout(TimeoutPolicy::WhileLeader);
                 let reply = self.call_with_retry_and_addr(&request, Some(resend), deadline).await;
                 reply.map(|(outcomes, _)| outcomes)
@@ -408,14 +394,9 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<Bytes, Error> {
         let work = async |id, deadline| {
             let query = self.encode_query(query, deadline).await?;
-            let encoded = Bytes::from(codec::encode(&StatusRequest::ReadWithin {
-                query,
-                age: max_staleness,
-            }));
-            let body = &|| encoded.clone();
-            let request =
-                ClientRequest::new(Kind::Status, id, RouteTarget::Nearest, body, &rpc::read_reply)
-                    .with_timeout(TimeoutPolicy::WhileLeader);
+            let read = rpc::ReadWithin { query, age: max_staleness };
+            let request = ClientRequest::from_rpc(read, id, RouteTarget::Nearest)
+                .with_timeout(TimeoutPolicy::WhileLeader);
             self.call_with_retry(&request, deadline).await
         };
 
@@ -431,11 +412,9 @@ impl<R: Runtime> ClientCore<R> {
     async fn read_with_staleness(&self, query: &dyn Payload) -> Result<Aged<Bytes>, Error> {
         let work = async |id, deadline| {
             let query = self.encode_query(query, deadline).await?;
-            let encoded = Bytes::from(codec::encode(&StatusRequest::ReadWithAge { query }));
-            let body = &|| encoded.clone();
-            let decode = &rpc::read_reply::<(Bytes, Option<Duration>)>;
-            let request = ClientRequest::new(Kind::Status, id, RouteTarget::Nearest, body, decode)
-                .with_timeout(TimeoutPolicy::WhileAlive);
+            let request =
+                ClientRequest::from_rpc(rpc::ReadWithAge { query }, id, RouteTarget::Nearest)
+                    .with_timeout(TimeoutPolicy::WhileAlive);
 
             let started = R::Instant::now();
             let (answer, age) = self.call_with_retry(&request, deadline).await?;
@@ -598,7 +577,7 @@ impl<R: Runtime> ClientBackend for ClientCore<R> {
         Box::pin(async move {
             self.run_request("status", async |_id, deadline| match &addr {
                 Some(addr) => self.fetch_status(&normalize_addr(addr), deadline).await,
-                None => self.call_with_retry(&STATUS_REQUEST, deadline).await,
+                None => self.call_with_retry(&status_request(), deadline).await,
             })
             .await
         })

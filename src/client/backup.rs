@@ -6,23 +6,17 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use bytes::Bytes;
-
 use super::{
     backend::ClientCore,
     request::{TimeoutPolicy, any_node_at},
     retry_loop::is_less_specific,
 };
 use crate::{
-    encoding::codec,
     error::Error,
     runtime::{BoxFuture, Instant, Runtime},
     storage::Backup,
-    transfer::backup::{BackupChunk, Progress, save},
-    transport::{
-        Kind, Message,
-        rpc::{self, AdminRequest},
-    },
+    transfer::backup::{Progress, save},
+    transport::rpc::{self, BackupChunk, Rpc},
     types::ids::random_request_id,
 };
 
@@ -73,27 +67,26 @@ impl<R: Runtime> ClientCore<R> {
         offset: u64,
         is_last_node: bool,
     ) -> Result<BackupChunk, Error> {
-        let body = Bytes::from(codec::encode(&AdminRequest::Backup { id: backup_id, offset }));
+        let request = rpc::Backup { id: backup_id, offset }.with_header(backup_id);
         // The node takes a snapshot before it sends the first chunk.
         let timeout = if offset == 0 { FIRST_CHUNK_TIMEOUT } else { CHUNK_TIMEOUT };
         let deadline = R::Instant::now() + RESUME_TIMEOUT;
         let mut attempts = 0;
 
         loop {
-            let message = Message { kind: Kind::Admin, request: backup_id, body: body.clone() };
             let to = any_node_at(addr);
             let cluster_id = self.current_cluster_id();
             let now = R::Instant::now();
             let reply = self.call_monitored(
                 &to,
                 cluster_id,
-                message,
+                request.clone(),
                 TimeoutPolicy::Download,
                 now,
                 timeout,
             );
             let error = match reply.await {
-                Ok(reply) => return rpc::read_reply(&reply),
+                Ok(reply) => return rpc::Backup::read_reply(&reply),
                 Err(failure) => Error::from(failure),
             };
 

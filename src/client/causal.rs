@@ -27,11 +27,10 @@ use bytes::Bytes;
 
 use super::{
     backend::ClientCore,
-    request::{ClientRequest, RouteTarget, TimeoutPolicy, any_node_at, normalize_addr},
+    request::{ClientRequest, RouteTarget, any_node_at, eventual_status_request, normalize_addr},
 };
 use crate::{
     command::{applier::Outcome, client_session::SequenceGuard, proposal::Proposal},
-    compat::protocol_version,
     config::mode::Mode,
     encoding::{codec, payload::Payload},
     error::Error,
@@ -39,20 +38,8 @@ use crate::{
     eventual::{CausalSessionBackend, Token},
     runtime::{BoxFuture, Instant, Runtime},
     status::eventual::EventualStatus,
-    transport::{ANY_CLUSTER_ID, Kind, Message, rpc, versioned},
+    transport::{ANY_CLUSTER_ID, Kind, Message, rpc},
     types::ids::RequestId,
-};
-
-/// Requests the status of the client's current node in eventual mode. In place of a request ID,
-/// `REQUEST_HEADER` tells the node this build's protocol version.
-pub(super) const EVENTUAL_STATUS_REQUEST: ClientRequest<'static, EventualStatus> = ClientRequest {
-    kind: Kind::Status,
-    id: protocol_version::REQUEST_HEADER,
-    target: RouteTarget::AnyNode,
-    // This has the same encoding as `StatusRequest::EventualStatus`.
-    body: &|| codec::encode(&Mode::Eventual).into(),
-    decode: &versioned::read_reply,
-    timeout_policy: TimeoutPolicy::Fixed,
 };
 
 impl<R: Runtime> ClientCore<R> {
@@ -139,8 +126,7 @@ impl<R: Runtime> ClientCore<R> {
             Some(addr) => {
                 // `attempt` sends to `addr` whatever the target is. With the target `AnyNode`, a
                 // response would make this node the client's preferred node, so use `Nearest`.
-                let request =
-                    ClientRequest { target: RouteTarget::Nearest, ..EVENTUAL_STATUS_REQUEST };
+                let request = eventual_status_request(RouteTarget::Nearest);
                 Ok(self
                     .attempt(
                         &any_node_at(normalize_addr(addr)),
@@ -151,7 +137,9 @@ impl<R: Runtime> ClientCore<R> {
                     )
                     .await?)
             }
-            None => self.call_with_retry(&EVENTUAL_STATUS_REQUEST, deadline).await,
+            None => {
+                self.call_with_retry(&eventual_status_request(RouteTarget::AnyNode), deadline).await
+            }
         })
         .await
     }

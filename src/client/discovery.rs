@@ -14,10 +14,10 @@ use std::{collections::BTreeSet, time::Duration};
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 
 use super::{
-    backend::{ClientCore, STATUS_REQUEST},
+    backend::ClientCore,
     cluster_tracker::ReportedCluster,
     detector::Verdict,
-    request::{ClientRequest, any_node_at},
+    request::{ClientRequest, any_node_at, status_request},
 };
 use crate::{
     error::Error,
@@ -46,7 +46,7 @@ impl<R: Runtime> ClientCore<R> {
             .attempt(
                 &any_node_at(addr),
                 ANY_CLUSTER_ID,
-                &STATUS_REQUEST,
+                &status_request(),
                 R::Instant::now(),
                 deadline,
             )

@@ -21,26 +21,19 @@ use futures_util::{
 };
 
 use super::{
-    backend::{ClientCore, STATUS_REQUEST},
-    causal::EVENTUAL_STATUS_REQUEST,
+    backend::ClientCore,
     discovery::is_empty_node,
-    request::{ClientRequest, RouteTarget},
+    request::{ClientRequest, RouteTarget, eventual_status_request, status_request},
     retry_loop::TIMEOUT_PREFIX,
 };
 use crate::{
     admission::check_size,
     config::mode::Mode,
-    encoding::{
-        codec,
-        payload::{Encoding, Payload, downgrade::DowngradedCommand},
-    },
+    encoding::payload::{Encoding, Payload, downgrade::DowngradedCommand},
     error::Error,
     error_code::ErrorCode,
     runtime::{BoxFuture, Instant, Runtime, spawn, sync::Mutex},
-    transport::{
-        Kind,
-        rpc::{self, AdminRequest},
-    },
+    transport::rpc,
     types::ids::random_request_id,
 };
 
@@ -113,11 +106,9 @@ impl<R: Runtime> ClientCore<R> {
         command: Bytes,
         deadline: R::Instant,
     ) -> Result<DowngradedCommand, Error> {
-        let body = Bytes::from(codec::encode(&AdminRequest::Reencode { command, local: false }));
-        let body = &|| body.clone();
-        let id = random_request_id::<R>();
+        let reencode = rpc::Reencode { command, local: false };
         let request =
-            ClientRequest::new(Kind::Admin, id, RouteTarget::Leader, body, &rpc::read_reply);
+            ClientRequest::from_rpc(reencode, random_request_id::<R>(), RouteTarget::Leader);
 
         match self.call_with_retry(&request, deadline).await {
             // Re-encoding executes nothing, so the command's outcome is not in doubt.
@@ -232,7 +223,7 @@ impl<R: Runtime> ClientCore<R> {
     async fn fetch_encoding(&self, deadline: R::Instant) -> Result<Option<Encoding>, Error> {
         let cluster_encoding = match self.config.mode {
             Mode::Strong => {
-                match self.first_response(&STATUS_REQUEST, is_empty_node, deadline).await {
+                match self.first_response(&status_request(), is_empty_node, deadline).await {
                     Ok((status, addr)) => {
                         let status = self.discover(addr, status, deadline).await?;
                         self.encoding.app_version.store(status.release, Ordering::Relaxed);
@@ -242,8 +233,8 @@ impl<R: Runtime> ClientCore<R> {
                 }
             }
             Mode::Eventual => {
-                let status =
-                    self.first_response(&EVENTUAL_STATUS_REQUEST, |_| false, deadline).await;
+                let request = eventual_status_request(RouteTarget::AnyNode);
+                let status = self.first_response(&request, |_| false, deadline).await;
                 status.map(|(status, _)| status.encoding)
             }
         };

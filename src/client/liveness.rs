@@ -21,20 +21,18 @@ use futures_util::{
 use tokio::sync::oneshot;
 
 use super::{
-    backend::{ClientCore, STATUS_REQUEST},
+    backend::ClientCore,
     detector::{TRACKED_ADDRS_MAX, Verdict},
-    request::{AttemptFailure, Delivery, TimeoutPolicy, any_node_at},
+    request::{AttemptFailure, TimeoutPolicy, any_node_at},
     retry_loop::TIMEOUT_PREFIX,
 };
 use crate::{
-    encoding::codec,
     error::Error,
     runtime::{Instant, Runtime, spawn},
     status::strong::Status,
     transport::{
         ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError,
-        rpc::{self, StatusRequest},
-        versioned,
+        rpc::{self, Rpc},
     },
     types::ids::RequestId,
 };
@@ -231,12 +229,10 @@ impl<R: Runtime> ClientCore<R> {
         };
 
         let mut running_queries = Vec::new();
-        if let Verdict::Lagging(..) = verdict {
-            let body = codec::encode(&StatusRequest::RunningQueries).into();
-            let request = Message { kind: Kind::Status, request: STATUS_REQUEST.id, body };
-            if let Ok(reply) = self.send_probe(addr, request, timeout).await {
-                running_queries = rpc::read_reply(&reply).unwrap_or_default();
-            }
+        if let Verdict::Lagging(..) = verdict
+            && let Ok(reply) = self.send_probe(addr, rpc::RunningQueries.message(), timeout).await
+        {
+            running_queries = rpc::RunningQueries::read_reply(&reply).unwrap_or_default();
         }
 
         let finished_at = self.uptime(R::Instant::now());
@@ -273,12 +269,11 @@ impl<R: Runtime> ClientCore<R> {
 
     /// Fetches a node's status, or returns the verdict on a node that provides none.
     async fn probe_status(&self, addr: &str, timeout: Duration) -> Result<Status, Verdict> {
-        let reply =
-            self.send_probe(addr, STATUS_REQUEST.message(Delivery::Direct), timeout).await?;
+        let reply = self.send_probe(addr, rpc::BareStatus.message(), timeout).await?;
         self.selector().on_response(addr, self.uptime(R::Instant::now()));
 
         // A node in eventual mode rejects this request, which also shows that it is alive.
-        let status: Status = versioned::read_reply(&reply).or(Err(Verdict::Serving))?;
+        let status = rpc::BareStatus::read_reply(&reply).or(Err(Verdict::Serving))?;
         self.selector().record_node_id(addr, status.id);
         // Only a success triggers a refresh. If this is the last node that the client can reach,
         // the probe is its only way to learn of the members that can serve.

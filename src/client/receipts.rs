@@ -5,8 +5,6 @@
 //!
 //! Only the node that accepted a write can report its final outcome. The client stores no receipts,
 //! so it tries the nodes in turn until one recognizes the receipt as its own.
-//!
-//! A [`ReceiptRequest`] has no message kind of its own, so it travels as `Kind::Admin`.
 
 use bytes::Bytes;
 
@@ -15,14 +13,15 @@ use super::{
     request::{ClientRequest, RouteTarget, any_node_at, normalize_addr},
 };
 use crate::{
-    command::{applier::Outcome, proposal::Proposal},
-    encoding::{codec, payload::Payload},
+    command::proposal::Proposal,
+    encoding::payload::Payload,
     error::Error,
     eventual::{
-        ReceiptBackend, ReceiptId, ReceiptOutcome, ReceiptRequest, RevocationNotice, Token,
+        AwaitOutcome, ListRevocations, ReceiptBackend, ReceiptId, ReceiptOutcome, RevocationNotice,
+        WriteWithReceipt,
     },
     runtime::{BoxFuture, Instant, Runtime},
-    transport::{ANY_CLUSTER_ID, Kind, Message, rpc},
+    transport::{ANY_CLUSTER_ID, Message, rpc::Rpc},
     types::ids::RequestId,
 };
 
@@ -35,7 +34,7 @@ impl<R: Runtime> ClientCore<R> {
         deadline: R::Instant,
     ) -> Result<(Bytes, ReceiptId), Error> {
         let decode = |reply: &Message| {
-            let (outcome, token, receipt): (Outcome, Token, ReceiptId) = rpc::read_reply(reply)?;
+            let (outcome, token, receipt) = WriteWithReceipt::read_reply(reply)?;
             Ok((outcome.into_response()?, token, receipt))
         };
 
@@ -43,9 +42,10 @@ impl<R: Runtime> ClientCore<R> {
             let sequence = self.reserve_sequence(deadline).await?;
             let body = || {
                 let proposal = Proposal::new(id, sequence.proposal_kind(), command);
-                codec::encode(&ReceiptRequest::Write(self.causal_clock().clone(), proposal)).into()
+                WriteWithReceipt { token: self.causal_clock().clone(), proposal }.body()
             };
-            let request = ClientRequest::new(Kind::Admin, id, RouteTarget::AnyNode, &body, &decode);
+            let kind = WriteWithReceipt::KIND;
+            let request = ClientRequest::new(kind, id, RouteTarget::AnyNode, &body, &decode);
 
             match self.call_with_retry(&request, deadline).await {
                 Err(Error::SessionExpired) => self.abandon_session(&sequence, deadline)?,
@@ -77,13 +77,10 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
     fn final_outcome(&self, receipt: ReceiptId) -> BoxFuture<'_, Result<ReceiptOutcome, Error>> {
         Box::pin(async move {
             self.require_eventual_mode("a receipt")?;
-            let body = || codec::encode(&ReceiptRequest::AwaitOutcome(receipt)).into();
-            let decode = |reply: &Message| rpc::read_reply::<Option<ReceiptOutcome>>(reply);
-
             loop {
                 let work = async |id, deadline| {
                     let request =
-                        ClientRequest::new(Kind::Admin, id, RouteTarget::AnyNode, &body, &decode);
+                        ClientRequest::from_rpc(AwaitOutcome { receipt }, id, RouteTarget::AnyNode);
                     self.call_with_retry(&request, deadline).await
                 };
                 // `None` means that the write is still tentative, so poll again.
@@ -102,19 +99,13 @@ impl<R: Runtime> ReceiptBackend for ClientCore<R> {
         Box::pin(async move {
             self.require_eventual_mode("revoked_answers_of")?;
             let to = any_node_at(normalize_addr(addr.unwrap_or_default()));
-            let body = || codec::encode(&ReceiptRequest::ListRevocations { after }).into();
 
             loop {
                 let work = async |id, deadline| {
                     // `attempt` sends to `to` whatever the target is. `Nearest` only keeps this
                     // node from becoming the client's preferred node.
-                    let request = ClientRequest::new(
-                        Kind::Admin,
-                        id,
-                        RouteTarget::Nearest,
-                        &body,
-                        &rpc::read_reply::<Vec<_>>,
-                    );
+                    let list = ListRevocations { after };
+                    let request = ClientRequest::from_rpc(list, id, RouteTarget::Nearest);
                     // Notices are specific to one node, so do not fail over.
                     Ok(self
                         .attempt(&to, ANY_CLUSTER_ID, &request, R::Instant::now(), deadline)

@@ -5,10 +5,13 @@ use bytes::Bytes;
 
 use crate::{
     config::address,
-    encoding::codec,
     error::{Error, StartError, overloaded},
     error_code::ErrorCode,
-    transport::{Kind, Message, Peer, RpcError, rpc::AdminRequest},
+    status::{eventual::EventualStatus, strong::Status},
+    transport::{
+        Kind, Message, Peer, RpcError,
+        rpc::{self, Rpc},
+    },
     types::ids::RequestId,
 };
 
@@ -76,15 +79,38 @@ pub(super) struct ClientRequest<'a, T> {
     /// The request ID. A status request carries the protocol version here instead.
     pub(super) id: RequestId,
     pub(super) target: RouteTarget,
-    /// Builds the body. Called for each attempt.
-    pub(super) body: &'a (dyn Fn() -> Bytes + Send + Sync),
+    pub(super) body: Body<'a>,
     /// Decodes a response.
     pub(super) decode: &'a (dyn Fn(&Message) -> Result<T, Error> + Send + Sync),
     pub(super) timeout_policy: TimeoutPolicy,
 }
 
+pub(super) enum Body<'a> {
+    Fixed(Bytes),
+    PerAttempt(&'a (dyn Fn() -> Bytes + Send + Sync)),
+}
+
+/// Requests the status of the node that the next write would go to.
+pub(super) fn status_request() -> ClientRequest<'static, Status> {
+    ClientRequest::from_rpc(rpc::BareStatus, rpc::BareStatus::HEADER, RouteTarget::Leader)
+}
+
+/// Requests the status of a node in eventual mode.
+pub(super) fn eventual_status_request(
+    target: RouteTarget,
+) -> ClientRequest<'static, EventualStatus> {
+    ClientRequest::from_rpc(rpc::EventualStatus, rpc::EventualStatus::HEADER, target)
+}
+
 impl<'a, T> ClientRequest<'a, T> {
     /// Creates a request with [`TimeoutPolicy::Fixed`].
+    pub(super) fn from_rpc<Q: Rpc<Reply = T>>(rpc: Q, id: RequestId, target: RouteTarget) -> Self {
+        let body = Body::Fixed(rpc.body());
+        let decode = &Q::read_reply;
+        Self { kind: Q::KIND, id, target, body, decode, timeout_policy: TimeoutPolicy::Fixed }
+    }
+
+    /// Like [`from_rpc`](Self::from_rpc), for a `body` that is built for each attempt.
     pub(super) fn new(
         kind: Kind,
         id: RequestId,
@@ -92,6 +118,7 @@ impl<'a, T> ClientRequest<'a, T> {
         body: &'a (dyn Fn() -> Bytes + Send + Sync),
         decode: &'a (dyn Fn(&Message) -> Result<T, Error> + Send + Sync),
     ) -> Self {
+        let body = Body::PerAttempt(body);
         Self { kind, id, target, body, decode, timeout_policy: TimeoutPolicy::Fixed }
     }
 
@@ -101,13 +128,14 @@ impl<'a, T> ClientRequest<'a, T> {
 
     /// Builds the message for the next attempt.
     pub(super) fn message(&self, delivery: Delivery) -> Message {
-        let (kind, body) = match (delivery, (self.body)()) {
-            (Delivery::Forwarded, proposal) => {
-                (Kind::Admin, codec::encode(&AdminRequest::Forward { proposal }).into())
-            }
-            (Delivery::Direct, body) => (self.kind, body),
+        let body = match &self.body {
+            Body::Fixed(body) => body.clone(),
+            Body::PerAttempt(build) => build(),
         };
-        Message { kind, request: self.id, body }
+        match delivery {
+            Delivery::Direct => Message { kind: self.kind, request: self.id, body },
+            Delivery::Forwarded => rpc::Forward { proposal: body }.with_header(self.id),
+        }
     }
 }
 

@@ -8,16 +8,13 @@
 //! watch cannot get stuck on a partitioned node. [`WATCHES_MAX`] keeps pending polls from starving
 //! other requests.
 
-use bytes::Bytes;
-use serde::de::DeserializeOwned;
-
 use super::{
     backend::ClientCore,
     request::{AttemptFailure, ClientRequest, RouteTarget, TimeoutPolicy, any_node_at},
 };
 use crate::{
     config::mode::Mode,
-    encoding::{codec, payload::Payload},
+    encoding::payload::Payload,
     error::{Error, overloaded},
     error_code::ErrorCode,
     executor::require_runtime,
@@ -28,8 +25,8 @@ use crate::{
     runtime::{Instant, Runtime},
     status::watch::{AppliedCommand, WatchCursor, WatchEvent},
     transport::{
-        ANY_CLUSTER_ID, Kind, LONG_POLLS_MAX, Message,
-        rpc::{self, StatusRequest},
+        ANY_CLUSTER_ID, LONG_POLLS_MAX, Message,
+        rpc::{self, Rpc},
     },
     types::ids::random_request_id,
 };
@@ -52,7 +49,9 @@ impl<R: Runtime> ClientCore<R> {
         require_runtime::<R>()?;
         self.require_strong_mode()?;
         let query = self.encode_query(query, R::Instant::now() + self.config.deadline).await?;
-        self.long_poll("watch", StatusRequest::Watch { query, seen: cursor }).await
+        // A position is valid only in the cluster that issued it. Without one, any cluster will do.
+        let cluster_id = if cursor.is_some() { self.current_cluster_id() } else { ANY_CLUSTER_ID };
+        self.long_poll("watch", rpc::Watch { query, seen: cursor }, cluster_id).await
     }
 
     /// Waits for the commands applied after position `from`.
@@ -63,7 +62,8 @@ impl<R: Runtime> ClientCore<R> {
         self.await_discovery(R::Instant::now() + self.config.deadline).await?;
 
         loop {
-            let result = self.long_poll("changes", StatusRequest::Changes { from }).await;
+            let cluster_id = self.current_cluster_id();
+            let result = self.long_poll("changes", rpc::Changes { from }, cluster_id).await;
             // Here, `NotYet` means that the node does not retain the changes at this position.
             let Err(Error::NotYet(gap_message)) = result else { return result };
             // `None` means that another node retains this position, but has no new changes yet.
@@ -82,11 +82,8 @@ impl<R: Runtime> ClientCore<R> {
         gap_message: String,
         from: u64,
     ) -> Result<Option<Vec<AppliedCommand>>, Error> {
-        let poll = Bytes::from(codec::encode(&StatusRequest::Changes { from }));
         let id = random_request_id::<R>();
-        let body = &|| poll.clone();
-        let request =
-            ClientRequest::new(Kind::Status, id, RouteTarget::Nearest, body, &rpc::read_reply);
+        let request = ClientRequest::from_rpc(rpc::Changes { from }, id, RouteTarget::Nearest);
 
         let cluster_id = self.current_cluster_id();
         let addrs = self.addrs_by_health();
@@ -108,13 +105,9 @@ impl<R: Runtime> ClientCore<R> {
         // An unreachable address may be retired, or hidden behind a load balancer. Only a node knows
         // the members, so have it query them.
         if !unreachable.is_empty() {
-            let poll = Bytes::from(codec::encode(&StatusRequest::ChangesFromPeers { from }));
-            let request = ClientRequest {
-                body: &|| poll.clone(),
-                target: RouteTarget::Leader,
-                timeout_policy: TimeoutPolicy::LongPoll,
-                ..request
-            };
+            let poll = rpc::ChangesFromPeers { from };
+            let request = ClientRequest::from_rpc(poll, id, RouteTarget::Leader)
+                .with_timeout(TimeoutPolicy::LongPoll);
             match self.call_with_retry(&request, R::Instant::now() + self.config.deadline).await {
                 // An older build cannot do that, so assume that each address is a member.
                 Err(error) if error.code() == ErrorCode::OlderBuild => {}
@@ -129,16 +122,15 @@ impl<R: Runtime> ClientCore<R> {
         if self.config.mode == Mode::Eventual { Err(watch_unsupported()) } else { Ok(()) }
     }
 
-    /// Repeats a long poll until it returns an event or an error.
-    async fn long_poll<T: DeserializeOwned>(
+    /// Repeats a long poll until it returns an event or an error. Fails if the client has moved to
+    /// another cluster than `cluster_id`.
+    async fn long_poll<T, Q: Rpc<Reply = Option<T>>>(
         &self,
         op: &'static str,
-        poll: StatusRequest,
+        poll: Q,
+        cluster_id: u64,
     ) -> Result<T, Error> {
-        // A position is valid only in the cluster that issued it. Without one, any cluster will do.
-        let has_position = !matches!(poll, StatusRequest::Watch { seen: None, .. });
-        let cluster_id = if has_position { self.current_cluster_id() } else { ANY_CLUSTER_ID };
-        let poll = Bytes::from(codec::encode(&poll));
+        let poll = poll.body();
         let _permit = self.watch_limit.try_acquire(1).ok_or_else(|| {
             overloaded(
                 "client",
@@ -151,13 +143,12 @@ impl<R: Runtime> ClientCore<R> {
                 let deadline = R::Instant::now() + LONG_POLL_DEADLINE_FACTOR * self.config.deadline;
                 let body = &|| poll.clone();
                 // Wrap `NotYet` in `Ok`, so that it reaches the caller instead of being retried.
-                let decode = &|reply: &Message| match rpc::read_reply::<Option<T>>(reply) {
+                let decode = &|reply: &Message| match Q::read_reply(reply) {
                     Err(Error::NotYet(reason)) => Ok(Err(Error::NotYet(reason))),
                     result => result.map(Ok),
                 };
-                let request =
-                    ClientRequest::new(Kind::Status, id, RouteTarget::Leader, body, decode)
-                        .with_timeout(TimeoutPolicy::LongPoll);
+                let request = ClientRequest::new(Q::KIND, id, RouteTarget::Leader, body, decode)
+                    .with_timeout(TimeoutPolicy::LongPoll);
                 self.call_with_retry(&request, deadline).await?
             };
 

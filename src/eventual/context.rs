@@ -27,7 +27,7 @@ use crate::{
         sync::{Mutex, MutexGuard},
     },
     storage::Identity,
-    transport::{ANY_CLUSTER_ID, Lane, Message, Peer, Transport},
+    transport::{ANY_CLUSTER_ID, Lane, Message, Peer, Transport, rpc::Rpc},
 };
 
 /// The configuration, network, membership view and stop state that all components share.
@@ -161,6 +161,16 @@ impl<R: Runtime> EventualContext<R> {
         }
     }
 
+    /// Like [`call_peer`](Self::call_peer), but decodes the reply. The inner error is the peer's.
+    pub(super) async fn call<Q: Rpc>(
+        &self,
+        peer: &Peer,
+        request: Q,
+        timeout: Duration,
+    ) -> Result<Result<Q::Reply, Error>, Error> {
+        Ok(Q::read_reply(&self.call_peer(peer, request.message(), timeout).await?))
+    }
+
     /// Sends an RPC to a peer. Transport errors become `Unavailable`, because the usual `NotLeader`
     /// makes no sense in this mode.
     pub(super) async fn call_peer(
@@ -169,8 +179,7 @@ impl<R: Runtime> EventualContext<R> {
         request: Message,
         timeout: Duration,
     ) -> Result<Message, Error> {
-        // `call_explained` is an RPC whose failure carries an error code. Any cluster ID will do,
-        // because the peer handshake checks it. `Lane::Log` is the replication connection.
+        // Any cluster ID will do, because the peer handshake checks it.
         let reply =
             self.transport.call_explained(ANY_CLUSTER_ID, peer, Lane::Log, request, timeout).await;
         reply.map_err(|error| Error::from_coded(Error::Unavailable, error.to_coded_error()))

@@ -111,7 +111,9 @@ pub(crate) use self::{
     log::revocation_feed::RevocationNotice,
     requests::{
         dispatch::EventualService,
-        receipt::{ReceiptBackend, ReceiptOutcome, ReceiptRequest},
+        receipt::{
+            AwaitOutcome, ListRevocations, ReceiptBackend, ReceiptOutcome, WriteWithReceipt,
+        },
         session::CausalSessionBackend,
     },
     snapshots::backup::restore,

@@ -1,12 +1,13 @@
 //! Plain data types that describe a node: its status, health, diagnostic report and request traces.
 //!
 //! Both modes produce them, and clients, the admin page and the diagnosis rules consume them. The
-//! messages of watches and change feeds are defined here too.
+//! messages of watches, change feeds and skips are defined here too.
 
 pub(crate) mod cause;
 pub(crate) mod eventual;
 pub(crate) mod health;
 pub(crate) mod report;
+pub(crate) mod skip;
 pub(crate) mod strong;
 pub(crate) mod trace;
 pub(crate) mod watch;

@@ -14,12 +14,8 @@ use super::{
     read_index::confirmation::Confirmation,
 };
 use crate::{
-    error::Error,
-    fuzz::MessageFuzzer,
-    runtime::TokioRuntime,
-    storage::Record,
-    transfer::{backup::BackupChunk, snapshot_sender::SnapshotReply},
-    types::ids::LogId,
+    error::Error, fuzz::MessageFuzzer, runtime::TokioRuntime, storage::Record,
+    transfer::snapshot_sender::SnapshotReply, transport::rpc::BackupChunk, types::ids::LogId,
 };
 
 type FuzzTypeConfig = types::TypeConfig<TokioRuntime>;

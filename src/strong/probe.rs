@@ -11,14 +11,11 @@ use super::{
     split_brain::guard::SplitBrainGuard,
 };
 use crate::{
-    compat::protocol_version,
-    encoding::codec,
     error::Error,
     runtime::Runtime,
     transport::{
-        Kind, Lane, Message, Peer, Transport, cluster_ids_compatible,
-        rpc::{NodeInfo, ProbeRequest},
-        versioned,
+        Lane, Peer, Transport, cluster_ids_compatible,
+        rpc::{self, NodeInfo, ProbeRequest, Rpc},
     },
 };
 
@@ -44,7 +41,7 @@ impl<R: Runtime> Prober<R> {
 
     /// Asks a node to describe itself.
     pub(super) async fn probe_node(&self, node_id: u64, addr: &str) -> Result<NodeInfo, Error> {
-        self.send_probe(node_id, addr, Vec::new()).await
+        self.send_probe(node_id, addr, rpc::Probe(None)).await
     }
 
     /// Probes a node, sending this node's ID and `peers` list. A non-zero `cluster_id` asks it to
@@ -55,7 +52,7 @@ impl<R: Runtime> Prober<R> {
         addr: &str,
         cluster_id: u64,
     ) -> Result<NodeInfo, Error> {
-        self.send_probe(node_id, addr, codec::encode(&self.probe_request(cluster_id))).await
+        self.send_probe(node_id, addr, rpc::Probe(Some(self.probe_request(cluster_id)))).await
     }
 
     /// Builds the body of a probe that identifies this node. `cluster_id` is 0 except in a request
@@ -76,22 +73,15 @@ impl<R: Runtime> Prober<R> {
         &self,
         node_id: u64,
         addr: &str,
-        body: Vec<u8>,
+        request: rpc::Probe,
     ) -> Result<NodeInfo, Error> {
         let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
-        let request = Message {
-            kind: Kind::Probe,
-            // A probe has no request ID, so this field carries our protocol version instead.
-            request: protocol_version::REQUEST_HEADER,
-            body: body.into(),
-        };
         let timeout = self.ctx.config.append_timeout;
         // The highest commit index that this node has seen, which may be beyond the end of its log.
         let committed = self.ctx.log_indexes().committed.max(self.ctx.stats.lag.commit_index());
         let sent_us = self.ctx.stats.now_us();
-        let reply = self.ctx.transport.call(&peer, Lane::Control, request, timeout).await;
-        let probe: NodeInfo =
-            versioned::read_reply(&reply.map_err(|e| Error::Unavailable(e.to_string()))?)?;
+        let reply = request.call(&*self.ctx.transport, &peer, Lane::Control, timeout).await;
+        let probe = reply.map_err(|e| Error::Unavailable(e.to_string()))??;
         if let Some(wall_ms) = probe.wall_time_ms {
             self.ctx.clock.record_sample(node_id, wall_ms, sent_us, self.ctx.stats.now_us());
         }

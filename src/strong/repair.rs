@@ -34,23 +34,20 @@ use super::{
         peer_fetch::SnapshotFetcher,
         types::{decode_membership, membership_in_payload},
     },
-    shared::decode::decode,
 };
 use crate::{
-    encoding::codec,
     error::{Corruption, Error, StartError},
     error_code::{CodedError, ErrorCode},
     machine::table::{Checkpointer, TABLES_FILE},
     runtime::{BoxFuture, Instant, Runtime, sync::Mutex},
-    status::strong::{Member, Status},
+    status::strong::Member,
     storage::{
         ClusterMeta, CorruptRange, Disk, InspectedSnapshot, Record, RepairError, SnapshotStore,
         WalRepair,
     },
     transport::{
         Caller, HandshakeInfo, Kind, Lane, Message, Peer, RequiredAccess, Service,
-        rpc::{self, ProbeRequest, StatusRequest},
-        versioned,
+        rpc::{self, ProbeRequest, Rpc, StatusRequest, decode_request},
     },
     types::ids::LogId,
 };
@@ -334,16 +331,11 @@ impl Repair {
     ) -> Result<Vec<u8>, PeerRepairError> {
         let SnapshotFetcher { transport, config, .. } = &self.fetcher;
         let cluster = self.cluster_meta.cluster_id();
-        // This travels as `Kind::Status`, because older builds close the connection on an unknown
-        // kind. No client request is involved, so the request ID (`request`) is 0.
-        let body = codec::encode(&StatusRequest::Entries { cluster, range }).into();
-        let request = Message { kind: Kind::Status, request: 0, body };
-        // `call_explained` returns an error code on failure, and sends only to a node of `cluster`.
-        let call =
-            transport.call_explained(cluster, peer, Lane::Client, request, config.request_timeout);
-        let reply =
-            call.await.map_err(|error| PeerRepairError::Unavailable(error.reason().text))?;
-        let entries: RawEntries = rpc::read_reply(&reply)
+        let request = rpc::Entries { cluster, range };
+        let entries = request
+            .call_within(&**transport, cluster, peer, Lane::Client, config.request_timeout)
+            .await
+            .map_err(|error| PeerRepairError::Unavailable(error.reason().text))?
             .map_err(|error| PeerRepairError::Unavailable(error.to_coded().text))?;
         let records: Vec<_> =
             entries.into_iter().map(|(id, payload)| Record { id, payload }).collect();
@@ -439,7 +431,8 @@ impl<R: Runtime> RepairService<R> {
 impl<R: Runtime> Service for RepairService<R> {
     fn serve(&self, request: Message, _remaining: Duration) -> BoxFuture<'static, Message> {
         let Message { kind, request: id, body } = request;
-        if let (Kind::Status, Ok(StatusRequest::Entries { cluster, range })) = (kind, decode(&body))
+        if let (Kind::Status, Ok(StatusRequest::Entries { cluster, range })) =
+            (kind, decode_request(&body))
         {
             let log = self.log.clone();
             let local_cluster = self.handshake.cluster;
@@ -448,19 +441,20 @@ impl<R: Runtime> Service for RepairService<R> {
                     .map_or(Ok(Vec::new()), |log| log.lock().entries(range, ENTRIES_BYTES_MAX))
             };
             return Box::pin(async move {
-                rpc::reply(id, &read_entries_for_peer::<R>(local_cluster, cluster, read).await)
+                let entries = read_entries_for_peer::<R>(local_cluster, cluster, read).await;
+                rpc::Entries::reply(id, &entries)
             });
         }
         // A member is announcing its address. The address need not be verified, because all data
         // that is fetched from it is.
         if let (Kind::Probe, Ok(ProbeRequest { node_id: node, addr: Some(addr), .. })) =
-            (kind, decode(&body))
+            (kind, decode_request(&body))
         {
             self.member_addrs.lock().insert((node, addr));
         }
         let stopped = Error::from_coded(Error::Stopped, self.reason.clone());
         Box::pin(ready(match kind {
-            Kind::Status | Kind::Probe => versioned::reply::<Status>(id, &Err(stopped)),
+            Kind::Status | Kind::Probe => rpc::Status::reply(id, &Err(stopped)),
             _ => rpc::reply::<()>(id, &Err(stopped)),
         }))
     }

@@ -23,10 +23,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    encoding::{
-        codec,
-        payload::{Encoding, downgrade::DowngradedCommand},
-    },
+    encoding::payload::{Encoding, downgrade::DowngradedCommand},
     error::Error,
     error_code::ErrorCode,
     runtime::{Instant, Runtime, sync::Mutex},
@@ -34,8 +31,8 @@ use crate::{
     strong::context::NodeContext,
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
-        Kind, Lane, Message, Peer, Transport,
-        rpc::{self, AdminRequest, NodeInfo, StatusRequest},
+        Lane, Peer,
+        rpc::{self, NodeInfo, Rpc},
     },
 };
 
@@ -94,17 +91,9 @@ impl<R: Runtime> SchemaChecker<R> {
 
     async fn fetch_schema(&self, node_id: u64, addr: &str) -> Result<Vec<u8>, Error> {
         let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
-        let request = Message {
-            kind: Kind::Status,
-            request: 0,
-            body: codec::encode(&StatusRequest::Schemas).into(),
-        };
-        let reply = self
-            .ctx
-            .transport
-            .call(&peer, Lane::Client, request, self.ctx.config.append_timeout)
-            .await;
-        rpc::read_reply(&reply.map_err(|error| Error::Unavailable(error.to_string()))?)
+        let timeout = self.ctx.config.append_timeout;
+        let reply = rpc::Schemas.call(&*self.ctx.transport, &peer, Lane::Client, timeout).await;
+        reply.map_err(|error| Error::Unavailable(error.to_string()))?
     }
 
     /// Drops the schemas of nodes that are no longer members.
@@ -311,9 +300,7 @@ impl<R: Runtime> SchemaChecker<R> {
         let member = self.ctx.membership().get_node(&node).cloned();
         let member = member
             .ok_or_else(|| Error::Unavailable(format!("node {node} is no longer a member")))?;
-        let body = Bytes::from(codec::encode(&AdminRequest::Reencode { command, local: true }));
-        // No client request is involved, so the request ID is 0.
-        let request = Message { kind: Kind::Admin, request: 0, body };
+        let request = rpc::Reencode { command, local: true };
         let rpc_deadline = deadline.min(R::Instant::now() + self.ctx.config.append_timeout);
         match self.ctx.call_member(node, &member, request, rpc_deadline).await {
             Err(Error::Unknown(reason)) => Err(Error::Unavailable(reason)),

@@ -12,7 +12,6 @@
 use std::{collections::BTreeMap, io, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::chunk_size::{ChunkSize, NEARBY_CHUNK_BYTES};
@@ -22,14 +21,8 @@ use crate::{
     error_code::CodedError,
     runtime::{BoxFuture, Instant, Runtime},
     storage::{Backup, SnapshotReader, backup::BackupWriter},
+    transport::rpc::BackupChunk,
 };
-
-/// A chunk of a backup, with the backup's metadata.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct BackupChunk {
-    pub(crate) meta: Backup,
-    pub(crate) bytes: Bytes,
-}
 
 /// The delivery time that chunks are sized for. A peer that repairs its snapshot waits only for
 /// `Config::request_timeout`.

@@ -17,17 +17,14 @@ use futures_util::future::join_all;
 use crate::{
     command::state_hash::StateHash,
     compat::legacy_messages::DIVERGED,
-    encoding::{
-        codec,
-        payload::field_hashes::{differing_field, in_field},
-    },
+    encoding::payload::field_hashes::{differing_field, in_field},
     error::{Error, StartError},
     error_code::{CodedError, ErrorCode},
     runtime::Runtime,
     storage::{Disk, divergence_marker::DivergenceMarker},
     transport::{
-        Kind, Lane, Message, Peer, Transport,
-        rpc::{self, StatusRequest},
+        Lane, Peer, Transport,
+        rpc::{self, Rpc},
     },
 };
 
@@ -100,10 +97,8 @@ pub(crate) async fn fetch_state_hash(
     index: u64,
 ) -> Result<Option<StateHash>, Error> {
     let peer = Peer { addr: addr.to_owned(), node: Some(node), disk: None };
-    let body = codec::encode(&StatusRequest::StateHash { index }).into();
-    let request = Message { kind: Kind::Status, request: 0, body };
-    let reply = transport.call(&peer, Lane::Client, request, TIMEOUT).await;
-    rpc::read_reply(&reply.map_err(|error| Error::Unavailable(error.to_string()))?)
+    let reply = rpc::StateHash { index }.call(transport, &peer, Lane::Client, TIMEOUT).await;
+    reply.map_err(|error| Error::Unavailable(error.to_string()))?
 }
 
 /// Returns each peer that responds, with its hash at `index` if it has one.

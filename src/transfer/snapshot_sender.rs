@@ -29,7 +29,7 @@ use crate::{
     storage::{SnapshotFile, SnapshotReader},
     transport::{
         CallError, Kind, Lane, Message, Peer, Transport,
-        rpc::{self, SnapshotChunk},
+        rpc::{self, Rpc, SnapshotChunk},
     },
     why::warnings::{WarningKind, Warnings},
 };
@@ -298,7 +298,7 @@ impl<'a, R: Runtime> SnapshotTransfer<'a, R> {
 
     /// Checks that the peer is reachable. Uses the control lane, so as not to queue behind a chunk.
     async fn probe(&self) -> Result<(), CallError> {
-        let probe = Message { kind: Kind::Probe, request: 0, body: Bytes::new() };
+        let probe = rpc::Probe(None).with_header(0);
         self.transport
             .call(self.peer, Lane::Control, probe, self.config.append_timeout)
             .await

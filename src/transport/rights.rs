@@ -28,14 +28,19 @@ pub enum RequiredAccess {
 }
 
 impl RequiredAccess {
+    pub(crate) const READ: Self = Self::Client(Rights::Read);
+    pub(crate) const WRITE: Self = Self::Client(Rights::Write);
+    pub(crate) const ADMIN: Self = Self::Client(Rights::Administer);
+    pub(crate) const MEMBER: Self = Self::Member;
+
     /// Returns the default requirement for a message kind. A request's body may require more.
     pub fn of(kind: Kind) -> Self {
         match kind {
             Kind::Read | Kind::ReadLocal | Kind::ReadStable | Kind::ReadAfter | Kind::Status => {
-                Self::Client(Rights::Read)
+                Self::READ
             }
-            Kind::Propose | Kind::ProposeAfter => Self::Client(Rights::Write),
-            Kind::Admin => Self::Client(Rights::Administer),
+            Kind::Propose | Kind::ProposeAfter => Self::WRITE,
+            Kind::Admin => Self::ADMIN,
             Kind::Append
             | Kind::Vote
             | Kind::PreVote

@@ -1,16 +1,18 @@
-//! RPC request and response types, and helpers to encode them.
+//! The table of RPCs, the types that they carry, and helpers for replies.
+//!
+//! Older builds close the connection on an unknown [`Kind`], so most RPCs travel as `Status` or
+//! `Admin`. Each is a row of [`StatusRequest`] or [`AdminRequest`], and implements [`Rpc`]. A row's
+//! access applies in strong mode; eventual mode requires the [default](RequiredAccess::of) for the
+//! kind. The data path has kinds of its own:
 //!
 //! | kind | body | reply |
 //! |---|---|---|
 //! | `Propose` | the bytes of a `Proposal` | `Result<Outcome, Error>` |
-//! | `Read`, `ReadLocal` | an encoded query | `Result<RawBytes, Error>`, the query result |
+//! | `Read`, `ReadLocal` | an encoded query | `Result<Bytes, Error>`, the query result |
 //! | `ReadIndex` | nothing | `Result<LogId, Error>`, the entry that a read has to wait for |
-//! | `Probe` | nothing, or a [`ProbeRequest`] | `Result<NodeInfo, Error>` |
-//! | `Status` | nothing, or a [`StatusRequest`] | `Result<_, Error>`, depending on the variant |
-//! | `ReadStable` | an encoded query | `Result<RawBytes, Error>`, the query result |
+//! | `ReadStable` | an encoded query | `Result<Bytes, Error>`, the query result |
 //! | `ProposeAfter` | a `Token` and a `Proposal` | `Result<(Outcome, Token), Error>` |
-//! | `ReadAfter` | a `Token` and an encoded query | `Result<(RawBytes, Token), Error>` |
-//! | `Admin` | [`AdminRequest`] | `Result<(), Error>`, unless the variant specifies a response |
+//! | `ReadAfter` | a `Token` and an encoded query | `Result<(Bytes, Token), Error>` |
 //! | `Snapshot` | [`SnapshotChunk`] | `Result<SnapshotReply, Error>` |
 //! | `Sync` | an eventual-mode sync request | `Result<_, Error>`, the peer's sync state |
 //! | `Append`, `Vote`, `PreVote`, `Transfer` | Raft RPCs | `Result<_, Error>` |
@@ -19,7 +21,9 @@
 //!
 //! `ReadStable`, `ProposeAfter`, `ReadAfter` and `Sync` belong to eventual mode.
 //!
-//! These types are encoded by position, so fields and variants must keep their order.
+//! These types are encoded by position, so fields, variants and rows must keep their order.
+
+mod call;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,24 +34,171 @@ use std::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::{CallError, Kind, Message, Transport, rpc, versioned, wire::FRAME_BYTES_MAX};
+pub(crate) use self::call::{Format, Rpc, rpc_table};
+use super::{CallError, Kind, Message, RequiredAccess, Transport, wire::FRAME_BYTES_MAX};
 use crate::{
-    command::applier::Outcome,
+    command::{applier::Outcome, state_hash},
+    compat::protocol_version::REQUEST_HEADER,
     config::mode::Mode,
     encoding::{
-        codec,
-        payload::{self, Encoding},
+        codec::{self, CodecError},
+        payload::{downgrade::DowngradedCommand, observed_schema},
     },
     error::Error,
     error_code::ErrorCode,
     status::{
-        strong::{Member, Status},
-        watch::WatchCursor,
+        eventual, report,
+        skip::Stance,
+        strong::{self, Member},
+        trace,
+        watch::{self, AppliedCommand, WatchCursor, WatchEvent},
     },
-    storage::{Peers, PreviousCluster, skip_files::CommandId},
+    storage::{self, Peers, PreviousCluster, skip_files::CommandId},
     test_hooks::injected_bugs::{Bug, bug_injected},
-    types::ids::LogId,
+    types::ids::{LogId, RequestId},
+    why::Why,
 };
+
+rpc_table! {
+    /// The body of a [`Kind::Status`] request. The first two rows encode like the [`Mode`] values,
+    /// which are all that the oldest builds understand.
+    enum StatusRequest in Kind::Status;
+
+    /// Returns the node's status in strong mode.
+    Status -> strong::Status, READ, VERSIONED, REQUEST_HEADER;
+    /// Returns the node's status in eventual mode.
+    EventualStatus -> eventual::EventualStatus, READ, VERSIONED, REQUEST_HEADER;
+    /// Lets the receiver record that `node` can reach it.
+    Ping { node: u64 } -> (), MEMBER, PLAIN, REQUEST_HEADER;
+    /// Returns the node's diagnostic report.
+    Report -> report::Report, READ, NAMED, REQUEST_HEADER;
+    /// Returns the cluster diagnosis, built from all members' reports.
+    Diagnose -> Why, READ, NAMED, REQUEST_HEADER;
+    /// Returns the node's timings for a request, or for the request's log entry if given.
+    Trace { request_id: RequestId, entry: Option<LogId> }
+        -> Option<trace::NodeTrace>, READ, NAMED, REQUEST_HEADER;
+    /// Returns all members' timings for a request.
+    TraceAll { request_id: RequestId } -> trace::Trace, READ, NAMED, REQUEST_HEADER;
+    /// Long-polls for a query result that differs from `seen`. Returns `None` on timeout.
+    Watch { query: Bytes, seen: Option<WatchCursor> } -> Option<WatchEvent>, READ, PLAIN, 0;
+    /// Runs a query with staleness bounded by `age`.
+    ReadWithin { query: Bytes, age: Duration } -> Bytes, READ, PLAIN, 0;
+    /// Long-polls for the commands applied after position `from`.
+    Changes { from: u64 } -> Option<Vec<AppliedCommand>>, READ, PLAIN, 0;
+    /// Returns the fields and variants of the state's types.
+    SchemaSummary -> observed_schema::SchemaSummary, MEMBER, PLAIN, 0;
+    /// Returns the latest commands up to position `upto`, if the node retains any, to refill a
+    /// member's change feed.
+    ChangeBackfill { upto: u64 } -> Option<watch::ChangeBackfill>, MEMBER, PLAIN, 0;
+    /// Notifies a force-recovered cluster that the original, `cluster`, still has a leader with a
+    /// quorum. `member` and `disk` identify the recovered node as the sender knows it.
+    ///
+    /// The receiver starts rejecting writes if its own cluster was recovered from `cluster`, or is
+    /// another cluster that contains that node. Returns `true` in that case.
+    SplitBrain { cluster: u64, member: u64, disk: u64 } -> bool, MEMBER, PLAIN, REQUEST_HEADER;
+    /// Like `Changes`, but fetches from the other members for a client that cannot reach them.
+    ChangesFromPeers { from: u64 } -> Option<Vec<AppliedCommand>>, READ, PLAIN, 0;
+    /// Returns the node's encoded schema history.
+    Schemas -> Vec<u8>, MEMBER, PLAIN, 0;
+    /// Runs a local query. Returns the result and a staleness bound.
+    ReadWithAge { query: Bytes } -> (Bytes, Option<Duration>), READ, PLAIN, 0;
+    /// Returns consecutive log entries, to repair a member's corrupt log.
+    Entries { cluster: u64, range: Range<u64> } -> Vec<(LogId, Bytes)>, MEMBER, PLAIN, 0;
+    /// Reports that `node` is replaying its log at startup.
+    Replaying { node: u64, entries_left: u64 } -> (), MEMBER, PLAIN, REQUEST_HEADER;
+    /// Returns the node's state hash at `index`. Builds before protocol version 13 reject this.
+    StateHash { index: u64 } -> Option<state_hash::StateHash>, MEMBER, PLAIN, 0;
+    /// Asks whether `command` may be skipped, and lists the members that the sender knows. Returns
+    /// the receiver's disk ID and its stance, such as whether it has already applied the command.
+    Skip { command: CommandId, members: Members } -> (u64, Stance), MEMBER, PLAIN, 0;
+    /// Returns the IDs of the queries that the node is running.
+    RunningQueries -> Vec<RequestId>, READ, PLAIN, REQUEST_HEADER;
+    /// Asks the receiver to call the sender, `node`. Returns whether that call succeeded.
+    CallBack { node: u64 } -> bool, MEMBER, PLAIN, 0;
+    /// Returns whether a quorum can call the receiver back.
+    HasTwoWayQuorum -> bool, MEMBER, PLAIN, 0;
+}
+
+rpc_table! {
+    /// The body of a [`Kind::Admin`] request, addressed to the leader or to a specific node.
+    enum AdminRequest in Kind::Admin;
+
+    /// Adds a voter, or promotes a learner.
+    Add { node: u64, addr: String } -> (), ADMIN, PLAIN, 0;
+    /// Removes a member.
+    Remove { node: u64 } -> (), ADMIN, PLAIN, 0;
+    /// Replaces the member `lost` with a new node.
+    Replace { lost: u64, node: u64, addr: String } -> (), ADMIN, PLAIN, 0;
+    /// Transfers leadership to a voter.
+    TransferLeadership { to: u64 } -> (), ADMIN, PLAIN, 0;
+    /// Fetches the chunk of a backup at byte `offset`. The caller chooses the download's `id`.
+    Backup { id: u128, offset: u64 } -> BackupChunk, ADMIN, PLAIN, 0;
+    /// Decodes and re-encodes a command on the member with the oldest application version, or on
+    /// the receiver if `local` is set.
+    Reencode { command: Bytes, local: bool } -> DowngradedCommand, WRITE, PLAIN, 0;
+    /// Takes a snapshot on the receiver.
+    Snapshot -> (), ADMIN, PLAIN, 0;
+    /// Like `Backup`, for a member that cannot decode `entry` and needs a snapshot that covers it.
+    /// Does not require a leader.
+    FetchSnapshot { id: u128, offset: u64, entry: LogId } -> BackupChunk, MEMBER, PLAIN, 0;
+    /// Force-removes permanently lost members. Eventual mode only.
+    Recover { lost: BTreeSet<u64> } -> (), ADMIN, PLAIN, 0;
+    /// Forwards a proposal one hop, for a client that cannot reach the leader.
+    Forward { proposal: Bytes } -> Outcome, WRITE, PLAIN, 0;
+    /// Adds a learner.
+    AddLearner { node: u64, addr: String } -> (), ADMIN, PLAIN, 0;
+    /// Executes `op` only if the membership matches `members`.
+    IfMembers { members: BTreeSet<u64>, op: Box<AdminRequest> } -> (), ADMIN, PLAIN, 0;
+    /// Appends proposals atomically and in order, as one log entry. A follower forwards them to the
+    /// leader unless `forwarded` is set.
+    ProposeBatch { proposals: Vec<Bytes>, forwarded: bool } -> BatchOutcomes, WRITE, PLAIN, 0;
+    /// Like `Add`, but sent by the node itself, so a permanent learner keeps its role.
+    Join { node: u64, addr: String } -> (), ADMIN, PLAIN, 0;
+}
+
+/// Any row of [`AdminRequest`] that returns `()`.
+#[derive(Clone)]
+pub(crate) struct AdminOp(pub(crate) AdminRequest);
+
+impl Rpc for AdminOp {
+    type Reply = ();
+    const KIND: Kind = Kind::Admin;
+    const FORMAT: Format<()> = Format::PLAIN;
+
+    fn body(self) -> Bytes {
+        codec::encode(&self.0).into()
+    }
+}
+
+/// Like [`Status`], but with an empty body.
+#[derive(Clone)]
+pub(crate) struct BareStatus;
+
+impl Rpc for BareStatus {
+    type Reply = strong::Status;
+    const KIND: Kind = Kind::Status;
+    const HEADER: u128 = REQUEST_HEADER;
+    const FORMAT: Format<strong::Status> = Format::VERSIONED;
+
+    fn body(self) -> Bytes {
+        Bytes::new()
+    }
+}
+
+/// Asks a node in strong mode to describe itself.
+#[derive(Clone)]
+pub(crate) struct Probe(pub(crate) Option<ProbeRequest>);
+
+impl Rpc for Probe {
+    type Reply = NodeInfo;
+    const KIND: Kind = Kind::Probe;
+    const HEADER: u128 = REQUEST_HEADER;
+    const FORMAT: Format<NodeInfo> = Format::VERSIONED;
+
+    fn body(self) -> Bytes {
+        self.0.map_or_else(Bytes::new, |request| codec::encode(&request).into())
+    }
+}
 
 /// A node's description of itself, returned in response to a probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,47 +283,14 @@ pub(crate) struct SnapshotChunk {
     pub(crate) bytes: Bytes,
 }
 
-/// The body of a [`Kind::Admin`] request, addressed to the leader or to a specific node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum AdminRequest {
-    /// Adds a voter, or promotes a learner.
-    Add { node: u64, addr: String },
-    /// Removes a member.
-    Remove { node: u64 },
-    /// Replaces the member `lost` with a new node.
-    Replace { lost: u64, node: u64, addr: String },
-    /// Transfers leadership to a voter.
-    TransferLeadership { to: u64 },
-    /// Fetches a [`BackupChunk`](crate::transfer::backup::BackupChunk). The caller chooses the
-    /// download's `id`.
-    Backup { id: u128, offset: u64 },
-    /// Decodes and re-encodes a command on the member with the oldest application version, or on
-    /// the receiver if `local` is set. Returns the downgraded command.
-    Reencode { command: Bytes, local: bool },
-    /// Takes a snapshot on the receiver.
-    Snapshot,
-    /// Like `Backup`, for a member that cannot decode `entry` and needs a snapshot that covers it.
-    /// Does not require a leader.
-    FetchSnapshot { id: u128, offset: u64, entry: LogId },
-    /// Force-removes permanently lost members. Eventual mode only.
-    Recover { lost: BTreeSet<u64> },
-    /// Forwards a proposal one hop, for a client that cannot reach the leader. The response is the
-    /// same as for `Propose`.
-    Forward { proposal: Bytes },
-    /// Adds a learner.
-    AddLearner { node: u64, addr: String },
-    /// Executes `op` only if the membership matches `members`. Older builds cannot decode this
-    /// variant, and therefore reject it.
-    IfMembers { members: BTreeSet<u64>, op: Box<AdminRequest> },
-    /// Appends proposals atomically and in order, as one log entry, and returns [`BatchOutcomes`].
-    /// A follower forwards them to the leader unless `forwarded` is set.
-    ProposeBatch { proposals: Vec<Bytes>, forwarded: bool },
-    /// Like `Add`, but sent by the node itself, so a permanent learner keeps its role. Older builds
-    /// cannot decode this variant.
-    Join { node: u64, addr: String },
+/// A chunk of a backup, with the backup's metadata.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct BackupChunk {
+    pub(crate) meta: storage::Backup,
+    pub(crate) bytes: Bytes,
 }
 
-/// The response to [`AdminRequest::ProposeBatch`]: the first outcome, then the rest. This way,
+/// The response to [`ProposeBatch`]: the first outcome, then the rest. This way,
 /// every response to a proposal starts with an outcome, which the audit log decodes.
 pub(crate) type BatchOutcomes = (Outcome, Vec<Outcome>);
 
@@ -229,71 +347,6 @@ impl AdminRequest {
     }
 }
 
-/// The body of a [`Kind::Status`] request. The first two variants encode like the [`Mode`] values,
-/// which are all that older builds understand.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum StatusRequest {
-    /// Returns the node's `Status`.
-    Status,
-    /// Returns the node's `EventualStatus`.
-    EventualStatus,
-    /// A ping from the given node. The receiver records the contact and returns `()`.
-    Ping(u64),
-    /// Returns the node's diagnostic `Report`, encoded with field names.
-    Report,
-    /// Returns the cluster diagnosis, built from all members' reports.
-    Diagnose,
-    /// Returns the node's `NodeTrace` for a request ID, or for the request's log entry if given.
-    Trace(u128, Option<LogId>),
-    /// Returns a request's `Trace` across all members.
-    TraceAll(u128),
-    /// Long-polls for a query result that differs from `seen`. Returns `Option<WatchEvent>`, with
-    /// `None` on timeout.
-    Watch { query: Bytes, seen: Option<WatchCursor> },
-    /// Runs a query with staleness bounded by `age`. Returns `RawBytes`.
-    ReadWithin { query: Bytes, age: Duration },
-    /// Returns the commands applied after position `from`, as `Option<Vec<AppliedCommand>>`.
-    Changes { from: u64 },
-    /// Returns the fields and variants of the state's types, as a `SchemaSummary`.
-    SchemaSummary,
-    /// Returns the latest commands up to position `upto`, to refill a member's change feed. The
-    /// response is `Option<ChangeBackfill>`, with `None` if the node retains none.
-    ChangeBackfill { upto: u64 },
-    /// Notifies a force-recovered cluster that the original, `cluster`, still has a leader with a
-    /// quorum. `member` and `disk` identify the recovered node as the sender knows it.
-    ///
-    /// The receiver starts rejecting writes if its own cluster was recovered from `cluster`, or is
-    /// another cluster that contains that node. Returns `true` in that case.
-    SplitBrain { cluster: u64, member: u64, disk: u64 },
-    /// Like `Changes`, but fetches from the other members for a client that cannot reach them.
-    ChangesFromPeers { from: u64 },
-    /// Returns the node's encoded schema history.
-    Schemas,
-    /// Runs a local query. Returns the result and a staleness bound, as
-    /// `(Bytes, Option<Duration>)`.
-    ReadWithAge { query: Bytes },
-    /// Returns consecutive log entries as `Vec<(LogId, RawBytes)>`, to repair a member's corrupt
-    /// log.
-    Entries { cluster: u64, range: Range<u64> },
-    /// Reports that `node` is replaying its log at startup. Returns `()`.
-    Replaying { node: u64, entries_left: u64 },
-    /// Returns the node's state hash at `index`, as `Option<StateHash>`. Builds before protocol
-    /// version 13 reject this request.
-    StateHash { index: u64 },
-    /// Asks whether `command` may be skipped, and lists the members that the sender knows. Returns
-    /// the receiver's disk ID and its `Stance`, such as whether it has already applied the command.
-    /// Older builds cannot decode this variant.
-    Skip { command: CommandId, members: Members },
-    /// Returns the request IDs of the queries that the node is running. Older builds cannot decode
-    /// this variant.
-    RunningQueries,
-    /// Asks the receiver to call the sender, `node`. Returns whether that call succeeded. Older
-    /// builds cannot decode this variant.
-    CallBack { node: u64 },
-    /// Returns whether a quorum can call the receiver back. Older builds cannot decode this variant.
-    HasTwoWayQuorum,
-}
-
 /// Members by node ID.
 pub(crate) type Members = BTreeMap<u64, Member>;
 
@@ -326,38 +379,19 @@ pub(crate) fn stopped_as_unknown(error: Error) -> Error {
     }
 }
 
-/// Decodes a status request and checks that this node's mode supports it.
-pub(crate) fn decode_status_request(local_mode: Mode, body: &[u8]) -> Result<StatusRequest, Error> {
-    let request = match body {
-        [] => StatusRequest::Status,
-        body => {
-            // The request is probably a variant that a newer build added.
-            codec::decode(body).map_err(|e| Error::refused(ErrorCode::OlderBuild, e.to_string()))?
-        }
-    };
-    match (local_mode, &request) {
-        (Mode::Strong, StatusRequest::EventualStatus) => Err(Error::refused(
-            ErrorCode::Misconfigured,
-            "this node is in strong mode: use `status` instead",
-        )),
-        (
-            Mode::Eventual,
-            StatusRequest::EventualStatus
-            | StatusRequest::Diagnose
-            | StatusRequest::SchemaSummary
-            | StatusRequest::StateHash { .. }
-            | StatusRequest::Schemas,
-        )
-        | (Mode::Strong, _) => Ok(request),
-        (Mode::Eventual, StatusRequest::Status) => Err(Error::refused(
-            ErrorCode::Misconfigured,
-            "this node is in eventual mode: use `eventual_status` instead",
-        )),
-        (Mode::Eventual, _) => Err(Error::refused(
-            ErrorCode::Misconfigured,
-            "this node is in eventual mode, and only strong mode supports this request",
-        )),
-    }
+/// Decodes a request body.
+pub(crate) fn decode_request<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+    codec::decode(body).map_err(|e| decode_error(&e))
+}
+
+/// The error for a request that cannot be decoded, probably because a newer build sent it.
+pub(crate) fn decode_error(error: &CodecError) -> Error {
+    Error::refused(ErrorCode::OlderBuild, error.to_string())
+}
+
+/// Decodes the body of a [`Kind::Status`] request, which may be a [`BareStatus`].
+pub(crate) fn decode_status_request(body: &[u8]) -> Result<StatusRequest, Error> {
+    if body.is_empty() { Ok(StatusRequest::Status) } else { decode_request(body) }
 }
 
 /// Encodes the reply to the request with ID `request_id`.
@@ -368,7 +402,7 @@ pub(crate) fn reply<T: Serialize>(request_id: u128, result: &Result<T, Error>) -
 /// Encodes the reply to a request that is malformed or unsupported.
 pub(crate) fn reject(request: &Message, error: Error) -> Message {
     match request.kind {
-        Kind::Status => versioned::reply::<Status>(request.request, &Err(error)),
+        Kind::Status => Status::reply(request.request, &Err(error)),
         _ => reply::<()>(request.request, &Err(error)),
     }
 }
@@ -411,22 +445,6 @@ impl From<CallError> for Error {
             CallError::Lost { .. } => Error::Unknown(error.to_string()),
         }
     }
-}
-
-/// Encodes a reply with field names, so that builds with more or fewer fields can decode it.
-pub(crate) fn self_describing_reply<T: serde::Serialize + DeserializeOwned>(
-    id: u128,
-    value: &T,
-) -> Message {
-    let bytes = payload::write(value, Encoding::MessagePack);
-    rpc::reply(id, &bytes.map_err(|error| Error::Unavailable(error.to_string())))
-}
-
-/// Decodes a reply encoded by [`self_describing_reply`].
-pub(crate) fn read_self_describing_reply<T: DeserializeOwned>(reply: &Message) -> Result<T, Error> {
-    let bytes: bytes::Bytes = rpc::read_reply(reply)?;
-    payload::read(&bytes)
-        .map_err(|e| Error::Unavailable(format!("failed to decode the reply: {e}")))
 }
 
 /// Like [`stopped_as_not_leader`], for eventual mode, which has no leader.

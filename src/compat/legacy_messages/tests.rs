@@ -1,7 +1,7 @@
 //! Tests that error messages stay compatible with older builds, in both directions.
 
 use super::*;
-use crate::{config::mode::Mode, encoding::codec, error::Error, transport::rpc};
+use crate::{encoding::codec, error::Error, transport::rpc};
 
 /// Released builds search for exactly these phrases. `tests/it/bad_input/handshake_errors.rs`
 /// checks that real handshakes contain them.
@@ -44,7 +44,7 @@ fn message_and_code_agree() {
             ErrorCode::CarriedOut,
         ),
         (
-            rpc::decode_status_request(Mode::Strong, &newer_request).unwrap_err(),
+            rpc::decode_status_request(&newer_request).unwrap_err(),
             classify_request,
             ErrorCode::OlderBuild,
         ),

@@ -7,14 +7,12 @@ use futures_util::future::join_all;
 
 use super::HealthReporter;
 use crate::{
-    compat::protocol_version,
-    encoding::codec,
     error_code::ErrorCode,
     runtime::Runtime,
-    status::eventual::EventualStatus,
     telemetry::metric,
     transport::{
-        ANY_CLUSTER_ID, Kind, Lane, Message, RpcError, Transport, rpc::StatusRequest, versioned,
+        Lane, RpcError, Transport,
+        rpc::{self, Rpc},
     },
     why::{UnreachableMember, Why},
 };
@@ -36,21 +34,12 @@ impl<R: Runtime> HealthReporter<R> {
 
         let peers: Vec<_> = self.ctx.membership().replicators().collect();
         let requests = peers.iter().map(async |replicator| {
-            let body = codec::encode(&StatusRequest::EventualStatus).into();
-            // Here the `request` field carries our protocol version instead of a request ID.
-            let request =
-                Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
             // Use the control connection, because the replication connection blocks when the peer's
-            // disk does. `call_explained` is an RPC whose failure carries an error code.
-            let call = self.ctx.transport.call_explained(
-                ANY_CLUSTER_ID,
-                &replicator.peer,
-                Lane::Control,
-                request,
-                STATUS_TIMEOUT,
-            );
-            let status = call.await.map_err(RpcError::reason).and_then(|reply| {
-                let status = versioned::read_reply::<EventualStatus>(&reply);
+            // disk does.
+            let to = &replicator.peer;
+            let call =
+                rpc::EventualStatus.call(&self.ctx.transport, to, Lane::Control, STATUS_TIMEOUT);
+            let status = call.await.map_err(RpcError::reason).and_then(|status| {
                 status.map_err(|error| {
                     ErrorCode::Refused.with_message(error.message_without_outcome())
                 })

@@ -17,6 +17,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{change::MembershipService, probe::PeerProber, state::EventualMembership};
@@ -36,8 +37,8 @@ use crate::{
     status::eventual::{ReplicaId, VersionVector, have_different_backups},
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
-        Kind, Message, Peer, cluster_ids_compatible,
-        rpc::{self, StatusRequest},
+        Kind, Peer, cluster_ids_compatible,
+        rpc::{self, Format, Rpc},
         versioned,
     },
 };
@@ -46,13 +47,23 @@ use crate::{
 pub(in crate::eventual) const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A handshake request, which identifies the node that sends it (the *caller*).
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(in crate::eventual) struct HandshakeRequest {
     pub(super) mode: Mode,
     pub(super) node_id: u64,
     /// The caller's disk ID.
     pub(super) disk_id: u64,
     pub(super) members: EventualMembership,
+}
+
+impl Rpc for HandshakeRequest {
+    type Reply = HandshakeResponse;
+    const KIND: Kind = Kind::Probe;
+    const FORMAT: Format<HandshakeResponse> = Format::VERSIONED;
+
+    fn body(self) -> Bytes {
+        codec::encode(&self).into()
+    }
 }
 
 /// A handshake response, which describes the responder and what it knows about the caller.
@@ -291,14 +302,9 @@ impl<R: Runtime> HandshakeService<R> {
 
     /// Fetches a peer's application schema, which is valid until the peer restarts.
     async fn fetch_peer_schema(&self, node: u64, peer: &Peer) -> Result<(), Error> {
-        let body = codec::encode(&StatusRequest::Schemas).into();
-        // The 0 means no request ID, which only clients' requests have.
-        let request = Message { kind: Kind::Status, request: 0, body };
         // This only affects the result of `record_fingerprints`, which is ignored below.
         let knows_all_schemas = true;
-        match rpc::read_reply::<Vec<u8>>(
-            &self.ctx.call_peer(peer, request, self.ctx.config.append_timeout).await?,
-        ) {
+        match self.ctx.call(peer, rpc::Schemas, self.ctx.config.append_timeout).await? {
             Ok(schema) => {
                 self.ctx.schemas.merge_history(self.ctx.identity.node, node, &schema);
             }

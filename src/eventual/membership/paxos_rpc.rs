@@ -20,11 +20,24 @@ use crate::{
     eventual::{context::EventualContext, log::OperationLogEntry, store::ReplicaStore},
     runtime::Runtime,
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::{Kind, Message, Peer, cluster_ids_compatible, rpc},
+    transport::{
+        Kind, Peer, cluster_ids_compatible,
+        rpc::{Format, Rpc},
+    },
 };
 
 /// Timeout for a Paxos request.
 const PAXOS_TIMEOUT: Duration = Duration::from_millis(1_000);
+
+impl Rpc for PaxosRequest {
+    type Reply = PaxosResponse;
+    const KIND: Kind = Kind::Vote;
+    const FORMAT: Format<PaxosResponse> = Format::PLAIN;
+
+    fn body(self) -> Bytes {
+        codec::encode(&self).into()
+    }
+}
 
 /// Acts as this node's Paxos proposer and acceptor.
 pub(in crate::eventual) struct PaxosService<R: Runtime> {
@@ -133,18 +146,14 @@ impl<R: Runtime> PaxosService<R> {
         paxos_request: &PaxosRequest,
         rivals: &BTreeSet<u64>,
     ) -> Vec<(u64, Result<PaxosResponse, Error>)> {
-        let body = Bytes::from(codec::encode(paxos_request));
         let voters = paxos_request.current.nodes.iter().filter(|(node, _)| !rivals.contains(node));
         let votes = voters.map(async |(node, addr)| {
             if *node == self.ctx.identity.node {
                 return (*node, self.vote_locally(paxos_request).await);
             }
             let peer = Peer { addr: addr.clone(), node: Some(*node), disk: None };
-            // Paxos reuses strong mode's `Vote` kind. The 0 means no request ID.
-            let message = Message { kind: Kind::Vote, request: 0, body: body.clone() };
-            let reply = self.ctx.call_peer(&peer, message, PAXOS_TIMEOUT).await;
-            let vote = reply.and_then(|reply| rpc::read_reply(&reply));
-            (*node, vote)
+            let reply = self.ctx.call(&peer, paxos_request.clone(), PAXOS_TIMEOUT).await;
+            (*node, reply.flatten())
         });
         join_all(votes).await
     }

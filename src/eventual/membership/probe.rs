@@ -13,13 +13,12 @@ use super::{
 use crate::{
     compat::protocol_version,
     config::mode::Mode,
-    encoding::codec,
     error::{Error, StartError},
     eventual::{context::EventualContext, log::OperationLogEntry, store::ReplicaStore},
     runtime::Runtime,
     status::eventual::VersionVector,
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::{Kind, Message, Peer, versioned},
+    transport::{Peer, rpc::Rpc},
 };
 
 /// Sends handshake requests, without adopting anything from the responses.
@@ -47,12 +46,10 @@ impl<R: Runtime> PeerProber<R> {
         let disk_id = self.ctx.identity.disk;
         let members = self.ctx.membership().members.clone();
         let handshake = HandshakeRequest { mode: Mode::Eventual, node_id: node, disk_id, members };
-        let body = codec::encode(&handshake).into();
         // Instead of a request ID, send our protocol version and a short tag of our cluster ID.
         let header = protocol_version::request_header_with_cluster(self.store.cluster_id());
-        let request = Message { kind: Kind::Probe, request: header, body };
-        let reply = self.ctx.call_peer(peer, request, timeout).await?;
-        match versioned::read_reply(&reply) {
+        let reply = self.ctx.call_peer(peer, handshake.with_header(header), timeout).await?;
+        match HandshakeRequest::read_reply(&reply) {
             Ok(response) => Ok(Some(response)),
             Err(Error::Refused(_)) => Ok(None),
             Err(error) => Err(error),

@@ -34,7 +34,6 @@ use super::{
 };
 use crate::{
     compat::protocol_version::SYNC_EXT_PROTOCOL,
-    encoding::codec,
     error::Error,
     error_code::ErrorCode,
     eventual::{
@@ -54,10 +53,7 @@ use crate::{
     runtime::{Instant, Runtime},
     status::eventual::VersionVector,
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::{
-        Kind, Message, Peer,
-        rpc::{self, AdminRequest},
-    },
+    transport::{Peer, rpc},
 };
 
 /// Timeout for each request of a surrendering node: a batch of operations, or its own removal.
@@ -356,12 +352,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
             }
         }
 
-        let body = codec::encode(&AdminRequest::Remove { node }).into();
-        let reply = self
-            .ctx
-            .call_peer(peer, Message { kind: Kind::Admin, request: 0, body }, SURRENDER_RPC_TIMEOUT)
-            .await?;
-        rpc::read_reply::<()>(&reply).map(|()| true)
+        self.ctx.call(peer, rpc::Remove { node }, SURRENDER_RPC_TIMEOUT).await?.map(|()| true)
     }
 
     /// Returns how long this node has known of a membership that excludes it, counting from the

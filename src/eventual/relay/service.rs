@@ -13,8 +13,7 @@ use futures_util::{StreamExt, future::join, stream::FuturesUnordered};
 
 use super::{RelayRequest, RelayResponse, RelayedKind};
 use crate::{
-    compat::protocol_version::{self, RELAY_PROTOCOL, Versions},
-    encoding::codec,
+    compat::protocol_version::{RELAY_PROTOCOL, Versions},
     error::Error,
     eventual::{
         context::EventualContext,
@@ -23,7 +22,10 @@ use crate::{
     },
     runtime::{Instant, Runtime, sync::Mutex},
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::{Kind, Message, Peer, RpcError, rpc::StatusRequest},
+    transport::{
+        Message, Peer, RpcError,
+        rpc::{self, Rpc},
+    },
 };
 
 /// The pause between two searches for a route to one member, in heartbeats.
@@ -200,9 +202,7 @@ impl<R: Runtime> RelayService<R> {
     /// Sends `target` a status request, which every build understands.
     async fn ping(&self, target: &Peer, relay: Option<&Peer>) -> Result<Message, RpcError> {
         let transport = &self.ctx.transport;
-        let body = codec::encode(&StatusRequest::EventualStatus).into();
-        let status =
-            Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
+        let status = rpc::EventualStatus.message();
         let request =
             transport.wrap(target, &status).expect("invariant: a member's status can be relayed");
         transport.send(request, relay, PING_TIMEOUT).await

@@ -7,24 +7,24 @@
 use std::{future::ready, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 
 use super::{
     halfway_to,
     incoming::{self, EventualRequest},
-    receipt::ReceiptRequest,
+    receipt::{AwaitOutcome, ReceiptRequest, WriteWithReceipt},
     token::Token,
 };
 use crate::{
-    encoding::codec,
     error::Error,
     error_code::{CodedError, ErrorCode},
-    eventual::{Eventual, membership::change::nodes_removed_by},
+    eventual::{
+        Eventual,
+        membership::{change::nodes_removed_by, handshake::HandshakeRequest, paxos::PaxosRequest},
+    },
     runtime::{BoxFuture, Instant, Runtime},
     transport::{
         Caller, Kind, Message, Request, RequiredAccess, Service,
-        rpc::{self, AdminRequest, self_describing_reply, stopped_as_unavailable},
-        versioned,
+        rpc::{self, AdminRequest, Rpc, StatusRequest, stopped_as_unavailable},
     },
     types::ids::RequestId,
 };
@@ -140,24 +140,13 @@ impl<R: Runtime> Eventual<R> {
             EventualRequest::Receipt(request) => {
                 Box::pin(self.handle_receipt_request(id, request, deadline)).await
             }
-            EventualRequest::Status => {
-                versioned::reply(message.request, &Ok(self.reporter.status()))
+            EventualRequest::Status(request) => Box::pin(self.dispatch_status(id, request)).await,
+            EventualRequest::Admin(AdminRequest::Backup { id: backup_id, offset }) => {
+                let chunk = Box::pin(self.backups.backup_chunk(backup_id, offset)).await;
+                rpc::Backup::reply(id, &chunk)
             }
-            EventualRequest::Diagnose => {
-                self_describing_reply(id, &Box::pin(self.reporter.diagnose()).await)
-            }
-            EventualRequest::Schemas => rpc::reply(id, &Ok(self.ctx.schemas.encode_history())),
-            EventualRequest::StateHash { count } => {
-                rpc::reply(id, &self.divergence.state_hash(count))
-            }
-            EventualRequest::SchemaSummary => {
-                rpc::reply(id, &Box::pin(self.divergence.schema_summary()).await)
-            }
-            EventualRequest::Backup { id: backup_id, offset } => {
-                rpc::reply(id, &Box::pin(self.backups.backup_chunk(backup_id, offset)).await)
-            }
-            EventualRequest::AdminOp(op) => {
-                rpc::reply(id, &Box::pin(self.handle_admin_op(op)).await)
+            EventualRequest::Admin(op) => {
+                rpc::AdminOp::reply(id, &Box::pin(self.handle_admin_op(op)).await)
             }
             EventualRequest::Sync { body } => {
                 self.receiver.handle_sync(id, message.request, body).await
@@ -171,10 +160,41 @@ impl<R: Runtime> Eventual<R> {
             EventualRequest::Handshake(request) => {
                 let response =
                     Box::pin(self.handshakes.handle_handshake(*request, message.request)).await;
-                versioned::reply(message.request, &response)
+                HandshakeRequest::reply(message.request, &response)
             }
             EventualRequest::Paxos(request) => {
-                rpc::reply(id, &Box::pin(self.membership.handle_paxos(&request)).await)
+                PaxosRequest::reply(id, &Box::pin(self.membership.handle_paxos(&request)).await)
+            }
+        }
+    }
+
+    /// Routes a status request. `id` is its header field, which may also hold protocol versions.
+    async fn dispatch_status(&self, id: RequestId, request: StatusRequest) -> Message {
+        let reject = |problem: &str| {
+            rpc::Status::reply(id, &Err(Error::refused(ErrorCode::Misconfigured, problem)))
+        };
+        match request {
+            StatusRequest::EventualStatus => {
+                rpc::EventualStatus::reply(id, &Ok(self.reporter.status()))
+            }
+            StatusRequest::Diagnose => {
+                rpc::Diagnose::reply(id, &Ok(self.reporter.diagnose().await))
+            }
+            StatusRequest::Schemas => {
+                rpc::Schemas::reply(id, &Ok(self.ctx.schemas.encode_history()))
+            }
+            // The index is a count of final operations.
+            StatusRequest::StateHash { index } => {
+                rpc::StateHash::reply(id, &self.divergence.state_hash(index))
+            }
+            StatusRequest::SchemaSummary => {
+                rpc::SchemaSummary::reply(id, &self.divergence.schema_summary().await)
+            }
+            StatusRequest::Status => {
+                reject("this node is in eventual mode: use `eventual_status` instead")
+            }
+            _ => {
+                reject("this node is in eventual mode, and only strong mode supports this request")
             }
         }
     }
@@ -218,16 +238,16 @@ impl<R: Runtime> Eventual<R> {
         // End long polls early enough for the response to reach the client.
         let poll_deadline = Some(halfway_to::<R>(deadline));
         match request {
-            ReceiptRequest::Write(token, proposal) => rpc::reply(
-                id,
-                &self.writes.handle_propose_with_receipt(token, proposal, deadline).await,
-            ),
-            ReceiptRequest::AwaitOutcome(receipt) => {
+            ReceiptRequest::WriteWithReceipt { token, proposal } => {
+                let written = self.writes.handle_propose_with_receipt(token, proposal, deadline);
+                WriteWithReceipt::reply(id, &written.await)
+            }
+            ReceiptRequest::AwaitOutcome { receipt } => {
                 let outcome = self
                     .receipts
                     .poll_on_finality(poll_deadline, || self.receipts.receipt_outcome(receipt))
                     .await;
-                rpc::reply(id, &outcome.map_err(stopped_as_unavailable))
+                AwaitOutcome::reply(id, &outcome.map_err(stopped_as_unavailable))
             }
             ReceiptRequest::ListRevocations { after } => {
                 self.receipts.acknowledge_notices(after);
@@ -235,10 +255,4 @@ impl<R: Runtime> Eventual<R> {
             }
         }
     }
-}
-
-/// Decodes a request body. A failure is reported as `OlderBuild`, on the assumption that the sender
-/// runs a newer build.
-pub(in crate::eventual) fn decode_request<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
-    codec::decode(body).map_err(|e| Error::refused(ErrorCode::OlderBuild, e.to_string()))
 }

@@ -7,7 +7,10 @@
 
 use bytes::Bytes;
 
-use super::{dispatch::decode_request, receipt::ReceiptRequest, token::Token};
+use super::{
+    receipt::{ReceiptRequest, WriteWithReceipt},
+    token::Token,
+};
 use crate::{
     command::proposal::Proposal,
     config::mode::Mode,
@@ -18,8 +21,8 @@ use crate::{
         relay::{RELAY_HEADER, RelayRequest},
     },
     transport::{
-        Kind, Message, RequiredAccess, Rights,
-        rpc::{self, AdminRequest, SnapshotChunk, StatusRequest},
+        Kind, Message, RequiredAccess,
+        rpc::{self, AdminRequest, Rpc, SnapshotChunk, StatusRequest, decode_request},
     },
 };
 
@@ -43,24 +46,8 @@ pub(super) enum EventualRequest<'a> {
         query: &'a Bytes,
     },
     Receipt(ReceiptRequest),
-    Status,
-    /// Asks for a diagnosis of the cluster.
-    Diagnose,
-    /// Asks for the history of the application's schemas.
-    Schemas,
-    /// Asks for the fields and variants that occur in the final state.
-    SchemaSummary,
-    /// Asks for the hash of the state after `count` final operations.
-    StateHash {
-        count: u64,
-    },
-    /// Asks for the chunk of backup download `id` that starts at byte `offset`.
-    Backup {
-        id: u128,
-        offset: u64,
-    },
-    /// Any other admin operation. The handler rejects those that only strong mode supports.
-    AdminOp(AdminRequest),
+    Status(StatusRequest),
+    Admin(AdminRequest),
     /// Replication from a peer. The handler decodes the body, whose layout depends on the peer's
     /// protocol version.
     Sync {
@@ -93,13 +80,7 @@ impl<'a> EventualRequest<'a> {
             }
             Kind::Sync => Self::Sync { body },
             Kind::Snapshot => Self::SnapshotChunk(Box::new(decode_request(body)?)),
-            Kind::Status => match rpc::decode_status_request(Mode::Eventual, body)? {
-                StatusRequest::Diagnose => Self::Diagnose,
-                StatusRequest::Schemas => Self::Schemas,
-                StatusRequest::StateHash { index } => Self::StateHash { count: index },
-                StatusRequest::SchemaSummary => Self::SchemaSummary,
-                _ => Self::Status,
-            },
+            Kind::Status => Self::Status(rpc::decode_status_request(body)?),
             Kind::Admin => Self::decode_admin(body).ok_or_else(wrong_mode)?,
             // Strong mode sends these two kinds with different bodies.
             Kind::Probe => Self::Handshake(codec::decode(body).map_err(|_malformed| wrong_mode())?),
@@ -110,13 +91,8 @@ impl<'a> EventualRequest<'a> {
 
     /// Decodes a [`ReceiptRequest`] or an [`AdminRequest`]. No body is valid as both.
     fn decode_admin(body: &[u8]) -> Option<Self> {
-        if let Ok(request) = codec::decode(body) {
-            return Some(Self::Receipt(request));
-        }
-        Some(match codec::decode(body).ok()? {
-            AdminRequest::Backup { id, offset } => Self::Backup { id, offset },
-            op => Self::AdminOp(op),
-        })
+        let receipt = codec::decode(body).map(Self::Receipt);
+        receipt.or_else(|_| codec::decode(body).map(Self::Admin)).ok()
     }
 }
 
@@ -126,12 +102,7 @@ pub(super) fn required_access(message: &Message) -> RequiredAccess {
     if message.kind == Kind::Admin
         && let Ok(EventualRequest::Receipt(request)) = EventualRequest::decode(message)
     {
-        return RequiredAccess::Client(match request {
-            ReceiptRequest::Write(..) => Rights::Write,
-            ReceiptRequest::AwaitOutcome(_) | ReceiptRequest::ListRevocations { .. } => {
-                Rights::Read
-            }
-        });
+        return request.required_access();
     }
     RequiredAccess::of(message.kind)
 }
@@ -144,14 +115,14 @@ pub(super) fn attach_identity(message: Message, client: Option<&str>) -> Message
     }
     let body = match EventualRequest::decode(&message) {
         Ok(EventualRequest::Propose { token, proposal }) if proposal.client() != client => {
-            codec::encode(&(token, proposal.with_client(client)))
+            codec::encode(&(token, proposal.with_client(client))).into()
         }
-        Ok(EventualRequest::Receipt(ReceiptRequest::Write(token, proposal))) => {
-            codec::encode(&ReceiptRequest::Write(token, proposal.with_client(client)))
+        Ok(EventualRequest::Receipt(ReceiptRequest::WriteWithReceipt { token, proposal })) => {
+            WriteWithReceipt { token, proposal: proposal.with_client(client) }.body()
         }
         _ => return message,
     };
-    Message { body: body.into(), ..message }
+    Message { body, ..message }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{
     halfway_to,
-    receipt::{ReceiptId, ReceiptOutcome},
+    receipt::{ListRevocations, ReceiptId, ReceiptOutcome},
 };
 use crate::{
     error::Error,
@@ -16,7 +16,7 @@ use crate::{
     runtime::Runtime,
     transport::{
         Message,
-        rpc::{self, stopped_as_unavailable},
+        rpc::{Rpc, stopped_as_unavailable},
     },
     types::ids::RequestId,
 };
@@ -171,7 +171,8 @@ impl<R: Runtime> ReceiptService<R> {
         let notices = self
             .poll_on_finality(poll_deadline, || self.notices_after(after_number, usize::MAX))
             .await;
-        rpc::reply(id, &notices.map(Option::unwrap_or_default).map_err(stopped_as_unavailable))
+        let notices = notices.map(Option::unwrap_or_default).map_err(stopped_as_unavailable);
+        ListRevocations::reply(id, &notices)
     }
 
     /// Returns up to `max` notices with numbers above `after_number`, or `None` if the caller must

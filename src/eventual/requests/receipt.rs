@@ -20,7 +20,10 @@ use serde::{Deserialize, Serialize};
 use super::token::Token;
 use crate::{
     command::{applier::Outcome, proposal::Proposal},
-    encoding::payload::{self, Payload},
+    encoding::{
+        codec,
+        payload::{self, Payload},
+    },
     error::Error,
     eventual::{
         log::{Operation, revocation_feed::RevocationNotice},
@@ -34,6 +37,10 @@ use crate::{
     machine::StateMachine,
     runtime::BoxFuture,
     status::eventual::ReplicaId,
+    transport::{
+        Kind, RequiredAccess,
+        rpc::{Format, Rpc, rpc_table},
+    },
 };
 
 /// Identifies a write and the node that accepted it. Persist it to check the write's outcome after
@@ -70,15 +77,17 @@ pub enum Settled<T> {
     Revoked(Option<T>),
 }
 
-/// A receipt or revocation request. It is sent as the body of an `Admin` message.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum ReceiptRequest {
-    /// Submits a write. The response includes a receipt ID.
-    Write(Token, Proposal),
-    /// Waits for the final outcome of a write.
-    AwaitOutcome(ReceiptId),
+rpc_table! {
+    /// A receipt or revocation request.
+    enum ReceiptRequest in Kind::Admin;
+
+    /// Submits a write.
+    WriteWithReceipt { token: Token, proposal: Proposal }
+        -> (Outcome, Token, ReceiptId), WRITE, PLAIN, 0;
+    /// Waits for the final outcome of a write. Returns `None` if the write is still tentative.
+    AwaitOutcome { receipt: ReceiptId } -> Option<ReceiptOutcome>, READ, PLAIN, 0;
     /// Waits for the revocation notices with numbers above `after`.
-    ListRevocations { after: u64 },
+    ListRevocations { after: u64 } -> Vec<RevocationNotice>, READ, PLAIN, 0;
 }
 
 /// The encoded final outcome of a revoked response, or `None` if the response was confirmed.

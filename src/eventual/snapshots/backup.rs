@@ -36,7 +36,8 @@ use crate::{
         Backup, Disk, ReadBackCheck, SnapshotLayout, SnapshotMeta, SnapshotReader, SnapshotState,
         SnapshotStore, backup,
     },
-    transfer::backup::{BackupChunk, BackupStreams, Progress, save},
+    transfer::backup::{BackupStreams, Progress, save},
+    transport::rpc::BackupChunk,
     types::ids::{LogId, random_request_id},
 };
 

@@ -18,10 +18,7 @@ use crate::{
         state_hash::StateHash,
         timed_hashes::{COMPARISON_TICK, ComparisonSchedule, TimedHashes},
     },
-    encoding::{
-        codec,
-        payload::observed_schema::{SchemaSummary, first_conflict},
-    },
+    encoding::payload::observed_schema::{SchemaSummary, first_conflict},
     error::{Error, StartError},
     eventual::{context::EventualContext, store::ReplicaStore},
     runtime::{Runtime, low_priority},
@@ -29,10 +26,7 @@ use crate::{
     transfer::divergence::{
         Divergence, Voters, ensure_resolved, fetch_peer_hashes, fetch_state_hash,
     },
-    transport::{
-        Kind, Message, Peer,
-        rpc::{self, StatusRequest},
-    },
+    transport::{Peer, rpc},
     why::warnings::{WarningKind, Warnings},
 };
 
@@ -228,22 +222,14 @@ impl<R: Runtime> DivergenceDetector<R> {
 
         let addr = self.ctx.membership().members.nodes.get(&node)?.clone();
         let peer = Peer { addr, node: Some(node), disk: None };
-        let fetch = async |query: StatusRequest| {
-            // The 0 means no request ID, which only clients' requests have.
-            let request =
-                Message { kind: Kind::Status, request: 0, body: codec::encode(&query).into() };
-            self.ctx.call_peer(&peer, request, SCHEMA_TIMEOUT).await.ok()
-        };
 
         // An older build rejects this request.
-        if rpc::read_reply::<Vec<u8>>(&fetch(StatusRequest::Schemas).await?)
-            .is_ok_and(|schema| self.ctx.schemas.state_schema_differs(&schema))
-        {
+        let schema = self.ctx.call(&peer, rpc::Schemas, SCHEMA_TIMEOUT).await.ok()?;
+        if schema.is_ok_and(|schema| self.ctx.schemas.state_schema_differs(&schema)) {
             return Some(PeerVersion::Different);
         }
 
-        let reply = fetch(StatusRequest::SchemaSummary).await?;
-        match rpc::read_reply::<SchemaSummary>(&reply) {
+        match self.ctx.call(&peer, rpc::SchemaSummary, SCHEMA_TIMEOUT).await.ok()? {
             Ok(theirs) => match first_conflict(&self.schema_summary().await.ok()?, &theirs) {
                 None => Some(PeerVersion::Same),
                 Some(_) => Some(PeerVersion::Different),

@@ -16,10 +16,9 @@ use crate::{
     eventual::{
         log::{Operation, response::LoggedResponse},
         replica::{batch::Dependency, digest::SyncDigest},
-        requests::dispatch::decode_request,
     },
     status::eventual::VersionVector,
-    transport::{Kind, Message},
+    transport::{Kind, Message, rpc::decode_request},
 };
 
 /// A sync request: the sender's digest, and operations that the receiver is missing.

@@ -2,15 +2,16 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 
 use crate::{
-    compat::protocol_version,
     error::Error,
     error_code::ErrorCode,
     status::strong::Status,
-    transport::{Kind, Lane, Message, Peer, Transport, versioned},
+    transport::{
+        Lane, Peer, Transport,
+        rpc::{self, Rpc},
+    },
 };
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,19 +32,8 @@ impl Survey {
         cluster_id: u64,
         peers: Vec<Peer>,
     ) -> Self {
-        let request = Message {
-            kind: Kind::Status,
-            request: protocol_version::REQUEST_HEADER,
-            body: Bytes::new(),
-        };
         let calls = peers.iter().map(|peer| {
-            transport.call_explained(
-                cluster_id,
-                peer,
-                Lane::Client,
-                request.clone(),
-                STATUS_TIMEOUT,
-            )
+            rpc::BareStatus.call_within(transport, cluster_id, peer, Lane::Client, STATUS_TIMEOUT)
         });
         let replies = join_all(calls).await;
 
@@ -51,7 +41,7 @@ impl Survey {
         for (peer, reply) in peers.into_iter().zip(replies) {
             let reply =
                 reply.map_err(|error| Error::from_coded(Error::Unavailable, error.reason()));
-            match reply.and_then(|reply| versioned::read_reply::<Status>(&reply)) {
+            match reply.flatten() {
                 Ok(status) => {
                     if let (Some(_), cluster_id @ 1..) =
                         (status.leader, transport.cluster_of(&peer))

@@ -25,7 +25,6 @@ use openraft::ChangeMembers;
 
 use super::seeds::Survey;
 use crate::{
-    encoding::codec,
     error_code::{CodedError, ErrorCode},
     runtime::{Instant, Runtime},
     status::strong::Member,
@@ -34,7 +33,7 @@ use crate::{
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
         Caller, Peer,
-        rpc::{NodeInfo, ProbeRequest},
+        rpc::{self, NodeInfo, ProbeRequest},
     },
     why::warnings::WarningKind,
 };
@@ -206,10 +205,10 @@ impl<R: Runtime> AddressTracker<R> {
         join_all(probes).await;
     }
 
-    /// The body of a probe that carries this node's address, and asks for no bootstrap.
-    fn announcement(&self) -> Vec<u8> {
+    /// A probe that carries this node's address, and asks for no bootstrap.
+    fn announcement(&self) -> rpc::Probe {
         let addr = self.ctx.cluster_meta.addr.clone();
-        codec::encode(&ProbeRequest { addr, ..self.prober.probe_request(0) })
+        rpc::Probe(Some(ProbeRequest { addr, ..self.prober.probe_request(0) }))
     }
 
     /// Announces this node's address to the member at `addr`. If the member responds, returns the

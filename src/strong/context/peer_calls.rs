@@ -2,19 +2,20 @@
 
 use std::{pin::pin, time::Duration};
 
-use bytes::Bytes;
 use futures_util::future::{Either, select};
 use serde::de::DeserializeOwned;
 
 use super::{NodeContext, liveness::round_trip_max};
 use crate::{
-    compat::protocol_version,
     error::{Error, overloaded},
     error_code::CodedError,
     runtime::{BoxFuture, Instant, Runtime},
     status::strong::{Member, Status},
     strong::raft::types::to_peer,
-    transport::{ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError, Transport, rpc, versioned},
+    transport::{
+        ANY_CLUSTER_ID, Lane, Message, Peer, RpcError, Transport,
+        rpc::{self, Rpc},
+    },
 };
 
 /// The range of the random delay between attempts.
@@ -33,10 +34,10 @@ impl<R: Runtime> NodeContext<R> {
         deadline: R::Instant,
     ) -> BoxFuture<'a, Result<T, Error>> {
         let deposed = self.wait_until_deposed(id);
-        let call = self.call_member(id, member, request, deadline);
+        let call = self.send_to_member(id, member, request, deadline);
         Box::pin(async move {
             match select(pin!(call), pin!(deposed)).await {
-                Either::Left((response, _)) => response,
+                Either::Left((reply, _)) => rpc::read_reply(&reply?),
                 Either::Right(_) => {
                     Err(Error::Unknown(format!("node {id} is no longer the leader")))
                 }
@@ -45,19 +46,30 @@ impl<R: Runtime> NodeContext<R> {
     }
 
     /// Sends an RPC to a member and decodes the response.
-    pub(in crate::strong) async fn call_member<T: DeserializeOwned>(
+    pub(in crate::strong) async fn call_member<Q: Rpc>(
+        &self,
+        id: u64,
+        member: &Member,
+        request: Q,
+        deadline: R::Instant,
+    ) -> Result<Q::Reply, Error> {
+        Q::read_reply(&self.send_to_member(id, member, request.message(), deadline).await?)
+    }
+
+    /// Like [`call_member`](Self::call_member), for a message with its own header field.
+    pub(in crate::strong) async fn send_to_member(
         &self,
         id: u64,
         member: &Member,
         request: Message,
         deadline: R::Instant,
-    ) -> Result<T, Error> {
+    ) -> Result<Message, Error> {
         let peer = to_peer(id, member);
         let remaining = deadline - R::Instant::now();
         let call =
             self.transport.call_explained(ANY_CLUSTER_ID, &peer, Lane::Client, request, remaining);
         match call.await {
-            Ok(reply) => rpc::read_reply(&reply),
+            Ok(reply) => Ok(reply),
             Err(failure) if failure.is_backlog() => {
                 Err(overloaded("backlog", failure.reason().text))
             }
@@ -71,20 +83,9 @@ impl<R: Runtime> NodeContext<R> {
         node_id: u64,
         member: &Member,
     ) -> Result<Option<Status>, RpcError> {
-        let request = Message {
-            kind: Kind::Status,
-            // A status request has no request ID. The field carries our protocol version instead.
-            request: protocol_version::REQUEST_HEADER,
-            body: Bytes::new(),
-        };
         let to = to_peer(node_id, member);
         let timeout = self.config.append_timeout;
-        // `call_explained` is `call` with an error code on failure.
-        let reply = self
-            .transport
-            .call_explained(ANY_CLUSTER_ID, &to, Lane::Control, request, timeout)
-            .await?;
-        Ok(versioned::read_reply(&reply).ok())
+        Ok(rpc::BareStatus.call(&*self.transport, &to, Lane::Control, timeout).await?.ok())
     }
 
     /// Measures the round-trip time to `peer` with an empty probe RPC, whichever cluster it is in.
@@ -94,9 +95,8 @@ impl<R: Runtime> NodeContext<R> {
         for _ in 0..2 {
             if rtt > round_trip_max(&self.config) {
                 let started = R::Instant::now();
-                // The reply is not decoded, so `request` need not tell the peer our protocol
-                // version.
-                let probe = Message { kind: Kind::Probe, request: 0, body: Bytes::new() };
+                // The reply is not decoded, so the peer need not learn our protocol version.
+                let probe = rpc::Probe(None).with_header(0);
                 let timeout = self.config.append_timeout;
                 let call = self.transport.call_explained(
                     ANY_CLUSTER_ID,

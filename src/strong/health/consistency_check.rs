@@ -29,17 +29,14 @@ use crate::{
         state_hash::{StateHash, StateHashes},
         timed_hashes::{COMPARISON_TICK, ComparisonSchedule},
     },
-    encoding::{
-        codec,
-        payload::observed_schema::{SchemaSummary, first_conflict},
-    },
+    encoding::payload::observed_schema::{SchemaSummary, first_conflict},
     error::Error,
     runtime::{Instant, Runtime, low_priority},
     strong::{context::NodeContext, probe::Prober},
     transfer::divergence::Divergence,
     transport::{
-        Kind, Lane, Message, Peer, Transport,
-        rpc::{self, StatusRequest},
+        Lane, Peer,
+        rpc::{self, Rpc},
     },
     why::warnings::WarningKind,
 };
@@ -263,12 +260,10 @@ impl<R: Runtime> ConsistencyChecker<R> {
         if expected_mismatches.get(&node_id) == Some(&version_and_incarnation) {
             return Some(false);
         }
-        let body = codec::encode(&StatusRequest::SchemaSummary).into();
-        let request = Message { kind: Kind::Status, request: 0, body };
         let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
         let timeout = self.ctx.config.request_timeout;
-        let reply = self.ctx.transport.call(&peer, Lane::Client, request, timeout).await.ok()?;
-        match rpc::read_reply::<SchemaSummary>(&reply) {
+        let call = rpc::SchemaSummary.call(&*self.ctx.transport, &peer, Lane::Client, timeout);
+        match call.await.ok()? {
             Ok(peer_schema) => {
                 Some(first_conflict(&self.state_schema().await.ok()?, &peer_schema).is_none())
             }

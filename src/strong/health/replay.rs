@@ -8,14 +8,15 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::{join, join_all};
 
 use crate::{
-    compat::protocol_version::REQUEST_HEADER,
-    encoding::codec,
     runtime::Runtime,
     strong::{
         raft::state_machine::StateMachineStore,
         shared::scoped_task::{TaskGuard, spawn_scoped},
     },
-    transport::{Kind, Lane, Message, Peer, Transport, rpc::StatusRequest},
+    transport::{
+        Lane, Peer, Transport,
+        rpc::{self, Rpc},
+    },
 };
 
 const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,9 +44,7 @@ pub(crate) fn announce_replay<R: Runtime>(
 
         while let Some((applied, membership)) = progress() {
             let entries_left = committed.saturating_sub(applied.map_or(0, |id| id.index));
-            let body = codec::encode(&StatusRequest::Replaying { node, entries_left }).into();
-            // The notice has no request ID. `request` carries our protocol version instead.
-            let notice = Message { kind: Kind::Status, request: REQUEST_HEADER, body };
+            let notice = rpc::Replaying { node, entries_left };
 
             // Connections are keyed by `Peer`, and Raft always sets `disk`. Leaving it out keeps
             // Raft from reusing a connection that was made before startup ended.
@@ -59,7 +58,7 @@ pub(crate) fn announce_replay<R: Runtime>(
             let calls = join_all(
                 peers
                     .iter()
-                    .map(|to| transport.call(to, Lane::Client, notice.clone(), NOTICE_INTERVAL)),
+                    .map(|to| notice.clone().call(&*transport, to, Lane::Client, NOTICE_INTERVAL)),
             );
             join(calls, R::sleep(NOTICE_INTERVAL)).await;
         }

@@ -12,15 +12,12 @@ use futures_util::future::{join, join_all};
 
 use super::HealthMonitor;
 use crate::{
-    compat::protocol_version,
-    encoding::codec,
     error::Error,
     error_code::{CodedError, ErrorCode},
     runtime::{Instant, Runtime},
     status::{
         cause::Cause,
         report::{MemberWarning, Report},
-        strong::Status,
     },
     strong::{
         context::{cluster_view::Leader, liveness::round_trip_max},
@@ -29,9 +26,8 @@ use crate::{
         split_brain::identify::identify,
     },
     transport::{
-        ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError, Transport,
-        rpc::{StatusRequest, read_self_describing_reply},
-        versioned,
+        Lane, Peer, RpcError, Transport,
+        rpc::{self, Rpc},
     },
     why::{UnreachableMember, Why},
 };
@@ -192,24 +188,19 @@ impl<R: Runtime> HealthMonitor<R> {
     async fn ping(&self, to: &Peer) -> Result<u64, CodedError> {
         let started = R::Instant::now();
         // Any reply counts, even a rejection from a build that does not know this request.
-        let request = StatusRequest::Ping(self.ctx.identity.node);
-        self.send_status_request(to, &request, PING_TIMEOUT).await?;
+        let ping = rpc::Ping { node: self.ctx.identity.node };
+        let _reply = self.call_peer(to, ping, PING_TIMEOUT).await?;
         Ok(micros(R::Instant::now() - started))
     }
 
     /// Sends a diagnostic request to a peer, whichever cluster it is in.
-    pub(super) async fn send_status_request(
+    pub(super) async fn call_peer<Q: Rpc>(
         &self,
         to: &Peer,
-        status_request: &StatusRequest,
+        request: Q,
         timeout: Duration,
-    ) -> Result<Message, CodedError> {
-        let body = codec::encode(status_request).into();
-        // A status request has no request ID. `request` carries our protocol version instead.
-        let request =
-            Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
-        let call =
-            self.ctx.transport.call_explained(ANY_CLUSTER_ID, to, Lane::Client, request, timeout);
+    ) -> Result<Result<Q::Reply, Error>, CodedError> {
+        let call = request.call(&*self.ctx.transport, to, Lane::Client, timeout);
         call.await.map_err(RpcError::reason)
     }
 
@@ -262,13 +253,10 @@ impl<R: Runtime> HealthMonitor<R> {
     }
 
     async fn fetch_report(&self, to: &Peer) -> Result<Report, CodedError> {
-        let reply = self.send_status_request(to, &StatusRequest::Report, REPORT_TIMEOUT).await?;
-        let report = match read_self_describing_reply::<Report>(&reply) {
+        let report = match self.call_peer(to, rpc::Report, REPORT_TIMEOUT).await? {
             Err(Error::Refused(_)) => {
                 // Older builds only report their status.
-                let status =
-                    self.send_status_request(to, &StatusRequest::Status, PING_TIMEOUT).await?;
-                versioned::read_reply::<Status>(&status).map(Report::from_status)
+                self.call_peer(to, rpc::Status, PING_TIMEOUT).await?.map(Report::from_status)
             }
             report => report,
         };

@@ -9,8 +9,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 
 use crate::{
-    compat::protocol_version,
-    encoding::codec,
     error_code::ErrorCode,
     runtime::{Instant, Runtime},
     status::strong::{Member, QUORUM_ACK_TIMEOUT, Role, Status},
@@ -28,9 +26,8 @@ use crate::{
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
-        Kind, Lane, Message, Peer, Transport,
-        rpc::{self, NodeInfo, StatusRequest},
-        versioned,
+        Lane, Peer,
+        rpc::{self, NodeInfo, Rpc},
     },
     types::text::format_list,
     why::warnings::WarningKind,
@@ -246,17 +243,14 @@ impl<R: Runtime> SplitBrainDetector<R> {
             return false;
         }
 
-        let notice = StatusRequest::SplitBrain {
+        let notice = rpc::SplitBrain {
             cluster: self.ctx.cluster_meta.cluster_id(),
             member: member_id,
             disk: disk_id,
         };
         let calls = status.voters.iter().map(async |(node, voter)| {
             let addr = if *node == status.id { addr } else { &voter.addr };
-            let fenced = self
-                .call_foreign_node(*node, addr, &notice)
-                .await
-                .and_then(|reply| rpc::read_reply(&reply).ok());
+            let fenced = self.call_foreign_node(*node, addr, notice.clone()).await;
             fenced == Some(true) && status.leader == Some(*node)
         });
         join_all(calls).await.contains(&true)
@@ -326,26 +320,18 @@ impl<R: Runtime> SplitBrainDetector<R> {
 
     /// Fetches the status of a node in any cluster.
     async fn fetch_foreign_status(&self, node_id: u64, addr: &str) -> Option<Status> {
-        versioned::read_reply(&self.call_foreign_node(node_id, addr, &StatusRequest::Status).await?)
-            .ok()
+        self.call_foreign_node(node_id, addr, rpc::Status).await
     }
 
     /// Sends a request without a disk ID, so that a node in another cluster accepts it.
-    async fn call_foreign_node(
+    async fn call_foreign_node<Q: Rpc>(
         &self,
         node_id: u64,
         addr: &str,
-        status_request: &StatusRequest,
-    ) -> Option<Message> {
+        request: Q,
+    ) -> Option<Q::Reply> {
         let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
-        let body = codec::encode(status_request).into();
-        // The `request` field carries this build's protocol version instead of a request ID.
-        let request =
-            Message { kind: Kind::Status, request: protocol_version::REQUEST_HEADER, body };
-        self.ctx
-            .transport
-            .call(&peer, Lane::Client, request, self.ctx.config.append_timeout)
-            .await
-            .ok()
+        let timeout = self.ctx.config.append_timeout;
+        request.call(&*self.ctx.transport, &peer, Lane::Client, timeout).await.ok()?.ok()
     }
 }

@@ -22,10 +22,7 @@ use crate::{
         raft::types::to_entry,
         shared::stats::flight_recorder::{self, EntrySpan},
     },
-    transport::{
-        Peer,
-        rpc::{StatusRequest, read_self_describing_reply},
-    },
+    transport::{Peer, rpc},
     types::ids::{LogId, RequestId},
 };
 
@@ -80,14 +77,8 @@ impl<R: Runtime> HealthMonitor<R> {
     /// Collects the timings of a request from all members.
     pub(crate) async fn trace(&self, request_id: RequestId) -> Trace {
         let fetch = async |peer: Peer, entry| {
-            let reply = self
-                .send_status_request(
-                    &peer,
-                    &StatusRequest::Trace(request_id, entry),
-                    REPORT_TIMEOUT,
-                )
-                .await;
-            let found: Option<NodeTrace> = read_self_describing_reply(&reply.ok()?).ok()?;
+            let request = rpc::Trace { request_id, entry };
+            let found = self.call_peer(&peer, request, REPORT_TIMEOUT).await.ok()?.ok()?;
             Some((peer, found))
         };
 

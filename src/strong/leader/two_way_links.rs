@@ -18,7 +18,6 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 
 use super::{LeaderService, handover::HandoverBackoff};
 use crate::{
-    encoding::codec,
     error::Error,
     error_code::ErrorCode,
     runtime::{Instant, Runtime},
@@ -27,8 +26,8 @@ use crate::{
         raft::{quorum::is_quorum, types::to_peer},
     },
     transport::{
-        Kind, Lane, Message, Transport,
-        rpc::{self, StatusRequest},
+        Lane,
+        rpc::{self, Rpc},
     },
 };
 
@@ -82,7 +81,7 @@ impl<R: Runtime> LeaderService<R> {
     }
 
     async fn hand_over_to_linked_voter(&self, backoff: &mut HandoverBackoff<R>) {
-        let mut answers = self.ask_voters(&StatusRequest::HasTwoWayQuorum, |_| true);
+        let mut answers = self.ask_voters(&rpc::HasTwoWayQuorum, |_| true);
         while let Some(answer) = answers.next().await {
             if let Ok(Some(successor)) = answer
                 && self.hand_over(successor, "too few voters can call this node", backoff).await
@@ -97,8 +96,7 @@ impl<R: Runtime> LeaderService<R> {
     pub(super) async fn check_two_way_quorum_of(&self, node: u64) -> Result<(), Error> {
         let deadline = R::Instant::now() + leader_timeout(&self.ctx.config);
         loop {
-            let mut answer =
-                self.ask_voters(&StatusRequest::HasTwoWayQuorum, |voter| voter == node);
+            let mut answer = self.ask_voters(&rpc::HasTwoWayQuorum, |voter| voter == node);
             if let Some(Ok(Some(_))) = answer.next().await {
                 return Ok(());
             }
@@ -119,7 +117,7 @@ impl<R: Runtime> LeaderService<R> {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
         let deadline = R::Instant::now() + self.nested_call_timeout(1);
-        let mut answers = self.ask_voters(&StatusRequest::CallBack { node: node_id }, |_| true);
+        let mut answers = self.ask_voters(&rpc::CallBack { node: node_id }, |_| true);
 
         let mut linked = BTreeSet::from([node_id]);
         while !is_quorum(membership.get_joint_config(), &linked) {
@@ -143,11 +141,9 @@ impl<R: Runtime> LeaderService<R> {
     /// The calls outlive their caller, or the transport would count the minority's replies as late.
     fn ask_voters(
         &self,
-        question: &StatusRequest,
+        question: &impl Rpc<Reply = bool>,
         is_selected: impl Fn(u64) -> bool,
     ) -> FuturesUnordered<R::JoinHandle<Option<u64>>> {
-        let body = codec::encode(question).into();
-        let request = Message { kind: Kind::Status, request: 0, body };
         let timeout = self.nested_call_timeout(2).max(self.ctx.config.append_timeout);
 
         let answers = FuturesUnordered::new();
@@ -159,11 +155,10 @@ impl<R: Runtime> LeaderService<R> {
             {
                 let peer = to_peer(voter, member);
                 let transport = self.ctx.transport.clone();
-                let request = request.clone();
+                let question = question.clone();
                 answers.push(R::spawn(async move {
-                    let reply =
-                        transport.call(&peer, Lane::Control, request, timeout).await.ok()?;
-                    is_yes(&reply).then_some(voter)
+                    let reply = question.call(&*transport, &peer, Lane::Control, timeout).await;
+                    is_yes(&reply.ok()?).then_some(voter)
                 }));
             }
         }
@@ -178,21 +173,19 @@ impl<R: Runtime> LeaderService<R> {
 
 /// Reads a voter's answer. An older build does not understand the question, which counts as yes, so
 /// that a rolling upgrade neither causes nor prevents a transfer.
-fn is_yes(reply: &Message) -> bool {
-    !matches!(rpc::read_reply(reply), Ok(false) | Err(Error::Stopped(_)))
+fn is_yes(reply: &Result<bool, Error>) -> bool {
+    !matches!(reply, Ok(false) | Err(Error::Stopped(_)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::mode::Mode;
 
     #[test]
     fn older_build_counts_as_linked_but_stopped_node_does_not() {
-        let unknown = Message { kind: Kind::Status, request: 0, body: vec![0xff; 4].into() };
-        let error = rpc::decode_status_request(Mode::Strong, &unknown.body).unwrap_err();
+        let unknown_request = rpc::decode_status_request(&[0xff; 4]).unwrap_err();
 
-        assert!(is_yes(&rpc::reject(&unknown, error)));
-        assert!(!is_yes(&rpc::reject(&unknown, Error::Stopped("the disk is full".into()))));
+        assert!(is_yes(&Err(unknown_request)));
+        assert!(!is_yes(&Err(Error::Stopped("the disk is full".into()))));
     }
 }

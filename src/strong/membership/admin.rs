@@ -25,7 +25,6 @@ use super::{
 };
 use crate::{
     compat::legacy_messages::NOT_A_MEMBER,
-    encoding::codec,
     error::Error,
     error_code::ErrorCode,
     runtime::{Instant, Runtime},
@@ -39,7 +38,7 @@ use crate::{
         buggify::{self, BuggifyPoint, buggify},
         injected_bugs::{Bug, bug_injected},
     },
-    transport::{Kind, Message, rpc::AdminRequest},
+    transport::rpc::{self, AdminRequest},
     types::{ids::random_request_id, text::format_list},
 };
 
@@ -76,8 +75,7 @@ impl<R: Runtime> MembershipService<R> {
             let result = match self.ctx.leader() {
                 Leader::Local => self.execute_admin_op(op.clone(), deadline).await,
                 Leader::Remote(id, member) if self.ctx.live_leader() == Some(id) => {
-                    let body = codec::encode(&op).into();
-                    let request = Message { kind: Kind::Admin, request: 0, body };
+                    let request = rpc::AdminOp(op.clone());
                     let forwarded = self.ctx.call_member(id, &member, request, deadline);
                     match R::select2(pin!(forwarded), pin!(self.wait_for_leader_loss(id))).await {
                         Select2::First(result) => result,

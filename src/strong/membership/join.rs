@@ -18,15 +18,14 @@ use super::{
     precondition::MembershipPrecondition,
 };
 use crate::{
-    encoding::codec,
     error::Error,
     error_code::ErrorCode,
     runtime::{Instant, Runtime},
     status::strong::{Member, Status},
     strong::addresses::{seeds::Survey, tracker::AddressCheck},
     transport::{
-        ANY_CLUSTER_ID, Kind, Lane, Message, Peer, Transport,
-        rpc::{self, AdminRequest},
+        ANY_CLUSTER_ID, Lane, Peer, Transport,
+        rpc::{self, AdminRequest, Rpc},
     },
     types::text::format_list,
     why::warnings::WarningKind,
@@ -162,11 +161,9 @@ impl<R: Runtime> MembershipService<R> {
         leader: &Peer,
         op: AdminRequest,
     ) -> Result<(), Error> {
-        let request = Message { kind: Kind::Admin, request: 0, body: codec::encode(&op).into() };
         let timeout = ATTEMPT_TIMEOUT.max(self.ctx.config.request_timeout);
-        match transport.call_explained(ANY_CLUSTER_ID, leader, Lane::Client, request, timeout).await
-        {
-            Ok(reply) => rpc::read_reply(&reply),
+        match rpc::AdminOp(op).call(transport, leader, Lane::Client, timeout).await {
+            Ok(result) => result,
             Err(error) if error.was_sent() => Err(Error::Unknown(error.to_string())),
             Err(error) => Err(Error::from_coded(Error::Unavailable, error.to_coded_error())),
         }

@@ -14,24 +14,19 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use openraft::Membership;
 
 use super::types::to_peer;
 use crate::{
-    compat::protocol_version,
     config::Config,
-    encoding::codec,
     error::Error,
     runtime::{Instant, Runtime},
     status::strong::Member,
     storage::{SnapshotFile, SnapshotStore},
-    transfer::backup::BackupChunk,
     transport::{
-        ANY_CLUSTER_ID, Kind, Lane, Message, Peer, Transport,
-        rpc::{self, AdminRequest, NodeInfo},
-        versioned,
+        ANY_CLUSTER_ID, Lane, Peer, Transport,
+        rpc::{self, BackupChunk, Rpc},
     },
     types::ids::{LogId, random_request_id},
 };
@@ -123,16 +118,10 @@ impl SnapshotFetcher {
     ) -> WriterVersion {
         let peers = members.nodes().filter(|(node, _)| **node != self.node_id);
         let probes = peers.map(async |(node, member)| {
-            // A probe has no request ID. Its `request` field carries this build's protocol version.
-            let probe = Message {
-                kind: Kind::Probe,
-                request: protocol_version::REQUEST_HEADER,
-                body: Bytes::new(),
-            };
             let to = to_peer(*node, member);
             let timeout = self.config.election_timeout.start;
-            let reply = self.transport.call(&to, Lane::Control, probe, timeout).await.ok()?;
-            Some((*node, versioned::read_reply::<NodeInfo>(&reply).ok()?.app_version?))
+            let reply = rpc::Probe(None).call(&*self.transport, &to, Lane::Control, timeout).await;
+            Some((*node, reply.ok()?.ok()?.app_version?))
         });
         WriterVersion::infer(
             self.app_version,
@@ -193,22 +182,19 @@ impl SnapshotFetcher {
         loop {
             let offset =
                 receiver.as_ref().map_or(0, crate::storage::PartialSnapshot::received_bytes);
-            let op = if supports_fetch {
-                AdminRequest::FetchSnapshot { id: download_id, offset, entry: must_cover }
-            } else {
-                AdminRequest::Backup { id: download_id, offset }
-            };
-            let body = codec::encode(&op).into();
             let timeout =
                 if offset == 0 { FIRST_CHUNK_TIMEOUT } else { self.config.request_timeout };
-            let request = Message { kind: Kind::Admin, request: 0, body };
-
-            let call =
-                self.transport.call_explained(cluster_id, peer, Lane::Client, request, timeout);
+            let call = if supports_fetch {
+                let request = rpc::FetchSnapshot { id: download_id, offset, entry: must_cover };
+                request.call_within(&*self.transport, cluster_id, peer, Lane::Client, timeout)
+            } else {
+                let request = rpc::Backup { id: download_id, offset };
+                request.call_within(&*self.transport, cluster_id, peer, Lane::Client, timeout)
+            };
             let reply = call
                 .await
                 .map_err(|e| Error::from_coded(Error::Unavailable, e.to_coded_error()))?;
-            let BackupChunk { meta: info, bytes } = match rpc::read_reply(&reply) {
+            let BackupChunk { meta: info, bytes } = match reply {
                 // The peer's build predates `FetchSnapshot`. Fall back to a backup, which needs a
                 // leader but also covers the entry.
                 Err(Error::Refused(_)) if supports_fetch && offset == 0 => {

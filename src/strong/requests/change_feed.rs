@@ -9,14 +9,12 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use openraft::{Membership, async_runtime::watch::WatchReceiver};
 
 use super::{watch::WatchService, watch_registry::WatchRegistry};
 use crate::{
     command::batch::PROPOSALS_MAX,
-    encoding::codec,
     error::Error,
     error_code::ErrorCode,
     handle::watch::missing_changes_error,
@@ -31,10 +29,7 @@ use crate::{
         shared::change_buffer::{ChangeBuffer, end_position},
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::{
-        Kind, Message,
-        rpc::{self, StatusRequest},
-    },
+    transport::rpc::{self, Rpc},
     types::ids::RequestId,
 };
 
@@ -209,16 +204,10 @@ impl<R: Runtime> ChangeFeedService<R> {
         let mut all_responded = true;
         for (node, member) in members.nodes().filter(|(node, _)| **node != self.ctx.identity.node) {
             while let Some(last_position) = self.change_buffer.backfill_position() {
-                let body =
-                    codec::encode(&StatusRequest::ChangeBackfill { upto: last_position }).into();
-                let request = Message { kind: Kind::Status, request: 0, body };
+                let request = rpc::ChangeBackfill { upto: last_position };
                 let deadline = R::Instant::now() + self.ctx.config.append_timeout;
 
-                match self
-                    .ctx
-                    .call_member::<Option<ChangeBackfill>>(*node, member, request, deadline)
-                    .await
-                {
+                match self.ctx.call_member(*node, member, request, deadline).await {
                     Ok(Some(backfill)) if backfill.after < last_position => {
                         self.change_buffer.prepend(last_position, backfill);
                     }
@@ -245,13 +234,12 @@ impl<R: Runtime> ChangeFeedService<R> {
     ) -> Result<Option<Vec<AppliedCommand>>, Vec<u64>> {
         // Injected bug `ChangesSkipped`: skip one entry's changes.
         let skipped = if !bug_injected(Bug::ChangesSkipped) { 0 } else { PROPOSALS_MAX as u64 };
-        let body = Bytes::from(codec::encode(&StatusRequest::Changes { from: from + skipped }));
+        let request = rpc::Changes { from: from + skipped }.with_header(request_id);
         let peers = members.nodes().filter(|(node, _)| **node != self.ctx.identity.node);
         let mut responses: FuturesUnordered<_> = peers
             .map(async |(node, member)| {
-                let message =
-                    Message { kind: Kind::Status, request: request_id, body: body.clone() };
-                (*node, self.ctx.call_member(*node, member, message, deadline).await)
+                let reply = self.ctx.send_to_member(*node, member, request.clone(), deadline).await;
+                (*node, reply.and_then(|reply| rpc::Changes::read_reply(&reply)))
             })
             .collect();
         let mut unreachable = Vec::new();

@@ -61,7 +61,6 @@ use crate::{
         },
         schemas::SchemaChecker,
         shared::{
-            decode::decode_error,
             proposal_queue::{
                 InflightBatch, ProposalQueue, QueueState, Timestamp, WriteResult,
                 window::{entry_commands_max, hold_time_max},
@@ -74,7 +73,7 @@ use crate::{
     test_hooks::buggify::{self, BuggifyPoint, buggify},
     transport::{
         Request,
-        rpc::{self, BatchOutcomes},
+        rpc::{self, BatchOutcomes, decode_error},
     },
     types::{ids::LogId, time::Time},
 };

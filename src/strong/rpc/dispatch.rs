@@ -1,4 +1,4 @@
-//! Dispatches RPCs from clients and peers, once [`incoming`] has decoded them.
+//! Dispatches RPCs from clients and peers.
 //!
 //! A follower rejects a client's command with the leader's address, and the client retries there.
 //! It forwards the command only if the client asks for that because it cannot reach the leader. Any
@@ -14,27 +14,21 @@ use std::{sync::Arc, time::Duration};
 
 use tracing::Instrument;
 
-use super::incoming::{
-    self, DiagnosticRpc, OperatorRpc, PeerRpc, QueryRpc, StrongRequest, WriteRpc,
-};
+use super::incoming;
 use crate::{
     command::proposal::Proposal,
     compat::protocol_version::PROTOCOL_VERSION,
+    config::mode::Mode,
     error::Error,
     error_code::{CodedError, ErrorCode},
     runtime::{BoxFuture, Instant, Runtime},
-    strong::{
-        Strong, repair,
-        shared::{
-            clock::wall_clock_ms,
-            decode::{decode, decode_error},
-        },
-        skip::service::handle_skip_poll,
-    },
+    strong::{Strong, repair, shared::clock::wall_clock_ms, skip::service::handle_skip_poll},
     transport::{
         Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Turn,
-        rpc::{self, NodeInfo, ProbeRequest, self_describing_reply},
-        versioned,
+        rpc::{
+            self, AdminRequest, NodeInfo, ProbeRequest, Rpc, StatusRequest, decode_error,
+            decode_request,
+        },
     },
     types::ids::RequestId,
 };
@@ -155,180 +149,182 @@ impl<R: Runtime> Strong<R> {
     /// Routes a request to its handler. This future is allocated for every message, so handlers
     /// with large futures are boxed.
     pub(super) async fn dispatch(&self, message: Message, deadline: R::Instant) -> Message {
-        let request = match StrongRequest::decode(&message) {
-            Ok(request) => request,
-            Err(error) => return rpc::reject(&message, error),
-        };
-
         let id = message.request_id();
-        match request {
-            StrongRequest::Propose => {
+        match message.kind {
+            Kind::Propose => {
                 let outcome = match Proposal::from_bytes(message.body) {
                     Ok(proposal) => self.proposer.handle_propose(proposal, deadline).await,
                     Err(e) => Err(decode_error(&e)),
                 };
                 rpc::reply(id, &outcome)
             }
-            StrongRequest::Read => {
+            Kind::Read => {
                 rpc::reply(id, &self.reads.handle_read(id, &message.body, deadline).await)
             }
-            StrongRequest::ReadLocal => {
-                self.reads.handle_local_read(id, &message.body, deadline).await
-            }
-            StrongRequest::ReadIndex => {
+            Kind::ReadLocal => self.reads.handle_local_read(id, &message.body, deadline).await,
+            Kind::ReadIndex => {
                 let read_index = self.barrier.handle_read_index(&message.body, deadline).await;
                 rpc::reply(id, &read_index.map_err(rpc::stopped_as_not_leader))
             }
-            StrongRequest::Raft => self.raft_rpc.handle_raft_rpc(&message, None).await,
-            StrongRequest::Probe => {
-                // In a probe, the `request` field carries the caller's protocol version.
-                versioned::reply(message.request, &Box::pin(self.handle_probe(&message.body)).await)
+            Kind::Append | Kind::Vote | Kind::PreVote | Kind::Transfer | Kind::Snapshot => {
+                self.raft_rpc.handle_raft_rpc(&message, None).await
             }
-            StrongRequest::Write(rpc) => Box::pin(self.dispatch_write(id, rpc, deadline)).await,
-            StrongRequest::Query(rpc) => Box::pin(self.dispatch_query(id, rpc, deadline)).await,
-            StrongRequest::Diagnostic(rpc) => {
-                Box::pin(self.dispatch_diagnostic(message.request, rpc)).await
+            Kind::Probe => rpc::Probe::reply(id, &Box::pin(self.handle_probe(&message.body)).await),
+            Kind::Status => match rpc::decode_status_request(&message.body) {
+                Ok(request) => Box::pin(self.dispatch_status(id, request, deadline)).await,
+                Err(error) => rpc::reject(&message, error),
+            },
+            Kind::Admin => match decode_request(&message.body) {
+                Ok(request) => Box::pin(self.dispatch_admin(id, request, deadline)).await,
+                Err(error) => rpc::reject(&message, error),
+            },
+            Kind::Sync | Kind::ReadStable | Kind::ProposeAfter | Kind::ReadAfter => {
+                rpc::reject(&message, rpc::mode_mismatch(Mode::Strong, message.kind))
             }
-            StrongRequest::Operator(rpc) => {
-                Box::pin(self.dispatch_operator(id, rpc, deadline)).await
-            }
-            StrongRequest::Peer(rpc) => Box::pin(self.dispatch_peer(id, rpc)).await,
-        }
-    }
-
-    async fn dispatch_write(
-        &self,
-        id: RequestId,
-        request: WriteRpc,
-        deadline: R::Instant,
-    ) -> Message {
-        match request {
-            WriteRpc::Forward { proposal } => {
-                rpc::reply(id, &self.writes.handle_forward_proposal(proposal, deadline).await)
-            }
-            WriteRpc::ProposeMany { proposals, forwarded } => rpc::reply(
-                id,
-                &self.writes.handle_propose_many(id, proposals, forwarded, deadline).await,
-            ),
-            WriteRpc::Reencode { command, local: true } => {
-                rpc::reply(id, &self.version_gate.reencode_locally(&command))
-            }
-            WriteRpc::Reencode { command, local: false } => {
-                rpc::reply(id, &self.version_gate.downgrade_command(command, deadline).await)
+            kind @ (Kind::Hello | Kind::Welcome | Kind::Refused | Kind::Reply) => {
+                let problem = format!(
+                    "protocol error: the node received a message of type `{kind:?}`, which is \
+                     not a request type"
+                );
+                rpc::reject(&message, Error::invalid(problem))
             }
         }
     }
 
-    async fn dispatch_query(
+    /// Routes a status request. `id` is its header field, which may also hold protocol versions. A
+    /// long poll keeps this future allocated, so the diagnostics are boxed.
+    async fn dispatch_status(
         &self,
         id: RequestId,
-        request: QueryRpc,
+        request: StatusRequest,
         deadline: R::Instant,
     ) -> Message {
         match request {
-            QueryRpc::Watch { query, cursor } => {
-                rpc::reply(id, &self.watch_service.handle_watch(id, query, cursor, deadline).await)
+            StatusRequest::Status => rpc::Status::reply(id, &Ok(self.health.status())),
+            StatusRequest::EventualStatus => {
+                let problem = "this node is in strong mode: use `status` instead";
+                rpc::Status::reply(id, &Err(Error::refused(ErrorCode::Misconfigured, problem)))
             }
-            QueryRpc::ReadWithin { query, max_age } => {
-                let read =
-                    self.reads.handle_bounded_staleness_read(id, max_age, &query, deadline).await;
-                rpc::reply(id, &read.map_err(rpc::stopped_as_not_leader))
+            StatusRequest::Report => {
+                rpc::Report::reply(id, &Ok(Box::pin(self.health.report()).await))
             }
-            QueryRpc::ReadWithAge { query } => {
+            StatusRequest::Diagnose => {
+                rpc::Diagnose::reply(id, &Ok(Box::pin(self.health.diagnose_cluster()).await))
+            }
+            StatusRequest::Trace { request_id, entry } => {
+                rpc::Trace::reply(id, &Ok(self.health.local_trace(request_id, entry).await))
+            }
+            StatusRequest::TraceAll { request_id } => {
+                rpc::TraceAll::reply(id, &Ok(Box::pin(self.health.trace(request_id)).await))
+            }
+
+            StatusRequest::Watch { query, seen } => {
+                let event = self.watch_service.handle_watch(id, query, seen, deadline).await;
+                rpc::Watch::reply(id, &event)
+            }
+            StatusRequest::ReadWithin { query, age } => {
+                let read = self.reads.handle_bounded_staleness_read(id, age, &query, deadline);
+                rpc::ReadWithin::reply(id, &read.await.map_err(rpc::stopped_as_not_leader))
+            }
+            StatusRequest::ReadWithAge { query } => {
                 let read = self.reads.handle_local_read_with_age(&query, deadline).await;
-                rpc::reply(id, &read.map_err(rpc::stopped_as_not_leader))
+                rpc::ReadWithAge::reply(id, &read.map_err(rpc::stopped_as_not_leader))
             }
-            QueryRpc::RunningQueries => rpc::reply(id, &Ok(self.reads.running_queries())),
-            QueryRpc::Changes { from } => {
-                rpc::reply(id, &self.change_feed.handle_changes(id, from, deadline).await)
+            StatusRequest::RunningQueries => {
+                rpc::RunningQueries::reply(id, &Ok(self.reads.running_queries()))
             }
-            QueryRpc::ChangesFromPeers { from } => rpc::reply(
-                id,
-                &self.change_feed.handle_changes_from_peers(id, from, deadline).await,
-            ),
+            StatusRequest::Changes { from } => {
+                rpc::Changes::reply(id, &self.change_feed.handle_changes(id, from, deadline).await)
+            }
+            StatusRequest::ChangesFromPeers { from } => {
+                let changes = self.change_feed.handle_changes_from_peers(id, from, deadline).await;
+                rpc::ChangesFromPeers::reply(id, &changes)
+            }
+
+            StatusRequest::Ping { node } => {
+                if self.health.peers().iter().any(|(peer, _)| *peer == node) {
+                    self.ctx.stats.record_ping(node);
+                }
+                rpc::Ping::reply(id, &Ok(()))
+            }
+            StatusRequest::CallBack { node } => {
+                rpc::CallBack::reply(id, &self.leadership.handle_call_back(node).await)
+            }
+            StatusRequest::HasTwoWayQuorum => {
+                rpc::HasTwoWayQuorum::reply(id, &Ok(self.leadership.has_two_way_quorum().await))
+            }
+            StatusRequest::Replaying { node, entries_left } => {
+                if self.ctx.membership().get_node(&node).is_some() {
+                    let now_us = self.ctx.stats.now_us();
+                    self.ctx.stats.replaying_peers.record(node, entries_left, now_us);
+                }
+                rpc::Replaying::reply(id, &Ok(()))
+            }
+            StatusRequest::Skip { command, .. } => {
+                rpc::Skip::reply(id, &handle_skip_poll(&self.ctx, command).await)
+            }
+            StatusRequest::Schemas => {
+                rpc::Schemas::reply(id, &Ok(self.ctx.schemas.encode_history()))
+            }
+            StatusRequest::StateHash { index } => {
+                rpc::StateHash::reply(id, &Ok(self.state_hashes.at(index)))
+            }
+            StatusRequest::SchemaSummary => {
+                rpc::SchemaSummary::reply(id, &self.consistency.state_schema().await)
+            }
+            StatusRequest::ChangeBackfill { upto } => {
+                rpc::ChangeBackfill::reply(id, &Ok(self.change_feed.handle_backfill(upto)))
+            }
+            StatusRequest::Entries { cluster, range } => {
+                let entries = repair::handle_fetch_entries(&self.ctx, cluster, range).await;
+                rpc::Entries::reply(id, &entries)
+            }
+            StatusRequest::SplitBrain { cluster, member, disk } => {
+                let fenced =
+                    self.split_brain_guard.handle_split_brain_notice(cluster, member, disk);
+                rpc::SplitBrain::reply(id, &Ok(fenced))
+            }
         }
     }
 
-    /// Handles a diagnostic request. `header` is the message's raw `request` field, which tells a
-    /// status reply what protocol version the caller supports.
-    async fn dispatch_diagnostic(&self, header: u128, request: DiagnosticRpc) -> Message {
-        match request {
-            DiagnosticRpc::Status => versioned::reply(header, &Ok(self.health.status())),
-            DiagnosticRpc::Report => self_describing_reply(header, &self.health.report().await),
-            DiagnosticRpc::Diagnosis => {
-                self_describing_reply(header, &self.health.diagnose_cluster().await)
-            }
-            DiagnosticRpc::Trace(id, entry) => {
-                self_describing_reply(header, &self.health.local_trace(id, entry).await)
-            }
-            DiagnosticRpc::TraceAll(id) => {
-                self_describing_reply(header, &self.health.trace(id).await)
-            }
-        }
-    }
-
-    async fn dispatch_operator(
+    /// Routes an admin request. Some of these are writes, so the other handlers are boxed.
+    async fn dispatch_admin(
         &self,
         id: RequestId,
-        request: OperatorRpc,
+        request: AdminRequest,
         deadline: R::Instant,
     ) -> Message {
         match request {
-            OperatorRpc::Backup { download_id, offset } => {
-                rpc::reply(id, &self.snapshots.backup_chunk(download_id, offset, None).await)
+            AdminRequest::Forward { proposal } => {
+                let outcome = self.writes.handle_forward_proposal(proposal, deadline).await;
+                rpc::Forward::reply(id, &outcome)
             }
-            OperatorRpc::Snapshot => {
-                rpc::reply(id, &self.snapshots.snapshot().await.map_err(rpc::stopped_as_unknown))
+            AdminRequest::ProposeBatch { proposals, forwarded } => {
+                let outcomes = self.writes.handle_propose_many(id, proposals, forwarded, deadline);
+                rpc::ProposeBatch::reply(id, &outcomes.await)
             }
-            OperatorRpc::Reconfigure(op) => {
-                rpc::reply(id, &self.membership.execute_admin_op(op, deadline).await)
+            AdminRequest::Reencode { command, local: true } => {
+                rpc::Reencode::reply(id, &self.version_gate.reencode_locally(&command))
             }
-        }
-    }
-
-    async fn dispatch_peer(&self, id: RequestId, request: PeerRpc) -> Message {
-        match request {
-            PeerRpc::Ping { from } => {
-                if self.health.peers().iter().any(|(node, _)| *node == from) {
-                    self.ctx.stats.record_ping(from);
-                }
-                rpc::reply(id, &Ok(()))
+            AdminRequest::Reencode { command, local: false } => {
+                let downgraded = self.version_gate.downgrade_command(command, deadline).await;
+                rpc::Reencode::reply(id, &downgraded)
             }
-            PeerRpc::CallBack { from } => {
-                rpc::reply(id, &self.leadership.handle_call_back(from).await)
+            AdminRequest::Backup { id: download_id, offset } => {
+                let chunk = self.snapshots.backup_chunk(download_id, offset, None);
+                rpc::Backup::reply(id, &Box::pin(chunk).await)
             }
-            PeerRpc::HasTwoWayQuorum => {
-                rpc::reply(id, &Ok(self.leadership.has_two_way_quorum().await))
+            AdminRequest::FetchSnapshot { id: download_id, offset, entry } => {
+                let chunk = self.snapshots.backup_chunk(download_id, offset, Some(entry));
+                rpc::FetchSnapshot::reply(id, &Box::pin(chunk).await)
             }
-            PeerRpc::Replaying { from, entries_left } => {
-                if self.ctx.membership().get_node(&from).is_some() {
-                    self.ctx.stats.replaying_peers.record(
-                        from,
-                        entries_left,
-                        self.ctx.stats.now_us(),
-                    );
-                }
-                rpc::reply(id, &Ok(()))
+            AdminRequest::Snapshot => {
+                let taken = Box::pin(self.snapshots.snapshot()).await;
+                rpc::Snapshot::reply(id, &taken.map_err(rpc::stopped_as_unknown))
             }
-            PeerRpc::Skip { command } => {
-                rpc::reply(id, &handle_skip_poll(&self.ctx, command).await)
-            }
-            PeerRpc::Schemas => rpc::reply(id, &Ok(self.ctx.schemas.encode_history())),
-            PeerRpc::StateHash { index } => rpc::reply(id, &Ok(self.state_hashes.at(index))),
-            PeerRpc::SchemaSummary => rpc::reply(id, &self.consistency.state_schema().await),
-            PeerRpc::ChangeBackfill { last_position } => {
-                rpc::reply(id, &Ok(self.change_feed.handle_backfill(last_position)))
-            }
-            PeerRpc::FetchEntries { cluster_id, range } => {
-                rpc::reply(id, &repair::handle_fetch_entries(&self.ctx, cluster_id, range).await)
-            }
-            PeerRpc::FetchSnapshot { download_id, offset, must_cover } => {
-                let chunk = self.snapshots.backup_chunk(download_id, offset, Some(must_cover));
-                rpc::reply(id, &chunk.await)
-            }
-            PeerRpc::SplitBrain { cluster_id, member_id, disk_id } => {
-                let guard = &self.split_brain_guard;
-                rpc::reply(id, &Ok(guard.handle_split_brain_notice(cluster_id, member_id, disk_id)))
+            op => {
+                let result = Box::pin(self.membership.execute_admin_op(op, deadline)).await;
+                rpc::AdminOp::reply(id, &result)
             }
         }
     }
@@ -338,7 +334,7 @@ impl<R: Runtime> Strong<R> {
     async fn handle_probe(&self, request: &[u8]) -> Result<NodeInfo, Error> {
         let mut caller_was_removed = false;
         if !request.is_empty() {
-            let request: ProbeRequest = decode(request)?;
+            let request: ProbeRequest = decode_request(request)?;
             self.ctx.stats.record_peer_started(request.node_id);
             caller_was_removed = self.ctx.was_removed(request.node_id)?;
             if !caller_was_removed {

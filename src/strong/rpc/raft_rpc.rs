@@ -37,10 +37,12 @@ use crate::{
             types::{TypeConfig, log_id_from_raft},
             wire::{AppendReply, WireVoteRequest},
         },
-        shared::decode::decode,
         snapshots::SnapshotService,
     },
-    transport::{FollowerFlags, Kind, Message, RaftHeader, Turn, rpc},
+    transport::{
+        FollowerFlags, Kind, Message, RaftHeader, Turn,
+        rpc::{self, decode_request},
+    },
 };
 
 /// Validates Raft RPCs from peers and passes them to openraft.
@@ -95,7 +97,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
             }
             Kind::Transfer => {
                 let result = async {
-                    let request: TransferLeaderRequest<TypeConfig<R>> = decode(body)?;
+                    let request: TransferLeaderRequest<TypeConfig<R>> = decode_request(body)?;
                     self.ctx.stats.record_leader_transfer(request.from_leader().leader_id.term);
                     let result = self.ctx.raft.handle_transfer_leader(request).await;
                     result.map_err(|e| self.lifecycle.raft_stopped(e.into()))
@@ -104,7 +106,8 @@ impl<R: Runtime> RaftRpcHandler<R> {
             }
             // The only remaining Raft RPC is a snapshot chunk.
             _ => {
-                let result = async { self.snapshots.handle_snapshot_chunk(decode(body)?).await };
+                let result =
+                    async { self.snapshots.handle_snapshot_chunk(decode_request(body)?).await };
                 rpc::reply(0, &Box::pin(result).await)
             }
         }
@@ -129,7 +132,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
         body: &[u8],
     ) -> Result<VoteResponse<TypeConfig<R>>, Error> {
         let local_vote = self.ctx.raft.metrics().borrow_watched().vote;
-        let request = decode::<WireVoteRequest<R>>(body)?.into_raft(local_vote);
+        let request = decode_request::<WireVoteRequest<R>>(body)?.into_raft(local_vote);
         if kind == Kind::Vote {
             return self.ctx.raft.vote(request).await.map_err(|e| self.lifecycle.raft_stopped(e));
         }
@@ -160,7 +163,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
         turn: Option<Turn>,
     ) -> Result<AppendReply<R>, Error> {
         let request: AppendEntriesRequest<TypeConfig<R>> =
-            shared_bytes::with_input(body, || decode(body))?;
+            shared_bytes::with_input(body, || decode_request(body))?;
         let prev_log_id = request.prev_log_id.as_ref().map(log_id_from_raft::<R>);
         let last_log_id = request.entries.last().map(|entry| log_id_from_raft::<R>(&entry.log_id));
         let commit_index = request.leader_commit.as_ref().map_or(0, |id| id.index);

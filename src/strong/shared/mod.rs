@@ -5,7 +5,6 @@
 pub(super) mod change_buffer;
 pub(super) mod clock;
 pub(super) mod compaction;
-pub(super) mod decode;
 pub(super) mod leader_silence;
 pub(super) mod proposal_queue;
 pub(super) mod scoped_task;

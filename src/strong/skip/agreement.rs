@@ -7,24 +7,23 @@ use std::{io, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 
 use super::{
-    rules::{self, Stance, Stances, Step},
+    rules::{self, Stances, Step},
     service::{SkipResponder, StartupListener},
     skip_error,
 };
 use crate::{
-    encoding::codec,
     error::{Error, StartError},
     error_code::{CodedError, ErrorCode},
     runtime::{Instant, Runtime, sync::Mutex},
-    status::strong::Member,
+    status::{skip::Stance, strong::Member},
     storage::{
         ClusterMeta, Disk, Identity, markers,
         skip_files::{self, CommandId},
     },
     strong::raft::panic_journal::RUNBOOK,
     transport::{
-        ANY_CLUSTER_ID, HandshakeInfo, Kind, Lane, Message, Peer, Transport, audit,
-        rpc::{self, Members, StatusRequest},
+        HandshakeInfo, Lane, Peer, Transport, audit,
+        rpc::{self, Members, Rpc},
     },
 };
 
@@ -149,12 +148,10 @@ impl Agreement<'_> {
     /// Returns the stances of all known members, and learns of further members from them.
     async fn poll_all(&self, responder: &SkipResponder) -> Stances {
         let members = responder.members.lock().clone();
-        let request = StatusRequest::Skip { command: self.command, members: members.clone() };
-        let body = codec::encode(&request).into();
-        let request = Message { kind: Kind::Status, request: 0, body };
+        let request = rpc::Skip { command: self.command, members: members.clone() };
         let others = members.iter().filter(|(node, _)| **node != self.identity.node);
-        let polls = others
-            .map(async |(node, member)| (*node, self.poll(*node, member, request.clone()).await));
+        let polls =
+            others.map(async |(node, member)| (*node, self.poll(*node, member, &request).await));
         let mut stances: Stances = join_all(polls).await.into_iter().collect();
         for stance in stances.values() {
             if let Ok(Stance::Undecided(evidence)) = stance {
@@ -171,24 +168,16 @@ impl Agreement<'_> {
         &self,
         node: u64,
         member: &Member,
-        request: Message,
+        request: &rpc::Skip,
     ) -> Result<Stance, CodedError> {
         let poll_at = async |addr: &String| {
             // Connect without the peer's disk ID, which identifies its data directory. A waiting
             // peer accepts this connection without its usual checks, so Raft must not reuse it.
             // Raft's own connections always specify a disk ID, which keeps the two apart.
             let peer = Peer { addr: addr.clone(), node: Some(node), disk: None };
-            let call = self.transport.call_explained(
-                ANY_CLUSTER_ID,
-                &peer,
-                Lane::Client,
-                request.clone(),
-                POLL_TIMEOUT,
-            );
-
+            let call = request.clone().call(&*self.transport, &peer, Lane::Client, POLL_TIMEOUT);
             let reply = call.await.map_err(|error| error.reason())?;
-            let (disk_id, stance): (u64, Stance) =
-                rpc::read_reply(&reply).map_err(|error| error.to_coded())?;
+            let (disk_id, stance) = reply.map_err(|error| error.to_coded())?;
             if disk_id != member.disk {
                 return Err(ErrorCode::OtherDisk.with_message("it has a different data directory"));
             }

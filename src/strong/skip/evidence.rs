@@ -5,15 +5,15 @@ use std::io;
 
 use openraft::{EntryPayload, Membership};
 
-use super::{
-    LOG_READ_BYTES, next_index,
-    rules::{Evidence, Stance},
-};
+use super::{LOG_READ_BYTES, next_index};
 use crate::{
     command::proposal::{Proposal, ProposalKind},
     machine::{erased::catch_panic, table::take_dirty_bytes},
     runtime::Runtime,
-    status::strong::Member,
+    status::{
+        skip::{Evidence, Stance},
+        strong::Member,
+    },
     storage::{
         LogStore, Record,
         skip_files::{CommandId, PanicRecord},

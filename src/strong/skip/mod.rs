@@ -50,7 +50,7 @@ use std::{io, sync::Arc};
 use futures_util::stream;
 use openraft::{RaftSnapshotBuilder, storage::RaftStateMachine};
 
-use self::{agreement::Agreement, rules::Stance, service::StartupListener};
+use self::{agreement::Agreement, service::StartupListener};
 use super::raft::{
     log::wait_durable,
     panic_journal::{PanicJournal, RUNBOOK, SKIP_ENV},
@@ -62,6 +62,7 @@ use crate::{
     command::batch::position,
     error::StartError,
     runtime::Runtime,
+    status::skip::Stance,
     storage::{
         ClusterMeta, Disk, Identity, LogStore, markers,
         skip_files::{self, CommandId},

@@ -9,18 +9,17 @@ use std::{
     time::Duration,
 };
 
-use super::{next_index, rules::Stance};
+use super::next_index;
 use crate::{
     error::{Error, StartError},
     error_code::{CodedError, ErrorCode},
     runtime::{BoxFuture, Runtime, sync::Mutex},
-    status::strong::Status,
+    status::skip::Stance,
     storage::skip_files::{self, CommandId},
-    strong::{context::NodeContext, raft::log::wait_durable, shared::decode::decode},
+    strong::{context::NodeContext, raft::log::wait_durable},
     transport::{
         Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Transport, Turn,
-        rpc::{self, Members, StatusRequest},
-        versioned,
+        rpc::{self, Members, Rpc, StatusRequest, decode_request},
     },
 };
 
@@ -76,7 +75,7 @@ impl Service for SkipResponder {
         let reason =
             ErrorCode::Panicked.with_message(format!("it {}", self.rejection_reason().text));
         let stopped = Err(Error::from_coded(Error::Stopped, reason));
-        Box::pin(ready(match (kind, decode(&body)) {
+        Box::pin(ready(match (kind, decode_request(&body)) {
             (Kind::Status, Ok(StatusRequest::Skip { command, members })) => {
                 let stance = if command == self.command {
                     let mut known = self.members.lock();
@@ -89,9 +88,9 @@ impl Service for SkipResponder {
                 } else {
                     Stance::NotRequested
                 };
-                rpc::reply(id, &Ok((self.disk_id, stance)))
+                rpc::Skip::reply(id, &Ok((self.disk_id, stance)))
             }
-            (Kind::Status | Kind::Probe, _) => versioned::reply::<Status>(id, &stopped),
+            (Kind::Status | Kind::Probe, _) => rpc::Status::reply(id, &stopped),
             _ => rpc::reply(id, &stopped.map(drop)),
         }))
     }

@@ -20,7 +20,8 @@ use crate::{
         errors, state::StateSummary, state_machine::StateMachineStore, types::log_id_from_raft,
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transfer::backup::{BackupChunk, Progress, save, snapshot_read_error},
+    transfer::backup::{Progress, save, snapshot_read_error},
+    transport::rpc::BackupChunk,
     types::ids::{LogId, random_request_id},
 };
 

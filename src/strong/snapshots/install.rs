@@ -18,16 +18,13 @@ use crate::{
     error_code::{CodedError, ErrorCode},
     runtime::{Runtime, low_priority},
     storage::SnapshotFile,
-    strong::{
-        raft::{errors, state_machine::to_snapshot, types::TypeConfig},
-        shared::decode::decode,
-    },
+    strong::raft::{errors, state_machine::to_snapshot, types::TypeConfig},
     test_hooks::{
         buggify::{self, BuggifyPoint, buggify},
         injected_bugs::{Bug, bug_injected},
     },
     transfer::{snapshot_receiver::ChunkOutcome, snapshot_sender::SnapshotReply},
-    transport::rpc::SnapshotChunk,
+    transport::rpc::{SnapshotChunk, decode_request},
     why::warnings::WarningKind,
 };
 
@@ -70,7 +67,7 @@ impl<R: Runtime> SnapshotService<R> {
         &self,
         chunk: SnapshotChunk,
     ) -> Result<SnapshotReply<VoteOf<TypeConfig<R>>>, Error> {
-        let vote = decode(&chunk.vote)?;
+        let vote = decode_request(&chunk.vote)?;
         let from = chunk.from;
         let received = self.snapshot_receiver.receive_chunk::<R>(chunk).await;
         let reject = |error: io::Error| {

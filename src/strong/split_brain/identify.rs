@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::rules::LostMemberProbe;
 use crate::{
-    compat::protocol_version,
     error_code::ErrorCode,
     runtime::{Instant, Runtime},
-    transport::{ANY_CLUSTER_ID, Kind, Lane, Message, Peer, Transport, rpc::NodeInfo, versioned},
+    transport::{
+        Lane, Peer, Transport,
+        rpc::{self, NodeInfo, Rpc},
+    },
 };
 
 /// The timeout and number of attempts for probing a lost member, which may only be slow.
@@ -27,16 +27,8 @@ pub(in crate::strong) async fn identify(
     timeout: Duration,
 ) -> Result<NodeInfo, ErrorCode> {
     let peer = Peer { addr: addr.to_owned(), node, disk: None };
-    // A probe has no request ID. Its `request` field carries this build's protocol version.
-    let probe = Message {
-        kind: Kind::Probe,
-        request: protocol_version::REQUEST_HEADER,
-        body: Bytes::new(),
-    };
-
-    let call = transport.call_explained(ANY_CLUSTER_ID, &peer, Lane::Control, probe, timeout);
-    let reply = call.await.map_err(|error| error.fact)?;
-    versioned::read_reply(&reply).map_err(|_rejection| ErrorCode::Refused)
+    let reply = rpc::Probe(None).call(transport, &peer, Lane::Control, timeout).await;
+    reply.map_err(|error| error.fact)?.map_err(|_rejection| ErrorCode::Refused)
 }
 
 /// Finds out what runs at the address of a member that appears to be lost.

@@ -2,10 +2,8 @@
 
 use super::*;
 use crate::{
-    Time,
-    command::state_hash::StateHash,
-    encoding::payload::downgrade::DowngradedCommand,
-    status::watch::{AppliedCommand, ChangeBackfill, WatchEvent},
+    Time, command::state_hash::StateHash, encoding::payload::Encoding,
+    status::watch::ChangeBackfill,
 };
 
 const ENTRY: LogId = LogId { term: 8, index: 9 };
@@ -35,11 +33,11 @@ fn status_requests() {
     variants().for_each(|variant| match variant {
         Status => pin(Status, "00."),
         EventualStatus => pin(EventualStatus, "01."),
-        Ping { .. } => pin(Ping(1), "02. 01_"),
+        Ping { .. } => pin(Ping { node: 1 }, "02. 01_"),
         Report => pin(Report, "03."),
         Diagnose => pin(Diagnose, "04."),
-        Trace { .. } => pin(Trace(1, Some(ENTRY)), "05. 01_00_ 01 08_ 09_"),
-        TraceAll { .. } => pin(TraceAll(1), "06. 01_00_"),
+        Trace { .. } => pin(Trace { request_id: 1, entry: Some(ENTRY) }, "05. 01_00_ 01 08_ 09_"),
+        TraceAll { .. } => pin(TraceAll { request_id: 1 }, "06. 01_00_"),
         Watch { .. } => pin(Watch { query: A, seen: Some(CURSOR) }, "07. 01_61 01 01_ 02_"),
         ReadWithin { .. } => pin(ReadWithin { query: A, age: Duration::new(2, 3) }, "08. 01_61 02_ 03."),
         Changes { .. } => pin(Changes { from: 1 }, "09. 01_"),
@@ -92,12 +90,8 @@ fn replies() {
     pin(WatchEvent { cursor: CURSOR, query_result: A }, "01_ 02_ 01_61");
     pin(StateHash { value: 2, has_sets: true, fields: Vec::new() }, "02_ 01 00_");
     pin(DowngradedCommand { command: A, node_id: 2, app_version: 3 }, "01_61 02_ 03.");
-    let meta = crate::storage::Backup {
-        cluster: "b".into(),
-        last: ENTRY,
-        encoding: Encoding::Bincode,
-        bytes: 2,
-    };
-    let chunk = crate::transfer::backup::BackupChunk { meta, bytes: A };
+    let meta =
+        storage::Backup { cluster: "b".into(), last: ENTRY, encoding: Encoding::Bincode, bytes: 2 };
+    let chunk = BackupChunk { meta, bytes: A };
     pin(chunk, "01_62 08_ 09_ 01. 02_ 01_61");
 }

@@ -3,7 +3,11 @@
 use serde_json::{from_value, json};
 
 use super::*;
-use crate::{command::proposal::ProposalKind, transport::rpc::tests::pin, types::ids::LogId};
+use crate::{
+    command::proposal::ProposalKind,
+    transport::{Rights, rpc::tests::pin},
+    types::ids::LogId,
+};
 
 const READ: RequiredAccess = RequiredAccess::Client(Rights::Read);
 const WRITE: RequiredAccess = RequiredAccess::Client(Rights::Write);
@@ -35,6 +39,10 @@ fn proposal(client: Option<&str>) -> Proposal {
     Proposal::new(7, ProposalKind::Keyed { key: b"k", keys_max: 9 }, b"pay").with_client(client)
 }
 
+fn write(client: Option<&str>) -> ReceiptRequest {
+    ReceiptRequest::WriteWithReceipt { token: Token::default(), proposal: proposal(client) }
+}
+
 #[test]
 fn required_access_of_well_formed_requests() {
     let receipt = |request: ReceiptRequest| message(Kind::Admin, &request);
@@ -44,14 +52,14 @@ fn required_access_of_well_formed_requests() {
     let receipt_id = codec::read(&mut &[0_u8; 64][..]).unwrap();
     for (expected, message) in [
         (READ, message(Kind::ReadAfter, &(Token::default(), Bytes::new()))),
-        (READ, receipt(ReceiptRequest::AwaitOutcome(receipt_id))),
+        (READ, receipt(ReceiptRequest::AwaitOutcome { receipt: receipt_id })),
         (READ, receipt(ReceiptRequest::ListRevocations { after: 1 })),
         (READ, status(StatusRequest::EventualStatus)),
         (READ, status(StatusRequest::Diagnose)),
         (READ, status(StatusRequest::Schemas)),
         (READ, status(StatusRequest::SchemaSummary)),
         (WRITE, message(Kind::ProposeAfter, &(Token::default(), proposal(None)))),
-        (WRITE, receipt(ReceiptRequest::Write(Token::default(), proposal(None)))),
+        (WRITE, receipt(write(None))),
         (ADMIN, admin(AdminRequest::Add { node: 1, addr: "a:1".into() })),
         (ADMIN, admin(AdminRequest::Remove { node: 1 })),
         (ADMIN, admin(AdminRequest::Replace { lost: 1, node: 2, addr: "a:1".into() })),
@@ -59,7 +67,7 @@ fn required_access_of_well_formed_requests() {
         (ADMIN, admin(AdminRequest::Backup { id: 1, offset: 0 })),
         (ADMIN, admin(AdminRequest::Snapshot)),
         // Strong-mode requests get the default for their kind, and are then rejected.
-        (READ, status(StatusRequest::Ping(1))),
+        (READ, status(StatusRequest::Ping { node: 1 })),
         (ADMIN, admin(AdminRequest::Forward { proposal: Bytes::new() })),
         (ADMIN, admin(AdminRequest::FetchSnapshot { id: 1, offset: 0, entry: LogId::default() })),
     ] {
@@ -72,7 +80,7 @@ fn authenticated_name_replaces_the_name_in_a_write() {
     let writes = |client| {
         [
             message(Kind::ProposeAfter, &(Token::default(), proposal(client))),
-            message(Kind::Admin, &ReceiptRequest::Write(Token::default(), proposal(client))),
+            message(Kind::Admin, &write(client)),
         ]
     };
     for client in [Some("till"), None] {
@@ -87,9 +95,11 @@ fn authenticated_name_replaces_the_name_in_a_write() {
 fn golden_bytes() {
     let author = json!({"node": 1, "incarnation": 2});
     let receipt = from_value(json!({"author": author, "sequence": 3, "stamp": 4})).unwrap();
-    let write = codec::encode(&ReceiptRequest::Write(Token::default(), proposal(None)));
-    assert_eq!(write, codec::encode(&(0_u32, Token::default(), proposal(None))));
-    pin(ReceiptRequest::AwaitOutcome(receipt), "01. 01_ 02_ 03_ 04_");
+    assert_eq!(
+        codec::encode(&write(None)),
+        codec::encode(&(0_u32, Token::default(), proposal(None)))
+    );
+    pin(ReceiptRequest::AwaitOutcome { receipt }, "01. 01_ 02_ 03_ 04_");
     pin(ReceiptRequest::ListRevocations { after: 1 }, "02. 01_");
 
     let members = json!({"id": 7, "ancestors": [], "nodes": {"8": "a"}, "removed": {}});

@@ -21,7 +21,6 @@ use crate::{
     error::Error,
     eventual::{
         requests::{
-            dispatch::decode_request,
             propose::{AcceptResult, fsync_timeout_error},
             token::Token,
         },
@@ -31,7 +30,7 @@ use crate::{
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
         Request,
-        rpc::{self, stopped_as_unavailable},
+        rpc::{self, decode_request, stopped_as_unavailable},
     },
 };
 

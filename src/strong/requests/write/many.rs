@@ -11,15 +11,15 @@ use bytes::Bytes;
 use super::WriteService;
 use crate::{
     command::client_session::{ResendPermit, SequenceGuard},
-    encoding::{codec, payload::Payload},
+    encoding::payload::Payload,
     error::Error,
     executor::require_runtime,
     handle::backend::{BatchResults, encode_prefix},
     runtime::{Instant, Runtime},
     strong::context::cluster_view::Leader,
     transport::{
-        Kind, Message, audit,
-        rpc::{self, AdminRequest, BatchOutcomes},
+        audit,
+        rpc::{self, BatchOutcomes, Rpc},
     },
     types::ids::RequestId,
 };
@@ -94,10 +94,8 @@ impl<R: Runtime> WriteService<R> {
         match self.ctx.leader() {
             Leader::Local => self.proposer.propose_many(proposals, deadline).await,
             Leader::Remote(leader_id, member) => {
-                let body =
-                    codec::encode(&AdminRequest::ProposeBatch { proposals, forwarded: true })
-                        .into();
-                let request = Message { kind: Kind::Admin, request: request_id, body };
+                let batch = rpc::ProposeBatch { proposals, forwarded: true };
+                let request = batch.with_header(request_id);
                 self.ctx.call_leader(leader_id, &member, request, deadline).await
             }
             Leader::Unknown => Err(Error::NotLeader { leader: None }),

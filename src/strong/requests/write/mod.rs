@@ -37,12 +37,14 @@ use crate::{
     runtime::{BoxFuture, Instant, Runtime},
     strong::{
         context::{NodeContext, cluster_view::Leader},
-        shared::decode::decode_error,
         split_brain::fence::SplitBrainFence,
         upgrade::VersionGate,
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::{Kind, Message, audit, rpc},
+    transport::{
+        Kind, Message, audit,
+        rpc::{self, decode_error},
+    },
     types::ids::{RequestId, random_request_id},
 };
 

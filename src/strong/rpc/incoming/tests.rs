@@ -1,7 +1,11 @@
 //! Tests of the access that each request requires, and of client identification.
 
+use std::time::Duration;
+
 use super::*;
-use crate::command::proposal::ProposalKind;
+use crate::{
+    command::proposal::ProposalKind, encoding::codec, transport::Rights, types::ids::LogId,
+};
 
 const READ: RequiredAccess = RequiredAccess::Client(Rights::Read);
 const WRITE: RequiredAccess = RequiredAccess::Client(Rights::Write);
@@ -59,14 +63,14 @@ fn required_access_of_requests_sent_as_status() {
         (READ, StatusRequest::EventualStatus),
         (READ, StatusRequest::Report),
         (READ, StatusRequest::Diagnose),
-        (READ, StatusRequest::Trace(1, None)),
-        (READ, StatusRequest::TraceAll(1)),
+        (READ, StatusRequest::Trace { request_id: 1, entry: None }),
+        (READ, StatusRequest::TraceAll { request_id: 1 }),
         (READ, StatusRequest::Watch { query: Bytes::new(), seen: None }),
         (READ, StatusRequest::ReadWithin { query: Bytes::new(), age: Duration::ZERO }),
         (READ, StatusRequest::ReadWithAge { query: Bytes::new() }),
         (READ, StatusRequest::Changes { from: 1 }),
         (READ, StatusRequest::ChangesFromPeers { from: 1 }),
-        (MEMBER, StatusRequest::Ping(1)),
+        (MEMBER, StatusRequest::Ping { node: 1 }),
         (MEMBER, StatusRequest::Replaying { node: 1, entries_left: 2 }),
         (MEMBER, StatusRequest::CallBack { node: 1 }),
         (MEMBER, StatusRequest::HasTwoWayQuorum),
@@ -92,7 +96,7 @@ fn forwarded_proposal_requires_write_access_and_gets_client_name() {
     assert_eq!(required_access(&request), RequiredAccess::Client(Rights::Write));
     for client in [Some("till"), None] {
         let Ok(AdminRequest::Forward { proposal }) =
-            decode(&attach_client_name(request.clone(), client).body)
+            decode_request(&attach_client_name(request.clone(), client).body)
         else {
             panic!()
         };
