@@ -123,6 +123,12 @@ impl MemoryNetwork {
         self.state().cut_links.clear();
     }
 
+    /// Returns the service that listens at `addr`.
+    #[cfg(test)]
+    pub(crate) fn service_at(&self, addr: &str) -> Arc<dyn Service> {
+        self.state().listeners[addr].service.clone()
+    }
+
     fn state(&self) -> MutexGuard<'_, MemoryNetworkState> {
         self.state.lock()
     }

@@ -38,6 +38,7 @@ pub mod tcp;
 pub(crate) mod tls;
 pub(crate) mod versioned;
 pub mod wire;
+pub(crate) mod wrapper;
 
 use std::{fmt, future::ready, net::SocketAddr, sync::Arc, time::Duration};
 

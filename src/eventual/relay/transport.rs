@@ -1,15 +1,13 @@
 //! The routing table, and a [`Transport`] that sends requests according to it.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use super::{RelayRequest, RelayResponse, RelayedKind};
 use crate::{
-    error::StartError,
-    error_code::CodedError,
     runtime::{BoxFuture, sync::Mutex},
     status::eventual::ReplicaId,
     transport::{
-        ANY_CLUSTER_ID, CallError, Kind, Lane, Message, Peer, RpcError, Service, Transport, rpc,
+        ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError, Transport, rpc, wrapper::Wrapper,
     },
 };
 
@@ -101,19 +99,12 @@ impl RelayTransport {
     }
 }
 
-impl Transport for RelayTransport {
-    fn call<'a>(
-        &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        let call = self.call_explained(ANY_CLUSTER_ID, to, lane, request, timeout);
-        Box::pin(async { call.await.map_err(|failure| failure.error) })
+impl Wrapper for RelayTransport {
+    fn inner(&self) -> &dyn Transport {
+        &*self.direct
     }
 
-    fn call_explained<'a>(
+    fn on_call<'a>(
         &'a self,
         cluster: u64,
         to: &'a Peer,
@@ -127,37 +118,5 @@ impl Transport for RelayTransport {
             return Box::pin(async move { self.send(wrapped, Some(&relay), timeout).await });
         }
         self.direct.call_explained(cluster, to, lane, request, timeout)
-    }
-
-    fn member_address(&self, addr: &str) -> Result<String, String> {
-        self.direct.member_address(addr)
-    }
-
-    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
-        self.direct.listen(service)
-    }
-
-    fn bound_addr(&self) -> Option<SocketAddr> {
-        self.direct.bound_addr()
-    }
-
-    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Option<SocketAddr>> {
-        self.direct.look_up(addr)
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        self.direct.warnings()
-    }
-
-    fn warnings_explained(&self) -> Vec<CodedError> {
-        self.direct.warnings_explained()
-    }
-
-    fn close(&self) {
-        self.direct.close();
-    }
-
-    fn closed(&self) -> BoxFuture<'_, ()> {
-        self.direct.closed()
     }
 }

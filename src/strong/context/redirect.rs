@@ -9,7 +9,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -18,13 +17,11 @@ use std::{
 };
 
 use crate::{
-    error::StartError,
-    error_code::CodedError,
     runtime::{
         BoxFuture,
         sync::{Mutex, MutexGuard},
     },
-    transport::{CallError, Lane, Message, Peer, RpcError, Service, Transport},
+    transport::{Lane, Message, Peer, RpcError, Transport, wrapper::Wrapper},
 };
 
 /// A [`Transport`] that overrides outdated member addresses.
@@ -155,27 +152,12 @@ impl RedirectingTransport {
     }
 }
 
-impl Transport for RedirectingTransport {
-    fn member_address(&self, addr: &str) -> Result<String, String> {
-        self.inner.member_address(addr)
+impl Wrapper for RedirectingTransport {
+    fn inner(&self) -> &dyn Transport {
+        &*self.inner
     }
 
-    fn call<'a>(
-        &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        match self.redirect(to) {
-            Some(to) => Box::pin(async move { self.inner.call(&to, lane, request, timeout).await }),
-            None => self.inner.call(to, lane, request, timeout),
-        }
-    }
-
-    /// Like `call`, but sends only to a node of `cluster_id` (any if 0), and a failure includes its
-    /// error code.
-    fn call_explained<'a>(
+    fn on_call<'a>(
         &'a self,
         cluster_id: u64,
         to: &'a Peer,
@@ -191,40 +173,7 @@ impl Transport for RedirectingTransport {
         }
     }
 
-    fn preconnect(&self, to: &Peer, lane: Lane) {
+    fn on_preconnect(&self, to: &Peer, lane: Lane) {
         self.inner.preconnect(self.redirect(to).as_ref().unwrap_or(to), lane);
-    }
-
-    fn bind(&self) -> BoxFuture<'_, Result<(), StartError>> {
-        self.inner.bind()
-    }
-
-    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
-        self.inner.listen(service)
-    }
-
-    fn bound_addr(&self) -> Option<SocketAddr> {
-        self.inner.bound_addr()
-    }
-
-    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Option<SocketAddr>> {
-        self.inner.look_up(addr)
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        self.inner.warnings()
-    }
-
-    /// Returns the current warnings with their error codes.
-    fn warnings_explained(&self) -> Vec<CodedError> {
-        self.inner.warnings_explained()
-    }
-
-    fn close(&self) {
-        self.inner.close();
-    }
-
-    fn closed(&self) -> BoxFuture<'_, ()> {
-        self.inner.closed()
     }
 }

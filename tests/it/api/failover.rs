@@ -1,6 +1,6 @@
 //! Tests that every kind of call leaves a failed node in time, even if its caller keeps cancelling.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use sixbells::{
@@ -10,7 +10,7 @@ use sixbells::{
 };
 use tempfile::TempDir;
 
-use crate::support::{Cluster, Command, Ledger, RecordingTransport, Traffic, addr, sleep_secs};
+use crate::support::{Cluster, Command, Ledger, Traffic, addr, sleep_secs};
 
 /// The counter that changes after the fault.
 const WATCHED: u64 = 0;
@@ -116,7 +116,7 @@ fn cut_client_from(cluster: &Cluster, node: u64) {
 
 fn connect(cluster: &Cluster, nodes: &[u64], traffic: &Traffic) -> Client<Ledger> {
     let transport = cluster.network.client::<TokioRuntime>("client", "sixbells");
-    let transport = Arc::new(RecordingTransport::new(transport, traffic));
+    let transport = traffic.record(transport);
     let addrs = nodes.iter().copied().map(addr);
     Client::with_transport::<TokioRuntime>(transport, addrs, ClientConfig::default()).unwrap()
 }

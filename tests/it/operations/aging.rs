@@ -14,14 +14,15 @@ use std::{
 };
 
 use sixbells::{
-    Client, ClientConfig, Config, Error, EventualNode, Handle, Mode, Node, StartError,
+    Client, ClientConfig, Config, Error, EventualNode, Handle, Mode, Node,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::{Disk, LogStore},
-    transport::{BoxFuture, CallError, Lane, Message, Peer, Service, Transport},
+    transport::{Message, RpcError},
 };
 
 use crate::support::{
-    Command, Hosts, IDS, Ledger, NodeStorage, PausedRuntime, addr, sleep_secs, with_retries,
+    Call, Command, Hosts, IDS, Ledger, NodeStorage, PausedRuntime, addr, intercept, sleep_secs,
+    with_retries,
 };
 
 /// The age of the old cluster, in rounds. The young cluster has lived through one.
@@ -150,7 +151,8 @@ impl AgingCluster {
         let bytes_sent = Arc::<AtomicU64>::default();
         let counter = bytes_sent.clone();
         hosts.wrap_transport = Arc::new(move |_, inner| {
-            Arc::new(CountingTransport { inner, bytes_sent: counter.clone() })
+            let counter = counter.clone();
+            intercept(inner, move |call| count_bytes(call, counter.clone()))
         });
 
         let mut cluster = Self { mode, hosts, nodes: BTreeMap::new(), bytes_sent, last_id: 3 };
@@ -257,33 +259,8 @@ fn disk_bytes(NodeStorage { disk, log }: &NodeStorage) -> u64 {
 }
 
 /// Adds up the sizes of the requests that reach a peer, and of their replies.
-#[derive(Debug)]
-struct CountingTransport {
-    inner: Arc<dyn Transport>,
-    bytes_sent: Arc<AtomicU64>,
-}
-
-impl Transport for CountingTransport {
-    fn call<'a>(
-        &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        Box::pin(async move {
-            let request_bytes = request.body.len();
-            let reply = self.inner.call(to, lane, request, timeout).await?;
-            self.bytes_sent.fetch_add((request_bytes + reply.body.len()) as u64, Relaxed);
-            Ok(reply)
-        })
-    }
-
-    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
-        self.inner.listen(service)
-    }
-
-    fn close(&self) {
-        self.inner.close();
-    }
+async fn count_bytes(call: Call, bytes_sent: Arc<AtomicU64>) -> Result<Message, RpcError> {
+    let reply = call.send().await?;
+    bytes_sent.fetch_add((call.request.body.len() + reply.body.len()) as u64, Relaxed);
+    Ok(reply)
 }

@@ -2,42 +2,23 @@
 //! entries that it acknowledged, so it must not count toward any quorum. Also tests a node whose
 //! data directory is deleted while it runs.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use sixbells::{
-    Config, Error, Role, StartError,
+    Config, Error, Role,
     storage::Disk,
-    transport::{BoxFuture, CallError, Lane, Message, Peer, Service, Transport},
+    transport::{Message, RpcError},
     why::Cause,
 };
 
-use crate::support::{Cluster, NodeStorage, addr, eventually, sleep_secs, wait_for_finding};
+use crate::support::{
+    Call, Cluster, NodeStorage, addr, eventually, intercept, sleep_secs, wait_for_finding,
+};
 
-/// An injected bug: a transport that does not verify the peer's disk ID.
-#[derive(Debug)]
-struct IgnoreDiskId(Arc<dyn Transport>);
-
-impl Transport for IgnoreDiskId {
-    fn call<'a>(
-        &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        Box::pin(async move {
-            let to = Peer { disk: None, ..to.clone() };
-            self.0.call(&to, lane, request, timeout).await
-        })
-    }
-
-    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
-        self.0.listen(service)
-    }
-
-    fn close(&self) {
-        self.0.close();
-    }
+/// An injected bug: a call that does not verify the peer's disk ID.
+async fn ignore_disk_id(mut call: Call) -> Result<Message, RpcError> {
+    call.to.disk = None;
+    call.send().await
 }
 
 /// Commits a write on the leader and one follower while the other follower is isolated. Then wipes
@@ -47,7 +28,7 @@ impl Transport for IgnoreDiskId {
 async fn wipe_follower_and_crash_leader(check_disks: bool) -> (Cluster, u64, u64) {
     let mut cluster = Cluster::new(3, Config::default());
     if !check_disks {
-        cluster.wrap_transport = Arc::new(|_, inner| Arc::new(IgnoreDiskId(inner)));
+        cluster.wrap_transport = Arc::new(|_, inner| intercept(inner, ignore_disk_id));
     }
     cluster.start_all().await;
     let leader = cluster.leader().await;

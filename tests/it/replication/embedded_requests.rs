@@ -13,51 +13,26 @@ use std::{
 
 use futures_util::future::{join, join_all, join3};
 use sixbells::{
-    Config, StartError, StateMachine,
+    Config, StateMachine,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
-    transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, Service, Transport},
+    transport::{Kind, Message, RpcError},
 };
 
-use crate::support::{Cluster, Command};
+use crate::support::{Call, Cluster, Command, intercept};
 
 type TokioInstant = <TokioRuntime as AsyncRuntime>::Instant;
 
 const REPLY_DELAY: Duration = Duration::from_millis(100);
 
 /// Counts the RPCs of one kind, and delays their replies.
-#[derive(Debug)]
-struct SlowReplies {
-    inner: Arc<dyn Transport>,
-    kind: Kind,
-    calls: Arc<AtomicUsize>,
-}
-
-impl Transport for SlowReplies {
-    fn call<'a>(
-        &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        if request.kind != self.kind {
-            return self.inner.call(to, lane, request, timeout);
-        }
-        self.calls.fetch_add(1, Ordering::Relaxed);
-        Box::pin(async move {
-            let reply = self.inner.call(to, lane, request, timeout).await;
-            TokioRuntime::sleep(REPLY_DELAY).await;
-            reply
-        })
+async fn slow_reply(call: Call, kind: Kind, calls: Arc<AtomicUsize>) -> Result<Message, RpcError> {
+    if call.request.kind != kind {
+        return call.send().await;
     }
-
-    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
-        self.inner.listen(service)
-    }
-
-    fn close(&self) {
-        self.inner.close();
-    }
+    calls.fetch_add(1, Ordering::Relaxed);
+    let reply = call.send().await;
+    TokioRuntime::sleep(REPLY_DELAY).await;
+    reply
 }
 
 /// Three nodes in which key 0 has the value 7.
@@ -73,8 +48,10 @@ impl Setup {
         let slow_calls = Arc::new(AtomicUsize::new(0));
         let calls = slow_calls.clone();
         let mut cluster = Cluster::new(3, Config::default());
-        cluster.wrap_transport =
-            Arc::new(move |_, inner| Arc::new(SlowReplies { inner, kind, calls: calls.clone() }));
+        cluster.wrap_transport = Arc::new(move |_, inner| {
+            let calls = calls.clone();
+            intercept(inner, move |call| slow_reply(call, kind, calls.clone()))
+        });
         cluster.start_all().await;
 
         let leader = cluster.leader().await;

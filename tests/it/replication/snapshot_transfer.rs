@@ -10,54 +10,31 @@ use std::{
 };
 
 use sixbells::{
-    Config, StartError,
+    Config,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::Disk,
-    transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, Service, Transport},
+    transport::{Kind, Message, RpcError},
     why::Cause,
 };
 
-use crate::support::{Cluster, Traffic, eventually, sleep_secs};
+use crate::support::{Call, Cluster, Traffic, eventually, intercept, sleep_secs};
 
-/// A transport that delays every snapshot chunk, and can drop the first reply to each chunk.
-#[derive(Debug)]
-struct FlakyTransport {
-    inner: Arc<dyn Transport>,
-    chunk_delay: Duration,
-    drop_replies: bool,
-    chunks_sent: AtomicU64,
-}
-
-impl Transport for FlakyTransport {
-    fn call<'a>(
-        &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        Box::pin(async move {
-            if request.kind != Kind::Snapshot {
-                return self.inner.call(to, lane, request, timeout).await;
-            }
-            let lost = || CallError::Lost { to: to.addr.clone(), reason: "on purpose".into() };
-            TokioRuntime::sleep(self.chunk_delay.min(timeout)).await;
-            if self.chunk_delay > timeout {
-                return Err(lost());
-            }
-            let reply = self.inner.call(to, lane, request, timeout).await;
-            let is_first = self.chunks_sent.fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
-            if self.drop_replies && is_first { Err(lost()) } else { reply }
-        })
+/// Delays a snapshot chunk, and can drop its reply.
+async fn send_chunk(
+    call: Call,
+    delay: Duration,
+    drop_reply: impl Fn() -> bool,
+) -> Result<Message, RpcError> {
+    if call.request.kind != Kind::Snapshot {
+        return call.send().await;
     }
-
-    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
-        self.inner.listen(service)
+    let lost = Err(RpcError::lost(&call.to, "on purpose"));
+    TokioRuntime::sleep(delay.min(call.timeout)).await;
+    if delay > call.timeout {
+        return lost;
     }
-
-    fn close(&self) {
-        self.inner.close();
-    }
+    let reply = call.send().await;
+    if drop_reply() { lost } else { reply }
 }
 
 /// Starts a cluster in which one follower is down and needs entries that were purged. Returns the
@@ -76,12 +53,11 @@ async fn cluster_with_lagging_follower(
     };
     let mut cluster = Cluster::new(3, config);
     cluster.wrap_transport = Arc::new(move |_, inner| {
-        Arc::new(FlakyTransport {
-            inner,
-            chunk_delay,
-            drop_replies,
-            chunks_sent: AtomicU64::new(0),
-        })
+        let chunks_sent = Arc::new(AtomicU64::new(0));
+        // Drop the first reply to each chunk.
+        let drop_reply =
+            move || drop_replies && chunks_sent.fetch_add(1, Ordering::Relaxed).is_multiple_of(2);
+        intercept(inner, move |call| send_chunk(call, chunk_delay, drop_reply.clone()))
     });
     let traffic = cluster.record_traffic();
     cluster.start_all().await;

@@ -7,6 +7,7 @@ mod eventual_cluster;
 mod faulty_disk;
 pub(crate) mod fixture_machine;
 mod hosts;
+mod intercept;
 mod ledger;
 pub(crate) mod logging;
 mod paused_runtime;
@@ -18,7 +19,7 @@ mod tokio_delegate;
 mod wait;
 
 pub(crate) use self::{
-    cluster::*, deployment::*, errors::*, eventual_cluster::*, faulty_disk::*, hosts::*, ledger::*,
-    paused_runtime::*, real_time::free_ports, recording_transport::*, slow_link::*, tcp_cluster::*,
-    wait::*,
+    cluster::*, deployment::*, errors::*, eventual_cluster::*, faulty_disk::*, hosts::*,
+    intercept::*, ledger::*, paused_runtime::*, real_time::free_ports, recording_transport::*,
+    slow_link::*, tcp_cluster::*, wait::*,
 };

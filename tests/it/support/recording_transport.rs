@@ -8,12 +8,12 @@ use std::{
 };
 
 use sixbells::{
-    ErrorCode, StartError,
+    ErrorCode,
     runtime::{AsyncRuntime, TokioRuntime},
-    transport::{BoxFuture, CallError, Kind, Lane, Message, Peer, RpcError, Service, Transport},
+    transport::{Kind, Lane, Message, RpcError, Transport},
 };
 
-use crate::support::Hosts;
+use crate::support::{Call, Hosts, intercept};
 
 /// The last protocol version without relaying.
 pub(crate) const OLDER_PROTOCOL: u16 = 12;
@@ -53,22 +53,75 @@ impl Traffic {
         let request_bytes: u64 = requests.iter().map(|request| request.body.len() as u64).sum();
         request_bytes + *self.reply_bytes.lock().unwrap()
     }
-}
 
-#[derive(Debug)]
-pub(crate) struct RecordingTransport {
-    inner: Arc<dyn Transport>,
-    traffic: Traffic,
-    /// Requests of this kind are sent twice.
-    duplicate_kind: Option<Kind>,
-    /// The ID of the sending node, which is needed to block its RPCs.
-    caller: Option<u64>,
-}
-
-impl RecordingTransport {
     /// Wraps the transport of a client.
-    pub(crate) fn new(inner: Arc<dyn Transport>, traffic: &Traffic) -> Self {
-        Self { inner, traffic: traffic.clone(), duplicate_kind: None, caller: None }
+    pub(crate) fn record(&self, inner: Arc<dyn Transport>) -> Arc<dyn Transport> {
+        let traffic = self.clone();
+        intercept(inner, move |call| traffic.clone().send(call, None, None))
+    }
+
+    /// Sends a call of the node `caller`, twice if it is of `duplicate_kind`.
+    async fn send(
+        self,
+        mut call: Call,
+        caller: Option<u64>,
+        duplicate_kind: Option<Kind>,
+    ) -> Result<Message, RpcError> {
+        let kind = call.request.kind;
+        let link = caller.zip(call.to.node);
+        let is_in = |links: &Mutex<BTreeSet<(u64, u64)>>| {
+            link.is_some_and(|link| links.lock().unwrap().contains(&link))
+        };
+        if is_in(&self.untrusted) {
+            let reason = ErrorCode::CertificateInvalid.with_message("the certificate has expired");
+            return Err(RpcError::not_sent(&call.to, reason));
+        }
+        self.sent.lock().unwrap().push(call.request.clone());
+        if is_in(&self.blocked) {
+            let reason = ErrorCode::Unknown.with_message("blocked by a firewall");
+            return Err(RpcError::not_sent(&call.to, reason));
+        }
+        if is_in(&self.dropped) {
+            TokioRuntime::sleep(call.timeout).await;
+            return Err(RpcError::lost(&call.to, "timed out"));
+        }
+        if kind == Kind::Probe {
+            self.handshakes.lock().unwrap().extend(link);
+        }
+        let is_sync = kind == Kind::Sync && call.lane == Lane::Log;
+        if let Some((from, to)) = link.filter(|_| is_sync) {
+            let version = u16::try_from(call.request.request & 0xffff).unwrap();
+            self.sync_versions.lock().unwrap().insert((from, to, version));
+        }
+        let older_build = *self.older_build.lock().unwrap();
+        let is_older = older_build.is_some() && [caller, call.to.node].contains(&older_build);
+        let delay = link.and_then(|link| self.delays.lock().unwrap().get(&link).copied());
+        if let Some(delay) = delay {
+            TokioRuntime::sleep(delay).await;
+        }
+        if is_older && kind == Kind::Probe {
+            return call.send().await.map(with_older_protocol);
+        }
+        if is_older && kind == Kind::Status && call.request.request != 0 {
+            // The lowest 16 bits limit the protocol version of the reply.
+            call.request.request = call.request.request & !0xffff | u128::from(OLDER_PROTOCOL);
+            return call.send().await;
+        }
+        if duplicate_kind != Some(kind) {
+            let reply = call.send().await?;
+            *self.reply_bytes.lock().unwrap() += reply.body.len() as u64;
+            return Ok(reply);
+        }
+        // A duplicated request to open a session opens two sessions, so its responses differ.
+        let opens_session = kind == Kind::Propose && call.request.body.get(1) == Some(&0);
+        let (first, second) = futures_util::future::join(call.send(), call.send()).await;
+        // The leader may hold one copy back, and crash after it has answered the other.
+        let is_lost = first.is_err() || second.is_err();
+        assert!(
+            opens_session || is_lost || first == second,
+            "copies differ: {first:?}, {second:?}"
+        );
+        second
     }
 }
 
@@ -88,8 +141,10 @@ impl Hosts {
         let shared = traffic.clone();
         let wrap = self.wrap_transport.clone();
         self.wrap_transport = Arc::new(move |id, inner| {
-            let plain = RecordingTransport::new(wrap(id, inner), &shared);
-            Arc::new(RecordingTransport { duplicate_kind, caller: Some(id), ..plain })
+            let shared = shared.clone();
+            intercept(wrap(id, inner), move |call| {
+                shared.clone().send(call, Some(id), duplicate_kind)
+            })
         });
         traffic
     }
@@ -104,96 +159,4 @@ fn with_older_protocol(mut reply: Message) -> Message {
     }
     reply.body = body.into();
     reply
-}
-
-impl Transport for RecordingTransport {
-    fn call<'a>(
-        &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        self.traffic.sent.lock().unwrap().push(request.clone());
-        let link = self.caller.zip(to.node);
-        if link.is_some_and(|link| self.traffic.blocked.lock().unwrap().contains(&link)) {
-            let (to, reason) = (to.addr.clone(), "blocked by a firewall".to_owned());
-            return Box::pin(async { Err(CallError::NotSent { to, reason }) });
-        }
-        if link.is_some_and(|link| self.traffic.dropped.lock().unwrap().contains(&link)) {
-            return Box::pin(async move {
-                TokioRuntime::sleep(timeout).await;
-                Err(RpcError::lost(to, "timed out").error)
-            });
-        }
-        if request.kind == Kind::Probe {
-            self.traffic.handshakes.lock().unwrap().extend(link);
-        }
-        let is_sync = request.kind == Kind::Sync && lane == Lane::Log;
-        if let Some((from, to)) = link.filter(|_| is_sync) {
-            let version = u16::try_from(request.request & 0xffff).unwrap();
-            self.traffic.sync_versions.lock().unwrap().insert((from, to, version));
-        }
-        let older_build = *self.traffic.older_build.lock().unwrap();
-        let is_older = older_build.is_some() && [self.caller, to.node].contains(&older_build);
-        let delay = link.and_then(|link| self.traffic.delays.lock().unwrap().get(&link).copied());
-        Box::pin(async move {
-            if let Some(delay) = delay {
-                TokioRuntime::sleep(delay).await;
-            }
-            if is_older && request.kind == Kind::Probe {
-                return self.inner.call(to, lane, request, timeout).await.map(with_older_protocol);
-            }
-            if is_older && request.kind == Kind::Status && request.request != 0 {
-                // The lowest 16 bits limit the protocol version of the reply.
-                let header = request.request & !0xffff | u128::from(OLDER_PROTOCOL);
-                return self
-                    .inner
-                    .call(to, lane, Message { request: header, ..request }, timeout)
-                    .await;
-            }
-            if self.duplicate_kind != Some(request.kind) {
-                let reply = self.inner.call(to, lane, request, timeout).await?;
-                *self.traffic.reply_bytes.lock().unwrap() += reply.body.len() as u64;
-                return Ok(reply);
-            }
-            // A duplicated request to open a session opens two sessions, so its responses differ.
-            let opens_session = request.kind == Kind::Propose && request.body.get(1) == Some(&0);
-            let first = self.inner.call(to, lane, request.clone(), timeout);
-            let second = self.inner.call(to, lane, request, timeout);
-            let (first, second) = futures_util::future::join(first, second).await;
-            // The leader may hold one copy back, and crash after it has answered the other.
-            let is_lost = first.is_err() || second.is_err();
-            assert!(
-                opens_session || is_lost || first == second,
-                "copies differ: {first:?}, {second:?}"
-            );
-            second
-        })
-    }
-
-    fn call_explained<'a>(
-        &'a self,
-        _cluster: u64,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, RpcError>> {
-        let link = self.caller.zip(to.node);
-        if link.is_some_and(|link| self.traffic.untrusted.lock().unwrap().contains(&link)) {
-            let reason = ErrorCode::CertificateInvalid.with_message("the certificate has expired");
-            return Box::pin(async { Err(RpcError::not_sent(to, reason)) });
-        }
-        let call = self.call(to, lane, request, timeout);
-        Box::pin(async { Ok(call.await?) })
-    }
-
-    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
-        self.inner.listen(service)
-    }
-
-    fn close(&self) {
-        self.inner.close();
-    }
 }

@@ -6,12 +6,11 @@ use std::{
 };
 
 use sixbells::{
-    StartError,
     runtime::{AsyncRuntime, TokioRuntime},
-    transport::{BoxFuture, CallError, Lane, Message, Peer, Service, Transport},
+    transport::{Lane, Message, Peer, RpcError},
 };
 
-use crate::support::Hosts;
+use crate::support::{Call, Hosts, intercept};
 
 /// The settings of the slow link, shared by all clones. Messages use the limited bandwidth one at a
 /// time, except for votes and heartbeats, which bypass the limit.
@@ -39,6 +38,16 @@ impl SlowLink {
         *self.latency.lock().unwrap() = Some((to, delay));
     }
 
+    async fn send(self, call: Call) -> Result<Message, RpcError> {
+        let delay = self.delay_request(&call.to, call.lane, &call.request);
+        if !self.has_timeouts {
+            delay.await;
+        } else if TokioRuntime::timeout(call.timeout, delay).await.is_err() {
+            return Err(RpcError::lost(&call.to, "timed out"));
+        }
+        call.send().await
+    }
+
     async fn delay_request(&self, to: &Peer, lane: Lane, request: &Message) {
         let latency = self.latency.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some((_, delay)) = latency.filter(|(addr, _)| *addr == to.addr) {
@@ -59,38 +68,9 @@ impl Hosts {
     /// Sends the requests of the nodes that start from now on through `link`.
     pub(crate) fn use_link(&mut self, link: &SlowLink) {
         let link = link.clone();
-        self.wrap_transport =
-            Arc::new(move |_, inner| Arc::new(SlowTransport(inner, link.clone())));
-    }
-}
-
-#[derive(Debug)]
-struct SlowTransport(Arc<dyn Transport>, SlowLink);
-
-impl Transport for SlowTransport {
-    fn call<'a>(
-        &'a self,
-        to: &'a Peer,
-        lane: Lane,
-        request: Message,
-        timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
-        Box::pin(async move {
-            let delay = self.1.delay_request(to, lane, &request);
-            if !self.1.has_timeouts {
-                delay.await;
-            } else if TokioRuntime::timeout(timeout, delay).await.is_err() {
-                return Err(CallError::Lost { to: to.to_string(), reason: "timed out".into() });
-            }
-            self.0.call(to, lane, request, timeout).await
-        })
-    }
-
-    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
-        self.0.listen(service)
-    }
-
-    fn close(&self) {
-        self.0.close();
+        self.wrap_transport = Arc::new(move |_, inner| {
+            let link = link.clone();
+            intercept(inner, move |call| link.clone().send(call))
+        });
     }
 }

@@ -16,14 +16,17 @@ use crate::{
     Config, Encoding, Environment, Node, Role, StateMachine,
     command::{applier::Outcome, batch::ProposalBatch, proposal::ProposalKind, test_machine::Sum},
     encoding::codec,
-    error::{Error, StartError},
+    error::Error,
     runtime::{AsyncRuntime, BoxFuture, TokioRuntime, sync::Mutex},
     storage::{LogStore, MemoryDisk, MemoryLog, Record},
-    transport::{CallError, Lane, Message, Peer, Service, Transport, memory::MemoryNetwork, rpc},
+    transport::{
+        Lane, Message, Peer, RpcError, Service, Transport, memory::MemoryNetwork, rpc,
+        wrapper::Wrapper,
+    },
     types::ids::LogId,
 };
 
-/// A transport wrapper that exposes the node's service and counts RPCs on [`Lane::Control`].
+/// A transport wrapper that counts RPCs on [`Lane::Control`].
 struct SpyTransport {
     inner: Arc<dyn Transport>,
     spy: Arc<ServiceSpy>,
@@ -47,27 +50,23 @@ impl std::fmt::Debug for SpyTransport {
     }
 }
 
-impl Transport for SpyTransport {
-    fn call<'a>(
+impl Wrapper for SpyTransport {
+    fn inner(&self) -> &dyn Transport {
+        &*self.inner
+    }
+
+    fn on_call<'a>(
         &'a self,
+        cluster: u64,
         to: &'a Peer,
         lane: Lane,
         request: Message,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Message, CallError>> {
+    ) -> BoxFuture<'a, Result<Message, RpcError>> {
         if lane == Lane::Control {
             self.spy.control_rpcs.fetch_add(1, Ordering::Relaxed);
         }
-        self.inner.call(to, lane, request, timeout)
-    }
-
-    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
-        assert!(self.spy.service.set(service.clone()).is_ok());
-        self.inner.listen(service)
-    }
-
-    fn close(&self) {
-        self.inner.close();
+        self.inner.call_explained(cluster, to, lane, request, timeout)
     }
 }
 
@@ -77,19 +76,22 @@ async fn start<S: StateMachine>(
     log: MemoryLog,
     disk: MemoryDisk,
 ) -> (Node<S>, Arc<ServiceSpy>) {
-    let (network, spy) = (network.clone(), Arc::new(ServiceSpy::default()));
+    let spy = Arc::new(ServiceSpy::default());
+    let transport_network = network.clone();
     let transport_spy = spy.clone();
     let environment = Environment {
         disk: Arc::new(disk),
         log: Arc::new(log),
         transport: Box::new(move |identity| {
-            let inner = network.node::<TokioRuntime>(format!("n{id}"), identity);
+            let inner = transport_network.node::<TokioRuntime>(format!("n{id}"), identity);
             Arc::new(SpyTransport { inner, spy: transport_spy })
         }),
     };
     let peers = (1..=size).map(|id| (id, format!("n{id}")));
     let builder = Node::<S>::builder(id).peers(peers).config(Config::default());
-    (builder.start_on(environment).await.unwrap(), spy)
+    let node = builder.start_on(environment).await.unwrap();
+    spy.service.get_or_init(|| network.service_at(&format!("n{id}")));
+    (node, spy)
 }
 
 async fn start_single_node<S: StateMachine>() -> (Node<S>, Arc<ServiceSpy>) {

@@ -1,0 +1,96 @@
+//! Implements [`Transport`] for a type that wraps a node's transport.
+
+use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
+
+use futures_util::TryFutureExt;
+
+use super::{
+    ANY_CLUSTER_ID, BoxFuture, CallError, Lane, Message, Peer, RpcError, Service, Transport,
+};
+use crate::{error::StartError, error_code::CodedError};
+
+/// A transport that intercepts calls, and leaves the rest to another transport. `call_within`,
+/// `cluster_of` and `reads_from` keep their defaults.
+pub(crate) trait Wrapper: Send + Sync + fmt::Debug + 'static {
+    fn inner(&self) -> &dyn Transport;
+
+    /// Replaces [`Transport::call_explained`] and [`Transport::call`].
+    fn on_call<'a>(
+        &'a self,
+        cluster: u64,
+        to: &'a Peer,
+        lane: Lane,
+        request: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Message, RpcError>>;
+
+    fn on_preconnect(&self, to: &Peer, lane: Lane) {
+        self.inner().preconnect(to, lane);
+    }
+}
+
+#[doc(hidden)]
+#[diagnostic::do_not_recommend]
+impl<W: Wrapper> Transport for W {
+    fn call<'a>(
+        &'a self,
+        to: &'a Peer,
+        lane: Lane,
+        request: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Message, CallError>> {
+        let call = self.call_explained(ANY_CLUSTER_ID, to, lane, request, timeout);
+        Box::pin(call.map_err(|failure| failure.error))
+    }
+
+    fn call_explained<'a>(
+        &'a self,
+        cluster: u64,
+        to: &'a Peer,
+        lane: Lane,
+        request: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Message, RpcError>> {
+        self.on_call(cluster, to, lane, request, timeout)
+    }
+
+    fn preconnect(&self, to: &Peer, lane: Lane) {
+        self.on_preconnect(to, lane);
+    }
+
+    fn member_address(&self, addr: &str) -> Result<String, String> {
+        self.inner().member_address(addr)
+    }
+
+    fn bound_addr(&self) -> Option<SocketAddr> {
+        self.inner().bound_addr()
+    }
+
+    fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Option<SocketAddr>> {
+        self.inner().look_up(addr)
+    }
+
+    fn bind(&self) -> BoxFuture<'_, Result<(), StartError>> {
+        self.inner().bind()
+    }
+
+    fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>> {
+        self.inner().listen(service)
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.inner().warnings()
+    }
+
+    fn warnings_explained(&self) -> Vec<CodedError> {
+        self.inner().warnings_explained()
+    }
+
+    fn close(&self) {
+        self.inner().close();
+    }
+
+    fn closed(&self) -> BoxFuture<'_, ()> {
+        self.inner().closed()
+    }
+}
