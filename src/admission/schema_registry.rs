@@ -246,8 +246,7 @@ impl SchemaRegistry {
     /// Records whether a newly connected member or client supports schema exchange.
     pub(crate) fn on_connected(&self, caller: Caller) {
         let mut older = self.older_builds.lock();
-        // `passport.reads` is the protocol version in the caller's handshake.
-        if caller.passport.reads < SCHEMA_EXCHANGE_VERSION {
+        if caller.handshake_info().reads < SCHEMA_EXCHANGE_VERSION {
             older.insert(caller.node);
         } else if caller.node.is_some() {
             older.remove(&caller.node);

@@ -31,6 +31,7 @@ use crate::{
     transport::{
         Transport,
         encryption::{Encryption, member_name},
+        handler::HandlerService,
         tcp::{NodeOptions, TcpTransport},
     },
 };
@@ -365,7 +366,8 @@ impl NodeSetup {
 
         let listening = async {
             eventual.ensure_not_diverged().await?;
-            transport.listen(Arc::new(eventual::EventualService(eventual.clone()))).await?;
+            let handler = Arc::new(eventual::EventualService(eventual.clone()));
+            transport.listen(HandlerService::new(handler)).await?;
             eventual.prober().check_duplicate_node(&local_addr).await
         };
         if let Err(error) = listening.await {

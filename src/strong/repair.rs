@@ -46,7 +46,8 @@ use crate::{
         WalRepair,
     },
     transport::{
-        Caller, HandshakeInfo, Kind, Lane, Message, Peer, RequiredAccess, Service,
+        Caller, HandshakeInfo, Kind, Lane, Message, Peer,
+        handler::{Handler, HandlerService},
         rpc::{self, ProbeRequest, Rpc, StatusRequest, decode_request},
     },
     types::ids::LogId,
@@ -204,7 +205,7 @@ impl Repair {
                 let service = RepairService::<R>::new(self, inspection);
                 self.fetcher
                     .transport
-                    .listen(Arc::new(service))
+                    .listen(HandlerService::new(Arc::new(service)))
                     .await
                     .map_err(|e| e.to_string())?;
             }
@@ -428,7 +429,7 @@ impl<R: Runtime> RepairService<R> {
     }
 }
 
-impl<R: Runtime> Service for RepairService<R> {
+impl<R: Runtime> Handler for RepairService<R> {
     fn serve(&self, request: Message, _remaining: Duration) -> BoxFuture<'static, Message> {
         let Message { kind, request: id, body } = request;
         if let (Kind::Status, Ok(StatusRequest::Entries { cluster, range })) =
@@ -459,29 +460,16 @@ impl<R: Runtime> Service for RepairService<R> {
         }))
     }
 
-    /// Returns the metadata that this node presents in a handshake.
-    fn passport(&self) -> HandshakeInfo {
+    fn handshake_info(&self) -> HandshakeInfo {
         self.handshake
     }
 
-    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
-        let admitted = self.admit_explained(caller);
-        Box::pin(async { admitted.await.map_err(|reason| reason.text) })
-    }
-
-    /// Like `admit`, but a rejection carries an error code.
-    fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
-        // Accept a node whose handshake metadata (`passport`) names this cluster. Reject clients,
-        // which have no node ID.
+    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
+        // Accept a node of this cluster. Reject clients, which have no node ID.
         Box::pin(ready(match caller.node {
-            Some(_) => self.handshake.check_same_cluster(caller.passport),
+            Some(_) => self.handshake.check_same_cluster(caller.handshake_info()),
             None => Err(self.reason.clone()),
         }))
-    }
-
-    /// Returns the authorization that the request requires.
-    fn needs(&self, _request: &Message) -> RequiredAccess {
-        RequiredAccess::Member
     }
 }
 

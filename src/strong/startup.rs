@@ -57,7 +57,7 @@ use crate::{
         skip_files::CommandId,
     },
     transfer::divergence,
-    transport::{Peer, Transport},
+    transport::{Peer, Transport, handler::HandlerService},
     types::{ids::LogId, text::format_optional},
     why::warnings::WarningKind,
 };
@@ -424,7 +424,7 @@ impl Startup {
         let service = Arc::new(StrongService(strong.clone()));
         if let Some(listener) = listener {
             listener.switch_to(service);
-        } else if let Err(error) = strong.ctx.transport.listen(service).await {
+        } else if let Err(error) = strong.ctx.transport.listen(HandlerService::new(service)).await {
             strong.stop().await;
             storage.release::<R>().await;
             return Err(error);

@@ -124,6 +124,10 @@ impl Caller {
     pub fn new(node: Option<u64>, handshake_info: HandshakeInfo, to: &super::Peer) -> Self {
         Self { node, passport: handshake_info.for_peer(to), knows_disk: to.disk.is_some() }
     }
+
+    pub(crate) fn handshake_info(&self) -> HandshakeInfo {
+        self.passport
+    }
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod encryption;
+pub(crate) mod handler;
 mod handshake_info;
 mod header;
 pub(crate) mod loopback;
@@ -329,15 +330,20 @@ pub trait Service: Send + Sync + 'static {
     /// possible. A batch has at most 4,096 requests and fits in one frame.
     #[doc(alias = "serve_batch")]
     fn serve_together(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
-        let served = requests.into_iter().map(|request| {
-            let message = request.message;
-            let respond = request.answer;
-            let served = self.serve(message, request.remaining);
-            async move { respond(served.await) }
-        });
-        let served = join_all(served);
-        Box::pin(async move { drop(served.await) })
+        serve_each(requests, &|request, remaining| self.serve(request, remaining))
     }
+}
+
+/// Serves the requests of a batch individually and concurrently.
+fn serve_each(
+    requests: Vec<Request>,
+    serve: &dyn Fn(Message, Duration) -> BoxFuture<'static, Message>,
+) -> BoxFuture<'static, ()> {
+    let served = join_all(requests.into_iter().map(|Request { message, remaining, answer }| {
+        let reply = serve(message, remaining);
+        async move { answer(reply.await) }
+    }));
+    Box::pin(async move { drop(served.await) })
 }
 
 /// An inbound request with its reply callback.

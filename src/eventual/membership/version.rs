@@ -155,8 +155,6 @@ impl<R: Runtime> VersionNegotiator<R> {
 
     /// Records the protocol version of a peer that has connected.
     pub(in crate::eventual) fn on_peer_connected(&self, caller: Caller) {
-        // The `passport` is the peer's side of the connection handshake, and `reads` is the highest
-        // protocol version that the peer understands.
-        self.peer_versions.on_connected(caller.node, caller.passport.reads);
+        self.peer_versions.on_connected(caller.node, caller.handshake_info().reads);
     }
 }

@@ -23,7 +23,8 @@ use crate::{
     },
     runtime::{BoxFuture, Instant, Runtime},
     transport::{
-        Caller, Kind, Message, Request, RequiredAccess, Service,
+        Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess,
+        handler::Handler,
         rpc::{self, AdminRequest, Rpc, StatusRequest, stopped_as_unavailable},
     },
     types::ids::RequestId,
@@ -32,7 +33,7 @@ use crate::{
 /// The RPC service of a node in eventual mode. It may briefly outlive the node's public handle.
 pub(crate) struct EventualService<R: Runtime>(pub(crate) Arc<Eventual<R>>);
 
-impl<R: Runtime> Service for EventualService<R> {
+impl<R: Runtime> Handler for EventualService<R> {
     fn serve(&self, request: Message, remaining: Duration) -> BoxFuture<'static, Message> {
         let eventual = self.0.clone();
         let deadline = R::Instant::now() + remaining;
@@ -51,16 +52,13 @@ impl<R: Runtime> Service for EventualService<R> {
         )
     }
 
-    /// Decides whether to accept a connection.
-    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
-        let admitted = self.admit_explained(caller);
-        Box::pin(async { admitted.await.map_err(|reason| reason.text) })
+    fn handshake_info(&self) -> HandshakeInfo {
+        // The peer handshake, not the connection, checks the cluster ID and the incarnation.
+        HandshakeInfo::new(0, 0)
     }
 
-    /// Like `admit`, but a rejection includes an error code.
-    fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
-        // A `passport` is what each side states about itself in the connection handshake.
-        let result = self.passport().check_same_cluster(caller.passport);
+    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
+        let result = self.handshake_info().check_same_cluster(caller.handshake_info());
         if result.is_ok() {
             self.0.versions.on_peer_connected(caller);
             self.0.ctx.schemas.on_connected(caller);
@@ -68,22 +66,19 @@ impl<R: Runtime> Service for EventualService<R> {
         Box::pin(ready(result))
     }
 
-    /// Returns the authorization that the request requires.
-    fn needs(&self, request: &Message) -> RequiredAccess {
+    fn required_access(&self, request: &Message) -> RequiredAccess {
         incoming::required_access(request)
     }
 
-    /// Attaches the client's authenticated name to the request.
-    fn sign(&self, request: Message, client: Option<&str>) -> Message {
+    fn attach_identity(&self, request: Message, client: Option<&str>) -> Message {
         incoming::attach_identity(request, client)
     }
 
-    /// Returns whether requests of this kind are batched through `serve_together`. Only writes are.
-    fn shares(&self, kind: Kind) -> bool {
+    fn is_batchable(&self, kind: Kind) -> bool {
         kind == Kind::ProposeAfter
     }
 
-    fn serve_together(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
+    fn serve_batch(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
         let eventual = self.0.clone();
         Box::pin(async move { eventual.writes.handle_propose_batch(requests).await })
     }

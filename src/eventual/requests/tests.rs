@@ -16,7 +16,7 @@ use crate::{
     runtime::TokioRuntime,
     status::eventual::ReplicaId,
     storage::{Identity, MemoryDisk, MemoryLog},
-    transport::{Kind, Message, Service, memory::MemoryNetwork, rpc},
+    transport::{Kind, Message, handler::Handler, memory::MemoryNetwork, rpc},
 };
 
 pub(super) async fn start(config: Config) -> Arc<Eventual<TokioRuntime>> {

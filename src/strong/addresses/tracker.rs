@@ -304,8 +304,9 @@ impl<R: Runtime> AddressTracker<R> {
         &self,
         caller: Caller,
     ) -> Result<(), CodedError> {
-        // `passport.start` is the incarnation from the caller's handshake.
-        let (Some(node), incarnation) = (caller.node, caller.passport.start) else { return Ok(()) };
+        let (Some(node), incarnation) = (caller.node, caller.handshake_info().start) else {
+            return Ok(());
+        };
         self.ctx.transport.record_member_call(node);
         let latest = self.ctx.transport.latest_incarnation(node);
         // Incarnation 0 means that the caller reported none.

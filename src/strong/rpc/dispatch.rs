@@ -24,7 +24,8 @@ use crate::{
     runtime::{BoxFuture, Instant, Runtime},
     strong::{Strong, repair, shared::clock::wall_clock_ms, skip::service::handle_skip_poll},
     transport::{
-        Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Turn,
+        Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Turn,
+        handler::Handler,
         rpc::{
             self, AdminRequest, NodeInfo, ProbeRequest, Rpc, StatusRequest, decode_error,
             decode_request,
@@ -47,7 +48,7 @@ impl<R: Runtime> StrongService<R> {
     }
 }
 
-impl<R: Runtime> Service for StrongService<R> {
+impl<R: Runtime> Handler for StrongService<R> {
     fn serve(&self, request: Message, remaining: Duration) -> BoxFuture<'static, Message> {
         let strong = self.0.clone();
         let deadline = R::Instant::now() + remaining;
@@ -91,45 +92,32 @@ impl<R: Runtime> Service for StrongService<R> {
         }))
     }
 
-    /// Returns what this node tells a peer about itself in the handshake.
-    fn passport(&self) -> HandshakeInfo {
+    fn handshake_info(&self) -> HandshakeInfo {
         HandshakeInfo::from_cluster_meta(&self.0.ctx.cluster_meta)
     }
 
-    /// Decides whether to accept a connection.
-    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
-        let admitted = self.admit_explained(caller);
-        Box::pin(async { admitted.await.map_err(|reason| reason.text) })
-    }
-
-    /// Like `admit`, but a rejection carries an error code.
-    fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
+    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
         let strong = self.0.clone();
         Box::pin(async move { strong.admit_connection(caller).await })
     }
 
-    /// Handles a caller that expected this node to have a different disk ID.
-    fn mistaken(&self, caller: Caller) {
+    fn on_disk_id_mismatch(&self, caller: Caller) {
         self.0.split_brain_guard.on_disk_id_mismatch(caller);
     }
 
-    /// Returns the access rights that `request` requires.
-    fn needs(&self, request: &Message) -> RequiredAccess {
+    fn required_access(&self, request: &Message) -> RequiredAccess {
         incoming::required_access(request)
     }
 
-    /// Attaches the client's authenticated name to the proposals in `request`.
-    fn sign(&self, request: Message, client: Option<&str>) -> Message {
+    fn attach_identity(&self, request: Message, client: Option<&str>) -> Message {
         incoming::attach_client_name(request, client)
     }
 
-    /// Whether requests of this kind can be handled as a batch.
-    fn shares(&self, kind: Kind) -> bool {
+    fn is_batchable(&self, kind: Kind) -> bool {
         matches!(kind, Kind::Propose | Kind::Read)
     }
 
-    /// Handles a batch of requests of one kind.
-    fn serve_together(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
+    fn serve_batch(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
         let strong = self.0.clone();
         let count = requests.len();
         let span = tracing::debug_span!("serve together", node = strong.ctx.identity.node, count);
@@ -374,8 +362,7 @@ impl<R: Runtime> Strong<R> {
         let reject =
             |error: &Error| ErrorCode::Refused.with_message(error.message_without_outcome());
 
-        // `passport` is the metadata from the caller's handshake.
-        let caller_cluster_id = caller.passport.cluster;
+        let caller_cluster_id = caller.handshake_info().cluster;
         // A caller that knows this node's disk ID has it in its membership. Cluster ID 0 means that
         // the caller has no cluster ID.
         if caller.knows_disk
@@ -393,7 +380,7 @@ impl<R: Runtime> Strong<R> {
             }
         }
         HandshakeInfo::from_cluster_meta(&self.ctx.cluster_meta)
-            .check_same_cluster(caller.passport)?;
+            .check_same_cluster(caller.handshake_info())?;
 
         if let Some(node) = caller.node
             && caller.knows_disk
@@ -409,7 +396,7 @@ impl<R: Runtime> Strong<R> {
             self.addresses.check_incarnation(caller).await?;
         }
 
-        let max_protocol_version = caller.passport.reads;
+        let max_protocol_version = caller.handshake_info().reads;
         self.ctx.peer_versions.on_connected(caller.node, max_protocol_version);
         self.ctx.schemas.on_connected(caller);
         Ok(())

@@ -3,11 +3,7 @@
 //! A transport listens only once. So a node that takes part in an agreement listens through a
 //! [`StartupListener`], which switches to the node's regular service once Raft has started.
 
-use std::{
-    future::ready,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{future::ready, sync::Arc, time::Duration};
 
 use super::next_index;
 use crate::{
@@ -18,7 +14,8 @@ use crate::{
     storage::skip_files::{self, CommandId},
     strong::{context::NodeContext, raft::log::wait_durable},
     transport::{
-        Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Transport, Turn,
+        Caller, HandshakeInfo, Kind, Message, Transport,
+        handler::{Handler, HandlerService},
         rpc::{self, Members, Rpc, StatusRequest, decode_request},
     },
 };
@@ -69,7 +66,7 @@ impl SkipResponder {
     }
 }
 
-impl Service for SkipResponder {
+impl Handler for SkipResponder {
     fn serve(&self, request: Message, _remaining: Duration) -> BoxFuture<'static, Message> {
         let Message { kind, request: id, body } = request;
         let reason =
@@ -95,137 +92,44 @@ impl Service for SkipResponder {
         }))
     }
 
-    /// Returns the metadata that this node presents in a handshake.
-    fn passport(&self) -> HandshakeInfo {
+    fn handshake_info(&self) -> HandshakeInfo {
         self.handshake
     }
 
-    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
-        let admitted = self.admit_explained(caller);
-        Box::pin(async { admitted.await.map_err(|reason| reason.text) })
-    }
-
-    /// Accepts the caller, or rejects it with an error code.
-    fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
+    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
         // Connections outlive the switch to the regular service, which would not check them again.
         // So accept only nodes that omit this node's disk ID, as polls and probes do.
         let is_probing_node = caller.node.is_some() && !caller.knows_disk;
         Box::pin(ready(if is_probing_node { Ok(()) } else { Err(self.rejection_reason()) }))
-    }
-
-    /// Returns the authorization that the request requires.
-    fn needs(&self, _request: &Message) -> RequiredAccess {
-        RequiredAccess::Member
     }
 }
 
 /// Listens during startup. If startup fails or is cancelled, dropping it closes the transport.
 pub(crate) struct StartupListener {
     transport: Arc<dyn Transport>,
-    service: Arc<SwitchingService>,
+    service: Arc<HandlerService>,
 }
 
 impl StartupListener {
     pub(super) async fn start(
         transport: Arc<dyn Transport>,
-        startup: Arc<dyn Service>,
+        startup: Arc<dyn Handler>,
     ) -> Result<Self, StartError> {
-        let service = Arc::new(SwitchingService { startup, regular: OnceLock::new() });
+        let service = HandlerService::new(startup);
         transport.listen(service.clone()).await?;
         Ok(Self { transport, service })
     }
 
     /// Passes all further connections and requests to the node's regular service.
-    pub(crate) fn switch_to(self, regular: Arc<dyn Service>) {
-        self.service.regular.get_or_init(|| regular);
+    pub(crate) fn switch_to(self, regular: Arc<dyn Handler>) {
+        self.service.replacement.get_or_init(|| regular);
     }
 }
 
 impl Drop for StartupListener {
     fn drop(&mut self) {
-        if self.service.regular.get().is_none() {
+        if self.service.replacement.get().is_none() {
             self.transport.close();
         }
-    }
-}
-
-/// Delegates every method of [`Service`], including those that have a default.
-struct SwitchingService {
-    startup: Arc<dyn Service>,
-    regular: OnceLock<Arc<dyn Service>>,
-}
-
-impl SwitchingService {
-    fn current(&self) -> &dyn Service {
-        &**self.regular.get().unwrap_or(&self.startup)
-    }
-}
-
-impl Service for SwitchingService {
-    fn serve(&self, request: Message, remaining: Duration) -> BoxFuture<'static, Message> {
-        self.current().serve(request, remaining)
-    }
-
-    fn serve_in_turn(
-        &self,
-        request: Message,
-        remaining: Duration,
-        turn: Turn,
-    ) -> BoxFuture<'static, Message> {
-        self.current().serve_in_turn(request, remaining, turn)
-    }
-
-    /// Returns the metadata that this node presents in a handshake.
-    fn passport(&self) -> HandshakeInfo {
-        self.current().passport()
-    }
-
-    fn admit(&self, caller: Caller) -> BoxFuture<'static, Result<(), String>> {
-        self.current().admit(caller)
-    }
-
-    /// Accepts the caller, or rejects it with an error code.
-    fn admit_explained(&self, caller: Caller) -> BoxFuture<'static, Result<(), CodedError>> {
-        self.current().admit_explained(caller)
-    }
-
-    /// Returns the authorization that the request requires.
-    fn needs(&self, request: &Message) -> RequiredAccess {
-        self.current().needs(request)
-    }
-
-    fn serve_read_only(
-        &self,
-        request: Message,
-        remaining: Duration,
-    ) -> BoxFuture<'static, Message> {
-        self.current().serve_read_only(request, remaining)
-    }
-
-    fn interrupt_long_poll(
-        &self,
-        request: &Message,
-        remaining: Duration,
-    ) -> Option<BoxFuture<'static, Message>> {
-        self.current().interrupt_long_poll(request, remaining)
-    }
-
-    /// Attaches the authenticated client name to the request.
-    fn sign(&self, request: Message, client: Option<&str>) -> Message {
-        self.current().sign(request, client)
-    }
-
-    /// Handles a caller that expected this node to have a different disk ID.
-    fn mistaken(&self, caller: Caller) {
-        self.current().mistaken(caller);
-    }
-
-    /// Returns whether requests of this kind are served in batches.
-    fn shares(&self, kind: Kind) -> bool {
-        self.current().shares(kind)
-    }
-
-    fn serve_together(&self, requests: Vec<Request>) -> BoxFuture<'static, ()> {
-        self.current().serve_together(requests)
     }
 }

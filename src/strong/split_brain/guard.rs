@@ -75,7 +75,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     pub(in crate::strong) fn on_disk_id_mismatch(&self, caller: Caller) {
         let node_id = self.ctx.identity.node;
         let cluster_id = self.ctx.cluster_meta.cluster_id();
-        let handshake_info = caller.passport;
+        let handshake_info = caller.handshake_info();
         let from =
             caller.node.filter(|node| *node != node_id && handshake_info.cluster != cluster_id);
         // Injected bug `DataForgotten`: ignore the evidence that this node has lost its data.

@@ -19,7 +19,7 @@ use crate::{
     },
     runtime::{TokioRuntime, sync::Mutex},
     status::eventual::ReplicaId,
-    transport::{Kind, Message, Service},
+    transport::{Kind, Message, handler::Handler},
 };
 
 type BatchResponses = Vec<(u128, Result<DecodedWriteResponse, Error>)>;
@@ -54,8 +54,8 @@ async fn serve_batch(eventual: &Arc<Eventual<TokioRuntime>>, bodies: Vec<Bytes>)
         Request { message, remaining: Duration::from_secs(2), answer: Box::new(respond) }
     });
     let server = EventualService(eventual.clone());
-    assert!(server.shares(Kind::ProposeAfter));
-    server.serve_together(requests.collect()).await;
+    assert!(server.is_batchable(Kind::ProposeAfter));
+    server.serve_batch(requests.collect()).await;
     std::mem::take(&mut *replies.lock())
 }
 
