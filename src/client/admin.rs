@@ -521,10 +521,9 @@ impl AdminClient {
     }
 }
 
-/// Returns whether a connection was established but produced no response. `error.fact` is the
-/// failure's error code.
+/// Returns whether a connection was established but produced no response.
 fn is_broken_connection(error: &RpcError) -> bool {
-    error.was_sent() || error.fact == ErrorCode::HungUp
+    error.was_sent() || error.code() == ErrorCode::HungUp
 }
 
 /// Returns the retry's result, unless it failed without a known cause. A retry has less time than
@@ -533,7 +532,11 @@ fn more_informative<T>(
     first: Result<T, RpcError>,
     retry: Result<T, RpcError>,
 ) -> Result<T, RpcError> {
-    if retry.as_ref().is_err_and(|error| error.fact == ErrorCode::Unknown) { first } else { retry }
+    if retry.as_ref().is_err_and(|error| error.code() == ErrorCode::Unknown) {
+        first
+    } else {
+        retry
+    }
 }
 
 /// Chooses the error to report if the search for a leader ended in `refusal`, and the search for a
@@ -554,7 +557,7 @@ fn op_result(reply: Result<Result<(), Error>, RpcError>) -> Result<(), Error> {
     let text = rpc_error.error.to_string();
     Err(match rpc_error.error {
         CallError::NotSent { .. } => {
-            Error::from_coded(Error::Unavailable, rpc_error.reason().fact.with_message(text))
+            Error::from_coded(Error::Unavailable, rpc_error.reason().code().with_message(text))
         }
         CallError::Lost { .. } => {
             Error::Unknown(format!("{text}. The operation is safe to repeat"))

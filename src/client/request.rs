@@ -177,8 +177,8 @@ impl From<AttemptFailure> for Error {
         match failure {
             AttemptFailure::Response(error) => error,
             AttemptFailure::Transport(lost) if lost.was_sent() => lost.error.into(),
-            // `fact` is the error code. `Full` means that the node is at its connection limit.
-            AttemptFailure::Transport(full) if full.fact == ErrorCode::Full => {
+            // `Full` means that the node is at its connection limit.
+            AttemptFailure::Transport(full) if full.code() == ErrorCode::Full => {
                 overloaded("connections", full.reason().text)
             }
             // `into()` would map an unsent request to `NotLeader`, which suits a node that only

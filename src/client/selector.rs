@@ -510,7 +510,7 @@ impl EndpointSelector {
         }
     }
 
-    /// Handles an attempt that received no response. `error.fact` is the failure's error code.
+    /// Handles an attempt that received no response.
     fn on_no_response(
         &mut self,
         route: &mut RouteState,
@@ -567,20 +567,20 @@ impl EndpointSelector {
         if was_leader {
             self.tracker.request_refresh();
         }
-        if matches!(error.fact, ErrorCode::Unknown | ErrorCode::Deadline) {
+        if matches!(error.code(), ErrorCode::Unknown | ErrorCode::Deadline) {
             // The connection attempt timed out or failed for no known reason, so the host may
             // be down. Stop treating it as a load balancer, or each retry would time out too.
             route.suspected_balancer.take_if(|balancer| balancer == addr);
         }
 
-        route.saw_other_cluster |= error.fact == ErrorCode::OtherCluster;
+        route.saw_other_cluster |= error.code() == ErrorCode::OtherCluster;
         let needs_leader = matches!(route.target, RouteTarget::Leader | RouteTarget::LeaderOf(_));
-        if was_leader && needs_leader && error.fact == ErrorCode::Full {
+        if was_leader && needs_leader && error.code() == ErrorCode::Full {
             // The leader is at its connection limit, and the others would only redirect to it.
             return RetryAction::Stop;
         }
 
-        if error.fact.is_permanent() {
+        if error.code().is_permanent() {
             route.permanent_failures.insert(addr.to_owned());
             // Give up only in the second round, because a load balancer may pick a correctly
             // configured node next time.

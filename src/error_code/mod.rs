@@ -250,6 +250,10 @@ pub struct CodedError {
 }
 
 impl CodedError {
+    pub(crate) fn code(&self) -> ErrorCode {
+        self.fact
+    }
+
     /// Prepends text to the message, keeping the code.
     pub(crate) fn with_prefix(self, prefix: impl fmt::Display) -> Self {
         self.fact.with_message(format!("{prefix}{}", self.text))

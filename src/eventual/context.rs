@@ -194,7 +194,7 @@ impl<R: Runtime> EventualContext<R> {
     /// the network.
     pub(crate) fn local_stop_reason(&self) -> Option<CodedError> {
         let reason = self.stop_reason.get()?;
-        Some(reason.fact.with_message(self.panic.append_to(reason.text.clone())))
+        Some(reason.code().with_message(self.panic.append_to(reason.text.clone())))
     }
 
     /// Keeps the message of a state machine panic for [`stopped`](Self::stopped).

@@ -346,7 +346,7 @@ impl<S: StateMachine> EventualNode<S> {
     /// [`run_until`](Self::run_until) does. For the simulator.
     #[doc(hidden)]
     pub fn fault_code(&self) -> Option<crate::error_code::ErrorCode> {
-        Some(self.running.control.fault()?.fact)
+        Some(self.running.control.fault()?.code())
     }
 
     /// Stops accepting writes, and waits up to `time` until this node can be removed without losing

@@ -336,7 +336,7 @@ impl<S: StateMachine> Node<S> {
     /// [`run_until`](Self::run_until) does. For the simulator.
     #[doc(hidden)]
     pub fn fault_code(&self) -> Option<crate::error_code::ErrorCode> {
-        Some(self.running.control.fault()?.fact)
+        Some(self.running.control.fault()?.code())
     }
 
     /// Shuts the node down gracefully and releases its ports and data directory. A leader transfers

@@ -303,7 +303,7 @@ impl Report {
         stop_reasons: BTreeMap<u64, CodedError>,
     ) -> Self {
         for (node, rtt) in peer_rtts {
-            self.way_facts.extend(rtt.as_ref().err().map(|reason| (node, reason.fact)));
+            self.way_facts.extend(rtt.as_ref().err().map(|reason| (node, reason.code())));
             self.ways.insert(node, rtt.map_err(|reason| reason.text));
         }
         for (node, CodedError { fact: code, text }) in stop_reasons {

@@ -156,6 +156,10 @@ impl RpcError {
         Self { fact: ErrorCode::Unknown, error }
     }
 
+    pub(crate) fn code(&self) -> ErrorCode {
+        self.fact
+    }
+
     /// Whether the message may have reached the peer.
     pub(crate) fn was_sent(&self) -> bool {
         matches!(self.error, CallError::Lost { .. })

@@ -1,6 +1,6 @@
 //! Diagnostic rules for unreachable members and broken links in strong mode.
 //!
-//! The advice depends on the [`ErrorCode`] of the failed RPC, which is in its `fact` field. A
+//! The advice depends on the [`ErrorCode`] of the failed RPC. A
 //! member that rejects a connection is alive, so it must not be treated as crashed or permanently
 //! lost.
 //!
@@ -65,10 +65,10 @@ pub(super) fn tls_mismatch(view: &ClusterView<'_>) -> Vec<Finding> {
     for report in view.reports {
         let from = report.status.id;
         for (to, reason) in
-            report.unreachable_peers().filter(|(_, reason)| reason.fact.is_tls_error())
+            report.unreachable_peers().filter(|(_, reason)| reason.code().is_tls_error())
         {
             let evidence = format!("node {from} to node {to}: {reason}");
-            failures.entry(reason.fact).or_default().push(([from, to], evidence));
+            failures.entry(reason.code()).or_default().push(([from, to], evidence));
         }
     }
 
@@ -107,7 +107,7 @@ fn describe_endpoints(endpoints: &[[u64; 2]]) -> String {
 /// Returns whether RPCs to `node_id` fail because of TLS, which [`tls_mismatch`] reports.
 fn has_tls_failure(view: &ClusterView<'_>, node_id: u64) -> bool {
     let mut failed = view.reports.iter().flat_map(Report::unreachable_peers);
-    failed.any(|(to, reason)| to == node_id && reason.fact.is_tls_error())
+    failed.any(|(to, reason)| to == node_id && reason.code().is_tls_error())
 }
 
 /// Returns whether the reporting members receive from a leader that they cannot reach. Their failed
@@ -131,8 +131,8 @@ fn leader_port_blocked(view: &ClusterView<'_>) -> Option<Finding> {
     for report in view.reports {
         let mut failed = report.unreachable_peers();
         let (_, reason) =
-            failed.find(|(to, reason)| *to == leader && !reason.fact.is_tls_error())?;
-        codes.push(reason.fact);
+            failed.find(|(to, reason)| *to == leader && !reason.code().is_tls_error())?;
+        codes.push(reason.code());
         evidence.push(format!("node {} to node {leader}: {reason}", report.status.id));
     }
 
@@ -176,10 +176,10 @@ pub(super) fn outbound_blocked(view: &ClusterView<'_>) -> Vec<Finding> {
     let findings = view.reports.iter().filter_map(|report| {
         let id = report.status.id;
         let leader = report.follows?;
-        let failed = report.unreachable_peers().filter(|(_, reason)| !reason.fact.is_tls_error());
+        let failed = report.unreachable_peers().filter(|(_, reason)| !reason.code().is_tls_error());
         let (unreachable, reasons): (Vec<u64>, Vec<_>) = failed.unzip();
         let evidence = unreachable.iter().zip(&reasons);
-        let next = advice::for_rpc_errors(reasons.iter().map(|reason| reason.fact));
+        let next = advice::for_rpc_errors(reasons.iter().map(|reason| reason.code()));
         let next = next.unwrap_or("Check that node's routing and firewall, and the firewall in front of the leader's port.");
 
         unreachable.contains(&leader).then(|| {
@@ -326,8 +326,8 @@ fn link_failure(view: &ClusterView<'_>, from: &Report, to: &Report) -> Option<Er
     let (_, reason) = from.unreachable_peers().find(|(node, _)| *node == to_id)?;
     let is_explained = view.lost_disks.contains_key(&from_id)
         || view.lost_disks.contains_key(&to_id)
-        || reason.fact.is_tls_error();
-    (!is_explained && !to.heard.contains(&from_id)).then_some(reason.fact)
+        || reason.code().is_tls_error();
+    (!is_explained && !to.heard.contains(&from_id)).then_some(reason.code())
 }
 
 /// Finds full and one-way partitions between the members that reported.

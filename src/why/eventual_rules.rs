@@ -127,7 +127,7 @@ fn node_stopped(replicas: &[EventualStatus]) -> Vec<Finding> {
             legacy_messages::classify_fault,
         );
 
-        let (cause, summary, next_step): (_, _, &str) = match fault.fact {
+        let (cause, summary, next_step): (_, _, &str) = match fault.code() {
             ErrorCode::Diverged => (
                 Cause::StateDiffers,
                 format!(

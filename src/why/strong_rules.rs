@@ -111,7 +111,7 @@ pub(super) fn diagnose(
 fn queried_node_removed(view: &ClusterView<'_>) -> Option<Finding> {
     let [report] = view.reports else { return None };
     let id = report.status.id;
-    let fault = view.stopped.get(&id).filter(|fault| fault.fact == ErrorCode::Removed)?;
+    let fault = view.stopped.get(&id).filter(|fault| fault.code() == ErrorCode::Removed)?;
     let summary = format!("Node {id} was removed from the cluster.");
     Some(finding(
         Cause::NotAMember,
@@ -179,8 +179,9 @@ fn two_leaders(view: &ClusterView<'_>) -> Vec<Finding> {
 
 /// Detects that so many voters have stopped with a diverged state that the rest are no majority.
 fn no_state_has_a_majority(view: &ClusterView<'_>) -> Vec<Finding> {
-    let has_diverged =
-        |node: &u64| view.stopped.get(node).is_some_and(|fault| fault.fact == ErrorCode::Diverged);
+    let has_diverged = |node: &u64| {
+        view.stopped.get(node).is_some_and(|fault| fault.code() == ErrorCode::Diverged)
+    };
     let diverged: Vec<u64> = view.voters.iter().copied().filter(has_diverged).collect();
     if diverged.is_empty() || view.voters.len() - diverged.len() >= view.quorum_size() {
         return Vec::new();
@@ -207,7 +208,7 @@ fn no_state_has_a_majority(view: &ClusterView<'_>) -> Vec<Finding> {
 fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
     let faults = view.stopped.iter().filter_map(|(id, fault)| {
         let replace = replacement_advice(view, *id);
-        let (cause, subject, next_step): (_, _, &str) = match fault.fact {
+        let (cause, subject, next_step): (_, _, &str) = match fault.code() {
             ErrorCode::Diverged => (
                 Cause::StateDiffers,
                 format!("Node {id} has diverged from the other members' state, so it"),
@@ -302,7 +303,7 @@ fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
     view.leader.filter(|leader| view.lost_disks.contains_key(&leader.status.id))?;
 
     let sees_disk_mismatch = |report: &&Report| {
-        report.unreachable_peers().any(|(_, reason)| reason.fact == ErrorCode::OtherDisk)
+        report.unreachable_peers().any(|(_, reason)| reason.code() == ErrorCode::OtherDisk)
     };
     let ids: Vec<u64> =
         view.reports.iter().filter(sees_disk_mismatch).map(|r| r.status.id).collect();

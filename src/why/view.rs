@@ -64,8 +64,8 @@ impl<'a> ClusterView<'a> {
             .map(|(node, member)| (*node, member.code().with_message(&member.reason)));
         let rpc_errors =
             reports.iter().flat_map(Report::unreachable_peers).chain(collection_errors);
-        // An error's `fact` is its code. `OtherDisk` means that the node has a new disk ID.
-        let lost_disks = rpc_errors.filter(|(_, reason)| reason.fact == ErrorCode::OtherDisk);
+        // `OtherDisk` means that the node has a new disk ID.
+        let lost_disks = rpc_errors.filter(|(_, reason)| reason.code() == ErrorCode::OtherDisk);
         let lost_disks = lost_disks.map(|(node, reason)| (node, reason.text)).collect();
 
         let in_other_cluster = reports.iter().flat_map(|report| report.in_other_cluster.clone());

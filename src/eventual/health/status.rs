@@ -47,7 +47,7 @@ impl EventualStatus {
             clock_ahead_ms: replica.ahead_of_median_ms(wall_ms),
             waits_for: replica.peer_pending_initial_sync(),
             fault: fault.map(ToString::to_string),
-            fault_fact: fault.map(|fault| fault.fact),
+            fault_fact: fault.map(|fault| fault.code()),
             encoding: replica.cluster_version().map(|version| version.encoding),
             release: tentative_log.current().applier.effective_app_version(),
             members: BTreeMap::new(),
@@ -73,8 +73,8 @@ impl EventualStatus {
         log: Option<&OperationLog>,
         warnings: impl Iterator<Item = CodedError>,
     ) -> Self {
-        let (warnings, warning_facts) =
-            warnings.map(|warning| (warning.text, warning.fact)).unzip();
+        let (warning_facts, warnings) =
+            warnings.map(|warning| (warning.code(), warning.text)).unzip();
         let revoked = log.map_or(0, |log| log.with_revocations(|feed, _| feed.len()) as u64);
         let tentative_max = config.tentative_operations_max as u64;
         let cluster_id = log.map_or(0, OperationLog::cluster_id);

@@ -185,7 +185,10 @@ impl Replicator {
     /// Returns the last error if it means that this node or the peer denies the other access.
     pub(in crate::eventual) fn access_denied_error(&self) -> Option<CodedError> {
         let last_error = self.last_error.lock();
-        last_error.as_ref().map(Error::to_coded).filter(|reason| reason.fact == ErrorCode::ShutOut)
+        last_error
+            .as_ref()
+            .map(Error::to_coded)
+            .filter(|reason| reason.code() == ErrorCode::ShutOut)
     }
 
     pub(in crate::eventual) fn set_last_error(&self, error: Option<Error>) {

@@ -164,7 +164,7 @@ impl<R: Runtime> RelayService<R> {
         match &result {
             Ok(_) => _ = tls_failures.remove(target),
             // Remember the error, because the next ping may time out before the peer rejects it.
-            Err(error) if error.fact.is_tls_error() => _ = tls_failures.insert(target.clone()),
+            Err(error) if error.code().is_tls_error() => _ = tls_failures.insert(target.clone()),
             Err(_) => {}
         }
         result.is_err() && !tls_failures.contains(target)

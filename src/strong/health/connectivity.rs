@@ -198,7 +198,7 @@ impl<R: Runtime> HealthMonitor<R> {
     async fn find_other_cluster(&self, rtts: &BTreeMap<u64, RttResult>) -> Option<String> {
         let cluster_id = self.ctx.cluster_meta.cluster_id();
         let probes = rtts.iter().map(async |(node, rtt)| {
-            let code = rtt.as_ref().err()?.fact;
+            let code = rtt.as_ref().err()?.code();
             if !matches!(code, ErrorCode::OtherDisk | ErrorCode::OtherNode) {
                 return None;
             }
@@ -338,7 +338,8 @@ fn quorum_rtt(voters: &BTreeSet<u64>, rtts: &BTreeMap<u64, RttResult>) -> Option
 /// rejects the handshake is alive. If this node has moved, the others may just have moved too.
 fn presumed_lost(rtts: &BTreeMap<u64, RttResult>, has_moved: bool) -> Option<Vec<u64>> {
     // Each unreachable member with its error code.
-    let missing = || rtts.iter().filter_map(|(node, rtt)| Some((*node, rtt.as_ref().err()?.fact)));
+    let missing =
+        || rtts.iter().filter_map(|(node, rtt)| Some((*node, rtt.as_ref().err()?.code())));
     let may_be_alive = has_moved || missing().any(|(_, code)| code.peer_may_be_alive());
     (!may_be_alive).then(|| missing().map(|(node, _)| node).collect())
 }

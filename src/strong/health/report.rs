@@ -83,10 +83,9 @@ impl<R: Runtime> HealthMonitor<R> {
         // A failed snapshot transfer matters only while this node leads and the peer is a member.
         let is_relevant = |node| is_leader && members.get_node(&node).is_some();
 
-        // `warnings_explained` includes each warning's error code (`fact`).
         let transport_warnings = self.ctx.transport.warnings_explained().into_iter();
         let transport_warnings = transport_warnings
-            .map(|warning| (Cause::from_warning_code(warning.fact), warning.text));
+            .map(|warning| (Cause::from_warning_code(warning.code()), warning.text));
         let warnings =
             self.ctx.warnings.messages_with_causes().into_iter().chain(transport_warnings);
         let is_leaderless =
@@ -141,7 +140,7 @@ impl<R: Runtime> HealthMonitor<R> {
     ) -> BTreeMap<u64, u64> {
         let own_id = self.ctx.cluster_meta.cluster_id();
         let probes = self.peers().into_iter().map(async |(node, peer)| {
-            let code = rtts.get(&node)?.as_ref().err()?.fact;
+            let code = rtts.get(&node)?.as_ref().err()?.code();
             if !matches!(code, ErrorCode::OtherDisk | ErrorCode::OtherCluster) {
                 return None;
             }

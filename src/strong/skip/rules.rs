@@ -71,7 +71,7 @@ fn complete_evidence(local: u64, stances: &Stances) -> Result<BTreeMap<u64, &Evi
     required.insert(local);
     let evidence = required.into_iter().map(|node| match stances.get(&node) {
         Some(Ok(Stance::Undecided(evidence))) => Ok((node, evidence)),
-        Some(Err(error)) if error.fact == ErrorCode::OlderBuild => Err(Step::FailToStart(format!(
+        Some(Err(error)) if error.code() == ErrorCode::OlderBuild => Err(Step::FailToStart(format!(
             "node {node} runs an older sixbells build, which would not skip the command. Upgrade \
              that node"
         ))),

@@ -28,7 +28,7 @@ pub(in crate::strong) async fn identify(
 ) -> Result<NodeInfo, ErrorCode> {
     let peer = Peer { addr: addr.to_owned(), node, disk: None };
     let reply = rpc::Probe(None).call(transport, &peer, Lane::Control, timeout).await;
-    reply.map_err(|error| error.fact)?.map_err(|_rejection| ErrorCode::Refused)
+    reply.map_err(|error| error.code())?.map_err(|_rejection| ErrorCode::Refused)
 }
 
 /// Finds out what runs at the address of a member that appears to be lost.

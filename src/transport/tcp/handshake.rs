@@ -187,7 +187,7 @@ where
         Ok(Ok(frame)) => frame,
         Ok(Err(error)) => {
             let reason = error.diagnose(None);
-            if reason.fact == ErrorCode::OneSidedTls {
+            if reason.code() == ErrorCode::OneSidedTls {
                 // A plaintext reply shows the caller that this node has no TLS. Just closing the
                 // connection would not.
                 send_rejection(writer, &reason).await;
@@ -328,7 +328,7 @@ fn authorize(
 /// Sends a rejection on a best-effort basis.
 async fn send_rejection<W: AsyncWrite + Unpin + Send>(writer: &mut W, reason: &CodedError) {
     let body = Bytes::copy_from_slice(reason.text.as_bytes());
-    if let Err(ended) = send(writer, Kind::Refused, body, reason.fact.number()).await {
+    if let Err(ended) = send(writer, Kind::Refused, body, reason.code().number()).await {
         tracing::debug!(%ended, "failed to send the handshake rejection");
     }
 }

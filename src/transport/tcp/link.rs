@@ -200,7 +200,7 @@ async fn reconnect_loop(
             Err(reason) => reason,
         };
 
-        if logged_codes.insert(reason.fact) {
+        if logged_codes.insert(reason.code()) {
             // `reword` replaces legacy phrases, which older builds parse, with clearer ones.
             tracing::warn!(%target, reason = reword(&reason.text), "failed to connect");
         }
@@ -271,7 +271,7 @@ async fn connect(target: &LinkTarget) -> Result<PeerStream, CodedError> {
                 .with_message(format!("no TLS handshake within {CONNECT_TIMEOUT:?}"))),
         };
     match connected {
-        Err(error) if encryption.allows_plaintext() && peer_may_lack_tls(error.fact) => {
+        Err(error) if encryption.allows_plaintext() && peer_may_lack_tls(error.code()) => {
             Ok(PeerStream::plaintext(connect_tcp(target).await?))
         }
         connected => connected,
