@@ -67,7 +67,7 @@ fn row(output: &str, label: &str) -> [Vec<f64>; 2] {
 fn assert_shows_the_trade_off(dir: &Path, output: &str) {
     for expected in [
         "Strong mode stayed consistent and gave up availability",
-        "Alice's withdrawal was final at once.",
+        "Alice's withdrawal was final.",
         "Acknowledged withdrawals total 80. All nodes ended with a balance of 20.",
         "Eventual mode stayed available and gave up consistency",
         "Bob's withdrawal was tentative, then final.",
@@ -97,6 +97,7 @@ fn assert_shows_the_trade_off(dir: &Path, output: &str) {
     let page = fs::read_to_string(folder.join("contrast.html")).unwrap();
     assert!(!page.contains("not exercised"));
     assert_eq!(page.matches(">counterexample</a>").count(), page.matches("did not hold").count());
+    assert!(page.contains("80 later revoked, leaving 40"));
     assert!(page.contains("<a href='eventual.html'>See the violation"));
     let violation = fs::read_to_string(folder.join("eventual.html")).unwrap();
     assert!(violation.contains("double withdrawal: Bob"));

@@ -220,16 +220,14 @@ impl Analysis {
         }
     }
 
-    /// The reads and withdrawals on one side, without set-up.
-    fn requests(&self, group: PartitionSide) -> impl Iterator<Item = &Request> {
-        let measured =
-            self.history.requests.iter().filter(|request| request.action != Action::Open);
-        measured.filter(move |request| self.group(request.node) == group)
+    /// The balance reads on one side.
+    pub(super) fn reads(&self, group: PartitionSide) -> impl Iterator<Item = &Request> {
+        self.recording.reads.iter().filter(move |read| self.group(read.node) == group)
     }
 
-    /// Availability, and the latency of the successful requests.
+    /// The availability of reads, and the latency of the successful ones.
     pub(super) fn client_stats(&self, group: PartitionSide, phase: Phase) -> ClientStats {
-        let requests = || self.requests(group).filter(|request| self.phase(request) == phase);
+        let requests = || self.reads(group).filter(|request| self.phase(request) == phase);
         let succeeded = requests().filter(|request| request.result.is_ok());
         let latencies = succeeded.map(|request| request.end - request.start).collect();
         ClientStats::new(requests().count(), latencies)
@@ -242,10 +240,10 @@ impl Analysis {
         Tally::acknowledged_and_final(writes, &partition.during)
     }
 
-    /// The number of failed requests of each kind.
+    /// The number of failed reads of each kind.
     pub(super) fn failures(&self, group: PartitionSide) -> BTreeMap<&'static str, usize> {
         let mut counts = BTreeMap::new();
-        for error in self.requests(group).filter_map(|request| request.result.as_ref().err()) {
+        for error in self.reads(group).filter_map(|request| request.result.as_ref().err()) {
             *counts.entry(error_kind(error)).or_default() += 1;
         }
         counts

@@ -118,7 +118,7 @@ fn draw_withdrawal(svg: &mut Svg, Withdrawal { customer, write }: &Withdrawal, y
     svg.text("end bold", LEFT - 8.0, y + 14.5, &name);
     let request = &write.request;
     if !request.is_acknowledged() {
-        svg.rect("failed", x(request.start)..x(request.start) + 3.0, y..y + 20.0, "");
+        svg.rect(failure_class(request), x(request.start)..x(request.start) + 3.0, y..y + 20.0, "");
         svg.text("bold bad", x(request.start) + 9.0, y + 14.5, &text::fate(write));
         return;
     }
@@ -139,9 +139,9 @@ fn draw_writes(svg: &mut Svg, writes: &[Write], node: u64, y: f64) {
         let request = &write.request;
         let mut result = format!("write {}", text::fate(write));
         let class = match write.final_at() {
-            _ if request.result.is_err() => "failed",
+            _ if request.result.is_err() => failure_class(request),
             Some(at) => {
-                result += &format!(" ({})", seconds(at));
+                result += &format!(" at {}", seconds(at));
                 if request.end < FAULT.end && FAULT.end <= at {
                     "tentative"
                 } else if is_slow(request) {
@@ -169,6 +169,15 @@ fn draw_reads(svg: &mut Svg, analysis: &Analysis, node: u64, y: f64) {
             Ok(_) => ("ok", format!("read {value}")),
         };
         draw_tick(svg, class, read, y, &result);
+    }
+}
+
+/// The class of a write that was not acknowledged.
+fn failure_class(write: &Request) -> &'static str {
+    if write.result.as_ref().is_err_and(|error| !error.is_definite()) {
+        "unknown"
+    } else {
+        "failed"
     }
 }
 

@@ -21,10 +21,11 @@ use crate::{
 };
 
 /// The legend of the steady writes.
-const WRITE_LEGEND: [(&str, &str); 4] = [
+const WRITE_LEGEND: [(&str, &str); 5] = [
     ("final", "write became final"),
     ("tentative", "write tentative until the fault ended"),
     ("failed", "failed"),
+    ("unknown", "outcome unknown"),
     ("slow", "served after a wait"),
 ];
 
@@ -37,7 +38,8 @@ pub(super) fn html(comparison: &Comparison, replay: &str) -> String {
     }
     body += &format!("<div class='cards'>{}</div>\n", comparison.modes().map(card).concat());
 
-    let read_legend = [("ok", "read served"), ("stale", "stale read")];
+    let read_legend =
+        [("ok", "read served"), ("stale", "stale: lacks the withdrawal that became final")];
     body += &figure(&chart::partition(comparison), &[&WRITE_LEGEND[..], &read_legend].concat());
     body += &outage(comparison);
     body += &wide_area(comparison);
@@ -46,23 +48,21 @@ pub(super) fn html(comparison: &Comparison, replay: &str) -> String {
 
     body += &format!(
         "<h2>Availability during the partition</h2>\n<p>Every {} ms, a client at each node reads \
-         the balance and increments a counter, with a deadline of {} s. Increments commute, so they \
-         are never revoked. A read is stale if it misses the withdrawal that became final. The \
-         charts draw each request at its start, and the table counts only what succeeded before the \
-         network healed. In strong mode the isolated node was the leader, so the majority first had \
-         to elect a new one.</p>\n",
+         the balance and increments a counter, with a deadline of {} s. No earlier write changes an \
+         increment's response, so none is revoked. The charts draw each request at its start, and \
+         the table counts only what succeeded before the network healed. In strong mode the isolated \
+         node was the leader, so the majority first had to elect a new one.</p>\n",
         REQUEST_INTERVAL.as_millis(),
         DEADLINE.as_secs(),
     );
     body += &text::partition_table(comparison).html();
     body += &matrix(comparison);
 
-    body += "<h2>Read latency around the partition</h2>\n<p>These tables count the balance reads \
-             and the two withdrawals. A straddling request was in flight when the network was cut \
-             or healed, so it may have used the healthy network. The latencies are those of the \
-             successful requests.</p>\n";
+    body += "<h2>Read latency around the partition</h2>\n<p>A straddling read was in flight when \
+             the network was cut or healed, so it is not counted under &ldquo;during&rdquo; here. \
+             The latencies are those of the successful reads.</p>\n";
     body += &text::service_table(comparison, "side and phase").html();
-    body += "<h2>Failures by kind</h2>\n";
+    body += "<h2>Failed reads by kind</h2>\n";
     body += &text::failure_table(comparison, "side").html();
 
     body += "<h2>Check the histories yourself</h2>\n<p>Run <code>cargo jepsen check --model \
@@ -76,7 +76,7 @@ fn outage(comparison: &Comparison) -> String {
         "<h2>One node down</h2>\n<p>Strong mode needs only a majority, so it carries on. Eventual \
          mode needs every node to make a write final, so <b>nothing becomes final until the node \
          returns or is removed</b>. The other nodes acknowledge tentative writes up to a limit, and \
-         then reject writes. {} It is simulated, and the dead node was strong mode's leader.</p>\n{}{}",
+         then reject writes. {} The run is simulated, and the dead node was strong mode's leader.</p>\n{}{}",
         text::limit_note(),
         figure(&chart::outage(comparison), &WRITE_LEGEND),
         text::outage_table(comparison).html()
@@ -100,38 +100,53 @@ fn card(analysis: &Analysis) -> String {
     let figure = |value: String, label: &str, is_good| {
         format!("<p><b class='{}'>{value}</b>{label}</p>", tone(is_good))
     };
-    let share =
-        |tally: Tally, label| figure(format!("{}%", tally.percent()), label, tally.is_most());
+    let share = |tally: Tally, label: &str, other: Tally, other_label: &str| {
+        let label = format!("{label}; {}% {other_label}", other.percent());
+        figure(format!("{}%", tally.percent()), &label, tally.is_most())
+    };
 
-    let [minority_acknowledged, _] = analysis.steady_writes(PartitionSide::Minority);
-    let [_, majority_final] = analysis.steady_writes(PartitionSide::Majority);
+    let [minority_acknowledged, minority_final] = analysis.steady_writes(PartitionSide::Minority);
+    let [majority_acknowledged, majority_final] = analysis.steady_writes(PartitionSide::Majority);
     let withdrawn = analysis.withdrawn();
+    let mut label = format!("withdrawn from a balance of {OPENING_BALANCE}");
+    for withdrawal in analysis.recording.withdrawals.iter().filter(|w| w.write.is_revoked()) {
+        label += &format!("; {} later revoked", withdrawal.customer.amount);
+    }
+    if let Some(account) = &analysis.recording.converged {
+        label += &format!(", leaving {}", account.balance);
+    }
     let figures = [
-        share(minority_acknowledged, "of minority writes acknowledged"),
-        share(majority_final, "of majority writes final during the partition"),
-        figure(
-            withdrawn.to_string(),
-            &format!("withdrawn from a balance of {OPENING_BALANCE}"),
-            withdrawn <= OPENING_BALANCE,
+        share(
+            minority_acknowledged,
+            "of minority writes <em>acknowledged</em>",
+            minority_final,
+            "final",
         ),
+        share(
+            majority_final,
+            "of majority writes <em>final</em> during the partition",
+            majority_acknowledged,
+            "acknowledged",
+        ),
+        figure(withdrawn.to_string(), &label, withdrawn <= OPENING_BALANCE),
     ];
     let rule = match analysis.recording.mode {
         Mode::Strong => {
             "A write is <b>final</b> when it is acknowledged, because a majority has agreed on its \
-             order. No response is ever revoked. The minority cannot write, and serves only \
-             reads that may be stale."
+             order. No response is ever revoked. On the minority side, writes and \
+             <code>read</code> fail; <code>read_local</code> answers, but can be stale."
         }
         Mode::Eventual => {
             "Every write is <b>tentative</b> until all nodes have it and agree on its order. Until \
-             then, <b>any write can be revoked, even on the majority side</b>, if an earlier write \
-             arrives and changes its result."
+             then, it is <b>revoked if an earlier write arrives and changes its result, even on \
+             the majority side</b>."
         }
     };
 
     let is_violated = matches!(analysis.linearizable, Verdict::Invalid { .. });
     format!(
         "<section class='panel'><h2>{}</h2><div class='figures'>{}</div><p>{rule}</p>\
-         <p>The history is <b class='{}'>{}</b>, with {} stale reads. \
+         <p>The history of withdrawals and <code>read</code> is <b class='{}'>{}</b>, with {} stale reads. \
          <a href='{}.html'>See {}</a></p></section>\n",
         text::headline(analysis),
         figures.concat(),
@@ -148,7 +163,8 @@ fn matrix(comparison: &Comparison) -> String {
         "<h2>Properties of each read method</h2>\n<p>Measured in the partition run, on one counter \
          per method. Client 1 increments it on the majority side and reads it on both sides. Client \
          2 reads it at the isolated node. The staleness bound is {} s. A counterexample disproves a \
-         property; one run cannot prove it.</p>\n<div class='panel'><table>\n<tr><th>method</th>",
+         property; one run cannot prove it, so &ldquo;guaranteed&rdquo; refers to the design.</p>\n\
+         <div class='panel'><table>\n<tr><th>method</th>",
         STALENESS_BOUND.as_secs()
     );
     for guarantee in Guarantee::ALL {

@@ -230,16 +230,16 @@ fn a_run_that_shows_too_little_does_not_pass() {
 }
 
 #[test]
-fn straddling_requests_are_counted_separately_and_set_up_is_excluded() {
+fn straddling_reads_are_counted_separately_and_withdrawals_are_excluded() {
     let strong = compare(Mode::Strong, |run| {
-        run.reads.extend([read(3, 4_995, 100), read(3, 16_000, 20)]);
+        run.reads.extend([read(3, 4_995, 100), timed_out(read(3, 9_000, 0)), read(3, 16_000, 20)]);
     })
     .strong;
     let counts = |group| {
         let services = Phase::ALL.map(|(phase, _)| strong.client_stats(group, phase));
         services.map(|service| (service.succeeded, service.attempts))
     };
-    assert_eq!(counts(PartitionSide::Majority), [(0, 0), (1, 1), (0, 0), (0, 0)]);
+    assert_eq!(counts(PartitionSide::Majority), [(0, 0); 4]);
     assert_eq!(counts(PartitionSide::Minority), [(1, 1), (0, 1), (1, 1), (2, 2)]);
     assert_eq!(strong.failures(PartitionSide::Minority), [("no response", 1)].into());
 }

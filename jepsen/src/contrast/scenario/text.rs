@@ -60,12 +60,10 @@ pub(super) fn introduction(comparison: &Comparison) -> [String; 2] {
     ]
 }
 
-/// Says that the outage does not run with the default limit.
+/// States the default of the limit that the outage lowers.
 pub(super) fn limit_note() -> String {
     let default = Config::default().tentative_operations_max;
-    format!(
-        "This run lowers the limit on tentative writes, tentative_operations_max, from {default} to {TENTATIVE_MAX}."
-    )
+    format!("The default limit, tentative_operations_max, is {default} writes.")
 }
 
 /// Whether the minority acknowledged most of its writes during the partition.
@@ -108,7 +106,7 @@ pub(super) fn fate(write: &Write) -> String {
         (Ok(_), Some(settled)) if settled.at > write.request.end => {
             "was tentative, then final".to_owned()
         }
-        (Ok(_), Some(_)) => "was final at once".to_owned(),
+        (Ok(_), Some(_)) => "was final".to_owned(),
     }
 }
 
@@ -140,9 +138,8 @@ pub(super) fn partition_table(comparison: &Comparison) -> Grid {
         grid.push(format!("{side}: write"), writes);
 
         let reads = comparison.modes().map(|analysis| {
-            let recording = &analysis.recording;
-            let reads = recording.reads.iter().filter(|read| analysis.group(read.node) == group);
-            format!("{} served", Tally::served(reads, &recording.partition.during))
+            let partition = &analysis.recording.partition.during;
+            format!("{} served", Tally::served(analysis.reads(group), partition))
         });
         grid.push(format!("{side}: read"), reads);
     }
@@ -162,7 +159,8 @@ pub(super) fn outage_table(comparison: &Comparison) -> Grid {
         let mut requests = writes.iter().map(|write| &write.request);
         match requests.find(|request| matches!(request.result, Err(Error::Overloaded(_)))) {
             Some(first) => {
-                format!("after {:.0} s", first.start.saturating_sub(FAULT.start).as_secs_f64())
+                let delay = first.start.saturating_sub(FAULT.start).as_secs_f64();
+                format!("after {delay:.0} s (limit lowered to {TENTATIVE_MAX})")
             }
             None => "never".to_owned(),
         }
