@@ -484,11 +484,11 @@ pub(super) struct NumericType {
 
 /// Parses a type name such as `f64` or `nonzero u8`.
 pub(super) fn parse_numeric_type(name: &str) -> Option<NumericType> {
-    let plain = name.trim_start_matches("nonzero ");
+    let plain = name.strip_prefix("nonzero ").unwrap_or(name);
     Some(NumericType {
         kind: plain.chars().next()?,
         bits: plain.get(1..)?.parse().ok()?,
-        allows_zero: plain == name,
+        allows_zero: plain.len() == name.len(),
     })
 }
 

@@ -105,8 +105,9 @@ impl Series {
     }
 
     fn has_labels(&self, labels: Labels<'_>) -> bool {
-        let series_labels = self.labels.iter().map(|(label, value)| (*label, value.as_str()));
-        series_labels.eq(labels.iter().copied())
+        // The values come first, because the series of one metric have the same label names.
+        let series_labels = self.labels.iter().map(|(label, value)| (value.as_str(), *label));
+        series_labels.eq(labels.iter().map(|(label, value)| (*value, *label)))
     }
 
     fn add(&self, count: u64) {
