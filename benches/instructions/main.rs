@@ -23,6 +23,7 @@
 
 mod calls;
 mod nodes;
+mod remote;
 mod scenarios;
 
 use std::{

@@ -40,7 +40,7 @@ fn addr(id: u64) -> String {
 ///
 /// Under valgrind, a write outlasts a node's shortest timers, such as the delay before a commit
 /// update. On a real clock, a slower or busier machine would therefore count more instructions.
-fn paused_runtime() -> io::Result<Runtime> {
+pub(crate) fn paused_runtime() -> io::Result<Runtime> {
     Builder::new_current_thread().enable_all().start_paused(true).build()
 }
 
@@ -107,31 +107,31 @@ impl Cluster {
         })
     }
 
-    /// Measures the requests. Each batch runs concurrently, after the previous batch completes.
-    fn measure_requests(
-        &self,
-        request_batches: impl Iterator<Item = Range<u64>>,
-        request: impl Fn(u64) -> BoxFuture<'static, Result<(), Error>>,
-    ) -> anyhow::Result<()> {
-        let (mut request_batches, mut result) = (request_batches, Ok(()));
-        measured(&mut || {
-            result = self.runtime.block_on(async {
-                for batch in request_batches.by_ref() {
-                    try_join_all(batch.map(&request)).await?;
-                }
-                Ok::<_, Error>(())
-            });
-        });
-        Ok(result?)
-    }
-
     fn applied(&self) -> u64 {
         self.nodes[0].status().applied.map_or(0, |last| last.index)
     }
 }
 
+/// Measures the requests. Each batch runs concurrently, after the previous batch completes.
+pub(crate) fn measure_requests(
+    runtime: &Runtime,
+    mut request_batches: impl Iterator<Item = Range<u64>>,
+    request: impl Fn(u64) -> BoxFuture<'static, Result<(), Error>>,
+) -> anyhow::Result<()> {
+    let mut result = Ok(());
+    measured(&mut || {
+        result = runtime.block_on(async {
+            for batch in request_batches.by_ref() {
+                try_join_all(batch.map(&request)).await?;
+            }
+            Ok::<_, Error>(())
+        });
+    });
+    Ok(result?)
+}
+
 /// Splits the request numbers into concurrent batches.
-fn batches() -> impl Iterator<Item = Range<u64>> {
+pub(crate) fn batches() -> impl Iterator<Item = Range<u64>> {
     (0..WRITES / CONCURRENCY).map(|batch| batch * CONCURRENCY..(batch + 1) * CONCURRENCY)
 }
 
@@ -139,7 +139,7 @@ pub(crate) fn value() -> Blob {
     vec![7; VALUE_BYTES].into()
 }
 
-fn write(handle: &Handle<Values>, n: u64) -> BoxFuture<'static, Result<(), Error>> {
+pub(crate) fn write(handle: &Handle<Values>, n: u64) -> BoxFuture<'static, Result<(), Error>> {
     let handle = handle.clone();
     Box::pin(async move { handle.write((n % KEYS, value())).await })
 }
@@ -149,27 +149,29 @@ fn write(handle: &Handle<Values>, n: u64) -> BoxFuture<'static, Result<(), Error
 pub(crate) fn writes(size: u64) -> anyhow::Result<()> {
     let cluster = Cluster::start(size)?;
     let handle = cluster.leader_handle()?;
-    cluster.measure_requests(batches(), |n| write(&handle, n))
+    measure_requests(&cluster.runtime, batches(), |n| write(&handle, n))
 }
 
 /// Measures sequential writes, each of which pays the overhead that a batch would share.
 pub(crate) fn sequential_writes() -> anyhow::Result<()> {
     let cluster = Cluster::start(3)?;
     let handle = cluster.leader_handle()?;
-    cluster.measure_requests((0..SEQUENTIAL_WRITES).map(|n| n..n + 1), |n| write(&handle, n))
+    measure_requests(&cluster.runtime, (0..SEQUENTIAL_WRITES).map(|n| n..n + 1), |n| {
+        write(&handle, n)
+    })
 }
 
 /// Measures writes with idempotency keys, which use a different table than sessions.
 pub(crate) fn idempotent_writes() -> anyhow::Result<()> {
     let cluster = Cluster::start(1)?;
     let handle = cluster.leader_handle()?;
-    cluster.measure_requests(batches(), |n| {
+    measure_requests(&cluster.runtime, batches(), |n| {
         let handle = handle.clone();
         Box::pin(async move { handle.write_once(n.to_le_bytes(), (n % KEYS, value())).await })
     })
 }
 
-fn read(handle: &Handle<Values>) -> BoxFuture<'static, Result<(), Error>> {
+pub(crate) fn read(handle: &Handle<Values>) -> BoxFuture<'static, Result<(), Error>> {
     let handle = handle.clone();
     Box::pin(async move {
         handle.read(0).await?.map(drop).ok_or_else(|| Error::Unknown("no value".into()))
@@ -180,7 +182,7 @@ fn read(handle: &Handle<Values>) -> BoxFuture<'static, Result<(), Error>> {
 pub(crate) fn reads() -> anyhow::Result<()> {
     let cluster = Cluster::start(1)?;
     let handle = cluster.leader_handle()?;
-    cluster.measure_requests(batches(), |_| read(&handle))
+    measure_requests(&cluster.runtime, batches(), |_| read(&handle))
 }
 
 /// Measures linearizable reads at a follower, including the work of the other nodes.
@@ -189,7 +191,7 @@ pub(crate) fn follower_reads() -> anyhow::Result<()> {
     cluster.leader_handle()?;
     let follower = cluster.nodes.iter().find(|node| node.status().role == Role::Follower);
     let handle = follower.context("there is no follower")?.handle();
-    cluster.measure_requests(batches(), |_| read(&handle))
+    measure_requests(&cluster.runtime, batches(), |_| read(&handle))
 }
 
 /// Measures log replay after a restart without a snapshot: decoding, sessions and apply.

@@ -20,7 +20,7 @@ use sixbells_checker::{
     model::{HistoryModel, Keyed, Register},
 };
 
-use crate::{calls, measured, nodes};
+use crate::{calls, measured, nodes, remote};
 
 /// The part of a scenario whose instructions are counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +56,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario("apply: a node's log, after a restart", nodes::WRITES, nodes::replay),
     scenario("read: linearizable, one node, 64 at once", nodes::WRITES, nodes::reads),
     scenario("read: linearizable, follower, 64 at once", nodes::WRITES, nodes::follower_reads),
+    scenario("remote write: client and three nodes, TCP", nodes::WRITES, remote::writes),
+    scenario("remote read: client and three nodes, TCP", nodes::WRITES, remote::reads),
     scenario("client: writes, answered at once", nodes::WRITES, calls::client),
     scenario("frames: requests and replies over TCP", calls::CALLS, calls::frames),
     Scenario {
