@@ -472,8 +472,8 @@ impl<V: Value> System for Sixbells<V> {
         self.spawned
     }
 
-    /// In strong mode, the client finds the leader. In eventual mode, it stays on its first node,
-    /// so `number` spreads the load.
+    /// `number` selects the client's first node. It stays there, except that a write in strong mode
+    /// takes it to the leader.
     async fn connect(&self, number: usize) -> anyhow::Result<Client<Values<V>>> {
         self.client(number).await
     }

@@ -102,9 +102,9 @@ pub(crate) struct Arguments {
     /// Number of keys to write for `--memory`.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) memory_writes: u64,
-    /// Send etcd's load to all its nodes instead of only its leader.
-    #[arg(long)]
-    pub(crate) spread: bool,
+    /// Ignored, because both placements are always measured.
+    #[arg(long = "spread", hide = true)]
+    _spread: bool,
     /// Write a chart of throughput against concurrency to this file.
     #[arg(long)]
     pub(crate) svg: Option<PathBuf>,

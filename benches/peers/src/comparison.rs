@@ -55,22 +55,24 @@ impl Column {
     }
 }
 
-/// The results of a system that is a library.
+/// The results of one system.
 #[derive(Default)]
-pub(crate) struct Library {
-    /// Callers inside the nodes' processes.
+pub(crate) struct Results {
+    /// Callers inside the nodes' processes, spread over all nodes.
     pub(crate) embedded: Column,
-    /// Clients in the benchmark's process.
-    pub(crate) remote: Column,
+    /// Remote clients that are spread over all nodes.
+    pub(crate) spread: Column,
+    /// Remote clients of the leader. Also holds the figures that do not depend on the placement.
+    pub(crate) leader: Column,
 }
 
 /// The results of all systems.
 #[derive(Default)]
 pub(crate) struct Comparison {
-    pub(crate) sixbells: Library,
-    pub(crate) etcd: Column,
+    pub(crate) sixbells: Results,
+    pub(crate) etcd: Results,
     /// Empty unless the `hiqlite` feature is enabled.
-    pub(crate) hiqlite: Library,
+    pub(crate) hiqlite: Results,
     pub(crate) etcd_version: String,
     pub(crate) hiqlite_version: &'static str,
     /// The rounds in which hiqlite failed, and which therefore lack some of its results.
@@ -121,31 +123,36 @@ fn median_ms(times: &[Duration]) -> Option<f64> {
 impl Comparison {
     /// Returns the columns that have results, with their headings.
     fn columns(&self) -> Vec<(String, &Column)> {
+        let Self { sixbells, hiqlite, etcd, hiqlite_version, etcd_version, .. } = self;
         let mut columns = vec![
-            ("sixbells, embedded".into(), &self.sixbells.embedded),
-            ("sixbells, remote".into(), &self.sixbells.remote),
-            (format!("hiqlite {}, embedded", self.hiqlite_version), &self.hiqlite.embedded),
-            (format!("hiqlite {}, remote", self.hiqlite_version), &self.hiqlite.remote),
-            (format!("etcd {}", self.etcd_version), &self.etcd),
+            ("sixbells, embedded".into(), &sixbells.embedded),
+            ("sixbells, spread".into(), &sixbells.spread),
+            (format!("hiqlite {hiqlite_version}, embedded"), &hiqlite.embedded),
+            (format!("etcd {etcd_version}, spread"), &etcd.spread),
+            ("sixbells, at leader".into(), &sixbells.leader),
+            (format!("hiqlite {hiqlite_version}, at leader"), &hiqlite.leader),
+            (format!("etcd {etcd_version}, at leader"), &etcd.leader),
         ];
         columns.retain(|(_, column)| !column.is_empty());
         columns
     }
 
-    /// Returns the heading, the numerator and the denominator of each ratio. Both sides use the
-    /// same kind of client.
+    /// Returns the heading, the numerator and the denominator of each ratio. Both sides have the
+    /// same placement.
     fn pairs(&self) -> Vec<(&'static str, &Column, &Column)> {
         let Self { sixbells, hiqlite, etcd, .. } = self;
         let mut pairs = vec![
             ("sixbells / hiqlite, embedded", &sixbells.embedded, &hiqlite.embedded),
-            ("sixbells / hiqlite, remote", &sixbells.remote, &hiqlite.remote),
-            ("sixbells / etcd, remote", &sixbells.remote, etcd),
+            ("sixbells / hiqlite, at leader", &sixbells.leader, &hiqlite.leader),
+            ("sixbells, embedded / etcd, spread", &sixbells.embedded, &etcd.spread),
+            ("sixbells / etcd, spread", &sixbells.spread, &etcd.spread),
+            ("sixbells / etcd, at leader", &sixbells.leader, &etcd.leader),
         ];
         pairs.retain(|(_, ours, theirs)| !ours.is_empty() && !theirs.is_empty());
         pairs
     }
 
-    /// Returns the physical limits for each kind of client. They are the same for all systems.
+    /// Returns the physical limits for each placement. They are the same for all systems.
     fn limits(&self) -> [Column; 2] {
         let Self { sixbells, hiqlite, etcd, .. } = self;
         let merge = |columns: &[&Column]| Column {
@@ -153,8 +160,8 @@ impl Comparison {
             ..Column::default()
         };
         [
-            merge(&[&sixbells.embedded, &hiqlite.embedded]),
-            merge(&[&sixbells.remote, &hiqlite.remote, etcd]),
+            merge(&[&sixbells.embedded, &sixbells.spread, &hiqlite.embedded, &etcd.spread]),
+            merge(&[&sixbells.leader, &hiqlite.leader, &etcd.leader]),
         ]
     }
 
@@ -166,7 +173,7 @@ impl Comparison {
 
         let mut medians = header("Measurement", columns.iter().map(|(name, _)| name.as_str()));
         let mut ratios = header("Ratio", pairs.iter().map(|(name, ..)| *name));
-        let mut limits = header("Physical limit", ["embedded", "remote"].into_iter());
+        let mut limits = header("Physical limit", ["spread", "at leader"].into_iter());
         for (label, unit, extract) in metrics(clients) {
             let figure = |column| Some(format!("{}{unit}", rounded(extract(column)?)));
             medians += &table_row(&label, columns.iter().map(|(_, column)| figure(column)));
@@ -178,7 +185,7 @@ impl Comparison {
         let mut tables = vec![medians, ratios, limits];
         tables.retain(|table| table.lines().count() > HEADER_LINES);
         let mut text = tables.join("\n");
-        if !self.hiqlite.remote.is_empty() {
+        if !self.hiqlite.leader.is_empty() {
             text += HIQLITE_NOTE;
         }
         for round in &self.hiqlite_aborted_rounds {
@@ -251,22 +258,26 @@ mod tests {
     }
 
     #[test]
-    fn tables_show_medians_and_ratios_of_like_clients() {
+    fn tables_show_medians_and_ratios_of_equal_placements() {
         let mut comparison = Comparison {
-            sixbells: Library { embedded: column(&[9e4, 11e4]), remote: column(&[5e4]) },
-            hiqlite: Library { embedded: column(&[2e3]), remote: Column::default() },
-            etcd: column(&[1e4]),
+            sixbells: Results {
+                embedded: column(&[9e4, 11e4]),
+                leader: column(&[5e4]),
+                ..Results::default()
+            },
+            hiqlite: Results { embedded: column(&[2e3]), ..Results::default() },
+            etcd: Results { spread: column(&[5e3]), leader: column(&[1e4]), ..Results::default() },
             etcd_version: "3.4".into(),
             hiqlite_version: "0.15",
             hiqlite_aborted_rounds: vec![2],
         };
-        comparison.sixbells.remote.failovers.push(Duration::from_millis(400));
+        comparison.sixbells.leader.failovers.push(Duration::from_millis(400));
         let text = comparison.markdown(&[FEW, MANY]);
         for expected in [
-            "| sixbells, remote | hiqlite 0.15, embedded | etcd 3.4 |\n|---|---|---|---|---|\n",
-            "| Writes/s, 256 clients | 100,000 | 50,000 | 2,000 | 10,000 |\n",
-            "| Failover time | - | 400 ms | - | - |\n",
-            "| Writes/s, 256 clients | 50.0 | 5.00 |\n",
+            "| hiqlite 0.15, embedded | etcd 3.4, spread | sixbells, at leader | etcd 3.4, at leader |",
+            "| Writes/s, 256 clients | 100,000 | 2,000 | 5,000 | 50,000 | 10,000 |\n",
+            "| Failover time | - | - | - | 400 ms | - |\n",
+            "| Writes/s, 256 clients | 50.0 | 20.0 | 5.00 |\n",
             "hiqlite failed in round 2",
         ] {
             assert!(text.contains(expected), "{expected:?} is missing from:\n{text}");
@@ -275,7 +286,8 @@ mod tests {
 
     #[test]
     fn a_single_system_has_limits_but_no_ratios() {
-        let etcd = Column { limits: column(&[4e4]).rows, ..column(&[1e4]) };
+        let leader = Column { limits: column(&[4e4]).rows, ..column(&[1e4]) };
+        let etcd = Results { leader, ..Results::default() };
         let text = Comparison { etcd, ..Comparison::default() }.markdown(&[MANY]);
         assert!(text.contains("| Writes/s, 256 clients | 10,000 |\n"), "{text}");
         assert!(text.contains("| Writes/s, 256 clients | - | 40,000 |\n"), "{text}");

@@ -1,9 +1,7 @@
 //! A three-node etcd cluster under test, and its client. The `etcd` binary must be installed.
 //!
 //! etcd uses its defaults, except for names, addresses, directories, the log level and, on slow
-//! links, its [`timeouts`]. Requests go to the leader, as they do with the sixbells client. That
-//! saves a hop, and gave etcd better results than distributing them across all nodes, which
-//! `--spread` does.
+//! links, its [`timeouts`].
 
 use std::{
     process::Stdio,
@@ -29,9 +27,8 @@ use crate::{
     message::{
         PutRequest, PutResponse, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
     },
+    placement::NODES,
 };
-
-const NODES: usize = 3;
 
 /// The metrics that count etcd's fsyncs: WAL syncs and backend commits.
 const SYNC_COUNTERS: [&str; 2] = [
@@ -62,9 +59,6 @@ pub(crate) struct Etcd {
     peers: Vec<String>,
     processes: Processes,
     spawned: Instant,
-    /// The node that receives the load. `None` with `--spread`, or until the leader is known.
-    target: Option<usize>,
-    spread: bool,
     link: Link,
     /// Declared last, so that the nodes are killed before their data is deleted.
     dir: TempDir,
@@ -72,7 +66,7 @@ pub(crate) struct Etcd {
 
 impl Etcd {
     /// Spawns the nodes with empty data directories, without waiting for them to become ready.
-    pub(crate) fn start(spread: bool, link: Link) -> anyhow::Result<Self> {
+    pub(crate) fn start(link: Link) -> anyhow::Result<Self> {
         let mut addrs = free_addrs(2 * NODES)?;
         let (peers, clients) = (addrs.split_off(NODES), addrs);
         let mut cluster = Self {
@@ -80,8 +74,6 @@ impl Etcd {
             peers,
             processes: Processes::default(),
             spawned: Instant::now(),
-            target: None,
-            spread,
             link,
             dir: temp_data_dir()?,
         };
@@ -89,13 +81,6 @@ impl Etcd {
             cluster.restart(node_index)?;
         }
         Ok(cluster)
-    }
-
-    /// Directs new connections to the current leader, unless `--spread` is set.
-    pub(crate) async fn target_leader(&mut self) -> anyhow::Result<()> {
-        let leader = self.leader().await?;
-        self.target = (!self.spread).then_some(leader);
-        Ok(())
     }
 
     async fn status(&self, node_index: usize) -> anyhow::Result<StatusResponse> {
@@ -126,8 +111,7 @@ impl System for Etcd {
     }
 
     async fn connect(&self, number: usize) -> anyhow::Result<Client> {
-        let node_index = self.target.unwrap_or(number % NODES);
-        Ok(Client::new(vec![Channel::new(self.clients[node_index].clone())]))
+        Ok(Client::new(vec![Channel::new(self.clients[number % NODES].clone())]))
     }
 
     async fn connect_any(&self) -> anyhow::Result<Client> {
@@ -193,7 +177,7 @@ impl System for Etcd {
     async fn wait_for_replication(&mut self) -> anyhow::Result<()> {
         for _ in 0..3_000 {
             if self.is_caught_up().await.unwrap_or(false) {
-                return self.target_leader().await;
+                return Ok(());
             }
             sleep(Duration::from_millis(10)).await;
         }

@@ -1,13 +1,11 @@
 //! Calculates the best result that the disk and the network allow, given unlimited CPU time.
 //!
-//! At the leader, a write needs one round trip and one fsync, and a linearizable read without
-//! leases needs one round trip. A caller on a follower needs another round trip to the leader.
+//! A write needs one round trip and one fsync at the leader, and another round trip at a follower.
+//! A linearizable read without leases needs one round trip on any of the three nodes.
 
 use sixbells_gauge::{OpKind, Plan};
 
-use crate::arguments::Callers;
-
-const NODES: usize = 3;
+use crate::placement::{NODES, Placement};
 
 /// The times of the operations that no system can avoid.
 #[derive(Clone, Copy)]
@@ -29,17 +27,19 @@ pub(crate) struct Limit {
 
 impl Costs {
     /// Returns the limit of `plan`, or `None` if only the CPU limits it.
-    pub(crate) fn limit(self, plan: &Plan, callers: Callers) -> Option<Limit> {
-        let disk_ms = if plan.verb == OpKind::Write { self.fsync_ms } else { 0.0 };
-        let leader_ms = self.rtt_ms + disk_ms;
-        let follower_ms = leader_ms + self.rtt_ms;
+    pub(crate) fn limit(self, plan: &Plan, placement: Placement) -> Option<Limit> {
+        let (leader_ms, follower_ms) = if plan.verb == OpKind::Write {
+            (self.fsync_ms + self.rtt_ms, self.fsync_ms + 2.0 * self.rtt_ms)
+        } else {
+            (self.rtt_ms, self.rtt_ms)
+        };
         if leader_ms == 0.0 {
             return None;
         }
 
-        let at_leader = match callers {
-            Callers::Remote => plan.clients,
-            Callers::Embedded => plan.clients.div_ceil(NODES),
+        let at_leader = match placement {
+            Placement::Leader => plan.clients,
+            Placement::Spread => plan.clients.div_ceil(NODES),
         };
         let rate = |clients: usize, latency_ms: f64| match plan.rate {
             Some(rate) => clients as f64 * rate / plan.clients as f64,
@@ -70,17 +70,19 @@ mod tests {
     #[test]
     fn only_writes_wait_for_the_disk() {
         let reads = Plan { verb: OpKind::Read, ..WRITES };
-        assert_eq!(COSTS.limit(&WRITES, Callers::Remote), limit(40.0, 6_400.0));
-        assert_eq!(COSTS.limit(&reads, Callers::Remote), limit(10.0, 25_600.0));
-        assert_eq!(Costs { rtt_ms: 0.0, ..COSTS }.limit(&reads, Callers::Remote), None);
+        assert_eq!(COSTS.limit(&WRITES, Placement::Leader), limit(40.0, 6_400.0));
+        assert_eq!(COSTS.limit(&reads, Placement::Leader), limit(10.0, 25_600.0));
+        let three = Plan { clients: 3, ..reads };
+        assert_eq!(COSTS.limit(&three, Placement::Spread), limit(10.0, 300.0));
+        assert_eq!(Costs { rtt_ms: 0.0, ..COSTS }.limit(&reads, Placement::Leader), None);
     }
 
     #[test]
-    fn callers_on_followers_need_another_round_trip() {
-        let embedded =
-            |clients, rate| COSTS.limit(&Plan { clients, rate, ..WRITES }, Callers::Embedded);
-        assert_eq!(embedded(1, None), limit(40.0, 25.0));
-        assert_eq!(embedded(3, None), limit(50.0, 65.0));
-        assert_eq!(embedded(3, Some(30.0)), limit(50.0, 30.0));
+    fn writes_on_followers_need_another_round_trip() {
+        let spread =
+            |clients, rate| COSTS.limit(&Plan { clients, rate, ..WRITES }, Placement::Spread);
+        assert_eq!(spread(1, None), limit(40.0, 25.0));
+        assert_eq!(spread(3, None), limit(50.0, 65.0));
+        assert_eq!(spread(3, Some(30.0)), limit(50.0, 30.0));
     }
 }

@@ -27,16 +27,18 @@
 //! uses an open loop at the same rate for every system, and measures latency from each request's
 //! scheduled start.
 //!
-//! Remote clients run in this process, share a few connections, and send their requests to the
-//! leader. etcd is accessed through a minimal gRPC client, and hiqlite through its own client.
+//! Remote clients run in this process, and share a few connections. They are measured with each
+//! [`Placement`]: at the leader, and spread over all nodes. A client that finds the leader by itself
+//! cannot be spread, which leaves out hiqlite's, and sixbells' for writes. etcd is accessed through
+//! a minimal gRPC client, and hiqlite through its own client.
 //!
 //! sixbells and hiqlite are libraries, so they are also measured embedded, on the same cluster. The
-//! callers then run inside the nodes' processes, divided evenly among the three nodes. A single
-//! caller runs on the leader. CPU time per write includes embedded callers, but not remote clients.
+//! callers then run inside the nodes' processes, spread over all nodes, so they are compared with
+//! etcd's spread clients. CPU time per write includes embedded callers, but not remote clients.
 //!
 //! `--fsync-ms` and `--rtt-ms` slow down every system by the same means: a seccomp filter, and a
 //! proxy between the nodes ([`Link`]). Remote clients reach every node without delay, as if they ran
-//! next to the leader. Where a system's manual advises longer timeouts for the link, it gets them.
+//! next to it. Where a system's manual advises longer timeouts for the link, it gets them.
 //! Each row is printed with its physical [`limit`].
 
 #![expect(
@@ -55,6 +57,7 @@ mod hardware;
 mod hiqlite;
 mod limit;
 mod message;
+mod placement;
 
 use std::time::Duration;
 
@@ -63,8 +66,8 @@ use clap::Parser;
 use sixbells::{LogEngine, Mode};
 use sixbells_gauge::{
     ConfigOverrides, Durations, Embedded, Keys, Link, OpKind, Plan, Row, Setup, Sixbells,
-    StopCondition, System, bare, drive, failover, first_write, measure, measure_embedded, quorum,
-    serve, take_mean_overshoot, until_signal,
+    StopCondition, System, bare, drive, failover, first_write, measure_embedded, quorum, serve,
+    take_mean_overshoot, until_signal,
 };
 use tokio::time::Instant;
 
@@ -72,9 +75,10 @@ use tokio::time::Instant;
 use crate::hiqlite::Hiqlite;
 use crate::{
     arguments::{Arguments, Callers, Measurement, SystemName},
-    comparison::{Column, Comparison, Library},
+    comparison::{Column, Comparison, Results},
     etcd::Etcd,
     limit::{Costs, Limit},
+    placement::Placement,
 };
 
 // The concurrency levels at which the table shows latencies.
@@ -153,12 +157,14 @@ async fn run(arguments: &Arguments) -> anyhow::Result<()> {
             println!("\nround {round}: {name}");
             match name {
                 SystemName::Sixbells => {
-                    library_round(|| sixbells(link), arguments, costs, &mut comparison.sixbells)
+                    let results = &mut comparison.sixbells;
+                    library_round(|| sixbells(link), &[OpKind::Read], arguments, costs, results)
                         .await?;
                 }
                 SystemName::Etcd => {
-                    let start = || Etcd::start(arguments.spread, link);
-                    server_round(start, arguments, costs, &mut comparison.etcd).await?;
+                    let spread = &[OpKind::Read, OpKind::Write];
+                    let results = &mut comparison.etcd;
+                    server_round(|| Etcd::start(link), spread, arguments, costs, results).await?;
                 }
                 #[cfg(feature = "hiqlite")]
                 SystemName::Hiqlite => hiqlite_round(round, arguments, costs, &mut comparison)?,
@@ -202,16 +208,16 @@ async fn measure_memory(arguments: &Arguments, comparison: &mut Comparison) -> a
         match name {
             SystemName::Sixbells => {
                 let mut system = sixbells(arguments.link())?;
-                comparison.sixbells.remote.resident_mib = Some(fill(&mut system, arguments).await?);
+                comparison.sixbells.leader.resident_mib = Some(fill(&mut system, arguments).await?);
             }
             SystemName::Etcd => {
-                let mut system = Etcd::start(arguments.spread, arguments.link())?;
-                comparison.etcd.resident_mib = Some(fill(&mut system, arguments).await?);
+                let mut system = Etcd::start(arguments.link())?;
+                comparison.etcd.leader.resident_mib = Some(fill(&mut system, arguments).await?);
             }
             #[cfg(feature = "hiqlite")]
             SystemName::Hiqlite => hiqlite::in_own_runtime(async {
                 let mut system = Hiqlite::start(arguments.link())?;
-                comparison.hiqlite.remote.resident_mib = Some(fill(&mut system, arguments).await?);
+                comparison.hiqlite.leader.resident_mib = Some(fill(&mut system, arguments).await?);
                 Ok(())
             })?,
         }
@@ -235,39 +241,42 @@ fn sixbells(link: Link) -> anyhow::Result<Sixbells> {
     Sixbells::start_with_link(Setup { nodes: 3, mode, engine, limits, tls: false }, link)
 }
 
-/// Runs one round of measurements with remote clients, then stops the system's processes.
+/// Runs one round of measurements with remote clients, then stops the system's processes. `spread`
+/// lists the kinds of request that the system's client can send to any node.
 async fn server_round<S: System>(
     start: impl Fn() -> anyhow::Result<S>,
+    spread: &[OpKind],
     arguments: &Arguments,
     costs: Costs,
-    column: &mut Column,
+    results: &mut Results,
 ) -> anyhow::Result<()> {
-    let mut system = first_writes(start, arguments, column).await?;
-    remote_loads(&mut system, arguments, costs, column).await?;
-    failovers(&mut system, arguments, column).await?;
+    let mut system = first_writes(start, arguments, &mut results.leader).await?;
+    remote_loads(&mut system, spread, arguments, costs, results).await?;
+    failovers(&mut system, arguments, &mut results.leader).await?;
     system.processes().kill_all().await
 }
 
 /// Like [`server_round`], but also measures embedded callers.
 async fn library_round<S: Embedded>(
     start: impl Fn() -> anyhow::Result<S>,
+    spread: &[OpKind],
     arguments: &Arguments,
     costs: Costs,
-    results: &mut Library,
+    results: &mut Results,
 ) -> anyhow::Result<()> {
-    let mut system = first_writes(start, arguments, &mut results.remote).await?;
-    remote_loads(&mut system, arguments, costs, &mut results.remote).await?;
+    let mut system = first_writes(start, arguments, &mut results.leader).await?;
+    remote_loads(&mut system, spread, arguments, costs, results).await?;
 
     if arguments.callers.contains(&Callers::Embedded) {
         println!("embedded:");
         system.wait_for_replication().await?;
         for (label, plan) in arguments.workloads() {
             let row = measure_embedded(&mut system, &plan).await?;
-            record(&mut results.embedded, label, row, costs.limit(&plan, Callers::Embedded))?;
+            record(&mut results.embedded, label, row, costs.limit(&plan, Placement::Spread))?;
         }
     }
 
-    failovers(&mut system, arguments, &mut results.remote).await?;
+    failovers(&mut system, arguments, &mut results.leader).await?;
     system.processes().kill_all().await
 }
 
@@ -282,10 +291,10 @@ fn hiqlite_round(
     hiqlite::in_own_runtime(async {
         let start = || Hiqlite::start(arguments.link());
         let outcome = if arguments.rtt_ms == 0 {
-            library_round(start, arguments, costs, &mut comparison.hiqlite).await
+            library_round(start, &[], arguments, costs, &mut comparison.hiqlite).await
         } else {
             println!("skipping embedded callers, whose forwarded requests would not be delayed");
-            server_round(start, arguments, costs, &mut comparison.hiqlite.remote).await
+            server_round(start, &[], arguments, costs, &mut comparison.hiqlite).await
         };
 
         if let Err(error) = outcome {
@@ -339,19 +348,30 @@ async fn first_writes<S: System>(
 /// Writes every key, then measures each workload with remote clients.
 async fn remote_loads<S: System>(
     system: &mut S,
+    spread: &[OpKind],
     arguments: &Arguments,
     costs: Costs,
-    column: &mut Column,
+    results: &mut Results,
 ) -> anyhow::Result<()> {
     system.wait_for_replication().await?;
     if let Some(error) = drive(system, &WRITES).await?.first_error {
         anyhow::bail!("cannot preload the keys: {error}");
     }
 
-    if arguments.callers.contains(&Callers::Remote) {
+    if !arguments.callers.contains(&Callers::Remote) {
+        return Ok(());
+    }
+
+    for (heading, placement, column) in [
+        ("at leader:", Placement::Leader, &mut results.leader),
+        ("spread:", Placement::Spread, &mut results.spread),
+    ] {
+        println!("{heading}");
         for (label, plan) in arguments.workloads() {
-            let row = measure(system, &plan).await?;
-            record(column, label, row, costs.limit(&plan, Callers::Remote))?;
+            if placement == Placement::Leader || spread.contains(&plan.verb) {
+                let row = placement.measure(system, &plan).await?;
+                record(column, label, row, costs.limit(&plan, placement))?;
+            }
         }
     }
     Ok(())
@@ -395,7 +415,7 @@ async fn fill<S: System>(system: &mut S, arguments: &Arguments) -> anyhow::Resul
         rate: None,
         until: StopCondition::Requests(arguments.memory_writes),
     };
-    let row = measure(system, &plan).await?;
+    let row = Placement::Leader.measure(system, &plan).await?;
     println!("{}, {} writes of distinct keys:\n{row}", system.name(), arguments.memory_writes);
     system.processes().kill_all().await?;
     Ok(row.resident_mib)
