@@ -102,8 +102,8 @@ impl<R: Runtime> ReceiptService<R> {
                 return refused(
                     "does not know whether its response to this write was revoked, because its \
                      data directory was replaced or rolled back. If it was replaced, ask the \
-                     other member with the lowest ID. If it was rolled back, or that member does \
-                     not know either, no member can tell, so query the state instead",
+                     other member with the lowest ID. After a rollback or a restore, or if that \
+                     member does not know either, no member can tell, so query the state instead",
                 );
             }
             // The issuer may be a new member that this node does not know yet.
