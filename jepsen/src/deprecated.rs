@@ -71,14 +71,13 @@ pub(crate) mod workload {
 pub(crate) mod sim {
     pub use crate::sim::{
         LoggedEntry as Logged, MessageFault as Mishap, OpOutcome as End, OpResult as Told,
-        campaign::{corpus, pair_coverage as pairs, seeds},
+        campaign::{corpus, seeds},
         client::history as record,
         cluster::{backups, observer as witness, process, upgrade},
-        invariants::{observation, oracle},
-        nemesis::fault,
-        plan::{shrink, variation},
+        invariants::oracle,
+        plan::{fault, shrink, variation},
         scenarios::operator_fuzz as orders,
-        world::{clock, disk, log, network, runtime},
+        world::{clock, disk, log, network, observation, pair_coverage as pairs, runtime},
     };
 }
 
@@ -98,7 +97,7 @@ pub(crate) mod diagnosis {
 }
 
 pub(crate) mod fault {
-    pub use crate::sim::nemesis::fault::{FaultTarget as Whom, PartitionShape as Cut};
+    pub use crate::sim::plan::fault::{FaultTarget as Whom, PartitionShape as Cut};
 }
 
 pub(crate) mod nemesis {
@@ -110,7 +109,7 @@ pub(crate) mod network {
 }
 
 pub(crate) mod observation {
-    pub use crate::sim::invariants::observation::{LoggedEntry as Logged, OpOutcome as End};
+    pub use crate::sim::world::observation::{LoggedEntry as Logged, OpOutcome as End};
 }
 
 pub(crate) mod observer {
@@ -118,7 +117,7 @@ pub(crate) mod observer {
 }
 
 pub(crate) mod operator_fuzz {
-    pub use crate::sim::scenarios::operator_fuzz::OperatorAction as Order;
+    pub use crate::sim::plan::operator_action::OperatorAction as Order;
 }
 
 pub(crate) mod oracle {

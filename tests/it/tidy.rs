@@ -79,12 +79,16 @@ fn unit_tests_are_in_tests_modules() {
     });
 }
 
+type Names = &'static [&'static str];
+
 /// The modules directly inside `parent`, by layer. A module may import only from earlier layers.
 struct Layers {
-    parent: &'static [&'static str],
+    /// The crate's source folder.
+    src: &'static str,
+    parent: Names,
     rows: Vec<Vec<String>>,
     /// Items of the parent that any layer may name.
-    shared_items: &'static [&'static str],
+    shared_items: Names,
 }
 
 impl Layers {
@@ -93,15 +97,34 @@ impl Layers {
         let tour = fs::read_to_string(root().join("docs/code-tour.md")).unwrap();
         let table = tour.split("\n## ").find(|section| section.starts_with("Folders")).unwrap();
         let rows = Self::parse(table.lines().filter(|line| line.starts_with("| [")));
-        Self { parent: &[], rows, shared_items: &[] }
+        Self { src: "src/", parent: &[], rows, shared_items: &[] }
     }
 
-    /// The modules of strong mode, from the table in its header.
-    fn strong() -> Self {
-        let header = fs::read_to_string(root().join("src/strong/mod.rs")).unwrap();
+    /// The modules of `parent`, from the table in its header.
+    fn from_header(src: &'static str, parent: Names, shared_items: Names) -> Self {
+        let header = fs::read_to_string(root().join(src).join(parent[0]).join("mod.rs")).unwrap();
         let rows = Self::parse(header.lines().filter(|line| line.starts_with("//! | `")));
-        // `components_do_not_depend_on_their_node` limits the use of `Strong`.
-        Self { parent: &["strong"], rows, shared_items: &["Raft", "Strong", "NodeParts"] }
+        Self { src, parent, rows, shared_items }
+    }
+
+    /// `components_do_not_depend_on_their_node` limits the use of each mode's node type.
+    fn strong() -> Self {
+        Self::from_header("src/", &["strong"], &["Raft", "Strong", "NodeParts"])
+    }
+
+    /// The shared items are re-exports from `world`, the lowest layer.
+    fn sim() -> Self {
+        const SHARED: Names = &[
+            "Host",
+            "Links",
+            "LoggedEntry",
+            "Observation",
+            "OpOutcome",
+            "Replica",
+            "SimNetwork",
+            "SimRuntime",
+        ];
+        Self::from_header("jepsen/src/", &["sim"], SHARED)
     }
 
     /// Returns the quoted names in the first column of each row.
@@ -117,11 +140,11 @@ impl Layers {
         self.rows.iter().position(|row| row.iter().any(|known| known == name))
     }
 
-    /// The imports in a library file that violate the layering. The parent's re-exports are
+    /// The imports in a file that violate the layering. The parent's re-exports are
     /// violations too, because they hide which module an item comes from.
     fn violations(&self, path: &str, code: &str) -> Vec<String> {
         // The files directly in `src/` are entry points, which may import anything.
-        let Some(file) = path.strip_prefix("src/").filter(|file| file.contains('/')) else {
+        let Some(file) = path.strip_prefix(self.src).filter(|file| file.contains('/')) else {
             return Vec::new();
         };
         let module: Vec<_> =
@@ -188,11 +211,14 @@ fn parse_use_tree<'a>(
 
 #[test]
 fn imports_respect_the_layering() {
-    let tables =
-        [(Layers::library(), "docs/code-tour.md"), (Layers::strong(), "src/strong/mod.rs")];
+    let tables = [
+        (Layers::library(), "docs/code-tour.md"),
+        (Layers::strong(), "src/strong/mod.rs"),
+        (Layers::sim(), "jepsen/src/sim/mod.rs"),
+    ];
     for (layers, file) in tables {
         assert_no_violations(&format!("see the order in {file}"), |source| {
-            without_tests(source).map_or(Vec::new(), |code| layers.violations(&source.path, code))
+            non_test_code(source).map_or(Vec::new(), |code| layers.violations(&source.path, code))
         });
     }
 }
@@ -414,10 +440,15 @@ fn error_text_matches(code: &str, reads_text: bool) -> Vec<String> {
     found.map(excerpt).collect()
 }
 
-/// The code of a library file, without its inline tests. `None` for other files.
-fn without_tests(Source { path, text }: &Source) -> Option<&str> {
+/// The code of a file, without its inline tests. `None` for a file of unit tests.
+fn non_test_code(Source { path, text }: &Source) -> Option<&str> {
     let is_test = ["/tests.rs", "/tests/", "/fuzz.rs"].iter().any(|part| path.contains(part));
-    text.split("mod tests {").next().filter(|_| path.starts_with("src/") && !is_test)
+    text.split("mod tests {").next().filter(|_| !is_test)
+}
+
+/// Like [`non_test_code`], but also `None` outside the library.
+fn without_tests(source: &Source) -> Option<&str> {
+    non_test_code(source).filter(|_| source.path.starts_with("src/"))
 }
 
 /// Like [`without_tests`], but also `None` for the files that may parse error text.

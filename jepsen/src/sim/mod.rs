@@ -5,22 +5,25 @@
 //!
 //! # How the simulator is organized
 //!
-//! Nodes and clients run the real code. Only their environment is simulated.
+//! Nodes and clients run the real code. Only their environment is simulated. A module may import
+//! only from the rows above its own. A test reads this table and enforces that.
 //!
 //! | Module | Purpose |
 //! |---|---|
 //! | `world` | Simulates time, randomness, task scheduling, the network and disks |
-//! | `cluster` | Starts, stops and administers the nodes |
-//! | `plan` | Generates a run's settings and fault schedule from a seed, and shrinks failures |
-//! | `client` | Sends the generator's operations and records the history |
-//! | `workload` | Tests every request method, leader tasks and change feeds in the background |
-//! | `nemesis` | Defines and injects faults |
-//! | `scenarios` | Runs multi-step procedures, such as a restore or a forced recovery |
-//! | `invariants` | Checks safety and liveness |
-//! | `run` | Executes one plan and returns the verdict |
-//! | `campaign` | Runs many seeds in parallel, guided by coverage |
+//! | `plan` | Defines the faults, generates a run's schedule from a seed, and shrinks failures |
 //! | `bug` | Lists the injected bugs that the checks must catch |
+//! | `cluster` | Starts, stops and administers the nodes |
+//! | `client` | Sends the generator's operations and records the history |
+//! | `invariants` | Checks safety and liveness |
+//! | `nemesis` | Injects faults |
+//! | `workload` | Tests every request method, leader tasks and change feeds in the background |
+//! | `scenarios` | Runs multi-step procedures, such as a restore or a forced recovery |
+//! | `run` | Executes one plan and returns the verdict |
+//! | `summary` | Summarizes what a test's runs covered |
+//! | `campaign` | Runs many seeds in parallel, guided by coverage |
 //! | `diagnosis` | Checks that `sixbells why` identifies known faults |
+//! | `test` | Tests a user's state machine |
 //!
 //! # Invariants
 //!
@@ -60,7 +63,7 @@ mod workload;
 
 #[doc(inline)]
 pub use self::{
-    nemesis::fault::{Fault, Kind},
+    plan::fault::{Fault, Kind},
     test::Test,
 };
 #[doc(inline)]
@@ -69,10 +72,10 @@ pub use crate::generator::{Generator, Op, OpResult};
 #[doc(hidden)]
 pub use self::{
     client::history::Entry,
-    invariants::observation::{Host, LoggedEntry, Observation, OpOutcome, Replica},
     plan::Plan,
     world::{
         network::{Links, MessageFault, SimNetwork},
+        observation::{Host, LoggedEntry, Observation, OpOutcome, Replica},
         runtime::SimRuntime,
     },
 };

@@ -117,13 +117,18 @@ use sixbells::StateMachine;
 use super::{
     campaign::seeds,
     cluster::upgrade::OldVersion,
-    nemesis::fault::{Fault, FaultTarget, Kind, PartitionShape},
-    plan::{Plan, PlanConstraints, Step, shrink::shrink},
-    run::{RunResult, phases::ExtraSteps, run_inspected},
-    scenarios::{
-        rolling_upgrade::check_upgrade,
+    plan::{
+        Plan, PlanConstraints, Step,
+        fault::{Fault, FaultTarget, Kind, PartitionShape},
+        shrink::shrink,
+    },
+    run::{
+        RunResult,
+        phases::ExtraSteps,
+        run_inspected,
         upgrade_under_load::{LoadAfterUpgrade, schedule_upgrades},
     },
+    scenarios::rolling_upgrade::check_upgrade,
     summary::{Condition, Summary},
 };
 use crate::{

@@ -9,9 +9,9 @@ use std::time::Duration;
 use sixbells::plant::Bug as Lib;
 
 use super::{Bug, BugSpec, CRASHES, Kind, Plan, high_load, slow_fsyncs, step};
-use crate::sim::{
-    nemesis::fault::{Fault, FaultTarget, PartitionShape},
-    scenarios::operator_fuzz::OperatorAction,
+use crate::sim::plan::{
+    fault::{Fault, FaultTarget, PartitionShape},
+    operator_action::OperatorAction,
 };
 
 fn unchanged(_plan: &mut Plan) {}

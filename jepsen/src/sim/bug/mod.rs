@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use sixbells::Mode;
 
-pub use self::kind::{Bug, LogBug};
-use super::{
-    nemesis::fault::{Fault, Kind},
-    plan::{Plan, PlanConstraints, Step},
-    scenarios::slow_member::SlowMember,
+use super::plan::{
+    Plan, PlanConstraints, Step,
+    fault::{Fault, Kind},
+    slow_member::SlowMember,
 };
+pub use super::world::bug_kind::{Bug, LogBug};
 use crate::workload::Workload;
 
 #[doc(hidden)]
@@ -31,7 +31,6 @@ macro_rules! bugs {
     };
 }
 
-pub(crate) mod kind;
 // Declared after the `bugs!` macro, which it uses.
 #[cfg(feature = "plant")]
 mod library;

@@ -6,8 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::pair_coverage::Pair;
-use crate::sim::plan::variation;
+use crate::sim::{plan::variation, world::pair_coverage::Pair};
 
 /// A pair is rare if at most this many seeds have covered it.
 const RARE_HITS_MAX: u64 = 3;

@@ -19,6 +19,7 @@ use crate::{
             habits::Habits,
             shrink::shrink,
             slow::{SlowKind, SlowPlan},
+            slow_member::SlowMember,
         },
         run::{RunResult, phases::ExtraSteps},
         scenarios::{
@@ -26,7 +27,7 @@ use crate::{
             large_values::{self, LargeValues},
             overload,
             partial_network::{self, PartialNetwork},
-            slow_member::{self, SlowMember},
+            slow_member,
         },
         workload::callers,
     },

@@ -9,7 +9,6 @@
 
 pub mod corpus;
 pub mod extended_case;
-pub mod pair_coverage;
 pub mod seeds;
 
 use std::{
@@ -27,14 +26,16 @@ use self::corpus::Corpus;
 use super::{
     bug::BugSpec,
     cluster::upgrade::OldVersion,
-    nemesis::fault::Kind,
-    plan::{Plan, PlanConstraints, shrink, slow::SlowKind, variation},
+    plan::{Plan, PlanConstraints, fault::Kind, shrink, slow::SlowKind, variation},
     run::{RunResult, phases::ExtraSteps, run_inspected},
 };
 use crate::{
     machine::{Workbench, previous_version::Before},
     workload::Workload,
 };
+
+#[doc(hidden)]
+pub use super::world::pair_coverage;
 
 /// A sweep of at least this many seeds must cover every fault kind and every required state.
 pub(crate) const THOROUGH_SEEDS_MIN: u64 = 200;

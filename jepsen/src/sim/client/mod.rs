@@ -9,7 +9,7 @@
 
 pub mod history;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use sixbells::{Client, ClientConfig, Error, Mode, StateMachine, Token, runtime::AsyncRuntime};
@@ -19,7 +19,6 @@ use super::{
     Host, Observation, OpOutcome, SimRuntime,
     cluster::{self, Cluster, observer::Subject, upgrade::OldVersion},
     plan::{Plan, RoutingPolicy, variation},
-    scenarios::decommission::RevocationNotices,
     world::{self, Stream, runtime::reference_time},
 };
 use crate::{
@@ -27,6 +26,10 @@ use crate::{
     generator::{Generator, Op, OpResult},
     machine::instrumented::{Numbered, Question},
 };
+
+/// The revocation notices consumed so far. Maps (node, notice number) to the revoked operation.
+#[derive(Debug, Default)]
+pub(crate) struct RevocationNotices(pub(crate) BTreeMap<(Host, u64), u64>);
 
 /// Creates the clients of a run and records their operations.
 pub(crate) struct Clients<S: StateMachine> {

@@ -41,8 +41,7 @@ use self::{
 use super::{
     Host, Observation, SimRuntime,
     bug::Bug,
-    nemesis::fault::Kind,
-    plan::Plan,
+    plan::{Plan, fault::Kind},
     world::{
         self,
         disk::SimDisk,

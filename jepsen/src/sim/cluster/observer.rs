@@ -5,15 +5,23 @@
 //! injected bug is active. It has no state of its own. It does not report the trial replay of a new
 //! build, which runs on a copy of the state.
 
+use std::any::type_name;
+
 use sixbells::{At, StateMachine, plant::is_trial_replay};
 
 use crate::{
     machine::instrumented::{self, Witness},
-    sim::{Host, Observation, bug::Bug, invariants::state_type::is_user_machine, world},
+    sim::{Host, Observation, bug::Bug, world},
 };
 
 #[doc(hidden)]
 pub use crate::deprecated::observer::*;
+
+/// Whether `S` is defined outside the kit. The kit's own state machines contain no hash maps, so
+/// they are compared byte for byte, which also covers the library's part of a snapshot.
+pub(crate) fn is_user_machine<S>() -> bool {
+    !type_name::<S>().starts_with("sixbells_jepsen::")
+}
 
 /// State machine hooks that report to the current thread's simulation.
 #[derive(Clone, Copy, Debug, Default)]

@@ -9,7 +9,8 @@ use crate::sim::{
     Host,
     cluster::address,
     invariants::liveness::eventually,
-    nemesis::{self, fault::Fault},
+    nemesis,
+    plan::fault::Fault,
     scenarios::{disk_swap, split_brain},
     world,
 };

@@ -8,8 +8,8 @@ use super::{CaseResult, DiagnosisCase, DiagnosisRun, DiagnosisVerdict, fault_fre
 use crate::sim::{
     client::{Clients, history::Record},
     cluster::Cluster,
-    plan::Plan,
-    scenarios::slow_member::{SlowMember, SlowMemberRun},
+    plan::{Plan, slow_member::SlowMember},
+    scenarios::slow_member::SlowMemberRun,
     world::{self, Settings, World},
 };
 

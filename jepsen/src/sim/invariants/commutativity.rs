@@ -12,8 +12,9 @@ use sixbells::StateMachine;
 
 use crate::{
     checker::replay::ApplyTimeline,
+    generator::Op,
     machine::instrumented::Numbered,
-    sim::{Op, client::history::Entry, cluster::observer::Subject},
+    sim::{client::history::Entry, cluster::observer::Subject},
 };
 
 /// The maximum number of pairs tested per run. Each pair costs two clones of the state.

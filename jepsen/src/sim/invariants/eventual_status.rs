@@ -13,7 +13,7 @@ use sixbells::StateMachine;
 use crate::sim::{
     Host, Observation,
     cluster::Cluster,
-    nemesis::fault::Kind,
+    plan::fault::Kind,
     world::{self, runtime::EPOCH},
 };
 

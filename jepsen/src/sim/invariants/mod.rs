@@ -9,7 +9,8 @@ pub(crate) mod convergence;
 pub(crate) mod eventual_status;
 mod eventual_storage;
 pub(crate) mod liveness;
-pub mod observation;
 pub mod oracle;
 pub(crate) mod split_brain_fence;
-pub(crate) mod state_type;
+
+#[doc(hidden)]
+pub use super::world::observation;

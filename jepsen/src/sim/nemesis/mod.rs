@@ -8,7 +8,6 @@
 //! kind on the host. [`heal`] clears any that remain.
 
 pub(crate) mod buggify;
-pub mod fault;
 pub(crate) mod slow;
 
 use std::{sync::Arc, time::Duration};
@@ -16,19 +15,23 @@ use std::{sync::Arc, time::Duration};
 use rand::{SeedableRng, rngs::SmallRng, seq::SliceRandom};
 use sixbells::{StateMachine, runtime::AsyncRuntime};
 
-use self::fault::{Fault, FaultTarget, PartitionShape};
 use super::{
     Host, SimRuntime,
-    campaign::pair_coverage,
     cluster::{Cluster, admin::UpgradeStep},
-    plan::Step,
+    plan::{
+        Step,
+        fault::{Fault, FaultTarget, PartitionShape},
+    },
     world::{
         self,
         network::{Links, MessageFault},
+        pair_coverage,
     },
 };
 use crate::{machine::digest::digest, nemesis::Link};
 
+#[doc(hidden)]
+pub use super::plan::fault;
 #[doc(hidden)]
 pub use crate::deprecated::nemesis::*;
 

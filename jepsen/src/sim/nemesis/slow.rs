@@ -11,10 +11,9 @@ use crate::{
     machine::Workbench,
     sim::{
         Host, SimRuntime,
-        campaign::pair_coverage,
         cluster::Cluster,
         plan::slow::{SlowStep, Slowdown},
-        world,
+        world::{self, pair_coverage},
     },
 };
 

@@ -12,9 +12,12 @@
 //! - Every fault ends within the safety phase.
 //! - The generated limits form a valid [`Config`].
 
+pub mod fault;
 pub(crate) mod habits;
+pub(crate) mod operator_action;
 pub mod shrink;
 pub mod slow;
+pub(crate) mod slow_member;
 pub mod variation;
 
 use std::{ops::Range, time::Duration};
@@ -23,11 +26,11 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use serde::{Deserialize, Serialize};
 use sixbells::{Config, Mode};
 
-use super::{
-    nemesis::fault::{Fault, Kind},
-    scenarios::operator_fuzz::{OperatorAction, generate_operator_actions},
-    world::network::Links,
+use self::{
+    fault::{Fault, Kind},
+    operator_action::{OperatorAction, generate_operator_actions},
 };
+use super::world::network::Links;
 
 #[doc(hidden)]
 pub use crate::deprecated::plan::*;

@@ -9,8 +9,7 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use serde::{Deserialize, Serialize};
 use sixbells::Mode;
 
-use super::{Plan, millis, variation};
-use crate::sim::{nemesis::fault::FaultTarget, scenarios::slow_member::SlowMember};
+use super::{Plan, fault::FaultTarget, millis, slow_member::SlowMember, variation};
 
 /// A kind of slowdown that a plan can include.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

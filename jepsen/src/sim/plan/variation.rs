@@ -16,8 +16,7 @@ use std::time::Duration;
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 
-use super::{Plan, PlanConstraints, Step};
-use crate::sim::nemesis::fault::Kind;
+use super::{Plan, PlanConstraints, Step, fault::Kind};
 
 /// The lowest seed that encodes a variation.
 const VARIATION_BASE: u64 = 9_000_000_000_000_000_000;

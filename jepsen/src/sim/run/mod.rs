@@ -20,6 +20,8 @@
 //! - Every wait in the liveness phase is bounded in simulated time.
 
 pub(crate) mod phases;
+mod state_type;
+pub(crate) mod upgrade_under_load;
 
 use std::{
     cell::RefCell,
@@ -36,11 +38,14 @@ use super::{
     Host, Observation, Replica,
     bug::Bug,
     client::history::{self, Entry, Record, typed},
-    cluster::{backups::BackupFile, observer::Subject, upgrade::OldVersion},
+    cluster::{
+        backups::BackupFile,
+        observer::{Subject, is_user_machine},
+        upgrade::OldVersion,
+    },
     invariants::{
         commutativity, convergence,
         oracle::{NOT_DETERMINISTIC, OracleSet, Violation},
-        state_type,
     },
     nemesis::buggify,
     plan::{Plan, RoutingPolicy, variation},
@@ -302,7 +307,7 @@ fn check_state_type<S: StateMachine>(
     run_record: &RunRecord<S>,
     contexts: &ApplyTimeline,
 ) -> Option<Violation> {
-    if !state_type::is_user_machine::<S>() {
+    if !is_user_machine::<S>() {
         return None;
     }
 
@@ -342,7 +347,7 @@ fn simulate_from<S: StateMachine>(
     let run_observer = RunObserver {
         mode: plan.mode,
         checks_cluster_time,
-        ignores_snapshot_bytes: state_type::is_user_machine::<S>(),
+        ignores_snapshot_bytes: is_user_machine::<S>(),
         ..RunObserver::default()
     };
     let run_observer = Rc::new(RefCell::new(run_observer));

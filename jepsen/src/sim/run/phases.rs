@@ -32,11 +32,11 @@ use crate::{
             convergence,
             liveness::{eventually, poll_until, wait_for_write, wait_for_write_via},
         },
-        nemesis::{
-            self, Attempt, FiredFault,
+        nemesis::{self, Attempt, FiredFault},
+        plan::{
+            Plan, RoutingPolicy,
             fault::{Fault, Kind},
         },
-        plan::{Plan, RoutingPolicy},
         scenarios::{
             address_change, clock_skew, conflicting_removals, decommission, disk_swap,
             forced_recovery, join, lasting_faults,

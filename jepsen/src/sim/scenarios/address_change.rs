@@ -14,7 +14,8 @@ use crate::sim::{
     Host,
     cluster::{Cluster, address},
     invariants::liveness::eventually,
-    nemesis::{fault::Fault, resolve_target},
+    nemesis::resolve_target,
+    plan::fault::Fault,
     world,
 };
 

@@ -23,7 +23,7 @@ use crate::{
         client::Clients,
         cluster::Cluster,
         invariants::liveness::wait_for_write_via,
-        nemesis::fault::FaultTarget,
+        plan::fault::FaultTarget,
         world::{self, runtime::EPOCH},
     },
 };

@@ -15,7 +15,8 @@ use crate::sim::{
     Host, SimRuntime,
     cluster::{Cluster, process::RunningNode},
     invariants::liveness::eventually,
-    nemesis::{fault::FaultTarget, resolve_target},
+    nemesis::resolve_target,
+    plan::fault::FaultTarget,
     world,
 };
 

@@ -24,20 +24,16 @@ use crate::{
     generator::Suite,
     sim::{
         Host, SimRuntime,
-        client::Clients,
+        client::{Clients, RevocationNotices},
         cluster::Cluster,
         invariants::liveness::{eventually, wait_for_write_via},
-        nemesis::fault::FaultTarget,
+        plan::fault::FaultTarget,
         world,
     },
 };
 
 /// The number of writes on each side of the partition.
 const WRITES_PER_SIDE: usize = 6;
-
-/// The revocation notices consumed so far. Maps (node, notice number) to the revoked operation.
-#[derive(Debug, Default)]
-pub(crate) struct RevocationNotices(BTreeMap<(Host, u64), u64>);
 
 impl RevocationNotices {
     /// Consumes all pending revocation notices on `nodes`, as an application would.

@@ -26,10 +26,8 @@ use crate::{
             convergence,
             liveness::{eventually, wait_for_write_via},
         },
-        nemesis::{
-            fault::{Fault, FaultTarget},
-            resolve_target,
-        },
+        nemesis::resolve_target,
+        plan::fault::{Fault, FaultTarget},
         world::{self, disk::SimDisk},
     },
 };

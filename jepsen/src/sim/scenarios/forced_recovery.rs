@@ -21,7 +21,7 @@ use crate::{
             convergence::strong_replicas,
             liveness::{eventually, wait_for_write},
         },
-        nemesis::fault::Kind,
+        plan::fault::Kind,
         world,
     },
 };

@@ -13,8 +13,7 @@ use crate::sim::{
     Host, SimRuntime,
     cluster::Cluster,
     invariants::liveness::eventually,
-    nemesis::fault::Kind,
-    plan::{Plan, variation},
+    plan::{Plan, fault::Kind, variation},
     world,
 };
 

@@ -17,11 +17,11 @@ use crate::{
     machine::instrumented::{Numbered, Question},
     nemesis::Link,
     sim::{
-        Host, Kind, OpOutcome, Plan, SimNetwork, SimRuntime,
+        Host, OpOutcome, SimNetwork, SimRuntime,
         client::{Clients, history::Record},
         cluster::Cluster,
         invariants::liveness::{eventually, wait_for_write},
-        plan::RoutingPolicy,
+        plan::{Plan, RoutingPolicy, fault::Kind},
         world::{self, runtime::reference_time},
     },
 };

@@ -19,4 +19,3 @@ pub(crate) mod restore;
 pub(crate) mod rolling_upgrade;
 pub(crate) mod slow_member;
 pub(crate) mod split_brain;
-pub(crate) mod upgrade_under_load;

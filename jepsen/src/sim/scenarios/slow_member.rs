@@ -10,14 +10,9 @@
 //! These guarantees need a healthy majority, so the scenario runs before any other fault. Its writes
 //! do not change the state, and are checked with the rest of the history.
 
-use std::{cell::Cell, fmt, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
 
-use serde::{Deserialize, Serialize};
-use sixbells::{
-    Config, Mode, Why,
-    runtime::AsyncRuntime,
-    why::{Cause, Finding},
-};
+use sixbells::{Why, runtime::AsyncRuntime, why::Finding};
 
 use crate::{
     generator::Op,
@@ -27,10 +22,11 @@ use crate::{
         client::{Clients, SimClient, history::CLIENT_ID_BASE},
         cluster::Cluster,
         invariants::liveness::{eventually, poll_until},
-        nemesis::{self, fault::FaultTarget},
+        nemesis,
         plan::{
-            Plan, RoutingPolicy,
-            slow::{SlowKind, Slowdown},
+            RoutingPolicy,
+            slow::SlowKind,
+            slow_member::{APPLY_COST, SlowMember},
         },
         world,
     },
@@ -42,9 +38,6 @@ const SERVING_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the slow member may go without applying an entry.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The duration of a slow `apply` call. A write is *prompt* if it takes less.
-const APPLY_COST: Duration = Duration::from_secs(1);
-
 /// The write latency at which `why` must report a problem.
 const STALLED_WRITE: Duration = Duration::from_secs(3);
 
@@ -55,79 +48,9 @@ const STALE_AFTER: Duration = Duration::from_secs(8);
 const WRITERS: u32 = 8;
 const WRITER_PAUSE: Duration = Duration::from_millis(1_500);
 
-/// The bandwidth of a slow link, and the sizes of the commands that congest it. The last command
-/// alone needs longer than `Config::append_timeout`.
-const LINK_KIB_PER_SECOND: u32 = 4;
+/// The sizes of the commands that congest a slow link. The last command alone needs longer than
+/// `Config::append_timeout`.
 const BURST_KIB: [usize; 10] = [4, 4, 4, 4, 4, 4, 4, 4, 4, 12];
-
-/// Which member is slow, and how.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum SlowMember {
-    LowBandwidth,
-    SlowFollower,
-    SlowLeader,
-    BlockedLeader,
-}
-
-impl SlowMember {
-    /// The scenarios that this build can run.
-    pub(crate) const SUPPORTED: &[Self] = if cfg!(feature = "plant") {
-        &[Self::LowBandwidth, Self::SlowFollower, Self::SlowLeader, Self::BlockedLeader]
-    } else {
-        &[Self::LowBandwidth]
-    };
-
-    /// Returns whether the other members form a majority, and can decode the scenario's commands.
-    pub(crate) fn can_run(plan: &Plan) -> bool {
-        plan.mode == Mode::Strong && plan.nodes >= 3 && !plan.needs_old_version()
-    }
-
-    /// Resets the settings that would reject the load, replace the backlog with a snapshot, or move
-    /// the leadership for another reason.
-    pub(crate) fn tune(plan: &mut Plan) {
-        let defaults = Config::default();
-        plan.limits.append_timeout = defaults.append_timeout;
-        plan.limits.in_flight_max = defaults.in_flight_max;
-        plan.limits.sessions_max = defaults.sessions_max;
-        plan.limits.snapshot_entries = defaults.snapshot_entries;
-        plan.prefers.clear();
-    }
-
-    pub(crate) fn slowdown(self) -> Slowdown {
-        match self {
-            Self::LowBandwidth => Slowdown::bandwidth_kib(LINK_KIB_PER_SECOND),
-            Self::SlowFollower | Self::SlowLeader => Slowdown::SlowApply(APPLY_COST),
-            Self::BlockedLeader => Slowdown::BlockedApply,
-        }
-    }
-
-    /// Returns the cause that `why` must report.
-    pub(crate) fn cause(self) -> Cause {
-        match self {
-            Self::LowBandwidth => Cause::SlowReplication,
-            Self::SlowFollower | Self::SlowLeader => Cause::ApplyBacklog,
-            Self::BlockedLeader => Cause::ApplyBlocked,
-        }
-    }
-
-    fn target(self) -> FaultTarget {
-        match self {
-            Self::LowBandwidth | Self::SlowFollower => FaultTarget::Follower(0),
-            Self::SlowLeader | Self::BlockedLeader => FaultTarget::Leader,
-        }
-    }
-}
-
-impl fmt::Display for SlowMember {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::LowBandwidth => "a low-bandwidth link",
-            Self::SlowFollower => "a slow follower",
-            Self::SlowLeader => "a slow leader",
-            Self::BlockedLeader => "a blocked leader",
-        })
-    }
-}
 
 /// Runs the scenario, and leaves the cluster healthy. An error describes the check that failed.
 pub(crate) async fn run_scenario(

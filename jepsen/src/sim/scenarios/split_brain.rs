@@ -29,10 +29,8 @@ use crate::{
             liveness::{eventually, wait_for_write, wait_for_write_via},
             split_brain_fence::SplitBrainCheck,
         },
-        nemesis::{
-            fault::{FaultTarget, Kind, Split},
-            links_between, resolve_target,
-        },
+        nemesis::{links_between, resolve_target},
+        plan::fault::{FaultTarget, Kind, Split},
         world::{self, Stream},
     },
 };

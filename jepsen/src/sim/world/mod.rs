@@ -16,11 +16,14 @@
 //!   random choices.
 //! - Killing a host removes all its tasks and timer callbacks in one step.
 
+pub(crate) mod bug_kind;
 pub mod clock;
 pub mod disk;
 mod executor;
 pub mod log;
 pub mod network;
+pub mod observation;
+pub mod pair_coverage;
 pub mod runtime;
 mod settings;
 mod watch_channel;
@@ -43,10 +46,11 @@ use sixbells::Mode;
 
 pub use self::settings::{Observer, RunStats, Settings, Stop, Stream};
 use self::{
+    bug_kind::Bug,
     clock::Clock,
     executor::{ExecutorId, ExpiredTimer, TaskFuture, Tasks},
 };
-use super::{Host, Observation, bug::kind::Bug};
+use super::{Host, Observation};
 
 #[doc(hidden)]
 pub use crate::deprecated::world::*;
@@ -587,7 +591,7 @@ pub fn has_log_order() -> bool {
 /// Records a hit of the named coverage point.
 #[doc(alias("cover", "coverage"))]
 pub fn reach(point: &'static str) {
-    super::campaign::pair_coverage::record(point, Duration::ZERO);
+    pair_coverage::record(point, Duration::ZERO);
     with_world(|world| *world.coverage.entry(point).or_default() += 1);
 }
 

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use sixbells::Mode;
 
-use crate::sim::{Host, Observation, bug::kind::Bug};
+use crate::sim::{Host, Observation, world::bug_kind::Bug};
 
 /// An independent stream of random numbers. Draws from one stream do not affect the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -21,7 +21,7 @@ use super::{
     applied_order::AppliedOrder,
     log_image::{EntrySummary, LogImage, Write, max_by_index},
 };
-use crate::sim::invariants::observation::{Host, LoggedEntry, Observation};
+use crate::sim::world::observation::{Host, LoggedEntry, Observation};
 
 /// An entry that some node has reported as committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sixbells::storage::LogState;
 
 use super::{ClusterModel, NodeModel, Oracle, describe_vote};
-use crate::sim::invariants::observation::{Host, LoggedEntry, Observation, OpOutcome, Replica};
+use crate::sim::world::observation::{Host, LoggedEntry, Observation, OpOutcome, Replica};
 
 /// Detects the loss of acknowledged votes, entries and client writes.
 #[derive(Debug, Default)]

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use sixbells::storage::Vote;
 
 use super::{ClusterModel, NodeModel, Oracle, describe_vote};
-use crate::sim::invariants::observation::{Host, Observation};
+use crate::sim::world::observation::{Host, Observation};
 
 /// Detects two leaders in one term, double votes and vote regressions.
 #[derive(Debug, Default)]

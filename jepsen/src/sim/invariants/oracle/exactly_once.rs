@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use super::{ClusterModel, Oracle};
-use crate::sim::invariants::observation::{Host, Observation, OpOutcome};
+use crate::sim::world::observation::{Host, Observation, OpOutcome};
 
 /// Detects applied commands that are duplicates, definitely failed, or were never submitted.
 #[derive(Debug, Default)]

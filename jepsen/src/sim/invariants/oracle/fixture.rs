@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use sixbells::storage::{LogId, LogState, Vote};
 
 use super::{ClusterModel, Oracle};
-use crate::sim::invariants::observation::{Host, LoggedEntry, Observation, OpOutcome, Replica};
+use crate::sim::world::observation::{Host, LoggedEntry, Observation, OpOutcome, Replica};
 
 pub(super) fn id(term: u64, index: u64) -> LogId {
     LogId { term, index }

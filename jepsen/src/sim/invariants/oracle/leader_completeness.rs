@@ -10,7 +10,7 @@
 use sixbells::storage::Vote;
 
 use super::{ClusterModel, CommittedEntry, NodeModel, Oracle};
-use crate::sim::invariants::observation::{Host, Observation};
+use crate::sim::world::observation::{Host, Observation};
 
 /// Detects leaders that are missing committed entries.
 #[derive(Debug, Default)]

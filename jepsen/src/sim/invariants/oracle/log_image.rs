@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use sixbells::storage::{LogId, LogState, Vote};
 
-use crate::sim::invariants::observation::LoggedEntry;
+use crate::sim::world::observation::LoggedEntry;
 
 /// The term and payload hash of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use sixbells::storage::LogId;
 
 use super::{ClusterModel, Oracle};
-use crate::sim::invariants::observation::{Host, LoggedEntry, Observation};
+use crate::sim::world::observation::{Host, LoggedEntry, Observation};
 
 /// Detects conflicting entries with the same log ID, and gaps in a log.
 #[derive(Debug, Default)]

@@ -45,7 +45,7 @@ use self::{
     exactly_once::ExactlyOnce, leader_completeness::LeaderCompleteness, log_matching::LogMatching,
     monotonicity::Monotonicity, state_machine_safety::StateMachineSafety,
 };
-use super::observation::{Observation, Replica};
+use crate::sim::world::observation::{Observation, Replica};
 
 #[doc(hidden)]
 pub use crate::deprecated::oracle::*;
@@ -177,7 +177,7 @@ fn describe_vote(vote: Option<Vote>) -> String {
 #[cfg(test)]
 mod tests {
     use super::{fixture::*, *};
-    use crate::sim::invariants::observation::OpOutcome;
+    use crate::sim::world::observation::OpOutcome;
 
     const AT: Duration = Duration::from_secs(3);
 

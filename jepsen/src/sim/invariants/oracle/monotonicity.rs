@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use sixbells::storage::{LogId, Vote};
 
 use super::{ClusterModel, NodeModel, Oracle};
-use crate::sim::invariants::observation::{Host, Observation};
+use crate::sim::world::observation::{Host, Observation};
 
 /// Detects regressions on a single node, and skipped commands.
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use sixbells::storage::LogId;
 
 use super::{ClusterModel, Oracle};
-use crate::sim::invariants::observation::{Host, Observation, Replica};
+use crate::sim::world::observation::{Host, Observation, Replica};
 
 /// The likely cause of divergence, assuming that the library is correct.
 pub(crate) const NOT_DETERMINISTIC: &str = "`apply` is not deterministic, or equal states are serialized differently. Check for use of \

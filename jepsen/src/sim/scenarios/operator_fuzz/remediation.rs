@@ -12,8 +12,10 @@ use sixbells::{
     why::{Cause, Finding},
 };
 
-use super::{Peers, scenario::OperatorScenario};
-use crate::sim::{Host, SimRuntime, cluster::upgrade::AppVersion, world};
+use super::scenario::OperatorScenario;
+use crate::sim::{
+    Host, SimRuntime, cluster::upgrade::AppVersion, plan::operator_action::Peers, world,
+};
 
 /// The maximum number of rounds of diagnosis and remediation.
 const ROUNDS_MAX: usize = 6;

@@ -23,7 +23,6 @@ use sixbells::{
 };
 
 use super::{
-    Members, OperatorAction, Peers,
     external_client::ExternalClient,
     safety::SafetyChecker,
     uniqueness::{ClusterIndex, ClusterOrigin, UniquenessChecker},
@@ -33,12 +32,15 @@ use crate::{
     nemesis::Link,
     sim::{
         Host, SimRuntime,
-        campaign::pair_coverage,
         client::Clients,
         cluster::{Cluster, backups::BackupFile, observer::Subject, upgrade::AppVersion},
         invariants::{convergence::strong_replicas, liveness::eventually},
-        nemesis::{fault::Kind, links_between},
-        world::{self, Stream},
+        nemesis::links_between,
+        plan::{
+            fault::Kind,
+            operator_action::{Members, OperatorAction, Peers},
+        },
+        world::{self, Stream, pair_coverage},
     },
 };
 

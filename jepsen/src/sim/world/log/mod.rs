@@ -22,6 +22,7 @@ use sixbells::{
     storage::{Batch, Disk, FlushCallback, LogId, LogState, LogStore, Record, SteppedLog, Vote},
 };
 
+pub use super::bug_kind::LogBug;
 use super::{
     Stream,
     disk::{
@@ -29,7 +30,6 @@ use super::{
         file_system::{SimFileSystem, WAL_DIR},
     },
 };
-pub use crate::sim::bug::LogBug;
 use crate::{
     machine::digest::digest,
     sim::{Host, LoggedEntry, Observation, world},

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sixbells::storage::LogId;
 
 use super::{ClusterModel, NodeModel, Oracle};
-use crate::sim::invariants::observation::{Host, Observation};
+use crate::sim::world::observation::{Host, Observation};
 
 /// Detects commits without a quorum, and changes to committed entries.
 #[derive(Debug, Default)]

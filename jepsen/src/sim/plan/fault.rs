@@ -9,7 +9,7 @@ use std::{fmt, str::FromStr, time::Duration};
 use rand::{RngExt, rngs::SmallRng, seq::IndexedRandom};
 use serde::{Deserialize, Serialize};
 
-use crate::sim::scenarios::operator_fuzz::OperatorAction;
+use super::operator_action::OperatorAction;
 
 #[doc(hidden)]
 pub use crate::deprecated::fault::*;

@@ -1,4 +1,4 @@
-//! The events that the [`oracle`](super::oracle)s check.
+//! The events that the [`oracle`](crate::sim::invariants::oracle)s check.
 //!
 //! Events come from the simulated log, disk, state machine and clients, so the oracles do not have
 //! to trust a node's own view of its state. Each event is emitted at the instant at which it

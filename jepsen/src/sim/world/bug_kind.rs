@@ -1,4 +1,4 @@
-//! The kinds of bug that can be injected. The catalogue in the parent module pairs each with the
+//! The kinds of bug that can be injected. The [catalogue](crate::sim::bug) pairs each with the
 //! plans that expose it.
 
 /// A deliberate bug that the simulation must detect.

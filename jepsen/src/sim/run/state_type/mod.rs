@@ -10,22 +10,18 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
-use std::{any::type_name, collections::BTreeMap};
+use std::collections::BTreeMap;
 
 use sixbells::{ContentHash, StateMachine};
 
 use self::steps::Step;
-use super::oracle::NOT_DETERMINISTIC;
-use crate::{checker::replay::ApplyTimeline, sim::run::RunRecord};
+use crate::{
+    checker::replay::ApplyTimeline,
+    sim::{invariants::oracle::NOT_DETERMINISTIC, run::RunRecord},
+};
 
 /// A state is checked after every step up to this size, and proportionally less often beyond it.
 const BYTES_PER_STEP: u64 = 4 << 10;
-
-/// Whether `S` is defined outside the kit. The kit's own state machines contain no hash maps, so
-/// they are compared byte for byte, which also covers the library's part of a snapshot.
-pub(crate) fn is_user_machine<S>() -> bool {
-    !type_name::<S>().starts_with("sixbells_jepsen::")
-}
 
 /// Returns the first violation as (check name, message).
 pub(crate) fn check<S: StateMachine>(
