@@ -4,18 +4,19 @@ use bytes::Bytes;
 
 use super::{
     log::{OperationLogEntry, revocation_feed::RevocationNotice},
-    membership::{
-        handshake::{HandshakeRequest, HandshakeResponse},
+    membership::handshake::{HandshakeRequest, HandshakeResponse},
+    propose::{receipt_id::ReceiptId, token::Token},
+    replica::tentative_log::FinalPrefix,
+    requests::receipt::{ReceiptOutcome, ReceiptRequest},
+    types::{
+        digest::SyncDigest,
+        membership::EventualMembership,
         paxos::{AcceptorState, PaxosRequest, PaxosResponse},
-        state::EventualMembership,
     },
-    relay::{RelayRequest, RelayResponse},
-    replica::{digest::SyncDigest, tentative_log::FinalPrefix},
-    requests::{
-        receipt::{ReceiptId, ReceiptOutcome, ReceiptRequest},
-        token::Token,
+    wire::{
+        relay::{RelayRequest, RelayResponse},
+        sync::{SendOnceExt, StagingExt, SyncRequest, SyncRequestExt, SyncResponse},
     },
-    sync::message::{SendOnceExt, StagingExt, SyncRequest, SyncRequestExt, SyncResponse},
 };
 use crate::{
     command::{applier::Outcome, proposal::Proposal},

@@ -33,20 +33,26 @@
 //! Each component owns its state and receives its dependencies in its constructor. None refers to
 //! [`Eventual`], which only connects the components, dispatches requests and shuts down.
 //!
+//! A module may import only from the rows above its own. A test reads this table and enforces that.
+//!
 //! | Module | Contents | Main components |
 //! |---|---|---|
+//! | `types` | Timestamps, digests, the membership and its Paxos rules | |
+//! | `log` | Operations, responses and revocation notices on disk | |
 //! | `replica` | Acceptance, ordering and finality rules, without I/O | |
-//! | `log/` | Operations, responses and revocation notices on disk | |
-//! | `context` | Configuration, network, signals and stop state | |
+//! | `wire` | The messages of replication and of relays | |
+//! | `context` | Configuration, network, wall clock, signals and stop state | [`EventualContext`] |
+//! | `store` | The replica lock and the storage handles | [`ReplicaStore`] |
 //! | `startup` | The phases of [`Eventual::open`] | |
 //! | `replay` | The trial replay that checks a new build | |
-//! | `store` | The replica lock and the storage handles | [`ReplicaStore`] |
-//! | `requests/` | Writes, reads and receipts | [`WriteService`], [`Proposer`], [`ReadService`] |
-//! | `sync/` | Replication and finality | [`SyncSender`], [`SyncReceiver`], [`Finalizer`] |
-//! | `relay/` | Routes around broken links | [`RelayService`] |
-//! | `membership/` | Membership and peer handshakes | [`MembershipService`], [`HandshakeService`] |
-//! | `snapshots/` | Snapshots and backups | [`SnapshotService`], [`BackupService`] |
-//! | `health/` | Status, health checks and the wall clock | [`HealthReporter`] |
+//! | `propose` | Applying and logging a proposal | [`Proposer`] |
+//! | `relay` | Routes around broken links | [`RelayService`] |
+//! | `health` | Status and health checks | [`HealthReporter`] |
+//! | `snapshots` | Snapshots and backups | [`SnapshotService`], [`BackupService`] |
+//! | `membership` | Membership and peer handshakes | [`MembershipService`], [`HandshakeService`] |
+//! | `sync` | Replication and finality | [`SyncSender`], [`SyncReceiver`], [`Finalizer`] |
+//! | `requests` | Writes, reads and receipts | [`WriteService`], [`ReadService`] |
+//! | `rpc` | The entry points for local requests and RPCs | [`EventualService`] |
 //!
 //! # Invariants
 //!
@@ -63,29 +69,36 @@ pub(crate) mod fuzz;
 mod health;
 pub(crate) mod log;
 pub(crate) mod membership;
+pub(crate) mod propose;
 mod relay;
 mod replay;
 pub(crate) mod replica;
 pub(crate) mod requests;
+mod rpc;
 mod snapshots;
 mod startup;
 mod store;
 mod sync;
+mod types;
+mod wire;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use self::{
-    context::EventualContext,
-    health::{HealthReporter, monitor::EventualHealth, wall_clock::SmoothedClock},
+    context::{EventualContext, relay_transport::RelayTransport, wall_clock::SmoothedClock},
+    health::{HealthReporter, monitor::EventualHealth},
     membership::{
         change::MembershipService, drain::Drainer, handshake::HandshakeService,
         paxos_rpc::PaxosService, probe::PeerProber, split_brain::SplitBrainResolver,
         version::VersionNegotiator,
     },
-    relay::{RelayService, RelayTransport},
-    requests::{
-        outcomes::ReceiptService, propose::Proposer, read::ReadService, write::WriteService,
-    },
+    propose::Proposer,
+    relay::RelayService,
+    requests::{outcomes::ReceiptService, read::ReadService, write::WriteService},
     snapshots::{backup::BackupService, compaction::SnapshotService},
     startup::Recovered,
     store::ReplicaStore,
@@ -110,22 +123,22 @@ use crate::{
 pub(crate) use self::{
     log::revocation_feed::RevocationNotice,
     requests::{
-        dispatch::EventualService,
         receipt::{
             AwaitOutcome, ListRevocations, ReceiptBackend, ReceiptOutcome, WriteWithReceipt,
         },
         session::CausalSessionBackend,
     },
+    rpc::dispatch::EventualService,
     snapshots::backup::restore,
     startup::Startup,
 };
 
 pub use self::{
     log::unreplicated::{UnreplicatedWrite, unreplicated_writes},
+    propose::{receipt_id::ReceiptId, token::Token},
     requests::{
-        receipt::{Receipt, ReceiptId, RevokedAnswer, RevokedAnswers, Settled},
+        receipt::{Receipt, RevokedAnswer, RevokedAnswers, Settled},
         session::EventualSession,
-        token::Token,
     },
 };
 
@@ -269,14 +282,21 @@ impl<R: Runtime> Eventual<R> {
         // The only circular dependency: replication spreads the membership, and a new membership
         // starts replication tasks.
         let mut services = None;
-        let sender = Arc::new_cyclic(|sender| {
+        let sender = Arc::new_cyclic(|sender: &Weak<SyncSender<R>>| {
+            let sender = sender.clone();
+            let reconcile_replicators = Box::new(move || {
+                // The sender is gone only if the node has stopped.
+                if let Some(sender) = sender.upgrade() {
+                    sender.reconcile_replicators();
+                }
+            });
             let membership = Arc::new(MembershipService::new(
                 ctx.clone(),
                 store.clone(),
                 prober.clone(),
                 paxos.clone(),
                 split_brain.clone(),
-                sender.clone(),
+                reconcile_replicators,
             ));
             let handshakes = Arc::new(HandshakeService::new(
                 ctx.clone(),

@@ -5,8 +5,12 @@
 use std::sync::Arc;
 
 use super::{
-    replica::hlc::HlcTimestamp, snapshots::file as snapshot, startup::Recovered,
-    store::ReplicaStore,
+    startup::Recovered,
+    store::{
+        ReplicaStore,
+        snapshot_file::{self as snapshot, position_of},
+    },
+    types::hlc::HlcTimestamp,
 };
 use crate::{
     command::applier::Applier,
@@ -14,11 +18,6 @@ use crate::{
     runtime::Runtime,
     types::ids::LogId,
 };
-
-/// Returns the position of the state after `count` final operations, as a snapshot has it.
-pub(super) fn position_of(count: u64) -> LogId {
-    LogId { term: 0, index: count }
-}
 
 impl Recovered {
     fn is_in_snapshot(&self, position: LogId) -> bool {

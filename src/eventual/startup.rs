@@ -4,14 +4,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
     log::{FinalStateHash, OperationLog, OperationLogEntry, RecoveredLog},
-    membership::state::EventualMembership,
-    replay::position_of,
     replica::{
         Replica, ReplicaConfig, ReplicaError,
         backlog::Volume,
         tentative_log::{FinalPrefix, ReplicaState},
     },
-    snapshots::file as snapshot,
+    store::snapshot_file::{self as snapshot, position_of},
+    types::membership::EventualMembership,
 };
 use crate::{
     admission::schema_registry::StartupSchemaCheck,

@@ -20,10 +20,10 @@ use crate::{
     error_code::CodedError,
     eventual::{
         Eventual,
+        propose::{receipt_id::ReceiptId, token::Token},
         requests::{
-            receipt::{Receipt, ReceiptBackend, ReceiptId, RevokedAnswers, Settled},
+            receipt::{Receipt, ReceiptBackend, RevokedAnswers, Settled},
             session::{CausalSessionBackend, EventualSession},
-            token::Token,
         },
     },
     handle::{

@@ -79,16 +79,14 @@ fn unit_tests_are_in_tests_modules() {
     });
 }
 
-type Names = &'static [&'static str];
-
 /// The modules directly inside `parent`, by layer. A module may import only from earlier layers.
 struct Layers {
     /// The crate's source folder.
     src: &'static str,
-    parent: Names,
+    parent: &'static [&'static str],
     rows: Vec<Vec<String>>,
-    /// Items of the parent that any layer may name.
-    shared_items: Names,
+    /// Items of the parent that any layer may name, separated by spaces.
+    shared_items: &'static str,
 }
 
 impl Layers {
@@ -97,11 +95,15 @@ impl Layers {
         let tour = fs::read_to_string(root().join("docs/code-tour.md")).unwrap();
         let table = tour.split("\n## ").find(|section| section.starts_with("Folders")).unwrap();
         let rows = Self::parse(table.lines().filter(|line| line.starts_with("| [")));
-        Self { src: "src/", parent: &[], rows, shared_items: &[] }
+        Self { src: "src/", parent: &[], rows, shared_items: "" }
     }
 
     /// The modules of `parent`, from the table in its header.
-    fn from_header(src: &'static str, parent: Names, shared_items: Names) -> Self {
+    fn from_header(
+        src: &'static str,
+        parent: &'static [&'static str],
+        shared_items: &'static str,
+    ) -> Self {
         let header = fs::read_to_string(root().join(src).join(parent[0]).join("mod.rs")).unwrap();
         let rows = Self::parse(header.lines().filter(|line| line.starts_with("//! | `")));
         Self { src, parent, rows, shared_items }
@@ -109,22 +111,17 @@ impl Layers {
 
     /// `components_do_not_depend_on_their_node` limits the use of each mode's node type.
     fn strong() -> Self {
-        Self::from_header("src/", &["strong"], &["Raft", "Strong", "NodeParts"])
+        Self::from_header("src/", &["strong"], "Raft Strong NodeParts")
+    }
+
+    fn eventual() -> Self {
+        Self::from_header("src/", &["eventual"], "Eventual")
     }
 
     /// The shared items are re-exports from `world`, the lowest layer.
     fn sim() -> Self {
-        const SHARED: Names = &[
-            "Host",
-            "Links",
-            "LoggedEntry",
-            "Observation",
-            "OpOutcome",
-            "Replica",
-            "SimNetwork",
-            "SimRuntime",
-        ];
-        Self::from_header("jepsen/src/", &["sim"], SHARED)
+        let shared = "Host Links LoggedEntry Observation OpOutcome Replica SimNetwork SimRuntime";
+        Self::from_header("jepsen/src/", &["sim"], shared)
     }
 
     /// Returns the quoted names in the first column of each row.
@@ -162,7 +159,7 @@ impl Layers {
         for import in imported_paths(&code, &module) {
             let Some([name, ..]) = import.strip_prefix(self.parent) else { continue };
             let is_lower = self.layer_of(name).is_some_and(|layer| layer < own_layer);
-            if !is_lower && name != own && !self.shared_items.contains(name) {
+            if !is_lower && name != own && !self.shared_items.split(' ').any(|it| it == *name) {
                 violations.insert(format!("imports {name}"));
             }
         }
@@ -214,6 +211,7 @@ fn imports_respect_the_layering() {
     let tables = [
         (Layers::library(), "docs/code-tour.md"),
         (Layers::strong(), "src/strong/mod.rs"),
+        (Layers::eventual(), "src/eventual/mod.rs"),
         (Layers::sim(), "jepsen/src/sim/mod.rs"),
     ];
     for (layers, file) in tables {
@@ -257,7 +255,7 @@ const NODE_FILES: &[(&str, &str, &[&str])] = &[
             "rpc/dispatch.rs",
         ],
     ),
-    ("src/eventual/", "Eventual", &["mod.rs", "requests/dispatch.rs", "requests/local.rs"]),
+    ("src/eventual/", "Eventual", &["mod.rs", "rpc/dispatch.rs", "rpc/local.rs"]),
 ];
 
 /// Whether `code` names the type `node`. Ignores comments and the `Mode` variant of that name.

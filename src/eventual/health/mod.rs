@@ -1,4 +1,4 @@
-//! Status, health checks, metrics and the wall clock of a node in eventual mode.
+//! Status, health checks and metrics of a node in eventual mode.
 //!
 //! These modules collect observations. [`why`](crate::why) turns them into a diagnosis.
 
@@ -7,13 +7,15 @@ mod disk_space;
 pub(super) mod monitor;
 mod probes;
 mod status;
-pub(super) mod wall_clock;
 mod why;
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use self::monitor::EventualHealth;
-use super::{context::EventualContext, replay::position_of, store::ReplicaStore};
+use super::{
+    context::EventualContext,
+    store::{ReplicaStore, snapshot_file::position_of},
+};
 use crate::{
     command::state_monitor::StateMonitor,
     machine::erased::catch_panic,

@@ -14,7 +14,10 @@ use std::{
 
 use crate::{
     error_code::{CodedError, ErrorCode},
-    eventual::replica::{Replica, digest::covers, peer::ClosedTimestampSample},
+    eventual::{
+        replica::{Replica, peer::ClosedTimestampSample},
+        types::digest::covers,
+    },
     runtime::{Instant, Runtime, sync::Mutex},
     status::{
         eventual::VersionVector,
@@ -152,7 +155,7 @@ impl<R: Runtime> EventualHealth<R> {
 mod tests {
     use super::*;
     use crate::{
-        eventual::replica::hlc::HlcTimestamp,
+        eventual::types::hlc::HlcTimestamp,
         runtime::{AsyncRuntime, TokioRuntime},
     };
 

@@ -39,9 +39,8 @@ use self::{
     revocation_feed::{RevocationFeed, RevocationNotice},
     revocation_outbox::{OutboxState, RevocationOutbox, RevokedResponse},
 };
-use super::{
-    membership::{paxos::AcceptorState, state::EventualMembership},
-    replica::{digest::contains_op, hlc::HlcTimestamp},
+use super::types::{
+    digest::contains_op, hlc::HlcTimestamp, membership::EventualMembership, paxos::AcceptorState,
 };
 use crate::{
     command::applier::Outcome,

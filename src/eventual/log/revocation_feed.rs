@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     command::applier::Outcome,
     error_code::suffix,
-    eventual::replica::hlc::HlcTimestamp,
+    eventual::types::hlc::HlcTimestamp,
     status::eventual::{ReplicaId, VersionVector},
 };
 

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use super::revocation_feed::{NOTICE_BYTES_MAX, NOTICES_MAX, RevocationNotice};
 use crate::{
-    eventual::replica::digest::{contains_op, merge_into},
+    eventual::types::digest::{contains_op, merge_into},
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
 };

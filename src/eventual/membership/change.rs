@@ -15,18 +15,9 @@
 //!   [`SplitBrainResolver`] decides which side survives. A node that is not in the winning
 //!   membership stops and reports why.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Weak},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
-use super::{
-    paxos::{PaxosRequest, PaxosResponse},
-    paxos_rpc::PaxosService,
-    probe::PeerProber,
-    split_brain::SplitBrainResolver,
-    state::EventualMembership,
-};
+use super::{paxos_rpc::PaxosService, probe::PeerProber, split_brain::SplitBrainResolver};
 use crate::{
     config::mode::Mode,
     error::Error,
@@ -34,7 +25,11 @@ use crate::{
     eventual::{
         context::EventualContext,
         store::{ReplicaStore, log_write_error},
-        sync::{peer_errors::GRACE_PERIOD, sender::SyncSender},
+        types::{
+            GRACE_PERIOD,
+            membership::EventualMembership,
+            paxos::{PaxosRequest, PaxosResponse},
+        },
     },
     runtime::{self, Instant, Runtime},
     transport::{
@@ -50,8 +45,8 @@ pub(crate) struct MembershipService<R: Runtime> {
     prober: Arc<PeerProber<R>>,
     paxos: Arc<PaxosService<R>>,
     split_brain: Arc<SplitBrainResolver<R>>,
-    /// Weak, because the sender's handshakes depend on this service.
-    sender: Weak<SyncSender<R>>,
+    /// Starts and stops replication tasks to match the membership.
+    reconcile_replicators: Box<dyn Fn() + Send + Sync>,
     /// Serializes membership changes.
     membership_change_lock: tokio::sync::Mutex<()>,
 }
@@ -63,7 +58,7 @@ impl<R: Runtime> MembershipService<R> {
         prober: Arc<PeerProber<R>>,
         paxos: Arc<PaxosService<R>>,
         split_brain: Arc<SplitBrainResolver<R>>,
-        sender: Weak<SyncSender<R>>,
+        reconcile_replicators: Box<dyn Fn() + Send + Sync>,
     ) -> Self {
         Self {
             ctx,
@@ -71,7 +66,7 @@ impl<R: Runtime> MembershipService<R> {
             prober,
             paxos,
             split_brain,
-            sender,
+            reconcile_replicators,
             membership_change_lock: tokio::sync::Mutex::default(),
         }
     }
@@ -370,10 +365,7 @@ impl<R: Runtime> MembershipService<R> {
             membership.excluded_since = None;
         }
 
-        // The sender is gone only if the node has stopped.
-        if let Some(sender) = self.sender.upgrade() {
-            sender.reconcile_replicators();
-        }
+        (self.reconcile_replicators)();
         self.ctx.writes_unblocked.notify_waiters();
         self.ctx.finality_wakeup.notify_one();
         Ok(())

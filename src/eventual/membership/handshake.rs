@@ -15,12 +15,12 @@
 //!
 //! Older builds reject the handshake, and are trusted without these checks.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{change::MembershipService, probe::PeerProber, state::EventualMembership};
+use super::{change::MembershipService, probe::PeerProber};
 use crate::{
     compat::protocol_version::{self, PROTOCOL_VERSION},
     config::mode::Mode,
@@ -30,8 +30,9 @@ use crate::{
     eventual::{
         context::EventualContext,
         log::OperationLogEntry,
-        replica::{PeerHandshake, hlc::HlcTimestamp},
+        replica::PeerHandshake,
         store::ReplicaStore,
+        types::{HANDSHAKE_TIMEOUT, hlc::HlcTimestamp, membership::EventualMembership},
     },
     runtime::Runtime,
     status::eventual::{ReplicaId, VersionVector, have_different_backups},
@@ -42,9 +43,6 @@ use crate::{
         versioned,
     },
 };
-
-/// Timeout for a handshake.
-pub(in crate::eventual) const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A handshake request, which identifies the node that sends it (the *caller*).
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -17,9 +17,7 @@
 pub(crate) mod change;
 pub(super) mod drain;
 pub(super) mod handshake;
-pub(super) mod paxos;
 pub(super) mod paxos_rpc;
 pub(super) mod probe;
 pub(super) mod split_brain;
-pub(super) mod state;
 pub(super) mod version;

@@ -11,13 +11,19 @@ use futures_util::future::join_all;
 use super::{
     change::{PaxosOutcome, still_running_error, undecided_error},
     handshake::other_cluster_error,
-    paxos::{PaxosRequest, PaxosResponse, is_quorum},
-    state::EventualMembership,
 };
 use crate::{
     encoding::codec,
     error::Error,
-    eventual::{context::EventualContext, log::OperationLogEntry, store::ReplicaStore},
+    eventual::{
+        context::EventualContext,
+        log::OperationLogEntry,
+        store::ReplicaStore,
+        types::{
+            membership::EventualMembership,
+            paxos::{PaxosRequest, PaxosResponse, is_quorum},
+        },
+    },
     runtime::Runtime,
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{

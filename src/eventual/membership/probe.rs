@@ -6,15 +6,17 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 
-use super::{
-    handshake::{HANDSHAKE_TIMEOUT, HandshakeRequest, HandshakeResponse},
-    state::EventualMembership,
-};
+use super::handshake::{HandshakeRequest, HandshakeResponse};
 use crate::{
     compat::protocol_version,
     config::mode::Mode,
     error::{Error, StartError},
-    eventual::{context::EventualContext, log::OperationLogEntry, store::ReplicaStore},
+    eventual::{
+        context::EventualContext,
+        log::OperationLogEntry,
+        store::ReplicaStore,
+        types::{HANDSHAKE_TIMEOUT, membership::EventualMembership},
+    },
     runtime::Runtime,
     status::eventual::VersionVector,
     test_hooks::injected_bugs::{Bug, bug_injected},

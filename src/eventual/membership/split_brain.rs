@@ -24,13 +24,8 @@ use std::{
 use futures_util::future::join_all;
 
 use super::{
-    change::PaxosOutcome,
-    drain::Drainer,
-    handshake::{HANDSHAKE_TIMEOUT, HandshakeResponse},
-    paxos::is_quorum,
-    paxos_rpc::PaxosService,
+    change::PaxosOutcome, drain::Drainer, handshake::HandshakeResponse, paxos_rpc::PaxosService,
     probe::PeerProber,
-    state::EventualMembership,
 };
 use crate::{
     compat::protocol_version::SYNC_EXT_PROTOCOL,
@@ -39,16 +34,16 @@ use crate::{
     eventual::{
         context::EventualContext,
         log::{Operation, RecoveredLog},
-        replica::{
-            FenceReason,
+        replica::FenceReason,
+        store::ReplicaStore,
+        types::{
+            GRACE_PERIOD, HANDSHAKE_TIMEOUT,
             digest::{SyncDigest, contains_op},
             hlc::HlcTimestamp,
+            membership::EventualMembership,
+            paxos::is_quorum,
         },
-        store::ReplicaStore,
-        sync::{
-            message::{SyncMessage, SyncRequest, SyncRequestExt},
-            peer_errors::GRACE_PERIOD,
-        },
+        wire::sync::{SyncMessage, SyncRequest, SyncRequestExt},
     },
     runtime::{Instant, Runtime},
     status::eventual::VersionVector,

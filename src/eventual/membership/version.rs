@@ -34,7 +34,7 @@ use crate::{
     error::Error,
     eventual::{
         context::EventualContext,
-        requests::{propose::Proposer, token::Token},
+        propose::{Proposer, token::Token},
         store::ReplicaStore,
     },
     executor::require_runtime,

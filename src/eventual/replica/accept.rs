@@ -3,10 +3,7 @@
 //! This module also defines when a replica must delay or reject a request. A rejected proposal gets
 //! no timestamp and has no effect. The caller makes accepted operations durable.
 
-use super::{
-    Replica, ReplicaError, backlog::Volume, ceiling_reached_error, hlc::HlcTimestamp,
-    peer::PeerReplica,
-};
+use super::{Replica, ReplicaError, backlog::Volume, ceiling_reached_error, peer::PeerReplica};
 use crate::{
     command::{
         applier,
@@ -14,7 +11,7 @@ use crate::{
     },
     error::Error,
     error_code::ErrorCode,
-    eventual::log::Operation,
+    eventual::{log::Operation, types::hlc::HlcTimestamp},
 };
 
 impl Replica {

@@ -15,15 +15,17 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{
-    digest::{contains_op, merge_into},
-    hlc::HlcTimestamp,
-};
 use crate::{
-    eventual::log::{
-        Operation,
-        response::{LoggedResponse, LoggedResponses, TentativeResponse},
-        shrink_if_sparse,
+    eventual::{
+        log::{
+            Operation,
+            response::{LoggedResponse, LoggedResponses, TentativeResponse},
+            shrink_if_sparse,
+        },
+        types::{
+            digest::{contains_op, merge_into},
+            hlc::HlcTimestamp,
+        },
     },
     status::eventual::{ReplicaId, VersionVector},
 };

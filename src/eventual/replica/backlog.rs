@@ -9,11 +9,12 @@
 
 use std::ops::Add;
 
-use super::{Replica, hlc::HlcTimestamp};
+use super::Replica;
 use crate::{
     config::Config,
     error::{Error, overloaded},
     error_code::{CodedError, ErrorCode},
+    eventual::types::hlc::HlcTimestamp,
 };
 
 /// Operations up to this size are limited only by their number.

@@ -13,9 +13,9 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Replica, digest::contains_op};
+use super::Replica;
 use crate::{
-    eventual::log::Operation,
+    eventual::{log::Operation, types::digest::contains_op},
     status::eventual::{ReplicaId, VersionVector},
 };
 

@@ -11,7 +11,7 @@
 //!   plus the offset, and [`At::time`](crate::At::time) subtracts it again.
 //!
 //! A *sample* is a peer's clock reading, taken during an RPC. The [wall
-//! clock](crate::eventual::health::wall_clock) detects steps. A parameter called `last_ms` is the
+//! clock](crate::eventual::context::wall_clock) detects steps. A parameter called `last_ms` is the
 //! time of the HLC's last timestamp, minus the HLC offset.
 //!
 //! # Invariants

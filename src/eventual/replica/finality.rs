@@ -17,12 +17,13 @@
 
 use super::{
     Replica, ReplicaError,
-    digest::contains_op,
-    hlc::HlcTimestamp,
     tentative_log::{FinalPrefix, ReplicaState},
 };
 use crate::{
-    eventual::log::FinalityRecord,
+    eventual::{
+        log::FinalityRecord,
+        types::{digest::contains_op, hlc::HlcTimestamp},
+    },
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
 };

@@ -15,8 +15,11 @@
 
 use std::collections::BTreeSet;
 
-use super::{Replica, hlc::HlcTimestamp};
-use crate::status::eventual::{ReplicaId, VersionVector};
+use super::Replica;
+use crate::{
+    eventual::types::hlc::HlcTimestamp,
+    status::eventual::{ReplicaId, VersionVector},
+};
 
 /// All operations up to a final timestamp. No further operation can fall in that range, so a
 /// replica that has `count` operations there has all of them.

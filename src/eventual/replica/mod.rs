@@ -30,10 +30,8 @@ mod arrival_log;
 pub(super) mod backlog;
 pub(super) mod batch;
 mod clock_skew;
-pub(super) mod digest;
 mod finality;
 pub(super) mod history_summary;
-pub(super) mod hlc;
 pub(super) mod peer;
 mod peer_tracking;
 mod rebuild;
@@ -52,9 +50,7 @@ use self::{
     arrival_log::ArrivalLog,
     backlog::Volume,
     clock_skew::ClockSkew,
-    digest::{SyncDigest, contains_op, covers, merge_into},
     history_summary::HistorySummary,
-    hlc::{HlcTimestamp, HybridClock},
     peer::PeerReplica,
     state_hashes::{PeerStateHashes, tag_state_hash},
     tentative_log::{
@@ -62,10 +58,16 @@ use self::{
         background_replay::BackgroundReplay, deferred_state::DeferredState,
     },
 };
-use super::log::{
-    FinalityRecord, Operation,
-    response::{LoggedResponse, TentativeResponse},
-    revocation_outbox::RevocationBatch,
+use super::{
+    log::{
+        FinalityRecord, Operation,
+        response::{LoggedResponse, TentativeResponse},
+        revocation_outbox::RevocationBatch,
+    },
+    types::{
+        digest::{SyncDigest, contains_op, covers, merge_into},
+        hlc::{HlcTimestamp, HybridClock},
+    },
 };
 use crate::{
     command::{

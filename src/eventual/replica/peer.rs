@@ -12,11 +12,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::{
-    digest::{SyncDigest, merge_into},
-    hlc::HlcTimestamp,
-};
 use crate::{
+    eventual::types::{
+        digest::{SyncDigest, merge_into},
+        hlc::HlcTimestamp,
+    },
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
 };

@@ -9,16 +9,20 @@ use std::collections::BTreeSet;
 
 use super::{
     Replica, ReplicaError,
-    digest::{SyncDigest, contains_op, merge_into},
-    hlc::HlcTimestamp,
     peer::{ClosedTimestampSample, PeerReplica},
 };
 use crate::{
     compat::legacy_messages::{REPLACED, TOO_LATE},
     error::Error,
     error_code::ErrorCode,
-    eventual::log::revocation_outbox::LostDisk,
-    eventual::{log::Operation, membership::paxos::is_quorum},
+    eventual::{
+        log::{Operation, revocation_outbox::LostDisk},
+        types::{
+            digest::{SyncDigest, contains_op, merge_into},
+            hlc::HlcTimestamp,
+            paxos::is_quorum,
+        },
+    },
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::text::format_list,

@@ -6,10 +6,9 @@
 
 use super::{
     Replica, ReplicaError,
-    digest::contains_op,
     tentative_log::{FinalPrefix, ReplicaState},
 };
-use crate::command::proposal::Proposal;
+use crate::{command::proposal::Proposal, eventual::types::digest::contains_op};
 
 impl Replica {
     /// Whether the states in memory are clones that turned out to share data.

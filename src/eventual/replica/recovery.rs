@@ -9,9 +9,7 @@ use super::{
     FenceReason, OperationSource, Replica, ReplicaConfig, ReplicaError,
     arrival_log::ArrivalLog,
     clock_skew::ClockSkew,
-    digest::contains_op,
     history_summary::HistorySummary,
-    hlc::{HlcTimestamp, HybridClock},
     peer::PeerReplica,
     state_hashes::PeerStateHashes,
     tentative_log::{FinalPrefix, ReplicaState, TentativeLog},
@@ -21,9 +19,15 @@ use crate::{
         applier::Outcome,
         state_hash::{StateHash, StateHashes},
     },
-    eventual::log::{
-        FinalityRecord, LogMetadata, Operation, RecoveredLog,
-        response::{LoggedResponse, LoggedResponses, TentativeResponse},
+    eventual::{
+        log::{
+            FinalityRecord, LogMetadata, Operation, RecoveredLog,
+            response::{LoggedResponse, LoggedResponses, TentativeResponse},
+        },
+        types::{
+            digest::contains_op,
+            hlc::{HlcTimestamp, HybridClock},
+        },
     },
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use super::{
-    halfway_to,
-    receipt::{ListRevocations, ReceiptId, ReceiptOutcome},
-};
+use super::receipt::{ListRevocations, ReceiptOutcome};
 use crate::{
     error::Error,
     error_code::ErrorCode,
     eventual::{
-        context::EventualContext, log::revocation_feed::RevocationNotice, replica::OperationStatus,
+        context::{EventualContext, halfway_to},
+        log::revocation_feed::RevocationNotice,
+        propose::receipt_id::ReceiptId,
+        replica::OperationStatus,
         store::ReplicaStore,
     },
     runtime::Runtime,

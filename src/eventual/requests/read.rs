@@ -5,13 +5,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::token::Token;
 use crate::{
     admission::Admission,
     encoding::payload::{Encoding, Payload},
     error::Error,
     eventual::{
         context::EventualContext,
+        propose::token::Token,
         replica::{Replica, tentative_log::ReplicaState},
         store::ReplicaStore,
     },
@@ -145,7 +145,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Like [`wait_for_token`](Self::wait_for_token), but leaves the clock alone.
-    pub(super) async fn wait_for_operations(
+    pub(crate) async fn wait_for_operations(
         &self,
         token: &Token,
         deadline: R::Instant,
@@ -182,7 +182,7 @@ impl<R: Runtime> ReadService<R> {
 
     /// Runs a query, then waits until the state that it observed is durable. This node must already
     /// have everything in `token`.
-    pub(super) async fn read_causal(
+    pub(crate) async fn read_causal(
         &self,
         mut token: Token,
         query: &[u8],

@@ -15,9 +15,7 @@ use std::{fmt, marker::PhantomData, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::Stream;
-use serde::{Deserialize, Serialize};
 
-use super::token::Token;
 use crate::{
     command::{applier::Outcome, proposal::Proposal},
     encoding::{
@@ -26,8 +24,8 @@ use crate::{
     },
     error::Error,
     eventual::{
-        log::{Operation, revocation_feed::RevocationNotice},
-        replica::hlc::HlcTimestamp,
+        log::revocation_feed::RevocationNotice,
+        propose::{receipt_id::ReceiptId, token::Token},
     },
     handle::{
         backend::{Backend, decode_response, versioned_command},
@@ -36,34 +34,11 @@ use crate::{
     },
     machine::StateMachine,
     runtime::BoxFuture,
-    status::eventual::ReplicaId,
     transport::{
         Kind, RequiredAccess,
         rpc::{Format, Rpc, rpc_table},
     },
 };
-
-/// Identifies a write and the node that accepted it. Persist it to check the write's outcome after
-/// a restart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct ReceiptId {
-    pub(super) author: ReplicaId,
-    pub(super) sequence: u64,
-    pub(super) stamp: HlcTimestamp,
-}
-
-impl ReceiptId {
-    pub(in crate::eventual) fn from_operation(operation: &Operation) -> Self {
-        let Operation { author, sequence, timestamp, .. } = operation;
-        Self { author: *author, sequence: *sequence, stamp: *timestamp }
-    }
-
-    /// Returns the ID of the node that accepted the write. That node tracks the outcome until it is
-    /// removed, when the remaining members take over.
-    pub fn node(&self) -> u64 {
-        self.author.node
-    }
-}
 
 /// The final outcome of a tentative response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,10 +21,10 @@ use std::{marker::PhantomData, sync::Arc};
 
 use bytes::Bytes;
 
-use super::token::Token;
 use crate::{
     encoding::payload::Payload,
     error::Error,
+    eventual::propose::token::Token,
     handle::backend::{self, decode_response, versioned_command},
     machine::StateMachine,
     runtime::BoxFuture,

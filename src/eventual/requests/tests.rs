@@ -4,12 +4,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::{dispatch::EventualService, token::Token};
 use crate::{
     Config, StateMachine,
     command::test_machine::Sum,
     encoding::codec,
-    eventual::{Eventual, Startup},
+    eventual::{Eventual, Startup, propose::token::Token, rpc::dispatch::EventualService},
     handle::backend::Backend,
     machine::erased::TypedMachine,
     replay_check::ReplayOptions,

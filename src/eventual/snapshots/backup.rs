@@ -15,7 +15,6 @@ use std::{
 
 use bytes::Bytes;
 
-use super::file::snapshot_meta;
 use crate::{
     command::{applier::Applier, version::ClusterVersion},
     encoding::codec,
@@ -24,10 +23,10 @@ use crate::{
         context::EventualContext,
         replica::{
             Replica,
-            hlc::HlcTimestamp,
             tentative_log::{FinalPrefix, ReplicaState},
         },
-        store::ReplicaStore,
+        store::{ReplicaStore, snapshot_file::snapshot_meta},
+        types::hlc::HlcTimestamp,
     },
     machine::erased::MachineVtable,
     runtime::{BoxFuture, Runtime, low_priority},

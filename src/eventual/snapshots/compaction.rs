@@ -18,7 +18,6 @@ use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::file::{load, snapshot_meta};
 use crate::{
     encoding::codec,
     error::{Error, is_disk_full},
@@ -31,7 +30,10 @@ use crate::{
             backlog::Volume,
             tentative_log::{FinalPrefix, ReplicaState},
         },
-        store::ReplicaStore,
+        store::{
+            ReplicaStore,
+            snapshot_file::{load, snapshot_meta},
+        },
     },
     runtime::{Instant, Runtime, low_priority, yield_now},
     storage::{ReadPacing, SnapshotFile, SnapshotStore},

@@ -2,4 +2,3 @@
 
 pub(super) mod backup;
 pub(super) mod compaction;
-pub(super) mod file;

@@ -4,15 +4,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::peer_errors::GRACE_PERIOD;
 use crate::{
     error::Error,
     eventual::{
         context::EventualContext,
         health::monitor::EventualHealth,
-        replica::hlc::HlcTimestamp,
-        requests::propose::Proposer,
+        propose::Proposer,
         store::{ReplicaStore, log_write_error},
+        types::{GRACE_PERIOD, hlc::HlcTimestamp},
     },
     runtime::Runtime,
 };

@@ -3,17 +3,13 @@
 //! Restarts and membership changes cause brief errors, so an error is logged, or stops the node,
 //! only if the failures persist for a second. A repeated error is logged once.
 
-use std::time::Duration;
-
 use crate::{
     error::Error,
     error_code::ErrorCode,
+    eventual::types::GRACE_PERIOD,
     runtime::{Instant, Runtime},
     test_hooks::injected_bugs::{Bug, bug_injected},
 };
-
-/// How long a problem must persist before the node acts on it.
-pub(in crate::eventual) const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// How many logged errors are remembered, so that they are not logged again.
 const LOGGED_MAX: usize = 8;

@@ -25,11 +25,7 @@ use std::{
 use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 
-use super::{
-    digest_base::{self, DigestBase},
-    message::{Delivery, SendOnceExt, StagingExt, SyncMessage, SyncRequestExt, SyncResponse},
-    stage::Stage,
-};
+use super::stage::Stage;
 use crate::{
     error::Error,
     eventual::{
@@ -39,6 +35,10 @@ use crate::{
             tentative_log::background_replay::BackgroundReplay,
         },
         store::{FsyncReceiver, ReplicaStore},
+        wire::{
+            digest_base::{self, DigestBase},
+            sync::{Delivery, SendOnceExt, StagingExt, SyncMessage, SyncRequestExt, SyncResponse},
+        },
     },
     runtime::{self, Instant, Runtime, sync::Mutex},
     status::eventual::{ReplicaId, VersionVector},

@@ -25,14 +25,7 @@ use std::{
 use futures_util::future::select;
 use tokio::sync::Notify;
 
-use super::{
-    digest_base::{self, DigestBase},
-    message::{
-        SendOnceExt, StagingExt, SyncMessage, SyncRequest, SyncRequestExt, SyncResponse,
-        VectorEncoding,
-    },
-    peer_errors::PeerErrorLog,
-};
+use super::peer_errors::PeerErrorLog;
 use crate::{
     compat::protocol_version::{RELAY_PROTOCOL, STAGING_PROTOCOL, SYNC_EXT_PROTOCOL},
     error::Error,
@@ -40,15 +33,25 @@ use crate::{
     eventual::{
         context::EventualContext,
         log::OperationLogEntry,
-        membership::{handshake::HandshakeService, probe::PeerProber, state::Replicator},
+        membership::{handshake::HandshakeService, probe::PeerProber},
         relay::RelayService,
         replica::{
             Replica,
             batch::{Batch, OverdueTimer},
-            digest::{SyncDigest, contains_op},
         },
         snapshots::compaction::SnapshotService,
         store::ReplicaStore,
+        types::{
+            digest::{SyncDigest, contains_op},
+            membership::Replicator,
+        },
+        wire::{
+            digest_base::{self, DigestBase},
+            sync::{
+                SendOnceExt, StagingExt, SyncMessage, SyncRequest, SyncRequestExt, SyncResponse,
+                VectorEncoding,
+            },
+        },
     },
     runtime::{self, Instant, Runtime, sync::Mutex},
     status::eventual::VersionVector,

@@ -20,9 +20,12 @@
 
 use std::mem;
 
-use super::message::Delivery;
 use crate::{
-    eventual::replica::{Replica, backlog::Volume, digest::SyncDigest, tentative_log::OrderKey},
+    eventual::{
+        replica::{Replica, backlog::Volume, tentative_log::OrderKey},
+        types::digest::SyncDigest,
+        wire::sync::Delivery,
+    },
     status::eventual::VersionVector,
 };
 

@@ -11,9 +11,9 @@ use crate::{
         replica::{
             Replica, ReplicaConfig,
             backlog::Volume,
-            hlc::HlcTimestamp,
             tentative_log::{FinalPrefix, ReplicaState},
         },
+        types::hlc::HlcTimestamp,
     },
     machine::{At, StateMachine, erased::TypedMachine},
 };

@@ -45,7 +45,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use self::deferred_state::DeferredState;
-use super::{backlog::Volume, hlc::HlcTimestamp};
+use super::backlog::Volume;
 use crate::{
     command::{
         applier::{Applier, Outcome},
@@ -54,7 +54,7 @@ use crate::{
         state_hash::StateHashes,
     },
     encoding::codec::CodecError,
-    eventual::log::Operation,
+    eventual::{log::Operation, types::hlc::HlcTimestamp},
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::time::Time,

@@ -20,7 +20,7 @@ use crate::{
             revocation_feed::RevocationNotice,
             revocation_outbox::{RevocationBatch, RevokedResponse},
         },
-        replica::hlc::HlcTimestamp,
+        types::hlc::HlcTimestamp,
     },
     status::eventual::ReplicaId,
 };

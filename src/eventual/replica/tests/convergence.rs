@@ -17,10 +17,9 @@ use crate::{
         replica::{
             Replica, ReplicaConfig,
             backlog::Volume,
-            digest::SyncDigest,
-            hlc::HlcTimestamp,
             tentative_log::{FinalPrefix, ReplicaState, background_replay::BackgroundReplay},
         },
+        types::{digest::SyncDigest, hlc::HlcTimestamp},
     },
     machine::{StateMachine, erased::TypedMachine},
     status::eventual::{ReplicaId, VersionVector},

@@ -14,10 +14,8 @@ use crate::{
     encoding::codec,
     eventual::{
         log::Operation,
-        replica::{
-            hlc::HlcTimestamp,
-            tentative_log::{ReplicaState, TentativeLog},
-        },
+        replica::tentative_log::{ReplicaState, TentativeLog},
+        types::hlc::HlcTimestamp,
     },
     status::eventual::ReplicaId,
 };

@@ -20,10 +20,7 @@ use crate::{
     },
     error::Error,
     eventual::{
-        requests::{
-            propose::{AcceptResult, fsync_timeout_error},
-            token::Token,
-        },
+        propose::{AcceptResult, fsync_timeout_error, token::Token},
         store::FsyncReceiver,
     },
     runtime::{Instant, Runtime},

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{halfway_to, propose::Proposer, read::ReadService, receipt::ReceiptId, token::Token};
+use super::read::ReadService;
 use crate::{
     admission::Admission,
     command::{
@@ -17,7 +17,10 @@ use crate::{
     encoding::payload::Payload,
     error::Error,
     eventual::{
-        context::EventualContext, membership::version::VersionNegotiator, store::ReplicaStore,
+        context::{EventualContext, halfway_to},
+        membership::version::VersionNegotiator,
+        propose::{Proposer, receipt_id::ReceiptId, token::Token},
+        store::ReplicaStore,
     },
     runtime::{Instant, Runtime},
     transport::{

@@ -11,11 +11,9 @@ use crate::{
     encoding::codec,
     eventual::{
         Eventual,
-        replica::hlc::HlcTimestamp,
-        requests::{
-            dispatch::EventualService,
-            tests::{start, start_with},
-        },
+        requests::tests::{start, start_with},
+        rpc::dispatch::EventualService,
+        types::hlc::HlcTimestamp,
     },
     runtime::{TokioRuntime, sync::Mutex},
     status::eventual::ReplicaId,

@@ -15,7 +15,8 @@ use crate::{
     error::Error,
     eventual::{
         log::{Operation, response::LoggedResponse},
-        replica::{batch::Dependency, digest::SyncDigest},
+        replica::batch::Dependency,
+        types::digest::SyncDigest,
     },
     status::eventual::VersionVector,
     transport::{Kind, Message, rpc::decode_request},
@@ -74,7 +75,7 @@ pub(in crate::eventual) enum VectorEncoding {
 pub(in crate::eventual) struct SyncResponse {
     /// On the wire, its version vector is a difference from the request's base.
     pub(in crate::eventual) digest: SyncDigest,
-    /// The sender's operations that the receiver has [staged](super::stage). They are not durable.
+    /// The sender's operations that the receiver has staged. They are not durable.
     pub(in crate::eventual) staged: VersionVector,
     /// Whether the receiver takes no more operations until it has merged the staged ones.
     pub(in crate::eventual) is_full: bool,
@@ -115,7 +116,7 @@ impl SyncMessage {
     }
 
     /// Decodes a request and the extensions that its header word announces.
-    pub(super) fn decode(header: u128, body: &Bytes) -> Result<Self, Error> {
+    pub(crate) fn decode(header: u128, body: &Bytes) -> Result<Self, Error> {
         let version = Versions::from_header(header).requester;
         Ok(if header == 0 {
             Self { request: decode_request(body)?, ext: None, send_once: None, staging: None }
@@ -134,26 +135,26 @@ impl SyncMessage {
 
 /// Operations that a peer has sent, in its arrival order.
 #[derive(Debug)]
-pub(super) struct Delivery {
+pub(crate) struct Delivery {
     /// The digest of the request that carried them, which identifies the sender.
-    pub(super) digest: SyncDigest,
-    pub(super) operations: Vec<Operation>,
+    pub(crate) digest: SyncDigest,
+    pub(crate) operations: Vec<Operation>,
     /// The tentative response to each operation, where known.
-    pub(super) responses: Vec<Option<LoggedResponse>>,
+    pub(crate) responses: Vec<Option<LoggedResponse>>,
 }
 
 impl Delivery {
-    pub(super) fn new(request: SyncRequest, mut responses: Vec<Option<LoggedResponse>>) -> Self {
+    pub(crate) fn new(request: SyncRequest, mut responses: Vec<Option<LoggedResponse>>) -> Self {
         responses.resize(request.operations.len(), None);
         Self { digest: request.digest, operations: request.operations, responses }
     }
 
-    pub(super) fn empty(digest: SyncDigest) -> Self {
+    pub(crate) fn empty(digest: SyncDigest) -> Self {
         Self { digest, operations: Vec::new(), responses: Vec::new() }
     }
 
     /// Removes the first `count` operations, and returns them as a delivery of their own.
-    pub(super) fn split_off_front(&mut self, count: usize) -> Self {
+    pub(crate) fn split_off_front(&mut self, count: usize) -> Self {
         Self {
             digest: self.digest.clone(),
             operations: self.operations.drain(..count).collect(),

@@ -4,6 +4,8 @@
 //! Log writes are issued under the replica lock, so the log lists operations in the order in which
 //! they reached the replica.
 
+pub(super) mod snapshot_file;
+
 use std::{
     panic::{self, AssertUnwindSafe},
     sync::{
@@ -21,7 +23,6 @@ use super::{
         Replica, ReplicaError,
         tentative_log::{FinalPrefix, ReplicaState},
     },
-    snapshots::file as snapshot_file,
 };
 use crate::{
     error::{

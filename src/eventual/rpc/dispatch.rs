@@ -8,18 +8,17 @@ use std::{future::ready, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::{
-    halfway_to,
-    incoming::{self, EventualRequest},
-    receipt::{AwaitOutcome, ReceiptRequest, WriteWithReceipt},
-    token::Token,
-};
+use super::incoming::{self, EventualRequest};
 use crate::{
     error::Error,
     error_code::{CodedError, ErrorCode},
     eventual::{
         Eventual,
-        membership::{change::nodes_removed_by, handshake::HandshakeRequest, paxos::PaxosRequest},
+        context::halfway_to,
+        membership::{change::nodes_removed_by, handshake::HandshakeRequest},
+        propose::token::Token,
+        requests::receipt::{AwaitOutcome, ReceiptRequest, WriteWithReceipt},
+        types::paxos::PaxosRequest,
     },
     runtime::{BoxFuture, Instant, Runtime},
     transport::{

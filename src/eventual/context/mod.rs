@@ -3,6 +3,9 @@
 //! The context holds no component, so depending on it gives access to no other part of the node.
 //! Components wake each other through its signals.
 
+pub(super) mod relay_transport;
+pub(super) mod wall_clock;
+
 use std::{
     any::Any,
     sync::{Arc, OnceLock},
@@ -11,11 +14,8 @@ use std::{
 
 use tokio::sync::{Notify, Semaphore};
 
-use super::{
-    health::wall_clock::SmoothedClock,
-    membership::state::{EventualMembership, EventualMembershipState},
-    relay::RelayTransport,
-};
+use self::{relay_transport::RelayTransport, wall_clock::SmoothedClock};
+use super::types::membership::{EventualMembership, EventualMembershipState};
 use crate::{
     admission::schema_registry::SchemaRegistry,
     config::Config,
@@ -23,7 +23,7 @@ use crate::{
     error_code::{CodedError, ErrorCode},
     machine::erased::MachineVtable,
     runtime::{
-        Runtime,
+        Instant, Runtime,
         sync::{Mutex, MutexGuard},
     },
     storage::Identity,
@@ -201,4 +201,11 @@ impl<R: Runtime> EventualContext<R> {
     pub(super) fn record_panic(&self, payload: &(dyn Any + Send)) {
         self.panic.record(payload);
     }
+}
+
+/// Returns the midpoint between now and `deadline`. A request stops waiting there, so that the
+/// client still has time to try another node.
+pub(super) fn halfway_to<R: Runtime>(deadline: R::Instant) -> R::Instant {
+    let now = R::Instant::now();
+    now + deadline.saturating_duration_since(now) / 2
 }

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use super::{RelayRequest, RelayResponse, RelayedKind};
 use crate::{
+    eventual::wire::relay::{RelayRequest, RelayResponse, RelayedKind},
     runtime::{BoxFuture, sync::Mutex},
     status::eventual::ReplicaId,
     transport::{
@@ -44,7 +44,7 @@ impl RelayTransport {
     }
 
     /// Sends future requests to `target` through `relay`.
-    pub(super) fn set_route(&self, target: &Peer, relay: Peer, uptime_ms: i64) {
+    pub(crate) fn set_route(&self, target: &Peer, relay: Peer, uptime_ms: i64) {
         let mut routes = self.routes.lock();
         let since_ms = routes.get(target).map_or(uptime_ms, |route| route.since_ms);
         routes.insert(target.clone(), Route { relay, since_ms });
@@ -63,7 +63,7 @@ impl RelayTransport {
     }
 
     /// Wraps a request from this node to `target`. Returns `None` if it may not be relayed.
-    pub(super) fn wrap(&self, target: &Peer, request: &Message) -> Option<RelayRequest> {
+    pub(crate) fn wrap(&self, target: &Peer, request: &Message) -> Option<RelayRequest> {
         Some(RelayRequest {
             sender: self.local,
             target_id: target.node?,
@@ -79,7 +79,7 @@ impl RelayTransport {
     ///
     /// Every hop uses the control lane. The replication lane serves one request at a time, so a
     /// slow target would hold up the replication between the other members.
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &self,
         request: RelayRequest,
         relay: Option<&Peer>,

@@ -7,18 +7,17 @@
 
 use bytes::Bytes;
 
-use super::{
-    receipt::{ReceiptRequest, WriteWithReceipt},
-    token::Token,
-};
 use crate::{
     command::proposal::Proposal,
     config::mode::Mode,
     encoding::codec,
     error::Error,
     eventual::{
-        membership::{handshake::HandshakeRequest, paxos::PaxosRequest},
-        relay::{RELAY_HEADER, RelayRequest},
+        membership::handshake::HandshakeRequest,
+        propose::token::Token,
+        requests::receipt::{ReceiptRequest, WriteWithReceipt},
+        types::paxos::PaxosRequest,
+        wire::relay::{RELAY_HEADER, RelayRequest},
     },
     transport::{
         Kind, Message, RequiredAccess,
@@ -27,7 +26,7 @@ use crate::{
 };
 
 /// A request to a node in eventual mode. Large, infrequent requests are boxed.
-pub(super) enum EventualRequest<'a> {
+pub(crate) enum EventualRequest<'a> {
     Propose {
         token: Token,
         proposal: Proposal,
@@ -61,7 +60,7 @@ pub(super) enum EventualRequest<'a> {
 
 impl<'a> EventualRequest<'a> {
     /// Fails if the message is malformed, is not a request, or is meant for strong mode.
-    pub(super) fn decode(message: &'a Message) -> Result<Self, Error> {
+    pub(crate) fn decode(message: &'a Message) -> Result<Self, Error> {
         let Message { kind, body, .. } = message;
         let wrong_mode = || rpc::mode_mismatch(Mode::Eventual, *kind);
         Ok(match kind {
@@ -98,7 +97,7 @@ impl<'a> EventualRequest<'a> {
 
 /// Returns the access that `message` requires. Only receipt requests differ from the default for
 /// their kind, so other kinds are authorized without decoding them.
-pub(super) fn required_access(message: &Message) -> RequiredAccess {
+pub(crate) fn required_access(message: &Message) -> RequiredAccess {
     if message.kind == Kind::Admin
         && let Ok(EventualRequest::Receipt(request)) = EventualRequest::decode(message)
     {
@@ -109,7 +108,7 @@ pub(super) fn required_access(message: &Message) -> RequiredAccess {
 
 /// Stamps the proposal in `message` with the client's authenticated name, replacing any name that
 /// the client supplied. A malformed message is left unchanged, and is rejected on dispatch.
-pub(super) fn attach_identity(message: Message, client: Option<&str>) -> Message {
+pub(crate) fn attach_identity(message: Message, client: Option<&str>) -> Message {
     if !message.kind.may_carry_command() {
         return message;
     }

@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use super::message::{SyncMessage, SyncResponse, VectorEncoding};
+use super::sync::{SyncMessage, SyncResponse, VectorEncoding};
 use crate::{
     error::Error,
     status::eventual::{ReplicaId, VersionVector},
@@ -20,7 +20,7 @@ use crate::{
 
 /// The vectors of an earlier sync request, which both of its nodes remember.
 #[derive(Debug)]
-pub(super) struct DigestBase {
+pub(crate) struct DigestBase {
     sender: ReplicaId,
     id: u64,
     version_vector: VersionVector,
@@ -39,12 +39,12 @@ impl DigestBase {
         })
     }
 
-    pub(super) fn shorten_response(&self, response: &mut SyncResponse) {
+    pub(crate) fn shorten_response(&self, response: &mut SyncResponse) {
         let vector = &mut response.digest.version_vector;
         *vector = difference(vector, &self.version_vector);
     }
 
-    pub(super) fn expand_response(&self, response: &mut SyncResponse) {
+    pub(crate) fn expand_response(&self, response: &mut SyncResponse) {
         let vector = &mut response.digest.version_vector;
         *vector = expand(vector, &self.version_vector);
     }
@@ -52,7 +52,7 @@ impl DigestBase {
 
 /// Replaces the vectors of a complete request by their differences from `acknowledged`, unless that
 /// base is outdated. Returns the request's base, or `None` if the receiver's build has no bases.
-pub(super) fn shorten_request(
+pub(crate) fn shorten_request(
     message: &mut SyncMessage,
     acknowledged: Option<DigestBase>,
 ) -> Option<DigestBase> {
@@ -77,7 +77,7 @@ pub(super) fn shorten_request(
 
 /// Reverses [`shorten_request`]. `known` is the latest base from the sender's node. Returns the
 /// request's base, or `None` if the sender's build has no bases.
-pub(super) fn expand_request(
+pub(crate) fn expand_request(
     message: &mut SyncMessage,
     known: Option<Arc<DigestBase>>,
 ) -> Result<Option<Arc<DigestBase>>, Error> {

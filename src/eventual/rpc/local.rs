@@ -5,16 +5,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{
-    receipt::{ReceiptBackend, ReceiptId, ReceiptOutcome},
-    session::CausalSessionBackend,
-    token::Token,
-};
 use crate::{
     command::proposal::IdempotencyKey,
     encoding::payload::Payload,
     error::Error,
-    eventual::{Eventual, log::revocation_feed::RevocationNotice},
+    eventual::{
+        Eventual,
+        log::revocation_feed::RevocationNotice,
+        propose::{receipt_id::ReceiptId, token::Token},
+        requests::{
+            receipt::{ReceiptBackend, ReceiptOutcome},
+            session::CausalSessionBackend,
+        },
+    },
     executor::require_runtime,
     handle::backend::{Backend, bounded_staleness_unsupported},
     machine::erased::StateReader,

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::state::EventualMembership;
+use super::membership::EventualMembership;
 
 /// A ballot number, `(round, proposer)`. Including the proposer's node ID makes it unique.
 pub(in crate::eventual) type Ballot = (u64, u64);

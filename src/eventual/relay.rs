@@ -1,7 +1,32 @@
-//! Finds routes to unreachable members, and passes on other members' requests.
+//! Relays requests between members whose direct link is down.
 //!
-//! Each node knows only the next hop to a member. It finds that hop by pinging the member through
-//! its neighbours, which use their own routes. Longer routes thus form one hop at a time.
+//! Finality needs every member to hear from every other member. If a node cannot reach a peer, it
+//! wraps its requests to that peer in a [`RelayRequest`], and sends them to a neighbour that can.
+//! The neighbour passes each request on over its own route, and returns the peer's response.
+//! Each node knows only the next hop, which it finds by pinging the peer through its neighbours.
+//!
+//! A relayed exchange is still end to end: the two members see each other's own requests and
+//! responses. The handshake, draining and membership votes therefore work as over a direct link.
+//!
+//! Over a relay, a replication task sends only its digest and closed timestamp. Operations travel
+//! from neighbour to neighbour in ordinary [batches](super::replica::batch), and so do snapshots.
+//! A member passes an operation on once it is several heartbeats late.
+//!
+//! A node looks for a route after a request (`Config::append_timeout`) and a test of the link have
+//! failed, and returns to the direct link once that works. After a TLS error on the direct link, it
+//! uses no relay for that member until the link has worked again.
+//!
+//! # Invariants
+//!
+//! - A relayed request reaches the target only at the address that its sender knows, so a response
+//!   still proves which process owns that address.
+//! - A sync request is relayed only if its sender has responded at the member's own address. A
+//!   clone thus cannot extend its reach through relays.
+//! - A route is set up only to a build that supports relays. An older build could not send its own
+//!   requests back, so its peer would never learn that it is draining.
+//! - A request passes through each member at most once.
+//! - A relay's own failure is a transport error, and is never mistaken for the target's response.
+//! - Unlike requests on a replication connection, relayed requests can overtake each other.
 
 use std::{
     collections::BTreeSet,
@@ -11,14 +36,14 @@ use std::{
 
 use futures_util::{StreamExt, future::join, stream::FuturesUnordered};
 
-use super::{RelayRequest, RelayResponse, RelayedKind};
 use crate::{
     compat::protocol_version::{RELAY_PROTOCOL, Versions},
     error::Error,
     eventual::{
         context::EventualContext,
-        membership::{handshake::HANDSHAKE_TIMEOUT, state::Replicator},
         store::ReplicaStore,
+        types::{HANDSHAKE_TIMEOUT, membership::Replicator},
+        wire::relay::{RelayRequest, RelayResponse, RelayedKind},
     },
     runtime::{Instant, Runtime, sync::Mutex},
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -35,7 +60,7 @@ const SEARCH_INTERVAL_HEARTBEATS: u32 = 4;
 const PING_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 
 /// Maintains this node's routes, and relays for other members.
-pub(in crate::eventual) struct RelayService<R: Runtime> {
+pub(super) struct RelayService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     /// The peers whose direct link has failed with a TLS error, and has not worked since.
@@ -43,15 +68,12 @@ pub(in crate::eventual) struct RelayService<R: Runtime> {
 }
 
 impl<R: Runtime> RelayService<R> {
-    pub(in crate::eventual) fn new(
-        ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
-    ) -> Self {
+    pub(super) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
         Self { ctx, store, tls_failures: Mutex::default() }
     }
 
     /// Passes a request on towards its target, and returns the target's response.
-    pub(in crate::eventual) async fn handle_relay(
+    pub(super) async fn handle_relay(
         &self,
         mut request: RelayRequest,
         deadline: R::Instant,
@@ -91,7 +113,7 @@ impl<R: Runtime> RelayService<R> {
 
     /// Keeps the route to one peer up to date, until the future is dropped. Sends nothing while the
     /// exchanges over the direct link succeed.
-    pub(in crate::eventual) async fn maintain_route(&self, replicator: &Replicator) {
+    pub(super) async fn maintain_route(&self, replicator: &Replicator) {
         let target = &replicator.peer;
         loop {
             if self.ctx.transport.relay_for(target).is_none() {
@@ -106,7 +128,7 @@ impl<R: Runtime> RelayService<R> {
     /// Looks for a route at startup, and returns whether `target` now has one. Writes wait for this
     /// search, so it sends all its pings at once. It asks every peer, because this node may not
     /// know yet which of them are reachable.
-    pub(in crate::eventual) async fn find_initial_route(&self, replicator: &Replicator) -> bool {
+    pub(super) async fn find_initial_route(&self, replicator: &Replicator) -> bool {
         let target = &replicator.peer;
         let peers = self.ctx.membership().replicators().map(|it| it.peer.clone()).collect();
         let (needs_relay, relay) =
@@ -116,7 +138,7 @@ impl<R: Runtime> RelayService<R> {
     }
 
     /// Forgets an earlier TLS error if the exchange with `target` used the direct link.
-    pub(in crate::eventual) fn on_exchange_succeeded(&self, target: &Peer) {
+    pub(super) fn on_exchange_succeeded(&self, target: &Peer) {
         if self.ctx.transport.relay_for(target).is_none() {
             self.tls_failures.lock().remove(target);
         }

@@ -15,6 +15,11 @@ use crate::{
     types::ids::LogId,
 };
 
+/// Returns the position of the state after `count` final operations, as a snapshot has it.
+pub(crate) fn position_of(count: u64) -> LogId {
+    LogId { term: 0, index: count }
+}
+
 /// Builds the snapshot metadata. Eventual mode stores `final_prefix` in the `membership` field.
 pub(in crate::eventual) fn snapshot_meta(
     state: &ReplicaState,

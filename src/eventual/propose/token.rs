@@ -5,8 +5,9 @@ use serde::{Deserialize, Serialize};
 use crate::{
     error::Error,
     error_code::ErrorCode,
-    eventual::replica::{
-        Replica, digest::contains_op, history_summary::FinalCut, hlc::HlcTimestamp,
+    eventual::{
+        replica::{Replica, history_summary::FinalCut},
+        types::{digest::contains_op, hlc::HlcTimestamp},
     },
     status::eventual::{ReplicaId, VersionVector, pairs},
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -82,7 +83,7 @@ impl Token {
     }
 
     /// Describes this token's operations that `replica` lacks, if any.
-    pub(super) fn missing_operations(&self, replica: &Replica) -> Option<String> {
+    pub(crate) fn missing_operations(&self, replica: &Replica) -> Option<String> {
         let mut seen = self.seen.iter();
         if let Some((author, sequence)) =
             seen.find(|(a, s)| !contains_op(replica.version_vector(), **a, **s))
@@ -104,7 +105,7 @@ impl Token {
 
     /// Fails if `replica` lacks an operation that can no longer arrive. No operation in a token is
     /// later than the token's timestamp, and none can be inserted at or below the frontier's.
-    pub(super) fn ensure_not_lost(&self, replica: &Replica) -> Result<(), Error> {
+    pub(crate) fn ensure_not_lost(&self, replica: &Replica) -> Result<(), Error> {
         let frontier = replica.tentative().frontier();
         let is_passed = frontier.is_some_and(|(timestamp, _)| timestamp >= self.stamp);
         if !is_passed || self.missing_operations(replica).is_none() {

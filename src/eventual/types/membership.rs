@@ -73,21 +73,21 @@ impl EventualMembership {
 
     /// Returns a descendant with the same members. Its ID is `random` rounded down to an even
     /// number, because odd IDs mark forced recoveries.
-    pub(super) fn child(&self, random: u64) -> Self {
+    pub(crate) fn child(&self, random: u64) -> Self {
         let mut next = Self { id: random & !1, ..self.clone() };
         next.ancestors.insert(self.id);
         next
     }
 
     /// Returns the descendant that a forced recovery creates by removing the `lost` members.
-    pub(super) fn force_remove(&self, random: u64, time_ms: u64, lost: &BTreeSet<u64>) -> Self {
+    pub(crate) fn force_remove(&self, random: u64, time_ms: u64, lost: &BTreeSet<u64>) -> Self {
         let id = (time_ms << RANDOM_BITS) | (random % (1 << RANDOM_BITS));
         let next = lost.iter().fold(self.child(id), |next, node| next.without_node(id, *node));
         Self { id: id | 1, ..next }
     }
 
     /// Returns a descendant in which `node` is a member at `addr`. Its ID derives from `random`.
-    pub(super) fn with_node(&self, random: u64, node: u64, addr: String) -> Self {
+    pub(crate) fn with_node(&self, random: u64, node: u64, addr: String) -> Self {
         let mut next = self.child(random);
         next.removed.remove(&node);
         next.nodes.insert(node, addr);
@@ -95,7 +95,7 @@ impl EventualMembership {
     }
 
     /// Returns a descendant without `node`. Its ID derives from `random`.
-    pub(super) fn without_node(&self, random: u64, node: u64) -> Self {
+    pub(crate) fn without_node(&self, random: u64, node: u64) -> Self {
         let mut next = self.child(random);
         next.removed.extend(next.nodes.remove(&node).map(|addr| (node, addr)));
         next
@@ -125,7 +125,7 @@ impl EventualMembership {
     /// Returns the age of each forced recovery that is in this membership's history but not in that
     /// of `other`. Skips a recovery that appears to be more than a day in the future, because its
     /// ID is then a random one from an older build, and holds no time.
-    pub(super) fn recovery_ages_ms<'a>(
+    pub(crate) fn recovery_ages_ms<'a>(
         &'a self,
         other: &'a Self,
         now_ms: u64,
@@ -139,7 +139,7 @@ impl EventualMembership {
 
     /// Returns whether this membership descends from `other` through a forced recovery and excludes
     /// `node`.
-    pub(super) fn has_force_removed(&self, node: u64, other: &Self) -> bool {
+    pub(crate) fn has_force_removed(&self, node: u64, other: &Self) -> bool {
         let is_removed = self.ancestors.contains(&other.id) && !self.nodes.contains_key(&node);
         is_removed && self.ids_since_fork(other).any(is_forced_id)
     }
@@ -151,7 +151,7 @@ impl EventualMembership {
 
     /// Returns whether `next` undoes a forced recovery in this membership's history: it does not
     /// descend from that recovery, and it still contains a member that was removed here.
-    pub(super) fn is_overruled_by(&self, next: &Self) -> bool {
+    pub(crate) fn is_overruled_by(&self, next: &Self) -> bool {
         self.ids_since_fork(next).any(is_forced_id)
             && self.removed.keys().any(|node| next.nodes.contains_key(node))
     }
@@ -201,10 +201,10 @@ impl Replicator {
 pub(in crate::eventual) struct EventualMembershipState<R: Runtime> {
     pub(in crate::eventual) members: EventualMembership,
     /// When this node first saw a membership that excludes it.
-    pub(super) excluded_since: Option<R::Instant>,
+    pub(crate) excluded_since: Option<R::Instant>,
     /// Whether this node's forced recovery was overruled, so that it is sending its log to the
     /// winning side and will then stop.
-    pub(super) is_surrendering: bool,
+    pub(crate) is_surrendering: bool,
     pub(in crate::eventual) replicators: BTreeMap<u64, Arc<Replicator>>,
 }
 

@@ -9,11 +9,15 @@
 //!   durable on this node.
 //! - A definite error is returned only before the proposal has been applied.
 
+pub(crate) mod receipt_id;
+pub(crate) mod token;
+
 use std::{sync::Arc, time::Duration};
 
 use tokio::sync::oneshot;
 
-use super::{halfway_to, receipt::ReceiptId, token::Token};
+use self::{receipt_id::ReceiptId, token::Token};
+use super::context::halfway_to;
 use crate::{
     command::{
         applier::Outcome,
@@ -33,14 +37,14 @@ use crate::{
 };
 
 /// The result of trying to accept a proposal.
-pub(super) enum AcceptResult {
+pub(crate) enum AcceptResult {
     Accepted(Outcome, ReceiptId),
     Rejected(Error),
     /// The proposal is temporarily blocked. Return this error if it stays blocked for too long.
     Blocked(Error),
 }
 
-pub(super) fn fsync_timeout_error() -> Error {
+pub(crate) fn fsync_timeout_error() -> Error {
     Error::Unknown("timed out waiting for fsync".into()).or_code(ErrorCode::Deadline)
 }
 
@@ -124,7 +128,7 @@ impl<R: Runtime> Proposer<R> {
     ///
     /// An `Err` in `proposals` is a placeholder for a proposal that the caller has held back. Its
     /// result is `Blocked`, so the results line up with the caller's batch.
-    pub(super) fn apply_and_log(
+    pub(crate) fn apply_and_log(
         &self,
         replica: &mut Replica,
         proposals: Vec<Result<Proposal, Error>>,

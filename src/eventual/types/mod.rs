@@ -1,0 +1,14 @@
+//! The timestamps, digests, memberships and timeouts that all layers share. Nothing here does I/O.
+
+pub(super) mod digest;
+pub(super) mod hlc;
+pub(super) mod membership;
+pub(super) mod paxos;
+
+use std::time::Duration;
+
+/// Timeout for a handshake.
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a problem must persist before the node acts on it.
+pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(1);
