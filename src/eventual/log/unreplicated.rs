@@ -79,28 +79,8 @@ fn to_json(bytes: &[u8]) -> serde_json::Value {
 
 /// Formats a time in UTC, as in `2026-12-22 10:33:05`.
 fn format_utc(time: Time) -> String {
-    let seconds = time.as_millis() / 1_000;
-    let mut days = seconds / 86_400;
-    let second = seconds % 86_400;
-    let is_leap = |year: u64| {
-        year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
-    };
-    let mut year = 1970;
-    while days >= 365 + u64::from(is_leap(year)) {
-        days -= 365 + u64::from(is_leap(year));
-        year += 1;
-    }
-    let february = 28 + u64::from(is_leap(year));
-    let mut month = 1;
-    for length in [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30] {
-        if days < length {
-            break;
-        }
-        days -= length;
-        month += 1;
-    }
-    let (hour, minute, second) = (second / 3_600, second / 60 % 60, second % 60);
-    format!("{year}-{month:02}-{:02} {hour:02}:{minute:02}:{second:02}", days + 1)
+    let rfc_3339 = time.to_string();
+    rfc_3339[..rfc_3339.len() - ".000Z".len()].replace('T', " ")
 }
 
 impl fmt::Display for UnreplicatedWrite {

@@ -5,10 +5,12 @@
 //! conversion preserves the order of timestamps down to a nanosecond, so a wrong guess affects only
 //! the displayed times. A note in the report states any guess.
 
+use std::time::Duration;
+
 use clap::ValueEnum;
 
 use crate::history::{Clock, Event, InputError, InputHints, Operation, UNIX_SECONDS};
-use crate::time_format::format_time;
+use crate::time_format::{format_time, format_utc};
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -155,24 +157,8 @@ fn detect_unix_time(
 
 /// Formats the start of a history, as a UTC date if it is a Unix time.
 fn format_start(nanos: u64) -> String {
-    let seconds = nanos / SECOND;
-    if !UNIX_SECONDS.contains(&seconds) {
+    if !UNIX_SECONDS.contains(&(nanos / SECOND)) {
         return format_time(Clock::Nanoseconds, nanos);
     }
-    let mut day = seconds / 86_400;
-    let mut year = 1970;
-    let mut month = 0;
-    loop {
-        // Every fourth year in `UNIX_SECONDS` is a leap year.
-        let february = if year % 4 == 0 { 29 } else { 28 };
-        let length = [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31][month];
-        if day < length {
-            break;
-        }
-        day -= length;
-        month = (month + 1) % 12;
-        year += i32::from(month == 0);
-    }
-    let time = format!("{:02}:{:02}:{:02}", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    format!("{year}-{:02}-{:02}T{time}.{:03}Z", month + 1, day + 1, nanos / 1_000_000 % 1000)
+    format_utc(Duration::from_nanos(nanos))
 }
