@@ -88,14 +88,14 @@ pub(super) fn only_adds_fields(new: &[u8], old: &[u8]) -> bool {
     }
     match (split_container(new), split_container(old)) {
         // Two maps: every key-value pair of `old` must have a counterpart in `new`.
-        (Some((ContainerKind::Map, new)), Some((ContainerKind::Map, old))) => {
+        (Some((Token::Map(_), new)), Some((Token::Map(_), old))) => {
             old.chunks_exact(2).all(|field| {
                 let found = new.chunks_exact(2).find(|found| found[0] == field[0]);
                 found.is_some_and(|found| only_adds_fields(found[1], field[1]))
             })
         }
         // Two lists: the elements must correspond one to one.
-        (Some((ContainerKind::List, new)), Some((ContainerKind::List, old))) => {
+        (Some((Token::List(_), new)), Some((Token::List(_), old))) => {
             new.len() == old.len()
                 && new.iter().zip(old).all(|(new, old)| only_adds_fields(new, old))
         }
@@ -140,32 +140,18 @@ pub(super) fn schema_tolerant_hash(bytes: &[u8], depth_left: usize) -> Option<(u
     Some((hash, rest))
 }
 
-enum ContainerKind {
-    List,
-    Map,
-}
-
-/// Splits a list or map into its encoded items. A map's keys and values alternate.
-fn split_container(value: &[u8]) -> Option<(ContainerKind, Vec<&[u8]>)> {
-    let (&marker, _) = value.split_first()?;
-    let (kind, header_len) = match marker {
-        0x80..=0x8f => (ContainerKind::Map, 1),
-        0xde => (ContainerKind::Map, 3),
-        0xdf => (ContainerKind::Map, 5),
-        0x90..=0x9f => (ContainerKind::List, 1),
-        0xdc => (ContainerKind::List, 3),
-        0xdd => (ContainerKind::List, 5),
-        _ => return None,
+/// Splits a list or map into its header and items. A map's keys and values alternate.
+fn split_container(value: &[u8]) -> Option<(Token<'_>, Vec<&[u8]>)> {
+    let (header @ (Token::List(_) | Token::Map(_)), mut rest) = next_token(value)? else {
+        return None;
     };
-
-    let mut rest = value.get(header_len..)?;
     let mut parts = Vec::new();
     while !rest.is_empty() {
         let next = skip_first_value(rest)?;
         parts.push(&rest[..rest.len() - next.len()]);
         rest = next;
     }
-    Some((kind, parts))
+    Some((header, parts))
 }
 
 /// A scalar, or the header of a list or map with its length.
