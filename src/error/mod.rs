@@ -209,6 +209,11 @@ impl Error {
         Error::from_coded(Error::Stopped, fault)
     }
 
+    /// The error for a request that needs storage which the node has closed.
+    pub(crate) fn shut_down() -> Self {
+        Self::Stopped("it was shut down".into())
+    }
+
     /// Creates an error of the given variant from a code and a message.
     pub(crate) fn from_coded(
         variant: fn(String) -> Self,

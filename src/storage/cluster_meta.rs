@@ -242,7 +242,7 @@ impl ClusterMeta {
         if *self.lock_previous() == previous {
             return Ok(());
         }
-        let open_disk = disk.clone().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        let open_disk = disk.clone().ok_or_else(Error::shut_down)?;
         let written = R::blocking(move || change(&*open_disk)).await.and_then(|written| written);
         written.map_err(|e| {
             Error::Unavailable(format!(
@@ -290,7 +290,7 @@ impl ClusterMeta {
         disk: &Option<Arc<dyn Disk>>,
         stored: StoredClusterMeta,
     ) -> Result<(), Error> {
-        let disk = disk.clone().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        let disk = disk.clone().ok_or_else(Error::shut_down)?;
         let next = stored.clone();
         let written = R::blocking(move || atomic_file::write(&*disk, CLUSTER_META_FILE, &next));
         let written = written.await.and_then(|written| written);

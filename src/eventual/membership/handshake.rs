@@ -143,7 +143,7 @@ impl<R: Runtime> HandshakeService<R> {
         header: u128,
     ) -> Result<HandshakeResponse, Error> {
         let HandshakeRequest { node_id: node, disk_id, members, .. } = handshake;
-        let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        let log = self.store.log().ok_or_else(Error::shut_down)?;
 
         // Check this first. Adopting another cluster's membership could make this node stop.
         if !protocol_version::may_be_from_cluster(header, log.cluster_id()) {
@@ -202,7 +202,7 @@ impl<R: Runtime> HandshakeService<R> {
             return Ok(());
         };
 
-        let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        let log = self.store.log().ok_or_else(Error::shut_down)?;
         if !cluster_ids_compatible(response.cluster_id, log.cluster_id()) {
             return Err(other_cluster_error(&format!("node {node} at {}", peer.addr)));
         }

@@ -171,7 +171,7 @@ impl<R: Runtime> PaxosService<R> {
     ) -> Result<PaxosResponse, Error> {
         let _guard = self.acceptor_lock.lock().await;
         let members = self.ctx.membership().members.clone();
-        let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        let log = self.store.log().ok_or_else(Error::shut_down)?;
         if !cluster_ids_compatible(request.cluster_id, log.cluster_id()) {
             let (_, proposer) = request.ballot;
             return Err(other_cluster_error(&format!("the proposing node {proposer}")));

@@ -75,7 +75,7 @@ impl<R: Runtime> ReceiptService<R> {
                 "this receipt must be checked on node {issuer}, which issued it"
             )))
         };
-        let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        let log = self.store.log().ok_or_else(Error::shut_down)?;
 
         // A current member checks its own receipts. The exception is a write from a disk that the
         // member has since lost, if this node took over that disk's revocations.
@@ -182,7 +182,7 @@ impl<R: Runtime> ReceiptService<R> {
         after_number: u64,
         max: usize,
     ) -> Result<Option<Vec<RevocationNotice>>, Error> {
-        let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        let log = self.store.log().ok_or_else(Error::shut_down)?;
         let is_draining = self.store.with_replica(|replica| Ok(replica.is_draining()))?;
         match log.with_revocations(|feed, _| feed.read_after(after_number, max)) {
             // A draining node delivers no more notices. It has reported its acknowledgements to its

@@ -122,8 +122,7 @@ impl<R: Runtime> BackupService<R> {
             Some(blocker) => Ok(Err(blocker)),
             None => Ok(Ok(replica.final_state()?.0.capture_guarded())),
         })??;
-        let snapshots =
-            self.store.snapshots().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        let snapshots = self.store.snapshots().ok_or_else(Error::shut_down)?;
         let cluster = self.ctx.identity.cluster.clone();
         let guard = self.backup_lock.clone().lock_owned().await;
         let built = low_priority::<R, _>(move || {

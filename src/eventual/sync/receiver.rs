@@ -345,7 +345,7 @@ impl<R: Runtime> SyncReceiver<R> {
             drop(sender.send(applied));
             drop(guard);
         });
-        receiver.await.map_err(|_dropped| Error::Stopped("it was shut down".into()))?
+        receiver.await.map_err(|_dropped| Error::shut_down())?
     }
 
     /// Applies and logs a delivery. Returns a receiver for the fsync.
@@ -357,7 +357,7 @@ impl<R: Runtime> SyncReceiver<R> {
     ) -> Result<FsyncReceiver, Error> {
         let node = self.ctx.identity.node;
         let (fsync_tx, fsync_rx) = oneshot::channel();
-        let log = self.store.log().ok_or_else(|| Error::Stopped("it was shut down".into()))?;
+        let log = self.store.log().ok_or_else(Error::shut_down)?;
 
         self.store.with_replica(|replica| {
             if let Err(refused) = check_delivery(replica, &delivery, &source) {

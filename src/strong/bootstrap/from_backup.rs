@@ -50,12 +50,11 @@ impl<R: Runtime> Bootstrap<R> {
         members: BTreeMap<u64, Member>,
         all_support_fencing: bool,
     ) -> Result<(), Error> {
-        let stopped = || Error::Stopped("it was shut down".into());
         // Move the decoded backup out, to avoid holding two copies of the state. If this attempt
         // fails, the next one reads the file again.
         let (path, loaded, progress) = {
             let mut restore = self.pending_restore();
-            let restore = restore.as_mut().ok_or_else(stopped)?;
+            let restore = restore.as_mut().ok_or_else(Error::shut_down)?;
             (restore.path.clone(), restore.loaded.take(), restore.progress.clone())
         };
 
@@ -93,7 +92,7 @@ impl<R: Runtime> Bootstrap<R> {
             StoredMembershipOf::<TypeConfig<R>>::new(Some(log_id_to_raft::<R>(last)), membership);
         let state = ReplicatedState::<R>::from_backup(applier, last, membership);
 
-        let snapshots = self.snapshots.storage().await.ok_or_else(stopped)?;
+        let snapshots = self.snapshots.storage().await.ok_or_else(Error::shut_down)?;
         progress.reset();
         let built = low_priority::<R, _>(move || {
             snapshots.build_unpublished(

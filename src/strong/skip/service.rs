@@ -27,7 +27,7 @@ pub(in crate::strong) async fn handle_skip_poll<R: Runtime>(
     command: CommandId,
 ) -> Result<(u64, Stance), Error> {
     let (Some(disk), Some(log)) = (ctx.disk.upgrade(), ctx.log.upgrade()) else {
-        return Err(Error::Stopped("it was shut down".into()));
+        return Err(Error::shut_down());
     };
     let unavailable = |error: &dyn ToString| Error::Unavailable(error.to_string());
     let skipped = R::blocking(move || skip_files::read_skipped(&*disk)).await;
