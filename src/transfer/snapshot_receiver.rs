@@ -16,10 +16,12 @@ use tokio::sync::Mutex;
 
 use super::disk_full_backoff::DiskFullBackoff;
 use crate::{
-    error::is_disk_full,
+    error::{Error, is_disk_full},
+    error_code::CodedError,
     runtime::{Runtime, Stopwatch},
     storage::{PartialSnapshot, SnapshotFile, SnapshotStore},
     transport::rpc::SnapshotChunk,
+    why::warnings::{WarningKind, Warnings},
 };
 
 /// Maximum number of open transfers. A further transfer evicts the one from the sender with the
@@ -203,4 +205,23 @@ pub(crate) enum ChunkOutcome {
 enum ReceiveStep {
     Partial(PartialSnapshot),
     Complete(SnapshotFile),
+}
+
+/// Builds the response to a failed transfer from node `from`, and warns if the disk is full.
+pub(crate) fn reject_snapshot<R: Runtime>(
+    warnings: &Warnings<R>,
+    from: u64,
+    error: &io::Error,
+) -> Error {
+    if is_disk_full(error) {
+        let text = format!(
+            "not enough disk space for the snapshot from node {from}. This node cannot \
+             catch up until space is freed. Cause: {error}"
+        );
+        warnings.raise(WarningKind::DiskFull, text);
+    }
+    Error::from_coded(
+        Error::Refused,
+        CodedError::from_io(error).with_prefix("failed to receive the snapshot: "),
+    )
 }

@@ -14,14 +14,14 @@
 //! - Snapshots do not record revocations. After a node installs one, it reports the outcomes of the
 //!   writes in it as unknown, never as confirmed.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
 use crate::{
     encoding::codec,
     error::{Error, is_disk_full},
-    error_code::{CodedError, ErrorCode},
+    error_code::ErrorCode,
     eventual::{
         context::EventualContext,
         health::monitor::EventualHealth,
@@ -38,7 +38,7 @@ use crate::{
     runtime::{Instant, Runtime, low_priority, yield_now},
     storage::{ReadPacing, SnapshotFile, SnapshotStore},
     transfer::{
-        snapshot_receiver::{ChunkOutcome, SnapshotReceiver},
+        snapshot_receiver::{ChunkOutcome, SnapshotReceiver, reject_snapshot},
         snapshot_sender::{SnapshotReply, SnapshotSendError, SnapshotSenderInfo, SnapshotTransfer},
     },
     transport::{Peer, rpc::SnapshotChunk},
@@ -268,25 +268,13 @@ impl<R: Runtime> SnapshotService<R> {
     ) -> Result<SnapshotReply<()>, Error> {
         let from = chunk.from;
         let received = self.snapshot_receiver.receive_chunk::<R>(chunk).await;
-        let to_rejection = |error: io::Error| {
-            if is_disk_full(&error) {
-                let text = format!(
-                    "not enough disk space for the snapshot from node {from}. This node cannot \
-                     catch up until space is freed. Cause: {error}"
-                );
-                self.health.warnings.raise(WarningKind::DiskFull, text);
-            }
-            Error::from_coded(
-                Error::Refused,
-                CodedError::from_io(&error).with_prefix("failed to receive the snapshot: "),
-            )
-        };
-        let file = match received.map_err(to_rejection)? {
-            ChunkOutcome::Incomplete { next_offset } => {
-                return Ok(SnapshotReply::Next(next_offset));
-            }
-            ChunkOutcome::Complete(file) => file,
-        };
+        let file =
+            match received.map_err(|error| reject_snapshot(&self.health.warnings, from, &error))? {
+                ChunkOutcome::Incomplete { next_offset } => {
+                    return Ok(SnapshotReply::Next(next_offset));
+                }
+                ChunkOutcome::Complete(file) => file,
+            };
 
         self.install_snapshot(from, file).await?;
         Ok(SnapshotReply::Done(()))

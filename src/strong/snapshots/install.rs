@@ -14,8 +14,8 @@ use openraft::alias::VoteOf;
 
 use super::SnapshotService;
 use crate::{
-    error::{Error, is_disk_full},
-    error_code::{CodedError, ErrorCode},
+    error::Error,
+    error_code::ErrorCode,
     runtime::{Runtime, low_priority},
     storage::SnapshotFile,
     strong::raft::{errors, state_machine::to_snapshot, types::TypeConfig},
@@ -23,7 +23,10 @@ use crate::{
         buggify::{self, BuggifyPoint, buggify},
         injected_bugs::{Bug, bug_injected},
     },
-    transfer::{snapshot_receiver::ChunkOutcome, snapshot_sender::SnapshotReply},
+    transfer::{
+        snapshot_receiver::{ChunkOutcome, reject_snapshot},
+        snapshot_sender::SnapshotReply,
+    },
     transport::rpc::{SnapshotChunk, decode_request},
     why::warnings::WarningKind,
 };
@@ -70,19 +73,7 @@ impl<R: Runtime> SnapshotService<R> {
         let vote = decode_request(&chunk.vote)?;
         let from = chunk.from;
         let received = self.snapshot_receiver.receive_chunk::<R>(chunk).await;
-        let reject = |error: io::Error| {
-            if is_disk_full(&error) {
-                let text = format!(
-                    "not enough disk space for the snapshot from node {from}. This node cannot \
-                     catch up until space is freed. Cause: {error}"
-                );
-                self.ctx.warnings.raise(WarningKind::DiskFull, text);
-            }
-            Error::from_coded(
-                Error::Refused,
-                CodedError::from_io(&error).with_prefix("failed to receive the snapshot: "),
-            )
-        };
+        let reject = |error: io::Error| reject_snapshot(&self.ctx.warnings, from, &error);
 
         let file = match received.map_err(reject)? {
             ChunkOutcome::Incomplete { next_offset } => {
