@@ -55,11 +55,11 @@ impl Recovered {
 
 impl<R: Runtime> LiveState for ReplicaStore<R> {
     fn is_running(&self) -> bool {
-        self.with_replica(|_| Ok(())).is_ok()
+        self.inspect(|_| ()).is_ok()
     }
 
     fn position(&self) -> Option<LogId> {
-        self.with_replica(|replica| Ok(position_of(replica.tentative().final_count()))).ok()
+        self.inspect(|replica| position_of(replica.tentative().final_count())).ok()
     }
 
     fn capture(&self) -> Option<(LogId, Applier)> {

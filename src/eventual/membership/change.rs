@@ -103,9 +103,9 @@ impl<R: Runtime> MembershipService<R> {
         let changes_addr =
             self.ctx.membership().members.nodes.get(&node).is_some_and(|known| *known != addr);
         if changes_addr
-            && self.store.with_replica(|replica| {
-                Ok(node == self.ctx.identity.node || replica.is_reachable(node))
-            })?
+            && self
+                .store
+                .inspect(|replica| node == self.ctx.identity.node || replica.is_reachable(node))?
         {
             return Err(Error::invalid(format!(
                 "node {node} is already a running member; give the new node a different ID"
@@ -151,8 +151,8 @@ impl<R: Runtime> MembershipService<R> {
             .iter()
             .filter(|(other, other_addr)| **other != node && *other_addr == addr);
         let node_id = self.ctx.identity.node;
-        match self.store.with_replica(|replica| {
-            Ok(same_addr.find(|(other, _)| **other == node_id || replica.is_reachable(**other)))
+        match self.store.inspect(|replica| {
+            same_addr.find(|(other, _)| **other == node_id || replica.is_reachable(**other))
         })? {
             Some((other, _)) => Err(Error::invalid(format!(
                 "node {other} already runs at {addr}; give node {node} its own address"
@@ -170,7 +170,7 @@ impl<R: Runtime> MembershipService<R> {
                  you specified the right node ID"
             )));
         }
-        if self.store.with_replica(|replica| Ok(replica.is_reachable(node)))? {
+        if self.store.inspect(|replica| replica.is_reachable(node))? {
             return Err(still_running_error(node));
         }
         Ok(())
@@ -181,7 +181,7 @@ impl<R: Runtime> MembershipService<R> {
     async fn wait_until_joined(&self, deadline: R::Instant) -> Result<(), Error> {
         loop {
             let unblocked = self.ctx.writes_unblocked.notified();
-            if !self.store.with_replica(|replica| Ok(replica.is_joining()))? {
+            if !self.store.inspect(|replica| replica.is_joining())? {
                 return Ok(());
             }
             if R::timeout_at(deadline, unblocked).await.is_err() {
@@ -199,9 +199,10 @@ impl<R: Runtime> MembershipService<R> {
         change: impl Fn(&EventualMembership) -> Option<EventualMembership>,
     ) -> Result<(), Error> {
         self.ctx.ensure_running()?;
-        if let Some(node) = self.store.with_replica(|replica| {
-            Ok(replica.peer_pending_initial_sync().or(replica.legacy_peer()))
-        })? {
+        if let Some(node) = self
+            .store
+            .inspect(|replica| replica.peer_pending_initial_sync().or(replica.legacy_peer()))?
+        {
             return Err(Error::Unavailable(format!(
                 "the membership cannot change yet. Either node {node} has not been contacted \
                  yet, or it runs an older sixbells build that does not support membership changes"
@@ -264,7 +265,7 @@ impl<R: Runtime> MembershipService<R> {
     /// brain. The caller must hold the membership change lock.
     async fn apply_membership(&self, next: EventualMembership) -> Result<(), Error> {
         let node_id = self.ctx.identity.node;
-        let is_new = self.store.with_replica(|replica| Ok(replica.is_new()))?;
+        let is_new = self.store.inspect(|replica| replica.is_new())?;
         // If a forced recovery removed this node, try to overrule it, because the removed members
         // may still be a running majority. A new node never joined, so it has nothing to contest.
         let next = if is_new { next } else { self.split_brain.contest_recovery(next).await? };
@@ -296,9 +297,9 @@ impl<R: Runtime> MembershipService<R> {
             return Err(self.stop_as_removed(&next).await);
         }
 
-        let (version_vector, drained) = self.store.with_replica(|replica| {
-            Ok((replica.version_vector().clone(), replica.drained_peers()))
-        })?;
+        let (version_vector, drained) = self
+            .store
+            .inspect(|replica| (replica.version_vector().clone(), replica.drained_peers()))?;
         // A new node's configured `peers` are not a previous membership, so infer no removals.
         let previous_ids = if is_new { next.ids() } else { previous_ids };
         let saved = self

@@ -152,7 +152,7 @@ impl<R: Runtime> HandshakeService<R> {
 
         let is_second_process = self
             .store
-            .with_replica(|r| Ok(!r.is_retired(disk_id) && r.runs_on_other_disk(node, disk_id)))?;
+            .inspect(|r| !r.is_retired(disk_id) && r.runs_on_other_disk(node, disk_id))?;
         if is_second_process {
             let addr = self.ctx.membership().members.nodes.get(&node).cloned().unwrap_or_default();
             return Err(Error::Unavailable(format!(
@@ -206,8 +206,8 @@ impl<R: Runtime> HandshakeService<R> {
         if !cluster_ids_compatible(response.cluster_id, log.cluster_id()) {
             return Err(other_cluster_error(&format!("node {node} at {}", peer.addr)));
         }
-        if self.store.with_replica(|replica| {
-            Ok(have_different_backups(replica.version_vector(), &response.version_vector))
+        if self.store.inspect(|replica| {
+            have_different_backups(replica.version_vector(), &response.version_vector)
         })? {
             return Err(Error::Unavailable(format!(
                 "node {node} belongs to another cluster: the two nodes were not restored from \
@@ -215,10 +215,7 @@ impl<R: Runtime> HandshakeService<R> {
             )));
         }
 
-        if !self
-            .store
-            .with_replica(|replica| Ok(replica.has_handshake_with(node, response.author)))?
-        {
+        if !self.store.inspect(|replica| replica.has_handshake_with(node, response.author))? {
             self.fetch_peer_schema(node, peer).await?;
         }
 
@@ -253,7 +250,7 @@ impl<R: Runtime> HandshakeService<R> {
             && (peer_has_data
                 || log.initial_app_version().is_none_or(|local| initial_app_version < local))
             && log.initial_app_version() != Some(initial_app_version)
-            && self.store.with_replica(|replica| Ok(replica.is_new()))?
+            && self.store.inspect(|replica| replica.is_new())?
         {
             self.store
                 .persist_metadata(OperationLogEntry::InitialAppVersion(initial_app_version))
@@ -339,8 +336,7 @@ impl<R: Runtime> HandshakeService<R> {
         // one.
         let may_generate = !self.ctx.membership().members.is_forced();
         if may_generate
-            && self.store.with_replica(|replica| Ok(replica.should_generate_cluster_id()))
-                == Ok(true)
+            && self.store.inspect(|replica| replica.should_generate_cluster_id()) == Ok(true)
         {
             let cluster_id = 1 + R::random_below(u64::MAX - 1);
             // If the write fails, a later pass generates a new ID.
@@ -358,8 +354,7 @@ impl<R: Runtime> HandshakeService<R> {
     /// were lost. Call this after trying to contact every peer.
     pub(in crate::eventual) fn detect_disk_rollback(&self) {
         // `None` means that there was no rollback.
-        let Ok(Some(lost)) = self.store.with_replica(|replica| Ok(replica.ops_lost_to_rollback()))
-        else {
+        let Ok(Some(lost)) = self.store.inspect(|replica| replica.ops_lost_to_rollback()) else {
             return;
         };
         tracing::warn!(

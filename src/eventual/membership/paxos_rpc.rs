@@ -179,8 +179,8 @@ impl<R: Runtime> PaxosService<R> {
 
         // In the prepare phase, veto the removal of a member that this node can still reach.
         if request.proposed.is_none() {
-            let running = self.store.with_replica(|replica| {
-                Ok(request.removed.iter().copied().find(|node| replica.is_reachable(*node)))
+            let running = self.store.inspect(|replica| {
+                request.removed.iter().copied().find(|node| replica.is_reachable(*node))
             })?;
             if let Some(node) = running {
                 return Ok(PaxosResponse::StillRunning(node));

@@ -66,7 +66,7 @@ impl<R: Runtime> PeerProber<R> {
         let Ok(Some(response)) = self.send_handshake(&peer, HANDSHAKE_TIMEOUT).await else {
             return Ok(());
         };
-        let local = self.store.with_replica(|replica| Ok(replica.author()));
+        let local = self.store.inspect(|replica| replica.author());
         // If the responder is this very process, there is no clone.
         // Injected bug: ignores another process that has this node's ID.
         if local.is_ok_and(|local| local == response.author) || bug_injected(Bug::CopyUnnoticed) {
@@ -102,7 +102,7 @@ impl<R: Runtime> PeerProber<R> {
                 .map(|response| response.version_vector)
         });
         let reported = join_all(requests).await.into_iter().flatten();
-        let known = self.store.with_replica(|replica| Ok(replica.replicated_on(&members.ids())));
+        let known = self.store.inspect(|replica| replica.replicated_on(&members.ids()));
         let previously_logged = self.store.log().and_then(|log| log.replicated_at_exclusion());
         let mut replicated = VersionVector::new();
         for (author, sequence) in reported.chain(known).chain(previously_logged).flatten() {
@@ -110,11 +110,11 @@ impl<R: Runtime> PeerProber<R> {
             *highest = sequence.max(*highest);
         }
 
-        let has_unreplicated = self.store.with_replica(|replica| {
-            Ok(replica
+        let has_unreplicated = self.store.inspect(|replica| {
+            replica
                 .version_vector()
                 .iter()
-                .any(|(author, n)| replicated.get(author).is_none_or(|up_to| up_to < n)))
+                .any(|(author, n)| replicated.get(author).is_none_or(|up_to| up_to < n))
         });
 
         // If the write fails, the next start detects the exclusion again.

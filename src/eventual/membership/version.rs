@@ -83,7 +83,7 @@ impl<R: Runtime> VersionNegotiator<R> {
         &self,
         deadline: R::Instant,
     ) -> Result<ClusterVersion, Error> {
-        match self.store.with_replica(|replica| Ok(replica.cluster_version()))? {
+        match self.store.inspect(|replica| replica.cluster_version())? {
             Some(version) => Ok(version),
             None => Box::pin(self.propose_initial_version(deadline)).await,
         }
@@ -108,9 +108,8 @@ impl<R: Runtime> VersionNegotiator<R> {
 
         // Members that have not reported a version may run an older one. In that case, leave the
         // application version unset. `propose_app_version_upgrade` raises it later.
-        let app_version = self
-            .store
-            .with_replica(|replica| Ok(replica.min_app_version(self.ctx.machine.app_version)))?;
+        let app_version =
+            self.store.inspect(|replica| replica.min_app_version(self.ctx.machine.app_version))?;
         let version = match app_version {
             Some(app_version) => {
                 ClusterVersion::with_agreed_app_version(self.ctx.machine.encoding, app_version)
@@ -121,7 +120,7 @@ impl<R: Runtime> VersionNegotiator<R> {
         let proposal =
             Proposal::new(random_request_id::<R>(), ProposalKind::SetVersion(version), &[]);
         let result = self.proposer.accept_local(proposal, &mut Token::default(), deadline).await;
-        match (self.store.with_replica(|replica| Ok(replica.cluster_version()))?, result) {
+        match (self.store.inspect(|replica| replica.cluster_version())?, result) {
             // Either our proposal or another member's took effect.
             (Some(version), _) => Ok(version),
             // Only our proposal's outcome is unknown. The client's command was never submitted.

@@ -89,11 +89,11 @@ impl<R: Runtime> ReceiptService<R> {
         let refused = |reason: &str| {
             Err(Error::refused(ErrorCode::NoLongerKept, format!("node {node} {reason}")))
         };
-        let (status, is_synced) = self.store.with_replica(|replica| {
-            Ok((
+        let (status, is_synced) = self.store.inspect(|replica| {
+            (
                 replica.operation_status(id.author, id.sequence, id.stamp),
                 replica.is_synced_with_all(),
-            ))
+            )
         })?;
         match status {
             _ if is_local
@@ -183,7 +183,7 @@ impl<R: Runtime> ReceiptService<R> {
         max: usize,
     ) -> Result<Option<Vec<RevocationNotice>>, Error> {
         let log = self.store.log().ok_or_else(Error::shut_down)?;
-        let is_draining = self.store.with_replica(|replica| Ok(replica.is_draining()))?;
+        let is_draining = self.store.inspect(|replica| replica.is_draining())?;
         match log.with_revocations(|feed, _| feed.read_after(after_number, max)) {
             // A draining node delivers no more notices. It has reported its acknowledgements to its
             // peers, and its successor will deliver the rest.

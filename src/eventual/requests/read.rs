@@ -44,23 +44,21 @@ impl<R: Runtime> ReadService<R> {
 
     /// Returns the encoding for local queries.
     pub(crate) fn encoding(&self) -> Result<Encoding, Error> {
-        let version = self.store.with_replica(|replica| Ok(replica.cluster_version()))?;
+        let version = self.store.inspect(|replica| replica.cluster_version())?;
         Ok(version.map_or(self.ctx.machine.encoding, |version| version.encoding))
     }
 
     pub(in crate::eventual) fn validate_query(&self, query: &[u8]) -> Result<(), Error> {
-        let version = self.store.with_replica(|replica| Ok(replica.cluster_version()))?;
+        let version = self.store.inspect(|replica| replica.cluster_version())?;
         self.admission.validate_query(query, version)
     }
 
     /// Runs a query against the current state, including tentative operations.
     pub(in crate::eventual) fn read_local(&self, query: &[u8]) -> Result<Bytes, Error> {
         self.admission.check_size("query", query)?;
-        self.store.with_replica(|replica| {
-            Ok(match replica.read_blocker() {
-                Some(reason) => Err(reason),
-                None => run_query(replica.tentative().current(), query),
-            })
+        self.store.inspect(|replica| match replica.read_blocker() {
+            Some(reason) => Err(reason),
+            None => run_query(replica.tentative().current(), query),
         })?
     }
 

@@ -283,7 +283,7 @@ impl<R: Runtime> SnapshotService<R> {
     /// Loads a snapshot from node `from`, and installs it unless the replica has no use for it.
     async fn install_snapshot(&self, from: u64, file: SnapshotFile) -> Result<(), Error> {
         let Some(snapshots) = self.store.snapshots() else { return Ok(()) };
-        let applier = self.store.with_replica(|replica| Ok(replica.empty_applier()))?;
+        let applier = self.store.inspect(|replica| replica.empty_applier())?;
         let file_to_load = file.clone();
         let loaded = R::blocking(move || load(&file_to_load, ReadPacing::Cooperative, applier))
             .await
@@ -298,9 +298,8 @@ impl<R: Runtime> SnapshotService<R> {
         })?;
         self.health.warnings.clear(WarningKind::Undecodable);
 
-        let should_install = self
-            .store
-            .with_replica(|replica| Ok(replica.should_install(state.op_count, &final_prefix)))?;
+        let should_install =
+            self.store.inspect(|replica| replica.should_install(state.op_count, &final_prefix))?;
         if should_install {
             self.mark_covered_responses_unknown(&final_prefix).await?;
         }
@@ -328,11 +327,11 @@ impl<R: Runtime> SnapshotService<R> {
         &self,
         final_prefix: &FinalPrefix,
     ) -> Result<(), Error> {
-        let (covered_tentative, missing_local_ops) = self.store.with_replica(|replica| {
-            Ok((
+        let (covered_tentative, missing_local_ops) = self.store.inspect(|replica| {
+            (
                 replica.local_tentative_in(final_prefix),
                 replica.is_missing_local_ops_in(final_prefix),
-            ))
+            )
         })?;
         if !covered_tentative.is_empty() {
             tracing::warn!(

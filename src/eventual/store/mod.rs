@@ -127,6 +127,11 @@ impl<R: Runtime> ReplicaStore<R> {
         Err(Error::Stopped(reason.text))
     }
 
+    /// Like [`with_replica`](Self::with_replica), for a closure that only reads and cannot fail.
+    pub(super) fn inspect<T>(&self, read: impl FnOnce(&Replica) -> T) -> Result<T, Error> {
+        self.with_replica(|replica| Ok(read(replica)))
+    }
+
     /// Recomputes the replica's in-memory states from the snapshot if clones of the application's
     /// state turned out to share mutable data.
     #[inline]

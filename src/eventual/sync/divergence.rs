@@ -77,7 +77,7 @@ impl<R: Runtime> DivergenceDetector<R> {
 
     /// Returns the local hash after `count` final operations, if it is still retained.
     pub(in crate::eventual) fn state_hash(&self, count: u64) -> Result<Option<StateHash>, Error> {
-        self.store.with_replica(|replica| Ok(replica.tentative().hashes().at(count)))
+        self.store.inspect(|replica| replica.tentative().hashes().at(count))
     }
 
     /// Stops this node if peers with the same application version and schema outvote its state
@@ -214,7 +214,7 @@ impl<R: Runtime> DivergenceDetector<R> {
     /// Returns whether a peer has our application version and state schema, or `None` if it does
     /// not respond.
     async fn compare_app(&self, node: u64) -> Option<PeerVersion> {
-        if self.store.with_replica(|replica| Ok(replica.app_version_of(node))).ok()?
+        if self.store.inspect(|replica| replica.app_version_of(node)).ok()?
             != Some(self.ctx.machine.app_version)
         {
             return Some(PeerVersion::Different);

@@ -235,10 +235,7 @@ impl<R: Runtime> SyncSender<R> {
         let may_send = is_connected && self.store.replica().peer_awaiting_first_attempt().is_none();
         let has_route = || self.ctx.transport.relay_for(peer).is_some();
         let was_relayed = has_route();
-        if may_send
-            && !was_relayed
-            && self.store.with_replica(|replica| Ok(replica.needs_snapshot(node)))?
-        {
+        if may_send && !was_relayed && self.store.inspect(|replica| replica.needs_snapshot(node))? {
             self.snapshots.send_snapshot(peer).await?;
         }
 
@@ -282,7 +279,7 @@ impl<R: Runtime> SyncSender<R> {
         let digest = response.digest;
         *staged = response.staged;
         *is_full = response.is_full;
-        if self.store.with_replica(|replica| Ok(replica.needs_handshake(node, digest.author())))? {
+        if self.store.inspect(|replica| replica.needs_handshake(node, digest.author()))? {
             self.handshakes.handshake(node, peer).await?;
         }
 
