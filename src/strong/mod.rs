@@ -219,6 +219,7 @@ impl<R: Runtime> Strong<R> {
             liveness,
             leader_silence: shared.leader_silence.clone(),
             warnings: shared.warnings.clone(),
+            uptime: shared.uptime,
             stats: shared.stats.clone(),
             clock: shared.clock.clone(),
             peer_versions: PeerVersions::default(),

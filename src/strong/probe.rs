@@ -79,11 +79,11 @@ impl<R: Runtime> Prober<R> {
         let timeout = self.ctx.config.append_timeout;
         // The highest commit index that this node has seen, which may be beyond the end of its log.
         let committed = self.ctx.log_indexes().committed.max(self.ctx.stats.lag.commit_index());
-        let sent_us = self.ctx.stats.now_us();
+        let sent_us = self.ctx.uptime.now_us();
         let reply = request.call(&*self.ctx.transport, &peer, Lane::Control, timeout).await;
         let probe = reply.map_err(|e| Error::Unavailable(e.to_string()))??;
         if let Some(wall_ms) = probe.wall_time_ms {
-            self.ctx.clock.record_sample(node_id, wall_ms, sent_us, self.ctx.stats.now_us());
+            self.ctx.clock.record_sample(node_id, wall_ms, sent_us, self.ctx.uptime.now_us());
         }
         self.on_member_response(node_id, &probe, committed);
         self.split_brain_guard.update_split_brain_evidence(node_id, &probe).await;
@@ -105,7 +105,7 @@ impl<R: Runtime> Prober<R> {
             && member.disk == probe.disk_id
         {
             let applied = probe.applied.map_or(0, |id| id.index);
-            progress.record_peer(node_id, applied, committed, self.ctx.stats.now_us());
+            progress.record_peer(node_id, applied, committed, self.ctx.uptime.now_us());
 
             // A new connection takes up to three round trips, and a leader change would open three
             // in a row: for the votes, for the entries and for forwarded requests.

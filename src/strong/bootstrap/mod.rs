@@ -265,7 +265,7 @@ impl<R: Runtime> Bootstrap<R> {
             self.warn_bootstrap_blocked(node_id, &failure_reason(&error));
             return None;
         }
-        self.fence.record_bootstrap(self.ctx.stats.now_us());
+        self.fence.record_bootstrap(self.ctx.uptime.now_us());
 
         progress.all_support_fencing = true;
         let mut members = BTreeMap::from([(node_id, self.local_member(peers[&node_id].clone()))]);
@@ -381,7 +381,7 @@ impl<R: Runtime> Bootstrap<R> {
             }
         }
 
-        self.fence.record_bootstrap(self.ctx.stats.now_us());
+        self.fence.record_bootstrap(self.ctx.uptime.now_us());
         self.ctx.cluster_meta.commit_to_bootstrap::<R>(cluster, peers).await
     }
 

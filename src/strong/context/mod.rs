@@ -38,6 +38,7 @@ use super::{
             NodeStats,
             apply_progress::{ApplyLag, LogIndexes},
         },
+        uptime::Uptime,
     },
 };
 use crate::{
@@ -74,6 +75,7 @@ pub(crate) struct NodeContext<R: Runtime> {
     pub(super) leader_changes: LeaderChanges<R>,
     pub(super) leader_silence: Arc<LeaderSilence>,
     pub(super) warnings: Arc<Warnings<R>>,
+    pub(super) uptime: Uptime<R::Instant>,
     pub(super) stats: Arc<NodeStats<R>>,
     /// The source of the timestamps that the leader assigns to log entries.
     pub(super) clock: Arc<ClusterClock>,
@@ -159,14 +161,14 @@ impl<R: Runtime> NodeContext<R> {
         if self.ensure_running().is_err() {
             return ApplyLag::default();
         }
-        self.stats.apply_progress.sample(self.log_indexes(), self.stats.now_us())
+        self.stats.apply_progress.sample(self.log_indexes(), self.uptime.now_us())
     }
 
     /// Rechecks whether this node has so many unapplied entries that the leader should pause
     /// replication to it.
     pub(super) fn update_unapplied_log(&self) {
         let LogIndexes { applied, committed, .. } = self.log_indexes();
-        self.compaction.unapplied.update(applied, committed, self.stats.now_us());
+        self.compaction.unapplied.update(applied, committed, self.uptime.now_us());
     }
 
     /// Awaits disk-bound work, or returns `None` once the disk has stalled.

@@ -85,7 +85,7 @@ impl<R: Runtime> HealthMonitor<R> {
             Some(_) => self.ctx.warnings.message(WarningKind::LeaderUnreachable),
         };
         let applied = status.applied.map_or(0, |id| id.index);
-        let behind = lag.check(applied, self.ctx.stats.now_us());
+        let behind = lag.check(applied, self.ctx.uptime.now_us());
         // A deleted directory must not fail liveness, because a restart would lose the state.
         let node_problem = self
             .node_problem(DISK_STALL_TIMEOUT)

@@ -245,7 +245,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let is_lost = matches!(&result, Some(Err(error)) if error.was_sent());
         let is_receiving = self.ctx.stats.lag.append_count() > appends_before;
         let text =
-            link.observe(result, is_receiving, Duration::from_micros(self.ctx.stats.now_us()));
+            link.observe(result, is_receiving, Duration::from_micros(self.ctx.uptime.now_us()));
         let text = text.map(|error| {
             format!(
                 "this node receives messages from the leader, but cannot send requests to it. \

@@ -141,7 +141,7 @@ impl<R: Runtime> Lifecycle<R> {
         let has_leader = self.ctx.live_leader().is_some();
         if has_leader {
             // A node that has had a leader since startup ignores a fork's claim that it is removed.
-            self.fence.record_leader_seen(self.ctx.stats.now_us());
+            self.fence.record_leader_seen(self.ctx.uptime.now_us());
         }
 
         if !removed && (just_started || !has_leader) {
@@ -165,7 +165,7 @@ impl<R: Runtime> Lifecycle<R> {
                 RemovalVerdict::ByOwnCluster => true,
                 // A fork considers every other member removed. Believe it only after a grace
                 // period, because the rest of this cluster may still be starting.
-                RemovalVerdict::ByFork => self.fence.accept_removal_claim(self.ctx.stats.now_us()),
+                RemovalVerdict::ByFork => self.fence.accept_removal_claim(self.ctx.uptime.now_us()),
             };
         }
 

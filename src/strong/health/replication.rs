@@ -53,7 +53,7 @@ pub(in crate::strong) struct ReplicationMonitor {
 impl ReplicationMonitor {
     /// Samples the members' progress and updates the warnings. Must be called regularly.
     pub(in crate::strong) fn sample<R: Runtime>(&mut self, ctx: &NodeContext<R>) {
-        let now = Duration::from_micros(ctx.stats.now_us());
+        let now = Duration::from_micros(ctx.uptime.now_us());
         let (last_index, mut members) = read_progress(ctx);
         self.record_last_index(now, last_index);
         let mut warnings = self.update_backpressure(ctx, now, &members);
@@ -166,7 +166,7 @@ impl ReplicationMonitor {
 
 /// Returns the last log index and, on the leader, the progress of every member including itself.
 fn read_progress<R: Runtime>(ctx: &NodeContext<R>) -> (Option<u64>, Vec<MemberProgress>) {
-    let transfers = ctx.compaction.retention.transfer_progress(ctx.stats.now_us());
+    let transfers = ctx.compaction.retention.transfer_progress(ctx.uptime.now_us());
     let metrics = ctx.raft.metrics();
     let metrics = metrics.borrow_watched();
     let members = metrics.replication.iter().flatten().map(|(node_id, matched)| {

@@ -98,7 +98,7 @@ impl<R: Runtime> HealthMonitor<R> {
             incarnation: self.ctx.cluster_meta.incarnation(),
             in_other_cluster,
             date_ms: wall_clock_ms::<R>(),
-            up_ms: self.ctx.stats.now_us() / 1_000,
+            up_ms: self.ctx.uptime.now_us() / 1_000,
             peers: self.ctx.cluster_meta.peers.clone(),
             moved_to: self.ctx.changed_address().cloned(),
             // The leader, if its messages arrive but this node cannot reach it.
@@ -113,7 +113,7 @@ impl<R: Runtime> HealthMonitor<R> {
             log_waits_us: self.ctx.stats.log_stall_us(),
             snapshots: self.ctx.stats.failing_snapshots(is_relevant),
             // The outgoing snapshot transfers in progress.
-            copies: self.ctx.compaction.retention.transfer_progress(self.ctx.stats.now_us()),
+            copies: self.ctx.compaction.retention.transfer_progress(self.ctx.uptime.now_us()),
             // How long a membership change has been incomplete.
             changing_ms: self.ctx.track_membership_change(),
             disk_free_bytes: self.ctx.stats.disk_free_bytes(),
@@ -126,7 +126,7 @@ impl<R: Runtime> HealthMonitor<R> {
             write_delay_us: micros(apply_lag.write_delay),
             readiness: self.ready(),
             preferred_leader: self.leadership.preferred_leader(),
-            replaying: self.ctx.stats.replaying_peers.current(self.ctx.stats.now_us()),
+            replaying: self.ctx.stats.replaying_peers.current(self.ctx.uptime.now_us()),
             ..Report::from_status(status)
         };
         report.with_peers(rtts, self.ctx.stats.peer_stop_reasons())

@@ -132,7 +132,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
                     ));
                 }
                 SplitBrainAction::FenceWrites => {
-                    self.fence.record_original_serving(self.ctx.stats.now_us());
+                    self.fence.record_original_serving(self.ctx.uptime.now_us());
                     return self.split_brain_guard.fence_writes_and_warn(&format!(
                         "the local cluster was force-recovered, but the original cluster is still \
                          serving on nodes {responders}"
@@ -146,7 +146,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
             keep_warning |= self.handle_fork(node, disk, polled).await;
         }
 
-        if self.fence.try_unfence_writes(self.ctx.stats.now_us()) && !keep_warning {
+        if self.fence.try_unfence_writes(self.ctx.uptime.now_us()) && !keep_warning {
             self.ctx.warnings.clear(WarningKind::SplitBrain);
         }
     }
@@ -164,7 +164,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
         let mut forks: BTreeMap<_, _> =
             polled.map(|(node, polled)| (node, (polled.report.disk_id, polled))).collect();
 
-        for (member, fork) in self.fence.recent_forks(self.ctx.stats.now_us()) {
+        for (member, fork) in self.fence.recent_forks(self.ctx.uptime.now_us()) {
             if !forks.contains_key(&member) {
                 let mut voters = self.poll_foreign_nodes(&fork.voters).await.into_values();
                 forks.extend(
@@ -177,7 +177,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
 
         for (member, (disk, ForeignNode { report, status, .. })) in &forks {
             let voters = status.voters.clone();
-            let last_seen_us = self.ctx.stats.now_us();
+            let last_seen_us = self.ctx.uptime.now_us();
             self.fence.record_fork(
                 *member,
                 KnownFork { disk_id: *disk, cluster_id: report.cluster_id, voters, last_seen_us },
@@ -189,13 +189,13 @@ impl<R: Runtime> SplitBrainDetector<R> {
     /// Notifies a fork that this cluster is serving, and fences this node's writes unless
     /// `ForkedCluster::original_may_write` allows them. Returns whether the split brain is ongoing.
     async fn handle_fork(&self, node: u64, disk_id: u64, fork_node: ForeignNode) -> bool {
-        let sent_us = self.ctx.stats.now_us();
+        let sent_us = self.ctx.uptime.now_us();
         if self.notify_fork(node, disk_id, &fork_node).await {
             self.fence.record_fork_fenced(node, sent_us);
         }
 
         let voters = fork_node.status.voters.len();
-        let now_us = self.ctx.stats.now_us();
+        let now_us = self.ctx.uptime.now_us();
         let fork = self.fence.assess_fork(node, fork_node.report.has_leader && voters > 1, now_us);
         let evidence = format!(
             "node {node} was force-recovered and is now in a separate cluster of {voters} voters"

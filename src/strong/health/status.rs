@@ -100,7 +100,7 @@ impl<R: Runtime> HealthMonitor<R> {
                 .ctx
                 .state
                 .cluster_time()
-                .map(|last| last.max(self.ctx.clock.peek(self.ctx.stats.now_us()))),
+                .map(|last| last.max(self.ctx.clock.peek(self.ctx.uptime.now_us()))),
             restoring: self.bootstrap.restore_percent(),
         }
     }

@@ -76,7 +76,7 @@ impl<R: Runtime> ClockSync<R> {
     /// polled first.
     pub(in crate::strong) fn try_next_timestamp(&self) -> Option<Time> {
         let is_synced = self.ctx.state.cluster_time().is_some() && self.ctx.clock.is_synced();
-        is_synced.then(|| self.ctx.clock.next_timestamp(self.ctx.stats.now_us()))
+        is_synced.then(|| self.ctx.clock.next_timestamp(self.ctx.uptime.now_us()))
     }
 
     /// Assigns the next entry's timestamp, polling the members first if necessary. Returns `None`
@@ -90,7 +90,7 @@ impl<R: Runtime> ClockSync<R> {
         if !self.ctx.clock.is_synced() {
             self.sync_clocks(WaitFor::Majority).await;
         }
-        Some(self.ctx.clock.next_timestamp(self.ctx.stats.now_us()))
+        Some(self.ctx.clock.next_timestamp(self.ctx.uptime.now_us()))
     }
 
     /// Samples the members' wall clocks, and returns whether all those polled support cluster time.
@@ -98,7 +98,7 @@ impl<R: Runtime> ClockSync<R> {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
         let voters: Vec<u64> = membership.voter_ids().collect();
-        let now_us = self.ctx.stats.now_us();
+        let now_us = self.ctx.uptime.now_us();
         self.ctx.clock.record_sample(node_id, wall_clock_ms::<R>(), now_us, now_us);
 
         let timeout = self.ctx.config.election_timeout.start;
@@ -117,7 +117,7 @@ impl<R: Runtime> ClockSync<R> {
             .collect();
 
         let update_bounds =
-            || self.ctx.clock.update_bounds(node_id, &voters, self.ctx.stats.now_us());
+            || self.ctx.clock.update_bounds(node_id, &voters, self.ctx.uptime.now_us());
         let mut all_support_time = true;
         // `update_bounds` returns whether a majority has been sampled.
         while !(wait_for == WaitFor::Majority && update_bounds())
@@ -132,7 +132,7 @@ impl<R: Runtime> ClockSync<R> {
 
     /// Warns while cluster time runs at half speed.
     pub(in crate::strong) fn update_time_ahead_warning(&self, trend: &mut SkewTrend) {
-        let ahead = self.ctx.clock.ahead_of_quorum(self.ctx.stats.now_us());
+        let ahead = self.ctx.clock.ahead_of_quorum(self.ctx.uptime.now_us());
         let text = trend.observe(ahead).then(|| {
             let seconds = ahead.as_secs();
             format!(
@@ -160,7 +160,7 @@ impl<R: Runtime> ClockSync<R> {
             return;
         }
 
-        let result = self.proposals.submit_timestamped(Vec::new(), self.ctx.stats.now_us());
+        let result = self.proposals.submit_timestamped(Vec::new(), self.ctx.uptime.now_us());
         if matches!(R::timeout(self.ctx.config.request_timeout, result).await, Ok(Ok(Ok(_)))) {
             tracing::info!("all members support cluster time, so timers are now enabled");
         }

@@ -114,7 +114,7 @@ impl<R: Runtime> LeaderService<R> {
         let result = self.proposals.submit_leader_task_start(
             proposal,
             &run.term_guard(),
-            self.ctx.stats.now_us(),
+            self.ctx.uptime.now_us(),
         );
         let (_log_id, mut outcomes) = self.ctx.result_or_stopped(result.await)?;
 

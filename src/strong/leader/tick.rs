@@ -71,7 +71,7 @@ impl<R: Runtime> LeaderService<R> {
         let term = self.ctx.raft.metrics().borrow_watched().current_term;
         let is_leader = self.ctx.live_leader() == Some(self.ctx.identity.node);
         if preference.tick(
-            Duration::from_micros(self.ctx.stats.now_us()),
+            Duration::from_micros(self.ctx.uptime.now_us()),
             term,
             target.filter(|_| is_leader),
         ) {

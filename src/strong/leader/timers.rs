@@ -34,7 +34,7 @@ impl<R: Runtime> LeaderService<R> {
                 self.clock_sync.sync_clocks(WaitFor::Majority).await;
             }
 
-            let remaining = fires_at - self.ctx.clock.peek(self.ctx.stats.now_us());
+            let remaining = fires_at - self.ctx.clock.peek(self.ctx.uptime.now_us());
             if !remaining.is_zero() {
                 drop(R::timeout(remaining.min(SLEEP_MAX), changed).await);
             } else if !is_leader {
@@ -48,7 +48,8 @@ impl<R: Runtime> LeaderService<R> {
                 drop(self.version_gate.check_fence_and_ensure_version(deadline).await);
                 R::sleep(self.ctx.config.heartbeat).await;
             } else {
-                let result = self.proposals.submit_timestamped(Vec::new(), self.ctx.stats.now_us());
+                let result =
+                    self.proposals.submit_timestamped(Vec::new(), self.ctx.uptime.now_us());
                 // Ignore the result: if the timer is still due, the next iteration retries.
                 drop(R::timeout(self.ctx.config.request_timeout, result).await);
                 R::sleep(ENTRY_INTERVAL_MIN).await;

@@ -229,7 +229,7 @@ impl<R: Runtime> MembershipService<R> {
             self.ctx
                 .compaction
                 .retention
-                .transfer_progress(self.ctx.stats.now_us())
+                .transfer_progress(self.ctx.uptime.now_us())
                 .contains_key(&node)
         };
 

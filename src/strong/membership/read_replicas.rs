@@ -48,7 +48,7 @@ impl<R: Runtime> MembershipService<R> {
 
         let marker =
             Proposal::new(random_request_id::<R>(), ProposalKind::MarkLearner { node_id }, &[]);
-        match R::timeout_at(deadline, self.proposals.submit(vec![marker], self.ctx.stats.now_us()))
+        match R::timeout_at(deadline, self.proposals.submit(vec![marker], self.ctx.uptime.now_us()))
             .await
         {
             Ok(result) => self.ctx.result_or_stopped(result).map(drop),

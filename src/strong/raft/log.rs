@@ -283,6 +283,7 @@ mod tests {
     use openraft::EntryPayload;
 
     use super::*;
+    use crate::strong::shared::uptime::Uptime;
     use crate::{
         command::{
             batch::ProposalBatch,
@@ -309,7 +310,7 @@ mod tests {
             })
         });
         wait_durable(|done| store.append(records.collect(), done)).await.unwrap();
-        RaftLog::new(store, 1 << 20, Arc::new(NodeStats::new()))
+        RaftLog::new(store, 1 << 20, Arc::new(NodeStats::new(Uptime::start())))
     }
 
     #[tokio::test]

@@ -85,6 +85,7 @@ impl<R: Runtime> RaftClientFactory<R> {
             raft_running,
             compaction: store.shared.compaction.clone(),
             pre_vote_guard,
+            uptime: store.shared.uptime,
             stats: store.shared.stats.clone(),
             store: store.clone(),
         });
@@ -240,7 +241,7 @@ impl<R: Runtime> RaftNetworkV2<TypeConfig<R>> for RaftPeerClient<R> {
         // Pin the log, so that the entries after the snapshot are not purged during the transfer.
         // Dropping this future releases the pin, even if openraft cancels the transfer.
         let log_pin =
-            shared.compaction.retention.start_transfer(self.target_id, shared.stats.now_us());
+            shared.compaction.retention.start_transfer(self.target_id, shared.uptime.now_us());
 
         let sent = async {
             let transfer =

@@ -32,6 +32,7 @@ use crate::{
     strong::shared::{
         compaction::Compaction,
         stats::{NodeStats, flight_recorder::EntryStep},
+        uptime::Uptime,
     },
     test_hooks::{
         buggify::{self, BuggifyPoint},
@@ -53,6 +54,7 @@ pub(super) struct RaftNetworkContext<R: Runtime> {
     pub(super) raft_running: WatchReceiverOf<TypeConfig<R>, ()>,
     pub(super) compaction: Arc<Compaction>,
     pub(super) pre_vote_guard: Arc<PreVoteGuard<R>>,
+    pub(super) uptime: Uptime<R::Instant>,
     pub(super) stats: Arc<NodeStats<R>>,
     pub(super) store: StateMachineStore<R>,
 }
@@ -157,14 +159,14 @@ impl<R: Runtime> RaftPeerClient<R> {
         request: &AppendEntriesRequest<TypeConfig<R>>,
         timeout: Duration,
     ) -> Result<AppendReply<R>, RPCError<TypeConfig<R>>> {
-        let RaftNetworkContext { match_guard, stats, .. } = &*self.shared;
+        let RaftNetworkContext { match_guard, uptime, stats, .. } = &*self.shared;
         let acked_prev = match_guard.acked_prev(self.target_id, request);
         // The index range and send time of the entries, if there are any, for request tracing.
         let first = request.entries.first();
         let last = request.entries.last();
         let sent = first
             .zip(last)
-            .map(|(first, last)| (first.log_id.index..=last.log_id.index, stats.now_us()));
+            .map(|(first, last)| (first.log_id.index..=last.log_id.index, uptime.now_us()));
 
         let header = RaftHeader {
             cluster_id: self.shared.cluster_meta.cluster_id(),
@@ -185,7 +187,7 @@ impl<R: Runtime> RaftPeerClient<R> {
                 Ok(Some(last)) if self.record_progress(last) => Err(needs_snapshot()),
                 Ok(_) => {
                     if let Some((entries, start_us)) = sent {
-                        let end_us = stats.now_us();
+                        let end_us = uptime.now_us();
                         stats.record_span(
                             EntryStep::Replicated(self.target_id),
                             entries,

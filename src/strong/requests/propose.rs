@@ -130,7 +130,7 @@ impl<R: Runtime> Proposer<R> {
                 self.submit_to_raft(inflight, time).await;
 
                 // Tables must not change faster than they can be checkpointed.
-                let delay = self.ctx.compaction.throttle.batch_delay(self.ctx.stats.now_us());
+                let delay = self.ctx.compaction.throttle.batch_delay(self.ctx.uptime.now_us());
                 if !delay.is_zero() {
                     R::sleep(delay).await;
                     shedder.on_throttled();
@@ -164,12 +164,13 @@ impl<R: Runtime> Proposer<R> {
         let batch = inflight.encode(time);
 
         let stats = self.ctx.stats.clone();
+        let uptime = self.ctx.uptime;
         let arrived_us = inflight.arrived_us();
-        let proposed_us = self.ctx.stats.now_us();
+        let proposed_us = uptime.now_us();
         let on_complete = move |result| {
             let write_result = to_write_result::<R>(result);
             if let Ok((LogId { index, .. }, _)) = &write_result {
-                let now_us = stats.now_us();
+                let now_us = uptime.now_us();
                 stats.record_span(EntryStep::Queued, *index..=*index, arrived_us, proposed_us);
                 stats.record_span(EntryStep::Proposed, *index..=*index, proposed_us, now_us);
                 inflight.latency = Some(Duration::from_micros(now_us.saturating_sub(proposed_us)));
@@ -340,9 +341,9 @@ impl<R: Runtime> Proposer<R> {
         started: R::Instant,
         deadline: R::Instant,
     ) -> (u64, oneshot::Receiver<WriteResult>) {
-        let arrived_us = self.ctx.stats.to_uptime_us(started);
+        let arrived_us = self.ctx.uptime.at_us(started);
         let hold_time = hold_time_max(deadline.saturating_duration_since(started));
-        let expires_us = self.ctx.stats.to_uptime_us(started + hold_time);
+        let expires_us = self.ctx.uptime.at_us(started + hold_time);
         self.proposals.enqueue(
             proposals,
             Timestamp::IfEnabled,
@@ -392,7 +393,7 @@ impl<R: Runtime> Proposer<R> {
             .with_cached_summary(|state| (state.has_key_retention, state.keys_full_until))?;
         // `full_until` is the cluster time at which keys will expire and make room again.
         let is_full =
-            full_until.is_some_and(|until| self.ctx.clock.peek(self.ctx.stats.now_us()) < until);
+            full_until.is_some_and(|until| self.ctx.clock.peek(self.ctx.uptime.now_us()) < until);
         // A retry with a known key uses no additional space.
         if is_full && !self.ctx.state.with_state(|state| state.has_idempotency_key(key))? {
             let bytes = self.ctx.config.keys_bytes_max;

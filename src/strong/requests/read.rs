@@ -236,7 +236,7 @@ impl<R: Runtime> ReadService<R> {
 
     /// Reads both clocks, because the monotonic clock stops while the machine is suspended.
     fn read_clocks(&self) -> ClockPair {
-        ClockPair { monotonic: Duration::from_micros(self.ctx.stats.now_us()), wall: R::wall() }
+        ClockPair { monotonic: Duration::from_micros(self.ctx.uptime.now_us()), wall: R::wall() }
     }
 
     /// The node's uptime when its state was last known to be up to date, or zero if it never was.

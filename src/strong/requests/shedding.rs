@@ -40,7 +40,7 @@ impl<'a, R: Runtime> Shedder<'a, R> {
                 Leader::Local | Leader::Unknown => None,
             };
             self.proposals.reject_all(&Error::NotLeader { leader });
-        } else if self.proposals.shed(self.ctx.stats.now_us()) {
+        } else if self.proposals.shed(self.ctx.uptime.now_us()) {
             self.warn(&match (limit, self.ctx.stats.apply_window.limiting_cost()) {
                 (Limit::Commands, Some(cost)) => {
                     format!("`apply` takes about {cost:.0?} per command")
@@ -54,7 +54,7 @@ impl<'a, R: Runtime> Shedder<'a, R> {
 
     /// Sweeps a queue that has waited for a table checkpoint, if that is due.
     pub(super) fn on_throttled(&mut self) {
-        if self.try_start_sweep() && self.proposals.shed(self.ctx.stats.now_us()) {
+        if self.try_start_sweep() && self.proposals.shed(self.ctx.uptime.now_us()) {
             self.warn("they change tables faster than checkpoints can save them");
         }
     }

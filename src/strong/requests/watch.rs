@@ -133,7 +133,7 @@ impl<R: Runtime> WatchService<R> {
         let check_time = self.ctx.config.request_timeout / 5;
         let max_age = 4 * check_time;
         loop {
-            let now = Duration::from_micros(self.ctx.stats.now_us());
+            let now = Duration::from_micros(self.ctx.uptime.now_us());
             let started_at = *timer.started_at.get_or_insert(now);
             let check_at = started_at.max(self.reads.fresh_at()) + max_age;
             if now < check_at {

@@ -243,7 +243,7 @@ impl<R: Runtime> Strong<R> {
             }
             StatusRequest::Replaying { node, entries_left } => {
                 if self.ctx.membership().get_node(&node).is_some() {
-                    let now_us = self.ctx.stats.now_us();
+                    let now_us = self.ctx.uptime.now_us();
                     self.ctx.stats.replaying_peers.record(node, entries_left, now_us);
                 }
                 rpc::Replaying::reply(id, &Ok(()))
@@ -347,8 +347,8 @@ impl<R: Runtime> Strong<R> {
             moved_peers: Some(self.ctx.transport.moved_members().into_iter().collect()),
             // Split-brain evidence: a node of another cluster that expected a different disk here,
             // and whether the cluster that ours was force-recovered from is still serving.
-            disk_mismatch_from: self.fence.contacted_by(self.ctx.stats.now_us()),
-            split_brain: self.fence.saw_original_serving(self.ctx.stats.now_us()),
+            disk_mismatch_from: self.fence.contacted_by(self.ctx.uptime.now_us()),
+            split_brain: self.fence.saw_original_serving(self.ctx.uptime.now_us()),
             schemas: Some(self.ctx.schemas.fingerprints()),
             protocol_version: PROTOCOL_VERSION,
             preferred_leader: self.leadership.preferred_leader(),

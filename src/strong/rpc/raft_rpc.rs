@@ -188,7 +188,7 @@ impl<R: Runtime> RaftRpcHandler<R> {
                 // Count the new entries as unapplied. If the backlog has grown noticeably, check
                 // now whether it is over the limit.
                 if let Some(end) = arrival
-                    && unapplied.on_append(end, || self.ctx.stats.now_us())
+                    && unapplied.on_append(end, || self.ctx.uptime.now_us())
                 {
                     self.ctx.update_unapplied_log();
                 }

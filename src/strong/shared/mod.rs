@@ -10,12 +10,13 @@ pub(super) mod proposal_queue;
 pub(super) mod scoped_task;
 pub(super) mod slow_code;
 pub(super) mod stats;
+pub(super) mod uptime;
 
 use std::{sync::Arc, time::Duration};
 
 use self::{
     change_buffer::ChangeBuffer, clock::ClusterClock, compaction::Compaction,
-    leader_silence::LeaderSilence, stats::NodeStats,
+    leader_silence::LeaderSilence, stats::NodeStats, uptime::Uptime,
 };
 use crate::{
     command::state_hash::StateHashes, config::Config, runtime::Runtime, storage::SnapshotFile,
@@ -36,6 +37,7 @@ pub(super) struct SharedHandles<R: Runtime> {
     pub(super) state_hashes: Arc<StateHashes>,
     pub(super) compaction: Arc<Compaction>,
     pub(super) warnings: Arc<Warnings<R>>,
+    pub(super) uptime: Uptime<R::Instant>,
     pub(super) stats: Arc<NodeStats<R>>,
     pub(super) clock: Arc<ClusterClock>,
     pub(super) leader_silence: Arc<LeaderSilence>,
@@ -47,11 +49,13 @@ impl<R: Runtime> SharedHandles<R> {
     /// Creates the objects for a node that starts from `snapshot`.
     pub(super) fn new(config: &Config, snapshot: Option<&SnapshotFile>) -> Arc<Self> {
         let snapshot_index = snapshot.and_then(|file| file.meta.last).map(|last| last.index);
+        let uptime = Uptime::start();
         let shared = Self {
+            uptime,
             compaction: Compaction::new(config, snapshot_index.unwrap_or(0)),
             warnings: Arc::default(),
             state_hashes: StateHashes::new(config.state_hash_entries),
-            stats: Arc::new(NodeStats::new()),
+            stats: Arc::new(NodeStats::new(uptime)),
             clock: Arc::default(),
             leader_silence: Arc::new(LeaderSilence::new()),
             change_buffer: Arc::default(),

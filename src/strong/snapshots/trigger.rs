@@ -106,7 +106,8 @@ impl<R: Runtime> SnapshotService<R> {
     async fn trigger_compaction(&self) -> Result<Option<Duration>, Fatal<TypeConfig<R>>> {
         // openraft ignores triggers for a moment after a checkpoint ends, so check again soon after
         // sending one.
-        let checkpoint_in = self.ctx.compaction.throttle.checkpoint_due_in(self.ctx.stats.now_us());
+        let checkpoint_in =
+            self.ctx.compaction.throttle.checkpoint_due_in(self.ctx.uptime.now_us());
         let checkpoint_now = checkpoint_in.is_some_and(|delay| delay.is_zero());
         if self.ctx.compaction.take_snapshot_due() || checkpoint_now {
             self.ctx.raft.trigger().snapshot().await?;
@@ -124,7 +125,7 @@ impl<R: Runtime> SnapshotService<R> {
             self.ctx.compaction.last_snapshot_bytes(),
         );
         let context = PurgeContext {
-            now_us: self.ctx.stats.now_us(),
+            now_us: self.ctx.uptime.now_us(),
             is_leader,
             has_spare_space: is_space_ample,
         };

@@ -42,14 +42,14 @@ impl<R: Runtime> SplitBrainGuard<R> {
     fn resume_fence(&self) {
         let Some(from) = self.ctx.cluster_meta.fenced_by() else { return };
         let to = self.ctx.identity.node;
-        let contact = ForeignContact { from, to, at_us: self.ctx.stats.now_us() };
+        let contact = ForeignContact { from, to, at_us: self.ctx.uptime.now_us() };
         self.fence.record_direct_contact(contact);
         self.fence.set_read_write_fence(Some(sole_founder_reason(to, contact)));
     }
 
     /// Records on disk whether this node is a fenced sole founder, if that has changed.
     pub(in crate::strong) async fn persist_fence(&self) {
-        let contact = self.fence.recent_contact(self.ctx.stats.now_us());
+        let contact = self.fence.recent_contact(self.ctx.uptime.now_us());
         let fenced_by = match contact {
             Some(contact) if self.is_single_node() => Some(contact.from),
             _ => None,
@@ -85,7 +85,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
             self.fence.record_direct_contact(ForeignContact {
                 from,
                 to: node_id,
-                at_us: self.ctx.stats.now_us(),
+                at_us: self.ctx.uptime.now_us(),
             });
             self.update_bootstrap_fence();
         }
@@ -96,7 +96,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     /// warning.
     pub(in crate::strong) fn update_bootstrap_fence(&self) -> bool {
         let node_id = self.ctx.identity.node;
-        let now_us = self.ctx.stats.now_us();
+        let now_us = self.ctx.uptime.now_us();
         let membership = self.ctx.membership();
         // Ignore contacts unless this node is a member. Until then it serves nothing anyway, and
         // the bootstrap raises its own warnings. The membership is also empty for a moment after a
@@ -168,7 +168,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         let is_fork =
             (has_member || sender_is_original) && cluster_id != self.ctx.cluster_meta.cluster_id();
         if is_fork {
-            self.fence.record_original_serving(self.ctx.stats.now_us());
+            self.fence.record_original_serving(self.ctx.uptime.now_us());
             self.fence_writes_and_warn(&format!(
                 "node {member} was force-recovered, but its original cluster reports that it is \
                  still serving"
@@ -184,7 +184,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
              two clusters to keep, and stop the other"
         );
         self.ctx.warnings.raise(WarningKind::SplitBrain, text.clone());
-        self.fence.fence_writes(text, self.ctx.stats.now_us());
+        self.fence.fence_writes(text, self.ctx.uptime.now_us());
     }
 
     /// Records the split-brain evidence in a probe response, and raises a fence if that evidence
@@ -215,7 +215,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
             self.fence.record_reported_contact(ForeignContact {
                 from,
                 to: node,
-                at_us: self.ctx.stats.now_us(),
+                at_us: self.ctx.uptime.now_us(),
             });
             self.update_bootstrap_fence();
         }

@@ -93,7 +93,7 @@ impl<R: Runtime> VersionGate<R> {
         let proposal =
             Proposal::new(random_request_id::<R>(), ProposalKind::SetVersion(version), &[]);
         let proposals = vec![proposal];
-        let now_us = self.ctx.stats.now_us();
+        let now_us = self.ctx.uptime.now_us();
 
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();

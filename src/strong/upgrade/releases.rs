@@ -61,7 +61,7 @@ impl<R: Runtime> VersionGate<R> {
             ProposalKind::SetVersion(ClusterVersion { app_version: release, ..version }),
             &[],
         );
-        let result = self.proposals.submit(vec![proposal], self.ctx.stats.now_us());
+        let result = self.proposals.submit(vec![proposal], self.ctx.uptime.now_us());
         if matches!(R::timeout(self.ctx.config.request_timeout, result).await, Ok(Ok(Ok(_)))) {
             tracing::info!(release, "all members now run this application version");
         }

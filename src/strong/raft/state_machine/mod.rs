@@ -103,7 +103,7 @@ struct CheckpointGuard<'a, R: Runtime> {
 
 impl<'a, R: Runtime> CheckpointGuard<'a, R> {
     fn begin(store: &'a StateMachineStore<R>) -> Self {
-        store.shared.compaction.throttle.on_checkpoint_start(store.shared.stats.now_us());
+        store.shared.compaction.throttle.on_checkpoint_start(store.shared.uptime.now_us());
         Self { store, is_durable: false }
     }
 }
@@ -115,7 +115,7 @@ impl<R: Runtime> Drop for CheckpointGuard<'_, R> {
             .shared
             .compaction
             .throttle
-            .on_checkpoint_end(store.shared.stats.now_us(), *is_durable);
+            .on_checkpoint_end(store.shared.uptime.now_us(), *is_durable);
         // The next checkpoint may already be due.
         store.shared.compaction.wake();
     }
@@ -679,7 +679,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
         // applied.
         yield_now().await;
 
-        let mut start_us = self.shared.stats.now_us();
+        let mut start_us = self.shared.uptime.now_us();
         // The first and the last index that have been applied since `start_us`.
         let mut applied_range = None;
         let mut commands = 0;
@@ -775,7 +775,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                     id.index,
                     batch.bytes().len(),
                     dirty_bytes,
-                    self.shared.stats.now_us(),
+                    self.shared.uptime.now_us(),
                 );
                 let now = R::Instant::now();
                 self.shared.stats.apply_window.record(count_commands(&outcomes), now - entry_start);
@@ -797,7 +797,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                     );
                     self.shared.stats.slice_applied.notify_waiters();
                     yield_now().await;
-                    start_us = self.shared.stats.now_us();
+                    start_us = self.shared.uptime.now_us();
                     slice_start = R::Instant::now();
                 }
             }

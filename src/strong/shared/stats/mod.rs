@@ -2,8 +2,7 @@
 //! [`Report`](crate::status::report::Report).
 //!
 //! [`NodeStats`] holds one sample per second, recent events per peer and the [`FlightRecorder`], so
-//! its memory is bounded. It also provides the node's uptime. All times come from the runtime,
-//! which keeps simulations deterministic.
+//! its memory is bounded. Times are microseconds of the node's [`Uptime`].
 //!
 //! The cluster diagnosis, [`why`](crate::why), interprets these statistics. Exported metrics are
 //! separate; see [`metric`](crate::telemetry::metric).
@@ -38,6 +37,7 @@ use self::{
     lag::LagTracker,
     replaying_peers::ReplayingPeers,
 };
+use super::uptime::Uptime;
 use crate::{
     error_code::{CodedError, ErrorCode},
     runtime::{
@@ -61,10 +61,10 @@ const DISK_FREE_UNKNOWN: u64 = u64::MAX;
 /// How long a peer's ping counts as recent.
 const PING_TTL_US: u64 = 4_000_000;
 
-/// This node's recent statistics, and its uptime clock.
+/// This node's recent statistics.
 #[derive(Debug)]
 pub(crate) struct NodeStats<R: Runtime> {
-    started: R::Instant,
+    uptime: Uptime<R::Instant>,
     commit_latency: LatencyHistogram,
     fsync_latency: LatencyHistogram,
     /// The commands applied since the last sample.
@@ -131,10 +131,9 @@ pub(in crate::strong) struct SampleInputs {
 }
 
 impl<R: Runtime> NodeStats<R> {
-    pub(crate) fn new() -> Self {
-        let started = R::Instant::now();
+    pub(crate) fn new(uptime: Uptime<R::Instant>) -> Self {
         Self {
-            started,
+            uptime,
             commit_latency: LatencyHistogram::default(),
             fsync_latency: LatencyHistogram::default(),
             applied_commands: AtomicU64::new(0),
@@ -144,7 +143,7 @@ impl<R: Runtime> NodeStats<R> {
             pending_log_writes: AtomicU64::new(0),
             log_progress_us: AtomicU64::new(0),
             samples: Mutex::new(SampleWindow {
-                next_sample_at: started + SECOND,
+                next_sample_at: uptime.started + SECOND,
                 duplicates: 0,
                 rejected: 0,
                 history: VecDeque::new(),
@@ -164,15 +163,6 @@ impl<R: Runtime> NodeStats<R> {
         }
     }
 
-    /// The node's uptime in microseconds.
-    pub(in crate::strong) fn now_us(&self) -> u64 {
-        self.to_uptime_us(R::Instant::now())
-    }
-
-    pub(in crate::strong) fn to_uptime_us(&self, at: R::Instant) -> u64 {
-        micros(at.saturating_duration_since(self.started))
-    }
-
     /// Records that `entries` were applied, starting at `start_us`.
     pub(in crate::strong) fn record_applied(
         &self,
@@ -181,7 +171,7 @@ impl<R: Runtime> NodeStats<R> {
         start_us: u64,
     ) {
         self.applied_commands.fetch_add(commands, Relaxed);
-        self.record_span(EntryStep::Applied, entries, start_us, self.now_us());
+        self.record_span(EntryStep::Applied, entries, start_us, self.uptime.now_us());
     }
 
     /// Keeps the commands that were replayed at startup out of the write rate.
@@ -192,7 +182,7 @@ impl<R: Runtime> NodeStats<R> {
     /// Records the start of a log write, and returns the time. Pair it with
     /// [`finish_log_append`](Self::finish_log_append).
     pub(in crate::strong) fn start_log_write(&self) -> u64 {
-        let now = self.now_us();
+        let now = self.uptime.now_us();
         // Store the time first, or a health check could mistake the preceding idle time for a
         // stall.
         if self.pending_log_writes.load(Relaxed) == 0 {
@@ -211,7 +201,7 @@ impl<R: Runtime> NodeStats<R> {
     /// Records the end of a log write, and returns the time. Called directly for writes without
     /// entries, such as votes.
     pub(in crate::strong) fn finish_log_write(&self, start_us: u64) -> u64 {
-        let now = self.now_us();
+        let now = self.uptime.now_us();
         self.pending_log_writes.fetch_sub(1, Relaxed);
         self.log_progress_us.store(now, Relaxed);
         self.fsync_latency.record(now.saturating_sub(start_us));
@@ -222,7 +212,7 @@ impl<R: Runtime> NodeStats<R> {
     pub(in crate::strong) fn log_stall_us(&self) -> u64 {
         match self.pending_log_writes.load(Acquire) {
             0 => 0,
-            _ => self.now_us().saturating_sub(self.log_progress_us.load(Relaxed)),
+            _ => self.uptime.now_us().saturating_sub(self.log_progress_us.load(Relaxed)),
         }
     }
 
@@ -277,12 +267,12 @@ impl<R: Runtime> NodeStats<R> {
 
     /// Records a ping from a peer.
     pub(in crate::strong) fn record_ping(&self, node_id: u64) {
-        self.lock_pings().insert(node_id, self.now_us());
+        self.lock_pings().insert(node_id, self.uptime.now_us());
     }
 
     /// The peers that pinged this node recently.
     pub(in crate::strong) fn recently_pinged_by(&self) -> Vec<u64> {
-        let now = self.now_us();
+        let now = self.uptime.now_us();
         let mut pings = self.lock_pings();
         pings.retain(|_, at| now.saturating_sub(*at) < PING_TTL_US);
         pings.keys().copied().collect()
@@ -306,7 +296,7 @@ impl<R: Runtime> NodeStats<R> {
 
     /// Records a failed snapshot transfer.
     pub(in crate::strong) fn record_snapshot_failure(&self, node_id: u64, reason: CodedError) {
-        let now = self.now_us();
+        let now = self.uptime.now_us();
         let mut by_peer = self.lock_snapshot_failures();
         let (since_us, failures) =
             by_peer.get(&node_id).map_or((now, 0), |last| (last.since_us, last.failures));
@@ -330,7 +320,7 @@ impl<R: Runtime> NodeStats<R> {
         &self,
         needed: impl Fn(u64) -> bool,
     ) -> BTreeMap<u64, SnapshotSendFailure> {
-        let now = self.now_us();
+        let now = self.uptime.now_us();
         let mut by_peer = self.lock_snapshot_failures();
         by_peer.retain(|node, _| needed(*node));
         let reports = by_peer.iter().map(|(node, failing)| {
@@ -353,7 +343,7 @@ impl<R: Runtime> NodeStats<R> {
             self.membership_change_started_us.store(0, Relaxed);
             return None;
         }
-        let now = self.now_us().max(1);
+        let now = self.uptime.now_us().max(1);
         let since =
             match self.membership_change_started_us.compare_exchange(0, now, Relaxed, Relaxed) {
                 Ok(_) => now,

@@ -30,11 +30,15 @@ impl ReplayingPeers {
 
 #[cfg(test)]
 mod tests {
-    use crate::{error_code::ErrorCode, runtime::TokioRuntime, strong::shared::stats::NodeStats};
+    use crate::{
+        error_code::ErrorCode,
+        runtime::TokioRuntime,
+        strong::shared::{stats::NodeStats, uptime::Uptime},
+    };
 
     #[test]
     fn stopped_peer_is_no_longer_replaying() {
-        let stats = NodeStats::<TokioRuntime>::new();
+        let stats = NodeStats::<TokioRuntime>::new(Uptime::start());
         stats.replaying_peers.record(2, 7, 0);
         stats.replaying_peers.record(3, 9, 0);
         stats.record_peer_stopped(3, ErrorCode::EntriesLost.with_message(""));
