@@ -5,12 +5,11 @@ use bytes::Bytes;
 use super::{
     log::{OperationLogEntry, revocation_feed::RevocationNotice},
     membership::handshake::{HandshakeRequest, HandshakeResponse},
-    propose::{receipt_id::ReceiptId, token::Token},
+    propose::{ReceiptId, Token},
     replica::tentative_log::FinalPrefix,
     requests::receipt::{ReceiptOutcome, ReceiptRequest},
     types::{
-        digest::SyncDigest,
-        membership::EventualMembership,
+        EventualMembership, SyncDigest,
         paxos::{AcceptorState, PaxosRequest, PaxosResponse},
     },
     wire::{

@@ -135,7 +135,7 @@ pub(crate) use self::{
 
 pub use self::{
     log::unreplicated::{UnreplicatedWrite, unreplicated_writes},
-    propose::{receipt_id::ReceiptId, token::Token},
+    propose::{ReceiptId, Token},
     requests::{
         receipt::{Receipt, RevokedAnswer, RevokedAnswers, Settled},
         session::EventualSession,

@@ -10,7 +10,7 @@ use super::{
         ReplicaStore,
         snapshot_file::{self as snapshot, position_of},
     },
-    types::hlc::HlcTimestamp,
+    types::HlcTimestamp,
 };
 use crate::{
     command::applier::Applier,

@@ -10,7 +10,7 @@ use super::{
         tentative_log::{FinalPrefix, ReplicaState},
     },
     store::snapshot_file::{self as snapshot, position_of},
-    types::membership::EventualMembership,
+    types::EventualMembership,
 };
 use crate::{
     admission::schema_registry::StartupSchemaCheck,

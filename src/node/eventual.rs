@@ -20,7 +20,7 @@ use crate::{
     error_code::CodedError,
     eventual::{
         Eventual,
-        propose::{receipt_id::ReceiptId, token::Token},
+        propose::{ReceiptId, Token},
         requests::{
             receipt::{Receipt, ReceiptBackend, RevokedAnswers, Settled},
             session::{CausalSessionBackend, EventualSession},

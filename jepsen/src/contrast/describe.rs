@@ -12,7 +12,7 @@ use crate::{
     },
     history::{Clock, Value},
     machine::{Answer, Command, Response, Workbench, bank},
-    sim::plan::fault::{Fault, FaultTarget, PartitionShape},
+    sim::plan::{Fault, FaultTarget, PartitionShape},
 };
 
 /// Describes the clearest anomaly: a revocation if there was one, otherwise a reordering or a

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 
 use sixbells::StateMachine;
 
-use super::{OpOutcome, plan::fault::Kind, run::RunRecord};
+use super::{OpOutcome, plan::Kind, run::RunRecord};
 use crate::{checker::replay::ApplyTimeline, generator::Op};
 
 /// A condition on a command's response and on the state after that command.

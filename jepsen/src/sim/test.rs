@@ -117,11 +117,7 @@ use sixbells::StateMachine;
 use super::{
     campaign::seeds,
     cluster::upgrade::OldVersion,
-    plan::{
-        Plan, PlanConstraints, Step,
-        fault::{Fault, FaultTarget, Kind, PartitionShape},
-        shrink::shrink,
-    },
+    plan::{Fault, FaultTarget, Kind, PartitionShape, Plan, PlanConstraints, Step, shrink::shrink},
     run::{
         RunResult,
         phases::ExtraSteps,

@@ -15,7 +15,7 @@ use std::{
 use tokio::sync::{Notify, Semaphore};
 
 use self::{relay_transport::RelayTransport, wall_clock::SmoothedClock};
-use super::types::membership::{EventualMembership, EventualMembershipState};
+use super::types::{EventualMembership, membership::EventualMembershipState};
 use crate::{
     admission::schema_registry::SchemaRegistry,
     config::Config,

@@ -155,7 +155,7 @@ impl<R: Runtime> EventualHealth<R> {
 mod tests {
     use super::*;
     use crate::{
-        eventual::types::hlc::HlcTimestamp,
+        eventual::types::HlcTimestamp,
         runtime::{AsyncRuntime, TokioRuntime},
     };
 

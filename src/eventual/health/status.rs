@@ -6,7 +6,7 @@ use super::HealthReporter;
 use crate::{
     config::Config,
     error_code::{CodedError, ErrorCode},
-    eventual::{log::OperationLog, replica::Replica, types::membership::EventualMembership},
+    eventual::{log::OperationLog, replica::Replica, types::EventualMembership},
     runtime::Runtime,
     status::eventual::{BlockedOn, EventualStatus},
     storage::Identity,

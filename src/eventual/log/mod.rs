@@ -39,9 +39,7 @@ use self::{
     revocation_feed::{RevocationFeed, RevocationNotice},
     revocation_outbox::{OutboxState, RevocationOutbox, RevokedResponse},
 };
-use super::types::{
-    digest::contains_op, hlc::HlcTimestamp, membership::EventualMembership, paxos::AcceptorState,
-};
+use super::types::{EventualMembership, HlcTimestamp, digest::contains_op, paxos::AcceptorState};
 use crate::{
     command::applier::Outcome,
     encoding::codec,

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     command::applier::Outcome,
     error_code::suffix,
-    eventual::types::hlc::HlcTimestamp,
+    eventual::types::HlcTimestamp,
     status::eventual::{ReplicaId, VersionVector},
 };
 

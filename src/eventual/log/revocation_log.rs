@@ -15,7 +15,7 @@ use super::{
     revocation_outbox::{LostDisk, OutboxState, RevocationBatch, RevocationOutbox},
 };
 use crate::{
-    eventual::types::membership::EventualMembership,
+    eventual::types::EventualMembership,
     status::eventual::{ReplicaId, VersionVector},
     storage::{FlushCallback, ignore_flush_result},
     telemetry::metric,
@@ -272,7 +272,7 @@ mod tests {
         command::applier::Outcome,
         eventual::{
             log::{revocation_feed::NOTICES_MAX, revocation_outbox::RevokedResponse},
-            types::hlc::HlcTimestamp,
+            types::HlcTimestamp,
         },
     };
 

@@ -26,8 +26,7 @@ use crate::{
         context::EventualContext,
         store::{ReplicaStore, log_write_error},
         types::{
-            GRACE_PERIOD,
-            membership::EventualMembership,
+            EventualMembership, GRACE_PERIOD,
             paxos::{PaxosRequest, PaxosResponse},
         },
     },

@@ -32,7 +32,7 @@ use crate::{
         log::OperationLogEntry,
         replica::PeerHandshake,
         store::ReplicaStore,
-        types::{HANDSHAKE_TIMEOUT, hlc::HlcTimestamp, membership::EventualMembership},
+        types::{EventualMembership, HANDSHAKE_TIMEOUT, HlcTimestamp},
     },
     runtime::Runtime,
     status::eventual::{ReplicaId, VersionVector, have_different_backups},

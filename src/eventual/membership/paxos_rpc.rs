@@ -20,7 +20,7 @@ use crate::{
         log::OperationLogEntry,
         store::ReplicaStore,
         types::{
-            membership::EventualMembership,
+            EventualMembership,
             paxos::{PaxosRequest, PaxosResponse, is_quorum},
         },
     },

@@ -15,7 +15,7 @@ use crate::{
         context::EventualContext,
         log::OperationLogEntry,
         store::ReplicaStore,
-        types::{HANDSHAKE_TIMEOUT, membership::EventualMembership},
+        types::{EventualMembership, HANDSHAKE_TIMEOUT},
     },
     runtime::Runtime,
     status::eventual::VersionVector,

@@ -37,11 +37,8 @@ use crate::{
         replica::FenceReason,
         store::ReplicaStore,
         types::{
-            GRACE_PERIOD, HANDSHAKE_TIMEOUT,
-            digest::{SyncDigest, contains_op},
-            hlc::HlcTimestamp,
-            membership::EventualMembership,
-            paxos::is_quorum,
+            EventualMembership, GRACE_PERIOD, HANDSHAKE_TIMEOUT, HlcTimestamp, SyncDigest,
+            digest::contains_op, paxos::is_quorum,
         },
         wire::sync::{SyncMessage, SyncRequest, SyncRequestExt},
     },

@@ -34,7 +34,7 @@ use crate::{
     error::Error,
     eventual::{
         context::EventualContext,
-        propose::{Proposer, token::Token},
+        propose::{Proposer, Token},
         store::ReplicaStore,
     },
     executor::require_runtime,

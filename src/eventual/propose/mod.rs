@@ -9,14 +9,15 @@
 //!   durable on this node.
 //! - A definite error is returned only before the proposal has been applied.
 
-pub(crate) mod receipt_id;
-pub(crate) mod token;
+mod receipt_id;
+mod token;
+
+pub use self::{receipt_id::ReceiptId, token::Token};
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::sync::oneshot;
 
-use self::{receipt_id::ReceiptId, token::Token};
 use super::context::halfway_to;
 use crate::{
     command::{

@@ -11,7 +11,7 @@ use crate::{
     },
     error::Error,
     error_code::ErrorCode,
-    eventual::{log::Operation, types::hlc::HlcTimestamp},
+    eventual::{log::Operation, types::HlcTimestamp},
 };
 
 impl Replica {

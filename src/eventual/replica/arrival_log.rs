@@ -23,8 +23,8 @@ use crate::{
             shrink_if_sparse,
         },
         types::{
+            HlcTimestamp,
             digest::{contains_op, merge_into},
-            hlc::HlcTimestamp,
         },
     },
     status::eventual::{ReplicaId, VersionVector},

@@ -14,7 +14,7 @@ use crate::{
     config::Config,
     error::{Error, overloaded},
     error_code::{CodedError, ErrorCode},
-    eventual::types::hlc::HlcTimestamp,
+    eventual::types::HlcTimestamp,
 };
 
 /// Operations up to this size are limited only by their number.

@@ -22,7 +22,7 @@ use super::{
 use crate::{
     eventual::{
         log::FinalityRecord,
-        types::{digest::contains_op, hlc::HlcTimestamp},
+        types::{HlcTimestamp, digest::contains_op},
     },
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},

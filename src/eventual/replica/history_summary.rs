@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 use super::Replica;
 use crate::{
-    eventual::types::hlc::HlcTimestamp,
+    eventual::types::HlcTimestamp,
     status::eventual::{ReplicaId, VersionVector},
 };
 

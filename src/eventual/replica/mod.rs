@@ -65,8 +65,9 @@ use super::{
         revocation_outbox::RevocationBatch,
     },
     types::{
-        digest::{SyncDigest, contains_op, covers, merge_into},
-        hlc::{HlcTimestamp, HybridClock},
+        HlcTimestamp, SyncDigest,
+        digest::{contains_op, covers, merge_into},
+        hlc::HybridClock,
     },
 };
 use crate::{

@@ -13,10 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::{
-    eventual::types::{
-        digest::{SyncDigest, merge_into},
-        hlc::HlcTimestamp,
-    },
+    eventual::types::{HlcTimestamp, SyncDigest, digest::merge_into},
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
 };

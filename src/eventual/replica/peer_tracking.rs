@@ -18,8 +18,8 @@ use crate::{
     eventual::{
         log::{Operation, revocation_outbox::LostDisk},
         types::{
-            digest::{SyncDigest, contains_op, merge_into},
-            hlc::HlcTimestamp,
+            HlcTimestamp, SyncDigest,
+            digest::{contains_op, merge_into},
             paxos::is_quorum,
         },
     },

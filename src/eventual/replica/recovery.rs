@@ -24,10 +24,7 @@ use crate::{
             FinalityRecord, LogMetadata, Operation, RecoveredLog,
             response::{LoggedResponse, LoggedResponses, TentativeResponse},
         },
-        types::{
-            digest::contains_op,
-            hlc::{HlcTimestamp, HybridClock},
-        },
+        types::{HlcTimestamp, digest::contains_op, hlc::HybridClock},
     },
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},

@@ -9,7 +9,7 @@ use crate::{
     eventual::{
         context::{EventualContext, halfway_to},
         log::revocation_feed::RevocationNotice,
-        propose::receipt_id::ReceiptId,
+        propose::ReceiptId,
         replica::OperationStatus,
         store::ReplicaStore,
     },

@@ -11,7 +11,7 @@ use crate::{
     error::Error,
     eventual::{
         context::EventualContext,
-        propose::token::Token,
+        propose::Token,
         replica::{Replica, tentative_log::ReplicaState},
         store::ReplicaStore,
     },

@@ -25,7 +25,7 @@ use crate::{
     error::Error,
     eventual::{
         log::revocation_feed::RevocationNotice,
-        propose::{receipt_id::ReceiptId, token::Token},
+        propose::{ReceiptId, Token},
     },
     handle::{
         backend::{Backend, decode_response, versioned_command},

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use crate::{
     encoding::payload::Payload,
     error::Error,
-    eventual::propose::token::Token,
+    eventual::propose::Token,
     handle::backend::{self, decode_response, versioned_command},
     machine::StateMachine,
     runtime::BoxFuture,

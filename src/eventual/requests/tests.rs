@@ -8,7 +8,7 @@ use crate::{
     Config, StateMachine,
     command::test_machine::Sum,
     encoding::codec,
-    eventual::{Eventual, Startup, propose::token::Token, rpc::dispatch::EventualService},
+    eventual::{Eventual, Startup, propose::Token, rpc::dispatch::EventualService},
     handle::backend::Backend,
     machine::erased::TypedMachine,
     replay_check::ReplayOptions,

@@ -16,7 +16,7 @@ use crate::{
         Eventual,
         context::halfway_to,
         membership::{change::nodes_removed_by, handshake::HandshakeRequest},
-        propose::token::Token,
+        propose::Token,
         requests::receipt::{AwaitOutcome, ReceiptRequest, WriteWithReceipt},
         types::paxos::PaxosRequest,
     },

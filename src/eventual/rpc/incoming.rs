@@ -14,7 +14,7 @@ use crate::{
     error::Error,
     eventual::{
         membership::handshake::HandshakeRequest,
-        propose::token::Token,
+        propose::Token,
         requests::receipt::{ReceiptRequest, WriteWithReceipt},
         types::paxos::PaxosRequest,
         wire::relay::{RELAY_HEADER, RelayRequest},

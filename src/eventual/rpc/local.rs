@@ -12,7 +12,7 @@ use crate::{
     eventual::{
         Eventual,
         log::revocation_feed::RevocationNotice,
-        propose::{receipt_id::ReceiptId, token::Token},
+        propose::{ReceiptId, Token},
         requests::{
             receipt::{ReceiptBackend, ReceiptOutcome},
             session::CausalSessionBackend,

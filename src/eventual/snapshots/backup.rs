@@ -26,7 +26,7 @@ use crate::{
             tentative_log::{FinalPrefix, ReplicaState},
         },
         store::{ReplicaStore, snapshot_file::snapshot_meta},
-        types::hlc::HlcTimestamp,
+        types::HlcTimestamp,
     },
     machine::erased::MachineVtable,
     runtime::{BoxFuture, Runtime, low_priority},

@@ -11,7 +11,7 @@ use crate::{
         health::monitor::EventualHealth,
         propose::Proposer,
         store::{ReplicaStore, log_write_error},
-        types::{GRACE_PERIOD, hlc::HlcTimestamp},
+        types::{GRACE_PERIOD, HlcTimestamp},
     },
     runtime::Runtime,
 };

@@ -41,10 +41,7 @@ use crate::{
         },
         snapshots::compaction::SnapshotService,
         store::ReplicaStore,
-        types::{
-            digest::{SyncDigest, contains_op},
-            membership::Replicator,
-        },
+        types::{SyncDigest, digest::contains_op, membership::Replicator},
         wire::{
             digest_base::{self, DigestBase},
             sync::{

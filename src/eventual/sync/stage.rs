@@ -23,7 +23,7 @@ use std::mem;
 use crate::{
     eventual::{
         replica::{Replica, backlog::Volume, tentative_log::OrderKey},
-        types::digest::SyncDigest,
+        types::SyncDigest,
         wire::sync::Delivery,
     },
     status::eventual::VersionVector,

@@ -7,6 +7,8 @@ pub(super) mod paxos;
 
 use std::time::Duration;
 
+pub(crate) use self::{digest::SyncDigest, hlc::HlcTimestamp, membership::EventualMembership};
+
 /// Timeout for a handshake.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -16,7 +16,7 @@ use crate::{
     eventual::{
         log::{Operation, response::LoggedResponse},
         replica::batch::Dependency,
-        types::digest::SyncDigest,
+        types::SyncDigest,
     },
     status::eventual::VersionVector,
     transport::{Kind, Message, rpc::decode_request},

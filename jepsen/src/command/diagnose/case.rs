@@ -6,7 +6,7 @@ use sixbells::why::Cause;
 
 use crate::sim::{
     diagnosis::{self, DiagnosisCase, DiagnosisVerdict},
-    plan::slow_member::SlowMember,
+    plan::SlowMember,
 };
 
 /// Extends the exhaustive [`DiagnosisCase`] with the slow-member cases.

@@ -9,10 +9,7 @@ use std::time::Duration;
 use sixbells::plant::Bug as Lib;
 
 use super::{Bug, BugSpec, CRASHES, Kind, Plan, high_load, slow_fsyncs, step};
-use crate::sim::plan::{
-    fault::{Fault, FaultTarget, PartitionShape},
-    operator_action::OperatorAction,
-};
+use crate::sim::plan::{Fault, FaultTarget, OperatorAction, PartitionShape};
 
 fn unchanged(_plan: &mut Plan) {}
 

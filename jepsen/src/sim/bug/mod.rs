@@ -10,11 +10,7 @@ use std::time::Duration;
 
 use sixbells::Mode;
 
-use super::plan::{
-    Plan, PlanConstraints, Step,
-    fault::{Fault, Kind},
-    slow_member::SlowMember,
-};
+use super::plan::{Fault, Kind, Plan, PlanConstraints, SlowMember, Step};
 pub use super::world::bug_kind::{Bug, LogBug};
 use crate::workload::Workload;
 

@@ -15,11 +15,10 @@ use crate::{
         cluster::Cluster,
         nemesis,
         plan::{
-            Plan,
+            Plan, SlowMember,
             habits::Habits,
             shrink::shrink,
             slow::{SlowKind, SlowPlan},
-            slow_member::SlowMember,
         },
         run::{RunResult, phases::ExtraSteps},
         scenarios::{

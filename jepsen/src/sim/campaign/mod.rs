@@ -26,7 +26,7 @@ use self::corpus::Corpus;
 use super::{
     bug::BugSpec,
     cluster::upgrade::OldVersion,
-    plan::{Plan, PlanConstraints, fault::Kind, shrink, slow::SlowKind, variation},
+    plan::{Kind, Plan, PlanConstraints, shrink, slow::SlowKind, variation},
     run::{RunResult, phases::ExtraSteps, run_inspected},
 };
 use crate::{

@@ -41,7 +41,7 @@ use self::{
 use super::{
     Host, Observation, SimRuntime,
     bug::Bug,
-    plan::{Plan, fault::Kind},
+    plan::{Kind, Plan},
     world::{
         self,
         disk::SimDisk,

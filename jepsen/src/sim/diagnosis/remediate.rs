@@ -10,7 +10,7 @@ use crate::sim::{
     cluster::address,
     invariants::liveness::eventually,
     nemesis,
-    plan::fault::Fault,
+    plan::Fault,
     scenarios::{disk_swap, split_brain},
     world,
 };

@@ -8,7 +8,7 @@ use super::{CaseResult, DiagnosisCase, DiagnosisRun, DiagnosisVerdict, fault_fre
 use crate::sim::{
     client::{Clients, history::Record},
     cluster::Cluster,
-    plan::{Plan, slow_member::SlowMember},
+    plan::{Plan, SlowMember},
     scenarios::slow_member::SlowMemberRun,
     world::{self, Settings, World},
 };

@@ -13,7 +13,7 @@ use sixbells::StateMachine;
 use crate::sim::{
     Host, Observation,
     cluster::Cluster,
-    plan::fault::Kind,
+    plan::Kind,
     world::{self, runtime::EPOCH},
 };
 

@@ -18,10 +18,7 @@ use sixbells::{StateMachine, runtime::AsyncRuntime};
 use super::{
     Host, SimRuntime,
     cluster::{Cluster, admin::UpgradeStep},
-    plan::{
-        Step,
-        fault::{Fault, FaultTarget, PartitionShape},
-    },
+    plan::{Fault, FaultTarget, PartitionShape, Step},
     world::{
         self,
         network::{Links, MessageFault},

@@ -26,11 +26,14 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use serde::{Deserialize, Serialize};
 use sixbells::{Config, Mode};
 
-use self::{
-    fault::{Fault, Kind},
-    operator_action::{OperatorAction, generate_operator_actions},
-};
+use self::operator_action::generate_operator_actions;
 use super::world::network::Links;
+
+pub(crate) use self::{
+    fault::{Fault, FaultTarget, Kind, PartitionShape},
+    operator_action::{Members, OperatorAction, Peers},
+    slow_member::SlowMember,
+};
 
 #[doc(hidden)]
 pub use crate::deprecated::plan::*;

@@ -33,10 +33,7 @@ use crate::{
             liveness::{eventually, poll_until, wait_for_write, wait_for_write_via},
         },
         nemesis::{self, Attempt, FiredFault},
-        plan::{
-            Plan, RoutingPolicy,
-            fault::{Fault, Kind},
-        },
+        plan::{Fault, Kind, Plan, RoutingPolicy},
         scenarios::{
             address_change, clock_skew, conflicting_removals, decommission, disk_swap,
             forced_recovery, join, lasting_faults,

@@ -17,7 +17,7 @@ use crate::{
         client::Clients,
         cluster::Cluster,
         invariants::liveness::{eventually, wait_for_write},
-        plan::{Plan, Step, fault::Fault},
+        plan::{Fault, Plan, Step},
         run::phases::{ExtraSteps, wait_for_replicas},
         world,
     },

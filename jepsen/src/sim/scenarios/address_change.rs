@@ -15,7 +15,7 @@ use crate::sim::{
     cluster::{Cluster, address},
     invariants::liveness::eventually,
     nemesis::resolve_target,
-    plan::fault::Fault,
+    plan::Fault,
     world,
 };
 

@@ -23,7 +23,7 @@ use crate::{
         client::Clients,
         cluster::Cluster,
         invariants::liveness::wait_for_write_via,
-        plan::fault::FaultTarget,
+        plan::FaultTarget,
         world::{self, runtime::EPOCH},
     },
 };

@@ -16,7 +16,7 @@ use crate::sim::{
     cluster::{Cluster, process::RunningNode},
     invariants::liveness::eventually,
     nemesis::resolve_target,
-    plan::fault::FaultTarget,
+    plan::FaultTarget,
     world,
 };
 

@@ -27,7 +27,7 @@ use crate::{
         client::{Clients, RevocationNotices},
         cluster::Cluster,
         invariants::liveness::{eventually, wait_for_write_via},
-        plan::fault::FaultTarget,
+        plan::FaultTarget,
         world,
     },
 };

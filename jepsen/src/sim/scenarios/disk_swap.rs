@@ -27,7 +27,7 @@ use crate::{
             liveness::{eventually, wait_for_write_via},
         },
         nemesis::resolve_target,
-        plan::fault::{Fault, FaultTarget},
+        plan::{Fault, FaultTarget},
         world::{self, disk::SimDisk},
     },
 };

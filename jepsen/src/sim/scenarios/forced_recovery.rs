@@ -21,7 +21,7 @@ use crate::{
             convergence::strong_replicas,
             liveness::{eventually, wait_for_write},
         },
-        plan::fault::Kind,
+        plan::Kind,
         world,
     },
 };

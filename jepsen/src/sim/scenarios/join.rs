@@ -13,7 +13,7 @@ use crate::sim::{
     Host, SimRuntime,
     cluster::Cluster,
     invariants::liveness::eventually,
-    plan::{Plan, fault::Kind, variation},
+    plan::{Kind, Plan, variation},
     world,
 };
 

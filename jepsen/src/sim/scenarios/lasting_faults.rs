@@ -21,7 +21,7 @@ use crate::{
         client::{Clients, history::Record},
         cluster::Cluster,
         invariants::liveness::{eventually, wait_for_write},
-        plan::{Plan, RoutingPolicy, fault::Kind},
+        plan::{Kind, Plan, RoutingPolicy},
         world::{self, runtime::reference_time},
     },
 };

@@ -23,11 +23,7 @@ use crate::{
         cluster::Cluster,
         invariants::liveness::{eventually, poll_until},
         nemesis,
-        plan::{
-            RoutingPolicy,
-            slow::SlowKind,
-            slow_member::{APPLY_COST, SlowMember},
-        },
+        plan::{RoutingPolicy, SlowMember, slow::SlowKind, slow_member::APPLY_COST},
         world,
     },
 };

@@ -30,7 +30,7 @@ use crate::{
             split_brain_fence::SplitBrainCheck,
         },
         nemesis::{links_between, resolve_target},
-        plan::fault::{FaultTarget, Kind, Split},
+        plan::{FaultTarget, Kind, fault::Split},
         world::{self, Stream},
     },
 };

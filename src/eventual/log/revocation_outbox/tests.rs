@@ -1,7 +1,7 @@
 //! Tests which node delivers each revocation notice.
 
 use super::*;
-use crate::{command::applier::Outcome, eventual::types::hlc::HlcTimestamp};
+use crate::{command::applier::Outcome, eventual::types::HlcTimestamp};
 
 fn author(node: u64) -> ReplicaId {
     ReplicaId { node, incarnation: 1 }

@@ -13,7 +13,7 @@ use crate::{
             backlog::Volume,
             tentative_log::{FinalPrefix, ReplicaState},
         },
-        types::hlc::HlcTimestamp,
+        types::HlcTimestamp,
     },
     machine::{At, StateMachine, erased::TypedMachine},
 };

@@ -54,7 +54,7 @@ use crate::{
         state_hash::StateHashes,
     },
     encoding::codec::CodecError,
-    eventual::{log::Operation, types::hlc::HlcTimestamp},
+    eventual::{log::Operation, types::HlcTimestamp},
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::time::Time,

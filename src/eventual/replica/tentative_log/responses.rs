@@ -20,7 +20,7 @@ use crate::{
             revocation_feed::RevocationNotice,
             revocation_outbox::{RevocationBatch, RevokedResponse},
         },
-        types::hlc::HlcTimestamp,
+        types::HlcTimestamp,
     },
     status::eventual::ReplicaId,
 };

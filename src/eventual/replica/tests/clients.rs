@@ -16,7 +16,7 @@ use crate::{
         proposal::{Proposal, ProposalKind},
     },
     encoding::codec,
-    eventual::{log::Operation, propose::token::Token},
+    eventual::{log::Operation, propose::Token},
 };
 
 #[derive(Default)]

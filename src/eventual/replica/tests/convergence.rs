@@ -19,7 +19,7 @@ use crate::{
             backlog::Volume,
             tentative_log::{FinalPrefix, ReplicaState, background_replay::BackgroundReplay},
         },
-        types::{digest::SyncDigest, hlc::HlcTimestamp},
+        types::{HlcTimestamp, SyncDigest},
     },
     machine::{StateMachine, erased::TypedMachine},
     status::eventual::{ReplicaId, VersionVector},

@@ -15,7 +15,7 @@ use crate::{
     eventual::{
         log::Operation,
         replica::tentative_log::{ReplicaState, TentativeLog},
-        types::hlc::HlcTimestamp,
+        types::HlcTimestamp,
     },
     status::eventual::ReplicaId,
 };

@@ -20,7 +20,7 @@ use crate::{
     },
     error::Error,
     eventual::{
-        propose::{AcceptResult, fsync_timeout_error, token::Token},
+        propose::{AcceptResult, Token, fsync_timeout_error},
         store::FsyncReceiver,
     },
     runtime::{Instant, Runtime},

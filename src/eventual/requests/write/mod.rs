@@ -19,7 +19,7 @@ use crate::{
     eventual::{
         context::{EventualContext, halfway_to},
         membership::version::VersionNegotiator,
-        propose::{Proposer, receipt_id::ReceiptId, token::Token},
+        propose::{Proposer, ReceiptId, Token},
         store::ReplicaStore,
     },
     runtime::{Instant, Runtime},

@@ -13,9 +13,7 @@ use sixbells::{
 };
 
 use super::scenario::OperatorScenario;
-use crate::sim::{
-    Host, SimRuntime, cluster::upgrade::AppVersion, plan::operator_action::Peers, world,
-};
+use crate::sim::{Host, SimRuntime, cluster::upgrade::AppVersion, plan::Peers, world};
 
 /// The maximum number of rounds of diagnosis and remediation.
 const ROUNDS_MAX: usize = 6;

@@ -36,10 +36,7 @@ use crate::{
         cluster::{Cluster, backups::BackupFile, observer::Subject, upgrade::AppVersion},
         invariants::{convergence::strong_replicas, liveness::eventually},
         nemesis::links_between,
-        plan::{
-            fault::Kind,
-            operator_action::{Members, OperatorAction, Peers},
-        },
+        plan::{Kind, Members, OperatorAction, Peers},
         world::{self, Stream, pair_coverage},
     },
 };

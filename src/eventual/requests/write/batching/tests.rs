@@ -13,7 +13,7 @@ use crate::{
         Eventual,
         requests::tests::{start, start_with},
         rpc::dispatch::EventualService,
-        types::hlc::HlcTimestamp,
+        types::HlcTimestamp,
     },
     runtime::{TokioRuntime, sync::Mutex},
     status::eventual::ReplicaId,
