@@ -44,6 +44,7 @@ use crate::{
     telemetry::warn_once::warn_once,
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Caller, rpc::SchemaFingerprints},
+    types::ids::NodeId,
 };
 
 /// The first protocol version that supports schema exchange.
@@ -202,7 +203,7 @@ pub(crate) struct SchemaRegistry {
     machine: MachineVtable,
     history: Mutex<SchemaHistory>,
     /// Each member's application version and fingerprints when its schemas were last fetched.
-    fetched: Mutex<BTreeMap<u64, (u32, SchemaFingerprints)>>,
+    fetched: Mutex<BTreeMap<NodeId, (u32, SchemaFingerprints)>>,
     /// Whether any member's command schema differs from this node's.
     schemas_differ: AtomicBool,
     /// The node IDs of the members whose build predates schema exchange. Clients have no node ID,
@@ -272,7 +273,7 @@ impl SchemaRegistry {
     /// because that member may know the others'.
     pub(crate) fn record_fingerprints(
         &self,
-        member_id: u64,
+        member_id: NodeId,
         reported: Option<(u32, SchemaFingerprints)>,
         knows_all_schemas: bool,
     ) -> bool {
@@ -298,8 +299,8 @@ impl SchemaRegistry {
     /// Merges a member's schema history, and remembers `reported` to avoid fetching it again.
     pub(crate) fn record_fetched(
         &self,
-        local_id: u64,
-        member_id: u64,
+        local_id: NodeId,
+        member_id: NodeId,
         reported: (u32, SchemaFingerprints),
         encoded: &[u8],
     ) {
@@ -308,7 +309,7 @@ impl SchemaRegistry {
     }
 
     /// Merges a member's schema history, as encoded by [`encode_history`](Self::encode_history).
-    pub(crate) fn merge_history(&self, local_id: u64, member_id: u64, peer_history: &[u8]) {
+    pub(crate) fn merge_history(&self, local_id: NodeId, member_id: NodeId, peer_history: &[u8]) {
         if let Some(peer_history) = from_bytes(peer_history) {
             let mut history = self.history();
             history.merge_from_peer(local_id, member_id, peer_history);
@@ -365,7 +366,7 @@ impl SchemaRegistry {
     }
 
     /// The fingerprint of a member's command schema, if known.
-    pub(crate) fn member_fingerprint(&self, member_id: u64) -> Option<u64> {
+    pub(crate) fn member_fingerprint(&self, member_id: NodeId) -> Option<u64> {
         self.history().member_fingerprints().get(&member_id).copied()
     }
 

@@ -44,6 +44,7 @@ use crate::{
         rpc::{self, AdminRequest, Rpc},
         tcp::{TcpTransport, handshake::ANY_CLUSTER},
     },
+    types::ids::NodeId,
     why::{UnreachableMember, Why, select_main_cluster, unreachable_from_here},
 };
 
@@ -97,7 +98,7 @@ pub struct AdminClient {
     /// Used to download backups.
     core: Arc<ClientCore<TokioRuntime>>,
     /// The membership that admin operations are conditional on. See `if_members`.
-    expected_members: Option<BTreeSet<u64>>,
+    expected_members: Option<BTreeSet<NodeId>>,
 }
 
 impl AdminClient {
@@ -180,7 +181,7 @@ impl AdminClient {
         }
 
         let (responses, other_cluster_findings) = select_main_cluster(responses);
-        let reached: BTreeSet<u64> = responses.iter().map(|diagnosis| diagnosis.from).collect();
+        let reached: BTreeSet<NodeId> = responses.iter().map(|diagnosis| diagnosis.from).collect();
         let Some(diagnosis) = responses.into_iter().reduce(Why::merge) else {
             let reasons: Vec<_> = failures.into_iter().map(|(_, reason)| reason).collect();
             return Err(Error::Unavailable(reasons.join("; ")));

@@ -22,6 +22,7 @@ use crate::{
     error::Error,
     error_code::ErrorCode,
     status::strong::{QUORUM_ACK_TIMEOUT, Role, Status},
+    types::ids::{ClusterId, NodeId},
 };
 
 /// The maximum number of discovered members to store.
@@ -39,9 +40,9 @@ const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct ClusterTracker {
     /// The random ID that the cluster chose at bootstrap, or 0 if it is not known yet.
-    cluster_id: u64,
+    cluster_id: ClusterId,
     /// The members' advertised addresses by node ID, excluding configured ones.
-    discovered_addrs: BTreeMap<u64, String>,
+    discovered_addrs: BTreeMap<NodeId, String>,
     /// When the cluster was last known to have a leader.
     leader_seen_at: Duration,
     /// When the next membership refresh is due.
@@ -57,13 +58,13 @@ pub(super) struct ClusterTracker {
 pub(super) struct ReportedCluster {
     pub(super) addr: String,
     /// The cluster ID, or 0 if the node did not report one.
-    pub(super) cluster_id: u64,
+    pub(super) cluster_id: ClusterId,
     /// Whether the cluster has a leader.
     pub(super) has_leader: bool,
 }
 
 impl ReportedCluster {
-    pub(super) fn new(addr: &str, cluster_id: u64, status: &Status) -> Self {
+    pub(super) fn new(addr: &str, cluster_id: ClusterId, status: &Status) -> Self {
         let has_leader = match status.role {
             Role::Leader => status.leads_a_quorum(QUORUM_ACK_TIMEOUT),
             _ => status.leader.is_some(),
@@ -92,7 +93,7 @@ impl ClusterTracker {
     }
 
     /// Returns the IDs and advertised addresses of the members that the user did not configure.
-    pub(super) fn discovered(&self) -> impl Iterator<Item = (u64, &str)> {
+    pub(super) fn discovered(&self) -> impl Iterator<Item = (NodeId, &str)> {
         self.discovered_addrs.iter().map(|(node, addr)| (*node, addr.as_str()))
     }
 
@@ -135,7 +136,7 @@ impl ClusterTracker {
 
     /// Handles a redirect to an unconfigured address. An unknown leader implies a membership
     /// change.
-    pub(super) fn on_redirect(&mut self, leader_id: u64) {
+    pub(super) fn on_redirect(&mut self, leader_id: NodeId) {
         if !self.discovered_addrs.contains_key(&leader_id) {
             self.request_refresh();
         }

@@ -44,6 +44,7 @@ use crate::{
     status::strong::Status,
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{RpcError, cluster_ids_compatible},
+    types::ids::{ClusterId, NodeId},
 };
 
 /// The number of redirects that a request follows without backoff or retry budget. One is typical,
@@ -60,7 +61,7 @@ pub(super) struct EndpointSelector {
     configured_addrs: Vec<String>,
     /// The configured address of each node identified so far. Used in place of its advertised
     /// address, which may be hidden.
-    addr_by_node: BTreeMap<u64, String>,
+    addr_by_node: BTreeMap<NodeId, String>,
     /// The address to try first: the leader's or, while the leader is unknown, that of a node that
     /// responded. In eventual mode, that of the last node to respond.
     preferred_addr: Option<String>,
@@ -98,7 +99,7 @@ pub(super) struct RouteState {
     redirects: u32,
     /// The leader's ID and advertised address from the last redirect, if that address is not a
     /// configured one.
-    advertised_leader: Option<(u64, String)>,
+    advertised_leader: Option<(NodeId, String)>,
     /// Addresses that will reject this client until an operator changes the configuration.
     permanent_failures: BTreeSet<String>,
     /// Whether an address belonged to another cluster, and rediscovery has not run since.
@@ -128,7 +129,7 @@ pub(super) enum RetryAction {
     Backoff,
     /// The leader, given by its ID and advertised address, is unreachable. Look for its node ID at
     /// the configured addresses, then retry.
-    ResolveLeader(u64, String),
+    ResolveLeader(NodeId, String),
     /// An address now belongs to another cluster. Rediscover which cluster to use, then retry.
     Rediscover,
 }
@@ -358,7 +359,7 @@ impl EndpointSelector {
     }
 
     /// Records that `node_id` listens at `addr`, if that is a configured address.
-    pub(super) fn record_node_id(&mut self, addr: &str, node_id: u64) {
+    pub(super) fn record_node_id(&mut self, addr: &str, node_id: NodeId) {
         if self.configured_addrs.iter().any(|known| known == addr) {
             self.addr_by_node.retain(|_, known| known != addr);
             self.addr_by_node.insert(node_id, addr.to_owned());
@@ -405,7 +406,7 @@ impl EndpointSelector {
     }
 
     /// Adds the members that a node of the cluster `cluster_id` names, unless that is another cluster.
-    pub(super) fn add_members(&mut self, cluster_id: u64, status: &Status) {
+    pub(super) fn add_members(&mut self, cluster_id: ClusterId, status: &Status) {
         if cluster_ids_compatible(cluster_id, self.tracker.cluster_id()) {
             self.tracker.add_members(status, &self.configured_addrs);
         }
@@ -648,7 +649,7 @@ impl EndpointSelector {
         &mut self,
         route: &mut RouteState,
         from: &str,
-        leader_id: u64,
+        leader_id: NodeId,
         advertised_addr: &str,
         now: Duration,
     ) -> bool {
@@ -717,13 +718,13 @@ impl EndpointSelector {
     }
 
     /// Returns whether the leader is a suspect, or has failed since its last response.
-    pub(super) fn is_leader_unreachable(&self, leader_id: u64, advertised_addr: &str) -> bool {
+    pub(super) fn is_leader_unreachable(&self, leader_id: NodeId, advertised_addr: &str) -> bool {
         let addr = self.leader_addr(leader_id, advertised_addr);
         !self.has_no_failures(addr) || self.detector.is_suspect(addr)
     }
 
     /// Returns the leader's configured address if it has one, and otherwise its advertised one.
-    fn leader_addr<'a>(&'a self, leader_id: u64, advertised_addr: &'a str) -> &'a str {
+    fn leader_addr<'a>(&'a self, leader_id: NodeId, advertised_addr: &'a str) -> &'a str {
         let is_configured = self.configured_addrs.iter().any(|known| known == advertised_addr);
         match self.addr_by_node.get(&leader_id) {
             Some(known) if !is_configured => known,

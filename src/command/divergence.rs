@@ -4,8 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use crate::types::ids::NodeId;
+
 /// Returns how many members, including this one, share the most common hash.
-pub(crate) fn plurality_size(local_hash: u64, peer_hashes: &BTreeMap<u64, u64>) -> usize {
+pub(crate) fn plurality_size(local_hash: u64, peer_hashes: &BTreeMap<NodeId, u64>) -> usize {
     let all = || peer_hashes.values().chain([&local_hash]);
     all().map(|hash| all().filter(|other| *other == hash).count()).max().unwrap_or(0)
 }
@@ -14,7 +16,7 @@ pub(crate) fn plurality_size(local_hash: u64, peer_hashes: &BTreeMap<u64, u64>) 
 /// of votes is enough unless `wins_ties` is set. `peer_hashes` is keyed by node ID.
 pub(crate) fn outvoted_by(
     local_hash: u64,
-    peer_hashes: &BTreeMap<u64, u64>,
+    peer_hashes: &BTreeMap<NodeId, u64>,
     wins_ties: bool,
 ) -> Option<u64> {
     let peer_votes_for = |hash: u64| peer_hashes.values().filter(|other| **other == hash).count();

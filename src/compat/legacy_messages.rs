@@ -7,7 +7,10 @@
 //! Those builds also search our messages for these phrases. Senders therefore build their messages
 //! from the constants here, which must never change. New error codes need no phrase.
 
-use crate::{error_code::ErrorCode, types::ids::LogId};
+use crate::{
+    error_code::ErrorCode,
+    types::ids::{LogId, NodeId},
+};
 
 // Phrases in handshake rejections.
 pub(crate) const TOO_MANY_CONNECTIONS: &str = "has too many connections";
@@ -149,7 +152,7 @@ pub(crate) fn classify_outcome(text: &str) -> ErrorCode {
 ///
 /// For example, `2,3@5.160` means that nodes 2 and 3 are lost, and the log ends at term 5, index
 /// 160.
-pub(crate) fn parse_recovery_hint(warning: &str) -> Option<(Vec<u64>, LogId)> {
+pub(crate) fn parse_recovery_hint(warning: &str) -> Option<(Vec<NodeId>, LogId)> {
     let argument = warning.split_once(RECOVERY_HINT_PREFIX)?.1.split([' ', ';']).next()?;
     let (lost_ids, last_log_id) = argument.split_once('@')?;
     let (term, index) = last_log_id.split_once('.')?;

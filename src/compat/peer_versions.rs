@@ -4,15 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::runtime::sync::Mutex;
+use crate::{runtime::sync::Mutex, types::ids::NodeId};
 
 /// The highest protocol version that each peer supports, by node ID.
 #[derive(Debug, Default)]
-pub(crate) struct PeerVersions(Mutex<BTreeMap<u64, u16>>);
+pub(crate) struct PeerVersions(Mutex<BTreeMap<NodeId, u16>>);
 
 impl PeerVersions {
     /// Records the version from a handshake. Clients have no node ID, and are ignored.
-    pub(crate) fn on_connected(&self, node_id: Option<u64>, version: u16) {
+    pub(crate) fn on_connected(&self, node_id: Option<NodeId>, version: u16) {
         if let Some(node_id) = node_id {
             let mut versions = self.0.lock();
             versions.insert(node_id, version);
@@ -20,7 +20,7 @@ impl PeerVersions {
     }
 
     /// The nodes that have ever connected to this process.
-    pub(crate) fn callers(&self) -> BTreeSet<u64> {
+    pub(crate) fn callers(&self) -> BTreeSet<NodeId> {
         self.0.lock().keys().copied().collect()
     }
 

@@ -36,15 +36,15 @@ use std::{
 
 use futures_util::{StreamExt, future::join, stream::FuturesUnordered};
 
+use super::{
+    context::EventualContext,
+    store::ReplicaStore,
+    types::{HANDSHAKE_TIMEOUT, membership::Replicator},
+    wire::relay::{RelayRequest, RelayResponse, RelayedKind},
+};
 use crate::{
     compat::protocol_version::{RELAY_PROTOCOL, Versions},
     error::Error,
-    eventual::{
-        context::EventualContext,
-        store::ReplicaStore,
-        types::{HANDSHAKE_TIMEOUT, membership::Replicator},
-        wire::relay::{RelayRequest, RelayResponse, RelayedKind},
-    },
     runtime::{Instant, Runtime, sync::Mutex},
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{

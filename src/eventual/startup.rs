@@ -25,6 +25,7 @@ use crate::{
     storage::{
         Disk, Identity, LogStore, SnapshotFile, SnapshotStore, divergence_marker::DivergenceMarker,
     },
+    types::ids::NodeId,
 };
 
 /// How many earlier application versions to try when replaying a log that does not record which
@@ -36,7 +37,7 @@ pub(crate) struct Startup {
     pub(crate) machine: MachineVtable,
     pub(crate) identity: Identity,
     pub(crate) config: Arc<Config>,
-    pub(crate) peers: BTreeMap<u64, String>,
+    pub(crate) peers: BTreeMap<NodeId, String>,
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) disk: Arc<dyn Disk>,
 }
@@ -135,7 +136,7 @@ impl Startup {
 /// Returns the logged membership, or the configured `peers` if the log has none.
 fn recover_membership(
     recovered: &RecoveredLog,
-    peers: BTreeMap<u64, String>,
+    peers: BTreeMap<NodeId, String>,
 ) -> EventualMembership {
     let Some(members) = recovered.metadata.members.clone() else {
         return EventualMembership::initial(peers);

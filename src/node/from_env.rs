@@ -6,7 +6,7 @@
 use std::{ffi::OsString, fmt::Display, path::PathBuf};
 
 use super::{Node, builder::Builder};
-use crate::{config::address, error::StartError, machine::StateMachine};
+use crate::{config::address, error::StartError, machine::StateMachine, types::ids::NodeId};
 
 /// An environment variable, and the format of its value.
 #[derive(Clone, Copy)]
@@ -178,7 +178,7 @@ impl Variables<'_> {
         self.list(JOIN)?.iter().map(|addr| JOIN.parse_address(addr)).collect()
     }
 
-    fn peers(&self) -> Result<Vec<(u64, String)>, StartError> {
+    fn peers(&self) -> Result<Vec<(NodeId, String)>, StartError> {
         let mut peers = Vec::new();
         for peer in self.list(PEERS)? {
             let Some((id, addr)) = peer.split_once('=') else {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fmt};
 
 use super::strong::RunningStrong;
-use crate::{error::Error, transport::rpc::AdminRequest};
+use crate::{error::Error, transport::rpc::AdminRequest, types::ids::NodeId};
 
 /// Membership changes that are conditional on the current membership. Created by
 /// [`Node::if_members`](crate::Node::if_members).
@@ -12,7 +12,7 @@ use crate::{error::Error, transport::rpc::AdminRequest};
 /// membership does not match.
 pub struct IfMembers<'a> {
     pub(super) running: &'a RunningStrong,
-    pub(super) members: BTreeSet<u64>,
+    pub(super) members: BTreeSet<NodeId>,
 }
 
 impl fmt::Debug for IfMembers<'_> {

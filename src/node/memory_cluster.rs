@@ -11,6 +11,7 @@ use crate::{
     status::strong::Role,
     storage::{MemoryDisk, MemoryLog},
     transport::memory::MemoryNetwork,
+    types::ids::NodeId,
 };
 
 const IDS: [u64; 3] = [1, 2, 3];
@@ -53,8 +54,8 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct MemoryCluster<S> {
     network: MemoryNetwork,
-    storage: BTreeMap<u64, (MemoryLog, MemoryDisk)>,
-    running: BTreeMap<u64, Node<S>>,
+    storage: BTreeMap<NodeId, (MemoryLog, MemoryDisk)>,
+    running: BTreeMap<NodeId, Node<S>>,
     client: Client<S>,
 }
 

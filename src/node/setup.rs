@@ -34,6 +34,7 @@ use crate::{
         handler::HandlerService,
         tcp::{NodeOptions, TcpTransport},
     },
+    types::ids::NodeId,
 };
 
 /// A factory that creates a node's transport from its identity.
@@ -76,14 +77,14 @@ pub(crate) struct NodeSetup {
     pub(crate) id: u64,
     pub(crate) cluster: String,
     pub(crate) data_dir: Option<PathBuf>,
-    pub(crate) peers: BTreeMap<u64, String>,
+    pub(crate) peers: BTreeMap<NodeId, String>,
     pub(crate) listen: Option<String>,
     /// This node's address for the other members, if it has no `peers`.
     pub(crate) advertise: Option<String>,
     /// The members through which this node joins a cluster, if it should.
     pub(crate) seeds: Option<Vec<String>>,
-    /// Addresses to connect to instead of the peers' advertised ones, by node ID.
-    pub(crate) routes: BTreeMap<u64, String>,
+    /// Addresses to connect to instead of the peers' advertised ones.
+    pub(crate) routes: BTreeMap<NodeId, String>,
     pub(crate) config: Config,
     pub(crate) log_engine: Option<LogEngine>,
     /// The backup to bootstrap a new cluster from.
@@ -98,7 +99,7 @@ pub(crate) struct NodeSetup {
     pub(crate) admin_addr: Option<String>,
     /// Host names that the admin server allows in addition to those of the peers.
     pub(crate) admin_host_names: Vec<String>,
-    pub(crate) preferred_leader: Option<u64>,
+    pub(crate) preferred_leader: Option<NodeId>,
     /// Corruption that was found and repaired earlier in this startup.
     pub(crate) repaired_corruption: Option<Corruption>,
     /// Whether the application provides the storage and the transport.

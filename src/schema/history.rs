@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use serde::{Deserialize, Serialize};
 
 use super::{Incompatibility, Schema, app_schema::AppSchema, value::IgnoredField};
+use crate::types::ids::NodeId;
 
 /// How many application versions the history retains.
 const APP_VERSIONS_MAX: usize = 3;
@@ -34,7 +35,7 @@ pub(crate) struct SchemaHistory {
     pub(crate) retired: RetiredSchemas,
     /// The command schema fingerprint of each other member, by node ID.
     #[serde(rename = "members")]
-    member_fingerprints: BTreeMap<u64, u64>,
+    member_fingerprints: BTreeMap<NodeId, u64>,
     /// The command schema fingerprint of each recent application version.
     #[serde(rename = "releases")]
     version_fingerprints: BTreeMap<u32, u64>,
@@ -204,8 +205,8 @@ impl SchemaHistory {
     /// stale, so it is used only for members whose schema this node does not know.
     pub(crate) fn merge_from_peer(
         &mut self,
-        local_id: u64,
-        peer_id: u64,
+        local_id: NodeId,
+        peer_id: NodeId,
         peer_history: SchemaHistory,
     ) {
         let SchemaHistory {
@@ -276,7 +277,7 @@ impl SchemaHistory {
     }
 
     /// Returns the last known command schema fingerprint of each other member.
-    pub(crate) fn member_fingerprints(&self) -> &BTreeMap<u64, u64> {
+    pub(crate) fn member_fingerprints(&self) -> &BTreeMap<NodeId, u64> {
         &self.member_fingerprints
     }
 

@@ -15,7 +15,7 @@ use super::{cause::Cause, health::Health, strong::Status};
 use crate::{
     compat::legacy_messages,
     error_code::{CodedError, ErrorCode},
-    types::ids::LogId,
+    types::ids::{LogId, NodeId},
 };
 
 /// One member's diagnostic data in strong mode: its status, connectivity and recent load.
@@ -299,8 +299,8 @@ impl Report {
     /// Adds the peers' round-trip times or errors, and their stop reasons.
     pub(crate) fn with_peers(
         mut self,
-        peer_rtts: BTreeMap<u64, Result<u64, CodedError>>,
-        stop_reasons: BTreeMap<u64, CodedError>,
+        peer_rtts: BTreeMap<NodeId, Result<u64, CodedError>>,
+        stop_reasons: BTreeMap<NodeId, CodedError>,
     ) -> Self {
         for (node, rtt) in peer_rtts {
             self.way_facts.extend(rtt.as_ref().err().map(|reason| (node, reason.code())));
@@ -314,7 +314,7 @@ impl Report {
     }
 
     /// Returns the peers that this member cannot reach, with the errors.
-    pub(crate) fn unreachable_peers(&self) -> impl Iterator<Item = (u64, CodedError)> {
+    pub(crate) fn unreachable_peers(&self) -> impl Iterator<Item = (NodeId, CodedError)> {
         let failed = self.ways.iter().filter_map(|(node, rtt)| Some((node, rtt.as_ref().err()?)));
         failed.map(|(node, text)| {
             (
@@ -325,7 +325,7 @@ impl Report {
     }
 
     /// Returns the stop reasons that peers have reported to this member.
-    pub(crate) fn stopped_peers(&self) -> impl Iterator<Item = (u64, CodedError)> {
+    pub(crate) fn stopped_peers(&self) -> impl Iterator<Item = (NodeId, CodedError)> {
         let all = self.last_words.iter();
         all.map(|(node, text)| {
             (

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::strong::Member;
+use crate::types::ids::{NodeId, Term};
 
 /// A member's response to the question of whether a command may be skipped. This is a wire type,
 /// so the order of its variants must not change.
@@ -24,12 +25,12 @@ pub(crate) enum Stance {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Evidence {
     /// The members at the command's entry or later. Empty if the log does not contain the entry.
-    pub(crate) members: BTreeMap<u64, Member>,
+    pub(crate) members: BTreeMap<NodeId, Member>,
     /// The terms of the command's entry, and of every later entry that holds a command. Any of
     /// those commands could be a retry of this one.
-    pub(crate) command_terms: BTreeSet<u64>,
+    pub(crate) command_terms: BTreeSet<Term>,
     /// The terms in which this member was the leader, and acknowledged none of those commands.
-    pub(crate) led_terms: BTreeSet<u64>,
+    pub(crate) led_terms: BTreeSet<Term>,
     /// Whether the command has panicked here, which also proves that its entry is committed.
     pub(crate) saw_panic: bool,
     /// Whether a trial replay applied the command without a panic.

@@ -34,6 +34,7 @@ use crate::{
         sync::{Mutex, MutexGuard},
     },
     status::strong::Member,
+    types::ids::{ClusterId, NodeId},
 };
 
 const CLUSTER_META_FILE: &str = "belonging";
@@ -42,14 +43,13 @@ const PREVIOUS_CLUSTER_FILE: &str = "former";
 /// The file that holds the ID of the node whose contact fenced this one.
 const FENCED_FILE: &str = "fenced";
 
-/// The addresses of the initial members, by node ID.
-pub(crate) type Peers = BTreeMap<u64, String>;
+/// The addresses of the initial members.
+pub(crate) type Peers = BTreeMap<NodeId, String>;
 
 /// The contents of `CLUSTER_META_FILE`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StoredClusterMeta {
-    /// The cluster ID, or 0 if there is none.
-    pub(super) cluster_id: u64,
+    pub(super) cluster_id: ClusterId,
     pub(super) boot_count: u32,
     /// The peers with which this node agreed to bootstrap. `None` if it joined an existing cluster.
     pub(super) bootstrap_peers: Option<Peers>,
@@ -61,7 +61,7 @@ pub(super) struct StoredClusterMeta {
 pub(crate) struct PreviousCluster {
     /// That cluster's ID.
     pub(crate) cluster: u64,
-    pub(crate) members: BTreeMap<u64, Member>,
+    pub(crate) members: BTreeMap<NodeId, Member>,
 }
 
 /// Tracks which cluster this node belongs to, and persists every change.
@@ -123,7 +123,7 @@ impl ClusterMeta {
     }
 
     /// Reads the cluster ID and the boot counter, without counting a boot.
-    pub(crate) fn read_id_and_boot_count(disk: &dyn Disk) -> Result<(u64, u32), StartError> {
+    pub(crate) fn read_id_and_boot_count(disk: &dyn Disk) -> Result<(ClusterId, u32), StartError> {
         let stored: StoredClusterMeta =
             atomic_file::read(disk, CLUSTER_META_FILE)?.unwrap_or_default();
         Ok((stored.cluster_id, stored.boot_count))
@@ -160,7 +160,7 @@ impl ClusterMeta {
     /// Fails if the node is committed to another cluster, or the file cannot be written.
     pub(crate) async fn commit_to_bootstrap<R: Runtime>(
         &self,
-        cluster_id: u64,
+        cluster_id: ClusterId,
         peers: Peers,
     ) -> Result<(), Error> {
         let disk = self.disk.lock().await;
@@ -192,7 +192,7 @@ impl ClusterMeta {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub(crate) async fn join<R: Runtime>(&self, cluster_id: u64) -> Result<(), Error> {
+    pub(crate) async fn join<R: Runtime>(&self, cluster_id: ClusterId) -> Result<(), Error> {
         let disk = self.disk.lock().await;
         let stored = self.lock_stored().clone();
         self.persist::<R>(&disk, StoredClusterMeta { cluster_id, bootstrap_peers: None, ..stored })

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, io};
 use serde::{Deserialize, Serialize};
 
 use super::{Disk, atomic_file};
-use crate::error::StartError;
+use crate::{error::StartError, types::ids::NodeId};
 
 const FILE: &str = "diverged";
 
@@ -19,8 +19,8 @@ pub(crate) struct DivergenceMarker {
     pub(crate) index: u64,
     /// The state hash of the members that outvoted this node.
     pub(crate) expected_hash: u64,
-    /// The addresses of the members that disagreed with this node, by node ID.
-    pub(crate) peers: BTreeMap<u64, String>,
+    /// The addresses of the members that disagreed with this node.
+    pub(crate) peers: BTreeMap<NodeId, String>,
     /// The error with which the node stopped.
     pub(crate) reason: String,
 }

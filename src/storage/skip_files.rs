@@ -13,7 +13,10 @@ use std::{collections::BTreeSet, fmt, io};
 use serde::{Deserialize, Serialize};
 
 use super::{Disk, atomic_file};
-use crate::{error::StartError, types::ids::LogId};
+use crate::{
+    error::StartError,
+    types::ids::{ClusterId, LogId, Term},
+};
 
 pub(super) const PANIC_FILE: &str = "panicked";
 pub(super) const PLEDGE_FILE: &str = "skip-pledge";
@@ -22,7 +25,7 @@ pub(super) const SKIPPED_FILE: &str = "skipped";
 /// Identifies one command in one cluster's log. The text form is `TERM.INDEX.OFFSET@CLUSTER`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CommandId {
-    pub(crate) cluster_id: u64,
+    pub(crate) cluster_id: ClusterId,
     pub(crate) entry: LogId,
     /// The number of proposals that precede the command in its entry.
     pub(crate) offset: usize,
@@ -56,7 +59,7 @@ pub(crate) struct PanicRecord {
     pub(crate) unapplied_from: u64,
     /// Terms in which the node was the leader. It acknowledged no entry from `unapplied_from` on in
     /// those terms.
-    pub(crate) led_terms: BTreeSet<u64>,
+    pub(crate) led_terms: BTreeSet<Term>,
     /// The record is valid only while the node's boot counter is at most this value. A higher count
     /// means that a build that does not maintain the record may have run and applied the entries.
     pub(crate) boot_count_max: u32,

@@ -50,7 +50,7 @@ use crate::{
         handler::{Handler, HandlerService},
         rpc::{self, ProbeRequest, Rpc, StatusRequest, decode_request},
     },
-    types::ids::LogId,
+    types::ids::{ClusterId, LogId, NodeId},
 };
 
 /// The maximum size of the entries in one response. It exceeds the largest entry and fits in a
@@ -93,7 +93,7 @@ struct DirInspection {
 }
 
 /// Pairs of node ID and address. A member may appear with several addresses.
-type KnownAddresses = Arc<Mutex<BTreeSet<(u64, String)>>>;
+type KnownAddresses = Arc<Mutex<BTreeSet<(NodeId, String)>>>;
 
 /// Why a peer could not supply the missing data.
 enum PeerRepairError {
@@ -377,8 +377,8 @@ fn inspect_dir<R: Runtime>(
 
 /// Reads log entries for a peer, provided that it belongs to this cluster.
 async fn read_entries_for_peer<R: Runtime>(
-    local_cluster: u64,
-    peer_cluster: u64,
+    local_cluster: ClusterId,
+    peer_cluster: ClusterId,
     read: impl FnOnce() -> io::Result<Vec<Record>> + Send + 'static,
 ) -> Result<RawEntries, Error> {
     if local_cluster != peer_cluster {
@@ -396,7 +396,7 @@ async fn read_entries_for_peer<R: Runtime>(
 /// Serves log entries to a member that is repairing its log.
 pub(super) async fn handle_fetch_entries<R: Runtime>(
     ctx: &NodeContext<R>,
-    cluster_id: u64,
+    cluster_id: ClusterId,
     range: Range<u64>,
 ) -> Result<RawEntries, Error> {
     let log = ctx.log.clone();

@@ -34,6 +34,7 @@ use crate::{
         Lane, Peer,
         rpc::{self, NodeInfo, Rpc},
     },
+    types::ids::NodeId,
 };
 
 /// Identifies an application that differs from this node's.
@@ -50,7 +51,7 @@ pub(in crate::strong) struct SchemaChecker<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     /// The application version that each peer last reported. `None` if the peer reported none, or
     /// has since failed to respond to a re-encoding request.
-    peer_app_versions: Mutex<BTreeMap<u64, Option<u32>>>,
+    peer_app_versions: Mutex<BTreeMap<NodeId, Option<u32>>>,
     /// Whether any peer reported an application version other than this node's.
     has_mixed_app_versions: AtomicBool,
 }
@@ -68,7 +69,7 @@ impl<R: Runtime> SchemaChecker<R> {
     /// schema history if that may hold a schema which this node lacks.
     pub(in crate::strong) async fn update_peer_schema(
         &self,
-        node: u64,
+        node: NodeId,
         addr: &str,
         probe: &NodeInfo,
     ) {
@@ -89,7 +90,7 @@ impl<R: Runtime> SchemaChecker<R> {
         }
     }
 
-    async fn fetch_schema(&self, node_id: u64, addr: &str) -> Result<Vec<u8>, Error> {
+    async fn fetch_schema(&self, node_id: NodeId, addr: &str) -> Result<Vec<u8>, Error> {
         let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
         let timeout = self.ctx.config.append_timeout;
         let reply = rpc::Schemas.call(&*self.ctx.transport, &peer, Lane::Client, timeout).await;
@@ -109,7 +110,7 @@ impl<R: Runtime> SchemaChecker<R> {
     /// skipped if the node reports no schema, or if the cluster uses bincode.
     pub(in crate::strong) async fn check_joiner_schema(
         &self,
-        node: u64,
+        node: NodeId,
         addr: &str,
         probe: &NodeInfo,
     ) -> Result<(), Error> {
@@ -131,7 +132,7 @@ impl<R: Runtime> SchemaChecker<R> {
 
     /// Finds the peers whose application differs from this node's, and groups them by application
     /// as `(node ID, is_responsive)` pairs. Also forgets the versions of removed members.
-    fn group_peers_by_app(&self) -> BTreeMap<PeerApp, Vec<(u64, bool)>> {
+    fn group_peers_by_app(&self) -> BTreeMap<PeerApp, Vec<(NodeId, bool)>> {
         let cluster_app_version = self.ctx.state.version().map_or(0, |version| version.app_version);
         let members = self.ctx.membership();
         let read_replicas = self.ctx.read_replica_ids();
@@ -216,7 +217,7 @@ impl<R: Runtime> SchemaChecker<R> {
     fn check_decoded_equally(
         &self,
         fingerprint: u64,
-        node: u64,
+        node: NodeId,
         command: &[u8],
         reencoded: Option<DowngradedCommand>,
     ) -> Result<(), Error> {
@@ -250,7 +251,7 @@ impl<R: Runtime> SchemaChecker<R> {
     /// member cannot decode the command.
     async fn reencode_on_any(
         &self,
-        nodes: &[(u64, bool)],
+        nodes: &[(NodeId, bool)],
         command: &Bytes,
         deadline: R::Instant,
     ) -> Result<Option<DowngradedCommand>, Error> {
@@ -276,7 +277,7 @@ impl<R: Runtime> SchemaChecker<R> {
     }
 
     /// The application version that each peer last reported.
-    pub(super) fn reported_app_versions(&self) -> BTreeMap<u64, Option<u32>> {
+    pub(super) fn reported_app_versions(&self) -> BTreeMap<NodeId, Option<u32>> {
         self.peer_app_versions.lock().clone()
     }
 
@@ -293,7 +294,7 @@ impl<R: Runtime> SchemaChecker<R> {
     /// response is reported as `Unavailable` rather than `Unknown`.
     pub(super) async fn reencode_on_peer(
         &self,
-        node: u64,
+        node: NodeId,
         command: Bytes,
         deadline: R::Instant,
     ) -> Result<DowngradedCommand, Error> {
@@ -311,7 +312,7 @@ impl<R: Runtime> SchemaChecker<R> {
     /// Records the application version that a peer reported.
     pub(in crate::strong) fn record_peer_app_version(
         &self,
-        node_id: u64,
+        node_id: NodeId,
         app_version: Option<u32>,
     ) {
         let mut app_versions = self.peer_app_versions.lock();
@@ -319,7 +320,7 @@ impl<R: Runtime> SchemaChecker<R> {
         self.update_mixed_app_versions(&app_versions);
     }
 
-    fn update_mixed_app_versions(&self, app_versions: &BTreeMap<u64, Option<u32>>) {
+    fn update_mixed_app_versions(&self, app_versions: &BTreeMap<NodeId, Option<u32>>) {
         let mixed = app_versions
             .values()
             .flatten()
@@ -334,7 +335,7 @@ impl<R: Runtime> SchemaChecker<R> {
 }
 
 /// The error for a command that `node` would misinterpret, as `consequence` describes.
-fn not_upgraded(node: u64, consequence: &str) -> Error {
+fn not_upgraded(node: NodeId, consequence: &str) -> Error {
     Error::refused(
         ErrorCode::OlderRelease,
         format!(

@@ -58,7 +58,10 @@ use crate::{
     },
     transfer::divergence,
     transport::{Peer, Transport, handler::HandlerService},
-    types::{ids::LogId, text::format_optional},
+    types::{
+        ids::{LogId, NodeId},
+        text::format_optional,
+    },
     why::warnings::WarningKind,
 };
 
@@ -68,7 +71,7 @@ pub(crate) struct Startup {
     /// The identity for a new data directory. An existing one may differ only in its disk ID.
     pub(crate) new_identity: Identity,
     pub(crate) config: Arc<Config>,
-    pub(crate) peers: BTreeMap<u64, String>,
+    pub(crate) peers: BTreeMap<NodeId, String>,
     /// The address at which peers can reach this node, if known.
     pub(crate) addr: Option<String>,
     pub(crate) seeds: Vec<Peer>,
@@ -76,7 +79,7 @@ pub(crate) struct Startup {
     pub(crate) force_recovery: ForceRecovery,
     pub(crate) skip_command: Option<CommandId>,
     pub(crate) replay: ReplayOptions,
-    pub(crate) preferred_leader: Option<u64>,
+    pub(crate) preferred_leader: Option<NodeId>,
     pub(crate) settings_warning: Option<String>,
     /// Corruption that an earlier attempt to start found, and that has been repaired since.
     pub(crate) repaired_corruption: Option<Corruption>,

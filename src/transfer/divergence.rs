@@ -26,6 +26,7 @@ use crate::{
         Lane, Peer, Transport,
         rpc::{self, Rpc},
     },
+    types::ids::NodeId,
 };
 
 /// How long to wait for a peer or the disk. It is short because a diverged node keeps serving
@@ -41,8 +42,8 @@ pub(crate) struct Divergence<'a> {
     pub(crate) local: &'a StateHash,
     /// The ID and hash of a member that outvoted this node.
     pub(crate) winner: (u64, u64),
-    /// The addresses of all members that disagree with this node, by node ID.
-    pub(crate) peers: BTreeMap<u64, String>,
+    /// The addresses of all members that disagree with this node.
+    pub(crate) peers: BTreeMap<NodeId, String>,
 }
 
 impl Divergence<'_> {
@@ -92,7 +93,7 @@ impl Divergence<'_> {
 /// Asks a peer for its state hash at `index`. An older build responds with `Refused`.
 pub(crate) async fn fetch_state_hash(
     transport: &dyn Transport,
-    node: u64,
+    node: NodeId,
     addr: &str,
     index: u64,
 ) -> Result<Option<StateHash>, Error> {
@@ -104,9 +105,9 @@ pub(crate) async fn fetch_state_hash(
 /// Returns each peer that responds, with its hash at `index` if it has one.
 pub(crate) async fn fetch_peer_hashes(
     transport: &dyn Transport,
-    peers: &BTreeMap<u64, String>,
+    peers: &BTreeMap<NodeId, String>,
     index: u64,
-) -> BTreeMap<u64, Option<StateHash>> {
+) -> BTreeMap<NodeId, Option<StateHash>> {
     let mut fetches = Vec::new();
     for (node, addr) in peers {
         fetches.push(fetch_state_hash(transport, *node, addr, index));
@@ -117,9 +118,9 @@ pub(crate) async fn fetch_peer_hashes(
 
 /// The voters according to a node's stored membership. In eventual mode, all members count.
 pub(crate) struct Voters {
-    pub(crate) local_id: u64,
+    pub(crate) local_id: NodeId,
     /// The voters' addresses by node ID. There are two sets during joint consensus.
-    pub(crate) sets: Vec<BTreeMap<u64, String>>,
+    pub(crate) sets: Vec<BTreeMap<NodeId, String>>,
 }
 
 impl Voters {
@@ -162,10 +163,10 @@ fn check_agreement(
     marker: &DivergenceMarker,
     voters: &Voters,
     replayed: Option<u64>,
-    responses: &BTreeMap<u64, Option<StateHash>>,
+    responses: &BTreeMap<NodeId, Option<StateHash>>,
 ) -> Result<(), CodedError> {
     let id = voters.local_id;
-    let agrees = |node: &u64| match responses.get(node) {
+    let agrees = |node: &NodeId| match responses.get(node) {
         Some(Some(hash)) => Some(hash.value) == replayed,
         _ => false,
     };

@@ -21,6 +21,7 @@ use crate::{
     runtime::{Runtime, Stopwatch},
     storage::{PartialSnapshot, SnapshotFile, SnapshotStore},
     transport::rpc::SnapshotChunk,
+    types::ids::NodeId,
     why::warnings::{WarningKind, Warnings},
 };
 
@@ -39,7 +40,7 @@ pub(crate) struct SnapshotReceiver {
 struct ReceiverState {
     snapshots: SnapshotStore,
     /// The open transfers, by the sender's node ID.
-    transfers: BTreeMap<u64, IncomingTransfer>,
+    transfers: BTreeMap<NodeId, IncomingTransfer>,
     /// The lowest usable file ID. Lower IDs may belong to completed files that await installation.
     next_file_id: u64,
     backoff: DiskFullBackoff,
@@ -71,7 +72,7 @@ impl SnapshotReceiver {
     }
 
     /// Whether a transfer from node `sender_id` is in progress.
-    pub(crate) async fn is_receiving_from(&self, sender_id: u64) -> bool {
+    pub(crate) async fn is_receiving_from(&self, sender_id: NodeId) -> bool {
         self.state
             .lock()
             .await

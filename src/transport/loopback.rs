@@ -6,18 +6,18 @@
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use super::Transport;
-use crate::{config::address::is_loopback, storage::Peers};
+use crate::{config::address::is_loopback, storage::Peers, types::ids::NodeId};
 
 /// What a node knows about its own address and those of the members.
 pub(crate) struct LoopbackCheck<'a> {
     pub(crate) transport: &'a dyn Transport,
-    pub(crate) node: u64,
+    pub(crate) node: NodeId,
     /// The members' advertised addresses, including this node's.
     pub(crate) members: Peers,
     /// The builder method that sets this node's advertised address.
     pub(crate) setting: &'static str,
     /// The members that have connected to this node's advertised address.
-    pub(crate) callers: BTreeSet<u64>,
+    pub(crate) callers: BTreeSet<NodeId>,
 }
 
 impl LoopbackCheck<'_> {
@@ -53,7 +53,7 @@ impl LoopbackCheck<'_> {
     }
 
     /// Returns a member whose address is not loopback, unless any such member has connected.
-    async fn shut_out_member(&self) -> Option<(u64, &str)> {
+    async fn shut_out_member(&self) -> Option<(NodeId, &str)> {
         let mut shut_out = None;
         for (peer, addr) in &self.members {
             if *peer == self.node || is_loopback(addr) {

@@ -55,7 +55,7 @@ use crate::{
     },
     storage::{self, Peers, PreviousCluster, skip_files::CommandId},
     test_hooks::injected_bugs::{Bug, bug_injected},
-    types::ids::{LogId, RequestId},
+    types::ids::{ClusterId, DiskId, LogId, LogIndex, NodeId, RequestId},
     why::Why,
 };
 
@@ -69,7 +69,7 @@ rpc_table! {
     /// Returns the node's status in eventual mode.
     EventualStatus -> eventual::EventualStatus, READ, VERSIONED, REQUEST_HEADER;
     /// Lets the receiver record that `node` can reach it.
-    Ping { node: u64 } -> (), MEMBER, PLAIN, REQUEST_HEADER;
+    Ping { node: NodeId } -> (), MEMBER, PLAIN, REQUEST_HEADER;
     /// Returns the node's diagnostic report.
     Report -> report::Report, READ, NAMED, REQUEST_HEADER;
     /// Returns the cluster diagnosis, built from all members' reports.
@@ -95,7 +95,7 @@ rpc_table! {
     ///
     /// The receiver starts rejecting writes if its own cluster was recovered from `cluster`, or is
     /// another cluster that contains that node. Returns `true` in that case.
-    SplitBrain { cluster: u64, member: u64, disk: u64 } -> bool, MEMBER, PLAIN, REQUEST_HEADER;
+    SplitBrain { cluster: ClusterId, member: NodeId, disk: DiskId } -> bool, MEMBER, PLAIN, REQUEST_HEADER;
     /// Like `Changes`, but fetches from the other members for a client that cannot reach them.
     ChangesFromPeers { from: u64 } -> Option<Vec<AppliedCommand>>, READ, PLAIN, 0;
     /// Returns the node's encoded schema history.
@@ -103,18 +103,18 @@ rpc_table! {
     /// Runs a local query. Returns the result and a staleness bound.
     ReadWithAge { query: Bytes } -> (Bytes, Option<Duration>), READ, PLAIN, 0;
     /// Returns consecutive log entries, to repair a member's corrupt log.
-    Entries { cluster: u64, range: Range<u64> } -> Vec<(LogId, Bytes)>, MEMBER, PLAIN, 0;
+    Entries { cluster: ClusterId, range: Range<LogIndex> } -> Vec<(LogId, Bytes)>, MEMBER, PLAIN, 0;
     /// Reports that `node` is replaying its log at startup.
-    Replaying { node: u64, entries_left: u64 } -> (), MEMBER, PLAIN, REQUEST_HEADER;
+    Replaying { node: NodeId, entries_left: u64 } -> (), MEMBER, PLAIN, REQUEST_HEADER;
     /// Returns the node's state hash at `index`. Builds before protocol version 13 reject this.
-    StateHash { index: u64 } -> Option<state_hash::StateHash>, MEMBER, PLAIN, 0;
+    StateHash { index: LogIndex } -> Option<state_hash::StateHash>, MEMBER, PLAIN, 0;
     /// Asks whether `command` may be skipped, and lists the members that the sender knows. Returns
     /// the receiver's disk ID and its stance, such as whether it has already applied the command.
-    Skip { command: CommandId, members: Members } -> (u64, Stance), MEMBER, PLAIN, 0;
+    Skip { command: CommandId, members: Members } -> (DiskId, Stance), MEMBER, PLAIN, 0;
     /// Returns the IDs of the queries that the node is running.
     RunningQueries -> Vec<RequestId>, READ, PLAIN, REQUEST_HEADER;
     /// Asks the receiver to call the sender, `node`. Returns whether that call succeeded.
-    CallBack { node: u64 } -> bool, MEMBER, PLAIN, 0;
+    CallBack { node: NodeId } -> bool, MEMBER, PLAIN, 0;
     /// Returns whether a quorum can call the receiver back.
     HasTwoWayQuorum -> bool, MEMBER, PLAIN, 0;
 }
@@ -124,13 +124,13 @@ rpc_table! {
     enum AdminRequest in Kind::Admin;
 
     /// Adds a voter, or promotes a learner.
-    Add { node: u64, addr: String } -> (), ADMIN, PLAIN, 0;
+    Add { node: NodeId, addr: String } -> (), ADMIN, PLAIN, 0;
     /// Removes a member.
-    Remove { node: u64 } -> (), ADMIN, PLAIN, 0;
+    Remove { node: NodeId } -> (), ADMIN, PLAIN, 0;
     /// Replaces the member `lost` with a new node.
-    Replace { lost: u64, node: u64, addr: String } -> (), ADMIN, PLAIN, 0;
+    Replace { lost: NodeId, node: NodeId, addr: String } -> (), ADMIN, PLAIN, 0;
     /// Transfers leadership to a voter.
-    TransferLeadership { to: u64 } -> (), ADMIN, PLAIN, 0;
+    TransferLeadership { to: NodeId } -> (), ADMIN, PLAIN, 0;
     /// Fetches the chunk of a backup at byte `offset`. The caller chooses the download's `id`.
     Backup { id: u128, offset: u64 } -> BackupChunk, ADMIN, PLAIN, 0;
     /// Decodes and re-encodes a command on the member with the oldest application version, or on
@@ -142,18 +142,18 @@ rpc_table! {
     /// Does not require a leader.
     FetchSnapshot { id: u128, offset: u64, entry: LogId } -> BackupChunk, MEMBER, PLAIN, 0;
     /// Force-removes permanently lost members. Eventual mode only.
-    Recover { lost: BTreeSet<u64> } -> (), ADMIN, PLAIN, 0;
+    Recover { lost: BTreeSet<NodeId> } -> (), ADMIN, PLAIN, 0;
     /// Forwards a proposal one hop, for a client that cannot reach the leader.
     Forward { proposal: Bytes } -> Outcome, WRITE, PLAIN, 0;
     /// Adds a learner.
-    AddLearner { node: u64, addr: String } -> (), ADMIN, PLAIN, 0;
+    AddLearner { node: NodeId, addr: String } -> (), ADMIN, PLAIN, 0;
     /// Executes `op` only if the membership matches `members`.
-    IfMembers { members: BTreeSet<u64>, op: Box<AdminRequest> } -> (), ADMIN, PLAIN, 0;
+    IfMembers { members: BTreeSet<NodeId>, op: Box<AdminRequest> } -> (), ADMIN, PLAIN, 0;
     /// Appends proposals atomically and in order, as one log entry. A follower forwards them to the
     /// leader unless `forwarded` is set.
     ProposeBatch { proposals: Vec<Bytes>, forwarded: bool } -> BatchOutcomes, WRITE, PLAIN, 0;
     /// Like `Add`, but sent by the node itself, so a permanent learner keeps its role.
-    Join { node: u64, addr: String } -> (), ADMIN, PLAIN, 0;
+    Join { node: NodeId, addr: String } -> (), ADMIN, PLAIN, 0;
 }
 
 /// Any row of [`AdminRequest`] that returns `()`.
@@ -204,15 +204,14 @@ impl Rpc for Probe {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeInfo {
     /// The ID of the node's data directory. It changes if the data is lost.
-    pub(crate) disk_id: u64,
+    pub(crate) disk_id: DiskId,
     /// Whether the node's log is non-empty.
     pub(crate) initialized: bool,
     /// The last applied entry.
     pub(crate) applied: Option<LogId>,
     /// State hashes by log index, for detecting divergence.
-    pub(crate) state_hashes: BTreeMap<u64, u64>,
-    /// The cluster ID, or 0 if the node has none.
-    pub(crate) cluster_id: u64,
+    pub(crate) state_hashes: BTreeMap<LogIndex, u64>,
+    pub(crate) cluster_id: ClusterId,
     /// The configured initial members.
     pub(crate) peers: Peers,
     /// Identifies this run of the node. It increases with each restart.
@@ -232,7 +231,7 @@ pub(crate) struct NodeInfo {
     /// build also predates log entries with a fencing token.
     pub(crate) moved_peers: Option<Peers>,
     /// A node of another cluster that recently contacted this node, expecting a different disk ID.
-    pub(crate) disk_mismatch_from: Option<u64>,
+    pub(crate) disk_mismatch_from: Option<NodeId>,
     /// Whether the node recently found the pre-recovery cluster still serving (split brain).
     pub(crate) split_brain: bool,
     /// The schema fingerprints, or `None` if the build predates schema exchange.
@@ -240,7 +239,7 @@ pub(crate) struct NodeInfo {
     /// The highest supported protocol version, or 0 if the build does not report it.
     pub(crate) protocol_version: u16,
     /// The node's preferred leader.
-    pub(crate) preferred_leader: Option<u64>,
+    pub(crate) preferred_leader: Option<NodeId>,
     /// Whether the node can serve requests.
     pub(crate) is_ready: bool,
 }
@@ -257,12 +256,10 @@ pub(crate) struct SchemaFingerprints {
 /// The optional body of a probe, used for bootstrap and to announce an address change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProbeRequest {
-    /// The sender's node ID.
-    pub(crate) node_id: u64,
-    /// The ID of the sender's data directory.
-    pub(crate) disk_id: u64,
+    pub(crate) node_id: NodeId,
+    pub(crate) disk_id: DiskId,
     /// The proposed cluster ID if this requests a bootstrap vote, or else 0.
-    pub(crate) cluster_id: u64,
+    pub(crate) cluster_id: ClusterId,
     /// The sender's configured initial members.
     pub(crate) peers: Peers,
     /// The sender's new address, if it has changed.
@@ -274,7 +271,7 @@ pub(crate) struct ProbeRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotChunk {
     /// The sender's node ID.
-    pub(crate) from: u64,
+    pub(crate) from: NodeId,
     /// The sender's encoded Raft vote. Empty if it has none.
     pub(crate) vote: Bytes,
     pub(crate) offset: u64,
@@ -302,7 +299,7 @@ impl AdminRequest {
     pub(crate) fn with_valid_address(
         mut self,
         transport: &dyn Transport,
-        current_addr: impl FnOnce(u64) -> Option<String>,
+        current_addr: impl FnOnce(NodeId) -> Option<String>,
     ) -> Result<Self, Error> {
         if let Self::Add { node, addr }
         | Self::Join { node, addr }
@@ -347,8 +344,7 @@ impl AdminRequest {
     }
 }
 
-/// Members by node ID.
-pub(crate) type Members = BTreeMap<u64, Member>;
+pub(crate) type Members = BTreeMap<NodeId, Member>;
 
 /// The error for a request that only the other mode supports.
 pub(crate) fn mode_mismatch(local_mode: Mode, kind: Kind) -> Error {

@@ -1,4 +1,4 @@
-//! Identifiers of log entries and requests.
+//! Identifiers of nodes, clusters, log entries and requests.
 //!
 //! [`LogId`] and [`RequestId`] appear in logs, RPCs and statuses, so their encoding must not
 //! change.
@@ -9,6 +9,17 @@ use rand::Rng;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::runtime::Runtime;
+
+/// Identifies a node within its cluster. The operator chooses it.
+pub(crate) type NodeId = u64;
+/// Identifies a data directory. It is random, so a node that loses its data gets a new one.
+pub(crate) type DiskId = u64;
+/// Identifies a cluster, or is 0 if none is known yet.
+pub(crate) type ClusterId = u64;
+/// The index of an entry in the Raft log.
+pub(crate) type LogIndex = u64;
+/// A Raft term.
+pub(crate) type Term = u64;
 
 /// The position of an entry in the log.
 #[derive(

@@ -11,7 +11,10 @@ use super::{
     finding::Finding,
     view::{ClusterView, capitalize, finding, format_nodes},
 };
-use crate::status::{cause::Cause, report::Report, strong::QUORUM_ACK_TIMEOUT};
+use crate::{
+    status::{cause::Cause, report::Report, strong::QUORUM_ACK_TIMEOUT},
+    types::ids::NodeId,
+};
 
 /// Longer than it takes to collect all reports. Two processes that have both run for this long ran
 /// at the same time, so one is not a restart of the other.
@@ -96,7 +99,7 @@ pub(super) fn member_in_other_cluster(view: &ClusterView<'_>) -> Vec<Finding> {
     let evidence = view.in_other_cluster.iter().map(|(node, cluster_id)| {
         format!("at the address of node {node}, a member of cluster {cluster_id:016x} responds")
     });
-    let ids: Vec<u64> = view.in_other_cluster.keys().copied().collect();
+    let ids: Vec<NodeId> = view.in_other_cluster.keys().copied().collect();
     let nodes = format_nodes(&ids);
     let belong = if ids.len() == 1 { "belongs" } else { "belong" };
 

@@ -23,13 +23,14 @@ use crate::{
     config::address::is_loopback,
     error_code::ErrorCode,
     status::{cause::Cause, report::Report},
+    types::ids::NodeId,
 };
 
 const CHECK_FIREWALLS: &str =
     "Check the network between these nodes for firewalls, packet loss and a wrong MTU.";
 
 /// Describes why `node` sent no report, if it is unreachable.
-fn unreachable_evidence(view: &ClusterView<'_>, node: u64) -> Option<String> {
+fn unreachable_evidence(view: &ClusterView<'_>, node: NodeId) -> Option<String> {
     let UnreachableMember { addr, reason, .. } = view.unreachable.get(&node)?;
     Some(format!("node {node} at {addr}: {reason}"))
 }
@@ -92,12 +93,12 @@ pub(super) fn tls_mismatch(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Names the endpoints of the failed RPCs. A node that is involved in all of them is singled out,
 /// because it is probably the misconfigured one.
 fn describe_endpoints(endpoints: &[[u64; 2]]) -> String {
-    let all: BTreeSet<u64> = endpoints.iter().flatten().copied().collect();
-    let all: Vec<u64> = all.into_iter().collect();
+    let all: BTreeSet<NodeId> = endpoints.iter().flatten().copied().collect();
+    let all: Vec<NodeId> = all.into_iter().collect();
     let outlier = all.iter().find(|node| endpoints.iter().all(|call| call.contains(node)));
     match outlier.filter(|_| all.len() > 2) {
         Some(outlier) => {
-            let others: Vec<u64> = all.iter().copied().filter(|node| node != outlier).collect();
+            let others: Vec<NodeId> = all.iter().copied().filter(|node| node != outlier).collect();
             format!("node {outlier} on one side and {} on the other", format_nodes(&others))
         }
         None => format_nodes(&all),
@@ -105,7 +106,7 @@ fn describe_endpoints(endpoints: &[[u64; 2]]) -> String {
 }
 
 /// Returns whether RPCs to `node_id` fail because of TLS, which [`tls_mismatch`] reports.
-fn has_tls_failure(view: &ClusterView<'_>, node_id: u64) -> bool {
+fn has_tls_failure(view: &ClusterView<'_>, node_id: NodeId) -> bool {
     let mut failed = view.reports.iter().flat_map(Report::unreachable_peers);
     failed.any(|(to, reason)| to == node_id && reason.code().is_tls_error())
 }
@@ -150,7 +151,7 @@ fn leader_port_blocked(view: &ClusterView<'_>) -> Option<Finding> {
 
 /// Extends `advice` about the unreachable `node`, if it is a leader that the others could replace.
 /// With a wrong MTU, neither its report nor its entries arrive, but it does not hand over.
-fn with_last_resort(view: &ClusterView<'_>, node: u64, advice: &str) -> String {
+fn with_last_resort(view: &ClusterView<'_>, node: NodeId, advice: &str) -> String {
     let running = view
         .reports
         .iter()
@@ -177,7 +178,7 @@ pub(super) fn outbound_blocked(view: &ClusterView<'_>) -> Vec<Finding> {
         let id = report.status.id;
         let leader = report.follows?;
         let failed = report.unreachable_peers().filter(|(_, reason)| !reason.code().is_tls_error());
-        let (unreachable, reasons): (Vec<u64>, Vec<_>) = failed.unzip();
+        let (unreachable, reasons): (Vec<NodeId>, Vec<_>) = failed.unzip();
         let evidence = unreachable.iter().zip(&reasons);
         let next = advice::for_rpc_errors(reasons.iter().map(|reason| reason.code()));
         let next = next.unwrap_or("Check that node's routing and firewall, and the firewall in front of the leader's port.");
@@ -233,8 +234,8 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
     }
 
     let is_unreachable =
-        |node: &u64| view.report(*node).is_none() && view.find_member_reaching(*node).is_none();
-    let (tls_failing, missing): (Vec<u64>, Vec<u64>) = view
+        |node: &NodeId| view.report(*node).is_none() && view.find_member_reaching(*node).is_none();
+    let (tls_failing, missing): (Vec<NodeId>, Vec<NodeId>) = view
         .voters
         .iter()
         .copied()
@@ -342,10 +343,10 @@ pub(super) fn broken_links(view: &ClusterView<'_>) -> Vec<Finding> {
             link_failure(view, from, to).map(|code| ((from.status.id, to.status.id), code)),
         );
     }
-    let mut broken: BTreeSet<(u64, u64)> = codes.keys().copied().collect();
+    let mut broken: BTreeSet<(NodeId, NodeId)> = codes.keys().copied().collect();
 
     // Chooses the advice for the links between two sets of nodes.
-    let advice_for = |side_a: &[u64], side_b: &[u64]| {
+    let advice_for = |side_a: &[NodeId], side_b: &[NodeId]| {
         let joins = |a: &u64, b: &u64| side_a.contains(a) && side_b.contains(b);
         let links = codes.iter().filter(|((a, b), _)| joins(a, b) || joins(b, a));
         advice::for_rpc_errors(links.map(|(_, code)| *code)).unwrap_or(CHECK_FIREWALLS)
@@ -355,12 +356,12 @@ pub(super) fn broken_links(view: &ClusterView<'_>) -> Vec<Finding> {
         Err(reason) => Some(format!("node {from} to node {to}: {reason}")),
     };
 
-    let ids: Vec<u64> = view.reports.iter().map(|report| report.status.id).collect();
+    let ids: Vec<NodeId> = view.reports.iter().map(|report| report.status.id).collect();
     let mut findings = Vec::new();
     // A node is isolated if each of its links is broken in at least one direction. Report such a
     // node once, instead of each of its links.
-    let others = |node: u64| ids.iter().copied().filter(move |other| *other != node);
-    let isolated: Vec<u64> = ids
+    let others = |node: NodeId| ids.iter().copied().filter(move |other| *other != node);
+    let isolated: Vec<NodeId> = ids
         .iter()
         .copied()
         .filter(|node| {
@@ -435,7 +436,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
         return Vec::new();
     }
 
-    let is_explained = |node: u64| {
+    let is_explained = |node: NodeId| {
         // If other members have changed their address, this one may have too.
         let may_have_moved = view.leader_id.is_none() && !view.moved.is_empty();
         may_have_moved
@@ -516,7 +517,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
 }
 
 /// Describes a member that is down, and what that means for the cluster's availability.
-fn member_down_summary(view: &ClusterView<'_>, node: u64) -> String {
+fn member_down_summary(view: &ClusterView<'_>, node: NodeId) -> String {
     let spare_voters = view.live_voter_count().saturating_sub(view.quorum_size());
     match spare_voters {
         _ if view.leader_id.is_none() => format!("Node {node} is not responding."),

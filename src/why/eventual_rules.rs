@@ -19,7 +19,7 @@ use crate::{
         eventual::{EventualStatus, have_different_backups},
         report::with_code_or_infer,
     },
-    types::text::format_list,
+    types::{ids::NodeId, text::format_list},
 };
 
 /// The tolerated clock skew relative to most other members, in milliseconds.
@@ -42,7 +42,7 @@ const DELETED_DIRECTORY_ADVICE: &str = "If no other member has its data director
 /// Runs all rules, and returns their findings with the most likely cause first.
 pub(super) fn diagnose(
     replicas: &[EventualStatus],
-    unreachable: &BTreeMap<u64, UnreachableMember>,
+    unreachable: &BTreeMap<NodeId, UnreachableMember>,
 ) -> Vec<Finding> {
     let rules = [
         split_brain,
@@ -313,7 +313,7 @@ fn overload(replicas: &[EventualStatus]) -> Vec<Finding> {
 /// Finds the broken links that other members relay around.
 fn relayed_links(replicas: &[EventualStatus]) -> Vec<Finding> {
     // Both ends report a link, so group the evidence by the pair of nodes.
-    let mut links = BTreeMap::<(u64, u64), Vec<String>>::new();
+    let mut links = BTreeMap::<(NodeId, NodeId), Vec<String>>::new();
     for EventualStatus { id, relayed, .. } in replicas {
         for (node, via) in relayed {
             let evidence = format!("node {id} reaches node {node} only through node {via}");
@@ -337,7 +337,7 @@ fn relayed_links(replicas: &[EventualStatus]) -> Vec<Finding> {
 
 /// Returns a member that still gets updates from `node`, if another member has long had none.
 /// `heard` holds the last closed timestamp that a member got from each peer.
-fn last_listener(replicas: &[EventualStatus], node: u64) -> Option<u64> {
+fn last_listener(replicas: &[EventualStatus], node: NodeId) -> Option<u64> {
     // Only the responding members are known to be running, so only their timestamps tell the time.
     let of_responders = |one: &EventualStatus| {
         replicas.iter().filter_map(|it| one.heard.get(&it.id).copied()).max()
@@ -352,7 +352,7 @@ fn last_listener(replicas: &[EventualStatus], node: u64) -> Option<u64> {
 /// Finds the unreachable members and broken links that block finality.
 fn finality_blockers(
     replicas: &[EventualStatus],
-    unreachable: &BTreeMap<u64, UnreachableMember>,
+    unreachable: &BTreeMap<NodeId, UnreachableMember>,
 ) -> Vec<Finding> {
     let tentative = replicas.iter().map(|replica| replica.tentative).max().unwrap_or(0);
     let blocked = match tentative {
@@ -426,7 +426,7 @@ fn finality_blockers(
 /// Reports the members that responded to the queried node, but are partitioned from another one.
 fn partitioned_members(
     replicas: &[EventualStatus],
-    unreachable: &BTreeMap<u64, UnreachableMember>,
+    unreachable: &BTreeMap<NodeId, UnreachableMember>,
 ) -> impl Iterator<Item = Finding> {
     replicas.iter().filter_map(|replica| {
         // `waits` names the member that blocks finality on this node, and for how long it has.

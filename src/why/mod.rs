@@ -33,7 +33,10 @@ use crate::{
     compat::legacy_display::reword,
     config::shard_name,
     status::eventual::EventualStatus,
-    types::text::{format_list, printable},
+    types::{
+        ids::{ClusterId, NodeId},
+        text::{format_list, printable},
+    },
 };
 
 pub use self::finding::{Finding, UnreachableMember};
@@ -75,7 +78,7 @@ impl Why {
     pub(crate) fn from_reports(
         collector_id: u64,
         reports: Vec<Report>,
-        unreachable: BTreeMap<u64, UnreachableMember>,
+        unreachable: BTreeMap<NodeId, UnreachableMember>,
     ) -> Self {
         let (reports, others) = clusters::split(reports);
         Self::from_one_cluster(collector_id, reports, unreachable, others)
@@ -85,7 +88,7 @@ impl Why {
     fn from_one_cluster(
         collector_id: u64,
         mut reports: Vec<Report>,
-        unreachable: BTreeMap<u64, UnreachableMember>,
+        unreachable: BTreeMap<NodeId, UnreachableMember>,
         others: Vec<Report>,
     ) -> Self {
         reports.sort_by_key(|report| report.status.id);
@@ -109,7 +112,7 @@ impl Why {
     pub(crate) fn from_replicas(
         collector_id: u64,
         mut replicas: Vec<EventualStatus>,
-        unreachable: BTreeMap<u64, UnreachableMember>,
+        unreachable: BTreeMap<NodeId, UnreachableMember>,
     ) -> Self {
         replicas.sort_by_key(|replica| replica.id);
         let mut findings = eventual_rules::diagnose(&replicas, &unreachable);
@@ -160,7 +163,7 @@ impl Why {
     }
 
     /// Fills in the cluster ID, which older builds send only in their handshake.
-    pub(crate) fn with_cluster_id(mut self, cluster_id: u64) -> Self {
+    pub(crate) fn with_cluster_id(mut self, cluster_id: ClusterId) -> Self {
         for report in self.reports.iter_mut().filter(|report| report.cluster_id == 0) {
             report.cluster_id = cluster_id;
         }
@@ -288,14 +291,14 @@ fn drop_minority(
 /// their errors.
 pub(crate) fn unreachable_from_here(
     diagnosis: &Why,
-    reached: &BTreeSet<u64>,
+    reached: &BTreeSet<NodeId>,
     mut failures: Vec<(&String, String)>,
 ) -> Option<Finding> {
     // A member that its peers cannot reach either already has a finding.
     failures.retain(|(addr, _)| diagnosis.silent.values().all(|member| member.addr != **addr));
     let running = diagnosis.reports.iter().map(|report| report.status.id);
     let running = running.chain(diagnosis.replicas.iter().map(|replica| replica.id));
-    let indirect: Vec<u64> = running.filter(|node| !reached.contains(node)).collect();
+    let indirect: Vec<NodeId> = running.filter(|node| !reached.contains(node)).collect();
     if failures.is_empty() || indirect.is_empty() {
         return None;
     }

@@ -16,12 +16,13 @@ use crate::{
         report::Report,
         strong::{Member, Status},
     },
+    types::ids::NodeId,
 };
 
 /// The collected data without the non-members, and the findings about those.
 pub(super) struct Roster {
     pub(super) reports: Vec<Report>,
-    pub(super) unreachable: BTreeMap<u64, UnreachableMember>,
+    pub(super) unreachable: BTreeMap<NodeId, UnreachableMember>,
     pub(super) findings: Vec<Finding>,
 }
 
@@ -58,7 +59,7 @@ impl Roster {
     }
 }
 
-fn member(status: &Status, node: u64) -> Option<&Member> {
+fn member(status: &Status, node: NodeId) -> Option<&Member> {
     status.voters.get(&node).or(status.learners.get(&node))
 }
 

@@ -28,6 +28,7 @@ use crate::{
         report::{Report, SnapshotProgress, StatsSample},
         strong::{QUORUM_ACK_TIMEOUT, Status},
     },
+    types::ids::{NodeId, Term},
 };
 
 /// The log write latency at which a disk counts as slow, in microseconds.
@@ -83,7 +84,7 @@ const RULES: &[Rule] = &[
 /// Runs all rules, and returns their findings with the most likely cause first.
 pub(super) fn diagnose(
     reports: &[Report],
-    unreachable: &BTreeMap<u64, UnreachableMember>,
+    unreachable: &BTreeMap<NodeId, UnreachableMember>,
 ) -> Vec<Finding> {
     let roster = Roster::new(reports, unreachable);
     let view = ClusterView::new(&roster.reports, &roster.unreachable);
@@ -179,10 +180,10 @@ fn two_leaders(view: &ClusterView<'_>) -> Vec<Finding> {
 
 /// Detects that so many voters have stopped with a diverged state that the rest are no majority.
 fn no_state_has_a_majority(view: &ClusterView<'_>) -> Vec<Finding> {
-    let has_diverged = |node: &u64| {
+    let has_diverged = |node: &NodeId| {
         view.stopped.get(node).is_some_and(|fault| fault.code() == ErrorCode::Diverged)
     };
-    let diverged: Vec<u64> = view.voters.iter().copied().filter(has_diverged).collect();
+    let diverged: Vec<NodeId> = view.voters.iter().copied().filter(has_diverged).collect();
     if diverged.is_empty() || view.voters.len() - diverged.len() >= view.quorum_size() {
         return Vec::new();
     }
@@ -305,7 +306,7 @@ fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
     let sees_disk_mismatch = |report: &&Report| {
         report.unreachable_peers().any(|(_, reason)| reason.code() == ErrorCode::OtherDisk)
     };
-    let ids: Vec<u64> =
+    let ids: Vec<NodeId> =
         view.reports.iter().filter(sees_disk_mismatch).map(|r| r.status.id).collect();
 
     (!ids.is_empty() && ids.iter().all(|node| view.is_read_replica(*node))).then(|| {
@@ -478,7 +479,7 @@ fn slow_network(view: &ClusterView<'_>) -> Vec<Finding> {
         .collect();
     let Some((from, to, _)) = slow.iter().max_by_key(|(_, _, us)| *us) else { return Vec::new() };
 
-    let links_of = |node: u64| slow.iter().filter(|(a, b, _)| *a == node || *b == node).count();
+    let links_of = |node: NodeId| slow.iter().filter(|(a, b, _)| *a == node || *b == node).count();
     let is_one_link = links_of(*from) == slow.len() && links_of(*to) == slow.len();
     let common_node = [*from, *to].into_iter().find(|node| links_of(*node) == slow.len());
     let summary = match common_node {
@@ -513,7 +514,7 @@ fn slow_network(view: &ClusterView<'_>) -> Vec<Finding> {
 fn election_storm(view: &ClusterView<'_>) -> Vec<Finding> {
     let samples = view.reports.iter().flat_map(|report| &report.seconds);
     // `is_handed_over` marks a term that began with a leadership transfer.
-    let transfer_terms: BTreeSet<u64> =
+    let transfer_terms: BTreeSet<Term> =
         samples.filter(|s| s.is_handed_over).map(|s| s.term).collect();
     let elections = view.reports.iter().map(|report| {
         // Count term changes, not their size: a member that was down may skip many terms at once.
@@ -770,7 +771,7 @@ fn member_lagging(view: &ClusterView<'_>) -> Vec<Finding> {
 const LONG_TRANSFER_MS: u64 = 2_000;
 
 /// Describes the leader's running snapshot transfer to `node`.
-fn snapshot_progress(leader: &Report, node: u64, progress: &SnapshotProgress) -> Finding {
+fn snapshot_progress(leader: &Report, node: NodeId, progress: &SnapshotProgress) -> Finding {
     let id = leader.status.id;
     let step = match progress.bytes {
         None => format!("node {id} is still writing or verifying the snapshot"),

@@ -13,46 +13,47 @@ use crate::{
         report::{MemberWarning, Report},
         strong::QUORUM_ACK_TIMEOUT,
     },
+    types::ids::{ClusterId, NodeId},
 };
 
 /// The reports, and what the diagnostic rules derive from them in common.
 pub(super) struct ClusterView<'a> {
     pub(super) reports: &'a [Report],
-    pub(super) unreachable: &'a BTreeMap<u64, UnreachableMember>,
+    pub(super) unreachable: &'a BTreeMap<NodeId, UnreachableMember>,
     /// The voters or, before the cluster exists, the configured initial members.
-    pub(super) voters: BTreeSet<u64>,
+    pub(super) voters: BTreeSet<NodeId>,
     /// The voters and the learners. Empty before the cluster exists.
-    members: BTreeSet<u64>,
+    members: BTreeSet<NodeId>,
     /// The report of the leader that a majority has recently acknowledged.
     pub(super) leader: Option<&'a Report>,
     /// That leader's ID, or else the ID of an unreachable leader that a member still follows.
-    pub(super) leader_id: Option<u64>,
+    pub(super) leader_id: Option<NodeId>,
     /// Members that restarted without their data, each with the resulting handshake error.
-    pub(super) lost_disks: BTreeMap<u64, String>,
+    pub(super) lost_disks: BTreeMap<NodeId, String>,
     /// Members whose node ID and address now belong to another cluster, with that cluster's ID.
-    pub(super) in_other_cluster: BTreeMap<u64, u64>,
+    pub(super) in_other_cluster: BTreeMap<NodeId, ClusterId>,
     /// Members that the others cannot find because their address has changed.
-    pub(super) moved: Vec<u64>,
+    pub(super) moved: Vec<NodeId>,
     /// Members that have stopped, with the reason. If the process has exited, the reason comes from
     /// its peers' reports.
-    pub(super) stopped: BTreeMap<u64, CodedError>,
+    pub(super) stopped: BTreeMap<NodeId, CodedError>,
 }
 
 impl<'a> ClusterView<'a> {
     /// Returns whether `node_id` is a read replica: a learner that is not awaiting promotion.
-    pub(super) fn is_read_replica(&self, node_id: u64) -> bool {
+    pub(super) fn is_read_replica(&self, node_id: NodeId) -> bool {
         self.reports.iter().any(|report| report.status.readers.contains(&node_id))
     }
 
     /// Builds the view, taking the membership from the member that has applied the most entries.
     pub(super) fn new(
         reports: &'a [Report],
-        unreachable: &'a BTreeMap<u64, UnreachableMember>,
+        unreachable: &'a BTreeMap<NodeId, UnreachableMember>,
     ) -> Self {
         let newest = reports.iter().max_by_key(|report| report.status.applied);
         let all =
             newest.iter().flat_map(|r| r.status.voters.keys().chain(r.status.learners.keys()));
-        let members: BTreeSet<u64> = all.copied().collect();
+        let members: BTreeSet<NodeId> = all.copied().collect();
         let voters = match newest {
             Some(newest) if members.is_empty() => newest.peers.keys().copied().collect(),
             Some(newest) => newest.status.voters.keys().copied().collect(),
@@ -120,21 +121,21 @@ impl<'a> ClusterView<'a> {
         !self.members.is_empty()
     }
 
-    pub(super) fn is_member(&self, node_id: u64) -> bool {
+    pub(super) fn is_member(&self, node_id: NodeId) -> bool {
         self.members.contains(&node_id)
     }
 
-    pub(super) fn report(&self, node_id: u64) -> Option<&Report> {
+    pub(super) fn report(&self, node_id: NodeId) -> Option<&Report> {
         self.reports.iter().find(|report| report.status.id == node_id)
     }
 
     /// Returns the error code of the failed request for a member's report.
-    pub(super) fn unreachable_code(&self, node_id: u64) -> ErrorCode {
+    pub(super) fn unreachable_code(&self, node_id: NodeId) -> ErrorCode {
         self.unreachable.get(&node_id).map_or(ErrorCode::Unknown, UnreachableMember::code)
     }
 
     /// If `node_id` is replaying its log at startup, returns the number of entries left.
-    pub(super) fn replay_entries_left(&self, node_id: u64) -> Option<u64> {
+    pub(super) fn replay_entries_left(&self, node_id: NodeId) -> Option<u64> {
         self.reports.iter().filter_map(|report| report.replaying.get(&node_id).copied()).min()
     }
 
@@ -158,7 +159,7 @@ impl<'a> ClusterView<'a> {
     }
 
     /// Returns a member that is in contact with `node_id`, preferring the leader.
-    pub(super) fn find_member_reaching(&self, node_id: u64) -> Option<u64> {
+    pub(super) fn find_member_reaching(&self, node_id: NodeId) -> Option<u64> {
         // If the node's port is closed, ignore successful pings, which may predate its exit.
         let may_be_alive = self.unreachable_code(node_id) != ErrorCode::NotListening;
         // `ways` holds the result of the member's ping to each peer.
@@ -190,7 +191,7 @@ impl<'a> ClusterView<'a> {
 /// Returns a leader that sent no report, but that one of its followers has just pinged.
 fn leader_reached_by_others(
     reports: &[Report],
-    unreachable: &BTreeMap<u64, UnreachableMember>,
+    unreachable: &BTreeMap<NodeId, UnreachableMember>,
 ) -> Option<u64> {
     reports.iter().find_map(|report| {
         let leader = report.status.leader?;
@@ -210,7 +211,7 @@ pub(super) fn finding(
 }
 
 /// Formats IDs as "node 1", "nodes 1 and 2", or "nodes 1, 2 and 3".
-pub(super) fn format_nodes(ids: &[u64]) -> String {
+pub(super) fn format_nodes(ids: &[NodeId]) -> String {
     let names: Vec<String> = ids.iter().map(u64::to_string).collect();
     match &names[..] {
         [] => "no node".into(),

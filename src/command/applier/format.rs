@@ -18,7 +18,7 @@ use crate::{
     },
     storage::{ChecksumWriter, ReadBackCheck, SnapshotLayout},
     test_hooks::injected_bugs::{Bug, bug_injected},
-    types::time::Time,
+    types::{ids::NodeId, time::Time},
 };
 
 /// Tags the header section with the cluster version. An untagged header starts with the number of
@@ -130,7 +130,7 @@ impl Applier {
         // Keep the original error even if this second pass fails.
         let _ = reread(&mut |input| {
             // Skip the IDs of removed nodes, which precede the state in the file.
-            let _removed_node_ids: BTreeSet<u64> = codec::read(input)?;
+            let _removed_node_ids: BTreeSet<NodeId> = codec::read(input)?;
             let version = load_header(input)?.version.unwrap_or(ClusterVersion::LEGACY);
             path = self.machine.decode_error_path(version.encoding, input);
             Ok(())
@@ -213,7 +213,7 @@ impl Applier {
 /// The part of a serialized state that precedes the state machine.
 #[derive(Default)]
 struct StateHeader {
-    learner_ids: BTreeSet<u64>,
+    learner_ids: BTreeSet<NodeId>,
     hlc_offset_ms: u64,
     key_expiry: ExpiryIndex,
     fencing_token: u64,

@@ -46,7 +46,7 @@ use crate::{
     },
     telemetry::metric,
     test_hooks::injected_bugs::{Bug, bug_injected},
-    types::time::Time,
+    types::{ids::NodeId, time::Time},
 };
 
 /// Whether a proposal is *late*: in eventual mode, it arrived after proposals that follow it in the
@@ -92,7 +92,7 @@ pub(crate) struct Applier {
     hlc_offset_ms: u64,
     /// The IDs of all nodes ever added as permanent learners (read replicas that are not awaiting
     /// promotion). Node IDs are not reused, so none is removed.
-    learner_ids: Arc<BTreeSet<u64>>,
+    learner_ids: Arc<BTreeSet<NodeId>>,
     /// The schema information that is saved after the state machine.
     trailer: StateTrailer,
     /// Detects whether clones of the state machine share mutable data. Shared with all copies of
@@ -393,7 +393,7 @@ impl Applier {
     }
 
     /// Returns all nodes that were ever added as permanent learners.
-    pub(crate) fn learners(&self) -> &Arc<BTreeSet<u64>> {
+    pub(crate) fn learners(&self) -> &Arc<BTreeSet<NodeId>> {
         &self.learner_ids
     }
 

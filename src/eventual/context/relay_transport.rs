@@ -9,6 +9,7 @@ use crate::{
     transport::{
         ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError, Transport, rpc, wrapper::Wrapper,
     },
+    types::ids::NodeId,
 };
 
 /// How long a member must have been relayed before the status says so. A member that has just
@@ -56,7 +57,7 @@ impl RelayTransport {
     }
 
     /// Returns the IDs of the members that have needed a relay for some time, and of their relays.
-    pub(in crate::eventual) fn lasting_routes(&self, uptime_ms: i64) -> BTreeMap<u64, u64> {
+    pub(in crate::eventual) fn lasting_routes(&self, uptime_ms: i64) -> BTreeMap<NodeId, NodeId> {
         let routes = self.routes.lock();
         let lasting = routes.iter().filter(|(_, it)| uptime_ms - it.since_ms >= LASTING_ROUTE_MS);
         lasting.filter_map(|(target, route)| target.node.zip(route.relay.node)).collect()

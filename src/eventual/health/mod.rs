@@ -22,6 +22,7 @@ use crate::{
     replay_check::ReplayCheck,
     runtime::Runtime,
     transport::loopback::LoopbackCheck,
+    types::ids::NodeId,
     why::warnings::{WarningKind, Warnings},
 };
 
@@ -65,7 +66,7 @@ impl<R: Runtime> HealthReporter<R> {
     }
 
     /// Warns while a loopback address keeps the other members from connecting.
-    pub(super) async fn update_loopback_warning(&self, callers: BTreeSet<u64>) {
+    pub(super) async fn update_loopback_warning(&self, callers: BTreeSet<NodeId>) {
         let members = self.ctx.membership().members.nodes.clone();
         let check = LoopbackCheck {
             transport: &self.ctx.transport,

@@ -24,6 +24,7 @@ use crate::{
         health::{DISK_STALL_TIMEOUT, disk_stall_message},
     },
     transfer::snapshot_sender::RebuildThrottle,
+    types::ids::NodeId,
     why::warnings::{WarningKind, Warnings},
 };
 
@@ -33,9 +34,9 @@ pub(in crate::eventual) struct EventualHealth<R: Runtime> {
     /// is timed. It recurs even on an idle node, so it serves as a disk probe.
     fsync_started: Mutex<Option<R::Instant>>,
     /// Each peer's latest progress sample, and when it last made progress.
-    peer_progress: Mutex<BTreeMap<u64, (ClosedTimestampSample, R::Instant)>>,
+    peer_progress: Mutex<BTreeMap<NodeId, (ClosedTimestampSample, R::Instant)>>,
     /// The operations that each peer must store next, and when this node had them.
-    awaited_operations: Mutex<BTreeMap<u64, (VersionVector, R::Instant)>>,
+    awaited_operations: Mutex<BTreeMap<NodeId, (VersionVector, R::Instant)>>,
     /// Whether to take a snapshot even if none is due, for example because the latest is corrupt.
     is_snapshot_requested: AtomicBool,
     rebuild_throttle: RebuildThrottle<R>,
@@ -72,7 +73,7 @@ impl<R: Runtime> EventualHealth<R> {
 
     /// Returns how long each peer has been stalled. Durations count from the first call at the
     /// earliest, so call this regularly.
-    pub(in crate::eventual) fn stall_times(&self, replica: &Replica) -> BTreeMap<u64, Duration> {
+    pub(in crate::eventual) fn stall_times(&self, replica: &Replica) -> BTreeMap<NodeId, Duration> {
         let mut stall_times = self.update_stall_times(replica.peer_progress());
 
         let now = R::Instant::now();
@@ -92,11 +93,11 @@ impl<R: Runtime> EventualHealth<R> {
     /// Records new samples, and returns how long each peer's closed timestamp has been stalled.
     fn update_stall_times(
         &self,
-        samples: impl Iterator<Item = (u64, ClosedTimestampSample)>,
-    ) -> BTreeMap<u64, Duration> {
+        samples: impl Iterator<Item = (NodeId, ClosedTimestampSample)>,
+    ) -> BTreeMap<NodeId, Duration> {
         let now = R::Instant::now();
         let mut progress = self.peer_progress.lock();
-        let with_last_progress = |(node, sample): (u64, ClosedTimestampSample)| {
+        let with_last_progress = |(node, sample): (NodeId, ClosedTimestampSample)| {
             let unchanged =
                 progress.get(&node).filter(|(before, _)| !sample.progressed_since(*before));
             (node, (sample, unchanged.map_or(now, |(_, since)| *since)))

@@ -11,6 +11,7 @@ use crate::{
     status::eventual::{BlockedOn, EventualStatus},
     storage::Identity,
     transport::Transport,
+    types::ids::NodeId,
 };
 
 /// A peer that makes no progress for this long is reported as blocking finality. Its closed
@@ -25,7 +26,7 @@ impl EventualStatus {
         identity: &Identity,
         replica: &Replica,
         wall_ms: u64,
-        stall_times: &BTreeMap<u64, Duration>,
+        stall_times: &BTreeMap<NodeId, Duration>,
         fault: Option<&CodedError>,
     ) -> Self {
         let tentative_log = replica.tentative();
@@ -93,7 +94,7 @@ impl EventualStatus {
 
 impl BlockedOn {
     /// Returns the peer that has been stalled the longest, if that exceeds the threshold.
-    fn longest_stall(stalled: &BTreeMap<u64, Duration>) -> Option<Self> {
+    fn longest_stall(stalled: &BTreeMap<NodeId, Duration>) -> Option<Self> {
         // Ties go to the lowest ID.
         let (node, stalled) = stalled.iter().rev().max_by_key(|(_, stalled)| **stalled)?;
         let ms = u64::try_from(stalled.as_millis()).unwrap_or(u64::MAX);

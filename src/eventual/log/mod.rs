@@ -46,7 +46,7 @@ use crate::{
     runtime::sync::{Mutex, MutexGuard},
     status::eventual::{ReplicaId, VersionVector},
     storage::{FlushCallback, LogStore, Record, ignore_flush_result},
-    types::ids::LogId,
+    types::ids::{ClusterId, DiskId, LogId, NodeId},
 };
 
 /// A proposal that a replica has accepted and timestamped. This is the unit of replication.
@@ -78,9 +78,9 @@ pub(crate) struct FinalityRecord {
     /// No further operation can have a timestamp at or below this one.
     pub(crate) final_up_to: HlcTimestamp,
     /// The disk ID of each participating member, by node ID, where known.
-    pub(crate) disk_ids: BTreeMap<u64, u64>,
+    pub(crate) disk_ids: BTreeMap<NodeId, DiskId>,
     /// Former members' disks. Operations have become final without them, so they can never rejoin.
-    pub(crate) retired_disk_ids: BTreeSet<u64>,
+    pub(crate) retired_disk_ids: BTreeSet<DiskId>,
 }
 
 /// An entry in the operation log. Variants are encoded by position, so only append new ones.
@@ -121,8 +121,7 @@ pub(super) enum OperationLogEntry {
     },
     /// The application version for operations that precede the first agreed version.
     InitialAppVersion(u32),
-    /// The cluster ID.
-    ClusterId(u64),
+    ClusterId(ClusterId),
     /// This node's Paxos acceptor state for the next membership change.
     Acceptor(AcceptorState),
     /// This node was *excluded*: it was removed, or its disk can no longer rejoin. `replicated`
@@ -175,8 +174,7 @@ pub(crate) struct LogMetadata {
     pub(super) members: Option<EventualMembership>,
     /// The application version for operations that precede the first agreed version, if known.
     pub(crate) initial_app_version: Option<u32>,
-    /// The cluster ID, or 0 if none is known yet.
-    pub(crate) cluster_id: u64,
+    pub(crate) cluster_id: ClusterId,
     pub(super) acceptor: Option<AcceptorState>,
     /// If this node was excluded, the operations that had reached the remaining members.
     pub(crate) replicated_at_exclusion: Option<VersionVector>,
@@ -404,7 +402,7 @@ impl OperationLog {
     /// Returns `InvalidData` if the log is corrupt, or any other I/O error.
     pub(crate) fn open(
         store: Arc<dyn LogStore>,
-        node: u64,
+        node: NodeId,
         random: u64,
         app_version: u32,
     ) -> io::Result<(Self, RecoveredLog)> {

@@ -19,6 +19,7 @@ use crate::{
     status::eventual::{ReplicaId, VersionVector},
     storage::{FlushCallback, ignore_flush_result},
     telemetry::metric,
+    types::ids::NodeId,
 };
 
 impl OperationLogState {
@@ -95,7 +96,7 @@ impl OperationLog {
     fn warn_of_new_gaps(&self, before: &OutboxState, after: &OutboxState) {
         let authors =
             &after.adopted_with_unknown_responses() - &before.adopted_with_unknown_responses();
-        let nodes: BTreeSet<u64> = authors.iter().map(|author| author.node).collect();
+        let nodes: BTreeSet<NodeId> = authors.iter().map(|author| author.node).collect();
         for node in nodes {
             self.warn_of_unknown_responses(node);
         }
@@ -184,7 +185,7 @@ impl OperationLog {
     /// vector.
     pub(crate) fn save_members(
         &self,
-        previous_ids: &BTreeSet<u64>,
+        previous_ids: &BTreeSet<NodeId>,
         next: &EventualMembership,
         version_vector: &VersionVector,
         on_durable: FlushCallback,
@@ -202,7 +203,7 @@ impl OperationLog {
     pub(crate) fn on_lost_disk(
         &self,
         lost: &LostDisk,
-        members: &BTreeSet<u64>,
+        members: &BTreeSet<NodeId>,
         version_vector: &VersionVector,
     ) {
         let replaces_successor = self

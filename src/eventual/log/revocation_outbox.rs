@@ -32,6 +32,7 @@ use crate::{
     eventual::types::digest::{contains_op, merge_into},
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
+    types::ids::NodeId,
 };
 
 /// A response from any node that the final order invalidated.
@@ -61,11 +62,11 @@ pub(crate) struct RevocationBatch {
 /// A disk that a member has replaced.
 #[derive(Debug)]
 pub(crate) struct LostDisk {
-    pub(crate) node: u64,
+    pub(crate) node: NodeId,
     /// The incarnations that ran on the disk.
     pub(crate) authors: Vec<ReplicaId>,
     /// The members at the time when the loss was noticed.
-    pub(crate) members: BTreeSet<u64>,
+    pub(crate) members: BTreeSet<NodeId>,
 }
 
 /// The outbox's durable state. Each version vector is a watermark: one sequence number per author.
@@ -80,7 +81,7 @@ pub(crate) struct OutboxState {
     claimed_up_to: VersionVector,
     /// The removed members that this node has *adopted*: it is their successor, and delivers their
     /// notices.
-    adopted_nodes: BTreeSet<u64>,
+    adopted_nodes: BTreeSet<NodeId>,
     /// Adopted incarnations whose node ID belongs to a current member, because that member was
     /// added again or restarted on a new disk.
     adopted_authors: BTreeSet<ReplicaId>,
@@ -109,7 +110,7 @@ type OperationId = (ReplicaId, u64);
 /// The most recent revoked responses of all nodes, and which of them this node must deliver.
 #[derive(Debug, Default)]
 pub(crate) struct RevocationOutbox {
-    node_id: u64,
+    node_id: NodeId,
     pub(super) state: OutboxState,
     revoked: BTreeMap<OperationId, RevokedResponse>,
     /// Insertion order, for evicting the oldest.
@@ -120,7 +121,7 @@ pub(crate) struct RevocationOutbox {
 }
 
 impl RevocationOutbox {
-    pub(super) fn new(node: u64) -> Self {
+    pub(super) fn new(node: NodeId) -> Self {
         Self { node_id: node, ..Self::default() }
     }
 
@@ -264,8 +265,8 @@ impl RevocationOutbox {
     /// that may itself have been a successor.
     pub(super) fn on_membership_change(
         &mut self,
-        before: &BTreeSet<u64>,
-        after: &BTreeSet<u64>,
+        before: &BTreeSet<NodeId>,
+        after: &BTreeSet<NodeId>,
         version_vector: &VersionVector,
     ) -> bool {
         let OutboxState { adopted_nodes: nodes, adopted_authors: authors, claimed_up_to, .. } =
@@ -291,7 +292,7 @@ impl RevocationOutbox {
         }
 
         // If a node ID is added again, keep responsibility only for its earlier incarnations.
-        let is_readded = |node: &u64| nodes.contains(node) && after.contains(node);
+        let is_readded = |node: &NodeId| nodes.contains(node) && after.contains(node);
         authors.extend(version_vector.keys().filter(|author| is_readded(&author.node)));
         nodes.retain(|node| !after.contains(node));
         replaces_successor
@@ -303,7 +304,7 @@ impl RevocationOutbox {
     pub(super) fn on_lost_disk(
         &mut self,
         lost: &LostDisk,
-        members: &BTreeSet<u64>,
+        members: &BTreeSet<NodeId>,
         version_vector: &VersionVector,
     ) -> bool {
         let OutboxState { adopted_authors, claimed_up_to, .. } = &mut self.state;
@@ -318,7 +319,7 @@ impl RevocationOutbox {
         let replaces_successor = may_be_successor(lost.node, &lost.members);
         if replaces_successor {
             // The member's new disk is the successor of the nodes that were removed after the loss.
-            let was_member = |node: &u64| lost.members.contains(node) || members.contains(node);
+            let was_member = |node: &NodeId| lost.members.contains(node) || members.contains(node);
             let removed = version_vector.keys().filter(|author| !was_member(&author.node));
             adopted_authors.extend(claimed_up_to.keys().chain(removed));
         }
@@ -366,7 +367,7 @@ impl RevocationOutbox {
 
 /// Returns whether `node` is one of the two lowest members. Only they become successors, and each
 /// is the other's successor.
-fn may_be_successor(node: u64, members: &BTreeSet<u64>) -> bool {
+fn may_be_successor(node: NodeId, members: &BTreeSet<NodeId>) -> bool {
     members.iter().take(2).any(|member| *member == node)
 }
 

@@ -35,6 +35,7 @@ use crate::{
         Kind, cluster_ids_compatible,
         rpc::{self, AdminRequest},
     },
+    types::ids::NodeId,
 };
 
 /// Runs membership changes, and adopts those that peers have made.
@@ -76,7 +77,7 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Adds a member, or changes its address.
-    async fn add_member(&self, node: u64, addr: String) -> Result<(), Error> {
+    async fn add_member(&self, node: NodeId, addr: String) -> Result<(), Error> {
         self.check_addr_unused(node, &addr)?;
         self.change_membership(|members| {
             let is_member = members.nodes.get(&node) == Some(&addr);
@@ -86,7 +87,7 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Removes a member that is no longer running.
-    async fn remove_member(&self, node: u64) -> Result<(), Error> {
+    async fn remove_member(&self, node: NodeId) -> Result<(), Error> {
         self.check_removable(node)?;
         self.change_membership(|members| {
             let is_member = members.nodes.contains_key(&node);
@@ -96,7 +97,7 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Replaces a member that is no longer running with a new one.
-    async fn replace_member(&self, lost_id: u64, node: u64, addr: String) -> Result<(), Error> {
+    async fn replace_member(&self, lost_id: u64, node: NodeId, addr: String) -> Result<(), Error> {
         self.check_removable(lost_id)?;
         self.check_addr_unused(node, &addr)?;
         let changes_addr =
@@ -126,7 +127,7 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Forced recovery: removes permanently lost members without a vote.
-    async fn force_recover(&self, lost: &BTreeSet<u64>) -> Result<(), Error> {
+    async fn force_recover(&self, lost: &BTreeSet<NodeId>) -> Result<(), Error> {
         lost.iter().try_for_each(|node| self.check_removable(*node))?;
         let _guard = self.membership_change_lock.lock().await;
         let members = self.ctx.membership().members.clone();
@@ -143,7 +144,7 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Rejects an address at which another member is running.
-    fn check_addr_unused(&self, node: u64, addr: &str) -> Result<(), Error> {
+    fn check_addr_unused(&self, node: NodeId, addr: &str) -> Result<(), Error> {
         let members = self.ctx.membership().members.clone();
         let mut same_addr = members
             .nodes
@@ -161,7 +162,7 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Rejects the removal of this node, or of a member that is still reachable.
-    fn check_removable(&self, node: u64) -> Result<(), Error> {
+    fn check_removable(&self, node: NodeId) -> Result<(), Error> {
         self.ctx.ensure_running()?;
         if node == self.ctx.identity.node {
             return Err(Error::invalid(format!(
@@ -437,7 +438,7 @@ impl<R: Runtime> MembershipService<R> {
 }
 
 /// Returns the members that an admin operation removes.
-pub(in crate::eventual) fn nodes_removed_by(op: &AdminRequest) -> Vec<u64> {
+pub(in crate::eventual) fn nodes_removed_by(op: &AdminRequest) -> Vec<NodeId> {
     match op {
         AdminRequest::Remove { node } | AdminRequest::Replace { lost: node, .. } => vec![*node],
         AdminRequest::Recover { lost } => lost.iter().copied().collect(),
@@ -458,7 +459,7 @@ pub(in crate::eventual) fn undecided_error(reason: &str) -> Error {
 }
 
 /// Builds the error for an attempt to remove a running member.
-pub(in crate::eventual) fn still_running_error(node: u64) -> Error {
+pub(in crate::eventual) fn still_running_error(node: NodeId) -> Error {
     Error::refused(
         ErrorCode::NotNow,
         format!(

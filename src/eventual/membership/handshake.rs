@@ -42,15 +42,15 @@ use crate::{
         rpc::{self, Format, Rpc},
         versioned,
     },
+    types::ids::{ClusterId, DiskId, NodeId},
 };
 
 /// A handshake request, which identifies the node that sends it (the *caller*).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(in crate::eventual) struct HandshakeRequest {
     pub(super) mode: Mode,
-    pub(super) node_id: u64,
-    /// The caller's disk ID.
-    pub(super) disk_id: u64,
+    pub(super) node_id: NodeId,
+    pub(super) disk_id: DiskId,
     pub(super) members: EventualMembership,
 }
 
@@ -69,8 +69,7 @@ impl Rpc for HandshakeRequest {
 pub(crate) struct HandshakeResponse {
     /// The responder's node ID and incarnation.
     pub(super) author: ReplicaId,
-    /// The responder's disk ID.
-    disk_id: u64,
+    disk_id: DiskId,
     pub(super) members: EventualMembership,
     /// Whether the caller's disk has been retired.
     pub(super) is_caller_retired: bool,
@@ -84,7 +83,7 @@ pub(crate) struct HandshakeResponse {
     /// The application version for operations that precede the first agreed version, if known.
     pub(crate) initial_app_version: Option<u32>,
     /// The responder's cluster ID, or 0 if it knows none yet.
-    pub(crate) cluster_id: u64,
+    pub(crate) cluster_id: ClusterId,
     /// The number of operations that each of the caller's recent incarnations reported accepting.
     pub(crate) caller_op_counts: Vec<(ReplicaId, u64)>,
     /// The responder's version vector, or an empty one if the caller is the responder itself.
@@ -195,7 +194,11 @@ impl<R: Runtime> HandshakeService<R> {
     }
 
     /// Performs the handshake with a peer, validates the response and applies it.
-    pub(in crate::eventual) async fn handshake(&self, node: u64, peer: &Peer) -> Result<(), Error> {
+    pub(in crate::eventual) async fn handshake(
+        &self,
+        node: NodeId,
+        peer: &Peer,
+    ) -> Result<(), Error> {
         let sent_uptime_ms = self.ctx.wall_clock.uptime_ms();
         let Some(response) = self.prober.send_handshake(peer, HANDSHAKE_TIMEOUT).await? else {
             // The peer's build predates handshakes.
@@ -296,7 +299,7 @@ impl<R: Runtime> HandshakeService<R> {
     }
 
     /// Fetches a peer's application schema, which is valid until the peer restarts.
-    async fn fetch_peer_schema(&self, node: u64, peer: &Peer) -> Result<(), Error> {
+    async fn fetch_peer_schema(&self, node: NodeId, peer: &Peer) -> Result<(), Error> {
         // This only affects the result of `record_fingerprints`, which is ignored below.
         let knows_all_schemas = true;
         match self.ctx.call(peer, rpc::Schemas, self.ctx.config.append_timeout).await? {

@@ -30,6 +30,7 @@ use crate::{
         Kind, Peer, cluster_ids_compatible,
         rpc::{Format, Rpc},
     },
+    types::ids::NodeId,
 };
 
 /// Timeout for a Paxos request.
@@ -69,7 +70,7 @@ impl<R: Runtime> PaxosService<R> {
         members: &EventualMembership,
         proposed: EventualMembership,
         round: u64,
-        rivals: &BTreeSet<u64>,
+        rivals: &BTreeSet<NodeId>,
     ) -> Result<PaxosOutcome, Error> {
         let member_ids = members.ids();
         let mut request = PaxosRequest {
@@ -150,8 +151,8 @@ impl<R: Runtime> PaxosService<R> {
     async fn broadcast_paxos(
         &self,
         paxos_request: &PaxosRequest,
-        rivals: &BTreeSet<u64>,
-    ) -> Vec<(u64, Result<PaxosResponse, Error>)> {
+        rivals: &BTreeSet<NodeId>,
+    ) -> Vec<(NodeId, Result<PaxosResponse, Error>)> {
         let voters = paxos_request.current.nodes.iter().filter(|(node, _)| !rivals.contains(node));
         let votes = voters.map(async |(node, addr)| {
             if *node == self.ctx.identity.node {

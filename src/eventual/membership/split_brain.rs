@@ -46,6 +46,7 @@ use crate::{
     status::eventual::VersionVector,
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Peer, rpc},
+    types::ids::NodeId,
 };
 
 /// Timeout for each request of a surrendering node: a batch of operations, or its own removal.
@@ -70,13 +71,13 @@ enum ContestOutcome {
 /// `uptimes_ms` holds the uptime of each force-removed member of `members`, or `None` if it is
 /// unreachable.
 fn contest_outcome(
-    members: &BTreeSet<u64>,
-    uptimes_ms: &BTreeMap<u64, Option<u64>>,
+    members: &BTreeSet<NodeId>,
+    uptimes_ms: &BTreeMap<NodeId, Option<u64>>,
     recovery_age_ms: u64,
 ) -> ContestOutcome {
     // Returns the members that have been running since before the recovery. `count_unreachable` is
     // what to assume for a member whose uptime is unknown.
-    let eligible = |count_unreachable: bool| -> BTreeSet<u64> {
+    let eligible = |count_unreachable: bool| -> BTreeSet<NodeId> {
         let predating = uptimes_ms.iter().filter(|(_, uptime)| {
             uptime.map_or(count_unreachable, |uptime| uptime > recovery_age_ms)
         });
@@ -92,7 +93,7 @@ fn contest_outcome(
 }
 
 /// Returns each member's node ID and transport address.
-fn peers(members: &EventualMembership) -> impl Iterator<Item = (u64, Peer)> + '_ {
+fn peers(members: &EventualMembership) -> impl Iterator<Item = (NodeId, Peer)> + '_ {
     members
         .nodes
         .iter()

@@ -40,7 +40,7 @@ use crate::{
     executor::require_runtime,
     runtime::{Instant, Runtime},
     transport::Caller,
-    types::ids::random_request_id,
+    types::ids::{NodeId, random_request_id},
 };
 
 /// How long a new cluster waits for all members to connect, and how often it checks.
@@ -148,7 +148,7 @@ impl<R: Runtime> VersionNegotiator<R> {
     }
 
     /// The peers that have connected to this process.
-    pub(in crate::eventual) fn callers(&self) -> BTreeSet<u64> {
+    pub(in crate::eventual) fn callers(&self) -> BTreeSet<NodeId> {
         self.peer_versions.callers()
     }
 

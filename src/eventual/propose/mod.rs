@@ -18,7 +18,12 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::sync::oneshot;
 
-use super::context::halfway_to;
+use super::{
+    context::{EventualContext, halfway_to},
+    log::HlcOffset,
+    replica::{Replica, ReplicaError, ceiling_reached_error},
+    store::{FsyncReceiver, ReplicaStore},
+};
 use crate::{
     command::{
         applier::Outcome,
@@ -26,12 +31,6 @@ use crate::{
     },
     error::Error,
     error_code::ErrorCode,
-    eventual::{
-        context::EventualContext,
-        log::HlcOffset,
-        replica::{Replica, ReplicaError, ceiling_reached_error},
-        store::{FsyncReceiver, ReplicaStore},
-    },
     runtime::Runtime,
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::random_request_id,

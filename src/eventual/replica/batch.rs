@@ -17,6 +17,7 @@ use super::Replica;
 use crate::{
     eventual::{log::Operation, types::digest::contains_op},
     status::eventual::{ReplicaId, VersionVector},
+    types::ids::NodeId,
 };
 
 /// How long [`OverdueTimer::suspend_omission`] lasts, as a multiple of the timer's delay.
@@ -96,7 +97,7 @@ impl OverdueTimer {
 
 impl Replica {
     /// Records that a sync request from `node` has arrived over the direct link.
-    pub(in crate::eventual) fn record_direct_request(&mut self, node: u64, uptime_ms: i64) {
+    pub(in crate::eventual) fn record_direct_request(&mut self, node: NodeId, uptime_ms: i64) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.last_direct_request_ms = Some(uptime_ms);
         }
@@ -104,7 +105,7 @@ impl Replica {
 
     /// Returns the members that have sent no direct request since the uptime `since_ms`. This node
     /// can get their operations only from other members.
-    pub(in crate::eventual) fn silent_members(&self, since_ms: i64) -> BTreeSet<u64> {
+    pub(in crate::eventual) fn silent_members(&self, since_ms: i64) -> BTreeSet<NodeId> {
         self.peers
             .iter()
             .filter(|(_, peer)| peer.last_direct_request_ms < Some(since_ms))
@@ -113,7 +114,11 @@ impl Replica {
     }
 
     /// Records the members whose operations `node` has asked this node to pass on.
-    pub(in crate::eventual) fn set_wanted_members(&mut self, node: u64, members: BTreeSet<u64>) {
+    pub(in crate::eventual) fn set_wanted_members(
+        &mut self,
+        node: NodeId,
+        members: BTreeSet<NodeId>,
+    ) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.wanted_members = members;
         }
@@ -121,7 +126,7 @@ impl Replica {
 
     /// Like [`batch_for`](Self::batch_for), if every operation is overdue.
     #[cfg(test)]
-    pub(crate) fn next_batch_for(&mut self, node: u64, bytes_max: usize) -> Vec<Operation> {
+    pub(crate) fn next_batch_for(&mut self, node: NodeId, bytes_max: usize) -> Vec<Operation> {
         self.batch_for(node, bytes_max, u64::MAX, &VersionVector::new()).operations
     }
 
@@ -130,7 +135,7 @@ impl Replica {
     /// peer has `staged` them.
     pub(in crate::eventual) fn batch_for(
         &mut self,
-        node: u64,
+        node: NodeId,
         bytes_max: usize,
         overdue_count: u64,
         staged: &VersionVector,

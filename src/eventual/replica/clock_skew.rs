@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     test_hooks::injected_bugs::{Bug, bug_injected},
-    types::clock_offset::ClockOffset,
+    types::{clock_offset::ClockOffset, ids::NodeId},
 };
 
 /// The HLC may run this far ahead without correction. After each crash it resumes from its ceiling
@@ -68,9 +68,9 @@ impl PeerClock {
 pub(super) struct ClockSkew {
     /// How far timestamps may deviate from the majority's wall-clock time.
     max_ms: i64,
-    peer_ids: BTreeSet<u64>,
-    /// The clocks of the peers that have been sampled, by node ID.
-    clocks: BTreeMap<u64, PeerClock>,
+    peer_ids: BTreeSet<NodeId>,
+    /// The clocks of the peers that have been sampled.
+    clocks: BTreeMap<NodeId, PeerClock>,
     /// The number of samples taken so far.
     sample_count: u64,
     /// The value of `sample_count` when the system clock jumped forward, until a newer sample lets
@@ -87,12 +87,12 @@ pub(super) struct ClockSkew {
 }
 
 impl ClockSkew {
-    pub(super) fn new(max_ms: i64, peer_ids: BTreeSet<u64>) -> Self {
+    pub(super) fn new(max_ms: i64, peer_ids: BTreeSet<NodeId>) -> Self {
         Self { max_ms, peer_ids, ..Self::default() }
     }
 
     /// Replaces the peers, and forgets the clocks of those that were removed.
-    pub(super) fn set_peers(&mut self, peer_ids: BTreeSet<u64>) {
+    pub(super) fn set_peers(&mut self, peer_ids: BTreeSet<NodeId>) {
         self.clocks.retain(|node, _| peer_ids.contains(node));
         if peer_ids.is_empty() {
             // Without peers, the local clock is the only source of time.
@@ -102,7 +102,7 @@ impl ClockSkew {
     }
 
     /// Returns whether a peer's clock has been sampled.
-    pub(super) fn has_sampled(&self, node: u64) -> bool {
+    pub(super) fn has_sampled(&self, node: NodeId) -> bool {
         self.clocks.contains_key(&node)
     }
 
@@ -139,7 +139,7 @@ impl ClockSkew {
     /// Records a sample of a peer's clock that arrived at `wall_ms`.
     pub(super) fn record_sample(
         &mut self,
-        node: u64,
+        node: NodeId,
         new: ClockOffset,
         wall_ms: u64,
         last_ms: u64,

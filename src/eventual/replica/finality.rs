@@ -26,6 +26,7 @@ use crate::{
     },
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
+    types::ids::{DiskId, NodeId},
 };
 
 impl Replica {
@@ -57,7 +58,7 @@ impl Replica {
     }
 
     /// Returns the operations that each peer is known to have stored.
-    pub(crate) fn stored_vectors(&self) -> impl Iterator<Item = (u64, &VersionVector)> {
+    pub(crate) fn stored_vectors(&self) -> impl Iterator<Item = (NodeId, &VersionVector)> {
         self.peers.iter().map(|(node, peer)| (*node, peer.stored_vector()))
     }
 
@@ -111,7 +112,7 @@ impl Replica {
     }
 
     /// Returns whether operations have become final without this former member's disk.
-    pub(crate) fn is_retired(&self, disk_id: u64) -> bool {
+    pub(crate) fn is_retired(&self, disk_id: DiskId) -> bool {
         self.finality.retired_disk_ids.contains(&disk_id)
     }
 
@@ -131,7 +132,7 @@ impl Replica {
     }
 
     /// Returns the peer with the lowest closed timestamp, and that timestamp.
-    pub(super) fn slowest_peer(&self) -> Option<(u64, HlcTimestamp)> {
+    pub(super) fn slowest_peer(&self) -> Option<(NodeId, HlcTimestamp)> {
         self.peer_closed_timestamps().min_by_key(|(_, closed)| *closed)
     }
 

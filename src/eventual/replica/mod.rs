@@ -79,6 +79,7 @@ use crate::{
     encoding::codec::CodecError,
     error::Error,
     status::eventual::{ReplicaId, VersionVector},
+    types::ids::{DiskId, NodeId},
 };
 
 /// The error for a write that must wait for a higher timestamp ceiling to become durable. The write
@@ -156,7 +157,7 @@ pub(crate) struct Replica {
     /// This node's ID and current incarnation.
     author: ReplicaId,
     /// The random ID of this node's data directory.
-    disk_id: u64,
+    disk_id: DiskId,
     config: ReplicaConfig,
     clock: HybridClock,
     tentative: TentativeLog,
@@ -180,7 +181,7 @@ pub(crate) struct Replica {
     recovered_vector: VersionVector,
     /// How many operations this node's recent incarnations accepted, according to its peers.
     reported_op_counts: BTreeMap<ReplicaId, u64>,
-    peers: BTreeMap<u64, PeerReplica>,
+    peers: BTreeMap<NodeId, PeerReplica>,
     skew: ClockSkew,
 }
 
@@ -309,7 +310,7 @@ impl Replica {
     }
 
     /// Returns whether a peer is missing operations that have been compacted here.
-    pub(crate) fn needs_snapshot(&self, node: u64) -> bool {
+    pub(crate) fn needs_snapshot(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| {
             peer.has_sent_digest()
                 && !covers(&peer.version_vector, self.arrivals.compacted_vector())
@@ -412,26 +413,26 @@ impl Replica {
         }
     }
 
-    pub(crate) fn members(&self) -> BTreeSet<u64> {
+    pub(crate) fn members(&self) -> BTreeSet<NodeId> {
         self.peers.keys().copied().chain([self.author.node]).collect()
     }
 
     /// If more members report another state hash than this node's, returns the peers that disagree
     /// and the operation count at which they do.
-    pub(crate) fn find_divergence(&mut self) -> Option<(Vec<u64>, u64)> {
+    pub(crate) fn find_divergence(&mut self) -> Option<(Vec<NodeId>, u64)> {
         let local_hashes = self.tentative.hashes().recent();
         let members = self.peers.len() + 1;
         self.peer_hashes.find_divergence(&local_hashes, self.author.node, members)
     }
 
-    /// Returns the peers' state hashes after `count` operations, by node ID.
-    pub(crate) fn peer_state_hashes(&self, count: u64) -> BTreeMap<u64, u64> {
+    /// Returns the peers' state hashes after `count` operations.
+    pub(crate) fn peer_state_hashes(&self, count: u64) -> BTreeMap<NodeId, u64> {
         self.peer_hashes.at(count)
     }
 
     /// Ignores a peer's state hashes until it restarts, because it runs another application
     /// version.
-    pub(crate) fn ignore_state_hashes_of(&mut self, node: u64) {
+    pub(crate) fn ignore_state_hashes_of(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get(&node) {
             self.peer_hashes.ignore_peer(node, peer.author);
         }

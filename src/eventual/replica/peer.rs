@@ -16,6 +16,7 @@ use crate::{
     eventual::types::{HlcTimestamp, SyncDigest, digest::merge_into},
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
+    types::ids::{DiskId, NodeId},
 };
 
 /// The number of incarnations per peer for which operation counts are retained.
@@ -34,10 +35,10 @@ pub(in crate::eventual) struct PeerReplica {
     /// The incarnation in the latest handshake.
     pub(in crate::eventual) handshake_author: ReplicaId,
     /// The random ID of the peer's data directory, or 0 before a handshake.
-    pub(in crate::eventual) disk_id: u64,
+    pub(in crate::eventual) disk_id: DiskId,
     /// The members at the time when the peer was found to have a new disk. Set until this node has
     /// decided whether it must deliver the old disk's revocation notices.
-    pub(in crate::eventual) members_at_disk_loss: Option<BTreeSet<u64>>,
+    pub(in crate::eventual) members_at_disk_loss: Option<BTreeSet<NodeId>>,
     /// The application version, if reported.
     pub(in crate::eventual) app_version: Option<u32>,
     /// Whether the peer knows the cluster ID, or `None` if its build has no cluster IDs.
@@ -78,7 +79,7 @@ pub(in crate::eventual) struct PeerReplica {
     /// This node's uptime when the peer last sent a sync request over the direct link.
     pub(super) last_direct_request_ms: Option<i64>,
     /// The members whose operations the peer has asked this node to pass on.
-    pub(super) wanted_members: BTreeSet<u64>,
+    pub(super) wanted_members: BTreeSet<NodeId>,
 }
 
 impl PeerReplica {

@@ -25,7 +25,10 @@ use crate::{
     },
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
-    types::text::format_list,
+    types::{
+        ids::{DiskId, NodeId},
+        text::format_list,
+    },
 };
 
 /// Incarnations that are closer than this are taken to have run on the same disk. Each restart adds
@@ -36,7 +39,7 @@ const SAME_DISK_DISTANCE: u64 = 1 << 44;
 #[derive(Clone, Debug)]
 pub(crate) struct PeerHandshake {
     pub(crate) author: ReplicaId,
-    pub(crate) disk_id: u64,
+    pub(crate) disk_id: DiskId,
     /// The peer's application version, if its build reports one.
     pub(crate) app_version: Option<u32>,
     /// Whether the peer knows the cluster ID, or `None` if its build has no cluster IDs.
@@ -91,7 +94,7 @@ impl Replica {
     /// peer learns of its retirement from its own handshake.
     pub(crate) fn on_handshake(
         &mut self,
-        node: u64,
+        node: NodeId,
         handshake: PeerHandshake,
     ) -> Result<(), Error> {
         let PeerHandshake {
@@ -135,7 +138,7 @@ impl Replica {
     }
 
     /// Returns whether the last handshake with `node` was with the incarnation `author`.
-    pub(crate) fn has_handshake_with(&self, node: u64, author: ReplicaId) -> bool {
+    pub(crate) fn has_handshake_with(&self, node: NodeId, author: ReplicaId) -> bool {
         self.peers
             .get(&node)
             .is_some_and(|peer| peer.disk_id != 0 && peer.handshake_author == author)
@@ -160,7 +163,7 @@ impl Replica {
     }
 
     /// Returns whether a peer has announced that it is leaving.
-    pub(crate) fn is_peer_draining(&self, node: u64) -> bool {
+    pub(crate) fn is_peer_draining(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.draining_author.is_some())
     }
 
@@ -171,7 +174,7 @@ impl Replica {
     }
 
     /// Returns a peer's application version, if it has reported one.
-    pub(crate) fn app_version_of(&self, node: u64) -> Option<u32> {
+    pub(crate) fn app_version_of(&self, node: NodeId) -> Option<u32> {
         self.peers.get(&node).and_then(|peer| peer.app_version)
     }
 
@@ -191,7 +194,7 @@ impl Replica {
 
     /// Returns whether `node` is reachable on a disk other than `disk_id`. If so, the process that
     /// presented `disk_id` is a second one with that node ID.
-    pub(crate) fn runs_on_other_disk(&self, node: u64, disk_id: u64) -> bool {
+    pub(crate) fn runs_on_other_disk(&self, node: NodeId, disk_id: DiskId) -> bool {
         let has_other_disk = |peer: &PeerReplica| {
             peer.is_reachable() && peer.disk_id != 0 && peer.disk_id != disk_id
         };
@@ -199,7 +202,7 @@ impl Replica {
     }
 
     /// Returns how many operations each of a peer's recent incarnations reported accepting.
-    pub(crate) fn op_counts_of(&self, node: u64) -> Vec<(ReplicaId, u64)> {
+    pub(crate) fn op_counts_of(&self, node: NodeId) -> Vec<(ReplicaId, u64)> {
         self.peers.get(&node).map(PeerReplica::op_counts).unwrap_or_default()
     }
 
@@ -233,7 +236,7 @@ impl Replica {
     }
 
     /// Returns the union of the known version vectors of `members`.
-    pub(crate) fn replicated_on(&self, members: &BTreeSet<u64>) -> VersionVector {
+    pub(crate) fn replicated_on(&self, members: &BTreeSet<NodeId>) -> VersionVector {
         let mut replicated = VersionVector::new();
         for (_, peer) in self.peers.iter().filter(|(node, _)| members.contains(node)) {
             let known = peer.version_vector.iter().chain(&peer.handshake_vector);
@@ -244,7 +247,7 @@ impl Replica {
 
     /// Returns whether `author` differs from the incarnation in the last handshake with `node`.
     /// Returns `false` if there has been no handshake, as with a build that does not support one.
-    pub(crate) fn needs_handshake(&self, node: u64, author: ReplicaId) -> bool {
+    pub(crate) fn needs_handshake(&self, node: NodeId, author: ReplicaId) -> bool {
         self.peers
             .get(&node)
             .is_some_and(|peer| peer.disk_id != 0 && peer.handshake_author != author)
@@ -267,7 +270,7 @@ impl Replica {
     }
 
     /// Records whether an exchange with a peer succeeded.
-    pub(crate) fn record_reachability(&mut self, node: u64, reached: bool) {
+    pub(crate) fn record_reachability(&mut self, node: NodeId, reached: bool) {
         if let Some(peer) = self.peers.get_mut(&node) {
             let before = peer.consecutive_failures.unwrap_or(0);
             peer.consecutive_failures = Some(if reached { 0 } else { before + 1 });
@@ -275,7 +278,7 @@ impl Replica {
     }
 
     /// Returns whether the last exchange with a peer succeeded.
-    pub(crate) fn is_reachable(&self, node: u64) -> bool {
+    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(PeerReplica::is_reachable)
     }
 
@@ -290,7 +293,7 @@ impl Replica {
     /// Returns a peer's highest closed timestamp, including those announced with operations that
     /// have not arrived yet. It is at least the last final timestamp, which every member must have
     /// closed.
-    pub(crate) fn highest_closed_by(&self, node: u64) -> HlcTimestamp {
+    pub(crate) fn highest_closed_by(&self, node: NodeId) -> HlcTimestamp {
         self.peers
             .get(&node)
             .map_or(HlcTimestamp(0), PeerReplica::highest_closed)
@@ -299,7 +302,7 @@ impl Replica {
 
     /// Sets the membership, and discards the closed timestamps announced under the previous one.
     /// Also lifts a `FenceReason::Contested` fence.
-    pub(crate) fn set_members(&mut self, members: &BTreeSet<u64>) {
+    pub(crate) fn set_members(&mut self, members: &BTreeSet<NodeId>) {
         self.peers.retain(|node, _| members.contains(node));
         self.peers.values_mut().for_each(PeerReplica::reset_closed_timestamp);
         for node in members.iter().filter(|node| **node != self.author.node) {
@@ -362,7 +365,7 @@ impl Replica {
     /// Records that a peer acknowledged our departure. It counts only if the peer is caught up.
     /// A relayed peer needs only our own operations, because it always lags behind us on the
     /// others'.
-    pub(crate) fn record_leave_ack(&mut self, node: u64, is_relayed: bool) {
+    pub(crate) fn record_leave_ack(&mut self, node: NodeId, is_relayed: bool) {
         let is_required =
             |(author, _): &(&ReplicaId, &u64)| !is_relayed || author.node == self.author.node;
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -407,7 +410,7 @@ impl Replica {
     }
 
     /// Returns the draining peers whose operations have all arrived here.
-    pub(crate) fn drained_peers(&self) -> Vec<u64> {
+    pub(crate) fn drained_peers(&self) -> Vec<NodeId> {
         self.peers.iter().filter(|(_, peer)| peer.is_drained).map(|(node, _)| *node).collect()
     }
 
@@ -421,7 +424,7 @@ impl Replica {
     }
 
     /// Returns whether a peer understands protocol version `version`.
-    pub(crate) fn peer_supports(&self, node: u64, version: u16) -> bool {
+    pub(crate) fn peer_supports(&self, node: NodeId, version: u16) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.protocol_version >= version)
     }
 

@@ -28,6 +28,7 @@ use crate::{
     },
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::injected_bugs::{Bug, bug_injected},
+    types::ids::{DiskId, NodeId},
 };
 
 impl Replica {
@@ -37,9 +38,9 @@ impl Replica {
     /// Fails if the log has a gap or an invalid operation, or if the replay changes the final
     /// state. After [`ReplicaError::SharedState`], the caller must try again with deep copies.
     pub(crate) fn open(
-        node: u64,
-        disk_id: u64,
-        members: &BTreeSet<u64>,
+        node: NodeId,
+        disk_id: DiskId,
+        members: &BTreeSet<NodeId>,
         config: ReplicaConfig,
         snapshot: (ReplicaState, FinalPrefix),
         recovered: RecoveredLog,
@@ -75,9 +76,9 @@ impl Replica {
 
     /// Creates a replica that has only the snapshot's operations.
     fn from_snapshot(
-        node: u64,
-        disk_id: u64,
-        members: &BTreeSet<u64>,
+        node: NodeId,
+        disk_id: DiskId,
+        members: &BTreeSet<NodeId>,
         config: ReplicaConfig,
         (initial, final_prefix): (ReplicaState, FinalPrefix),
         recovered: &RecoveredLog,

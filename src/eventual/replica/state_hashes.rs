@@ -15,6 +15,7 @@ use crate::{
         state_hash::{StateHash, UNORDERED_SETS_FLAG},
     },
     status::eventual::ReplicaId,
+    types::ids::NodeId,
 };
 
 /// A flag in the transmitted operation count. Older builds, which do not set it, hash sessions
@@ -36,19 +37,19 @@ const RETAINED_COUNTS_MAX: usize = 16;
 /// The state hashes that peers have recently reported.
 #[derive(Debug, Default)]
 pub(in crate::eventual) struct PeerStateHashes {
-    /// Hashes by operation count, then by node ID.
-    by_count: BTreeMap<u64, BTreeMap<u64, u64>>,
+    /// Hashes by operation count, then.
+    by_count: BTreeMap<u64, BTreeMap<NodeId, u64>>,
     /// Peers whose mismatch has already been logged.
     logged_mismatches: BTreeSet<u64>,
     /// Peer incarnations that are ignored because they run another application version.
-    ignored: BTreeMap<u64, ReplicaId>,
+    ignored: BTreeMap<NodeId, ReplicaId>,
 }
 
 impl PeerStateHashes {
     /// Records a peer's hash, unless it comes from an older build or an ignored incarnation.
     pub(in crate::eventual) fn record(
         &mut self,
-        node: u64,
+        node: NodeId,
         author: ReplicaId,
         (count, hash): (u64, u64),
     ) {
@@ -63,13 +64,13 @@ impl PeerStateHashes {
         }
     }
 
-    /// Returns the peers' hashes after `count` operations, by node ID.
-    pub(in crate::eventual) fn at(&self, count: u64) -> BTreeMap<u64, u64> {
+    /// Returns the peers' hashes after `count` operations.
+    pub(in crate::eventual) fn at(&self, count: u64) -> BTreeMap<NodeId, u64> {
         self.by_count.get(&count).cloned().unwrap_or_default()
     }
 
     /// Ignores a peer's hashes for the lifetime of `author`, its current incarnation (run).
-    pub(in crate::eventual) fn ignore_peer(&mut self, node: u64, author: ReplicaId) {
+    pub(in crate::eventual) fn ignore_peer(&mut self, node: NodeId, author: ReplicaId) {
         self.ignored.insert(node, author);
         for others in self.by_count.values_mut() {
             others.remove(&node);
@@ -81,9 +82,9 @@ impl PeerStateHashes {
     pub(in crate::eventual) fn find_divergence(
         &mut self,
         local_hashes: &BTreeMap<u64, u64>,
-        node_id: u64,
+        node_id: NodeId,
         member_count: usize,
-    ) -> Option<(Vec<u64>, u64)> {
+    ) -> Option<(Vec<NodeId>, u64)> {
         for (count, peer_hashes) in &self.by_count {
             let Some(local) = local_hashes.get(count) else { continue };
             let disagreeing =

@@ -27,6 +27,7 @@ use crate::{
         Divergence, Voters, ensure_resolved, fetch_peer_hashes, fetch_state_hash,
     },
     transport::{Peer, rpc},
+    types::ids::NodeId,
     why::warnings::{WarningKind, Warnings},
 };
 
@@ -146,7 +147,7 @@ impl<R: Runtime> DivergenceDetector<R> {
             }
 
             let disagreeing = hashes.keys().copied().filter(|node| hashes[node] != local.value);
-            let disagreeing: Vec<u64> = disagreeing.collect();
+            let disagreeing: Vec<NodeId> = disagreeing.collect();
             if let Some(&winner) = disagreeing.iter().find(|node| is_majority(hashes[*node])) {
                 self.stop_diverged(count, &local, (winner, hashes[&winner]), &disagreeing).await;
             } else if let Some(node) = disagreeing.first() {
@@ -167,8 +168,8 @@ impl<R: Runtime> DivergenceDetector<R> {
         &self,
         count: u64,
         local_hash: u64,
-        mut members: BTreeMap<u64, String>,
-    ) -> BTreeMap<u64, u64> {
+        mut members: BTreeMap<NodeId, String>,
+    ) -> BTreeMap<NodeId, u64> {
         members.remove(&self.ctx.identity.node);
         let mut hashes = BTreeMap::from([(self.ctx.identity.node, local_hash)]);
         for (node, hash) in fetch_peer_hashes(&self.ctx.transport, &members, count).await {
@@ -188,7 +189,7 @@ impl<R: Runtime> DivergenceDetector<R> {
         count: u64,
         local: &StateHash,
         winner: (u64, u64),
-        disagreeing: &[u64],
+        disagreeing: &[NodeId],
     ) -> Error {
         let mut peers = self.ctx.membership().members.nodes.clone();
         peers.retain(|node, _| disagreeing.contains(node));
@@ -202,7 +203,7 @@ impl<R: Runtime> DivergenceDetector<R> {
 
     /// Returns whether a peer's build hashes sets as this one does, or `None` if the peer does not
     /// respond.
-    async fn compare_set_hashing(&self, node: u64, count: u64) -> Option<PeerVersion> {
+    async fn compare_set_hashing(&self, node: NodeId, count: u64) -> Option<PeerVersion> {
         let addr = self.ctx.membership().members.nodes.get(&node)?.clone();
         match fetch_state_hash(&self.ctx.transport, node, &addr, count).await {
             Ok(_) => Some(PeerVersion::Same),
@@ -213,7 +214,7 @@ impl<R: Runtime> DivergenceDetector<R> {
 
     /// Returns whether a peer has our application version and state schema, or `None` if it does
     /// not respond.
-    async fn compare_app(&self, node: u64) -> Option<PeerVersion> {
+    async fn compare_app(&self, node: NodeId) -> Option<PeerVersion> {
         if self.store.inspect(|replica| replica.app_version_of(node)).ok()?
             != Some(self.ctx.machine.app_version)
         {

@@ -44,7 +44,7 @@ use crate::{
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::buggify::{BuggifyPoint, buggify},
     transport::{Message, rpc},
-    types::ids::RequestId,
+    types::ids::{NodeId, RequestId},
 };
 
 /// The maximum number of parts in which a request is applied. Each part can force a replay.
@@ -118,8 +118,8 @@ pub(in crate::eventual) struct SyncReceiver<R: Runtime> {
     operations_arrived: Notify,
     /// The stages, by sender. Each has a task that merges it and then removes it.
     stages: Mutex<BTreeMap<ReplicaId, Stage>>,
-    /// Each peer's latest base, by node ID.
-    bases: Mutex<BTreeMap<u64, Arc<DigestBase>>>,
+    /// Each peer's latest base.
+    bases: Mutex<BTreeMap<NodeId, Arc<DigestBase>>>,
 }
 
 impl<R: Runtime> SyncReceiver<R> {

@@ -56,6 +56,7 @@ use crate::{
     test_hooks::buggify::{self, BuggifyPoint, buggify},
     transfer::send_window::SendWindow,
     transport::{Message, Peer, rpc},
+    types::ids::NodeId,
 };
 
 /// How many heartbeats an operation or a sync request may be late before other members pass on
@@ -84,7 +85,7 @@ fn read_response(reply: &Message, base: Option<&DigestBase>) -> Result<SyncRespo
 
 /// Returns how many operations in arrival order must be sent to `node` even if another member
 /// wrote them. An older build cannot wait for omitted operations, so it gets all of them.
-fn overdue_count(replica: &Replica, node: u64, timer: &OverdueTimer) -> u64 {
+fn overdue_count(replica: &Replica, node: NodeId, timer: &OverdueTimer) -> u64 {
     if replica.peer_supports(node, RELAY_PROTOCOL) { timer.overdue_count() } else { u64::MAX }
 }
 
@@ -199,7 +200,7 @@ impl<R: Runtime> SyncSender<R> {
     }
 
     /// Records whether a peer was reached, and wakes the tasks that wait for an exchange.
-    fn record_exchange<T>(&self, node: u64, result: &Result<T, Error>) {
+    fn record_exchange<T>(&self, node: NodeId, result: &Result<T, Error>) {
         // After startup, writes wait until this node has tried to contact every peer once.
         let completed_first_attempts = self.store.with_replica(|replica| {
             let before = replica.peer_awaiting_first_attempt();
@@ -217,7 +218,7 @@ impl<R: Runtime> SyncSender<R> {
     /// sends only the digest. Returns whether more operations are waiting to be sent.
     async fn replicate_once(
         &self,
-        node: u64,
+        node: NodeId,
         peer: &Peer,
         is_connected: bool,
         link: &mut LinkState,
@@ -335,7 +336,7 @@ impl<R: Runtime> SyncSender<R> {
     fn build_request(
         &self,
         replica: &mut Replica,
-        node: u64,
+        node: NodeId,
         batch: Batch,
         is_relayed: bool,
     ) -> SyncMessage {
@@ -369,7 +370,7 @@ impl<R: Runtime> SyncSender<R> {
         let membership = &mut *self.ctx.membership();
         let peers =
             membership.members.nodes.iter().filter(|(node, _)| **node != self.ctx.identity.node);
-        let peers: BTreeMap<u64, String> = peers.map(|(node, at)| (*node, at.clone())).collect();
+        let peers: BTreeMap<NodeId, String> = peers.map(|(node, at)| (*node, at.clone())).collect();
         membership.replicators.retain(|node, replicator| {
             let is_current = peers.get(node) == Some(&replicator.peer.addr);
             replicator.needs_handshake.store(true, Ordering::Relaxed);

@@ -5,14 +5,17 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::hlc::HlcTimestamp;
-use crate::status::eventual::{ReplicaId, VersionVector};
+use crate::{
+    status::eventual::{ReplicaId, VersionVector},
+    types::ids::NodeId,
+};
 
 /// A summary of the sender's replication state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SyncDigest {
-    pub(crate) node_id: u64,
+    pub(crate) node_id: NodeId,
     /// The sender's membership, including itself.
-    pub(crate) members: BTreeSet<u64>,
+    pub(crate) members: BTreeSet<NodeId>,
     /// The sender's wall-clock time.
     pub(crate) wall_ms: u64,
     /// The version vector of the sender's durable operations.

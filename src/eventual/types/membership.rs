@@ -19,6 +19,7 @@ use crate::{
     error_code::{CodedError, ErrorCode},
     runtime::{Runtime, sync::Mutex},
     transport::Peer,
+    types::ids::NodeId,
 };
 
 /// The number of low bits in a forced membership's ID that do not encode its creation time.
@@ -46,28 +47,28 @@ pub(crate) struct EventualMembership {
     /// The IDs of all ancestors.
     ancestors: BTreeSet<u64>,
     /// The members' addresses.
-    pub(in crate::eventual) nodes: BTreeMap<u64, String>,
+    pub(in crate::eventual) nodes: BTreeMap<NodeId, String>,
     /// The removed members' last addresses.
-    pub(in crate::eventual) removed: BTreeMap<u64, String>,
+    pub(in crate::eventual) removed: BTreeMap<NodeId, String>,
 }
 
 impl EventualMembership {
-    pub(in crate::eventual) fn initial(nodes: BTreeMap<u64, String>) -> Self {
+    pub(in crate::eventual) fn initial(nodes: BTreeMap<NodeId, String>) -> Self {
         Self { nodes, ..Self::default() }
     }
 
     /// Returns whether `node` is or has ever been a member.
-    pub(in crate::eventual) fn was_ever_member(&self, node: u64) -> bool {
+    pub(in crate::eventual) fn was_ever_member(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node) || self.removed.contains_key(&node)
     }
 
-    pub(in crate::eventual) fn ids(&self) -> BTreeSet<u64> {
+    pub(in crate::eventual) fn ids(&self) -> BTreeSet<NodeId> {
         self.nodes.keys().copied().collect()
     }
 
     /// Identifies this membership. The ID alone is not enough, because all initial memberships have
     /// ID 0 even if their `peers` differ.
-    pub(in crate::eventual) fn key(&self) -> (u64, BTreeSet<u64>) {
+    pub(in crate::eventual) fn key(&self) -> (u64, BTreeSet<NodeId>) {
         (self.id, self.ids())
     }
 
@@ -80,14 +81,14 @@ impl EventualMembership {
     }
 
     /// Returns the descendant that a forced recovery creates by removing the `lost` members.
-    pub(crate) fn force_remove(&self, random: u64, time_ms: u64, lost: &BTreeSet<u64>) -> Self {
+    pub(crate) fn force_remove(&self, random: u64, time_ms: u64, lost: &BTreeSet<NodeId>) -> Self {
         let id = (time_ms << RANDOM_BITS) | (random % (1 << RANDOM_BITS));
         let next = lost.iter().fold(self.child(id), |next, node| next.without_node(id, *node));
         Self { id: id | 1, ..next }
     }
 
     /// Returns a descendant in which `node` is a member at `addr`. Its ID derives from `random`.
-    pub(crate) fn with_node(&self, random: u64, node: u64, addr: String) -> Self {
+    pub(crate) fn with_node(&self, random: u64, node: NodeId, addr: String) -> Self {
         let mut next = self.child(random);
         next.removed.remove(&node);
         next.nodes.insert(node, addr);
@@ -95,7 +96,7 @@ impl EventualMembership {
     }
 
     /// Returns a descendant without `node`. Its ID derives from `random`.
-    pub(crate) fn without_node(&self, random: u64, node: u64) -> Self {
+    pub(crate) fn without_node(&self, random: u64, node: NodeId) -> Self {
         let mut next = self.child(random);
         next.removed.extend(next.nodes.remove(&node).map(|addr| (node, addr)));
         next
@@ -139,7 +140,7 @@ impl EventualMembership {
 
     /// Returns whether this membership descends from `other` through a forced recovery and excludes
     /// `node`.
-    pub(crate) fn has_force_removed(&self, node: u64, other: &Self) -> bool {
+    pub(crate) fn has_force_removed(&self, node: NodeId, other: &Self) -> bool {
         let is_removed = self.ancestors.contains(&other.id) && !self.nodes.contains_key(&node);
         is_removed && self.ids_since_fork(other).any(is_forced_id)
     }
@@ -168,7 +169,7 @@ impl EventualMembership {
 /// A handle to the task that replicates to one peer.
 #[derive(Debug)]
 pub(in crate::eventual) struct Replicator {
-    pub(in crate::eventual) node_id: u64,
+    pub(in crate::eventual) node_id: NodeId,
     pub(in crate::eventual) peer: Peer,
     /// Wakes the task when there is something to send.
     pub(in crate::eventual) wake: Notify,
@@ -205,7 +206,7 @@ pub(in crate::eventual) struct EventualMembershipState<R: Runtime> {
     /// Whether this node's forced recovery was overruled, so that it is sending its log to the
     /// winning side and will then stop.
     pub(crate) is_surrendering: bool,
-    pub(in crate::eventual) replicators: BTreeMap<u64, Arc<Replicator>>,
+    pub(in crate::eventual) replicators: BTreeMap<NodeId, Arc<Replicator>>,
 }
 
 impl<R: Runtime> EventualMembershipState<R> {

@@ -12,9 +12,10 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::membership::EventualMembership;
+use crate::types::ids::{ClusterId, NodeId};
 
 /// A ballot number, `(round, proposer)`. Including the proposer's node ID makes it unique.
-pub(in crate::eventual) type Ballot = (u64, u64);
+pub(in crate::eventual) type Ballot = (u64, NodeId);
 
 /// A Paxos prepare or accept request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,9 +27,8 @@ pub(crate) struct PaxosRequest {
     pub(in crate::eventual) proposed: Option<EventualMembership>,
     /// The members to remove. An acceptor that can still reach one of them vetoes the change in the
     /// prepare phase, before any value is accepted.
-    pub(in crate::eventual) removed: BTreeSet<u64>,
-    /// The cluster ID, or 0 if none is known yet.
-    pub(in crate::eventual) cluster_id: u64,
+    pub(in crate::eventual) removed: BTreeSet<NodeId>,
+    pub(in crate::eventual) cluster_id: ClusterId,
 }
 
 /// An acceptor's response.
@@ -48,7 +48,7 @@ pub(crate) enum PaxosResponse {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AcceptorState {
     /// The ID and members of the membership whose successor is being chosen.
-    instance: (u64, BTreeSet<u64>),
+    instance: (u64, BTreeSet<NodeId>),
     promised: Ballot,
     accepted: Option<(Ballot, EventualMembership)>,
 }
@@ -85,7 +85,10 @@ impl AcceptorState {
 
 /// Returns whether `agreed` is a quorum of `members`: more than half of it, or exactly half
 /// including the lowest ID.
-pub(in crate::eventual) fn is_quorum(members: &BTreeSet<u64>, agreed: &BTreeSet<u64>) -> bool {
+pub(in crate::eventual) fn is_quorum(
+    members: &BTreeSet<NodeId>,
+    agreed: &BTreeSet<NodeId>,
+) -> bool {
     let doubled_votes = 2 * agreed.intersection(members).count();
     let has_lowest = members.first().is_some_and(|lowest| agreed.contains(lowest));
     doubled_votes > members.len() || doubled_votes == members.len() && has_lowest

@@ -7,6 +7,7 @@ use crate::{
     encoding::codec,
     status::eventual::ReplicaId,
     transport::{Kind, Message, Peer},
+    types::ids::NodeId,
 };
 
 /// The header word that marks a [`Kind::Sync`] message as a [`RelayRequest`]: "relayed!" in ASCII.
@@ -43,10 +44,10 @@ impl RelayedKind {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RelayRequest {
     pub(crate) sender: ReplicaId,
-    pub(crate) target_id: u64,
+    pub(crate) target_id: NodeId,
     pub(crate) target_addr: String,
     /// The members that have relayed the request so far.
-    pub(crate) path: Vec<u64>,
+    pub(crate) path: Vec<NodeId>,
     pub(crate) kind: RelayedKind,
     pub(crate) header: u128,
     pub(crate) body: Bytes,

@@ -20,6 +20,7 @@ use crate::{
     },
     status::eventual::VersionVector,
     transport::{Kind, Message, rpc::decode_request},
+    types::ids::NodeId,
 };
 
 /// A sync request: the sender's digest, and operations that the receiver is missing.
@@ -46,7 +47,7 @@ pub(in crate::eventual) struct SendOnceExt {
     /// The operations that the request omits, because their authors send them directly.
     pub(in crate::eventual) dependencies: Vec<Dependency>,
     /// The members whose operations the sender asks the receiver to pass on.
-    pub(in crate::eventual) wanted_members: BTreeSet<u64>,
+    pub(in crate::eventual) wanted_members: BTreeSet<NodeId>,
     /// Whether the request comes through a relay, so that the sender's operations do not.
     pub(in crate::eventual) is_relayed: bool,
 }

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     runtime::sync::{Mutex, MutexGuard},
-    types::ids::LogId,
+    types::ids::{LogId, LogIndex, Term},
 };
 
 /// An in-memory [`LogStore`] that simulates the loss of unsynced writes in a crash.
@@ -49,8 +49,7 @@ struct MemoryLogInner {
 #[derive(Clone, Default)]
 struct LogContents {
     state: LogState,
-    /// Maps each entry's index to its term and payload.
-    entries: BTreeMap<u64, (u64, Bytes)>,
+    entries: BTreeMap<LogIndex, (Term, Bytes)>,
 }
 
 impl MemoryLogInner {

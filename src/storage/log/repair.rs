@@ -39,7 +39,7 @@ use super::{
 };
 use crate::{
     error::{Corruption, StartError},
-    types::ids::LogId,
+    types::ids::{LogId, LogIndex, Term},
 };
 
 /// A log that is open for repair. It holds the directory lock.
@@ -54,8 +54,7 @@ pub(crate) struct WalRepair {
 struct RepairScan {
     /// The segments, by start position.
     segments: BTreeMap<u64, PathBuf>,
-    /// The intact entries, by log index.
-    entries: BTreeMap<u64, IntactEntry>,
+    entries: BTreeMap<LogIndex, IntactEntry>,
     state: LogState,
     /// The fsynced position stored in the header of the last intact record.
     durable_position: u64,
@@ -72,7 +71,7 @@ struct RepairScan {
 /// An entry whose checksum is valid.
 #[derive(Clone, Copy, Debug)]
 struct IntactEntry {
-    term: u64,
+    term: Term,
     location: RecordLocation,
     /// The number of corrupt ranges before this entry.
     corrupt_ranges_before: usize,

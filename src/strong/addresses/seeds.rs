@@ -12,6 +12,7 @@ use crate::{
         Lane, Peer, Transport,
         rpc::{self, Rpc},
     },
+    types::ids::ClusterId,
 };
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -22,14 +23,14 @@ pub(in crate::strong) struct Survey {
     pub(super) statuses: Vec<(Peer, Status)>,
     errors: Vec<Error>,
     /// The IDs of the clusters that have a leader, as far as the transport knows them.
-    clusters: BTreeSet<u64>,
+    clusters: BTreeSet<ClusterId>,
 }
 
 impl Survey {
     /// Asks `peers` for their status, provided that they belong to `cluster_id` (any if 0).
     pub(in crate::strong) async fn run(
         transport: &dyn Transport,
-        cluster_id: u64,
+        cluster_id: ClusterId,
         peers: Vec<Peer>,
     ) -> Self {
         let calls = peers.iter().map(|peer| {

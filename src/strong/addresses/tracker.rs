@@ -35,6 +35,7 @@ use crate::{
         Caller, Peer,
         rpc::{self, NodeInfo, ProbeRequest},
     },
+    types::ids::{DiskId, NodeId},
     why::warnings::WarningKind,
 };
 
@@ -93,7 +94,7 @@ impl<R: Runtime> AddressTracker<R> {
 
     /// Runs one round of announcements, and adds the peers that respond to `notified`. Returns
     /// `true` if no further round is needed.
-    async fn announce_address(&self, notified: &mut BTreeSet<u64>) -> bool {
+    async fn announce_address(&self, notified: &mut BTreeSet<NodeId>) -> bool {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
         if membership.get_node(&node_id).is_none() {
@@ -186,7 +187,7 @@ impl<R: Runtime> AddressTracker<R> {
             return;
         }
 
-        let mut addresses: BTreeSet<(u64, String)> =
+        let mut addresses: BTreeSet<(NodeId, String)> =
             self.ctx.cluster_meta.peers.clone().into_iter().collect();
         let cluster_id = self.ctx.cluster_meta.cluster_id();
         let mut peers = self.seeds_and_members();
@@ -215,7 +216,7 @@ impl<R: Runtime> AddressTracker<R> {
     /// address changes that it knows about.
     pub(in crate::strong) async fn announce_address_to(
         &self,
-        node: u64,
+        node: NodeId,
         member: &Member,
         addr: &str,
     ) -> Option<Peers> {
@@ -244,8 +245,8 @@ impl<R: Runtime> AddressTracker<R> {
     /// Verifies that a member has moved to `addr`, and if so redirects its RPCs there.
     pub(in crate::strong) async fn verify_and_redirect(
         &self,
-        node: u64,
-        disk_id: u64,
+        node: NodeId,
+        disk_id: DiskId,
         addr: &str,
     ) -> AddressCheck {
         let Some(member) = self.ctx.membership().get_node(&node).cloned() else {
@@ -349,7 +350,7 @@ impl<R: Runtime> AddressTracker<R> {
     }
 
     /// Raises a warning about a clone, and returns the error for its connection.
-    fn warn_of_clone(&self, node: u64, evidence: &str) -> CodedError {
+    fn warn_of_clone(&self, node: NodeId, evidence: &str) -> CodedError {
         let text = format!(
             "node {node} {evidence}. A second process was started from a copy of its data \
              directory. To fix this, {CLONE_ADVICE}"

@@ -33,6 +33,7 @@ use crate::{
         shared::clock::wall_clock_ms,
         snapshots::index_bump::first_log_id_after_restore,
     },
+    types::ids::NodeId,
 };
 
 impl<R: Runtime> Bootstrap<R> {
@@ -47,7 +48,7 @@ impl<R: Runtime> Bootstrap<R> {
     /// continue from the new log index, above any that the old cluster issued.
     pub(super) async fn bootstrap_from_backup(
         &self,
-        members: BTreeMap<u64, Member>,
+        members: BTreeMap<NodeId, Member>,
         all_support_fencing: bool,
     ) -> Result<(), Error> {
         // Move the decoded backup out, to avoid holding two copies of the state. If this attempt
@@ -86,7 +87,7 @@ impl<R: Runtime> Bootstrap<R> {
         }
 
         let io_error = |e: io::Error| Error::Unavailable(e.to_string());
-        let voters = vec![members.keys().copied().collect::<BTreeSet<u64>>()];
+        let voters = vec![members.keys().copied().collect::<BTreeSet<NodeId>>()];
         let membership = Membership::new(voters, members).map_err(Error::invalid)?;
         let membership =
             StoredMembershipOf::<TypeConfig<R>>::new(Some(log_id_to_raft::<R>(last)), membership);

@@ -37,6 +37,7 @@ use crate::{
     status::strong::Member,
     storage::{Peers, format_peers},
     transport::rpc::{NodeInfo, ProbeRequest},
+    types::ids::NodeId,
     why::{self, warnings::WarningKind},
 };
 
@@ -54,9 +55,9 @@ struct BootstrapProgress<R: Runtime> {
     /// When this node started waiting for them.
     waiting_since: R::Instant,
     /// The other members whose `peers` list matches the local one.
-    matching_members: BTreeMap<u64, Member>,
+    matching_members: BTreeMap<NodeId, Member>,
     /// The members that have a backup to restore.
-    members_with_backup: BTreeSet<u64>,
+    members_with_backup: BTreeSet<NodeId>,
     /// Whether a peer is already in a cluster. If so, this node waits to be added.
     cluster_exists: bool,
     /// Whether all members that committed to the bootstrap support fencing tokens.
@@ -250,7 +251,7 @@ impl<R: Runtime> Bootstrap<R> {
     async fn collect_commitments(
         &self,
         progress: &mut BootstrapProgress<R>,
-    ) -> Option<BTreeMap<u64, Member>> {
+    ) -> Option<BTreeMap<NodeId, Member>> {
         let node_id = self.ctx.identity.node;
         let peers = &self.ctx.cluster_meta.peers;
 
@@ -312,7 +313,7 @@ impl<R: Runtime> Bootstrap<R> {
         self.ctx.warnings.set(WarningKind::LoneFounder, text);
     }
 
-    fn warn_bootstrap_blocked(&self, node: u64, reason: &str) {
+    fn warn_bootstrap_blocked(&self, node: NodeId, reason: &str) {
         let text = format!("the cluster cannot form: node {node} {reason}");
         self.ctx.warnings.raise_with_cause(
             WarningKind::PeerMismatch(node),
@@ -389,7 +390,7 @@ impl<R: Runtime> Bootstrap<R> {
     ///
     /// Only IDs are compared, because nodes may reach each other at different addresses. A node
     /// with an empty list joins any cluster that lists it.
-    fn check_peer_list(&self, node_id: u64, remote_peers: &Peers) -> bool {
+    fn check_peer_list(&self, node_id: NodeId, remote_peers: &Peers) -> bool {
         match peer_list_mismatch(node_id, remote_peers, &self.ctx.cluster_meta.peers) {
             Some(mismatch) => {
                 let advice =
@@ -432,7 +433,7 @@ fn failure_reason(error: &Error) -> String {
 }
 
 /// Describes the mismatch between two `peers` lists, if any.
-fn peer_list_mismatch(node: u64, remote_peers: &Peers, local_peers: &Peers) -> Option<String> {
+fn peer_list_mismatch(node: NodeId, remote_peers: &Peers, local_peers: &Peers) -> Option<String> {
     let lists_match = remote_peers.keys().eq(local_peers.keys())
         || remote_peers.is_empty()
         || local_peers.is_empty();

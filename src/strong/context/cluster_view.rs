@@ -11,6 +11,7 @@ use crate::{
     runtime::{Instant, Runtime},
     status::strong::Member,
     strong::raft::types::TypeConfig,
+    types::ids::NodeId,
     why::{LAG_THRESHOLD_ENTRIES, warnings::WarningKind},
 };
 
@@ -18,7 +19,7 @@ use crate::{
 pub(in crate::strong) enum Leader {
     Local,
     /// Another node, with its node ID and its entry in the membership.
-    Remote(u64, Member),
+    Remote(NodeId, Member),
     Unknown,
 }
 
@@ -75,12 +76,12 @@ impl<R: Runtime> NodeContext<R> {
         self.raft.metrics().borrow_watched().membership_config.membership().clone()
     }
 
-    pub(in crate::strong) fn is_voter(&self, node_id: u64) -> bool {
+    pub(in crate::strong) fn is_voter(&self, node_id: NodeId) -> bool {
         self.membership().voter_ids().any(|voter| voter == node_id)
     }
 
     /// The address and disk ID of `node_id`, if it is a voter.
-    pub(in crate::strong) fn voter(&self, node_id: u64) -> Option<Member> {
+    pub(in crate::strong) fn voter(&self, node_id: NodeId) -> Option<Member> {
         let member = self.membership().get_node(&node_id)?.clone();
         self.is_voter(node_id).then_some(member)
     }
@@ -92,7 +93,7 @@ impl<R: Runtime> NodeContext<R> {
     }
 
     /// The IDs of the current read replicas.
-    pub(in crate::strong) fn read_replica_ids(&self) -> BTreeSet<u64> {
+    pub(in crate::strong) fn read_replica_ids(&self) -> BTreeSet<NodeId> {
         let replica_ids = self
             .state
             .with_cached_summary(|summary| summary.read_replicas.clone())
@@ -106,7 +107,7 @@ impl<R: Runtime> NodeContext<R> {
     }
 
     /// Whether a member with this ID was ever removed. Such IDs cannot be reused.
-    pub(in crate::strong) fn was_removed(&self, node_id: u64) -> Result<bool, Error> {
+    pub(in crate::strong) fn was_removed(&self, node_id: NodeId) -> Result<bool, Error> {
         self.state.with_cached_summary(|summary| summary.is_removed(node_id))
     }
 
@@ -142,7 +143,7 @@ impl<R: Runtime> NodeContext<R> {
     pub(in crate::strong) fn is_responsive(
         &self,
         metrics: &RaftMetrics<TypeConfig<R>>,
-        node_id: u64,
+        node_id: NodeId,
     ) -> bool {
         let acked = metrics.heartbeat.as_ref().and_then(|acks| acks.get(&node_id)?.as_ref());
         acked.is_some_and(|acked| R::Instant::now() < acked.0 + leader_timeout(&self.config))
@@ -151,7 +152,7 @@ impl<R: Runtime> NodeContext<R> {
     /// On the leader, lists the responsive, caught-up learners that are meant to become voters.
     /// Promotion normally follows at once, so a learner stays on this list only if its membership
     /// change was interrupted.
-    pub(in crate::strong) fn unpromoted_learners(&self) -> Vec<u64> {
+    pub(in crate::strong) fn unpromoted_learners(&self) -> Vec<NodeId> {
         let read_replicas = self.read_replica_ids();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -161,7 +162,7 @@ impl<R: Runtime> NodeContext<R> {
         let caught_up = matched.filter(|(_, id)| {
             id.as_ref().is_some_and(|id| id.index + LAG_THRESHOLD_ENTRIES > last_index)
         });
-        let is_learner = |node: &u64| {
+        let is_learner = |node: &NodeId| {
             members.get_node(node).is_some() && members.voter_ids().all(|voter| voter != *node)
         };
         let learners = caught_up.map(|(node, _)| *node).filter(is_learner);

@@ -32,6 +32,7 @@ use crate::{
         },
     },
     transport::{Peer, RpcError},
+    types::ids::NodeId,
     why::warnings::WarningKind,
 };
 
@@ -89,7 +90,7 @@ impl OneWayLink {
 impl<R: Runtime> HealthMonitor<R> {
     /// Clears the warnings that a live leader disproves. On the leader, also warns about slow round
     /// trips.
-    pub(in crate::strong) fn on_leader_alive(&self, leader_id: u64) {
+    pub(in crate::strong) fn on_leader_alive(&self, leader_id: NodeId) {
         let is_leader = leader_id == self.ctx.identity.node;
         self.ctx.warnings.clear(WarningKind::NoLeader);
         let membership = self.ctx.membership();
@@ -120,7 +121,7 @@ impl<R: Runtime> HealthMonitor<R> {
                 },
             )
         }));
-        let rtts: BTreeMap<u64, RttResult> = rtts.await.into_iter().collect();
+        let rtts: BTreeMap<NodeId, RttResult> = rtts.await.into_iter().collect();
         let other_leader = self.find_leader_of_peers(&rtts).await;
         if self.ctx.live_leader().is_some() {
             return self.ctx.warnings.clear(WarningKind::NoLeader);
@@ -170,7 +171,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let recovery = presumed_lost(&rtts, has_moved).zip(last);
         let recovery = recovery.map(|(lost, last)| Recovery { lost, last });
         // Another survivor may have a longer log. Learners are not probed, so any of them may.
-        let may_have_other_survivors = |lost: &[u64]| {
+        let may_have_other_survivors = |lost: &[NodeId]| {
             let membership = self.ctx.membership();
             membership.nodes().any(|(id, _)| *id != self.ctx.identity.node && !lost.contains(id))
         };
@@ -195,7 +196,7 @@ impl<R: Runtime> HealthMonitor<R> {
     }
 
     /// Returns the address of a voter at which a member of another cluster responds instead.
-    async fn find_other_cluster(&self, rtts: &BTreeMap<u64, RttResult>) -> Option<String> {
+    async fn find_other_cluster(&self, rtts: &BTreeMap<NodeId, RttResult>) -> Option<String> {
         let cluster_id = self.ctx.cluster_meta.cluster_id();
         let probes = rtts.iter().map(async |(node, rtt)| {
             let code = rtt.as_ref().err()?.code();
@@ -212,7 +213,7 @@ impl<R: Runtime> HealthMonitor<R> {
     }
 
     /// Returns the live leader that the reachable voters report in their latest term.
-    async fn find_leader_of_peers(&self, rtts: &BTreeMap<u64, RttResult>) -> Option<u64> {
+    async fn find_leader_of_peers(&self, rtts: &BTreeMap<NodeId, RttResult>) -> Option<NodeId> {
         let node_id = self.ctx.identity.node;
         let reachable = rtts.iter().filter(|(node, rtt)| **node != node_id && rtt.is_ok());
         let statuses = reachable.map(|(node, _)| async move {
@@ -275,7 +276,7 @@ impl<R: Runtime> HealthMonitor<R> {
 
     /// Returns the voter sets, two during joint consensus, and the voters' addresses. Before
     /// bootstrap, uses the configured `peers`.
-    fn voters_or_peers(&self) -> (Vec<BTreeSet<u64>>, BTreeMap<u64, Peer>) {
+    fn voters_or_peers(&self) -> (Vec<BTreeSet<NodeId>>, BTreeMap<NodeId, Peer>) {
         let membership = self.ctx.membership();
         let peers = &self.ctx.cluster_meta.peers;
         if membership.get_joint_config().is_empty() {
@@ -327,7 +328,7 @@ impl<R: Runtime> HealthMonitor<R> {
 }
 
 /// The time for a majority to respond, or `None` if no majority is reachable.
-fn quorum_rtt(voters: &BTreeSet<u64>, rtts: &BTreeMap<u64, RttResult>) -> Option<Duration> {
+fn quorum_rtt(voters: &BTreeSet<NodeId>, rtts: &BTreeMap<NodeId, RttResult>) -> Option<Duration> {
     let reachable = voters.iter().filter_map(|node| rtts.get(node)?.as_ref().ok().copied());
     let mut reachable: Vec<Duration> = reachable.collect();
     reachable.sort_unstable();
@@ -336,7 +337,7 @@ fn quorum_rtt(voters: &BTreeSet<u64>, rtts: &BTreeMap<u64, RttResult>) -> Option
 
 /// Returns the unreachable members, or `None` if one may be alive. A member that responds but
 /// rejects the handshake is alive. If this node has moved, the others may just have moved too.
-fn presumed_lost(rtts: &BTreeMap<u64, RttResult>, has_moved: bool) -> Option<Vec<u64>> {
+fn presumed_lost(rtts: &BTreeMap<NodeId, RttResult>, has_moved: bool) -> Option<Vec<NodeId>> {
     // Each unreachable member with its error code.
     let missing =
         || rtts.iter().filter_map(|(node, rtt)| Some((*node, rtt.as_ref().err()?.code())));

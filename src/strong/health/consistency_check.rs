@@ -38,6 +38,7 @@ use crate::{
         Lane, Peer,
         rpc::{self, Rpc},
     },
+    types::ids::NodeId,
     why::warnings::WarningKind,
 };
 
@@ -49,7 +50,7 @@ type VersionAndIncarnation = (u32, u64);
 
 /// The members whose hash differs because they run another version, by node ID. Remembering them
 /// avoids logging the mismatch again until they restart.
-type ExpectedMismatches = BTreeMap<u64, VersionAndIncarnation>;
+type ExpectedMismatches = BTreeMap<NodeId, VersionAndIncarnation>;
 
 /// Compares state hashes with the peers, and stops this node if its state has diverged.
 pub(in crate::strong) struct ConsistencyChecker<R: Runtime> {
@@ -137,7 +138,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
     }
 
     /// Reports a mismatch with `node` that no majority has settled.
-    fn report_undecided(&self, index: u64, node: u64, vote: &HashVote) {
+    fn report_undecided(&self, index: u64, node: NodeId, vote: &HashVote) {
         let text = format!(
             "after entry {index}, the state of node {} differs from that of node {node}, and no \
              majority of the voters has confirmed it",
@@ -225,7 +226,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
     /// Asks a member for its hash at `index`. Returns `None` if it does not respond.
     async fn fetch_ballot(
         &self,
-        node: u64,
+        node: NodeId,
         addr: &str,
         index: u64,
         local: &StateHash,
@@ -252,7 +253,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
     /// peer that rejects the request runs an older build, and counts as different.
     async fn has_same_state_schema(
         &self,
-        node_id: u64,
+        node_id: NodeId,
         addr: &str,
         version_and_incarnation: VersionAndIncarnation,
         expected_mismatches: &ExpectedMismatches,

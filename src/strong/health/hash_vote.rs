@@ -12,6 +12,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::types::ids::NodeId;
+
 /// What a member contributes to a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ballot {
@@ -36,8 +38,8 @@ impl Ballot {
 pub(super) struct HashVote {
     pub(super) local_hash: u64,
     /// The ballot of every member, including this node.
-    pub(super) ballots: BTreeMap<u64, Ballot>,
-    pub(super) voter_sets: Vec<BTreeSet<u64>>,
+    pub(super) ballots: BTreeMap<NodeId, Ballot>,
+    pub(super) voter_sets: Vec<BTreeSet<NodeId>>,
     pub(super) leader: Option<u64>,
 }
 
@@ -48,7 +50,7 @@ impl HashVote {
         winners.reduce(Option::and).flatten()
     }
 
-    fn outvoted_in(&self, voters: &BTreeSet<u64>) -> Option<(u64, u64)> {
+    fn outvoted_in(&self, voters: &BTreeSet<NodeId>) -> Option<(u64, u64)> {
         let rank = |hash| (self.votes_for(hash, voters), self.leader_hash() == Some(hash));
         let rivals = self.dissenters().filter(|(node, _)| voters.contains(node));
         let (node, hash) = rivals.max_by_key(|(_, hash)| rank(*hash))?;
@@ -79,7 +81,7 @@ impl HashVote {
     }
 
     /// The voters that vote against the local hash, each with its own.
-    pub(super) fn dissenters(&self) -> impl Iterator<Item = (u64, u64)> {
+    pub(super) fn dissenters(&self) -> impl Iterator<Item = (NodeId, u64)> {
         self.voter_sets.iter().flatten().filter_map(|node| match self.ballots.get(node)? {
             Ballot::Hash(hash) if *hash != self.local_hash => Some((*node, *hash)),
             _ => None,
@@ -93,11 +95,11 @@ impl HashVote {
         }
     }
 
-    fn votes_for(&self, hash: u64, voters: &BTreeSet<u64>) -> usize {
+    fn votes_for(&self, hash: u64, voters: &BTreeSet<NodeId>) -> usize {
         self.count(voters, |ballot| ballot == Ballot::Hash(hash))
     }
 
-    fn count(&self, voters: &BTreeSet<u64>, matches: impl Fn(Ballot) -> bool) -> usize {
+    fn count(&self, voters: &BTreeSet<NodeId>, matches: impl Fn(Ballot) -> bool) -> usize {
         self.ballots
             .iter()
             .filter(|(node, ballot)| voters.contains(node) && matches(**ballot))

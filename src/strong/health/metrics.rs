@@ -23,7 +23,10 @@ use crate::{
         raft::{errors, state::SharedState, types::TypeConfig},
     },
     telemetry::metric,
-    types::text::format_optional,
+    types::{
+        ids::{LogIndex, NodeId, Term},
+        text::format_optional,
+    },
 };
 
 /// The minimum interval between updates. openraft's metrics change several times per write, and
@@ -38,9 +41,9 @@ type RaftMetricsReceiver<R> = WatchReceiverOf<TypeConfig<R>, RaftMetrics<TypeCon
 /// The part of the Raft state whose changes are logged.
 #[derive(Clone, PartialEq)]
 struct LoggedRaftState {
-    term: u64,
+    term: Term,
     leader: Option<u64>,
-    voters: Vec<u64>,
+    voters: Vec<NodeId>,
     stopped: Option<RaftStop>,
 }
 
@@ -54,7 +57,7 @@ enum RaftStop {
 
 /// Publishes the node's metrics until Raft shuts down.
 pub(crate) async fn metrics_loop<R: Runtime>(
-    node_id: u64,
+    node_id: NodeId,
     mut metrics: RaftMetricsReceiver<R>,
     liveness: Arc<LeaderLiveness<R>>,
     state: Weak<SharedState<R>>,
@@ -107,7 +110,7 @@ pub(crate) async fn wait_for_stop<R: Runtime>(mut metrics: RaftMetricsReceiver<R
 }
 
 /// Logs the new Raft state, and counts a change of leader.
-fn log_state_change(node: u64, previous: Option<&LoggedRaftState>, current: &LoggedRaftState) {
+fn log_state_change(node: NodeId, previous: Option<&LoggedRaftState>, current: &LoggedRaftState) {
     let LoggedRaftState { term, leader, voters, stopped } = current;
     if previous.is_some_and(|previous| previous.leader != *leader) && leader.is_some() {
         metric::LEADER_CHANGES.add(1);
@@ -127,7 +130,7 @@ fn log_state_change(node: u64, previous: Option<&LoggedRaftState>, current: &Log
 fn publish_raft_gauges<R: Runtime>(
     metrics: &RaftMetrics<TypeConfig<R>>,
     leader: Option<u64>,
-    applied_index: Option<u64>,
+    applied_index: Option<LogIndex>,
 ) -> LoggedRaftState {
     let gauge = |gauge: &metric::Metric, value: Option<u64>| {
         gauge.set(value.map_or(-1.0, |value| value as f64));
@@ -154,7 +157,7 @@ fn publish_raft_gauges<R: Runtime>(
 
 /// Publishes each follower's replication lag, and resets the gauges of former followers.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
-fn publish_lag<R: Runtime>(metrics: &RaftMetrics<TypeConfig<R>>, followers: &mut BTreeSet<u64>) {
+fn publish_lag<R: Runtime>(metrics: &RaftMetrics<TypeConfig<R>>, followers: &mut BTreeSet<NodeId>) {
     let gauge = |peer: u64, lag: f64| {
         metric::REPLICATION_LAG.set_labelled(&[("peer", &peer.to_string())], lag);
     };

@@ -16,6 +16,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use crate::{
     runtime::{Instant, Runtime},
     strong::context::{NodeContext, liveness::leader_timeout},
+    types::ids::{LogIndex, NodeId},
     why::warnings::WarningKind,
 };
 
@@ -32,8 +33,8 @@ const KEEPING_UP_WITHIN: Duration = Duration::from_secs(1);
 
 /// A member's progress, as the leader sees it.
 struct MemberProgress {
-    node_id: u64,
-    match_index: Option<u64>,
+    node_id: NodeId,
+    match_index: Option<LogIndex>,
     /// The time since the last heartbeat that the member acknowledged.
     silence: Duration,
     needs_snapshot: bool,
@@ -45,7 +46,7 @@ pub(in crate::strong) struct ReplicationMonitor {
     /// Samples of the leader's last log index, oldest first.
     last_index_samples: VecDeque<(Duration, Option<u64>)>,
     /// Since when each member has been responsive and not in need of a snapshot.
-    receiving_since: BTreeMap<u64, Duration>,
+    receiving_since: BTreeMap<NodeId, Duration>,
     /// The warnings that the last sample raised.
     raised: Vec<WarningKind>,
 }

@@ -29,6 +29,7 @@ use crate::{
         Lane, Peer, RpcError, Transport,
         rpc::{self, Rpc},
     },
+    types::ids::NodeId,
     why::{UnreachableMember, Why},
 };
 
@@ -136,8 +137,8 @@ impl<R: Runtime> HealthMonitor<R> {
     /// error alone does not tell such a peer from an empty node.
     async fn peers_in_other_cluster(
         &self,
-        rtts: &BTreeMap<u64, Result<u64, CodedError>>,
-    ) -> BTreeMap<u64, u64> {
+        rtts: &BTreeMap<NodeId, Result<u64, CodedError>>,
+    ) -> BTreeMap<NodeId, u64> {
         let own_id = self.ctx.cluster_meta.cluster_id();
         let probes = self.peers().into_iter().map(async |(node, peer)| {
             let code = rtts.get(&node)?.as_ref().err()?.code();
@@ -156,7 +157,7 @@ impl<R: Runtime> HealthMonitor<R> {
     /// message rules out a leader that has just died.
     async fn detect_one_way_leader(
         &self,
-        rtts: &BTreeMap<u64, Result<u64, CodedError>>,
+        rtts: &BTreeMap<NodeId, Result<u64, CodedError>>,
     ) -> Option<u64> {
         let unreachable_leader =
             || self.ctx.live_leader().filter(|leader| rtts.get(leader).is_some_and(Result::is_err));
@@ -169,7 +170,7 @@ impl<R: Runtime> HealthMonitor<R> {
     }
 
     /// The other members or, before bootstrap, the other configured `peers`.
-    pub(in crate::strong) fn peers(&self) -> Vec<(u64, Peer)> {
+    pub(in crate::strong) fn peers(&self) -> Vec<(NodeId, Peer)> {
         let membership = self.ctx.membership();
         let all: Vec<_> = if membership.get_joint_config().is_empty() {
             let peers = self.ctx.cluster_meta.peers.iter();

@@ -29,7 +29,10 @@ use crate::{
         Lane, Peer,
         rpc::{self, NodeInfo, Rpc},
     },
-    types::text::format_list,
+    types::{
+        ids::{DiskId, NodeId},
+        text::format_list,
+    },
     why::warnings::WarningKind,
 };
 
@@ -188,7 +191,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
 
     /// Notifies a fork that this cluster is serving, and fences this node's writes unless
     /// `ForkedCluster::original_may_write` allows them. Returns whether the split brain is ongoing.
-    async fn handle_fork(&self, node: u64, disk_id: u64, fork_node: ForeignNode) -> bool {
+    async fn handle_fork(&self, node: NodeId, disk_id: DiskId, fork_node: ForeignNode) -> bool {
         let sent_us = self.ctx.uptime.now_us();
         if self.notify_fork(node, disk_id, &fork_node).await {
             self.fence.record_fork_fenced(node, sent_us);
@@ -229,8 +232,8 @@ impl<R: Runtime> SplitBrainDetector<R> {
     /// whether the fork's leader fenced its writes.
     async fn notify_fork(
         &self,
-        member_id: u64,
-        disk_id: u64,
+        member_id: NodeId,
+        disk_id: DiskId,
         ForeignNode { addr, status, .. }: &ForeignNode,
     ) -> bool {
         let timeout = self.ctx.config.append_timeout;
@@ -259,8 +262,8 @@ impl<R: Runtime> SplitBrainDetector<R> {
     /// Asks each of `members` which cluster it is in and whether that cluster has a leader.
     async fn poll_foreign_nodes(
         &self,
-        members: &BTreeMap<u64, Member>,
-    ) -> BTreeMap<u64, ForeignNode> {
+        members: &BTreeMap<NodeId, Member>,
+    ) -> BTreeMap<NodeId, ForeignNode> {
         let peers = members.iter().filter(|(node, _)| **node != self.ctx.identity.node);
         let calls = peers.map(async |(node, member)| {
             let addr = self.ctx.transport.resolve(*node, &member.addr);
@@ -319,14 +322,14 @@ impl<R: Runtime> SplitBrainDetector<R> {
     }
 
     /// Fetches the status of a node in any cluster.
-    async fn fetch_foreign_status(&self, node_id: u64, addr: &str) -> Option<Status> {
+    async fn fetch_foreign_status(&self, node_id: NodeId, addr: &str) -> Option<Status> {
         self.call_foreign_node(node_id, addr, rpc::Status).await
     }
 
     /// Sends a request without a disk ID, so that a node in another cluster accepts it.
     async fn call_foreign_node<Q: Rpc>(
         &self,
-        node_id: u64,
+        node_id: NodeId,
         addr: &str,
         request: Q,
     ) -> Option<Q::Reply> {

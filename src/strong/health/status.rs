@@ -18,12 +18,13 @@ use crate::{
         },
     },
     transport::Transport,
+    types::ids::NodeId,
 };
 
 impl<R: Runtime> HealthMonitor<R> {
     /// On the leader, the number of committed entries that each member has yet to apply. Omits
     /// peers that have not responded recently.
-    fn members_apply_lag(&self) -> BTreeMap<u64, u64> {
+    fn members_apply_lag(&self) -> BTreeMap<NodeId, u64> {
         if !matches!(self.ctx.leader(), Leader::Local) {
             return BTreeMap::new();
         }

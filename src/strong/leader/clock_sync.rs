@@ -15,7 +15,7 @@ use crate::{
         probe::Prober,
         shared::{clock::wall_clock_ms, proposal_queue::ProposalQueue},
     },
-    types::time::Time,
+    types::{ids::NodeId, time::Time},
     why::warnings::WarningKind,
 };
 
@@ -97,7 +97,7 @@ impl<R: Runtime> ClockSync<R> {
     pub(in crate::strong) async fn sync_clocks(&self, wait_for: WaitFor) -> bool {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
-        let voters: Vec<u64> = membership.voter_ids().collect();
+        let voters: Vec<NodeId> = membership.voter_ids().collect();
         let now_us = self.ctx.uptime.now_us();
         self.ctx.clock.record_sample(node_id, wall_clock_ms::<R>(), now_us, now_us);
 

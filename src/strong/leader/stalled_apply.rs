@@ -26,6 +26,7 @@ use crate::{
         },
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
+    types::ids::NodeId,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -44,11 +45,11 @@ const IDLE_CHECKS_MIN: u32 = 8;
 /// For each member, by how many checks it was found idle more often than busy, while writes were
 /// waiting for the leader's `apply`. A member must be twice as fast as the leader to gain on average.
 #[derive(Default)]
-struct IdleChecks(BTreeMap<u64, u32>);
+struct IdleChecks(BTreeMap<NodeId, u32>);
 
 impl IdleChecks {
     /// Records a check at which writes were waiting, and returns the members that may take over.
-    fn record(&mut self, lag: &ApplyLag) -> Vec<u64> {
+    fn record(&mut self, lag: &ApplyLag) -> Vec<NodeId> {
         // A longer delay means a long command, which a voter may just have finished a little sooner.
         let is_leader_busy = lag.entries > 0 && lag.delay < 2 * AHEAD_MIN;
         let mut successors = Vec::new();
@@ -70,7 +71,7 @@ impl IdleChecks {
 }
 
 /// Returns the members that are far enough ahead to take over, the furthest first.
-fn successors(lag: &ApplyLag) -> Vec<u64> {
+fn successors(lag: &ApplyLag) -> Vec<NodeId> {
     let required = (lag.delay / 2).clamp(AHEAD_MIN, AHEAD_MAX);
     let mut peers: Vec<_> = lag
         .peers

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-use crate::runtime::sync::Mutex;
+use crate::{runtime::sync::Mutex, types::ids::Term};
 
 /// Blocks leader tasks during a leadership transfer.
 #[derive(Debug, Default)]
@@ -14,20 +14,20 @@ pub(super) struct LeaderTaskGate {
     /// need not wait for tasks to end.
     pub(super) ever_used_leader_tasks: AtomicBool,
     /// The term of each transfer that has not reached Raft yet. Transfers can overlap.
-    pending_terms: Mutex<Vec<u64>>,
+    pending_terms: Mutex<Vec<Term>>,
     /// The last term in which a transfer reached Raft, or 0.
     transferred_term: AtomicU64,
 }
 
 impl LeaderTaskGate {
     /// Blocks leader tasks in `term`, ahead of a transfer.
-    pub(super) fn block_leader_tasks(&self, term: u64) -> PendingLeaderTransfer<'_> {
+    pub(super) fn block_leader_tasks(&self, term: Term) -> PendingLeaderTransfer<'_> {
         self.pending_terms.lock().push(term);
         PendingLeaderTransfer { gate: self, term }
     }
 
     /// Whether a leader task may run in `term`.
-    pub(super) fn allows_leader_task(&self, term: u64) -> bool {
+    pub(super) fn allows_leader_task(&self, term: Term) -> bool {
         let pending_terms = self.pending_terms.lock();
         pending_terms.iter().all(|pending| term > *pending)
             && term > self.transferred_term.load(Relaxed)
@@ -37,7 +37,7 @@ impl LeaderTaskGate {
 /// A transfer that has not reached Raft yet. It blocks leader tasks until it is dropped.
 pub(super) struct PendingLeaderTransfer<'a> {
     gate: &'a LeaderTaskGate,
-    term: u64,
+    term: Term,
 }
 
 impl PendingLeaderTransfer<'_> {

@@ -15,6 +15,7 @@ use crate::{
     runtime::{Instant, Runtime},
     strong::context::liveness::leader_timeout,
     transport::rpc::NodeInfo,
+    types::ids::NodeId,
     why::{STALLED_MEMBERSHIP_CHANGE_MS, warnings::WarningKind},
 };
 
@@ -23,7 +24,7 @@ impl<R: Runtime> LeaderService<R> {
     /// build supports cluster time. `leading_since` records when this node began to lead each peer.
     pub(in crate::strong) async fn leader_tick(
         &self,
-        leading_since: &mut BTreeMap<u64, R::Instant>,
+        leading_since: &mut BTreeMap<NodeId, R::Instant>,
         all_support_time: bool,
         preference: &mut LeaderPreference,
     ) {
@@ -93,9 +94,9 @@ impl<R: Runtime> LeaderService<R> {
 
     /// Warns about unresponsive members before the quorum depends on them, and about learners that
     /// were never promoted.
-    fn update_member_warnings(&self, leading_since: &mut BTreeMap<u64, R::Instant>) {
+    fn update_member_warnings(&self, leading_since: &mut BTreeMap<NodeId, R::Instant>) {
         let threshold = 4 * leader_timeout(&self.ctx.config);
-        let ack_ages: Vec<(u64, Duration)> = {
+        let ack_ages: Vec<(NodeId, Duration)> = {
             let metrics = self.ctx.raft.metrics();
             let metrics = metrics.borrow_watched();
             let Some(acks) = metrics.heartbeat.as_ref() else { return };
@@ -148,7 +149,7 @@ impl<R: Runtime> LeaderService<R> {
     }
 
     /// Sets the preferred leader at startup. Later calls have no effect.
-    pub(crate) fn set_preferred_leader(&self, node_id: u64) {
+    pub(crate) fn set_preferred_leader(&self, node_id: NodeId) {
         let _ = self.preferred_leader.set(node_id);
     }
 

@@ -19,6 +19,7 @@ use crate::{
         raft::{errors, types::to_peer},
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
+    types::ids::NodeId,
 };
 
 impl<R: Runtime> LeaderService<R> {
@@ -43,7 +44,7 @@ impl<R: Runtime> LeaderService<R> {
 
     /// Waits briefly for `node` to apply as much as this leader has, and fails if it does not. As
     /// the new leader, it could not respond to any write until it had worked off its backlog.
-    async fn check_apply_backlog(&self, node: u64) -> Result<(), Error> {
+    async fn check_apply_backlog(&self, node: NodeId) -> Result<(), Error> {
         let Some(member) = self.ctx.voter(node) else {
             return Err(Error::invalid(format!("node {node} is not a voter")));
         };
@@ -113,7 +114,7 @@ impl<R: Runtime> LeaderService<R> {
 
     /// Polls `node_id` until it reports that it is the leader. The local metrics show a new leader
     /// only after this node has persisted its vote, and its disk may be stalled.
-    async fn poll_until_leader(&self, node_id: u64) {
+    async fn poll_until_leader(&self, node_id: NodeId) {
         loop {
             R::sleep(self.ctx.config.heartbeat).await;
             let Some(member) = self.ctx.membership().get_node(&node_id).cloned() else { continue };
@@ -128,7 +129,7 @@ impl<R: Runtime> LeaderService<R> {
     /// Checks that `node` is a reachable voter that has this leader's current log, or gets it
     /// within `timeout`. The committed entries are not enough: a target campaigns only once it has
     /// the whole log, and until then the leader serves neither writes nor reads.
-    async fn check_transfer_target(&self, node: u64, timeout: Duration) -> Result<(), Error> {
+    async fn check_transfer_target(&self, node: NodeId, timeout: Duration) -> Result<(), Error> {
         let Some(member) = self.ctx.voter(node) else {
             return Err(Error::invalid(format!("node {node} is not a voter")));
         };
@@ -186,10 +187,10 @@ impl<R: Runtime> LeaderService<R> {
         let deadline = R::Instant::now() + self.ctx.config.election_timeout.end;
 
         // The best target goes last, because targets are popped from the end.
-        let mut targets: Vec<u64> = {
+        let mut targets: Vec<NodeId> = {
             let metrics = self.ctx.raft.metrics();
             let metrics = metrics.borrow_watched();
-            let mut voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
+            let mut voters: Vec<NodeId> = metrics.membership_config.voter_ids().collect();
             voters.sort_by_key(|node| {
                 metrics.replication.as_ref().and_then(|all| all.get(node).copied().flatten())
             });

@@ -39,7 +39,10 @@ use crate::{
         injected_bugs::{Bug, bug_injected},
     },
     transport::rpc::{self, AdminRequest},
-    types::{ids::random_request_id, text::format_list},
+    types::{
+        ids::{NodeId, random_request_id},
+        text::format_list,
+    },
 };
 
 /// Decides from the latest membership whether to make a change, to skip it, or to reject it.
@@ -99,7 +102,7 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Waits until `leader_id` has lost leadership and has had time to send its response.
-    async fn wait_for_leader_loss(&self, leader_id: u64) {
+    async fn wait_for_leader_loss(&self, leader_id: NodeId) {
         while self.ctx.live_leader() == Some(leader_id) {
             R::sleep(POLL_INTERVAL).await;
         }
@@ -192,7 +195,7 @@ impl<R: Runtime> MembershipService<R> {
     /// Adds a node as a learner, and promotes it once it has caught up.
     async fn add_voter(
         &self,
-        node: u64,
+        node: NodeId,
         addr: &str,
         precondition: &MembershipPrecondition,
         deadline: R::Instant,
@@ -209,7 +212,7 @@ impl<R: Runtime> MembershipService<R> {
 
     async fn remove_member(
         &self,
-        node: u64,
+        node: NodeId,
         precondition: &MembershipPrecondition,
         deadline: R::Instant,
     ) -> Result<(), Error> {
@@ -218,7 +221,7 @@ impl<R: Runtime> MembershipService<R> {
             return self.check_was_member(node, &membership);
         }
 
-        let voters: Vec<u64> = membership.voter_ids().collect();
+        let voters: Vec<NodeId> = membership.voter_ids().collect();
         if voters == [node] {
             return Err(Error::invalid(format!(
                 "node {node} is the last voter and cannot be removed"
@@ -238,7 +241,7 @@ impl<R: Runtime> MembershipService<R> {
     async fn replace_member(
         &self,
         lost: u64,
-        node: u64,
+        node: NodeId,
         addr: &str,
         precondition: &MembershipPrecondition,
         deadline: R::Instant,
@@ -263,7 +266,7 @@ impl<R: Runtime> MembershipService<R> {
         .map_err(|e| precondition.promotion_error(e, node, self.ctx.is_voter(node)))
     }
 
-    fn check_replacement(&self, lost: u64, node: u64) -> Result<(), Error> {
+    fn check_replacement(&self, lost: u64, node: NodeId) -> Result<(), Error> {
         if lost == node {
             return Err(Error::invalid(format!(
                 "node {node} cannot replace itself; start the new node with a new ID"
@@ -297,7 +300,7 @@ impl<R: Runtime> MembershipService<R> {
     /// Checks that a non-member used to be a member, which makes its removal an idempotent retry.
     fn check_was_member(
         &self,
-        node: u64,
+        node: NodeId,
         membership: &openraft::Membership<u64, Member>,
     ) -> Result<(), Error> {
         // The removal may be in the log but not applied yet.
@@ -307,7 +310,7 @@ impl<R: Runtime> MembershipService<R> {
         if was_member {
             return Ok(());
         }
-        let members: Vec<u64> = membership.nodes().map(|(member, _)| *member).collect();
+        let members: Vec<NodeId> = membership.nodes().map(|(member, _)| *member).collect();
         Err(Error::refused(
             ErrorCode::NeverMember,
             format!("node {node} {NOT_A_MEMBER} {}", format_list(members)),
@@ -316,7 +319,7 @@ impl<R: Runtime> MembershipService<R> {
 
     /// Rejects the removal of a voter unless a majority of the remaining voters is responsive.
     /// Otherwise the cluster would be stuck in joint consensus, unable to commit.
-    async fn check_quorum_without(&self, node: u64) -> Result<(), Error> {
+    async fn check_quorum_without(&self, node: NodeId) -> Result<(), Error> {
         let deadline = R::Instant::now() + leader_timeout(&self.ctx.config);
         loop {
             let (responsive, missing) = self.remaining_voters(node);
@@ -339,14 +342,14 @@ impl<R: Runtime> MembershipService<R> {
 
     /// Counts the responsive voters other than `node_id`, including this leader, and lists the
     /// unresponsive ones.
-    fn remaining_voters(&self, node_id: u64) -> (usize, Vec<u64>) {
+    fn remaining_voters(&self, node_id: NodeId) -> (usize, Vec<NodeId>) {
         let metrics = self.ctx.raft.metrics();
         let metrics = metrics.borrow_watched();
         let is_responsive = |voter: &u64| {
             *voter == self.ctx.identity.node || self.ctx.is_responsive(&metrics, *voter)
         };
         let remaining = metrics.membership_config.voter_ids().filter(|voter| *voter != node_id);
-        let (responsive, missing): (Vec<u64>, Vec<u64>) = remaining.partition(is_responsive);
+        let (responsive, missing): (Vec<NodeId>, Vec<NodeId>) = remaining.partition(is_responsive);
         (responsive.len(), missing)
     }
 
@@ -438,7 +441,7 @@ impl<R: Runtime> MembershipService<R> {
 }
 
 /// Whether `change` adds a node to `voters`, or removes one.
-fn changes_voters(change: &ChangeMembers<u64, Member>, voters: &BTreeSet<u64>) -> bool {
+fn changes_voters(change: &ChangeMembers<NodeId, Member>, voters: &BTreeSet<NodeId>) -> bool {
     match change {
         ChangeMembers::AddVoterIds(added) => !added.is_subset(voters),
         ChangeMembers::RemoveVoters(removed) => !removed.is_disjoint(voters),

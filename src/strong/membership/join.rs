@@ -27,7 +27,7 @@ use crate::{
         ANY_CLUSTER_ID, Lane, Peer, Transport,
         rpc::{self, AdminRequest, Rpc},
     },
-    types::text::format_list,
+    types::{ids::NodeId, text::format_list},
     why::warnings::WarningKind,
 };
 
@@ -45,9 +45,9 @@ const REJECTED_DELAY: Duration = Duration::from_secs(10);
 /// Whether a join has nothing left to do for `node`. During joint consensus, the first voter set is
 /// the old one, so it lacks a node that is being promoted, and has one that is being removed.
 fn has_joined(
-    node: u64,
+    node: NodeId,
     membership: &Membership<u64, Member>,
-    read_replicas: &BTreeSet<u64>,
+    read_replicas: &BTreeSet<NodeId>,
 ) -> bool {
     membership.get_joint_config().first().is_some_and(|voters| voters.contains(&node))
         || (read_replicas.contains(&node) && membership.get_node(&node).is_some())
@@ -55,7 +55,7 @@ fn has_joined(
 
 /// Whether a plain `Add` can stand in for a join, judging by the leader's `status`. A leader knows
 /// all read replicas once it has applied an entry of its own term.
-fn may_add(node: u64, status: &Status) -> bool {
+fn may_add(node: NodeId, status: &Status) -> bool {
     status.leader == Some(status.id)
         && status.applied.is_some_and(|last| last.term == status.term)
         && !status.readers.contains(&node)
@@ -193,7 +193,7 @@ impl<R: Runtime> MembershipService<R> {
     /// Performs the remaining steps of a node's join. Runs on the leader, after a read barrier.
     pub(super) async fn handle_join(
         &self,
-        node: u64,
+        node: NodeId,
         mut addr: String,
         precondition: &MembershipPrecondition,
         deadline: R::Instant,

@@ -8,13 +8,16 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    error::Error, error_code::ErrorCode, transport::rpc::AdminRequest, types::text::format_list,
+    error::Error,
+    error_code::ErrorCode,
+    transport::rpc::AdminRequest,
+    types::{ids::NodeId, text::format_list},
 };
 
 /// The accepted member sets: before the operation, after adding its new node, and after completion.
 /// `None` accepts any membership.
 #[derive(Debug, Default)]
-pub(super) struct MembershipPrecondition(Option<[BTreeSet<u64>; 3]>);
+pub(super) struct MembershipPrecondition(Option<[BTreeSet<NodeId>; 3]>);
 
 impl MembershipPrecondition {
     /// Splits an admin operation into its precondition and the operation proper.
@@ -28,7 +31,7 @@ impl MembershipPrecondition {
             AdminRequest::Replace { lost, node, .. } => (Some(node), Some(lost)),
             _ => (None, None),
         };
-        let after_add: BTreeSet<u64> = members.iter().copied().chain(added).collect();
+        let after_add: BTreeSet<NodeId> = members.iter().copied().chain(added).collect();
         let after = after_add.iter().copied().filter(|node| Some(*node) != removed).collect();
         (Self(Some([members, after_add, after])), *op)
     }
@@ -58,7 +61,7 @@ impl MembershipPrecondition {
     /// Makes an error indefinite when a conditional operation has added `node` as a learner but
     /// failed to promote it. A definite error would wrongly claim that nothing changed.
     /// `is_voter` is whether the node was promoted anyway, for example by a concurrent operation.
-    pub(super) fn promotion_error(&self, error: Error, node: u64, is_voter: bool) -> Error {
+    pub(super) fn promotion_error(&self, error: Error, node: NodeId, is_voter: bool) -> Error {
         if !error.is_definite() || self.is_unconditional() {
             return error;
         }

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     compat::legacy_messages::ENTRIES_LOST,
     runtime::{Runtime, sync::Mutex},
-    types::ids::LogId,
+    types::ids::{LogId, NodeId},
     why::warnings::{WarningKind, Warnings},
 };
 
@@ -35,7 +35,7 @@ type AckedEntry<R> = (VoteOf<TypeConfig<R>>, LogIdOf<TypeConfig<R>>);
 
 /// The last entry that each follower has acknowledged.
 pub(crate) struct MatchIndexGuard<R: Runtime> {
-    acked: Mutex<BTreeMap<u64, AckedEntry<R>>>,
+    acked: Mutex<BTreeMap<NodeId, AckedEntry<R>>>,
     warnings: Arc<Warnings<R>>,
 }
 
@@ -47,7 +47,7 @@ impl<R: Runtime> MatchIndexGuard<R> {
     /// Returns the request's `prev_log_id` if the follower has acknowledged it to this leader.
     pub(in crate::strong) fn acked_prev(
         &self,
-        member_id: u64,
+        member_id: NodeId,
         request: &AppendRequest<R>,
     ) -> Option<LogId> {
         let prev = request.prev_log_id.as_ref()?;
@@ -59,7 +59,7 @@ impl<R: Runtime> MatchIndexGuard<R> {
     /// Records that the follower has acknowledged all entries up to `last`.
     pub(in crate::strong) fn record_ack(
         &self,
-        member_id: u64,
+        member_id: NodeId,
         vote: &VoteOf<TypeConfig<R>>,
         last: LogIdOf<TypeConfig<R>>,
     ) {
@@ -75,7 +75,7 @@ impl<R: Runtime> MatchIndexGuard<R> {
     /// method of that name returned before the request was sent.
     pub(in crate::strong) fn on_reply(
         &self,
-        member_id: u64,
+        member_id: NodeId,
         request: &AppendRequest<R>,
         acked_prev: Option<LogId>,
         reply: &AppendReply<R>,

@@ -26,7 +26,7 @@ use crate::{
         ClusterMeta, Disk, Identity, LogState, Vote,
         skip_files::{self, CommandId, PanicRecord},
     },
-    types::ids::LogId,
+    types::ids::{LogId, Term},
 };
 
 /// The environment variable that names the command to skip.
@@ -47,9 +47,9 @@ pub(crate) struct PanicJournal {
     /// No earlier run is known to have applied the entry at this index, or a later one.
     unapplied_from: u64,
     /// The terms in which this node was the leader, according to the record of an earlier run.
-    led_terms: BTreeSet<u64>,
+    led_terms: BTreeSet<Term>,
     /// The node's term at startup. It can only lead later terms in this run.
-    startup_term: u64,
+    startup_term: Term,
     /// The record is removed once the entry at this index is applied. It is kept until then,
     /// because another command that was logged before the restart may panic too.
     expiry_index: u64,

@@ -28,7 +28,7 @@ use crate::{
         ANY_CLUSTER_ID, Lane, Peer, Transport,
         rpc::{self, BackupChunk, Rpc},
     },
-    types::ids::{LogId, random_request_id},
+    types::ids::{ClusterId, LogId, NodeId, random_request_id},
 };
 
 /// How long to keep trying the peers, which may still be starting.
@@ -40,7 +40,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Downloads snapshots from peers.
 pub(crate) struct SnapshotFetcher {
-    pub(crate) node_id: u64,
+    pub(crate) node_id: NodeId,
     /// This node's application version.
     pub(crate) app_version: u32,
     pub(crate) transport: Arc<dyn Transport>,
@@ -51,7 +51,7 @@ pub(crate) struct SnapshotFetcher {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::strong) enum WriterVersion {
     /// Peer `node` runs application version `release`, which is newer than this node's `local`.
-    Newer { node: u64, release: u32, local: u32 },
+    Newer { node: NodeId, release: u32, local: u32 },
     /// This node runs a newer version than the cluster did at that entry.
     Older,
     /// The version numbers are inconclusive.
@@ -64,7 +64,7 @@ impl WriterVersion {
     fn infer(
         local: u32,
         cluster_app_version: u32,
-        peers: impl Iterator<Item = (u64, u32)>,
+        peers: impl Iterator<Item = (NodeId, u32)>,
     ) -> Self {
         match peers.max_by_key(|(_, release)| *release) {
             Some((node, release)) if release > local => Self::Newer { node, release, local },
@@ -168,7 +168,7 @@ impl SnapshotFetcher {
     pub(in crate::strong) async fn fetch<R: Runtime>(
         &self,
         snapshots: &SnapshotStore,
-        cluster_id: u64,
+        cluster_id: ClusterId,
         peer: &Peer,
         must_cover: LogId,
     ) -> Result<SnapshotFile, Error> {

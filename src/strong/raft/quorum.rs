@@ -2,8 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use crate::types::ids::NodeId;
+
 /// Whether `nodes` include a majority of every voter set. Joint consensus has two such sets.
-pub(in crate::strong) fn is_quorum(voter_sets: &[BTreeSet<u64>], nodes: &BTreeSet<u64>) -> bool {
+pub(in crate::strong) fn is_quorum(
+    voter_sets: &[BTreeSet<NodeId>],
+    nodes: &BTreeSet<NodeId>,
+) -> bool {
     voter_sets.iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
 }
 

@@ -23,7 +23,7 @@ use crate::{
         sync::{Mutex, MutexGuard},
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
-    types::{clock_offset::ClockOffset, time::Time},
+    types::{clock_offset::ClockOffset, ids::NodeId, time::Time},
 };
 
 /// The source of cluster time. Every `now_us` argument is the node's uptime in microseconds.
@@ -37,9 +37,9 @@ struct ClusterClockInner {
     /// The uptime at that moment.
     last_uptime_us: u64,
     /// The offset of each member's wall clock from this node's uptime.
-    offsets: BTreeMap<u64, ClockOffset>,
+    offsets: BTreeMap<NodeId, ClockOffset>,
     /// The members that missed the last poll. Their clocks may have been reset since.
-    unreachable: BTreeSet<u64>,
+    unreachable: BTreeSet<NodeId>,
     /// Set once a majority has been sampled.
     bounds: Option<QuorumTimeBounds>,
 }
@@ -89,7 +89,7 @@ impl ClusterClock {
     /// Records a member's wall clock, which was read between the two given uptimes.
     pub(in crate::strong) fn record_sample(
         &self,
-        node_id: u64,
+        node_id: NodeId,
         wall_ms: u64,
         sent_us: u64,
         received_us: u64,
@@ -104,15 +104,15 @@ impl ClusterClock {
     }
 
     /// Excludes a member's clock until it is sampled again.
-    pub(in crate::strong) fn mark_unreachable(&self, node_id: u64) {
+    pub(in crate::strong) fn mark_unreachable(&self, node_id: NodeId) {
         self.lock().unreachable.insert(node_id);
     }
 
     /// Recomputes the majority bounds. Returns whether a majority has ever been sampled.
     pub(in crate::strong) fn update_bounds(
         &self,
-        local_id: u64,
-        voters: &[u64],
+        local_id: NodeId,
+        voters: &[NodeId],
         now_us: u64,
     ) -> bool {
         let mut inner = self.lock();
@@ -150,7 +150,7 @@ impl ClusterClock {
     }
 
     /// Whether a member's clock has been sampled since startup.
-    pub(in crate::strong) fn has_sample(&self, member_id: u64) -> bool {
+    pub(in crate::strong) fn has_sample(&self, member_id: NodeId) -> bool {
         self.lock().offsets.contains_key(&member_id)
     }
 

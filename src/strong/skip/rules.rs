@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     error_code::{CodedError, ErrorCode},
     status::skip::{Evidence, Stance},
+    types::ids::NodeId,
 };
 
 /// Each polled member's stance, or why it is unknown. Includes this node.
-pub(super) type Stances = BTreeMap<u64, Result<Stance, CodedError>>;
+pub(super) type Stances = BTreeMap<NodeId, Result<Stance, CodedError>>;
 
 /// What a member does next. The strings give the reason and the remedy.
 #[derive(Debug, PartialEq, Eq)]
@@ -89,7 +90,7 @@ fn complete_evidence(local: u64, stances: &Stances) -> Result<BTreeMap<u64, &Evi
 }
 
 /// Returns why the command must not be skipped, given the evidence of all members.
-fn objection(evidence: &BTreeMap<u64, &Evidence>) -> Option<String> {
+fn objection(evidence: &BTreeMap<NodeId, &Evidence>) -> Option<String> {
     if !evidence.values().any(|evidence| evidence.saw_panic) {
         return Some(
             "no member has recorded a panic for the command, so SIXBELLS_SKIP may be wrong or out \

@@ -18,6 +18,7 @@ use crate::{
         handler::{Handler, HandlerService},
         rpc::{self, Members, Rpc, StatusRequest, decode_request},
     },
+    types::ids::DiskId,
 };
 
 /// Responds to a poll on a node that has started Raft. Returns the node's disk ID, and its stance:
@@ -25,7 +26,7 @@ use crate::{
 pub(in crate::strong) async fn handle_skip_poll<R: Runtime>(
     ctx: &NodeContext<R>,
     command: CommandId,
-) -> Result<(u64, Stance), Error> {
+) -> Result<(DiskId, Stance), Error> {
     let (Some(disk), Some(log)) = (ctx.disk.upgrade(), ctx.log.upgrade()) else {
         return Err(Error::shut_down());
     };
@@ -47,7 +48,7 @@ pub(in crate::strong) async fn handle_skip_poll<R: Runtime>(
 /// The service of a node that is waiting for the agreement on `command`.
 pub(super) struct SkipResponder {
     pub(super) handshake: HandshakeInfo,
-    pub(super) disk_id: u64,
+    pub(super) disk_id: DiskId,
     pub(super) command: CommandId,
     /// The commands that were skipped earlier.
     pub(super) skipped: Vec<CommandId>,

@@ -44,7 +44,10 @@ use crate::{
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::Transport,
-    types::{ids::LogId, text::format_list},
+    types::{
+        ids::{LogId, NodeId},
+        text::format_list,
+    },
 };
 
 /// How much of the log to read at a time.
@@ -67,8 +70,8 @@ pub(crate) struct Survivor<'a, R: Runtime> {
 /// other nodes.
 pub(crate) async fn force_new_cluster<R: Runtime>(
     survivor: Survivor<'_, R>,
-    lost: &BTreeSet<u64>,
-    reassigned: &BTreeSet<u64>,
+    lost: &BTreeSet<NodeId>,
+    reassigned: &BTreeSet<NodeId>,
 ) -> Result<Option<SnapshotFile>, StartError> {
     let Survivor { identity, cluster_meta, state, snapshots, log, transport } = survivor;
     let io_error = |e| StartError::io("recover without the lost members", e);
@@ -85,7 +88,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
         .map_err(io_error)?
         .map_err(io_error)?;
 
-    let members: BTreeMap<u64, Member> =
+    let members: BTreeMap<NodeId, Member> =
         replayed.membership().nodes().map(|(node, member)| (*node, member.clone())).collect();
     let lost_members: Vec<_> = members.iter().filter(|(node, _)| lost.contains(node)).collect();
     if lost_members.is_empty() {
@@ -190,7 +193,7 @@ pub(crate) async fn finish_forced_recovery<R: Runtime>(
 }
 
 /// Explains why `node`, whose address is `addr`, cannot be treated as lost.
-fn describe_obstacle(obstacle: RecoveryObstacle, node: u64, addr: &str) -> String {
+fn describe_obstacle(obstacle: RecoveryObstacle, node: NodeId, addr: &str) -> String {
     let stop_it = "Stop that node permanently first, or omit it from the list of lost nodes";
     let or_override = format!(
         "If you are sure that an unrelated node now uses that address, append `!` to the lost \
@@ -265,7 +268,7 @@ pub(crate) fn stored_voters<R: Runtime>(
         }
     }
 
-    let with_addr = |node: &u64| Some((*node, membership.get_node(node)?.addr.clone()));
+    let with_addr = |node: &NodeId| Some((*node, membership.get_node(node)?.addr.clone()));
     let sets = membership.get_joint_config().iter();
     Ok(sets.map(|voters| voters.iter().filter_map(with_addr).collect()).collect())
 }

@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::forced_recovery::is_already_recovered;
-use crate::{error::StartError, types::ids::LogId};
+use crate::{
+    error::StartError,
+    types::ids::{LogId, NodeId},
+};
 
 /// The environment variable that forces recovery without rebuilding the application.
 const RECOVER_ENV: &str = "SIXBELLS_RECOVER";
@@ -11,10 +14,10 @@ const RECOVER_ENV: &str = "SIXBELLS_RECOVER";
 /// A request for forced recovery after the permanent loss of `lost_node_ids`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ForceRecovery {
-    pub(crate) lost_node_ids: BTreeSet<u64>,
+    pub(crate) lost_node_ids: BTreeSet<NodeId>,
     /// Lost members whose address now belongs to an unrelated process. The operator confirms this
     /// by appending `!` to the ID.
-    pub(in crate::strong) address_reused: BTreeSet<u64>,
+    pub(in crate::strong) address_reused: BTreeSet<NodeId>,
     /// The entry at which the survivor's log must end for the request to apply.
     last_log_id: Option<LogId>,
 }

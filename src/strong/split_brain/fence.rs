@@ -29,6 +29,7 @@ use crate::{
     error::Error,
     runtime::sync::{Mutex, MutexGuard},
     status::strong::Member,
+    types::ids::{ClusterId, DiskId, NodeId},
 };
 
 /// How long a `ForeignContact` counts as evidence. A live member reconnects within seconds. A node
@@ -68,9 +69,9 @@ const FORK_TTL_US: u64 = 3_600_000_000;
 #[derive(Clone, Debug)]
 pub(in crate::strong) struct KnownFork {
     /// The disk ID of the recovered member.
-    pub(in crate::strong) disk_id: u64,
-    pub(in crate::strong) cluster_id: u64,
-    pub(in crate::strong) voters: BTreeMap<u64, Member>,
+    pub(in crate::strong) disk_id: DiskId,
+    pub(in crate::strong) cluster_id: ClusterId,
+    pub(in crate::strong) voters: BTreeMap<NodeId, Member>,
     pub(in crate::strong) last_seen_us: u64,
 }
 
@@ -109,7 +110,7 @@ pub(crate) struct SplitBrainFence {
     /// Notified when the read-write fence goes up, so that it is persisted without delay.
     pub(in crate::strong) read_write_fence_raised: Notify,
     /// The members that now belong to a fork.
-    forked_members: Mutex<BTreeSet<u64>>,
+    forked_members: Mutex<BTreeSet<NodeId>>,
     /// When a fork first claimed that this node was removed.
     removal_claimed_us: Mutex<Option<u64>>,
     /// Whether this node has had a leader at least `RESTART_GRACE_US` after startup, which shows
@@ -130,7 +131,7 @@ impl SplitBrainFence {
     }
 
     /// Locks the set of members that now belong to a fork.
-    pub(in crate::strong) fn forked_members(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+    pub(in crate::strong) fn forked_members(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
         self.forked_members.lock()
     }
 
@@ -190,11 +191,11 @@ impl SplitBrainFence {
     }
 
     /// Records that a member responded as part of this cluster.
-    pub(super) fn record_member_seen(&self, member_id: u64) {
+    pub(super) fn record_member_seen(&self, member_id: NodeId) {
         self.evidence.lock().members_seen.insert(member_id);
     }
 
-    pub(in crate::strong) fn record_fork(&self, member_id: u64, fork: KnownFork) {
+    pub(in crate::strong) fn record_fork(&self, member_id: NodeId, fork: KnownFork) {
         self.evidence.lock().forks.insert(member_id, fork);
     }
 
@@ -206,14 +207,14 @@ impl SplitBrainFence {
     }
 
     /// Records that the leader of `member_id`'s fork has fenced its writes.
-    pub(in crate::strong) fn record_fork_fenced(&self, member_id: u64, now_us: u64) {
+    pub(in crate::strong) fn record_fork_fenced(&self, member_id: NodeId, now_us: u64) {
         self.evidence.lock().fork_fenced_us.insert(member_id, now_us);
     }
 
     /// Summarizes the evidence about the fork that was recovered from `member_id`.
     pub(in crate::strong) fn assess_fork(
         &self,
-        member_id: u64,
+        member_id: NodeId,
         has_leader_and_added_voters: bool,
         now_us: u64,
     ) -> ForkedCluster {

@@ -27,13 +27,14 @@ use crate::{
     status::strong::Member,
     storage::PreviousCluster,
     test_hooks::injected_bugs::{Bug, bug_injected},
+    types::ids::{ClusterId, DiskId, NodeId},
 };
 
 /// What a node reported about its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterReport {
-    pub(crate) disk_id: u64,
-    pub(crate) cluster_id: u64,
+    pub(crate) disk_id: DiskId,
+    pub(crate) cluster_id: ClusterId,
     /// If the node's cluster is a fork, the ID of its original.
     pub(crate) recovered_from: Option<u64>,
     /// Whether the node's cluster has a leader, and that leader reports having a quorum.
@@ -128,7 +129,7 @@ impl AccidentalBootstrap {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LostMemberProbe {
     /// A node responded. It has no `cluster_id` if it is not initialized.
-    Responded { disk_id: u64, cluster_id: Option<u64> },
+    Responded { disk_id: DiskId, cluster_id: Option<ClusterId> },
     /// The probe failed with this error code.
     Failed(ErrorCode),
 }
@@ -148,7 +149,7 @@ pub(crate) enum RecoveryObstacle {
 ///
 /// `is_addr_reassigned` means that the operator knows that the node at this address is unrelated.
 pub(crate) fn recovery_obstacle(
-    cluster_id: u64,
+    cluster_id: ClusterId,
     member: &Member,
     probe: &LostMemberProbe,
     is_addr_reassigned: bool,
@@ -179,7 +180,7 @@ pub(crate) fn recovery_obstacle(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RemovalClaim {
     /// The peer's cluster ID, or 0 if the node has none.
-    pub(crate) cluster_id: u64,
+    pub(crate) cluster_id: ClusterId,
     /// Whether the peer considers this node removed.
     pub(crate) removed: bool,
 }
@@ -198,9 +199,9 @@ pub(crate) enum RemovalVerdict {
 /// Evaluates the peers' removal claims. A fork considers all other original members removed, so its
 /// claim is ignored while this cluster has a leader or a reachable majority.
 pub(crate) fn removal_verdict(
-    node_id: u64,
-    cluster_id: u64,
-    voter_sets: &[BTreeSet<u64>],
+    node_id: NodeId,
+    cluster_id: ClusterId,
+    voter_sets: &[BTreeSet<NodeId>],
     has_leader: bool,
     claims: &BTreeMap<u64, RemovalClaim>,
 ) -> RemovalVerdict {

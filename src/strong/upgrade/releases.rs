@@ -32,7 +32,7 @@ use crate::{
     schema::history::Readability,
     strong::context::cluster_view::Leader,
     test_hooks::injected_bugs::{Bug, bug_injected},
-    types::ids::random_request_id,
+    types::ids::{NodeId, random_request_id},
     why::warnings::WarningKind,
 };
 
@@ -70,7 +70,7 @@ impl<R: Runtime> VersionGate<R> {
     /// Polls every member's application version. The value is `None` if a member reports none.
     ///
     /// Unreachable read replicas are omitted. They stop if they return with an outdated version.
-    pub(super) async fn poll_app_versions(&self) -> BTreeMap<u64, Option<u32>> {
+    pub(super) async fn poll_app_versions(&self) -> BTreeMap<NodeId, Option<u32>> {
         let membership = self.ctx.membership();
         let timeout = self.ctx.config.election_timeout.start;
         let probes = membership.nodes().map(async |(node, member)| {

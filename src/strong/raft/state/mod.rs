@@ -65,7 +65,10 @@ use crate::{
         clock::wall_clock_ms, slow_code::ApplyTiming, stats::apply_progress::RunningCall,
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
-    types::{ids::LogId, time::Time},
+    types::{
+        ids::{LogId, NodeId},
+        time::Time,
+    },
 };
 
 /// The result of applying the log so far.
@@ -75,7 +78,7 @@ pub(crate) struct ReplicatedState<R: Runtime> {
     applied: Option<LogId>,
     membership: StoredMembershipOf<TypeConfig<R>>,
     /// The IDs of all members that were ever removed.
-    removed_node_ids: BTreeSet<u64>,
+    removed_node_ids: BTreeSet<NodeId>,
     /// Set for a state that was decoded from a snapshot but is not installed yet: the temporary
     /// file that holds its tables, and whether the snapshot came from a peer.
     staged_tables: Option<(Arc<TableStore>, bool)>,
@@ -88,7 +91,7 @@ pub(crate) struct ReplicatedState<R: Runtime> {
 pub(crate) struct StateSummary<R: Runtime> {
     applied: Option<LogId>,
     membership: Arc<StoredMembershipOf<TypeConfig<R>>>,
-    removed_node_ids: Arc<BTreeSet<u64>>,
+    removed_node_ids: Arc<BTreeSet<NodeId>>,
     /// The number of open client sessions.
     pub(in crate::strong) session_count: usize,
     /// The number of stored idempotency keys.
@@ -100,7 +103,7 @@ pub(crate) struct StateSummary<R: Runtime> {
     /// If the store of idempotency keys is full, the time at which it will have space again.
     pub(in crate::strong) keys_full_until: Option<Time>,
     /// Every node that was ever marked as a read replica, that is, a permanent learner.
-    pub(in crate::strong) read_replicas: Arc<BTreeSet<u64>>,
+    pub(in crate::strong) read_replicas: Arc<BTreeSet<NodeId>>,
     /// Whether the cluster has a [`ClusterVersion`].
     pub(in crate::strong) has_cluster_version: bool,
 }
@@ -115,7 +118,7 @@ impl<R: Runtime> StateSummary<R> {
     }
 
     /// Whether a member with this ID was ever removed.
-    pub(in crate::strong) fn is_removed(&self, node_id: u64) -> bool {
+    pub(in crate::strong) fn is_removed(&self, node_id: NodeId) -> bool {
         self.removed_node_ids.contains(&node_id)
     }
 

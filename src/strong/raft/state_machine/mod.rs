@@ -54,7 +54,11 @@ use crate::{
         injected_bugs::{Bug, bug_injected},
     },
     transfer::snapshot_sender::{RebuildThrottle, warn_corrupt_snapshot},
-    types::{ids::LogId, text::format_optional, time::Time},
+    types::{
+        ids::{LogId, LogIndex},
+        text::format_optional,
+        time::Time,
+    },
     why::warnings::WarningKind,
 };
 
@@ -462,7 +466,7 @@ impl<R: Runtime> RaftSnapshotBuilder<TypeConfig<R>> for StateMachineStore<R> {
 
 impl<R: Runtime> StateMachineStore<R> {
     /// Records that the entries in `range`, which hold `commands`, were applied since `start_us`.
-    fn record_applied(&self, range: Option<(u64, u64)>, commands: u64, start_us: u64) {
+    fn record_applied(&self, range: Option<(LogIndex, LogIndex)>, commands: u64, start_us: u64) {
         let Some((first, last)) = range else { return };
         self.shared.stats.record_applied(commands, first..=last, start_us);
         if let Some(time) = self.state.cluster_time() {

@@ -14,7 +14,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-use crate::runtime::sync::Mutex;
+use crate::{runtime::sync::Mutex, types::ids::NodeId};
 
 /// The members that are full, and what is needed to decide whether to pause them.
 #[derive(Debug, Default)]
@@ -26,11 +26,11 @@ pub(in crate::strong) struct Backpressure {
 
 #[derive(Debug, Default)]
 struct MemberSets {
-    full: BTreeSet<u64>,
+    full: BTreeSet<NodeId>,
     /// The members that acknowledge new entries promptly.
-    keeping_up: BTreeSet<u64>,
+    keeping_up: BTreeSet<NodeId>,
     /// The voters. There are two sets during joint consensus.
-    voter_sets: Vec<BTreeSet<u64>>,
+    voter_sets: Vec<BTreeSet<NodeId>>,
 }
 
 impl MemberSets {
@@ -53,7 +53,7 @@ impl MemberSets {
 
 impl Backpressure {
     /// Records whether a member's latest response reported that it is full.
-    pub(in crate::strong) fn set_full(&self, node_id: u64, is_full: bool) {
+    pub(in crate::strong) fn set_full(&self, node_id: NodeId, is_full: bool) {
         if !is_full && !self.any_may_be_full.load(Relaxed) {
             return;
         }
@@ -70,10 +70,10 @@ impl Backpressure {
     /// members as full. Returns the members that are still full.
     pub(in crate::strong) fn update(
         &self,
-        voter_sets: Vec<BTreeSet<u64>>,
-        keeping_up: BTreeSet<u64>,
+        voter_sets: Vec<BTreeSet<NodeId>>,
+        keeping_up: BTreeSet<NodeId>,
         is_responsive: impl Fn(&u64) -> bool,
-    ) -> BTreeSet<u64> {
+    ) -> BTreeSet<NodeId> {
         let mut members = self.members.lock();
         members.voter_sets = voter_sets;
         members.keeping_up = keeping_up;
@@ -81,7 +81,7 @@ impl Backpressure {
         members.full.clone()
     }
 
-    pub(in crate::strong) fn is_paused(&self, node_id: u64) -> bool {
+    pub(in crate::strong) fn is_paused(&self, node_id: NodeId) -> bool {
         self.any_may_be_full.load(Relaxed)
             && self.members.lock().paused().any(|node| node == node_id)
     }

@@ -22,6 +22,7 @@ use crate::{
     config::Config,
     runtime::sync::{Mutex, MutexGuard},
     status::report::SnapshotProgress,
+    types::ids::{LogIndex, NodeId},
 };
 
 /// The multiple of the normal retention that is kept for a lagging follower.
@@ -60,7 +61,7 @@ struct LogRetentionInner {
     /// The last purge index returned.
     purge_index: u64,
     /// The followers that are receiving a snapshot or catching up after one.
-    transfers: BTreeMap<u64, PinnedTransfer>,
+    transfers: BTreeMap<NodeId, PinnedTransfer>,
 }
 
 /// A snapshot transfer to one follower, for which the log is kept.
@@ -77,7 +78,7 @@ struct PinnedTransfer {
     /// Since when the follower has made no progress after receiving the snapshot.
     stalled_since_us: Option<u64>,
     /// The last entry that the snapshot covers.
-    snapshot_index: u64,
+    snapshot_index: LogIndex,
     /// How far the leader had applied past the snapshot when the follower was first paused. The
     /// follower loses its pin if it ever lags by more entries than that.
     initial_lag: Option<u64>,
@@ -86,7 +87,7 @@ struct PinnedTransfer {
 /// Pins the log during a snapshot transfer. Dropping it before delivery releases the pin.
 pub(in crate::strong) struct LogPin<'a> {
     retention: &'a LogRetention,
-    member_id: u64,
+    member_id: NodeId,
     started_us: u64,
 }
 
@@ -157,7 +158,7 @@ struct RetentionMark {
 
 impl LogRetention {
     /// Creates the policy for a log whose snapshot is at index `snapshot_index`.
-    pub(in crate::strong) fn new(config: &Config, snapshot_index: u64) -> Self {
+    pub(in crate::strong) fn new(config: &Config, snapshot_index: LogIndex) -> Self {
         let first = RetentionMark { index: snapshot_index, total_bytes: 0 };
         // After a restart, the bytes applied since the snapshot are counted from scratch. Start at
         // three quarters of a window, so that the log before the snapshot ages out soon. Otherwise
@@ -212,7 +213,7 @@ impl LogRetention {
     /// further entries could be purged once a snapshot covers them or a pin is released.
     pub(in crate::strong) fn advance_purge_index(
         &self,
-        snapshot_index: u64,
+        snapshot_index: LogIndex,
         context: PurgeContext,
     ) -> (u64, bool) {
         let mut inner = self.lock();
@@ -236,7 +237,11 @@ impl LogRetention {
     }
 
     /// Registers a snapshot transfer to `member_id`.
-    pub(in crate::strong) fn start_transfer(&self, member_id: u64, started_us: u64) -> LogPin<'_> {
+    pub(in crate::strong) fn start_transfer(
+        &self,
+        member_id: NodeId,
+        started_us: u64,
+    ) -> LogPin<'_> {
         let transfer = PinnedTransfer {
             started_us,
             pinned_after_index: None,
@@ -254,7 +259,7 @@ impl LogRetention {
     pub(in crate::strong) fn transfer_progress(
         &self,
         now_us: u64,
-    ) -> BTreeMap<u64, SnapshotProgress> {
+    ) -> BTreeMap<NodeId, SnapshotProgress> {
         let inner = self.lock();
         let running = inner
             .transfers
@@ -271,7 +276,7 @@ impl LogRetention {
 
     /// Records a follower's match index. Returns whether it needs a snapshot, because the entries
     /// that it is missing are being purged.
-    pub(in crate::strong) fn record_match_index(&self, member_id: u64, index: u64) -> bool {
+    pub(in crate::strong) fn record_match_index(&self, member_id: NodeId, index: u64) -> bool {
         let mut inner = self.lock();
         let normal_cutoff_index = inner.normal_cutoff_index;
         match inner.transfers.get_mut(&member_id).filter(|transfer| transfer.is_delivered) {
@@ -292,7 +297,7 @@ impl LogRetention {
     ///
     /// A follower that applies faster than the leader writes keeps its pin, or it might need one
     /// snapshot after another. A slower one loses its pin, or the leader's log would grow forever.
-    pub(in crate::strong) fn record_pause(&self, member_id: u64, index: u64) -> bool {
+    pub(in crate::strong) fn record_pause(&self, member_id: NodeId, index: u64) -> bool {
         let mut inner = self.lock();
         let last_index = inner.last_applied.index;
         if let Some(transfer) = inner.transfers.get_mut(&member_id)

@@ -15,7 +15,7 @@ use std::{
 };
 
 use super::index_ages::IndexAges;
-use crate::runtime::sync::Mutex;
+use crate::{runtime::sync::Mutex, types::ids::NodeId};
 
 /// How long a peer's applied index counts as current, in microseconds.
 const PEER_TTL_US: u64 = 5_000_000;
@@ -64,7 +64,7 @@ pub(in crate::strong) struct ApplyLag {
     pub(in crate::strong) running_for: Duration,
     /// On the leader, how long the oldest proposed entry has waited to be committed and applied.
     pub(in crate::strong) write_delay: Duration,
-    pub(in crate::strong) peers: BTreeMap<u64, PeerLag>,
+    pub(in crate::strong) peers: BTreeMap<NodeId, PeerLag>,
 }
 
 /// A peer's apply lag as of its last response.
@@ -116,7 +116,7 @@ struct History {
     committed: IndexAges,
     /// The position of the running call, and when it was first seen.
     running: Option<(u64, u64)>,
-    peers: BTreeMap<u64, PeerHistory>,
+    peers: BTreeMap<NodeId, PeerHistory>,
 }
 
 #[derive(Debug, Default)]
@@ -157,7 +157,7 @@ impl ApplyProgress {
     /// probe.
     pub(in crate::strong) fn record_peer(
         &self,
-        node_id: u64,
+        node_id: NodeId,
         applied: u64,
         committed: u64,
         now_us: u64,

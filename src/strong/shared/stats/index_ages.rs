@@ -5,12 +5,14 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use crate::types::ids::LogIndex;
+
 /// The capacity. When it is reached, every other sample is dropped.
 const SAMPLES_MAX: usize = 256;
 
 /// Increasing log indexes, each with the uptime in microseconds at which it was first seen.
 #[derive(Debug, Default)]
-pub(super) struct IndexAges(VecDeque<(u64, u64)>);
+pub(super) struct IndexAges(VecDeque<(LogIndex, u64)>);
 
 impl IndexAges {
     /// Records that the index has reached `index`.

@@ -45,6 +45,7 @@ use crate::{
         sync::{Mutex, MutexGuard},
     },
     status::report::{SnapshotSendFailure, StatsSample},
+    types::ids::{NodeId, Term},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -80,11 +81,11 @@ pub(crate) struct NodeStats<R: Runtime> {
     /// When the log last finished a write, or stopped being idle.
     log_progress_us: AtomicU64,
     samples: Mutex<SampleWindow<R>>,
-    snapshot_failures: Mutex<BTreeMap<u64, SnapshotFailures>>,
+    snapshot_failures: Mutex<BTreeMap<NodeId, SnapshotFailures>>,
     /// The stop reasons that peers have reported.
-    peer_stop_reasons: Mutex<BTreeMap<u64, CodedError>>,
+    peer_stop_reasons: Mutex<BTreeMap<NodeId, CodedError>>,
     /// When each peer last pinged this node, in microseconds of uptime.
-    last_ping_us: Mutex<BTreeMap<u64, u64>>,
+    last_ping_us: Mutex<BTreeMap<NodeId, u64>>,
     /// The term that follows the last leadership transfer, or 0 if there has been none. This
     /// distinguishes a planned leader change from a failover.
     term_after_transfer: AtomicU64,
@@ -122,7 +123,7 @@ struct SnapshotFailures {
 
 /// The values in a sample that are tracked elsewhere.
 pub(in crate::strong) struct SampleInputs {
-    pub(in crate::strong) term: u64,
+    pub(in crate::strong) term: Term,
     pub(in crate::strong) leader: Option<u64>,
     /// The number of retries deduplicated since startup.
     pub(in crate::strong) duplicates: u64,
@@ -238,7 +239,7 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Records that the leader of `term` is transferring leadership.
-    pub(in crate::strong) fn record_leader_transfer(&self, term: u64) {
+    pub(in crate::strong) fn record_leader_transfer(&self, term: Term) {
         self.term_after_transfer.store(term + 1, Relaxed);
     }
 
@@ -266,12 +267,12 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Records a ping from a peer.
-    pub(in crate::strong) fn record_ping(&self, node_id: u64) {
+    pub(in crate::strong) fn record_ping(&self, node_id: NodeId) {
         self.lock_pings().insert(node_id, self.uptime.now_us());
     }
 
     /// The peers that pinged this node recently.
-    pub(in crate::strong) fn recently_pinged_by(&self) -> Vec<u64> {
+    pub(in crate::strong) fn recently_pinged_by(&self) -> Vec<NodeId> {
         let now = self.uptime.now_us();
         let mut pings = self.lock_pings();
         pings.retain(|_, at| now.saturating_sub(*at) < PING_TTL_US);
@@ -279,23 +280,23 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Records why a peer has stopped.
-    pub(in crate::strong) fn record_peer_stopped(&self, node_id: u64, reason: CodedError) {
+    pub(in crate::strong) fn record_peer_stopped(&self, node_id: NodeId, reason: CodedError) {
         self.replaying_peers.remove(node_id);
         self.lock_stop_reasons().insert(node_id, reason);
     }
 
     /// Clears the stop reason of a peer that has restarted.
-    pub(in crate::strong) fn record_peer_started(&self, node_id: u64) {
+    pub(in crate::strong) fn record_peer_started(&self, node_id: NodeId) {
         self.lock_stop_reasons().remove(&node_id);
     }
 
     /// The stop reasons of the peers that have not restarted.
-    pub(in crate::strong) fn peer_stop_reasons(&self) -> BTreeMap<u64, CodedError> {
+    pub(in crate::strong) fn peer_stop_reasons(&self) -> BTreeMap<NodeId, CodedError> {
         self.lock_stop_reasons().clone()
     }
 
     /// Records a failed snapshot transfer.
-    pub(in crate::strong) fn record_snapshot_failure(&self, node_id: u64, reason: CodedError) {
+    pub(in crate::strong) fn record_snapshot_failure(&self, node_id: NodeId, reason: CodedError) {
         let now = self.uptime.now_us();
         let mut by_peer = self.lock_snapshot_failures();
         let (since_us, failures) =
@@ -304,14 +305,14 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Whether the last snapshot transfer to `node_id` failed because its disk was full.
-    pub(in crate::strong) fn peer_disk_was_full(&self, node_id: u64) -> bool {
+    pub(in crate::strong) fn peer_disk_was_full(&self, node_id: NodeId) -> bool {
         self.lock_snapshot_failures()
             .get(&node_id)
             .is_some_and(|last| last.reason.code() == ErrorCode::DiskFull)
     }
 
     /// Clears a peer's failures after a successful snapshot transfer.
-    pub(in crate::strong) fn record_snapshot_sent(&self, node_id: u64) {
+    pub(in crate::strong) fn record_snapshot_sent(&self, node_id: NodeId) {
         self.lock_snapshot_failures().remove(&node_id);
     }
 
@@ -319,7 +320,7 @@ impl<R: Runtime> NodeStats<R> {
     pub(in crate::strong) fn failing_snapshots(
         &self,
         needed: impl Fn(u64) -> bool,
-    ) -> BTreeMap<u64, SnapshotSendFailure> {
+    ) -> BTreeMap<NodeId, SnapshotSendFailure> {
         let now = self.uptime.now_us();
         let mut by_peer = self.lock_snapshot_failures();
         by_peer.retain(|node, _| needed(*node));
@@ -405,15 +406,15 @@ impl<R: Runtime> NodeStats<R> {
         self.samples.lock()
     }
 
-    fn lock_snapshot_failures(&self) -> MutexGuard<'_, BTreeMap<u64, SnapshotFailures>> {
+    fn lock_snapshot_failures(&self) -> MutexGuard<'_, BTreeMap<NodeId, SnapshotFailures>> {
         self.snapshot_failures.lock()
     }
 
-    fn lock_stop_reasons(&self) -> MutexGuard<'_, BTreeMap<u64, CodedError>> {
+    fn lock_stop_reasons(&self) -> MutexGuard<'_, BTreeMap<NodeId, CodedError>> {
         self.peer_stop_reasons.lock()
     }
 
-    fn lock_pings(&self) -> MutexGuard<'_, BTreeMap<u64, u64>> {
+    fn lock_pings(&self) -> MutexGuard<'_, BTreeMap<NodeId, u64>> {
         self.last_ping_us.lock()
     }
 }
