@@ -17,7 +17,6 @@ pub(crate) mod habits;
 pub(crate) mod operator_action;
 pub mod shrink;
 pub mod slow;
-pub(crate) mod slow_member;
 pub mod variation;
 
 use std::{ops::Range, time::Duration};
@@ -32,7 +31,7 @@ use super::world::network::Links;
 pub(crate) use self::{
     fault::{Fault, FaultTarget, Kind, PartitionShape},
     operator_action::{Members, OperatorAction, Peers},
-    slow_member::SlowMember,
+    slow::SlowMember,
 };
 
 #[doc(hidden)]

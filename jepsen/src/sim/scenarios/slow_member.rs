@@ -23,7 +23,10 @@ use crate::{
         cluster::Cluster,
         invariants::liveness::{eventually, poll_until},
         nemesis,
-        plan::{RoutingPolicy, SlowMember, slow::SlowKind, slow_member::APPLY_COST},
+        plan::{
+            RoutingPolicy, SlowMember,
+            slow::{APPLY_COST, SlowKind},
+        },
         world,
     },
 };
