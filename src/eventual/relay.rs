@@ -60,7 +60,7 @@ const SEARCH_INTERVAL_HEARTBEATS: u32 = 4;
 const PING_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 
 /// Maintains this node's routes, and relays for other members.
-pub(super) struct RelayService<R: Runtime> {
+pub(crate) struct RelayService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     /// The peers whose direct link has failed with a TLS error, and has not worked since.

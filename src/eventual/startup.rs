@@ -43,7 +43,7 @@ pub(crate) struct Startup {
 }
 
 /// A node that has replayed its log, but has written nothing that locks out the previous build.
-pub(super) struct Recovered {
+pub(crate) struct Recovered {
     pub(super) machine: MachineVtable,
     pub(super) identity: Identity,
     pub(super) config: Arc<Config>,

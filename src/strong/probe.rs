@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Sends probes, and records what each response reveals about the peer.
-pub(super) struct Prober<R: Runtime> {
+pub(crate) struct Prober<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     split_brain_guard: Arc<SplitBrainGuard<R>>,
     schema_checker: Arc<SchemaChecker<R>>,

@@ -31,7 +31,7 @@ use crate::{
 const READ_BATCH_BYTES: u64 = 1 << 20;
 
 /// The state that [`recover`] loaded from disk.
-pub(super) struct Recovered<R: Runtime> {
+pub(crate) struct Recovered<R: Runtime> {
     pub(super) identity: Identity,
     /// Whether the directory belongs to no node yet.
     pub(super) is_new: bool,

@@ -47,7 +47,7 @@ enum PeerApp {
 }
 
 /// Tracks the application that each peer runs, and checks that the peers can decode a command.
-pub(in crate::strong) struct SchemaChecker<R: Runtime> {
+pub(crate) struct SchemaChecker<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     /// The application version that each peer last reported. `None` if the peer reported none, or
     /// has since failed to respond to a re-encoding request.
@@ -57,7 +57,7 @@ pub(in crate::strong) struct SchemaChecker<R: Runtime> {
 }
 
 impl<R: Runtime> SchemaChecker<R> {
-    pub(in crate::strong) fn new(ctx: &Arc<NodeContext<R>>) -> Arc<Self> {
+    pub(crate) fn new(ctx: &Arc<NodeContext<R>>) -> Arc<Self> {
         Arc::new(Self {
             ctx: ctx.clone(),
             peer_app_versions: Mutex::default(),
@@ -67,12 +67,7 @@ impl<R: Runtime> SchemaChecker<R> {
 
     /// Records the schema fingerprints from a member's probe response, and fetches the member's
     /// schema history if that may hold a schema which this node lacks.
-    pub(in crate::strong) async fn update_peer_schema(
-        &self,
-        node: NodeId,
-        addr: &str,
-        probe: &NodeInfo,
-    ) {
+    pub(crate) async fn update_peer_schema(&self, node: NodeId, addr: &str, probe: &NodeInfo) {
         let members = self.ctx.membership();
         let local_id = self.ctx.identity.node;
         let is_member = members.get_node(&node).is_some_and(|member| member.disk == probe.disk_id);
@@ -98,7 +93,7 @@ impl<R: Runtime> SchemaChecker<R> {
     }
 
     /// Drops the schemas of nodes that are no longer members.
-    pub(in crate::strong) fn prune_schemas(&self) {
+    pub(crate) fn prune_schemas(&self) {
         let members = self.ctx.membership();
         // The membership is empty for a moment after startup.
         if members.get_node(&self.ctx.identity.node).is_some() {
@@ -108,7 +103,7 @@ impl<R: Runtime> SchemaChecker<R> {
 
     /// Rejects a new node whose schema would drop data from the log or a snapshot. The check is
     /// skipped if the node reports no schema, or if the cluster uses bincode.
-    pub(in crate::strong) async fn check_joiner_schema(
+    pub(crate) async fn check_joiner_schema(
         &self,
         node: NodeId,
         addr: &str,
@@ -178,7 +173,7 @@ impl<R: Runtime> SchemaChecker<R> {
     ///
     /// Returns `Refused` if a version cannot decode it, or `Unavailable` if a version might be
     /// unable to and its members are unreachable.
-    pub(in crate::strong) async fn check_peers_can_decode(
+    pub(crate) async fn check_peers_can_decode(
         &self,
         command: &Bytes,
         deadline: R::Instant,
@@ -310,11 +305,7 @@ impl<R: Runtime> SchemaChecker<R> {
     }
 
     /// Records the application version that a peer reported.
-    pub(in crate::strong) fn record_peer_app_version(
-        &self,
-        node_id: NodeId,
-        app_version: Option<u32>,
-    ) {
+    pub(crate) fn record_peer_app_version(&self, node_id: NodeId, app_version: Option<u32>) {
         let mut app_versions = self.peer_app_versions.lock();
         app_versions.insert(node_id, app_version);
         self.update_mixed_app_versions(&app_versions);
@@ -329,7 +320,7 @@ impl<R: Runtime> SchemaChecker<R> {
     }
 
     /// Whether a peer's version or schema differs, so that it may decode commands differently.
-    pub(in crate::strong) fn has_mixed_versions(&self) -> bool {
+    pub(crate) fn has_mixed_versions(&self) -> bool {
         self.has_mixed_app_versions.load(Ordering::Relaxed) || self.ctx.schemas.schemas_differ()
     }
 }

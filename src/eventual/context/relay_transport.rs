@@ -27,7 +27,7 @@ struct Route {
 
 /// Wraps a transport, and sends requests through a relay if their destination has a route.
 #[derive(Debug)]
-pub(in crate::eventual) struct RelayTransport {
+pub(crate) struct RelayTransport {
     /// This node's ID and incarnation.
     local: ReplicaId,
     direct: Arc<dyn Transport>,
@@ -35,12 +35,12 @@ pub(in crate::eventual) struct RelayTransport {
 }
 
 impl RelayTransport {
-    pub(in crate::eventual) fn new(local: ReplicaId, direct: Arc<dyn Transport>) -> Self {
+    pub(crate) fn new(local: ReplicaId, direct: Arc<dyn Transport>) -> Self {
         Self { local, direct, routes: Mutex::default() }
     }
 
     /// Returns the neighbour that relays requests to `target`, or `None` if they go directly.
-    pub(in crate::eventual) fn relay_for(&self, target: &Peer) -> Option<Peer> {
+    pub(crate) fn relay_for(&self, target: &Peer) -> Option<Peer> {
         self.routes.lock().get(target).map(|route| route.relay.clone())
     }
 
@@ -52,12 +52,12 @@ impl RelayTransport {
     }
 
     /// Sends future requests to `target` directly.
-    pub(in crate::eventual) fn clear_route(&self, target: &Peer) {
+    pub(crate) fn clear_route(&self, target: &Peer) {
         self.routes.lock().remove(target);
     }
 
     /// Returns the IDs of the members that have needed a relay for some time, and of their relays.
-    pub(in crate::eventual) fn lasting_routes(&self, uptime_ms: i64) -> BTreeMap<NodeId, NodeId> {
+    pub(crate) fn lasting_routes(&self, uptime_ms: i64) -> BTreeMap<NodeId, NodeId> {
         let routes = self.routes.lock();
         let lasting = routes.iter().filter(|(_, it)| uptime_ms - it.since_ms >= LASTING_ROUTE_MS);
         lasting.filter_map(|(target, route)| target.node.zip(route.relay.node)).collect()

@@ -13,38 +13,38 @@ use crate::runtime::{Instant, Runtime};
 const STEP_THRESHOLD_MS: i64 = 20;
 
 /// Wall-clock time, computed as a base plus the monotonic uptime.
-pub(in crate::eventual) struct SmoothedClock<R: Runtime> {
+pub(crate) struct SmoothedClock<R: Runtime> {
     started: R::Instant,
     /// The wall-clock time at startup, adjusted by every accepted step.
     base_ms: AtomicI64,
 }
 
 impl<R: Runtime> SmoothedClock<R> {
-    pub(in crate::eventual) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let clock = Self { started: R::Instant::now(), base_ms: AtomicI64::new(0) };
         clock.base_ms.store(clock.system_ms(), Ordering::Relaxed);
         clock
     }
 
     /// Returns the milliseconds since the Unix epoch.
-    pub(in crate::eventual) fn now_ms(&self) -> u64 {
+    pub(crate) fn now_ms(&self) -> u64 {
         self.wall_ms_at(self.uptime_ms())
     }
 
     /// Converts an uptime to wall-clock time using the current base, so that instants from before
     /// and after a step are comparable.
-    pub(in crate::eventual) fn wall_ms_at(&self, uptime_ms: i64) -> u64 {
+    pub(crate) fn wall_ms_at(&self, uptime_ms: i64) -> u64 {
         let wall_ms = self.base_ms.load(Ordering::Relaxed).saturating_add(uptime_ms);
         u64::try_from(wall_ms).unwrap_or(0)
     }
 
     /// Returns the size of a system clock step that has not been applied yet, if any.
-    pub(in crate::eventual) fn pending_step(&self) -> Option<i64> {
+    pub(crate) fn pending_step(&self) -> Option<i64> {
         let step_ms = self.system_ms() - self.uptime_ms() - self.base_ms.load(Ordering::Relaxed);
         (step_ms.abs() > STEP_THRESHOLD_MS).then_some(step_ms)
     }
 
-    pub(in crate::eventual) fn apply_step(&self, step_ms: i64) {
+    pub(crate) fn apply_step(&self, step_ms: i64) {
         self.base_ms.fetch_add(step_ms, Ordering::Relaxed);
     }
 
@@ -55,7 +55,7 @@ impl<R: Runtime> SmoothedClock<R> {
     }
 
     /// Returns the node's uptime.
-    pub(in crate::eventual) fn uptime_ms(&self) -> i64 {
+    pub(crate) fn uptime_ms(&self) -> i64 {
         let uptime = R::Instant::now().saturating_duration_since(self.started);
         i64::try_from(uptime.as_millis()).unwrap_or(i64::MAX >> 16)
     }

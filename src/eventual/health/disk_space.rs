@@ -14,7 +14,7 @@ const DISK_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 impl<R: Runtime> HealthReporter<R> {
     /// Updates the gauge and the warnings until the node stops. Returns immediately if the first
     /// measurement fails, for example on an in-memory disk.
-    pub(in crate::eventual) async fn disk_space_loop(self: Arc<Self>) {
+    pub(crate) async fn disk_space_loop(self: Arc<Self>) {
         let mut has_measured = false;
         while self.ctx.ensure_running().is_ok()
             && let Some(disk) = self.store.snapshots().map(|snapshots| snapshots.disk())

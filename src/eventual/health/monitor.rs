@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// A node's observations of its disk and its peers.
-pub(in crate::eventual) struct EventualHealth<R: Runtime> {
+pub(crate) struct EventualHealth<R: Runtime> {
     /// When the pending fsync started, if any. Only the write that persists the clock's upper bound
     /// is timed. It recurs even on an idle node, so it serves as a disk probe.
     fsync_started: Mutex<Option<R::Instant>>,
@@ -40,11 +40,11 @@ pub(in crate::eventual) struct EventualHealth<R: Runtime> {
     /// Whether to take a snapshot even if none is due, for example because the latest is corrupt.
     is_snapshot_requested: AtomicBool,
     rebuild_throttle: RebuildThrottle<R>,
-    pub(in crate::eventual) warnings: Warnings<R>,
+    pub(crate) warnings: Warnings<R>,
 }
 
 impl<R: Runtime> EventualHealth<R> {
-    pub(in crate::eventual) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             fsync_started: Mutex::default(),
             peer_progress: Mutex::default(),
@@ -56,24 +56,24 @@ impl<R: Runtime> EventualHealth<R> {
     }
 
     /// Records the start of a durable log write.
-    pub(in crate::eventual) fn on_fsync_started(&self) {
+    pub(crate) fn on_fsync_started(&self) {
         *self.fsync_started.lock() = Some(R::Instant::now());
     }
 
     /// Records the end of a durable log write.
-    pub(in crate::eventual) fn on_fsync_finished(&self) {
+    pub(crate) fn on_fsync_finished(&self) {
         *self.fsync_started.lock() = None;
     }
 
     /// Returns how long the pending log write has taken so far, or zero if there is none.
-    pub(in crate::eventual) fn pending_fsync_duration(&self) -> Duration {
+    pub(crate) fn pending_fsync_duration(&self) -> Duration {
         let since = *self.fsync_started.lock();
         since.map_or(Duration::ZERO, |since| R::Instant::now() - since)
     }
 
     /// Returns how long each peer has been stalled. Durations count from the first call at the
     /// earliest, so call this regularly.
-    pub(in crate::eventual) fn stall_times(&self, replica: &Replica) -> BTreeMap<NodeId, Duration> {
+    pub(crate) fn stall_times(&self, replica: &Replica) -> BTreeMap<NodeId, Duration> {
         let mut stall_times = self.update_stall_times(replica.peer_progress());
 
         let now = R::Instant::now();
@@ -107,23 +107,23 @@ impl<R: Runtime> EventualHealth<R> {
     }
 
     /// Records that the latest snapshot is corrupt, and requests a rate-limited rebuild.
-    pub(in crate::eventual) fn on_corrupt_snapshot(&self, corruption: &CodedError) {
+    pub(crate) fn on_corrupt_snapshot(&self, corruption: &CodedError) {
         self.is_snapshot_requested
             .fetch_or(self.rebuild_throttle.try_start_rebuild(&self.warnings, corruption), Relaxed);
     }
 
     /// Requests a snapshot, even if none is due.
-    pub(in crate::eventual) fn request_snapshot(&self) {
+    pub(crate) fn request_snapshot(&self) {
         self.is_snapshot_requested.store(true, Relaxed);
     }
 
     /// Returns whether a snapshot was requested, and clears the request.
-    pub(in crate::eventual) fn take_snapshot_request(&self) -> bool {
+    pub(crate) fn take_snapshot_request(&self) -> bool {
         self.is_snapshot_requested.swap(false, Relaxed)
     }
 
     /// Returns the active warnings, and logs any that are new.
-    pub(in crate::eventual) fn warnings(&self) -> impl Iterator<Item = CodedError> + '_ {
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = CodedError> + '_ {
         self.warnings.set(
             WarningKind::DiskStalled,
             disk_stall_message(self.pending_fsync_duration(), DISK_STALL_TIMEOUT),

@@ -60,7 +60,7 @@ impl<R: Runtime> HealthReporter<R> {
 
     /// Updates the gauges. Called every second.
     #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
-    pub(in crate::eventual) fn update_gauges(&self) {
+    pub(crate) fn update_gauges(&self) {
         self.update_timer_warning();
         let fsync_wait_secs = self.health.pending_fsync_duration().as_secs_f64();
         metric::LOG_SYNC_WAITING.set(fsync_wait_secs);

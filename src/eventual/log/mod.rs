@@ -85,7 +85,7 @@ pub(crate) struct FinalityRecord {
 
 /// An entry in the operation log. Variants are encoded by position, so only append new ones.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum OperationLogEntry {
+pub(crate) enum OperationLogEntry {
     /// The node started a new incarnation.
     Start {
         incarnation: u64,

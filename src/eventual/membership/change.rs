@@ -52,7 +52,7 @@ pub(crate) struct MembershipService<R: Runtime> {
 }
 
 impl<R: Runtime> MembershipService<R> {
-    pub(in crate::eventual) fn new(
+    pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         prober: Arc<PeerProber<R>>,
@@ -244,10 +244,7 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Adopts a membership learned from a peer, if it supersedes the current one.
-    pub(in crate::eventual) async fn adopt_membership(
-        &self,
-        next: EventualMembership,
-    ) -> Result<(), Error> {
+    pub(crate) async fn adopt_membership(&self, next: EventualMembership) -> Result<(), Error> {
         // Check before locking too. Two nodes that each run a change hold their own lock while they
         // wait for the other's Paxos response. The request handler calls this method, so it would
         // deadlock if it always took the lock.
@@ -425,7 +422,7 @@ impl<R: Runtime> MembershipService<R> {
 
     /// Handles a peer's Paxos request. Adopts the proposer's current membership first, in case this
     /// node has not learned of the previous change yet.
-    pub(in crate::eventual) async fn handle_paxos(
+    pub(crate) async fn handle_paxos(
         &self,
         request: &PaxosRequest,
     ) -> Result<PaxosResponse, Error> {
@@ -438,7 +435,7 @@ impl<R: Runtime> MembershipService<R> {
 }
 
 /// Returns the members that an admin operation removes.
-pub(in crate::eventual) fn nodes_removed_by(op: &AdminRequest) -> Vec<NodeId> {
+pub(crate) fn nodes_removed_by(op: &AdminRequest) -> Vec<NodeId> {
     match op {
         AdminRequest::Remove { node } | AdminRequest::Replace { lost: node, .. } => vec![*node],
         AdminRequest::Recover { lost } => lost.iter().copied().collect(),
@@ -447,19 +444,19 @@ pub(in crate::eventual) fn nodes_removed_by(op: &AdminRequest) -> Vec<NodeId> {
 }
 
 /// The outcome of a Paxos round.
-pub(in crate::eventual) enum PaxosOutcome {
+pub(crate) enum PaxosOutcome {
     Chosen(EventualMembership),
     /// Another proposer has a higher ballot, with this round number.
     Preempted(u64),
 }
 
 /// Builds the error for a membership change that may still be chosen later.
-pub(in crate::eventual) fn undecided_error(reason: &str) -> Error {
+pub(crate) fn undecided_error(reason: &str) -> Error {
     Error::Unknown(format!("{reason}. Check the current membership, then retry"))
 }
 
 /// Builds the error for an attempt to remove a running member.
-pub(in crate::eventual) fn still_running_error(node: NodeId) -> Error {
+pub(crate) fn still_running_error(node: NodeId) -> Error {
     Error::refused(
         ErrorCode::NotNow,
         format!(

@@ -29,10 +29,7 @@ pub(crate) struct Drainer<R: Runtime> {
 }
 
 impl<R: Runtime> Drainer<R> {
-    pub(in crate::eventual) fn new(
-        ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
-    ) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
         Self { ctx, store }
     }
 
@@ -52,7 +49,7 @@ impl<R: Runtime> Drainer<R> {
 
     /// Drains before a shutdown. Any peer's copy is enough here, because nodes that merely shut
     /// down are expected to return.
-    pub(in crate::eventual) async fn drain_for_shutdown(&self) {
+    pub(crate) async fn drain_for_shutdown(&self) {
         self.start_draining();
         if bug_injected(Bug::LeavesAtOnce) {
             // Injected bug: shuts down without replicating the remaining writes.
@@ -70,7 +67,7 @@ impl<R: Runtime> Drainer<R> {
     }
 
     /// Stops accepting writes.
-    pub(in crate::eventual) fn start_draining(&self) {
+    pub(crate) fn start_draining(&self) {
         // Ignore the error: a stopped node accepts no writes anyway.
         let _ = self.store.with_replica(|replica| {
             // After a restart, the hybrid logical clock resumes from its ceiling, the persisted

@@ -47,7 +47,7 @@ use crate::{
 
 /// A handshake request, which identifies the node that sends it (the *caller*).
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(in crate::eventual) struct HandshakeRequest {
+pub(crate) struct HandshakeRequest {
     pub(super) mode: Mode,
     pub(super) node_id: NodeId,
     pub(super) disk_id: DiskId,
@@ -108,7 +108,7 @@ versioned::added_fields! {
 }
 
 /// Builds the error for a node that belongs to another cluster with the same name.
-pub(in crate::eventual) fn other_cluster_error(who: &str) -> Error {
+pub(crate) fn other_cluster_error(who: &str) -> Error {
     Error::Unavailable(format!(
         "{who} belongs to another cluster of the same name. List each node in the `peers` of one \
          cluster only, and give each cluster a unique name"
@@ -116,7 +116,7 @@ pub(in crate::eventual) fn other_cluster_error(who: &str) -> Error {
 }
 
 /// Validates handshakes in both directions, and applies what they report.
-pub(in crate::eventual) struct HandshakeService<R: Runtime> {
+pub(crate) struct HandshakeService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     prober: Arc<PeerProber<R>>,
@@ -124,7 +124,7 @@ pub(in crate::eventual) struct HandshakeService<R: Runtime> {
 }
 
 impl<R: Runtime> HandshakeService<R> {
-    pub(in crate::eventual) fn new(
+    pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         prober: Arc<PeerProber<R>>,
@@ -136,7 +136,7 @@ impl<R: Runtime> HandshakeService<R> {
     /// Validates a peer's handshake, adopts its membership if that is newer, and describes this
     /// node. `header` is the message's `request` field, which here carries a short tag of the
     /// caller's cluster ID.
-    pub(in crate::eventual) async fn handle_handshake(
+    pub(crate) async fn handle_handshake(
         &self,
         handshake: HandshakeRequest,
         header: u128,
@@ -194,11 +194,7 @@ impl<R: Runtime> HandshakeService<R> {
     }
 
     /// Performs the handshake with a peer, validates the response and applies it.
-    pub(in crate::eventual) async fn handshake(
-        &self,
-        node: NodeId,
-        peer: &Peer,
-    ) -> Result<(), Error> {
+    pub(crate) async fn handshake(&self, node: NodeId, peer: &Peer) -> Result<(), Error> {
         let sent_uptime_ms = self.ctx.wall_clock.uptime_ms();
         let Some(response) = self.prober.send_handshake(peer, HANDSHAKE_TIMEOUT).await? else {
             // The peer's build predates handshakes.
@@ -316,7 +312,7 @@ impl<R: Runtime> HandshakeService<R> {
     /// without knowing of its removal, and may even have force-removed this node.
     ///
     /// Successive values of `pass` take the removed nodes in turn, because their number only grows.
-    pub(in crate::eventual) async fn contact_removed_member(&self, pass: usize) {
+    pub(crate) async fn contact_removed_member(&self, pass: usize) {
         let removed = self.ctx.membership().members.removed.clone();
         let index = pass % removed.len().max(1);
         let Some((node, addr)) = removed.into_iter().nth(index) else { return };
@@ -331,7 +327,7 @@ impl<R: Runtime> HandshakeService<R> {
     }
 
     /// If the cluster ID is unknown, generates it or fetches it from the peers.
-    pub(in crate::eventual) async fn ensure_cluster_id(&self) {
+    pub(crate) async fn ensure_cluster_id(&self) {
         if self.store.log().is_none_or(|log| log.cluster_id() != 0) {
             return;
         }
@@ -355,7 +351,7 @@ impl<R: Runtime> HandshakeService<R> {
 
     /// Detects that the data directory was replaced by an older copy, and logs how many operations
     /// were lost. Call this after trying to contact every peer.
-    pub(in crate::eventual) fn detect_disk_rollback(&self) {
+    pub(crate) fn detect_disk_rollback(&self) {
         // `None` means that there was no rollback.
         let Ok(Some(lost)) = self.store.inspect(|replica| replica.ops_lost_to_rollback()) else {
             return;

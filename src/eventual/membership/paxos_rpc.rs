@@ -47,7 +47,7 @@ impl Rpc for PaxosRequest {
 }
 
 /// Acts as this node's Paxos proposer and acceptor.
-pub(in crate::eventual) struct PaxosService<R: Runtime> {
+pub(crate) struct PaxosService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     /// Serializes updates to the Paxos acceptor state.
@@ -55,17 +55,14 @@ pub(in crate::eventual) struct PaxosService<R: Runtime> {
 }
 
 impl<R: Runtime> PaxosService<R> {
-    pub(in crate::eventual) fn new(
-        ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
-    ) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
         Self { ctx, store, acceptor_lock: tokio::sync::Mutex::default() }
     }
 
     /// Runs one Paxos round to choose the membership after `members`. The result may differ from
     /// `proposed`. Does not contact `rivals`, the nodes that have split off by a forced recovery (a
     /// membership change without a vote).
-    pub(in crate::eventual) async fn run_paxos_round(
+    pub(crate) async fn run_paxos_round(
         &self,
         members: &EventualMembership,
         proposed: EventualMembership,
@@ -166,7 +163,7 @@ impl<R: Runtime> PaxosService<R> {
     }
 
     /// Runs the local acceptor, and persists its state before returning a positive response.
-    pub(in crate::eventual) async fn vote_locally(
+    pub(crate) async fn vote_locally(
         &self,
         request: &PaxosRequest,
     ) -> Result<PaxosResponse, Error> {

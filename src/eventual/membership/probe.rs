@@ -30,16 +30,13 @@ pub(crate) struct PeerProber<R: Runtime> {
 }
 
 impl<R: Runtime> PeerProber<R> {
-    pub(in crate::eventual) fn new(
-        ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
-    ) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
         Self { ctx, store }
     }
 
     /// Sends a handshake request. Returns `None` if the peer responds with `Error::Refused`, which
     /// is taken to mean that its build does not support handshakes.
-    pub(in crate::eventual) async fn send_handshake(
+    pub(crate) async fn send_handshake(
         &self,
         peer: &Peer,
         timeout: Duration,
@@ -76,7 +73,7 @@ impl<R: Runtime> PeerProber<R> {
     }
 
     /// Builds the message for two processes that run under one node ID.
-    pub(in crate::eventual) fn duplicate_node_message(&self, evidence: &str) -> String {
+    pub(crate) fn duplicate_node_message(&self, evidence: &str) -> String {
         let node = self.ctx.identity.node;
         format!(
             "another process runs as node {node} ({evidence}), and this is a copy of it. Only \
@@ -88,10 +85,7 @@ impl<R: Runtime> PeerProber<R> {
     /// Logs that this node was excluded (removed, or its disk can no longer rejoin), and which
     /// operations the remaining members have. Returns a message that tells the operator whether any
     /// writes are unreplicated.
-    pub(in crate::eventual) async fn record_exclusion(
-        &self,
-        members: &EventualMembership,
-    ) -> String {
+    pub(crate) async fn record_exclusion(&self, members: &EventualMembership) -> String {
         // Fetch fresh version vectors, because the members may have received more operations.
         let requests = members.nodes.iter().map(async |(node, addr)| {
             let peer = Peer { addr: addr.clone(), node: Some(*node), disk: None };

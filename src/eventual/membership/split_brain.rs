@@ -101,7 +101,7 @@ fn peers(members: &EventualMembership) -> impl Iterator<Item = (NodeId, Peer)> +
 }
 
 /// Contests another node's forced recovery, or surrenders if this node's was overruled.
-pub(in crate::eventual) struct SplitBrainResolver<R: Runtime> {
+pub(crate) struct SplitBrainResolver<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     prober: Arc<PeerProber<R>>,
@@ -110,7 +110,7 @@ pub(in crate::eventual) struct SplitBrainResolver<R: Runtime> {
 }
 
 impl<R: Runtime> SplitBrainResolver<R> {
-    pub(in crate::eventual) fn new(
+    pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         prober: Arc<PeerProber<R>>,
@@ -125,7 +125,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
     ///
     /// # Errors
     /// Fails if the result is still undecided.
-    pub(in crate::eventual) async fn contest_recovery(
+    pub(crate) async fn contest_recovery(
         &self,
         incoming: EventualMembership,
     ) -> Result<EventualMembership, Error> {
@@ -207,10 +207,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
     }
 
     /// Sends this node's log to the winning side, asks to be removed, and stops.
-    pub(in crate::eventual) async fn surrender_log_and_stop(
-        self: Arc<Self>,
-        winners: EventualMembership,
-    ) {
+    pub(crate) async fn surrender_log_and_stop(self: Arc<Self>, winners: EventualMembership) {
         self.drainer.start_draining();
         let node_id = self.ctx.identity.node;
         let mut is_removed = false;
@@ -350,7 +347,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
 
     /// Returns how long this node has known of a membership that excludes it, counting from the
     /// first call under the current membership.
-    pub(in crate::eventual) fn start_or_read_exclusion_timer(&self) -> Duration {
+    pub(crate) fn start_or_read_exclusion_timer(&self) -> Duration {
         let now = R::Instant::now();
         now - *self.ctx.membership().excluded_since.get_or_insert(now)
     }

@@ -48,7 +48,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Proposes the initial cluster version and later upgrades.
-pub(in crate::eventual) struct VersionNegotiator<R: Runtime> {
+pub(crate) struct VersionNegotiator<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     proposer: Arc<Proposer<R>>,
@@ -56,7 +56,7 @@ pub(in crate::eventual) struct VersionNegotiator<R: Runtime> {
 }
 
 impl<R: Runtime> VersionNegotiator<R> {
-    pub(in crate::eventual) fn new(
+    pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         proposer: Arc<Proposer<R>>,
@@ -65,7 +65,7 @@ impl<R: Runtime> VersionNegotiator<R> {
     }
 
     /// Encodes a command in the cluster's encoding.
-    pub(in crate::eventual) async fn encode_command(
+    pub(crate) async fn encode_command(
         &self,
         command: &dyn Payload,
         deadline: R::Instant,
@@ -79,7 +79,7 @@ impl<R: Runtime> VersionNegotiator<R> {
     ///
     /// # Errors
     /// After any error except `Stopped`, the client's command is known not to have been applied.
-    pub(in crate::eventual) async fn ensure_cluster_version(
+    pub(crate) async fn ensure_cluster_version(
         &self,
         deadline: R::Instant,
     ) -> Result<ClusterVersion, Error> {
@@ -130,7 +130,7 @@ impl<R: Runtime> VersionNegotiator<R> {
     }
 
     /// Proposes a higher application version once all members run it.
-    pub(in crate::eventual) async fn propose_app_version_upgrade(&self) {
+    pub(crate) async fn propose_app_version_upgrade(&self) {
         let upgrade = self.store.with_replica(|replica| {
             let release = replica.min_app_version(self.ctx.machine.app_version);
             let upgrade = release.filter(|release| !replica.has_agreed_app_version(*release));
@@ -148,12 +148,12 @@ impl<R: Runtime> VersionNegotiator<R> {
     }
 
     /// The peers that have connected to this process.
-    pub(in crate::eventual) fn callers(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn callers(&self) -> BTreeSet<NodeId> {
         self.peer_versions.callers()
     }
 
     /// Records the protocol version of a peer that has connected.
-    pub(in crate::eventual) fn on_peer_connected(&self, caller: Caller) {
+    pub(crate) fn on_peer_connected(&self, caller: Caller) {
         self.peer_versions.on_connected(caller.node, caller.handshake_info().reads);
     }
 }

@@ -49,22 +49,19 @@ pub(crate) fn fsync_timeout_error() -> Error {
 }
 
 /// Turns proposals into durable operations of this node.
-pub(in crate::eventual) struct Proposer<R: Runtime> {
+pub(crate) struct Proposer<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
 }
 
 impl<R: Runtime> Proposer<R> {
-    pub(in crate::eventual) fn new(
-        ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
-    ) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
         Self { ctx, store }
     }
 
     /// Timestamps, applies and logs a proposal without admission control, and advances `token` to
     /// cover every operation on this node. Returns once the operation is durable.
-    pub(in crate::eventual) async fn accept_local(
+    pub(crate) async fn accept_local(
         &self,
         proposal: Proposal,
         token: &mut Token,
@@ -200,7 +197,7 @@ impl<R: Runtime> Proposer<R> {
 
     /// If a wrong clock has pushed timestamps far ahead, proposes an HLC offset: an amount that
     /// all members subtract from later timestamps, so that commands see the correct time.
-    pub(in crate::eventual) fn update_hlc_offset(
+    pub(crate) fn update_hlc_offset(
         &self,
         replica: &mut Replica,
         wall_ms: u64,

@@ -17,7 +17,7 @@ pub struct ReceiptId {
 }
 
 impl ReceiptId {
-    pub(in crate::eventual) fn from_operation(operation: &Operation) -> Self {
+    pub(crate) fn from_operation(operation: &Operation) -> Self {
         let Operation { author, sequence, timestamp, .. } = operation;
         Self { author: *author, sequence: *sequence, stamp: *timestamp }
     }

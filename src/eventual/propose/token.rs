@@ -37,7 +37,7 @@ pub struct Token {
 impl Token {
     /// Advances the token to cover everything that `replica` has, which must include everything that
     /// the token covers already.
-    pub(in crate::eventual) fn observe_replica(&mut self, replica: &Replica) {
+    pub(crate) fn observe_replica(&mut self, replica: &Replica) {
         let (cut, listed) = replica.summarize_history();
         self.seen = listed;
         if let Some(FinalCut { timestamp, count }) = cut {
@@ -57,14 +57,14 @@ impl Token {
     }
 
     /// Advances the replica's HLC past this token's timestamp.
-    pub(in crate::eventual) fn advance_clock_of(&self, replica: &mut Replica) {
+    pub(crate) fn advance_clock_of(&self, replica: &mut Replica) {
         replica.observe_timestamp(self.stamp);
     }
 
     /// Returns the reason why `replica` cannot serve this token yet: it is missing an operation, or
     /// the token's timestamp is more than `ahead_max_ms` ahead of `physical_ms`, the physical time
     /// of the replica's HLC. A timestamp that the HLC has already reached is never too far ahead.
-    pub(in crate::eventual) fn not_ready_reason(
+    pub(crate) fn not_ready_reason(
         &self,
         replica: &Replica,
         physical_ms: u64,

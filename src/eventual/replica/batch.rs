@@ -25,7 +25,7 @@ const SUSPENSION_DELAYS: i64 = 16;
 
 /// An omitted operation that the receiver must have before it applies the rest of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::eventual) struct Dependency {
+pub(crate) struct Dependency {
     /// The number of the batch's operations that precede the omitted one.
     position: usize,
     author: ReplicaId,
@@ -34,12 +34,12 @@ pub(in crate::eventual) struct Dependency {
 
 /// The operations for one sync request.
 #[derive(Debug, Default)]
-pub(in crate::eventual) struct Batch {
-    pub(in crate::eventual) operations: Vec<Operation>,
+pub(crate) struct Batch {
+    pub(crate) operations: Vec<Operation>,
     /// In ascending order of position.
-    pub(in crate::eventual) dependencies: Vec<Dependency>,
+    pub(crate) dependencies: Vec<Dependency>,
     /// Whether further operations did not fit.
-    pub(in crate::eventual) has_more: bool,
+    pub(crate) has_more: bool,
 }
 
 /// Decides when the operations that one peer is missing become overdue.
@@ -47,7 +47,7 @@ pub(in crate::eventual) struct Batch {
 /// An operation is overdue if the peer still lacks it in its response to a request that was sent
 /// `delay_ms` after the operation became durable here. The round-trip time does not count.
 #[derive(Debug)]
-pub(in crate::eventual) struct OverdueTimer {
+pub(crate) struct OverdueTimer {
     delay_ms: i64,
     /// The operations before this position in arrival order are overdue.
     overdue_count: u64,
@@ -58,25 +58,25 @@ pub(in crate::eventual) struct OverdueTimer {
 }
 
 impl OverdueTimer {
-    pub(in crate::eventual) fn new(delay_ms: i64) -> Self {
+    pub(crate) fn new(delay_ms: i64) -> Self {
         Self { delay_ms, overdue_count: 0, mark: (0, 0), suspended_until_ms: None }
     }
 
-    pub(in crate::eventual) fn overdue_count(&self) -> u64 {
+    pub(crate) fn overdue_count(&self) -> u64 {
         if self.suspended_until_ms.is_some() { u64::MAX } else { self.overdue_count }
     }
 
     /// Makes batches complete for a while, because the peer has given up waiting for an omitted
     /// operation. If one of its links is much slower than another, that would recur in most
     /// batches.
-    pub(in crate::eventual) fn suspend_omission(&mut self, now_ms: i64) {
+    pub(crate) fn suspend_omission(&mut self, now_ms: i64) {
         let duration_ms = self.delay_ms.saturating_mul(SUSPENSION_DELAYS);
         self.suspended_until_ms = Some(now_ms.saturating_add(duration_ms));
     }
 
     /// Records a response to a request that was sent at the uptime `sent_ms`, when `durable_count`
     /// operations were durable.
-    pub(in crate::eventual) fn on_response(&mut self, sent_ms: i64, durable_count: u64) {
+    pub(crate) fn on_response(&mut self, sent_ms: i64, durable_count: u64) {
         self.suspended_until_ms.take_if(|until_ms| *until_ms <= sent_ms);
         let (marked_ms, marked_count) = self.mark;
         debug_assert!(marked_count <= durable_count, "the durable count never decreases");
@@ -88,7 +88,7 @@ impl OverdueTimer {
 
     /// Records the first response after an outage, which makes every operation that was durable at
     /// `sent_ms` overdue at once.
-    pub(in crate::eventual) fn on_reconnect(&mut self, sent_ms: i64, durable_count: u64) {
+    pub(crate) fn on_reconnect(&mut self, sent_ms: i64, durable_count: u64) {
         self.suspended_until_ms.take_if(|until_ms| *until_ms <= sent_ms);
         self.overdue_count = durable_count;
         self.mark = (sent_ms, durable_count);
@@ -97,7 +97,7 @@ impl OverdueTimer {
 
 impl Replica {
     /// Records that a sync request from `node` has arrived over the direct link.
-    pub(in crate::eventual) fn record_direct_request(&mut self, node: NodeId, uptime_ms: i64) {
+    pub(crate) fn record_direct_request(&mut self, node: NodeId, uptime_ms: i64) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.last_direct_request_ms = Some(uptime_ms);
         }
@@ -105,7 +105,7 @@ impl Replica {
 
     /// Returns the members that have sent no direct request since the uptime `since_ms`. This node
     /// can get their operations only from other members.
-    pub(in crate::eventual) fn silent_members(&self, since_ms: i64) -> BTreeSet<NodeId> {
+    pub(crate) fn silent_members(&self, since_ms: i64) -> BTreeSet<NodeId> {
         self.peers
             .iter()
             .filter(|(_, peer)| peer.last_direct_request_ms < Some(since_ms))
@@ -114,11 +114,7 @@ impl Replica {
     }
 
     /// Records the members whose operations `node` has asked this node to pass on.
-    pub(in crate::eventual) fn set_wanted_members(
-        &mut self,
-        node: NodeId,
-        members: BTreeSet<NodeId>,
-    ) {
+    pub(crate) fn set_wanted_members(&mut self, node: NodeId, members: BTreeSet<NodeId>) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.wanted_members = members;
         }
@@ -133,7 +129,7 @@ impl Replica {
     /// Returns the next durable operations to send to a peer, in arrival order, up to about
     /// `bytes_max`. The first `overdue_count` operations in arrival order are omitted only if the
     /// peer has `staged` them.
-    pub(in crate::eventual) fn batch_for(
+    pub(crate) fn batch_for(
         &mut self,
         node: NodeId,
         bytes_max: usize,
@@ -197,7 +193,7 @@ impl Replica {
 
     /// Returns how many operations at the start of a batch have all their dependencies here or among
     /// the `staged` operations, or `None` if all of them do.
-    pub(in crate::eventual) fn ready_count(
+    pub(crate) fn ready_count(
         &self,
         dependencies: &[Dependency],
         staged: Option<&VersionVector>,

@@ -24,58 +24,58 @@ const INCARNATIONS_MAX: usize = 4;
 
 /// The identity and replication progress of one peer.
 #[derive(Debug, Default)]
-pub(in crate::eventual) struct PeerReplica {
+pub(crate) struct PeerReplica {
     /// The incarnation in the latest digest, or the default value before the first digest.
-    pub(in crate::eventual) author: ReplicaId,
+    pub(crate) author: ReplicaId,
     /// The value of `author` before it last changed, if it has changed since the last response.
     previous_author: Option<ReplicaId>,
     /// Earlier incarnations, and other processes that use this node ID. Their requests are
     /// rejected.
     replaced_authors: BTreeSet<ReplicaId>,
     /// The incarnation in the latest handshake.
-    pub(in crate::eventual) handshake_author: ReplicaId,
+    pub(crate) handshake_author: ReplicaId,
     /// The random ID of the peer's data directory, or 0 before a handshake.
-    pub(in crate::eventual) disk_id: DiskId,
+    pub(crate) disk_id: DiskId,
     /// The members at the time when the peer was found to have a new disk. Set until this node has
     /// decided whether it must deliver the old disk's revocation notices.
-    pub(in crate::eventual) members_at_disk_loss: Option<BTreeSet<NodeId>>,
+    pub(crate) members_at_disk_loss: Option<BTreeSet<NodeId>>,
     /// The application version, if reported.
-    pub(in crate::eventual) app_version: Option<u32>,
+    pub(crate) app_version: Option<u32>,
     /// Whether the peer knows the cluster ID, or `None` if its build has no cluster IDs.
-    pub(in crate::eventual) has_cluster_id: Option<bool>,
+    pub(crate) has_cluster_id: Option<bool>,
     /// How many operations each recent incarnation reported accepting.
     op_counts: BTreeMap<ReplicaId, u64>,
     /// The peer's durable operations, according to its digests.
-    pub(in crate::eventual) version_vector: VersionVector,
+    pub(crate) version_vector: VersionVector,
     /// The incarnation that last responded at the member's address.
     verified_author: ReplicaId,
     /// Like `version_vector`, but only from the digests of `verified_author`.
     stored_vector: VersionVector,
     /// The version vector in the latest handshake.
-    pub(in crate::eventual) handshake_vector: VersionVector,
+    pub(crate) handshake_vector: VersionVector,
     /// The effective closed timestamp: no new operation at or below it will come from this peer.
-    pub(in crate::eventual) closed_timestamp: HlcTimestamp,
+    pub(crate) closed_timestamp: HlcTimestamp,
     /// The oldest and the newest digest whose operations have not all arrived. Keeping the oldest
     /// ensures progress for a replica that always lags slightly.
     pending_digests: VecDeque<SyncDigest>,
     /// The number of digests whose closed timestamps have taken effect.
-    pub(in crate::eventual) activated_digests: u64,
+    pub(crate) activated_digests: u64,
     /// The position in our arrival order of the first operation that the peer may be missing.
-    pub(in crate::eventual) send_cursor: u64,
+    pub(crate) send_cursor: u64,
     /// The number of consecutive failed exchanges, or `None` before the first attempt.
-    pub(in crate::eventual) consecutive_failures: Option<u32>,
+    pub(crate) consecutive_failures: Option<u32>,
     /// Whether this node has caught up with at least one of the peer's digests.
-    pub(in crate::eventual) has_synced: bool,
+    pub(crate) has_synced: bool,
     /// The highest protocol version that the peer understands, or 0 if unknown.
-    pub(in crate::eventual) protocol_version: u16,
+    pub(crate) protocol_version: u16,
     /// Whether the peer has sent a sync request since the last membership change.
-    pub(in crate::eventual) has_sent_request: bool,
+    pub(crate) has_sent_request: bool,
     /// The incarnation that announced that it is leaving, until another one sends a request.
-    pub(in crate::eventual) draining_author: Option<ReplicaId>,
+    pub(crate) draining_author: Option<ReplicaId>,
     /// Whether the peer is leaving and all its operations are here.
-    pub(in crate::eventual) is_drained: bool,
+    pub(crate) is_drained: bool,
     /// Whether the peer has all our operations and knows that this node is leaving.
-    pub(in crate::eventual) acked_our_leave: bool,
+    pub(crate) acked_our_leave: bool,
     /// This node's uptime when the peer last sent a sync request over the direct link.
     pub(super) last_direct_request_ms: Option<i64>,
     /// The members whose operations the peer has asked this node to pass on.
@@ -101,12 +101,12 @@ impl PeerReplica {
 
     /// Returns whether `author` is a dead process or a clone (a second process with the node ID),
     /// because another incarnation has since responded at the member's address.
-    pub(in crate::eventual) fn is_replaced(&self, author: ReplicaId) -> bool {
+    pub(crate) fn is_replaced(&self, author: ReplicaId) -> bool {
         self.replaced_authors.contains(&author)
     }
 
     /// Records that `author` responded at the member's address.
-    pub(in crate::eventual) fn confirm_author(&mut self, author: ReplicaId) {
+    pub(crate) fn confirm_author(&mut self, author: ReplicaId) {
         // A request from the real member may have arrived between a clone's request and this
         // response, so checking only the latest digest would miss the clone.
         if let Some(previous) = self.previous_author.take().filter(|previous| *previous != author) {
@@ -138,12 +138,12 @@ impl PeerReplica {
     }
 
     /// Returns how many operations each recent incarnation reported accepting.
-    pub(in crate::eventual) fn op_counts(&self) -> Vec<(ReplicaId, u64)> {
+    pub(crate) fn op_counts(&self) -> Vec<(ReplicaId, u64)> {
         self.op_counts.iter().map(|(author, count)| (*author, *count)).collect()
     }
 
     /// Records a digest, and queues its closed timestamp.
-    pub(in crate::eventual) fn on_digest(&mut self, digest: SyncDigest) {
+    pub(crate) fn on_digest(&mut self, digest: SyncDigest) {
         let (author, count) = digest.last_local_op;
         let highest = self.op_counts.entry(author).or_default();
         *highest = (*highest).max(count);
@@ -169,19 +169,19 @@ impl PeerReplica {
 
     /// Creates the state for a member added at runtime. It counts as already tried, so that writes
     /// do not wait for first contact.
-    pub(in crate::eventual) fn newly_added() -> Self {
+    pub(crate) fn newly_added() -> Self {
         Self { consecutive_failures: Some(1), ..Self::default() }
     }
 
     /// Discards the effective and pending closed timestamps.
-    pub(in crate::eventual) fn reset_closed_timestamp(&mut self) {
+    pub(crate) fn reset_closed_timestamp(&mut self) {
         self.closed_timestamp = HlcTimestamp(0);
         self.has_sent_request = false;
         self.pending_digests.clear();
     }
 
     /// Returns the highest closed timestamp, including those whose operations have not arrived.
-    pub(in crate::eventual) fn highest_closed(&self) -> HlcTimestamp {
+    pub(crate) fn highest_closed(&self) -> HlcTimestamp {
         self.pending_digests
             .iter()
             .map(|digest| digest.closed_timestamp)
@@ -189,7 +189,7 @@ impl PeerReplica {
     }
 
     /// Activates the pending closed timestamps that the local version vector `local` covers.
-    pub(in crate::eventual) fn activate_closed_timestamps(&mut self, local: &VersionVector) {
+    pub(crate) fn activate_closed_timestamps(&mut self, local: &VersionVector) {
         let is_ready = |digest: &mut SyncDigest| {
             // Injected bug: honours a closed timestamp before its operations have arrived.
             digest.is_covered_by(local) || bug_injected(Bug::PromiseTooEarly)
@@ -206,19 +206,19 @@ impl PeerReplica {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClosedTimestampSample {
     /// The effective closed timestamp.
-    pub(in crate::eventual) closed: HlcTimestamp,
+    pub(crate) closed: HlcTimestamp,
     /// The number of digests whose closed timestamps have taken effect.
-    pub(in crate::eventual) activated_digests: u64,
+    pub(crate) activated_digests: u64,
     /// Whether finality is waiting for this peer: there are tentative operations, and no peer has a
     /// lower closed timestamp.
-    pub(in crate::eventual) is_blocking: bool,
+    pub(crate) is_blocking: bool,
 }
 
 impl ClosedTimestampSample {
     /// Returns whether the peer has made progress since `before`. A repeated timestamp counts
     /// unless it blocks finality: a peer with a slow clock repeats it harmlessly while idle, but a
     /// peer with a hung disk repeats it while operations wait.
-    pub(in crate::eventual) fn progressed_since(self, before: Self) -> bool {
+    pub(crate) fn progressed_since(self, before: Self) -> bool {
         self.closed != before.closed
             || self.activated_digests != before.activated_digests && !self.is_blocking
     }

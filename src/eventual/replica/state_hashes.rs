@@ -26,7 +26,7 @@ const HASH_FORMAT_FLAG: u64 = 1 << 63;
 /// Returns the `(count, hash)` pair to send in a digest, with a format flag set in `count`. A state
 /// that contains sets uses `UNORDERED_SETS_FLAG` instead of [`HASH_FORMAT_FLAG`]. Builds that hash
 /// sets in iteration order do not know that flag, and so ignore the hash.
-pub(in crate::eventual) fn tag_state_hash(count: u64, hash: &StateHash) -> (u64, u64) {
+pub(crate) fn tag_state_hash(count: u64, hash: &StateHash) -> (u64, u64) {
     let flag = if hash.has_sets { UNORDERED_SETS_FLAG } else { HASH_FORMAT_FLAG };
     (count | flag, hash.value)
 }
@@ -36,7 +36,7 @@ const RETAINED_COUNTS_MAX: usize = 16;
 
 /// The state hashes that peers have recently reported.
 #[derive(Debug, Default)]
-pub(in crate::eventual) struct PeerStateHashes {
+pub(crate) struct PeerStateHashes {
     /// Hashes by operation count, then.
     by_count: BTreeMap<u64, BTreeMap<NodeId, u64>>,
     /// Peers whose mismatch has already been logged.
@@ -47,12 +47,7 @@ pub(in crate::eventual) struct PeerStateHashes {
 
 impl PeerStateHashes {
     /// Records a peer's hash, unless it comes from an older build or an ignored incarnation.
-    pub(in crate::eventual) fn record(
-        &mut self,
-        node: NodeId,
-        author: ReplicaId,
-        (count, hash): (u64, u64),
-    ) {
+    pub(crate) fn record(&mut self, node: NodeId, author: ReplicaId, (count, hash): (u64, u64)) {
         let flags = HASH_FORMAT_FLAG | UNORDERED_SETS_FLAG;
         if count & flags == 0 || self.ignored.get(&node) == Some(&author) {
             return;
@@ -65,12 +60,12 @@ impl PeerStateHashes {
     }
 
     /// Returns the peers' hashes after `count` operations.
-    pub(in crate::eventual) fn at(&self, count: u64) -> BTreeMap<NodeId, u64> {
+    pub(crate) fn at(&self, count: u64) -> BTreeMap<NodeId, u64> {
         self.by_count.get(&count).cloned().unwrap_or_default()
     }
 
     /// Ignores a peer's hashes for the lifetime of `author`, its current incarnation (run).
-    pub(in crate::eventual) fn ignore_peer(&mut self, node: NodeId, author: ReplicaId) {
+    pub(crate) fn ignore_peer(&mut self, node: NodeId, author: ReplicaId) {
         self.ignored.insert(node, author);
         for others in self.by_count.values_mut() {
             others.remove(&node);
@@ -79,7 +74,7 @@ impl PeerStateHashes {
 
     /// Compares the local hashes `local_hashes` with the peers', and logs new mismatches. If this
     /// node is outvoted, returns the peers that disagree and the operation count.
-    pub(in crate::eventual) fn find_divergence(
+    pub(crate) fn find_divergence(
         &mut self,
         local_hashes: &BTreeMap<u64, u64>,
         node_id: NodeId,

@@ -22,22 +22,19 @@ use crate::{
 };
 
 /// Resolves receipts and serves the revocation feed.
-pub(in crate::eventual) struct ReceiptService<R: Runtime> {
+pub(crate) struct ReceiptService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
 }
 
 impl<R: Runtime> ReceiptService<R> {
-    pub(in crate::eventual) fn new(
-        ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
-    ) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
         Self { ctx, store }
     }
 
     /// Calls `poll` now, and again whenever more writes become final, until it returns a value.
     /// Returns `None` at the deadline.
-    pub(in crate::eventual) async fn poll_on_finality<T>(
+    pub(crate) async fn poll_on_finality<T>(
         &self,
         deadline: Option<R::Instant>,
         poll: impl Fn() -> Result<Option<T>, Error>,
@@ -59,10 +56,7 @@ impl<R: Runtime> ReceiptService<R> {
 
     /// Returns the outcome of a receipt: `None` if its write is not final yet, `Some(None)` if the
     /// response was confirmed, and `Some(Some(_))` if it was revoked.
-    pub(in crate::eventual) fn receipt_outcome(
-        &self,
-        id: ReceiptId,
-    ) -> Result<Option<ReceiptOutcome>, Error> {
+    pub(crate) fn receipt_outcome(&self, id: ReceiptId) -> Result<Option<ReceiptOutcome>, Error> {
         let node = self.ctx.identity.node;
         let issuer = id.node();
         let is_local = issuer == node;
@@ -150,7 +144,7 @@ impl<R: Runtime> ReceiptService<R> {
     }
 
     /// Records that the application has handled this node's revocations up to `number`.
-    pub(in crate::eventual) fn acknowledge_notices(&self, number: u64) {
+    pub(crate) fn acknowledge_notices(&self, number: u64) {
         if let Some(log) = self.store.log() {
             // If the node has stopped, the listing that follows reports it.
             let _ = self.store.with_replica(|replica| {
@@ -161,7 +155,7 @@ impl<R: Runtime> ReceiptService<R> {
     }
 
     /// Replies with the revocations that follow `after_number`, and acknowledges none.
-    pub(in crate::eventual) async fn list_notices(
+    pub(crate) async fn list_notices(
         &self,
         id: RequestId,
         after_number: u64,
@@ -177,7 +171,7 @@ impl<R: Runtime> ReceiptService<R> {
 
     /// Returns up to `max` notices with numbers above `after_number`, or `None` if the caller must
     /// wait.
-    pub(in crate::eventual) fn notices_after(
+    pub(crate) fn notices_after(
         &self,
         after_number: u64,
         max: usize,

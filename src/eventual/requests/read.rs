@@ -29,7 +29,7 @@ pub(crate) struct ReadService<R: Runtime> {
 }
 
 impl<R: Runtime> ReadService<R> {
-    pub(in crate::eventual) fn new(
+    pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         admission: Arc<Admission>,
@@ -48,13 +48,13 @@ impl<R: Runtime> ReadService<R> {
         Ok(version.map_or(self.ctx.machine.encoding, |version| version.encoding))
     }
 
-    pub(in crate::eventual) fn validate_query(&self, query: &[u8]) -> Result<(), Error> {
+    pub(crate) fn validate_query(&self, query: &[u8]) -> Result<(), Error> {
         let version = self.store.inspect(|replica| replica.cluster_version())?;
         self.admission.validate_query(query, version)
     }
 
     /// Runs a query against the current state, including tentative operations.
-    pub(in crate::eventual) fn read_local(&self, query: &[u8]) -> Result<Bytes, Error> {
+    pub(crate) fn read_local(&self, query: &[u8]) -> Result<Bytes, Error> {
         self.admission.check_size("query", query)?;
         self.store.inspect(|replica| match replica.read_blocker() {
             Some(reason) => Err(reason),
@@ -63,10 +63,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Like [`read_local`](Self::read_local), but waits for a new node to catch up with a peer.
-    pub(in crate::eventual) async fn read_when_ready(
-        &self,
-        query: &dyn Payload,
-    ) -> Result<Bytes, Error> {
+    pub(crate) async fn read_when_ready(&self, query: &dyn Payload) -> Result<Bytes, Error> {
         self.when_ready(|| self.read_local(&encode_query(query, self.encoding()?)?)).await
     }
 
@@ -112,11 +109,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Returns the reason why this node cannot serve `token` yet, if any.
-    pub(in crate::eventual) fn token_blocker(
-        &self,
-        replica: &Replica,
-        token: &Token,
-    ) -> Option<String> {
+    pub(crate) fn token_blocker(&self, replica: &Replica, token: &Token) -> Option<String> {
         let ahead_max_ms = self.ctx.config.clock_ahead_max.as_millis();
         token.not_ready_reason(
             replica,
@@ -127,7 +120,7 @@ impl<R: Runtime> ReadService<R> {
 
     /// Waits until this node has everything in `token`, then advances the hybrid logical clock past
     /// it, so that the client's next write is ordered later.
-    pub(in crate::eventual) async fn wait_for_token(
+    pub(crate) async fn wait_for_token(
         &self,
         token: &Token,
         deadline: R::Instant,
@@ -209,7 +202,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Encodes and runs a query of a local causal session.
-    pub(in crate::eventual) async fn read_after(
+    pub(crate) async fn read_after(
         &self,
         token: Token,
         query: &dyn Payload,

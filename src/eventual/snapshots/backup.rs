@@ -89,10 +89,7 @@ pub(crate) struct BackupService<R: Runtime> {
 }
 
 impl<R: Runtime> BackupService<R> {
-    pub(in crate::eventual) fn new(
-        ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
-    ) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
         Self { ctx, store, backup_streams: BackupStreams::default(), backup_lock: Arc::default() }
     }
 
@@ -108,11 +105,7 @@ impl<R: Runtime> BackupService<R> {
     }
 
     /// Returns the chunk of backup `id` that starts at `offset`.
-    pub(in crate::eventual) async fn backup_chunk(
-        &self,
-        id: u128,
-        offset: u64,
-    ) -> Result<BackupChunk, Error> {
+    pub(crate) async fn backup_chunk(&self, id: u128, offset: u64) -> Result<BackupChunk, Error> {
         self.backup_streams.read_chunk(id, offset, self.create_backup()).await
     }
 
@@ -146,12 +139,12 @@ impl<R: Runtime> BackupService<R> {
     }
 
     /// Discards abandoned downloads.
-    pub(in crate::eventual) fn expire_idle(&self) {
+    pub(crate) fn expire_idle(&self) {
         self.backup_streams.expire_idle();
     }
 
     /// Ends all backup downloads and releases their files.
-    pub(in crate::eventual) async fn close(&self) {
+    pub(crate) async fn close(&self) {
         self.backup_streams.close().await;
     }
 }

@@ -76,7 +76,7 @@ struct SnapshotHistory {
 }
 
 /// Takes, sends and installs snapshots.
-pub(in crate::eventual) struct SnapshotService<R: Runtime> {
+pub(crate) struct SnapshotService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     health: Arc<EventualHealth<R>>,
@@ -84,7 +84,7 @@ pub(in crate::eventual) struct SnapshotService<R: Runtime> {
 }
 
 impl<R: Runtime> SnapshotService<R> {
-    pub(in crate::eventual) fn new(
+    pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         health: Arc<EventualHealth<R>>,
@@ -94,7 +94,7 @@ impl<R: Runtime> SnapshotService<R> {
     }
 
     /// Takes a snapshot whenever one is due, and compacts the log. Runs until the node stops.
-    pub(in crate::eventual) async fn compaction_loop(self: Arc<Self>) {
+    pub(crate) async fn compaction_loop(self: Arc<Self>) {
         let mut history = SnapshotHistory::default();
         let mut retry_at = R::Instant::now() + RETRY_INTERVAL;
         while self.ctx.ensure_running().is_ok() {
@@ -240,7 +240,7 @@ impl<R: Runtime> SnapshotService<R> {
     }
 
     /// Sends the latest snapshot to a peer.
-    pub(in crate::eventual) async fn send_snapshot(&self, peer: &Peer) -> Result<(), Error> {
+    pub(crate) async fn send_snapshot(&self, peer: &Peer) -> Result<(), Error> {
         let Some(file) = self.store.snapshot() else { return Ok(()) };
         // Only strong mode uses the vote and the cluster ID.
         let from = SnapshotSenderInfo {
@@ -262,7 +262,7 @@ impl<R: Runtime> SnapshotService<R> {
 
     /// Handles a snapshot chunk. Returns the next offset, or installs the snapshot if it is
     /// complete.
-    pub(in crate::eventual) async fn handle_snapshot_chunk(
+    pub(crate) async fn handle_snapshot_chunk(
         &self,
         chunk: SnapshotChunk,
     ) -> Result<SnapshotReply<()>, Error> {
@@ -352,7 +352,7 @@ impl<R: Runtime> SnapshotService<R> {
     }
 
     /// Stops receiving snapshots and releases their files.
-    pub(in crate::eventual) async fn close(&self) {
+    pub(crate) async fn close(&self) {
         self.snapshot_receiver.close().await;
     }
 }

@@ -54,7 +54,7 @@ struct EventualStorage {
 }
 
 /// Owns the replica and its storage, and keeps the log in step with the replica.
-pub(super) struct ReplicaStore<R: Runtime> {
+pub(crate) struct ReplicaStore<R: Runtime> {
     replica: Mutex<Replica>,
     /// `None` after shutdown.
     storage: Mutex<Option<EventualStorage>>,

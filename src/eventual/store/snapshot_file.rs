@@ -21,16 +21,13 @@ pub(crate) fn position_of(count: u64) -> LogId {
 }
 
 /// Builds the snapshot metadata. Eventual mode stores `final_prefix` in the `membership` field.
-pub(in crate::eventual) fn snapshot_meta(
-    state: &ReplicaState,
-    final_prefix: &FinalPrefix,
-) -> SnapshotMeta {
+pub(crate) fn snapshot_meta(state: &ReplicaState, final_prefix: &FinalPrefix) -> SnapshotMeta {
     let last = Some(LogId { term: 0, index: state.op_count });
     SnapshotMeta { last, membership: codec::encode(final_prefix).into() }
 }
 
 /// Loads a snapshot's state and the description of the operations that it includes.
-pub(in crate::eventual) fn load(
+pub(crate) fn load(
     file: &SnapshotFile,
     pacing: ReadPacing,
     mut applier: Applier,
@@ -44,7 +41,7 @@ pub(in crate::eventual) fn load(
 }
 
 /// Like [`load`], but returns the initial state if there is no snapshot.
-pub(in crate::eventual) fn load_or_empty(
+pub(crate) fn load_or_empty(
     file: Option<&SnapshotFile>,
     applier: Applier,
 ) -> io::Result<(ReplicaState, FinalPrefix)> {

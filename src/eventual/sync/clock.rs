@@ -20,7 +20,7 @@ use crate::{
 const CEILING_AHEAD_MS: u64 = 1_000;
 
 /// Advances the HLC ceiling and the closed timestamp as time passes.
-pub(in crate::eventual) struct ClockDriver<R: Runtime> {
+pub(crate) struct ClockDriver<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     health: Arc<EventualHealth<R>>,
@@ -28,7 +28,7 @@ pub(in crate::eventual) struct ClockDriver<R: Runtime> {
 }
 
 impl<R: Runtime> ClockDriver<R> {
-    pub(in crate::eventual) fn new(
+    pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         health: Arc<EventualHealth<R>>,
@@ -39,7 +39,7 @@ impl<R: Runtime> ClockDriver<R> {
 
     /// Keeps the durable ceiling, the upper bound on this node's timestamps, ahead of the HLC. Also
     /// handles wall-clock steps and advances the closed timestamp.
-    pub(in crate::eventual) async fn clock_loop(self: Arc<Self>) {
+    pub(crate) async fn clock_loop(self: Arc<Self>) {
         let mut was_far_ahead = false;
         while let Ok(next_ceiling) = self.tick(&mut was_far_ahead) {
             self.ctx.finality_wakeup.notify_one();

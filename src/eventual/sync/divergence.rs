@@ -41,7 +41,7 @@ enum PeerVersion {
 }
 
 /// Compares this node's state hash with those of its peers.
-pub(in crate::eventual) struct DivergenceDetector<R: Runtime> {
+pub(crate) struct DivergenceDetector<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     /// Weak, so that handles do not keep the data directory open after shutdown.
@@ -51,7 +51,7 @@ pub(in crate::eventual) struct DivergenceDetector<R: Runtime> {
 }
 
 impl<R: Runtime> DivergenceDetector<R> {
-    pub(in crate::eventual) fn new(
+    pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         disk: Weak<dyn Disk>,
@@ -61,7 +61,7 @@ impl<R: Runtime> DivergenceDetector<R> {
     }
 
     /// Fails if this node had diverged before its restart, and its state still differs.
-    pub(in crate::eventual) async fn check_marker(&self) -> Result<(), StartError> {
+    pub(crate) async fn check_marker(&self) -> Result<(), StartError> {
         let (Some(marker), Some(disk)) = (self.marker.clone(), self.disk.upgrade()) else {
             return Ok(());
         };
@@ -77,13 +77,13 @@ impl<R: Runtime> DivergenceDetector<R> {
     }
 
     /// Returns the local hash after `count` final operations, if it is still retained.
-    pub(in crate::eventual) fn state_hash(&self, count: u64) -> Result<Option<StateHash>, Error> {
+    pub(crate) fn state_hash(&self, count: u64) -> Result<Option<StateHash>, Error> {
         self.store.inspect(|replica| replica.tentative().hashes().at(count))
     }
 
     /// Stops this node if peers with the same application version and schema outvote its state
     /// hash.
-    pub(in crate::eventual) async fn stop_if_diverged(&self) -> Result<(), Error> {
+    pub(crate) async fn stop_if_diverged(&self) -> Result<(), Error> {
         let Some((disagreeing, count)) =
             self.store.with_replica(|replica| Ok(replica.find_divergence()))?
         else {
@@ -126,11 +126,7 @@ impl<R: Runtime> DivergenceDetector<R> {
 
     /// Compares the newest timed hash with the peers', until the node stops. Only a majority that
     /// shares another hash stops this node.
-    pub(in crate::eventual) async fn timed_check_loop(
-        &self,
-        timed: &TimedHashes,
-        warnings: &Warnings<R>,
-    ) {
+    pub(crate) async fn timed_check_loop(&self, timed: &TimedHashes, warnings: &Warnings<R>) {
         let mut schedule = ComparisonSchedule::default();
         while self.ctx.ensure_running().is_ok() {
             R::sleep(COMPARISON_TICK).await;
@@ -241,7 +237,7 @@ impl<R: Runtime> DivergenceDetector<R> {
     }
 
     /// Summarizes the fields and variants that occur in the final state.
-    pub(in crate::eventual) async fn schema_summary(&self) -> Result<SchemaSummary, Error> {
+    pub(crate) async fn schema_summary(&self) -> Result<SchemaSummary, Error> {
         let state = self.store.with_replica(|replica| Ok(replica.final_state()?.0.capture()))?;
         let summary = low_priority::<R, _>(move || state.applier.schema_summary())
             .await

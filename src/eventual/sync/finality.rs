@@ -20,14 +20,14 @@ use crate::{
 };
 
 /// Persists and applies each new finality frontier.
-pub(in crate::eventual) struct Finalizer<R: Runtime> {
+pub(crate) struct Finalizer<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     divergence: Arc<DivergenceDetector<R>>,
 }
 
 impl<R: Runtime> Finalizer<R> {
-    pub(in crate::eventual) fn new(
+    pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         divergence: Arc<DivergenceDetector<R>>,
@@ -36,7 +36,7 @@ impl<R: Runtime> Finalizer<R> {
     }
 
     /// Advances finality until the node stops.
-    pub(in crate::eventual) async fn finality_loop(self: Arc<Self>) {
+    pub(crate) async fn finality_loop(self: Arc<Self>) {
         let mut was_synced = false;
         while let Ok(next) = self.prepare_next() {
             if self.divergence.stop_if_diverged().await.is_err() {

@@ -16,7 +16,7 @@ const LOGGED_MAX: usize = 8;
 
 /// The current run of consecutive errors for one peer.
 #[derive(Debug)]
-pub(in crate::eventual) struct PeerErrorLog<R: Runtime> {
+pub(crate) struct PeerErrorLog<R: Runtime> {
     failing_since: Option<R::Instant>,
     /// When the peer first reported that another process is using this node's ID.
     replaced_since: Option<R::Instant>,
@@ -33,7 +33,7 @@ impl<R: Runtime> Default for PeerErrorLog<R> {
 impl<R: Runtime> PeerErrorLog<R> {
     /// Records a failed exchange between `node` and `peer`. Returns `false` if this node must stop
     /// because another process has replaced it.
-    pub(in crate::eventual) fn record(&mut self, node: u64, peer: u64, error: &Error) -> bool {
+    pub(crate) fn record(&mut self, node: u64, peer: u64, error: &Error) -> bool {
         let now = R::Instant::now();
         let has_persisted =
             |since: &mut Option<R::Instant>| *since.get_or_insert(now) + GRACE_PERIOD <= now;

@@ -107,7 +107,7 @@ fn check_delivery(replica: &Replica, delivery: &Delivery, source: &Source) -> Re
 }
 
 /// Merges the operations that peers send into the replica.
-pub(in crate::eventual) struct SyncReceiver<R: Runtime> {
+pub(crate) struct SyncReceiver<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     /// Serializes the merging of peers' operations.
@@ -123,10 +123,7 @@ pub(in crate::eventual) struct SyncReceiver<R: Runtime> {
 }
 
 impl<R: Runtime> SyncReceiver<R> {
-    pub(in crate::eventual) fn new(
-        ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
-    ) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
         Self {
             ctx,
             store,
@@ -139,7 +136,7 @@ impl<R: Runtime> SyncReceiver<R> {
     }
 
     /// Handles a sync request, and responds in the format that the sender's build expects.
-    pub(in crate::eventual) async fn handle_sync(
+    pub(crate) async fn handle_sync(
         self: &Arc<Self>,
         id: RequestId,
         header: u128,

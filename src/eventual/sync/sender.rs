@@ -90,7 +90,7 @@ fn overdue_count(replica: &Replica, node: NodeId, timer: &OverdueTimer) -> u64 {
 }
 
 /// Runs one replication task for each peer.
-pub(in crate::eventual) struct SyncSender<R: Runtime> {
+pub(crate) struct SyncSender<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     prober: Arc<PeerProber<R>>,
@@ -101,7 +101,7 @@ pub(in crate::eventual) struct SyncSender<R: Runtime> {
 }
 
 impl<R: Runtime> SyncSender<R> {
-    pub(in crate::eventual) fn new(
+    pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         prober: Arc<PeerProber<R>>,
@@ -366,7 +366,7 @@ impl<R: Runtime> SyncSender<R> {
     }
 
     /// Starts a replication task for each new or moved member, and makes obsolete tasks exit.
-    pub(in crate::eventual) fn reconcile_replicators(self: &Arc<Self>) {
+    pub(crate) fn reconcile_replicators(self: &Arc<Self>) {
         let membership = &mut *self.ctx.membership();
         let peers =
             membership.members.nodes.iter().filter(|(node, _)| **node != self.ctx.identity.node);

@@ -37,7 +37,7 @@ impl SyncDigest {
 
     /// Returns whether `version_vector` includes all of the sender's operations, which is required
     /// before its closed timestamp can take effect.
-    pub(in crate::eventual) fn is_covered_by(&self, version_vector: &VersionVector) -> bool {
+    pub(crate) fn is_covered_by(&self, version_vector: &VersionVector) -> bool {
         let (author, sequence) = self.last_local_op;
         covers(version_vector, &self.version_vector)
             && contains_op(version_vector, author, sequence)
@@ -45,21 +45,17 @@ impl SyncDigest {
 }
 
 /// Returns whether `vector` includes the given operation.
-pub(in crate::eventual) fn contains_op(
-    vector: &VersionVector,
-    author: ReplicaId,
-    sequence: u64,
-) -> bool {
+pub(crate) fn contains_op(vector: &VersionVector, author: ReplicaId, sequence: u64) -> bool {
     vector.get(&author).copied().unwrap_or(0) >= sequence
 }
 
 /// Returns whether `superset` includes every operation in `subset`.
-pub(in crate::eventual) fn covers(superset: &VersionVector, subset: &VersionVector) -> bool {
+pub(crate) fn covers(superset: &VersionVector, subset: &VersionVector) -> bool {
     subset.iter().all(|(author, sequence)| contains_op(superset, *author, *sequence))
 }
 
 /// Advances `vector` to include the given operations.
-pub(in crate::eventual) fn merge_into(
+pub(crate) fn merge_into(
     vector: &mut VersionVector,
     operations: impl IntoIterator<Item = (ReplicaId, u64)>,
 ) {

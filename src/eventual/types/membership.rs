@@ -47,28 +47,28 @@ pub(crate) struct EventualMembership {
     /// The IDs of all ancestors.
     ancestors: BTreeSet<u64>,
     /// The members' addresses.
-    pub(in crate::eventual) nodes: BTreeMap<NodeId, String>,
+    pub(crate) nodes: BTreeMap<NodeId, String>,
     /// The removed members' last addresses.
-    pub(in crate::eventual) removed: BTreeMap<NodeId, String>,
+    pub(crate) removed: BTreeMap<NodeId, String>,
 }
 
 impl EventualMembership {
-    pub(in crate::eventual) fn initial(nodes: BTreeMap<NodeId, String>) -> Self {
+    pub(crate) fn initial(nodes: BTreeMap<NodeId, String>) -> Self {
         Self { nodes, ..Self::default() }
     }
 
     /// Returns whether `node` is or has ever been a member.
-    pub(in crate::eventual) fn was_ever_member(&self, node: NodeId) -> bool {
+    pub(crate) fn was_ever_member(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node) || self.removed.contains_key(&node)
     }
 
-    pub(in crate::eventual) fn ids(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn ids(&self) -> BTreeSet<NodeId> {
         self.nodes.keys().copied().collect()
     }
 
     /// Identifies this membership. The ID alone is not enough, because all initial memberships have
     /// ID 0 even if their `peers` differ.
-    pub(in crate::eventual) fn key(&self) -> (u64, BTreeSet<NodeId>) {
+    pub(crate) fn key(&self) -> (u64, BTreeSet<NodeId>) {
         (self.id, self.ids())
     }
 
@@ -103,7 +103,7 @@ impl EventualMembership {
     }
 
     /// Returns whether this membership supersedes `other`.
-    pub(in crate::eventual) fn supersedes(&self, other: &Self) -> bool {
+    pub(crate) fn supersedes(&self, other: &Self) -> bool {
         if self.id == other.id || other.ancestors.contains(&self.id) {
             return false;
         }
@@ -113,7 +113,7 @@ impl EventualMembership {
 
 impl EventualMembership {
     /// Returns whether a forced recovery created this membership.
-    pub(in crate::eventual) fn is_forced(&self) -> bool {
+    pub(crate) fn is_forced(&self) -> bool {
         is_forced_id(self.id)
     }
 
@@ -146,7 +146,7 @@ impl EventualMembership {
     }
 
     /// Returns whether a forced recovery was recent enough that the removed members may reappear.
-    pub(in crate::eventual) fn may_be_overruled(&self, now_ms: u64) -> bool {
+    pub(crate) fn may_be_overruled(&self, now_ms: u64) -> bool {
         self.recovery_ages_ms(&Self::default(), now_ms).any(|age_ms| age_ms < OVERRULE_WINDOW_MS)
     }
 
@@ -168,23 +168,23 @@ impl EventualMembership {
 
 /// A handle to the task that replicates to one peer.
 #[derive(Debug)]
-pub(in crate::eventual) struct Replicator {
-    pub(in crate::eventual) node_id: NodeId,
-    pub(in crate::eventual) peer: Peer,
+pub(crate) struct Replicator {
+    pub(crate) node_id: NodeId,
+    pub(crate) peer: Peer,
     /// Wakes the task when there is something to send.
-    pub(in crate::eventual) wake: Notify,
+    pub(crate) wake: Notify,
     /// Makes the next exchange start with a handshake. Set when a relay is no longer used, and when
     /// the membership changes, because a change of address does not show in a digest.
-    pub(in crate::eventual) needs_handshake: AtomicBool,
+    pub(crate) needs_handshake: AtomicBool,
     /// Notified when an exchange fails, to start the search for a relay.
-    pub(in crate::eventual) exchange_failed: Notify,
+    pub(crate) exchange_failed: Notify,
     /// The error of the last exchange, if it failed.
-    pub(in crate::eventual) last_error: Mutex<Option<Error>>,
+    pub(crate) last_error: Mutex<Option<Error>>,
 }
 
 impl Replicator {
     /// Returns the last error if it means that this node or the peer denies the other access.
-    pub(in crate::eventual) fn access_denied_error(&self) -> Option<CodedError> {
+    pub(crate) fn access_denied_error(&self) -> Option<CodedError> {
         let last_error = self.last_error.lock();
         last_error
             .as_ref()
@@ -192,30 +192,30 @@ impl Replicator {
             .filter(|reason| reason.code() == ErrorCode::ShutOut)
     }
 
-    pub(in crate::eventual) fn set_last_error(&self, error: Option<Error>) {
+    pub(crate) fn set_last_error(&self, error: Option<Error>) {
         *self.last_error.lock() = error;
     }
 }
 
 /// The current membership and its replication tasks.
 #[derive(Debug)]
-pub(in crate::eventual) struct EventualMembershipState<R: Runtime> {
-    pub(in crate::eventual) members: EventualMembership,
+pub(crate) struct EventualMembershipState<R: Runtime> {
+    pub(crate) members: EventualMembership,
     /// When this node first saw a membership that excludes it.
     pub(crate) excluded_since: Option<R::Instant>,
     /// Whether this node's forced recovery was overruled, so that it is sending its log to the
     /// winning side and will then stop.
     pub(crate) is_surrendering: bool,
-    pub(in crate::eventual) replicators: BTreeMap<NodeId, Arc<Replicator>>,
+    pub(crate) replicators: BTreeMap<NodeId, Arc<Replicator>>,
 }
 
 impl<R: Runtime> EventualMembershipState<R> {
     /// Creates the state without starting any replication tasks.
-    pub(in crate::eventual) fn new(members: EventualMembership) -> Self {
+    pub(crate) fn new(members: EventualMembership) -> Self {
         Self { members, excluded_since: None, is_surrendering: false, replicators: BTreeMap::new() }
     }
 
-    pub(in crate::eventual) fn replicators(&self) -> impl Iterator<Item = Arc<Replicator>> + '_ {
+    pub(crate) fn replicators(&self) -> impl Iterator<Item = Arc<Replicator>> + '_ {
         self.replicators.values().cloned()
     }
 }

@@ -15,20 +15,20 @@ use super::membership::EventualMembership;
 use crate::types::ids::{ClusterId, NodeId};
 
 /// A ballot number, `(round, proposer)`. Including the proposer's node ID makes it unique.
-pub(in crate::eventual) type Ballot = (u64, NodeId);
+pub(crate) type Ballot = (u64, NodeId);
 
 /// A Paxos prepare or accept request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PaxosRequest {
-    pub(in crate::eventual) ballot: Ballot,
+    pub(crate) ballot: Ballot,
     /// The current membership, which identifies the Paxos instance.
-    pub(in crate::eventual) current: EventualMembership,
+    pub(crate) current: EventualMembership,
     /// The proposed membership in the accept phase, or `None` in the prepare phase.
-    pub(in crate::eventual) proposed: Option<EventualMembership>,
+    pub(crate) proposed: Option<EventualMembership>,
     /// The members to remove. An acceptor that can still reach one of them vetoes the change in the
     /// prepare phase, before any value is accepted.
-    pub(in crate::eventual) removed: BTreeSet<NodeId>,
-    pub(in crate::eventual) cluster_id: ClusterId,
+    pub(crate) removed: BTreeSet<NodeId>,
+    pub(crate) cluster_id: ClusterId,
 }
 
 /// An acceptor's response.
@@ -55,13 +55,13 @@ pub(crate) struct AcceptorState {
 
 impl AcceptorState {
     /// Returns a round that this node has not used as a proposer.
-    pub(in crate::eventual) fn next_round(&self) -> u64 {
+    pub(crate) fn next_round(&self) -> u64 {
         let (round, _) = self.promised;
         round + 1
     }
 
     /// Handles a request, given the acceptor's current membership `current`.
-    pub(in crate::eventual) fn handle_request(
+    pub(crate) fn handle_request(
         &mut self,
         current: &EventualMembership,
         request: &PaxosRequest,
@@ -85,10 +85,7 @@ impl AcceptorState {
 
 /// Returns whether `agreed` is a quorum of `members`: more than half of it, or exactly half
 /// including the lowest ID.
-pub(in crate::eventual) fn is_quorum(
-    members: &BTreeSet<NodeId>,
-    agreed: &BTreeSet<NodeId>,
-) -> bool {
+pub(crate) fn is_quorum(members: &BTreeSet<NodeId>, agreed: &BTreeSet<NodeId>) -> bool {
     let doubled_votes = 2 * agreed.intersection(members).count();
     let has_lowest = members.first().is_some_and(|lowest| agreed.contains(lowest));
     doubled_votes > members.len() || doubled_votes == members.len() && has_lowest

@@ -25,46 +25,46 @@ use crate::{
 
 /// A sync request: the sender's digest, and operations that the receiver is missing.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(in crate::eventual) struct SyncRequest {
-    pub(in crate::eventual) digest: SyncDigest,
-    pub(in crate::eventual) operations: Vec<Operation>,
+pub(crate) struct SyncRequest {
+    pub(crate) digest: SyncDigest,
+    pub(crate) operations: Vec<Operation>,
 }
 
 /// The fields that protocol version 11 added to a sync request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(in crate::eventual) struct SyncRequestExt {
+pub(crate) struct SyncRequestExt {
     /// The tentative response to each operation, where known.
-    pub(in crate::eventual) responses: Vec<Option<LoggedResponse>>,
+    pub(crate) responses: Vec<Option<LoggedResponse>>,
     /// For each author, how far its revocation notices have been acknowledged.
-    pub(in crate::eventual) acked_notices: VersionVector,
+    pub(crate) acked_notices: VersionVector,
     /// Whether the sender has stopped accepting writes because it is leaving.
-    pub(in crate::eventual) is_draining: bool,
+    pub(crate) is_draining: bool,
 }
 
 /// The fields that protocol version 13 added to a sync request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(in crate::eventual) struct SendOnceExt {
+pub(crate) struct SendOnceExt {
     /// The operations that the request omits, because their authors send them directly.
-    pub(in crate::eventual) dependencies: Vec<Dependency>,
+    pub(crate) dependencies: Vec<Dependency>,
     /// The members whose operations the sender asks the receiver to pass on.
-    pub(in crate::eventual) wanted_members: BTreeSet<NodeId>,
+    pub(crate) wanted_members: BTreeSet<NodeId>,
     /// Whether the request comes through a relay, so that the sender's operations do not.
-    pub(in crate::eventual) is_relayed: bool,
+    pub(crate) is_relayed: bool,
 }
 
 /// The fields that protocol version 14 added to a sync request.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(in crate::eventual) struct StagingExt {
+pub(crate) struct StagingExt {
     /// Whether the sender has further operations for the receiver.
-    pub(in crate::eventual) has_more: bool,
+    pub(crate) has_more: bool,
     /// The encoding of the digest's version vector and of the acknowledged notices.
-    pub(in crate::eventual) vectors: VectorEncoding,
+    pub(crate) vectors: VectorEncoding,
 }
 
 /// How the vectors of a sync request are encoded. Each variant has the ID of a
 /// [base](super::digest_base).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::eventual) enum VectorEncoding {
+pub(crate) enum VectorEncoding {
     /// The vectors are complete, and become the base.
     NewBase(u64),
     /// The vectors are differences from the base.
@@ -73,13 +73,13 @@ pub(in crate::eventual) enum VectorEncoding {
 
 /// The response to a sync request. Before protocol version 14, it consists only of the digest.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(in crate::eventual) struct SyncResponse {
+pub(crate) struct SyncResponse {
     /// On the wire, its version vector is a difference from the request's base.
-    pub(in crate::eventual) digest: SyncDigest,
+    pub(crate) digest: SyncDigest,
     /// The sender's operations that the receiver has staged. They are not durable.
-    pub(in crate::eventual) staged: VersionVector,
+    pub(crate) staged: VersionVector,
     /// Whether the receiver takes no more operations until it has merged the staged ones.
-    pub(in crate::eventual) is_full: bool,
+    pub(crate) is_full: bool,
 }
 
 impl From<SyncDigest> for SyncResponse {
@@ -90,15 +90,15 @@ impl From<SyncDigest> for SyncResponse {
 
 /// A sync request with its extensions. A peer that supports one supports all earlier ones.
 #[derive(Debug)]
-pub(in crate::eventual) struct SyncMessage {
-    pub(in crate::eventual) request: SyncRequest,
-    pub(in crate::eventual) ext: Option<SyncRequestExt>,
-    pub(in crate::eventual) send_once: Option<SendOnceExt>,
-    pub(in crate::eventual) staging: Option<StagingExt>,
+pub(crate) struct SyncMessage {
+    pub(crate) request: SyncRequest,
+    pub(crate) ext: Option<SyncRequestExt>,
+    pub(crate) send_once: Option<SendOnceExt>,
+    pub(crate) staging: Option<StagingExt>,
 }
 
 impl SyncMessage {
-    pub(in crate::eventual) fn encode(&self) -> Message {
+    pub(crate) fn encode(&self) -> Message {
         let request = &self.request;
         let (header, body) = match (&self.ext, &self.send_once, &self.staging) {
             (None, ..) => (0, codec::encode(request)),

@@ -22,7 +22,7 @@ const UNSTABLE_REMEDY: &str = "A `Deserialize` that normalizes a value must not 
 
 /// Returns the decoded copy of `row` if it differs in a way that may be intended. A row that cannot
 /// be saved stays as it is, and its flush reports the reason.
-pub(in crate::machine) fn normalized<T: Serialize + DeserializeOwned + 'static>(
+pub(crate) fn normalized<T: Serialize + DeserializeOwned + 'static>(
     row: &T,
     encoding: Encoding,
 ) -> Option<T> {
@@ -31,7 +31,7 @@ pub(in crate::machine) fn normalized<T: Serialize + DeserializeOwned + 'static>(
 }
 
 /// Encodes a row, and fails unless it decodes to the same value.
-pub(in crate::machine) fn encode<T: Serialize + DeserializeOwned + 'static>(
+pub(crate) fn encode<T: Serialize + DeserializeOwned + 'static>(
     row: &T,
     encoding: Encoding,
     nesting: NestingLimit,

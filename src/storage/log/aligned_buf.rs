@@ -5,10 +5,10 @@
 //! write so that it can be written again with the bytes that follow.
 
 /// The unit of direct I/O. Disks normally have this block size or a smaller one.
-pub(in crate::storage) const BLOCK_BYTES: usize = 4 << 10;
+pub(crate) const BLOCK_BYTES: usize = 4 << 10;
 
 /// An append-only buffer whose contents start at a block-aligned address.
-pub(in crate::storage) struct AlignedBuf {
+pub(crate) struct AlignedBuf {
     /// Unused bytes up to a block boundary, followed by the contents.
     memory: Vec<u8>,
     /// The offset in `memory` at which the contents start.
@@ -19,7 +19,7 @@ pub(in crate::storage) struct AlignedBuf {
 
 impl AlignedBuf {
     /// Creates an empty buffer. It can grow beyond `capacity` at the cost of a copy.
-    pub(in crate::storage) fn new(capacity: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         // Allow one extra block for aligning the start, and one for padding the end.
         let mut memory = Vec::with_capacity(capacity + 2 * BLOCK_BYTES);
         let start_offset = alignment_offset(&memory);
@@ -27,17 +27,17 @@ impl AlignedBuf {
         Self { memory, start_offset, capacity }
     }
 
-    pub(in crate::storage) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.memory.len() - self.start_offset
     }
 
     /// Returns the underlying vector. The caller may only append to it.
-    pub(in crate::storage) fn as_mut_vec(&mut self) -> &mut Vec<u8> {
+    pub(crate) fn as_mut_vec(&mut self) -> &mut Vec<u8> {
         &mut self.memory
     }
 
     /// Pads the contents with zeros to a block boundary, and returns them.
-    pub(in crate::storage) fn pad_to_block(&mut self) -> &[u8] {
+    pub(crate) fn pad_to_block(&mut self) -> &[u8] {
         let bytes = self.len().next_multiple_of(BLOCK_BYTES);
         self.memory.resize(self.start_offset + bytes, 0);
         if alignment_offset(&self.memory[self.start_offset..]) != 0 {
@@ -51,13 +51,13 @@ impl AlignedBuf {
         contents
     }
 
-    pub(in crate::storage) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.memory.truncate(self.start_offset);
     }
 
     /// Discards the contents after a write, except for the partial last block. `unpadded_len` is
     /// the length before padding. Shrinks the buffer if it has outgrown its capacity.
-    pub(in crate::storage) fn consume(&mut self, unpadded_len: usize) {
+    pub(crate) fn consume(&mut self, unpadded_len: usize) {
         let partial_block = self.start_offset + unpadded_len / BLOCK_BYTES * BLOCK_BYTES
             ..self.start_offset + unpadded_len;
         if self.memory.capacity() > self.capacity + 2 * BLOCK_BYTES {

@@ -128,7 +128,7 @@ pub trait FileSystem: Send + Sync + fmt::Debug + 'static {
 }
 
 /// Returns whether `file` exists.
-pub(in crate::storage) fn exists(files: &dyn FileSystem, file: &Path) -> io::Result<bool> {
+pub(crate) fn exists(files: &dyn FileSystem, file: &Path) -> io::Result<bool> {
     match files.open(file, OpenMode::Whole) {
         Ok(_) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -137,11 +137,11 @@ pub(in crate::storage) fn exists(files: &dyn FileSystem, file: &Path) -> io::Res
 }
 
 /// Reads an entire file. The contents are not necessarily durable.
-pub(in crate::storage) fn read_file(files: &dyn FileSystem, file: &Path) -> io::Result<Vec<u8>> {
+pub(crate) fn read_file(files: &dyn FileSystem, file: &Path) -> io::Result<Vec<u8>> {
     read_all(&*files.open(file, OpenMode::Whole)?)
 }
 
-pub(in crate::storage) fn read_all(file: &dyn RandomAccessFile) -> io::Result<Vec<u8>> {
+pub(crate) fn read_all(file: &dyn RandomAccessFile) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; usize::try_from(file.length()?).map_err(io::Error::other)?];
     file.read_exact_at(&mut bytes, 0)?;
     Ok(bytes)
@@ -247,7 +247,7 @@ impl FileSystem for OsFiles {
 }
 
 /// Fsyncs a directory, which makes its entries durable.
-pub(in crate::storage) fn sync_dir(dir: &Path) -> io::Result<()> {
+pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     // The parent of a relative path may be the empty path.
     let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
     wait_for_descriptor(|| File::open(dir))?.sync_all()

@@ -43,7 +43,7 @@ use crate::{
 
 /// What a [`StorageEngine::write`] guarantees when it returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::storage) enum Durability {
+pub(crate) enum Durability {
     /// A crash may still lose the write.
     Buffered,
     /// This write and all earlier ones are durable.
@@ -51,7 +51,7 @@ pub(in crate::storage) enum Durability {
 }
 
 /// A blocking on-disk log. [`GroupCommit`]'s thread is its only writer; reads run concurrently.
-pub(in crate::storage) trait StorageEngine: Send + Sync + 'static {
+pub(crate) trait StorageEngine: Send + Sync + 'static {
     /// Writes `ops` in order, so that a crash preserves a prefix. Returns the number of bytes
     /// written.
     fn write(&self, ops: &[LogOp], durability: Durability) -> io::Result<u64>;
@@ -70,29 +70,29 @@ fn record_group_metrics(bytes: u64, writes: usize) {
 }
 
 /// Records the metrics for one fsync.
-pub(in crate::storage) fn record_sync_metrics(stopwatch: Stopwatch) {
+pub(crate) fn record_sync_metrics(stopwatch: Stopwatch) {
     metric::LOG_SYNC.record(stopwatch.elapsed_secs());
     metric::LOG_SYNCS.add(1);
 }
 
 /// An opened engine and its recovered state.
-pub(in crate::storage) struct OpenedEngine<E> {
-    pub(in crate::storage) engine: E,
-    pub(in crate::storage) state: LogState,
+pub(crate) struct OpenedEngine<E> {
+    pub(crate) engine: E,
+    pub(crate) state: LogState,
     /// Index of the first entry, if there is any.
-    pub(in crate::storage) first_index: u64,
+    pub(crate) first_index: u64,
 }
 
 /// A `LogStore` that batches writes to a [`StorageEngine`].
-pub(in crate::storage) struct GroupCommit<E: StorageEngine> {
-    pub(in crate::storage) shared: Arc<CommitQueue>,
-    pub(in crate::storage) engine: Arc<E>,
+pub(crate) struct GroupCommit<E: StorageEngine> {
+    pub(crate) shared: Arc<CommitQueue>,
+    pub(crate) engine: Arc<E>,
     /// The writer thread, or `None` if a simulation drives the writes.
     writer_thread: Option<JoinHandle<()>>,
 }
 
 /// State shared between callers and the writer thread.
-pub(in crate::storage) struct CommitQueue {
+pub(crate) struct CommitQueue {
     state: Mutex<CommitQueueState>,
     /// Wakes the idle writer thread when a group is ready or the store is closing.
     work_ready: Condvar,
@@ -129,7 +129,7 @@ impl LatchedError {
 
 impl<E: StorageEngine> GroupCommit<E> {
     /// Starts the writer thread.
-    pub(in crate::storage) fn start(opened: OpenedEngine<E>) -> io::Result<Self> {
+    pub(crate) fn start(opened: OpenedEngine<E>) -> io::Result<Self> {
         let mut this = Self::without_thread(opened, CACHE_BYTES);
         this.writer_thread = Some(thread::Builder::new().name("sixbells-log".into()).spawn({
             let shared = this.shared.clone();
@@ -141,7 +141,7 @@ impl<E: StorageEngine> GroupCommit<E> {
 
     /// Creates a store without a writer thread, so the caller must take and write each group.
     /// Caches up to `cache_bytes_max` bytes of written entries.
-    pub(in crate::storage) fn without_thread(
+    pub(crate) fn without_thread(
         OpenedEngine { engine, state, first_index }: OpenedEngine<E>,
         cache_bytes_max: usize,
     ) -> Self {
@@ -311,12 +311,12 @@ impl CommitQueue {
     }
 
     /// Takes all queued writes, if one of them has a callback and no other group is in flight.
-    pub(in crate::storage) fn try_take_group(&self) -> Option<WriteGroup> {
+    pub(crate) fn try_take_group(&self) -> Option<WriteGroup> {
         self.lock().buffer.take_ready_group()
     }
 
     /// Completes a group that was written successfully.
-    pub(in crate::storage) fn complete_group(&self, last_seq: u64, callbacks: Vec<FlushCallback>) {
+    pub(crate) fn complete_group(&self, last_seq: u64, callbacks: Vec<FlushCallback>) {
         debug_assert!(self.lock().failure.is_none(), "no write succeeds after a failure");
         self.lock().buffer.mark_written(last_seq);
         callbacks.into_iter().for_each(|done| run_callback(done, Ok(())));
@@ -325,7 +325,7 @@ impl CommitQueue {
 
     /// Fails the log permanently. The queue is drained before the failure is latched, because new
     /// writes then fail immediately and their callbacks must not overtake earlier ones.
-    pub(in crate::storage) fn fail(&self, mut callbacks: Vec<FlushCallback>, error: &io::Error) {
+    pub(crate) fn fail(&self, mut callbacks: Vec<FlushCallback>, error: &io::Error) {
         tracing::error!(%error, writes = callbacks.len(), "closing the log after an I/O failure");
         let failure = LatchedError::new(error);
         loop {
@@ -357,9 +357,7 @@ impl<E: StorageEngine> Drop for GroupCommit<E> {
 }
 
 /// Converts a panic into an error, so that callers do not wait forever for a dead writer thread.
-pub(in crate::storage) fn catch_engine_panic<T>(
-    work: impl FnOnce() -> io::Result<T>,
-) -> io::Result<T> {
+pub(crate) fn catch_engine_panic<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<&str>().map(ToString::to_string);
         let text = text.or_else(|| panic.downcast_ref::<String>().cloned());

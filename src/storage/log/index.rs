@@ -17,22 +17,22 @@ use crate::storage::RandomAccessFile;
 
 /// An open segment file, shared between readers.
 #[derive(Clone, Debug)]
-pub(in crate::storage) struct Segment {
-    pub(in crate::storage) path: PathBuf,
-    pub(in crate::storage) file: Arc<dyn RandomAccessFile>,
+pub(crate) struct Segment {
+    pub(crate) path: PathBuf,
+    pub(crate) file: Arc<dyn RandomAccessFile>,
     /// The log position of the segment's first byte.
-    pub(in crate::storage) start_position: u64,
+    pub(crate) start_position: u64,
 }
 
 /// A run of entries within one segment.
-pub(in crate::storage) struct SegmentSpan {
-    pub(in crate::storage) segment: Segment,
-    pub(in crate::storage) locations: Vec<RecordLocation>,
+pub(crate) struct SegmentSpan {
+    pub(crate) segment: Segment,
+    pub(crate) locations: Vec<RecordLocation>,
 }
 
 /// The log's segments, and the location of every live entry.
 #[derive(Debug, Default)]
-pub(in crate::storage) struct WalIndex {
+pub(crate) struct WalIndex {
     segments: VecDeque<Segment>,
     /// Index of the first entry, if there is one.
     first_index: u64,
@@ -41,17 +41,12 @@ pub(in crate::storage) struct WalIndex {
 }
 
 impl WalIndex {
-    pub(in crate::storage) fn add_segment(&mut self, segment: Segment) {
+    pub(crate) fn add_segment(&mut self, segment: Segment) {
         self.segments.push_back(segment);
     }
 
     /// Updates the index for one record. `state` is the log state after that record.
-    pub(in crate::storage) fn apply(
-        &mut self,
-        record: &WalRecord,
-        location: RecordLocation,
-        state: &LogState,
-    ) {
+    pub(crate) fn apply(&mut self, record: &WalRecord, location: RecordLocation, state: &LogState) {
         match record {
             WalRecord::Entry(id) => {
                 if self.locations.is_empty() {
@@ -79,7 +74,7 @@ impl WalIndex {
     }
 
     /// Removes obsolete segments from the index, and returns their paths.
-    pub(in crate::storage) fn take_obsolete_segments(&mut self) -> Vec<PathBuf> {
+    pub(crate) fn take_obsolete_segments(&mut self) -> Vec<PathBuf> {
         let mut obsolete = Vec::new();
         // The oldest segment is obsolete if it has a successor and holds no live entry.
         while let Some(next) = self.segments.get(1)
@@ -94,11 +89,7 @@ impl WalIndex {
     }
 
     /// Locates the entries of `range`, up to `bytes_max` of payload but at least one.
-    pub(in crate::storage) fn locate(
-        &self,
-        range: &Range<u64>,
-        bytes_max: u64,
-    ) -> Vec<SegmentSpan> {
+    pub(crate) fn locate(&self, range: &Range<u64>, bytes_max: u64) -> Vec<SegmentSpan> {
         let from = self.count_below(range.start);
         let to = self.count_below(range.end);
         let mut spans: Vec<SegmentSpan> = Vec::new();

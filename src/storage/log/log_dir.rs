@@ -39,8 +39,8 @@ const ENGINE_DIR: &str = "log";
 
 /// An open log directory, with its lock and durable watermark.
 #[derive(Debug)]
-pub(in crate::storage) struct LogDir {
-    pub(in crate::storage) fs: Arc<dyn FileSystem>,
+pub(crate) struct LogDir {
+    pub(crate) fs: Arc<dyn FileSystem>,
     dir: PathBuf,
     engine: LogEngine,
     watermark_file: Arc<dyn RandomAccessFile>,
@@ -52,7 +52,7 @@ pub(in crate::storage) struct LogDir {
 
 impl LogDir {
     /// Creates the directory if necessary, locks it, checks its format and reads the watermark.
-    pub(in crate::storage) fn open(dir: &Path, engine: LogEngine) -> Result<Self, StartError> {
+    pub(crate) fn open(dir: &Path, engine: LogEngine) -> Result<Self, StartError> {
         if !dir.join(lock::LOCK_FILE).exists() {
             // No node has used the directory, so it may belong to another program. Check that
             // before creating anything in it.
@@ -66,7 +66,7 @@ impl LogDir {
 
     /// Like [`open`](Self::open), but the directory must exist and the caller must ensure exclusive
     /// access.
-    pub(in crate::storage) fn open_in(
+    pub(crate) fn open_in(
         fs: Arc<dyn FileSystem>,
         dir: &Path,
         engine: LogEngine,
@@ -88,7 +88,7 @@ impl LogDir {
     }
 
     /// Fails if `dir`, the directory of an engine other than `configured`, contains a log.
-    pub(in crate::storage) fn check_no_other_engine(
+    pub(crate) fn check_no_other_engine(
         dir: &Path,
         configured: LogEngine,
     ) -> Result<(), StartError> {
@@ -104,23 +104,23 @@ impl LogDir {
     }
 
     /// Returns the subdirectory for the engine's files.
-    pub(in crate::storage) fn engine_dir(&self) -> PathBuf {
+    pub(crate) fn engine_dir(&self) -> PathBuf {
         self.dir.join(ENGINE_DIR)
     }
 
     /// Returns whether the log has yet to be created. If so, the engine starts empty and then calls
     /// [`Self::finish_creation`].
-    pub(in crate::storage) fn is_new(&self) -> bool {
+    pub(crate) fn is_new(&self) -> bool {
         self.is_new
     }
 
     /// Returns the durable watermark as of when the directory was opened.
-    pub(in crate::storage) fn watermark(&self) -> u64 {
+    pub(crate) fn watermark(&self) -> u64 {
         self.watermark
     }
 
     /// Completes the log's creation by writing the format file. The engine's files must be durable.
-    pub(in crate::storage) fn finish_creation(&mut self, watermark: u64) -> Result<(), StartError> {
+    pub(crate) fn finish_creation(&mut self, watermark: u64) -> Result<(), StartError> {
         let context = |e| StartError::io(format!("create log directory {}", self.dir.display()), e);
         self.set_watermark(watermark).map_err(context)?;
         let fs = &*self.fs;
@@ -142,7 +142,7 @@ impl LogDir {
     }
 
     /// Records that the log is durable up to `watermark`.
-    pub(in crate::storage) fn set_watermark(&self, watermark: u64) -> io::Result<()> {
+    pub(crate) fn set_watermark(&self, watermark: u64) -> io::Result<()> {
         self.watermark_file.write_all_at(&encode_watermark(watermark), 0)
     }
 

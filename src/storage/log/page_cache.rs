@@ -16,7 +16,7 @@ use std::{
 ///
 /// # Errors
 /// Names the file that could not be synced. Its contents on disk are unknown.
-pub(in crate::storage) fn evict_dir(dir: &Path) -> io::Result<()> {
+pub(crate) fn evict_dir(dir: &Path) -> io::Result<()> {
     for file in list_files(dir).map_err(|error| with_path("list", dir, &error))? {
         let evicted = File::open(&file).and_then(|file| {
             // The kernel does not evict dirty pages.
@@ -33,7 +33,7 @@ fn with_path(action: &str, path: &Path, error: &io::Error) -> io::Error {
 }
 
 /// Like [`evict_dir`], but recurses into subdirectories.
-pub(in crate::storage) fn evict_recursive(dir: &Path) -> io::Result<()> {
+pub(crate) fn evict_recursive(dir: &Path) -> io::Result<()> {
     evict_dir(dir)?;
     for entry in dir.read_dir()? {
         let entry = entry?;

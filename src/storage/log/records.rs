@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The size of a record's header.
-pub(in crate::storage) const HEADER_BYTES: u32 = 17;
+pub(crate) const HEADER_BYTES: u32 = 17;
 /// The size of the header plus the end marker.
 const FRAMING_BYTES: u32 = HEADER_BYTES + 1;
 /// The last byte of every record. A single bit flip cannot turn it into zero.
@@ -40,7 +40,7 @@ const LOG_ID_BYTES: u32 = 16;
 /// An upper bound on positions, which keeps position arithmetic from overflowing.
 const POSITION_MAX: u64 = 1 << 62;
 /// An upper bound on the size of any record other than an entry.
-pub(in crate::storage) const NON_ENTRY_BYTES_MAX: u64 = 256;
+pub(crate) const NON_ENTRY_BYTES_MAX: u64 = 256;
 
 /// The type tag in a record's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ enum RecordType {
 
 /// A change to the log state other than an append.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(in crate::storage) enum LogChange {
+pub(crate) enum LogChange {
     Vote(Vote),
     Committed(LogId),
     TruncateAfter(Option<LogId>),
@@ -64,7 +64,7 @@ pub(in crate::storage) enum LogChange {
 
 /// The contents of a record, without an entry's payload.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(in crate::storage) enum WalRecord {
+pub(crate) enum WalRecord {
     Checkpoint(LogState),
     Entry(LogId),
     Change(LogChange),
@@ -72,7 +72,7 @@ pub(in crate::storage) enum WalRecord {
 
 impl WalRecord {
     /// Applies the record to `state`.
-    pub(in crate::storage) fn apply_to(&self, state: &mut LogState) {
+    pub(crate) fn apply_to(&self, state: &mut LogState) {
         match self {
             WalRecord::Checkpoint(checkpoint) => *state = *checkpoint,
             WalRecord::Entry(id) => state.last = Some(*id),
@@ -92,45 +92,45 @@ impl WalRecord {
 
 /// A record's location in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::storage) struct RecordLocation {
-    pub(in crate::storage) position: u64,
+pub(crate) struct RecordLocation {
+    pub(crate) position: u64,
     /// The record's total size, including its framing.
-    pub(in crate::storage) length: u32,
+    pub(crate) length: u32,
 }
 
 impl RecordLocation {
     /// Returns the position of the next record.
-    pub(in crate::storage) fn end(&self) -> u64 {
+    pub(crate) fn end(&self) -> u64 {
         self.position + u64::from(self.length)
     }
 
     /// Returns the payload size, assuming that the record is an entry.
-    pub(in crate::storage) fn payload_bytes(&self) -> u64 {
+    pub(crate) fn payload_bytes(&self) -> u64 {
         u64::from(self.length.saturating_sub(FRAMING_BYTES + LOG_ID_BYTES))
     }
 }
 
 /// A decoded and verified record.
 #[derive(Debug, PartialEq)]
-pub(in crate::storage) struct DecodedRecord {
-    pub(in crate::storage) record: WalRecord,
+pub(crate) struct DecodedRecord {
+    pub(crate) record: WalRecord,
     /// The position up to which the log was durable when the record was written.
-    pub(in crate::storage) durable_position: u64,
-    pub(in crate::storage) location: RecordLocation,
+    pub(crate) durable_position: u64,
+    pub(crate) location: RecordLocation,
 }
 
 /// Encodes consecutive records into a buffer.
 #[derive(Debug)]
-pub(in crate::storage) struct RecordEncoder<'a> {
-    pub(in crate::storage) out: &'a mut Vec<u8>,
+pub(crate) struct RecordEncoder<'a> {
+    pub(crate) out: &'a mut Vec<u8>,
     /// The position of the next record.
-    pub(in crate::storage) position: u64,
+    pub(crate) position: u64,
     /// The position up to which the log has been fsynced, which is stored in each header.
-    pub(in crate::storage) durable_position: u64,
+    pub(crate) durable_position: u64,
 }
 
 impl RecordEncoder<'_> {
-    pub(in crate::storage) fn checkpoint(&mut self, state: &LogState) -> RecordLocation {
+    pub(crate) fn checkpoint(&mut self, state: &LogState) -> RecordLocation {
         let start = self.position;
         self.record(RecordType::Checkpoint, |out| {
             out.extend_from_slice(&start.to_le_bytes());
@@ -138,7 +138,7 @@ impl RecordEncoder<'_> {
         })
     }
 
-    pub(in crate::storage) fn entry(&mut self, Record { id, payload }: &Record) -> RecordLocation {
+    pub(crate) fn entry(&mut self, Record { id, payload }: &Record) -> RecordLocation {
         self.record(RecordType::Entry, |out| {
             out.extend_from_slice(&id.term.to_le_bytes());
             out.extend_from_slice(&id.index.to_le_bytes());
@@ -146,7 +146,7 @@ impl RecordEncoder<'_> {
         })
     }
 
-    pub(in crate::storage) fn change(&mut self, change: &LogChange) -> RecordLocation {
+    pub(crate) fn change(&mut self, change: &LogChange) -> RecordLocation {
         self.record(RecordType::Change, |out| codec::encode_into(change, out))
     }
 
@@ -176,12 +176,12 @@ impl RecordEncoder<'_> {
 }
 
 /// Returns the encoded size of an entry.
-pub(in crate::storage) fn encoded_len(record: &Record) -> u64 {
+pub(crate) fn encoded_len(record: &Record) -> u64 {
     u64::from(FRAMING_BYTES + LOG_ID_BYTES) + record.payload.len() as u64
 }
 
 /// Computes a record's checksum. `rest` is the record after its 4-byte checksum field.
-pub(in crate::storage) fn checksum(position: u64, rest: &[u8]) -> u32 {
+pub(crate) fn checksum(position: u64, rest: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&position.to_le_bytes());
     crc.update(rest);
@@ -227,7 +227,7 @@ impl<'a> RawRecord<'a> {
 }
 
 /// Returns the declared size of the record at the start of `bytes`, if its header is plausible.
-pub(in crate::storage) fn declared_len(bytes: &[u8]) -> Option<usize> {
+pub(crate) fn declared_len(bytes: &[u8]) -> Option<usize> {
     match RawRecord::parse(bytes) {
         Ok(raw) => Some(raw.length()),
         Err((_, length)) => length,
@@ -237,7 +237,7 @@ pub(in crate::storage) fn declared_len(bytes: &[u8]) -> Option<usize> {
 /// Returns the length of the record at the start of `bytes` if its header claims that it was
 /// written when the log was durable beyond `durable_position`. This is a cheap filter: only
 /// [`decode`], which checksums that many bytes, can confirm the record.
-pub(in crate::storage) fn plausible_record_len(
+pub(crate) fn plausible_record_len(
     bytes: &[u8],
     position: u64,
     durable_position: u64,
@@ -249,14 +249,14 @@ pub(in crate::storage) fn plausible_record_len(
 }
 
 /// Returns a segment's start position from its leading checkpoint, without verifying it.
-pub(in crate::storage) fn checkpoint_position(bytes: &[u8]) -> Option<u64> {
+pub(crate) fn checkpoint_position(bytes: &[u8]) -> Option<u64> {
     let raw =
         RawRecord::parse(bytes).ok().filter(|raw| raw.kind == RecordType::Checkpoint as u8)?;
     raw.body.first_chunk().map(|start| u64::from_le_bytes(*start))
 }
 
 /// Decodes and verifies the record at the start of `bytes`, which were read from `position`.
-pub(in crate::storage) fn decode(bytes: &[u8], position: u64) -> Result<DecodedRecord, String> {
+pub(crate) fn decode(bytes: &[u8], position: u64) -> Result<DecodedRecord, String> {
     let raw = RawRecord::parse(bytes).map_err(|(reason, _)| reason)?;
     let length = raw.length();
     if position > POSITION_MAX {
@@ -292,7 +292,7 @@ fn decode_body(kind: u8, body: &[u8]) -> Result<WalRecord, codec::CodecError> {
 }
 
 /// Decodes `bytes`, which were read from `position`, as exactly one entry.
-pub(in crate::storage) fn decode_entry(bytes: &Bytes, position: u64) -> Result<Record, String> {
+pub(crate) fn decode_entry(bytes: &Bytes, position: u64) -> Result<Record, String> {
     match decode(bytes, position)? {
         DecodedRecord { record: WalRecord::Entry(id), location, .. }
             if location.length as usize == bytes.len() =>
@@ -324,19 +324,19 @@ pub(super) fn unchecked_durable_position(bytes: &[u8]) -> Option<u64> {
 
 /// Rebuilds the log state during recovery, and checks that the records are consistent.
 #[derive(Default)]
-pub(in crate::storage) struct WalReplay {
-    pub(in crate::storage) state: LogState,
+pub(crate) struct WalReplay {
+    pub(crate) state: LogState,
     /// Whether any record has been replayed.
     has_started: bool,
     /// The first index of the entries that were replayed, which are contiguous from there on.
-    pub(in crate::storage) first_index: u64,
+    pub(crate) first_index: u64,
     /// Whether the first checkpoint refers to unpurged entries in earlier segments.
     starts_mid_log: bool,
 }
 
 impl WalReplay {
     /// Replays one record. Fails if it cannot follow the records before it.
-    pub(in crate::storage) fn apply(&mut self, record: &WalRecord) -> Result<(), String> {
+    pub(crate) fn apply(&mut self, record: &WalRecord) -> Result<(), String> {
         let state = self.state;
         match *record {
             WalRecord::Checkpoint(checkpoint) if !self.has_started => {
@@ -385,7 +385,7 @@ impl WalReplay {
     }
 
     /// Returns an error message if unpurged entries are missing from the start of the log.
-    pub(in crate::storage) fn missing_prefix(&self) -> Option<String> {
+    pub(crate) fn missing_prefix(&self) -> Option<String> {
         let missing = match self.state.purged {
             Some(_) => self.first_index > self.state.first_index(),
             None => self.starts_mid_log && self.state.last.is_some(),

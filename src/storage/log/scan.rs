@@ -38,25 +38,25 @@ const SECTOR_BYTES: usize = 512;
 
 /// The result of scanning one segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::storage) struct ScannedSegment {
-    pub(in crate::storage) path: PathBuf,
-    pub(in crate::storage) start: u64,
+pub(crate) struct ScannedSegment {
+    pub(crate) path: PathBuf,
+    pub(crate) start: u64,
     /// The position after the last valid record.
-    pub(in crate::storage) end: u64,
+    pub(crate) end: u64,
     /// The torn write that follows the last valid record, if any.
-    pub(in crate::storage) torn_tail: Option<TornTail>,
+    pub(crate) torn_tail: Option<TornTail>,
 }
 
 /// The remains of an interrupted write that was never acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::storage) struct TornTail {
-    pub(in crate::storage) bytes: u64,
-    pub(in crate::storage) reason: String,
+pub(crate) struct TornTail {
+    pub(crate) bytes: u64,
+    pub(crate) reason: String,
 }
 
 /// Scans the segments at `paths` in order, and passes every record to `on_record`. An error from
 /// `on_record` is reported as corruption. The result omits empty segments at the end.
-pub(in crate::storage) fn scan(
+pub(crate) fn scan(
     SegmentDir { files: fs, dir }: &SegmentDir,
     paths: &[PathBuf],
     watermark: u64,
@@ -109,12 +109,12 @@ fn corruption(file: &Path, offset: u64, reason: String) -> StartError {
 }
 
 /// Returns the length of `bytes` without trailing zeros.
-pub(in crate::storage) fn used_len(bytes: &[u8]) -> usize {
+pub(crate) fn used_len(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
 /// Returns a segment's start position, and checks that it continues the previous segment.
-pub(in crate::storage) fn segment_start(
+pub(crate) fn segment_start(
     path: &Path,
     bytes: &[u8],
     previous: Option<&ScannedSegment>,
@@ -146,7 +146,7 @@ pub(in crate::storage) fn segment_start(
 
 /// Scans the records of one segment, which begins at log position `start_position`. `used_bytes` is
 /// its length without trailing zeros.
-pub(in crate::storage) fn scan_segment(
+pub(crate) fn scan_segment(
     path: &Path,
     start_position: u64,
     bytes: &[u8],

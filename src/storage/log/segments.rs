@@ -48,37 +48,37 @@ const SPARE_FILE: &str = "spare";
 /// File name of the segment that is being zero-filled.
 const PENDING_FILE: &str = "growing";
 /// The number of increments in which a segment is preallocated.
-pub(in crate::storage) const PREALLOC_PARTS: u64 = 128;
+pub(crate) const PREALLOC_PARTS: u64 = 128;
 /// The pause between removals. Each one occupies the disk for several milliseconds, and a snapshot
 /// makes many segments obsolete at once.
 const REMOVAL_INTERVAL: Duration = Duration::from_millis(20);
 /// The size of one write of zeros. It is small because it delays other I/O.
-pub(in crate::storage) const ZERO_CHUNK_BYTES: usize = 128 << 10;
+pub(crate) const ZERO_CHUNK_BYTES: usize = 128 << 10;
 /// How many bytes of zeros are written between fsyncs.
 const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// A zero-filled segment that is ready for use.
 #[derive(Debug)]
-pub(in crate::storage) struct AllocatedSegment {
-    pub(in crate::storage) path: PathBuf,
+pub(crate) struct AllocatedSegment {
+    pub(crate) path: PathBuf,
     /// Opened for block-aligned writes.
-    pub(in crate::storage) file: Arc<dyn RandomAccessFile>,
-    pub(in crate::storage) bytes: u64,
+    pub(crate) file: Arc<dyn RandomAccessFile>,
+    pub(crate) bytes: u64,
     /// The offset from which the blocks are only marked as zero, and so are slower to sync.
-    pub(in crate::storage) unfilled_from: Option<u64>,
+    pub(crate) unfilled_from: Option<u64>,
 }
 
 /// The directory that contains the segments.
 #[derive(Clone, Debug)]
-pub(in crate::storage) struct SegmentDir {
+pub(crate) struct SegmentDir {
     /// The file system that contains `dir`.
-    pub(in crate::storage) files: Arc<dyn FileSystem>,
-    pub(in crate::storage) dir: PathBuf,
+    pub(crate) files: Arc<dyn FileSystem>,
+    pub(crate) dir: PathBuf,
 }
 
 /// What drives the allocator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::storage) enum AllocatorMode {
+pub(crate) enum AllocatorMode {
     /// A background thread.
     Thread,
     /// The caller of [`SegmentAllocator::step`], in deterministic simulations.
@@ -100,7 +100,7 @@ enum SegmentJob {
 }
 
 /// A handle to the worker that preallocates and removes segments.
-pub(in crate::storage) struct SegmentAllocator {
+pub(crate) struct SegmentAllocator {
     /// `None` only during drop, where closing the channel stops the worker.
     jobs: Option<Sender<SegmentJob>>,
     allocated: Receiver<io::Result<AllocatedSegment>>,
@@ -114,10 +114,7 @@ enum AllocatorDriver {
 }
 
 impl SegmentAllocator {
-    pub(in crate::storage) fn start(
-        segment_dir: SegmentDir,
-        mode: AllocatorMode,
-    ) -> io::Result<Self> {
+    pub(crate) fn start(segment_dir: SegmentDir, mode: AllocatorMode) -> io::Result<Self> {
         let (jobs, job_rx) = channel();
         let (allocated_tx, allocated) = channel();
         let removals = RemovalQueue {
@@ -142,7 +139,7 @@ impl SegmentAllocator {
 
     /// Runs one job or removes one segment. Returns `false` if there is nothing to do, or if a
     /// background thread does the work.
-    pub(in crate::storage) fn step(&self) -> bool {
+    pub(crate) fn step(&self) -> bool {
         let AllocatorDriver::Manual(state) = &self.driver else { return false };
         let (worker, jobs) = &mut *state.lock();
         match jobs.try_recv() {
@@ -154,23 +151,23 @@ impl SegmentAllocator {
     }
 
     /// Starts preallocating segment `number`. Nothing is filled until [`Self::fill_to`] is called.
-    pub(in crate::storage) fn start_allocation(&self, number: u64, bytes: u64) {
+    pub(crate) fn start_allocation(&self, number: u64, bytes: u64) {
         self.submit(SegmentJob::Allocate { number, bytes });
     }
 
     /// Requests that the pending segment be filled up to `parts` out of [`PREALLOC_PARTS`].
-    pub(in crate::storage) fn fill_to(&self, parts: u64) {
+    pub(crate) fn fill_to(&self, parts: u64) {
         self.submit(SegmentJob::Fill(parts));
     }
 
     /// Requests that the rest of the pending segment be marked as zero. If the file system cannot
     /// do that, [`Self::fill_to`] continues to fill it.
-    pub(in crate::storage) fn skip_filling(&self) {
+    pub(crate) fn skip_filling(&self) {
         self.submit(SegmentJob::SkipFilling);
     }
 
     /// Requests the rest of the pending segment, and waits until it is ready.
-    pub(in crate::storage) fn wait_for_segment(&self) -> io::Result<AllocatedSegment> {
+    pub(crate) fn wait_for_segment(&self) -> io::Result<AllocatedSegment> {
         self.fill_to(PREALLOC_PARTS);
         let stopped = || Err(io::Error::other("the log's segment allocator has stopped"));
         match self.driver {
@@ -186,7 +183,7 @@ impl SegmentAllocator {
     }
 
     /// Schedules `paths` for removal, in order.
-    pub(in crate::storage) fn remove(&self, paths: Vec<PathBuf>) {
+    pub(crate) fn remove(&self, paths: Vec<PathBuf>) {
         self.submit(SegmentJob::Remove(paths));
     }
 
@@ -277,7 +274,7 @@ impl AllocatorWorker {
 }
 
 /// Lists the segments, oldest first.
-pub(in crate::storage) fn list(segment_dir: &SegmentDir) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn list(segment_dir: &SegmentDir) -> io::Result<Vec<PathBuf>> {
     let mut paths = segment_dir.files.list(&segment_dir.dir)?;
     paths.retain(|path| path.extension().is_some_and(|extension| extension == EXTENSION));
     paths.sort();
@@ -285,14 +282,14 @@ pub(in crate::storage) fn list(segment_dir: &SegmentDir) -> io::Result<Vec<PathB
 }
 
 /// Parses a segment's sequence number from its file name.
-pub(in crate::storage) fn segment_number(path: &Path) -> io::Result<u64> {
+pub(crate) fn segment_number(path: &Path) -> io::Result<u64> {
     let stem = path.file_stem().and_then(|stem| stem.to_str());
     let number = stem.and_then(|stem| stem.parse().ok());
     number.ok_or_else(|| io::Error::other(format!("{} is not a log segment", path.display())))
 }
 
 /// Preallocates a whole segment synchronously.
-pub(in crate::storage) fn allocate(
+pub(crate) fn allocate(
     segment_dir: &SegmentDir,
     number: u64,
     bytes: u64,
@@ -303,7 +300,7 @@ pub(in crate::storage) fn allocate(
 }
 
 /// Returns a block-aligned buffer of zeros.
-pub(in crate::storage) fn zero_chunk() -> AlignedBuf {
+pub(crate) fn zero_chunk() -> AlignedBuf {
     let mut zeros = AlignedBuf::new(ZERO_CHUNK_BYTES);
     zeros.as_mut_vec().extend_from_slice(&[0; ZERO_CHUNK_BYTES]);
     zeros
@@ -452,7 +449,7 @@ impl RemovalQueue {
 ///
 /// A file with other hard links is always deleted, because recycling would overwrite the linked
 /// copy. After an error, the file may still exist or may reappear after a crash.
-pub(in crate::storage) fn recycle_or_remove(
+pub(crate) fn recycle_or_remove(
     SegmentDir { files: fs, dir }: &SegmentDir,
     path: &Path,
 ) -> io::Result<()> {

@@ -65,7 +65,7 @@ const META_KEY: &[u8] = b"m";
 const SLOT_PREFIX: u8 = b's';
 
 /// A log engine that stores its entries in sled.
-pub(in crate::storage) struct SledEngine {
+pub(crate) struct SledEngine {
     // Declared first, so that it is dropped before the directory lock is released.
     db: Db,
     /// A second handle to sled's data file, used to fsync it.
@@ -90,9 +90,7 @@ struct SlotInfo {
 }
 
 /// Opens the database in `log_dir` and verifies all of its contents.
-pub(in crate::storage) fn open(
-    mut log_dir: LogDir,
-) -> Result<OpenedEngine<SledEngine>, StartError> {
+pub(crate) fn open(mut log_dir: LogDir) -> Result<OpenedEngine<SledEngine>, StartError> {
     let dir = log_dir.engine_dir();
     let path = dir.join("db");
     let corrupt = |reason: String| Corruption { file: path.clone(), offset: 0, reason };

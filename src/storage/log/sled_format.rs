@@ -16,28 +16,28 @@ use super::{LogState, Record, Vote, state::LogOp};
 use crate::types::ids::LogId;
 
 /// The size of the checksum and length fields.
-pub(in crate::storage) const HEADER_BYTES: usize = 12;
+pub(crate) const HEADER_BYTES: usize = 12;
 
 /// The log state, and the values needed to verify the slots.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(in crate::storage) struct SledMeta {
+pub(crate) struct SledMeta {
     /// The number of atomic batches committed so far.
-    pub(in crate::storage) batch_seq: u64,
+    pub(crate) batch_seq: u64,
     /// The XOR of all slot checksums.
-    pub(in crate::storage) checksum_xor: u32,
-    pub(in crate::storage) vote: Option<Vote>,
-    pub(in crate::storage) committed: Option<LogId>,
-    pub(in crate::storage) purged: Option<LogId>,
-    pub(in crate::storage) last: Option<LogId>,
+    pub(crate) checksum_xor: u32,
+    pub(crate) vote: Option<Vote>,
+    pub(crate) committed: Option<LogId>,
+    pub(crate) purged: Option<LogId>,
+    pub(crate) last: Option<LogId>,
 }
 
 impl SledMeta {
-    pub(in crate::storage) fn state(&self) -> LogState {
+    pub(crate) fn state(&self) -> LogState {
         let SledMeta { vote, committed, purged, last, .. } = *self;
         LogState { vote, committed, purged, last }
     }
 
-    pub(in crate::storage) fn apply(&mut self, op: &LogOp) {
+    pub(crate) fn apply(&mut self, op: &LogOp) {
         let mut state = self.state();
         state.apply(op);
         let LogState { vote, committed, purged, last } = state;
@@ -46,7 +46,7 @@ impl SledMeta {
 }
 
 /// Encodes a slot, and returns its checksum and bytes.
-pub(in crate::storage) fn encode_slot(records: &[Record]) -> (u32, Bytes) {
+pub(crate) fn encode_slot(records: &[Record]) -> (u32, Bytes) {
     let mut encoded = BytesMut::zeroed(HEADER_BYTES);
     for Record { id, payload } in records {
         encoded.put_u64_le(id.term);
@@ -63,7 +63,7 @@ pub(in crate::storage) fn encode_slot(records: &[Record]) -> (u32, Bytes) {
 }
 
 /// Returns whether more bytes are needed to complete the slot.
-pub(in crate::storage) fn is_incomplete(mut encoded: &[u8]) -> bool {
+pub(crate) fn is_incomplete(mut encoded: &[u8]) -> bool {
     let Ok(_) = encoded.try_get_u32_le() else { return true };
     let Ok(length) = encoded.try_get_u64_le() else { return true };
     (encoded.len() as u64) < length
@@ -71,7 +71,7 @@ pub(in crate::storage) fn is_incomplete(mut encoded: &[u8]) -> bool {
 
 /// Verifies and decodes the slot that starts at index `first_index`. Returns its checksum and
 /// entries.
-pub(in crate::storage) fn decode_slot(
+pub(crate) fn decode_slot(
     first_index: u64,
     mut encoded: Bytes,
 ) -> Result<(u32, Vec<Record>), &'static str> {
@@ -98,7 +98,7 @@ fn decode_record(bytes: &mut Bytes) -> Option<Record> {
     Some(Record { id: LogId { term, index }, payload })
 }
 
-pub(in crate::storage) fn checksum(first_index: u64, body: &[u8]) -> u32 {
+pub(crate) fn checksum(first_index: u64, body: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&first_index.to_le_bytes());
     hasher.update(body);

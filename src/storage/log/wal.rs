@@ -48,7 +48,7 @@ const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// A log engine that stores checksummed records in segment files.
-pub(in crate::storage) struct Wal {
+pub(crate) struct Wal {
     /// Locked only by the writer, so readers never wait for an fsync.
     writer: Mutex<WalWriter>,
     index: Mutex<WalIndex>,
@@ -84,7 +84,7 @@ struct WalWriter {
 }
 
 /// Opens the log in `log_dir`: replays every segment, and truncates a torn tail.
-pub(in crate::storage) fn open(
+pub(crate) fn open(
     mut log_dir: LogDir,
     segment_bytes: u64,
     mode: AllocatorMode,
@@ -379,7 +379,7 @@ impl WalWriter {
 impl Wal {
     /// Runs one step of segment maintenance in a log without threads. See
     /// [`SegmentAllocator::step`].
-    pub(in crate::storage) fn step(&self) -> bool {
+    pub(crate) fn step(&self) -> bool {
         self.writer.lock().allocator.step()
     }
 }

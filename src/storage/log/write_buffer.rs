@@ -20,11 +20,11 @@ use super::{
 };
 
 /// The number of queued writes at which callers block.
-pub(in crate::storage) const QUEUE_WRITES_MAX: usize = 4096;
+pub(crate) const QUEUE_WRITES_MAX: usize = 4096;
 /// The queued payload size at which callers block.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The size of the entry cache: roughly what a follower needs if it lags by a few seconds.
-pub(in crate::storage) const CACHE_BYTES: usize = 16 << 20;
+pub(crate) const CACHE_BYTES: usize = 16 << 20;
 /// The estimated memory overhead of a cached entry.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
@@ -36,24 +36,24 @@ struct QueuedWrite {
 }
 
 /// Writes that are passed to the engine together.
-pub(in crate::storage) struct WriteGroup {
-    pub(in crate::storage) ops: Vec<LogOp>,
-    pub(in crate::storage) callbacks: Vec<FlushCallback>,
+pub(crate) struct WriteGroup {
+    pub(crate) ops: Vec<LogOp>,
+    pub(crate) callbacks: Vec<FlushCallback>,
     /// Whether an fsync is needed, because a callback is waiting for unsynced data.
-    pub(in crate::storage) needs_sync: bool,
+    pub(crate) needs_sync: bool,
     /// The sequence number of the group's last write.
-    pub(in crate::storage) last_seq: u64,
+    pub(crate) last_seq: u64,
 }
 
 /// The log's pending writes, and a cache of its recent entries.
-pub(in crate::storage) struct WriteBuffer {
+pub(crate) struct WriteBuffer {
     /// The log state, including queued writes.
-    pub(in crate::storage) state: LogState,
+    pub(crate) state: LogState,
     /// The index of the log's first entry, whether in memory or on disk.
-    pub(in crate::storage) first_index: u64,
+    pub(crate) first_index: u64,
     /// The newest entries, each with the sequence number of the write that appended it.
     cache: VecDeque<(u64, Record)>,
-    pub(in crate::storage) cache_bytes: usize,
+    pub(crate) cache_bytes: usize,
     cache_bytes_max: usize,
     queue: Vec<QueuedWrite>,
     queue_bytes: usize,
@@ -65,7 +65,7 @@ pub(in crate::storage) struct WriteBuffer {
     /// Whether anything has been written since the last fsync.
     has_unsynced_writes: bool,
     /// Counts truncations, so that readers can detect that an index may have been overwritten.
-    pub(in crate::storage) truncation_count: u64,
+    pub(crate) truncation_count: u64,
     /// Whether a group is in flight.
     group_in_flight: bool,
 }
@@ -73,11 +73,7 @@ pub(in crate::storage) struct WriteBuffer {
 impl WriteBuffer {
     /// Creates an empty buffer for an engine that is in `state` and has entries from `first_index`
     /// on.
-    pub(in crate::storage) fn new(
-        state: LogState,
-        first_index: u64,
-        cache_bytes_max: usize,
-    ) -> Self {
+    pub(crate) fn new(state: LogState, first_index: u64, cache_bytes_max: usize) -> Self {
         Self {
             state,
             first_index,
@@ -94,16 +90,16 @@ impl WriteBuffer {
         }
     }
 
-    pub(in crate::storage) fn queue_len(&self) -> usize {
+    pub(crate) fn queue_len(&self) -> usize {
         self.queue.len()
     }
 
-    pub(in crate::storage) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.queue.len() >= QUEUE_WRITES_MAX || self.queue_bytes >= QUEUE_BYTES_MAX
     }
 
     /// Applies `op` to the in-memory state, and queues it.
-    pub(in crate::storage) fn push(&mut self, op: LogOp, callback: Option<FlushCallback>) {
+    pub(crate) fn push(&mut self, op: LogOp, callback: Option<FlushCallback>) {
         let op = self.apply(&op).then_some(op);
         // Replace a commit position at the end of the queue instead of queueing another.
         if let (Some(LogOp::SaveCommitted(newer)), None) = (&op, &callback)
@@ -119,17 +115,17 @@ impl WriteBuffer {
 
     /// Returns whether a group should be written now. That requires that no other group is in
     /// flight, and that some queued write has a callback.
-    pub(in crate::storage) fn is_group_ready(&self) -> bool {
+    pub(crate) fn is_group_ready(&self) -> bool {
         !self.group_in_flight && self.queue.iter().any(|write| write.callback.is_some())
     }
 
     /// Drains the queue into a group, if one is ready.
-    pub(in crate::storage) fn take_ready_group(&mut self) -> Option<WriteGroup> {
+    pub(crate) fn take_ready_group(&mut self) -> Option<WriteGroup> {
         if self.is_group_ready() { self.take_group() } else { None }
     }
 
     /// Drains the queue into a group, even if no write has a callback.
-    pub(in crate::storage) fn take_group(&mut self) -> Option<WriteGroup> {
+    pub(crate) fn take_group(&mut self) -> Option<WriteGroup> {
         if self.group_in_flight || self.queue.is_empty() {
             return None;
         }
@@ -149,13 +145,13 @@ impl WriteBuffer {
     }
 
     /// Discards the queued writes after a failure, and returns their callbacks.
-    pub(in crate::storage) fn drain_callbacks(&mut self) -> Vec<FlushCallback> {
+    pub(crate) fn drain_callbacks(&mut self) -> Vec<FlushCallback> {
         self.queue_bytes = 0;
         mem::take(&mut self.queue).into_iter().filter_map(|write| write.callback).collect()
     }
 
     /// Records that the engine has completed all writes up to sequence number `last_seq`.
-    pub(in crate::storage) fn mark_written(&mut self, last_seq: u64) {
+    pub(crate) fn mark_written(&mut self, last_seq: u64) {
         debug_assert!(
             (self.written_seq + 1..=self.queued_seq).contains(&last_seq),
             "groups complete once, in the order of their writes"
@@ -165,7 +161,7 @@ impl WriteBuffer {
     }
 
     /// Allows the next group to start. Call this after the current group's callbacks have run.
-    pub(in crate::storage) fn end_group(&mut self) {
+    pub(crate) fn end_group(&mut self) {
         debug_assert!(self.group_in_flight, "only the group in flight can end");
         self.group_in_flight = false;
     }
@@ -231,7 +227,7 @@ impl WriteBuffer {
 
     /// Returns the part of `range` that must be read from the engine, the cached entries that
     /// follow it, and the current truncation count.
-    pub(in crate::storage) fn read_cached(
+    pub(crate) fn read_cached(
         &self,
         range: &Range<u64>,
         bytes_max: u64,

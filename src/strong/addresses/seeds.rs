@@ -19,7 +19,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The responses to a status request that was sent to several addresses.
 #[derive(Default)]
-pub(in crate::strong) struct Survey {
+pub(crate) struct Survey {
     pub(super) statuses: Vec<(Peer, Status)>,
     errors: Vec<Error>,
     /// The IDs of the clusters that have a leader, as far as the transport knows them.
@@ -28,7 +28,7 @@ pub(in crate::strong) struct Survey {
 
 impl Survey {
     /// Asks `peers` for their status, provided that they belong to `cluster_id` (any if 0).
-    pub(in crate::strong) async fn run(
+    pub(crate) async fn run(
         transport: &dyn Transport,
         cluster_id: ClusterId,
         peers: Vec<Peer>,
@@ -58,7 +58,7 @@ impl Survey {
     }
 
     /// Returns the leader of the highest term, and the status that names it.
-    pub(in crate::strong) fn into_leader(self) -> Result<(Peer, Status), Error> {
+    pub(crate) fn into_leader(self) -> Result<(Peer, Status), Error> {
         if self.clusters.len() > 1 {
             let problem =
                 "the seeds belong to different clusters. List members of one cluster only";

@@ -49,7 +49,7 @@ const CLONE_ADVICE: &str = "stop the copy and delete the copied directory. If th
 
 /// What was found at an address that a member claims.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::strong) enum AddressCheck {
+pub(crate) enum AddressCheck {
     /// The member's RPCs go to this address.
     Current,
     /// The member itself, which also responds at its known address.
@@ -60,14 +60,14 @@ pub(in crate::strong) enum AddressCheck {
 }
 
 /// Announces this node's address, and verifies and commits the address changes of its peers.
-pub(in crate::strong) struct AddressTracker<R: Runtime> {
+pub(crate) struct AddressTracker<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     barrier: Arc<ReadBarrier<R>>,
     prober: Arc<Prober<R>>,
 }
 
 impl<R: Runtime> AddressTracker<R> {
-    pub(in crate::strong) fn new(
+    pub(crate) fn new(
         ctx: &Arc<NodeContext<R>>,
         barrier: &Arc<ReadBarrier<R>>,
         prober: &Arc<Prober<R>>,
@@ -78,7 +78,7 @@ impl<R: Runtime> AddressTracker<R> {
     /// Announces this node's address until all peers have received it and the membership has it.
     ///
     /// The responses carry the peers' incarnations, which saves a probe when they connect later.
-    pub(in crate::strong) async fn announce_address_loop(&self) {
+    pub(crate) async fn announce_address_loop(&self) {
         let mut notified = BTreeSet::new();
         let mut interval = ANNOUNCE_INTERVAL_MIN;
         while !self.announce_address(&mut notified).await {
@@ -171,7 +171,7 @@ impl<R: Runtime> AddressTracker<R> {
     }
 
     /// The seeds, followed by the members in this node's log.
-    pub(in crate::strong) fn seeds_and_members(&self) -> Vec<Peer> {
+    pub(crate) fn seeds_and_members(&self) -> Vec<Peer> {
         let mut peers = self.ctx.seeds().to_vec();
         for (node, member) in self.ctx.membership().nodes() {
             let addr = self.ctx.transport.resolve(*node, &member.addr);
@@ -214,7 +214,7 @@ impl<R: Runtime> AddressTracker<R> {
 
     /// Announces this node's address to the member at `addr`. If the member responds, returns the
     /// address changes that it knows about.
-    pub(in crate::strong) async fn announce_address_to(
+    pub(crate) async fn announce_address_to(
         &self,
         node: NodeId,
         member: &Member,
@@ -243,7 +243,7 @@ impl<R: Runtime> AddressTracker<R> {
     }
 
     /// Verifies that a member has moved to `addr`, and if so redirects its RPCs there.
-    pub(in crate::strong) async fn verify_and_redirect(
+    pub(crate) async fn verify_and_redirect(
         &self,
         node: NodeId,
         disk_id: DiskId,
@@ -301,10 +301,7 @@ impl<R: Runtime> AddressTracker<R> {
     }
 
     /// Rejects a caller that is a clone or an earlier incarnation of a member.
-    pub(in crate::strong) async fn check_incarnation(
-        &self,
-        caller: Caller,
-    ) -> Result<(), CodedError> {
+    pub(crate) async fn check_incarnation(&self, caller: Caller) -> Result<(), CodedError> {
         let (Some(node), incarnation) = (caller.node, caller.handshake_info().start) else {
             return Ok(());
         };
@@ -360,7 +357,7 @@ impl<R: Runtime> AddressTracker<R> {
     }
 
     /// Commits the new addresses of members to the membership. Runs on the leader.
-    pub(in crate::strong) async fn commit_address_changes(&self) {
+    pub(crate) async fn commit_address_changes(&self) {
         for (node, addr) in self.ctx.transport.moved_members() {
             // Without this lock, a member that is being removed could become a member again.
             let _guard = self.ctx.membership_change_lock.lock().await;

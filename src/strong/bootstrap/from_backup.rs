@@ -154,12 +154,12 @@ impl<R: Runtime> Bootstrap<R> {
     }
 
     /// Whether this node has a backup that it has not finished restoring.
-    pub(in crate::strong) fn is_restoring(&self) -> bool {
+    pub(crate) fn is_restoring(&self) -> bool {
         self.pending_restore().is_some()
     }
 
     /// The progress of the pending restore, if there is one.
-    pub(in crate::strong) fn restore_percent(&self) -> Option<u8> {
+    pub(crate) fn restore_percent(&self) -> Option<u8> {
         self.pending_restore().as_ref().map(PendingRestore::percent)
     }
 }

@@ -14,13 +14,13 @@ use crate::{
 };
 
 /// A subscription to the progress of `apply`.
-pub(in crate::strong) struct AppliedWatcher<'a, R: Runtime> {
+pub(crate) struct AppliedWatcher<'a, R: Runtime> {
     raft: AppliedProgress<TypeConfig<R>>,
     slice_applied: &'a Notify,
 }
 
 impl<R: Runtime> NodeContext<R> {
-    pub(in crate::strong) fn watch_applied(&self) -> AppliedWatcher<'_, R> {
+    pub(crate) fn watch_applied(&self) -> AppliedWatcher<'_, R> {
         AppliedWatcher {
             raft: self.raft.watch_apply_progress(),
             slice_applied: &self.stats.slice_applied,
@@ -30,7 +30,7 @@ impl<R: Runtime> NodeContext<R> {
 
 impl<R: Runtime> AppliedWatcher<'_, R> {
     /// Waits until more entries may have been applied. Fails once Raft has stopped.
-    pub(in crate::strong) async fn changed(&mut self) -> Result<(), RecvError> {
+    pub(crate) async fn changed(&mut self) -> Result<(), RecvError> {
         match R::select2(self.raft.changed(), self.slice_applied.notified()).await {
             Select2::First(changed) => changed,
             Select2::Second(()) => Ok(()),

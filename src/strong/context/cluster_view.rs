@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The current leader according to openraft, which may be dead. See also `live_leader`.
-pub(in crate::strong) enum Leader {
+pub(crate) enum Leader {
     Local,
     /// Another node, with its node ID and its entry in the membership.
     Remote(NodeId, Member),
@@ -24,7 +24,7 @@ pub(in crate::strong) enum Leader {
 }
 
 impl<R: Runtime> NodeContext<R> {
-    pub(in crate::strong) fn leader(&self) -> Leader {
+    pub(crate) fn leader(&self) -> Leader {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
@@ -38,17 +38,17 @@ impl<R: Runtime> NodeContext<R> {
     }
 
     /// The current leader, if the failure detector considers it alive.
-    pub(in crate::strong) fn live_leader(&self) -> Option<u64> {
+    pub(crate) fn live_leader(&self) -> Option<u64> {
         self.liveness.live_leader(&self.raft.metrics().borrow_watched())
     }
 
     /// The error for an operation that was not executed because it found no leader in time.
-    pub(in crate::strong) fn no_leader_error(&self) -> Error {
+    pub(crate) fn no_leader_error(&self) -> Error {
         Error::Unavailable(self.no_leader_reason()).or_code(ErrorCode::NoLeader)
     }
 
     /// Explains why an operation that needs a majority cannot proceed.
-    pub(in crate::strong) fn no_leader_reason(&self) -> String {
+    pub(crate) fn no_leader_reason(&self) -> String {
         let peers = self.cluster_meta.peers.keys().map(|node| WarningKind::PeerMismatch(*node));
         let mut causes =
             [WarningKind::NoLeader, WarningKind::HighLatency, WarningKind::LeaderUnreachable]
@@ -72,28 +72,28 @@ impl<R: Runtime> NodeContext<R> {
     }
 
     /// The latest membership in the log, which may not be committed yet.
-    pub(in crate::strong) fn membership(&self) -> openraft::Membership<u64, Member> {
+    pub(crate) fn membership(&self) -> openraft::Membership<u64, Member> {
         self.raft.metrics().borrow_watched().membership_config.membership().clone()
     }
 
-    pub(in crate::strong) fn is_voter(&self, node_id: NodeId) -> bool {
+    pub(crate) fn is_voter(&self, node_id: NodeId) -> bool {
         self.membership().voter_ids().any(|voter| voter == node_id)
     }
 
     /// The address and disk ID of `node_id`, if it is a voter.
-    pub(in crate::strong) fn voter(&self, node_id: NodeId) -> Option<Member> {
+    pub(crate) fn voter(&self, node_id: NodeId) -> Option<Member> {
         let member = self.membership().get_node(&node_id)?.clone();
         self.is_voter(node_id).then_some(member)
     }
 
     /// Whether the cluster is in joint consensus, where a quorum needs a majority of both voter
     /// sets.
-    pub(in crate::strong) fn in_joint_consensus(&self) -> bool {
+    pub(crate) fn in_joint_consensus(&self) -> bool {
         self.membership().get_joint_config().len() > 1
     }
 
     /// The IDs of the current read replicas.
-    pub(in crate::strong) fn read_replica_ids(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn read_replica_ids(&self) -> BTreeSet<NodeId> {
         let replica_ids = self
             .state
             .with_cached_summary(|summary| summary.read_replicas.clone())
@@ -107,18 +107,18 @@ impl<R: Runtime> NodeContext<R> {
     }
 
     /// Whether a member with this ID was ever removed. Such IDs cannot be reused.
-    pub(in crate::strong) fn was_removed(&self, node_id: NodeId) -> Result<bool, Error> {
+    pub(crate) fn was_removed(&self, node_id: NodeId) -> Result<bool, Error> {
         self.state.with_cached_summary(|summary| summary.is_removed(node_id))
     }
 
     /// Whether this node has neither a membership nor `peers` to bootstrap with.
-    pub(in crate::strong) fn is_waiting_to_join(&self) -> bool {
+    pub(crate) fn is_waiting_to_join(&self) -> bool {
         self.cluster_meta.peers.is_empty() && self.membership().nodes().next().is_none()
     }
 
     /// This node's address, if it differs from the one in the membership. A move from a routable
     /// to a loopback address is ignored, because the node may be listening behind a tunnel.
-    pub(in crate::strong) fn changed_address(&self) -> Option<&String> {
+    pub(crate) fn changed_address(&self) -> Option<&String> {
         let recorded = self.membership().get_node(&self.identity.node)?.addr.clone();
         let actual = self.cluster_meta.addr.as_ref()?;
         (recorded != *actual && (is_loopback(&recorded) || !is_loopback(actual))).then_some(actual)
@@ -126,7 +126,7 @@ impl<R: Runtime> NodeContext<R> {
 
     /// Whether every peer other than a read replica supports this protocol version, or `None` if
     /// that is not known yet.
-    pub(in crate::strong) fn peers_support(&self, protocol_version: u16) -> Option<bool> {
+    pub(crate) fn peers_support(&self, protocol_version: u16) -> Option<bool> {
         let node_id = self.identity.node;
         let membership = self.membership();
         // Skip read replicas. Callers only ask about protocol versions that predate read replicas,
@@ -140,7 +140,7 @@ impl<R: Runtime> NodeContext<R> {
     }
 
     /// Whether a member recently acknowledged this leader's heartbeat.
-    pub(in crate::strong) fn is_responsive(
+    pub(crate) fn is_responsive(
         &self,
         metrics: &RaftMetrics<TypeConfig<R>>,
         node_id: NodeId,
@@ -152,7 +152,7 @@ impl<R: Runtime> NodeContext<R> {
     /// On the leader, lists the responsive, caught-up learners that are meant to become voters.
     /// Promotion normally follows at once, so a learner stays on this list only if its membership
     /// change was interrupted.
-    pub(in crate::strong) fn unpromoted_learners(&self) -> Vec<NodeId> {
+    pub(crate) fn unpromoted_learners(&self) -> Vec<NodeId> {
         let read_replicas = self.read_replica_ids();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -174,7 +174,7 @@ impl<R: Runtime> NodeContext<R> {
     /// Returns for how many milliseconds a membership change has been incomplete, counting from the
     /// first call that noticed it. A change is incomplete during joint consensus, and while a
     /// caught-up learner awaits promotion.
-    pub(in crate::strong) fn track_membership_change(&self) -> Option<u64> {
+    pub(crate) fn track_membership_change(&self) -> Option<u64> {
         self.stats.track_membership_change(
             self.in_joint_consensus() || !self.unpromoted_learners().is_empty(),
         )

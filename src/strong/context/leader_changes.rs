@@ -16,10 +16,10 @@ use crate::{
 };
 
 /// Reports a change when the leader may have changed, and closes when Raft stops.
-pub(in crate::strong) type LeaderChanges<R> = WatchReceiverOf<TypeConfig<R>, ()>;
+pub(crate) type LeaderChanges<R> = WatchReceiverOf<TypeConfig<R>, ()>;
 
 /// Spawns the task that watches the metrics. It ends when Raft does.
-pub(in crate::strong) fn watch_leader<R: Runtime>(raft: &Raft<R>) -> LeaderChanges<R> {
+pub(crate) fn watch_leader<R: Runtime>(raft: &Raft<R>) -> LeaderChanges<R> {
     let (sender, changes) = R::Watch::channel(());
     let mut metrics = raft.server_metrics();
     spawn::<R>(async move {

@@ -26,7 +26,7 @@ pub(crate) struct LeaderLiveness<R: Runtime> {
     timeout: Duration,
     round_trip_max: Duration,
     /// Notified when the node closes, to stop the background loops.
-    pub(in crate::strong) shutdown: Notify,
+    pub(crate) shutdown: Notify,
 }
 
 /// What this node last observed about the leader of one term.
@@ -47,7 +47,7 @@ struct LeaderObservation<R: Runtime> {
 }
 
 impl<R: Runtime> LeaderLiveness<R> {
-    pub(in crate::strong) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         Self {
             observation: Mutex::default(),
             timeout: leader_timeout(config),
@@ -57,10 +57,7 @@ impl<R: Runtime> LeaderLiveness<R> {
     }
 
     /// The leader, if it is alive.
-    pub(in crate::strong) fn live_leader(
-        &self,
-        metrics: &RaftMetrics<TypeConfig<R>>,
-    ) -> Option<u64> {
+    pub(crate) fn live_leader(&self, metrics: &RaftMetrics<TypeConfig<R>>) -> Option<u64> {
         // Ignore the fictitious leader with ID `u64::MAX` that a restore from backup votes for,
         // unless a real member has that ID.
         let leader = metrics.current_leader.filter(|leader| {
@@ -80,10 +77,7 @@ impl<R: Runtime> LeaderLiveness<R> {
 
     /// The live leader, unless this node cannot call it. The status reports this one, because a
     /// client would otherwise keep waiting for a follower that cannot serve it.
-    pub(in crate::strong) fn usable_leader(
-        &self,
-        metrics: &RaftMetrics<TypeConfig<R>>,
-    ) -> Option<u64> {
+    pub(crate) fn usable_leader(&self, metrics: &RaftMetrics<TypeConfig<R>>) -> Option<u64> {
         let leader = self.live_leader(metrics)?;
         let is_one_way = self
             .lock()
@@ -93,19 +87,14 @@ impl<R: Runtime> LeaderLiveness<R> {
     }
 
     /// Records whether calls to the current leader fail, although its heartbeats arrive.
-    pub(in crate::strong) fn set_one_way(&self, is_one_way: bool) {
+    pub(crate) fn set_one_way(&self, is_one_way: bool) {
         if let Some(observed) = self.lock().as_mut() {
             observed.is_one_way = is_one_way;
         }
     }
 
     /// Records whether the leader of `term` reported having a quorum.
-    pub(in crate::strong) fn record_quorum_report(
-        &self,
-        leader_id: u64,
-        term: u64,
-        has_quorum: bool,
-    ) {
+    pub(crate) fn record_quorum_report(&self, leader_id: u64, term: u64, has_quorum: bool) {
         let mut observed = self.lock();
         if let Some(observed) = observed
             .as_mut()
@@ -117,7 +106,7 @@ impl<R: Runtime> LeaderLiveness<R> {
 
     /// The round-trip time to a majority, if it has exceeded `round_trip_max` throughout the last
     /// `period`.
-    pub(in crate::strong) fn sustained_slow_rtt(&self, period: Duration) -> Option<Duration> {
+    pub(crate) fn sustained_slow_rtt(&self, period: Duration) -> Option<Duration> {
         let observed = self.lock();
         let observed = observed
             .as_ref()
@@ -126,22 +115,22 @@ impl<R: Runtime> LeaderLiveness<R> {
     }
 
     /// How long this leader's last round of heartbeats took. Zero on a follower.
-    pub(in crate::strong) fn heartbeat_round_trip(&self) -> Duration {
+    pub(crate) fn heartbeat_round_trip(&self) -> Duration {
         self.lock().as_ref().map_or(Duration::ZERO, |observed| observed.round_trip)
     }
 
     /// On the leader, the time since the last quorum acknowledgement, or else since its election.
-    pub(in crate::strong) fn time_without_quorum(&self) -> Duration {
+    pub(crate) fn time_without_quorum(&self) -> Duration {
         self.lock().as_ref().map_or(Duration::ZERO, |observed| observed.last_contact.elapsed())
     }
 
     /// Stops the heartbeat loop and the other loops that share its task.
-    pub(in crate::strong) fn shut_down(&self) {
+    pub(crate) fn shut_down(&self) {
         self.shutdown.notify_one();
     }
 
     /// Records the last contact with the leader and, on the leader, the heartbeat round-trip time.
-    pub(in crate::strong) fn observe(
+    pub(crate) fn observe(
         &self,
         leader_id: u64,
         term: u64,
@@ -177,18 +166,18 @@ impl<R: Runtime> LeaderLiveness<R> {
 }
 
 /// The time to replace a dead leader: its lease, plus one round of election.
-pub(in crate::strong) fn leader_timeout(config: &Config) -> Duration {
+pub(crate) fn leader_timeout(config: &Config) -> Duration {
     2 * config.election_timeout.end
 }
 
 /// The longest round-trip time that allows a stable leader. Beyond it, the lease expires before it
 /// is renewed, or candidates time out waiting for votes.
-pub(in crate::strong) fn round_trip_max(config: &Config) -> Duration {
+pub(crate) fn round_trip_max(config: &Config) -> Duration {
     config.election_timeout.start.min(config.election_timeout.end / 2)
 }
 
 /// When a majority last acknowledged this node as leader. For a sole voter, that is now.
-pub(in crate::strong) fn last_quorum_ack<R: Runtime>(
+pub(crate) fn last_quorum_ack<R: Runtime>(
     metrics: &RaftMetrics<TypeConfig<R>>,
 ) -> Option<R::Instant> {
     let mut voters = metrics.membership_config.membership().voter_ids();

@@ -26,7 +26,7 @@ impl<R: Runtime> NodeContext<R> {
     ///
     /// A partitioned leader may never respond, whereas its successor can resolve a retry. The
     /// future is boxed to keep the futures of locally served requests small.
-    pub(in crate::strong) fn call_leader<'a, T: DeserializeOwned + Send + 'a>(
+    pub(crate) fn call_leader<'a, T: DeserializeOwned + Send + 'a>(
         &'a self,
         id: u64,
         member: &'a Member,
@@ -46,7 +46,7 @@ impl<R: Runtime> NodeContext<R> {
     }
 
     /// Sends an RPC to a member and decodes the response.
-    pub(in crate::strong) async fn call_member<Q: Rpc>(
+    pub(crate) async fn call_member<Q: Rpc>(
         &self,
         id: u64,
         member: &Member,
@@ -57,7 +57,7 @@ impl<R: Runtime> NodeContext<R> {
     }
 
     /// Like [`call_member`](Self::call_member), for a message with its own header field.
-    pub(in crate::strong) async fn send_to_member(
+    pub(crate) async fn send_to_member(
         &self,
         id: u64,
         member: &Member,
@@ -78,7 +78,7 @@ impl<R: Runtime> NodeContext<R> {
     }
 
     /// Fetches a member's status. Returns `None` if the member responds with an error.
-    pub(in crate::strong) async fn fetch_status(
+    pub(crate) async fn fetch_status(
         &self,
         node_id: u64,
         member: &Member,
@@ -89,7 +89,7 @@ impl<R: Runtime> NodeContext<R> {
     }
 
     /// Measures the round-trip time to `peer` with an empty probe RPC, whichever cluster it is in.
-    pub(in crate::strong) async fn measure_rtt(&self, peer: &Peer) -> Result<Duration, CodedError> {
+    pub(crate) async fn measure_rtt(&self, peer: &Peer) -> Result<Duration, CodedError> {
         let mut rtt = Duration::MAX;
         // The first RPC may include connection setup, so measure again if it was slow.
         for _ in 0..2 {
@@ -113,13 +113,13 @@ impl<R: Runtime> NodeContext<R> {
     }
 
     /// Caps `deadline` at the request timeout, for steps that transfer no bulk data.
-    pub(in crate::strong) fn request_deadline(&self, deadline: R::Instant) -> R::Instant {
+    pub(crate) fn request_deadline(&self, deadline: R::Instant) -> R::Instant {
         deadline.min(R::Instant::now() + self.config.request_timeout)
     }
 
     /// Sleeps for a random delay before a retry. Returns `false` immediately if the delay would
     /// pass the deadline.
-    pub(in crate::strong) async fn back_off(&self, deadline: R::Instant) -> bool {
+    pub(crate) async fn back_off(&self, deadline: R::Instant) -> bool {
         let delay = Duration::from_millis(5 + R::random_below(RETRY_JITTER_MS));
         let in_time = R::Instant::now() + delay < deadline;
         if in_time {

@@ -58,47 +58,47 @@ impl RedirectingTransport {
     }
 
     /// The member's latest known incarnation, or 0 if none is known.
-    pub(in crate::strong) fn latest_incarnation(&self, node_id: NodeId) -> u64 {
+    pub(crate) fn latest_incarnation(&self, node_id: NodeId) -> u64 {
         self.members().get(&node_id).map_or(0, |member| member.incarnation)
     }
 
     /// Records an incarnation of a member.
-    pub(in crate::strong) fn record_incarnation(&self, node_id: NodeId, incarnation: u64) {
+    pub(crate) fn record_incarnation(&self, node_id: NodeId, incarnation: u64) {
         let mut members = self.members();
         let member = members.entry(node_id).or_default();
         member.incarnation = member.incarnation.max(incarnation);
     }
 
     /// Records that a member has connected to this node's address in the membership.
-    pub(in crate::strong) fn record_member_call(&self, node_id: NodeId) {
+    pub(crate) fn record_member_call(&self, node_id: NodeId) {
         self.members().entry(node_id).or_default().has_called = true;
     }
 
     /// The members that have connected to this node's address in the membership.
-    pub(in crate::strong) fn member_callers(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn member_callers(&self) -> BTreeSet<NodeId> {
         let members = self.members();
         members.iter().filter(|(_, member)| member.has_called).map(|(node, _)| *node).collect()
     }
 
     /// Records that this incarnation responded at the member's known address.
-    pub(in crate::strong) fn confirm_address(&self, node_id: NodeId, incarnation: u64) {
+    pub(crate) fn confirm_address(&self, node_id: NodeId, incarnation: u64) {
         self.record_incarnation(node_id, incarnation);
         self.members().entry(node_id).or_default().confirmed_incarnation = incarnation;
     }
 
     /// Records that this incarnation runs on a copy of the member's data directory.
-    pub(in crate::strong) fn record_clone(&self, node_id: NodeId, incarnation: u64) {
+    pub(crate) fn record_clone(&self, node_id: NodeId, incarnation: u64) {
         self.members().entry(node_id).or_default().clones.insert(incarnation);
     }
 
-    pub(in crate::strong) fn is_clone(&self, node_id: NodeId, incarnation: u64) -> bool {
+    pub(crate) fn is_clone(&self, node_id: NodeId, incarnation: u64) -> bool {
         self.members().get(&node_id).is_some_and(|member| member.clones.contains(&incarnation))
     }
 
     /// Whether this incarnation, found at a new address, can be the member itself. It must not be
     /// stale, a known clone, or already confirmed at the old address. Incarnation 0 means unknown
     /// and is accepted.
-    pub(in crate::strong) fn can_redirect(&self, node_id: NodeId, incarnation: u64) -> bool {
+    pub(crate) fn can_redirect(&self, node_id: NodeId, incarnation: u64) -> bool {
         let members = self.members();
         let is_newer = |member: &MemberLocation| {
             incarnation >= member.incarnation
@@ -109,7 +109,7 @@ impl RedirectingTransport {
     }
 
     /// Redirects a member's RPCs to a new address.
-    pub(in crate::strong) fn record_move(&self, node_id: NodeId, from: &str, to: &str) {
+    pub(crate) fn record_move(&self, node_id: NodeId, from: &str, to: &str) {
         let mut members = self.members();
         let member = members.entry(node_id).or_default();
         member.old_addrs.retain(|old| old != to);
@@ -119,7 +119,7 @@ impl RedirectingTransport {
     }
 
     /// Maps a member's address in the current or an older membership to its actual address.
-    pub(in crate::strong) fn resolve(&self, node_id: NodeId, registered_addr: &str) -> String {
+    pub(crate) fn resolve(&self, node_id: NodeId, registered_addr: &str) -> String {
         let members = self.members();
         let member = members
             .get(&node_id)
@@ -130,7 +130,7 @@ impl RedirectingTransport {
     }
 
     /// The members that have moved, with their new addresses.
-    pub(in crate::strong) fn moved_members(&self) -> Vec<(NodeId, String)> {
+    pub(crate) fn moved_members(&self) -> Vec<(NodeId, String)> {
         if !self.any_moved.load(Ordering::Relaxed) {
             return Vec::new();
         }

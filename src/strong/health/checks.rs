@@ -29,7 +29,7 @@ const LOOPBACK_INTERVAL: Duration = Duration::from_secs(3);
 
 impl<R: Runtime> HealthMonitor<R> {
     /// Records a statistics sample and refreshes the health gauges, at most once per second.
-    pub(in crate::strong) fn sample_stats(&self) {
+    pub(crate) fn sample_stats(&self) {
         self.ctx.stats.maybe_sample(|| {
             self.ctx.track_membership_change();
             self.ctx.warnings.set(
@@ -121,7 +121,7 @@ impl<R: Runtime> HealthMonitor<R> {
     }
 
     /// Warns while `apply` is blocked or behind.
-    pub(in crate::strong) async fn apply_warning_loop(&self) {
+    pub(crate) async fn apply_warning_loop(&self) {
         loop {
             R::sleep(SAMPLE_POLL_INTERVAL).await;
             let lag = self.ctx.apply_lag();
@@ -136,7 +136,7 @@ impl<R: Runtime> HealthMonitor<R> {
     }
 
     /// Warns while a loopback address keeps the other members from connecting.
-    pub(in crate::strong) async fn loopback_loop(&self) {
+    pub(crate) async fn loopback_loop(&self) {
         let node = self.ctx.identity.node;
         let peers = &self.ctx.cluster_meta.peers;
         loop {
@@ -169,7 +169,7 @@ impl<R: Runtime> HealthMonitor<R> {
     /// Polls free disk space, and whether the data directory still exists. This has its own loop,
     /// so that a hung file system blocks nothing else.
     #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
-    pub(in crate::strong) async fn disk_space_loop(&self) {
+    pub(crate) async fn disk_space_loop(&self) {
         while let Some(disk) = self.ctx.disk.upgrade() {
             let polled = R::blocking(move || (disk.free(), Identity::is_missing(&*disk))).await;
             let (free_bytes, is_deleted) = polled.unwrap_or((None, false));

@@ -90,7 +90,7 @@ impl OneWayLink {
 impl<R: Runtime> HealthMonitor<R> {
     /// Clears the warnings that a live leader disproves. On the leader, also warns about slow round
     /// trips.
-    pub(in crate::strong) fn on_leader_alive(&self, leader_id: NodeId) {
+    pub(crate) fn on_leader_alive(&self, leader_id: NodeId) {
         let is_leader = leader_id == self.ctx.identity.node;
         self.ctx.warnings.clear(WarningKind::NoLeader);
         let membership = self.ctx.membership();
@@ -104,7 +104,7 @@ impl<R: Runtime> HealthMonitor<R> {
 
     /// Probes all voters while this node has no leader. Warns if the others have one, or else if a
     /// majority is unreachable.
-    pub(in crate::strong) async fn diagnose_no_leader(&self) {
+    pub(crate) async fn diagnose_no_leader(&self) {
         let (voter_sets, members) = self.voters_or_peers();
         if members.is_empty() {
             // This node is waiting to be added.
@@ -229,7 +229,7 @@ impl<R: Runtime> HealthMonitor<R> {
 
     /// Checks the link to the leader periodically. This is not part of the tick, whose other calls
     /// would each have to time out first.
-    pub(in crate::strong) async fn leader_link_loop(&self) {
+    pub(crate) async fn leader_link_loop(&self) {
         let mut link = OneWayLink::default();
         loop {
             let appends_before = self.ctx.stats.lag.append_count();

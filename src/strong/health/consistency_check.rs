@@ -53,7 +53,7 @@ type VersionAndIncarnation = (u32, u64);
 type ExpectedMismatches = BTreeMap<NodeId, VersionAndIncarnation>;
 
 /// Compares state hashes with the peers, and stops this node if its state has diverged.
-pub(in crate::strong) struct ConsistencyChecker<R: Runtime> {
+pub(crate) struct ConsistencyChecker<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     prober: Arc<Prober<R>>,
     lifecycle: Arc<Lifecycle<R>>,
@@ -61,7 +61,7 @@ pub(in crate::strong) struct ConsistencyChecker<R: Runtime> {
 }
 
 impl<R: Runtime> ConsistencyChecker<R> {
-    pub(in crate::strong) fn new(
+    pub(crate) fn new(
         ctx: &Arc<NodeContext<R>>,
         prober: &Arc<Prober<R>>,
         lifecycle: &Arc<Lifecycle<R>>,
@@ -76,7 +76,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
     }
 
     /// Compares each new state hash with the peers', until the node closes.
-    pub(in crate::strong) async fn consistency_check_loop(&self) {
+    pub(crate) async fn consistency_check_loop(&self) {
         let mut last_compared = None;
         let mut expected_mismatches = ExpectedMismatches::default();
         while !self.ctx.is_closed() {
@@ -102,7 +102,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
     }
 
     /// Compares the newest timed hash with the peers', until the node diverges.
-    pub(in crate::strong) async fn timed_check_loop(&self) {
+    pub(crate) async fn timed_check_loop(&self) {
         let mut schedule = ComparisonSchedule::default();
         let mut expected_mismatches = ExpectedMismatches::default();
         loop {
@@ -274,7 +274,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
     }
 
     /// Summarizes the fields and variants of the local state's types.
-    pub(in crate::strong) async fn state_schema(&self) -> Result<SchemaSummary, Error> {
+    pub(crate) async fn state_schema(&self) -> Result<SchemaSummary, Error> {
         let captured = self.ctx.state.capture();
         let schema = low_priority::<R, _>(move || captured?.schema_summary())
             .await

@@ -23,7 +23,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 impl<R: Runtime> HealthMonitor<R> {
     /// Probes this node's recorded address until that address is known to be its own. One probe is
     /// not enough, because the original may be restarting or unreachable.
-    pub(in crate::strong) async fn copy_check_loop(&self) {
+    pub(crate) async fn copy_check_loop(&self) {
         let node = self.ctx.identity.node;
         let last_at_start = self.ctx.log.upgrade().and_then(|log| log.state().last);
         let last_at_start = last_at_start.map_or(0, |id| id.index);

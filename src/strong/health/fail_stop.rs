@@ -53,7 +53,7 @@ pub(crate) struct Lifecycle<R: Runtime> {
 }
 
 impl<R: Runtime> Lifecycle<R> {
-    pub(in crate::strong) fn new(
+    pub(crate) fn new(
         ctx: &Arc<NodeContext<R>>,
         prober: &Arc<Prober<R>>,
         fence: &Arc<SplitBrainFence>,
@@ -72,7 +72,7 @@ impl<R: Runtime> Lifecycle<R> {
     }
 
     /// Stops this node permanently, unless it has already failed.
-    pub(in crate::strong) fn fail_stop(self: &Arc<Self>, reason: CodedError) {
+    pub(crate) fn fail_stop(self: &Arc<Self>, reason: CodedError) {
         if self.ctx.state.fault().is_none() {
             self.begin_fail_stop(reason);
         }
@@ -80,7 +80,7 @@ impl<R: Runtime> Lifecycle<R> {
 
     /// Stops this node if the tables have had a fatal error, and returns whether they have. This
     /// catches failed reads in queries and state hashing, which do not go through Raft.
-    pub(in crate::strong) fn stop_if_tables_failed(self: &Arc<Self>) -> bool {
+    pub(crate) fn stop_if_tables_failed(self: &Arc<Self>) -> bool {
         self.ctx
             .state
             .checkpointer
@@ -106,7 +106,7 @@ impl<R: Runtime> Lifecycle<R> {
     }
 
     /// Returns the error that tells a peer why Raft has stopped on this node.
-    pub(in crate::strong) fn raft_stopped(&self, error: RaftError<TypeConfig<R>>) -> Error {
+    pub(crate) fn raft_stopped(&self, error: RaftError<TypeConfig<R>>) -> Error {
         self.stopped_error(&errors::describe_fatal(&errors::into_fatal(error)))
     }
 
@@ -135,7 +135,7 @@ impl<R: Runtime> Lifecycle<R> {
     ///
     /// A removed member may never receive the entry that removes it. So just after startup, and
     /// whenever it has no leader, the node also asks its peers.
-    pub(in crate::strong) async fn stop_if_removed(self: &Arc<Self>, just_started: bool) {
+    pub(crate) async fn stop_if_removed(self: &Arc<Self>, just_started: bool) {
         let node_id = self.ctx.identity.node;
         let mut removed = self.ctx.was_removed(node_id).unwrap_or(false);
         let has_leader = self.ctx.live_leader().is_some();
@@ -179,7 +179,7 @@ impl<R: Runtime> Lifecycle<R> {
     }
 
     /// Returns the stop reason, as an error for a peer, if this node has failed.
-    pub(in crate::strong) fn ensure_not_failed(&self) -> Result<(), Error> {
+    pub(crate) fn ensure_not_failed(&self) -> Result<(), Error> {
         self.ctx.state.fault().map_or(Ok(()), |reason| Err(self.stopped_error(&reason)))
     }
 

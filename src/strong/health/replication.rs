@@ -42,7 +42,7 @@ struct MemberProgress {
 
 /// The recent history of replication. Times are the node's uptime.
 #[derive(Default)]
-pub(in crate::strong) struct ReplicationMonitor {
+pub(crate) struct ReplicationMonitor {
     /// Samples of the leader's last log index, oldest first.
     last_index_samples: VecDeque<(Duration, Option<u64>)>,
     /// Since when each member has been responsive and not in need of a snapshot.
@@ -53,7 +53,7 @@ pub(in crate::strong) struct ReplicationMonitor {
 
 impl ReplicationMonitor {
     /// Samples the members' progress and updates the warnings. Must be called regularly.
-    pub(in crate::strong) fn sample<R: Runtime>(&mut self, ctx: &NodeContext<R>) {
+    pub(crate) fn sample<R: Runtime>(&mut self, ctx: &NodeContext<R>) {
         let now = Duration::from_micros(ctx.uptime.now_us());
         let (last_index, mut members) = read_progress(ctx);
         self.record_last_index(now, last_index);

@@ -47,7 +47,7 @@ const LEADER_WAIT: Duration = Duration::from_secs(1);
 
 impl<R: Runtime> HealthMonitor<R> {
     /// Returns this node's report, including its connectivity to each peer. It may be cached.
-    pub(in crate::strong) async fn report(&self) -> Report {
+    pub(crate) async fn report(&self) -> Report {
         let mut cached = self.report_cache.report.lock().await;
         if let Some((cached_at, report)) = cached.as_ref()
             && R::Instant::now() - *cached_at < CACHE_TTL
@@ -170,7 +170,7 @@ impl<R: Runtime> HealthMonitor<R> {
     }
 
     /// The other members or, before bootstrap, the other configured `peers`.
-    pub(in crate::strong) fn peers(&self) -> Vec<(NodeId, Peer)> {
+    pub(crate) fn peers(&self) -> Vec<(NodeId, Peer)> {
         let membership = self.ctx.membership();
         let all: Vec<_> = if membership.get_joint_config().is_empty() {
             let peers = self.ctx.cluster_meta.peers.iter();

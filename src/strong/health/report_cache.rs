@@ -12,7 +12,7 @@ use crate::{
 
 /// The latest results. Each lock is held while its result is recomputed.
 #[derive(Debug)]
-pub(in crate::strong) struct ReportCache<R: Runtime> {
+pub(crate) struct ReportCache<R: Runtime> {
     /// This node's report, and when it was built.
     pub(super) report: tokio::sync::Mutex<Option<(R::Instant, Report)>>,
     /// The diagnosis of the whole cluster, and when it was made.

@@ -45,7 +45,7 @@ struct ForeignNode {
 }
 
 /// Polls the nodes on the other side of a forced recovery to detect a split brain.
-pub(in crate::strong) struct SplitBrainDetector<R: Runtime> {
+pub(crate) struct SplitBrainDetector<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     barrier: Arc<ReadBarrier<R>>,
     split_brain_guard: Arc<SplitBrainGuard<R>>,
@@ -56,7 +56,7 @@ pub(in crate::strong) struct SplitBrainDetector<R: Runtime> {
 }
 
 impl<R: Runtime> SplitBrainDetector<R> {
-    pub(in crate::strong) fn new(
+    pub(crate) fn new(
         ctx: &Arc<NodeContext<R>>,
         barrier: &Arc<ReadBarrier<R>>,
         split_brain_guard: &Arc<SplitBrainGuard<R>>,
@@ -78,7 +78,7 @@ impl<R: Runtime> SplitBrainDetector<R> {
 
     /// Checks for split brain periodically. This is separate from the maintenance tick, which can
     /// block waiting for a majority.
-    pub(in crate::strong) async fn split_brain_loop(&self) {
+    pub(crate) async fn split_brain_loop(&self) {
         loop {
             // The membership is empty for a moment after startup.
             if self.ctx.membership().voter_ids().next().is_none() {

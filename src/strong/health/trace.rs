@@ -28,7 +28,7 @@ use crate::{
 
 impl<R: Runtime> HealthMonitor<R> {
     /// Returns this node's timings for a request. If `entry` is given, the log search is skipped.
-    pub(in crate::strong) async fn local_trace(
+    pub(crate) async fn local_trace(
         &self,
         request_id: RequestId,
         entry: Option<LogId>,

@@ -32,7 +32,7 @@ const WARN_AFTER_TICKS: u8 = 3;
 /// This avoids false warnings in tests with virtual time. There, cluster time runs ahead of the
 /// real wall clock, and its lead shrinks only briefly, when the process stalls.
 #[derive(Debug, Default)]
-pub(in crate::strong) struct SkewTrend {
+pub(crate) struct SkewTrend {
     /// How far cluster time was ahead of the wall clocks at the last tick.
     ahead: Duration,
     /// For how many consecutive ticks that difference has shrunk.
@@ -51,20 +51,20 @@ impl SkewTrend {
 
 /// How many members' clocks a poll waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::strong) enum WaitFor {
+pub(crate) enum WaitFor {
     Majority,
     All,
 }
 
 /// Keeps cluster time in step with the members' wall clocks.
-pub(in crate::strong) struct ClockSync<R: Runtime> {
+pub(crate) struct ClockSync<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     prober: Arc<Prober<R>>,
     proposals: Arc<ProposalQueue>,
 }
 
 impl<R: Runtime> ClockSync<R> {
-    pub(in crate::strong) fn new(
+    pub(crate) fn new(
         ctx: &Arc<NodeContext<R>>,
         prober: &Arc<Prober<R>>,
         proposals: &Arc<ProposalQueue>,
@@ -74,14 +74,14 @@ impl<R: Runtime> ClockSync<R> {
 
     /// Assigns the next entry's timestamp if cluster time is enabled and the members need not be
     /// polled first.
-    pub(in crate::strong) fn try_next_timestamp(&self) -> Option<Time> {
+    pub(crate) fn try_next_timestamp(&self) -> Option<Time> {
         let is_synced = self.ctx.state.cluster_time().is_some() && self.ctx.clock.is_synced();
         is_synced.then(|| self.ctx.clock.next_timestamp(self.ctx.uptime.now_us()))
     }
 
     /// Assigns the next entry's timestamp, polling the members first if necessary. Returns `None`
     /// if cluster time is not enabled, unless `force` is set.
-    pub(in crate::strong) async fn next_timestamp(&self, force: bool) -> Option<Time> {
+    pub(crate) async fn next_timestamp(&self, force: bool) -> Option<Time> {
         if !force && self.ctx.state.cluster_time().is_none() {
             return None;
         }
@@ -94,7 +94,7 @@ impl<R: Runtime> ClockSync<R> {
     }
 
     /// Samples the members' wall clocks, and returns whether all those polled support cluster time.
-    pub(in crate::strong) async fn sync_clocks(&self, wait_for: WaitFor) -> bool {
+    pub(crate) async fn sync_clocks(&self, wait_for: WaitFor) -> bool {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
@@ -131,7 +131,7 @@ impl<R: Runtime> ClockSync<R> {
     }
 
     /// Warns while cluster time runs at half speed.
-    pub(in crate::strong) fn update_time_ahead_warning(&self, trend: &mut SkewTrend) {
+    pub(crate) fn update_time_ahead_warning(&self, trend: &mut SkewTrend) {
         let ahead = self.ctx.clock.ahead_of_quorum(self.ctx.uptime.now_us());
         let text = trend.observe(ahead).then(|| {
             let seconds = ahead.as_secs();

@@ -24,7 +24,7 @@ use crate::{
 
 impl<R: Runtime> LeaderService<R> {
     /// Sends heartbeats while this node is the leader, and monitors the leader otherwise.
-    pub(in crate::strong) async fn heartbeat_loop(&self) {
+    pub(crate) async fn heartbeat_loop(&self) {
         loop {
             let next = R::Instant::now() + self.ctx.config.heartbeat;
             self.heartbeat_tick().await;

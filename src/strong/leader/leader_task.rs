@@ -42,7 +42,7 @@ const PEER_CONNECT_GRACE: Duration = Duration::from_secs(3);
 impl<R: Runtime> LeaderService<R> {
     /// Waits until this node is the leader, and starts a leader task. Returns `None` once the node
     /// has stopped.
-    pub(in crate::strong) async fn wait_for_leadership(&self) -> Option<LeaderTaskRun> {
+    pub(crate) async fn wait_for_leadership(&self) -> Option<LeaderTaskRun> {
         self.task_gate.ever_used_leader_tasks.store(true, Ordering::Relaxed);
         let mut metrics = self.ctx.raft.server_metrics();
         // Since when this node has been allowed to run a leader task, or `None` while it is not.
@@ -148,7 +148,7 @@ impl<R: Runtime> LeaderService<R> {
 
     /// The current term, if a leader task may run in it: this node is the leader, its lease is
     /// valid, and no leadership transfer is pending or has started in this term.
-    pub(in crate::strong) fn leader_task_term(&self) -> Option<u64> {
+    pub(crate) fn leader_task_term(&self) -> Option<u64> {
         let metrics = self.ctx.raft.metrics();
         let metrics = metrics.borrow_watched();
         // openraft uses the maximum election timeout as the leader's lease: a follower votes for no
@@ -164,7 +164,7 @@ impl<R: Runtime> LeaderService<R> {
 
     /// Waits until the leader or term differs from `last`. Returns `None` once the node has
     /// stopped.
-    pub(in crate::strong) async fn wait_for_leadership_change(
+    pub(crate) async fn wait_for_leadership_change(
         &self,
         last: Option<Leadership>,
     ) -> Option<Leadership> {

@@ -6,7 +6,7 @@ mod fast_failover;
 mod handover;
 pub(super) mod heartbeat;
 pub(super) mod leader_task;
-pub(in crate::strong) mod preference;
+pub(crate) mod preference;
 mod stalled_apply;
 mod task_gate;
 mod tick;

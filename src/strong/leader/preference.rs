@@ -43,7 +43,7 @@ pub(super) fn describe_misconfiguration(
 
 /// The backoff state for transfers to the preferred leader. Times have an arbitrary origin.
 #[derive(Debug, Default)]
-pub(in crate::strong) struct LeaderPreference {
+pub(crate) struct LeaderPreference {
     /// `(start, (term, target's incarnation))` of the current stable period.
     stable_since: Option<(Duration, (u64, u64))>,
     /// The time of the last transfer, and the stable period required before the next.

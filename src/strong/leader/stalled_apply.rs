@@ -84,7 +84,7 @@ fn successors(lag: &ApplyLag) -> Vec<NodeId> {
 
 impl<R: Runtime> LeaderService<R> {
     /// Samples this node's apply lag, and gives up leadership if a voter is well ahead.
-    pub(in crate::strong) async fn stalled_apply_loop(&self) {
+    pub(crate) async fn stalled_apply_loop(&self) {
         let mut backoff = HandoverBackoff::<R>::new();
         let mut excused_until = R::Instant::now();
         let mut idle_checks = IdleChecks::default();

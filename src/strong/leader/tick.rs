@@ -22,7 +22,7 @@ use crate::{
 impl<R: Runtime> LeaderService<R> {
     /// Runs the leader's part of the maintenance tick. `all_support_time` is whether every member's
     /// build supports cluster time. `leading_since` records when this node began to lead each peer.
-    pub(in crate::strong) async fn leader_tick(
+    pub(crate) async fn leader_tick(
         &self,
         leading_since: &mut BTreeMap<NodeId, R::Instant>,
         all_support_time: bool,
@@ -144,7 +144,7 @@ impl<R: Runtime> LeaderService<R> {
     }
 
     /// The configured preferred leader, if any.
-    pub(in crate::strong) fn preferred_leader(&self) -> Option<u64> {
+    pub(crate) fn preferred_leader(&self) -> Option<u64> {
         self.preferred_leader.get().copied()
     }
 
@@ -154,9 +154,7 @@ impl<R: Runtime> LeaderService<R> {
     }
 
     /// Prevents a transfer to the preferred leader until the guard is dropped.
-    pub(in crate::strong) async fn defer_preferred_transfer(
-        &self,
-    ) -> tokio::sync::RwLockReadGuard<'_, ()> {
+    pub(crate) async fn defer_preferred_transfer(&self) -> tokio::sync::RwLockReadGuard<'_, ()> {
         self.admin_op_lock.read().await
     }
 }

@@ -20,7 +20,7 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 impl<R: Runtime> LeaderService<R> {
     /// Proposes a timestamp whenever a timer is due and this node is the leader.
-    pub(in crate::strong) async fn timer_loop(&self) {
+    pub(crate) async fn timer_loop(&self) {
         while self.ctx.ensure_running().is_ok() {
             let changed = self.ctx.state.next_timer_changed();
             let Some(fires_at) = self.ctx.state.next_timer() else {

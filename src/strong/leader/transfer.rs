@@ -25,11 +25,7 @@ use crate::{
 impl<R: Runtime> LeaderService<R> {
     /// Transfers leadership to node `to`. No node accepts writes during a transfer, so this first
     /// checks that the target can take over.
-    pub(in crate::strong) async fn transfer_leader(
-        &self,
-        to: u64,
-        deadline: R::Instant,
-    ) -> Result<(), Error> {
+    pub(crate) async fn transfer_leader(&self, to: u64, deadline: R::Instant) -> Result<(), Error> {
         if to == self.ctx.identity.node {
             return Ok(());
         }

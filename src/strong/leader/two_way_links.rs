@@ -57,7 +57,7 @@ impl RecentChecks {
 
 impl<R: Runtime> LeaderService<R> {
     /// Gives up leadership if too few voters can call this node.
-    pub(in crate::strong) async fn two_way_link_loop(&self) {
+    pub(crate) async fn two_way_link_loop(&self) {
         let handover_after = HANDOVER_AFTER_TIMEOUTS * self.ctx.config.election_timeout.end;
         let mut backoff = HandoverBackoff::<R>::new();
         let mut failing_since = None;
@@ -113,7 +113,7 @@ impl<R: Runtime> LeaderService<R> {
     }
 
     /// Whether this node and the voters that can call it back form a quorum.
-    pub(in crate::strong) async fn has_two_way_quorum(&self) -> bool {
+    pub(crate) async fn has_two_way_quorum(&self) -> bool {
         let node_id = self.ctx.identity.node;
         let membership = self.ctx.membership();
         let deadline = R::Instant::now() + self.nested_call_timeout(1);
@@ -130,7 +130,7 @@ impl<R: Runtime> LeaderService<R> {
     }
 
     /// Returns whether this node can call the member `node`.
-    pub(in crate::strong) async fn handle_call_back(&self, node: u64) -> Result<bool, Error> {
+    pub(crate) async fn handle_call_back(&self, node: u64) -> Result<bool, Error> {
         self.ctx.ensure_running()?;
         let Some(member) = self.ctx.membership().get_node(&node).cloned() else { return Ok(false) };
         let call = R::timeout(self.nested_call_timeout(0), self.ctx.fetch_status(node, &member));

@@ -110,7 +110,7 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Executes an admin operation. This node must be the leader.
-    pub(in crate::strong) async fn execute_admin_op(
+    pub(crate) async fn execute_admin_op(
         &self,
         op: AdminRequest,
         deadline: R::Instant,

@@ -94,7 +94,7 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Finishes an interrupted join, if this node has seeds.
-    pub(in crate::strong) async fn resume_join_loop(&self) {
+    pub(crate) async fn resume_join_loop(&self) {
         if self.ctx.seeds().is_empty() {
             return;
         }

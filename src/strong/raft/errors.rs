@@ -14,7 +14,7 @@ use super::types::TypeConfig;
 use crate::{error::Error, runtime::Runtime};
 
 /// The reason given when the Raft task has ended without a fault.
-pub(in crate::strong) const SHUT_DOWN: &str = "Raft has shut down";
+pub(crate) const SHUT_DOWN: &str = "Raft has shut down";
 
 /// Describes why Raft has stopped.
 pub(crate) fn describe_fatal<R: Runtime>(fatal: &Fatal<TypeConfig<R>>) -> String {
@@ -26,20 +26,18 @@ pub(crate) fn describe_fatal<R: Runtime>(fatal: &Fatal<TypeConfig<R>>) -> String
 }
 
 /// Returns the error for a request that failed because Raft has stopped.
-pub(in crate::strong) fn stopped<R: Runtime>(fatal: &Fatal<TypeConfig<R>>) -> Error {
+pub(crate) fn stopped<R: Runtime>(fatal: &Fatal<TypeConfig<R>>) -> Error {
     Error::Stopped(describe_fatal(fatal))
 }
 
 /// Converts openraft's redirect into `NotLeader`, with the leader's ID and address if known.
-pub(in crate::strong) fn not_leader<R: Runtime>(forward: ForwardToLeader<TypeConfig<R>>) -> Error {
+pub(crate) fn not_leader<R: Runtime>(forward: ForwardToLeader<TypeConfig<R>>) -> Error {
     let ForwardToLeader { leader_id, leader_node, .. } = forward;
     Error::NotLeader { leader: leader_id.zip(leader_node.map(|member| member.addr)) }
 }
 
 /// Extracts the error of an openraft call that can only fail fatally.
-pub(in crate::strong) fn into_fatal<R: Runtime>(
-    error: RaftError<TypeConfig<R>>,
-) -> Fatal<TypeConfig<R>> {
+pub(crate) fn into_fatal<R: Runtime>(error: RaftError<TypeConfig<R>>) -> Fatal<TypeConfig<R>> {
     let RaftError::Fatal(fatal) = error;
     fatal
 }
@@ -63,9 +61,7 @@ fn describe_storage<R: Runtime>(error: &StorageError<TypeConfig<R>>) -> String {
 }
 
 /// Describes why a write or a membership change failed.
-pub(in crate::strong) fn describe_write<R: Runtime>(
-    error: &ClientWriteError<TypeConfig<R>>,
-) -> &'static str {
+pub(crate) fn describe_write<R: Runtime>(error: &ClientWriteError<TypeConfig<R>>) -> &'static str {
     match error {
         ClientWriteError::ForwardToLeader(_) => "this node is no longer the leader",
         ClientWriteError::LogEntryDiscarded(_) => {
@@ -99,7 +95,7 @@ pub(in crate::strong) fn describe_write<R: Runtime>(
 
 /// Returns the error for a failed membership change. The outcome is unknown because the joint
 /// configuration may already have been committed.
-pub(in crate::strong) fn membership_change_failed<R: Runtime>(
+pub(crate) fn membership_change_failed<R: Runtime>(
     error: &RaftError<TypeConfig<R>, ClientWriteError<TypeConfig<R>>>,
 ) -> Error {
     let reason = match error {
@@ -113,7 +109,7 @@ pub(in crate::strong) fn membership_change_failed<R: Runtime>(
 }
 
 /// Returns the error for a failed cluster bootstrap.
-pub(in crate::strong) fn bootstrap_failed<R: Runtime>(
+pub(crate) fn bootstrap_failed<R: Runtime>(
     error: &RaftError<TypeConfig<R>, InitializeError<TypeConfig<R>>>,
 ) -> Error {
     match error {

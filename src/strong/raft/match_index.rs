@@ -45,7 +45,7 @@ impl<R: Runtime> MatchIndexGuard<R> {
     }
 
     /// Returns the request's `prev_log_id` if the follower has acknowledged it to this leader.
-    pub(in crate::strong) fn acked_prev(
+    pub(crate) fn acked_prev(
         &self,
         member_id: NodeId,
         request: &AppendRequest<R>,
@@ -57,7 +57,7 @@ impl<R: Runtime> MatchIndexGuard<R> {
     }
 
     /// Records that the follower has acknowledged all entries up to `last`.
-    pub(in crate::strong) fn record_ack(
+    pub(crate) fn record_ack(
         &self,
         member_id: NodeId,
         vote: &VoteOf<TypeConfig<R>>,
@@ -73,7 +73,7 @@ impl<R: Runtime> MatchIndexGuard<R> {
     /// Records a reply, and returns the last matching entry if the reply gives one. Fails if the
     /// follower reports a conflict at an entry that it had acknowledged. `acked_prev` is what the
     /// method of that name returned before the request was sent.
-    pub(in crate::strong) fn on_reply(
+    pub(crate) fn on_reply(
         &self,
         member_id: NodeId,
         request: &AppendRequest<R>,
@@ -105,7 +105,7 @@ impl<R: Runtime> MatchIndexGuard<R> {
      or is corrupt. The node cannot rejoin, so replace it with a new node that has an empty data \
      directory and a new ID"
 )]
-pub(in crate::strong) struct LogRegression {
-    pub(in crate::strong) member: u64,
-    pub(in crate::strong) entry: LogId,
+pub(crate) struct LogRegression {
+    pub(crate) member: u64,
+    pub(crate) entry: LogId,
 }

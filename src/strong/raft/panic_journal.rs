@@ -30,9 +30,9 @@ use crate::{
 };
 
 /// The environment variable that names the command to skip.
-pub(in crate::strong) const SKIP_ENV: &str = "SIXBELLS_SKIP";
+pub(crate) const SKIP_ENV: &str = "SIXBELLS_SKIP";
 
-pub(in crate::strong) const RUNBOOK: &str = "docs/runbook.md#apply-panicked";
+pub(crate) const RUNBOOK: &str = "docs/runbook.md#apply-panicked";
 
 /// How many entries a record's `unapplied_from` may advance before the record is removed. Each one
 /// costs a file update. The count restarts with the process.
@@ -61,7 +61,7 @@ impl PanicJournal {
     /// raising the limit, which voids the record, because that build may have applied the entries.
     ///
     /// `boot_count` does not include this boot yet.
-    pub(in crate::strong) fn open(disk: &Arc<dyn Disk>, log: LogState, boot_count: u32) -> Self {
+    pub(crate) fn open(disk: &Arc<dyn Disk>, log: LogState, boot_count: u32) -> Self {
         // If the record cannot be read or extended, this boot voids it.
         let mut record = skip_files::read_panic(&**disk).ok().flatten();
         record.take_if(|record| boot_count > record.boot_count_max);
@@ -86,13 +86,13 @@ impl PanicJournal {
         }
     }
 
-    pub(in crate::strong) fn record(&self) -> Option<PanicRecord> {
+    pub(crate) fn record(&self) -> Option<PanicRecord> {
         self.record.lock().clone()
     }
 
     /// Updates the record for an applied entry. The caller must still hold the state's lock, and
     /// must stop the node on error. This blocks only while there is a record.
-    pub(in crate::strong) fn on_applied(&self, index: u64) -> io::Result<()> {
+    pub(crate) fn on_applied(&self, index: u64) -> io::Result<()> {
         if !self.has_record.load(Ordering::Relaxed) || index < self.unapplied_from {
             return Ok(());
         }
@@ -115,7 +115,7 @@ impl PanicJournal {
     /// Records a panic in `entry`, and returns the node's stop reason. This blocks.
     ///
     /// `is_proposer` tells whether this process appended the entry as the leader.
-    pub(in crate::strong) fn on_panic(
+    pub(crate) fn on_panic(
         &self,
         entry: LogId,
         command: Option<PanickedCommand>,

@@ -154,7 +154,7 @@ impl<R: Runtime> RaftPeerClient<R> {
 
     /// Sends `AppendEntries` and records the follower's progress. Also fails if the follower has
     /// lost acknowledged entries or needs a snapshot.
-    pub(in crate::strong) async fn append(
+    pub(crate) async fn append(
         &self,
         request: &AppendEntriesRequest<TypeConfig<R>>,
         timeout: Duration,
@@ -218,7 +218,7 @@ impl<R: Runtime> RaftPeerClient<R> {
     }
 
     /// Sends a Raft RPC and decodes its response.
-    pub(in crate::strong) async fn call<Q: Serialize, A: DeserializeOwned>(
+    pub(crate) async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         lane: Lane,
         kind: Kind,

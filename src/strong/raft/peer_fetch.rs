@@ -49,7 +49,7 @@ pub(crate) struct SnapshotFetcher {
 
 /// A guess at which application version wrote an undecodable entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::strong) enum WriterVersion {
+pub(crate) enum WriterVersion {
     /// Peer `node` runs application version `release`, which is newer than this node's `local`.
     Newer { node: NodeId, release: u32, local: u32 },
     /// This node runs a newer version than the cluster did at that entry.
@@ -74,7 +74,7 @@ impl WriterVersion {
     }
 
     /// What the operator can do if the node stops.
-    pub(in crate::strong) fn advice(self) -> &'static str {
+    pub(crate) fn advice(self) -> &'static str {
         match self {
             Self::Newer { .. } => "upgrade this node",
             Self::Older => {
@@ -111,7 +111,7 @@ impl fmt::Display for WriterVersion {
 
 impl SnapshotFetcher {
     /// Polls the peers' application versions to guess which version wrote an entry.
-    pub(in crate::strong) async fn infer_writer_version(
+    pub(crate) async fn infer_writer_version(
         &self,
         members: &Membership<u64, Member>,
         cluster_app_version: u32,
@@ -134,7 +134,7 @@ impl SnapshotFetcher {
     ///
     /// # Errors
     /// The last peer's error, after the timeout.
-    pub(in crate::strong) async fn fetch_from_any<R: Runtime>(
+    pub(crate) async fn fetch_from_any<R: Runtime>(
         &self,
         snapshots: &SnapshotStore,
         members: &Membership<u64, Member>,
@@ -165,7 +165,7 @@ impl SnapshotFetcher {
     }
 
     /// Fetches a snapshot from one peer, which must belong to `cluster_id` unless that is 0.
-    pub(in crate::strong) async fn fetch<R: Runtime>(
+    pub(crate) async fn fetch<R: Runtime>(
         &self,
         snapshots: &SnapshotStore,
         cluster_id: ClusterId,

@@ -126,7 +126,7 @@ pub(super) struct ReplicationPipeline<'a, R: Runtime, S> {
 }
 
 impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
-    pub(in crate::strong) fn new(client: &'a RaftPeerClient<R>, input: S) -> Self {
+    pub(crate) fn new(client: &'a RaftPeerClient<R>, input: S) -> Self {
         Self {
             client,
             input: Some(input),

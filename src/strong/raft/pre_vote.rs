@@ -84,7 +84,7 @@ impl<R: Runtime> Default for PreVoteGuard<R> {
 
 impl<R: Runtime> PreVoteGuard<R> {
     /// Creates the guard of a node that starts with the saved `vote`.
-    pub(in crate::strong) fn new(node_id: u64, vote: Option<Vote>, config: &Config) -> Self {
+    pub(crate) fn new(node_id: u64, vote: Option<Vote>, config: &Config) -> Self {
         let was_leader = vote.is_some_and(|vote| vote.committed && vote.voted_for == node_id);
         // The followers campaign after the lease and an election timeout, and then need a moment.
         let head_start = 2 * config.election_timeout.end + config.election_timeout.start / 2;
@@ -104,7 +104,7 @@ impl<R: Runtime> PreVoteGuard<R> {
     }
 
     /// Whether this node must currently neither request nor grant pre-votes.
-    pub(in crate::strong) fn is_suppressed(&self) -> bool {
+    pub(crate) fn is_suppressed(&self) -> bool {
         let until = *self.suppressed_until.lock();
         until.is_some_and(|until| R::Instant::now() < until)
     }
@@ -120,11 +120,7 @@ impl<R: Runtime> PreVoteGuard<R> {
     }
 
     /// Records that this node is requesting pre-votes, with the timeout of that request.
-    pub(in crate::strong) fn start_campaign(
-        &self,
-        request: &VoteRequest<TypeConfig<R>>,
-        timeout: Duration,
-    ) {
+    pub(crate) fn start_campaign(&self, request: &VoteRequest<TypeConfig<R>>, timeout: Duration) {
         let rank = CandidateRank::from_request(request);
         *self.candidacy() = Some(Candidacy { rank, deadline: R::Instant::now() + timeout });
     }
@@ -136,7 +132,7 @@ impl<R: Runtime> PreVoteGuard<R> {
 
     /// Withdraws this node's candidacy, unless it outranks the requester and its round of pre-vote
     /// requests has not timed out. Returns whether the requester may have the pre-vote.
-    pub(in crate::strong) fn try_yield_to(&self, request: &VoteRequest<TypeConfig<R>>) -> bool {
+    pub(crate) fn try_yield_to(&self, request: &VoteRequest<TypeConfig<R>>) -> bool {
         let mut candidacy = self.candidacy();
         let outranks = candidacy.as_ref().is_some_and(|candidacy| {
             R::Instant::now() < candidacy.deadline

@@ -5,10 +5,7 @@ use std::collections::BTreeSet;
 use crate::types::ids::NodeId;
 
 /// Whether `nodes` include a majority of every voter set. Joint consensus has two such sets.
-pub(in crate::strong) fn is_quorum(
-    voter_sets: &[BTreeSet<NodeId>],
-    nodes: &BTreeSet<NodeId>,
-) -> bool {
+pub(crate) fn is_quorum(voter_sets: &[BTreeSet<NodeId>], nodes: &BTreeSet<NodeId>) -> bool {
     voter_sets.iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
 }
 

@@ -55,7 +55,7 @@ impl<R: Runtime> openraft::RaftTypeConfig for TypeConfig<R> {
 }
 
 /// The callback that openraft invokes with the result of a write.
-pub(crate) struct WriteCallback<T>(pub(in crate::strong) Box<dyn FnOnce(T) + Send>);
+pub(crate) struct WriteCallback<T>(pub(crate) Box<dyn FnOnce(T) + Send>);
 
 impl<R: Runtime, T: openraft::OptionalSend + 'static>
     openraft::raft::responder::Responder<TypeConfig<R>, T> for WriteCallback<T>
@@ -99,15 +99,15 @@ impl<R> fmt::Debug for TypeConfig<R> {
     }
 }
 
-pub(in crate::strong) fn log_id_from_raft<R: Runtime>(id: &LogIdOf<TypeConfig<R>>) -> LogId {
+pub(crate) fn log_id_from_raft<R: Runtime>(id: &LogIdOf<TypeConfig<R>>) -> LogId {
     LogId { term: id.leader_id.term, index: id.index }
 }
 
-pub(in crate::strong) fn log_id_to_raft<R: Runtime>(id: LogId) -> LogIdOf<TypeConfig<R>> {
+pub(crate) fn log_id_to_raft<R: Runtime>(id: LogId) -> LogIdOf<TypeConfig<R>> {
     LogIdOf::<TypeConfig<R>>::new(CommittedLeaderIdOf::<TypeConfig<R>>::new(id.term), id.index)
 }
 
-pub(in crate::strong) fn vote_from_raft<R: Runtime>(vote: &VoteOf<TypeConfig<R>>) -> Vote {
+pub(crate) fn vote_from_raft<R: Runtime>(vote: &VoteOf<TypeConfig<R>>) -> Vote {
     Vote {
         term: vote.leader_id.term,
         voted_for: vote.leader_id.voted_for,
@@ -127,7 +127,7 @@ const BLANK_TAG: u8 = 16;
 const MEMBERSHIP_TAG: u8 = 17;
 
 /// Encodes an entry as a log record. A batch's bytes are shared, not copied.
-pub(in crate::strong) fn to_record<R: Runtime>(entry: EntryOf<TypeConfig<R>>) -> Record {
+pub(crate) fn to_record<R: Runtime>(entry: EntryOf<TypeConfig<R>>) -> Record {
     let payload = match entry.payload {
         EntryPayload::Normal(batch) => batch.bytes().clone(),
         EntryPayload::Blank => Bytes::from_static(&[FORMAT_VERSION, BLANK_TAG]),
@@ -149,9 +149,7 @@ pub(super) fn payload_bytes<R: Runtime>(entry: &EntryOf<TypeConfig<R>>) -> u64 {
 }
 
 /// Decodes a log record.
-pub(in crate::strong) fn to_entry<R: Runtime>(
-    record: Record,
-) -> io::Result<EntryOf<TypeConfig<R>>> {
+pub(crate) fn to_entry<R: Runtime>(record: Record) -> io::Result<EntryOf<TypeConfig<R>>> {
     let Record { id, payload } = record;
     let payload = match payload.get(..2) {
         Some([FORMAT_VERSION, BLANK_TAG]) => EntryPayload::Blank,
@@ -171,9 +169,7 @@ pub(in crate::strong) fn to_entry<R: Runtime>(
 }
 
 /// Decodes the membership in a record's payload, if it is a membership entry.
-pub(in crate::strong) fn membership_in_payload(
-    payload: &[u8],
-) -> Option<openraft::Membership<u64, Member>> {
+pub(crate) fn membership_in_payload(payload: &[u8]) -> Option<openraft::Membership<u64, Member>> {
     match payload {
         [FORMAT_VERSION, MEMBERSHIP_TAG, members @ ..] => codec::decode(members).ok(),
         _ => None,
@@ -205,14 +201,14 @@ pub(super) fn encode_membership<R: Runtime>(
     codec::encode_tagged(membership).into()
 }
 
-pub(in crate::strong) fn decode_membership<R: Runtime>(
+pub(crate) fn decode_membership<R: Runtime>(
     bytes: &[u8],
 ) -> Result<StoredMembershipOf<TypeConfig<R>>, CodecError> {
     codec::decode_tagged(bytes)
 }
 
 /// The transport destination for a member. The disk ID excludes a node that has lost its disk.
-pub(in crate::strong) fn to_peer(node_id: u64, member: &Member) -> Peer {
+pub(crate) fn to_peer(node_id: u64, member: &Member) -> Peer {
     // Injected bug `WipedVotes`: let a node that lost its disk vote again.
     let disk = if !bug_injected(Bug::WipedVotes) { Some(member.disk) } else { None };
     Peer { addr: member.addr.clone(), node: Some(node_id), disk }

@@ -15,7 +15,7 @@ use crate::{runtime::Runtime, types::ids::LogId};
 /// A follower's reply to `AppendEntries`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
-pub(in crate::strong) enum AppendReply<R: Runtime> {
+pub(crate) enum AppendReply<R: Runtime> {
     Success,
     /// The follower has only the entries up to this one.
     PartialSuccess(Option<LogIdOf<TypeConfig<R>>>),
@@ -30,7 +30,7 @@ pub(in crate::strong) enum AppendReply<R: Runtime> {
 }
 
 impl<R: Runtime> AppendReply<R> {
-    pub(in crate::strong) fn from_raft(result: AppendResult<TypeConfig<R>>) -> Self {
+    pub(crate) fn from_raft(result: AppendResult<TypeConfig<R>>) -> Self {
         match result {
             Ok(_) => Self::Success,
             Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
@@ -65,7 +65,7 @@ impl<R: Runtime> AppendReply<R> {
 /// A request for a vote or a pre-vote.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
-pub(in crate::strong) struct WireVoteRequest<R: Runtime> {
+pub(crate) struct WireVoteRequest<R: Runtime> {
     vote: VoteOf<TypeConfig<R>>,
     last_log_id: Option<LogIdOf<TypeConfig<R>>>,
     /// Whether the leader of the previous term told the candidate to campaign.
@@ -85,10 +85,7 @@ impl<R: Runtime> WireVoteRequest<R> {
     ///
     /// A transfer overrides only the lease of the leader that started it. A term has one leader, so
     /// the voter follows that leader if it follows any in the term before the candidate's.
-    pub(in crate::strong) fn into_raft(
-        self,
-        local_vote: VoteOf<TypeConfig<R>>,
-    ) -> VoteRequest<TypeConfig<R>> {
+    pub(crate) fn into_raft(self, local_vote: VoteOf<TypeConfig<R>>) -> VoteRequest<TypeConfig<R>> {
         let follows_old_leader =
             local_vote.committed && local_vote.leader_id.term + 1 == self.vote.leader_id.term;
         VoteRequest {

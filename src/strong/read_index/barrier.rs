@@ -49,7 +49,7 @@ use crate::{
 };
 
 /// Waits until the local state includes every acknowledged write.
-pub(in crate::strong) struct ReadBarrier<R: Runtime> {
+pub(crate) struct ReadBarrier<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     fence: Arc<SplitBrainFence>,
     batcher: ReadBatcher<R>,
@@ -57,10 +57,7 @@ pub(in crate::strong) struct ReadBarrier<R: Runtime> {
 }
 
 impl<R: Runtime> ReadBarrier<R> {
-    pub(in crate::strong) fn new(
-        ctx: &Arc<NodeContext<R>>,
-        fence: &Arc<SplitBrainFence>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(ctx: &Arc<NodeContext<R>>, fence: &Arc<SplitBrainFence>) -> Arc<Self> {
         Arc::new(Self {
             ctx: ctx.clone(),
             fence: fence.clone(),
@@ -70,7 +67,7 @@ impl<R: Runtime> ReadBarrier<R> {
     }
 
     /// Waits until this node has applied everything that was committed when the call started.
-    pub(in crate::strong) async fn read_barrier(
+    pub(crate) async fn read_barrier(
         &self,
         request_id: RequestId,
         deadline: R::Instant,
@@ -115,7 +112,7 @@ impl<R: Runtime> ReadBarrier<R> {
     }
 
     /// Fetches the read indexes that concurrent barriers share.
-    pub(in crate::strong) async fn shared_read_index_loop(self: Arc<Self>) {
+    pub(crate) async fn shared_read_index_loop(self: Arc<Self>) {
         let fetch = |request_id, deadline| {
             let barrier = self.clone();
             async move { barrier.fetch_read_index(request_id, deadline).await }
@@ -140,7 +137,7 @@ impl<R: Runtime> ReadBarrier<R> {
 
     /// Handles a follower's request for the read index. `body` holds its [`Confirmation`], unless
     /// it runs an older build.
-    pub(in crate::strong) async fn handle_read_index(
+    pub(crate) async fn handle_read_index(
         &self,
         body: &[u8],
         deadline: R::Instant,
@@ -156,7 +153,7 @@ impl<R: Runtime> ReadBarrier<R> {
     }
 
     /// Confirms with a majority that this node is the leader, and returns the read index.
-    pub(in crate::strong) async fn read_index(&self, deadline: R::Instant) -> Result<LogId, Error> {
+    pub(crate) async fn read_index(&self, deadline: R::Instant) -> Result<LogId, Error> {
         self.fence.check_read()?;
         let from_raft = pin!(self.raft_read_index(deadline));
         if self.ctx.liveness.heartbeat_round_trip() < DISTANT_ROUND_TRIP {
@@ -217,7 +214,7 @@ impl<R: Runtime> ReadBarrier<R> {
     ///
     /// The caller must hold the membership change lock, and must attach the returned precondition
     /// to its change. That keeps both steps of the change in this term.
-    pub(in crate::strong) async fn wait_for_commit_in_term(
+    pub(crate) async fn wait_for_commit_in_term(
         &self,
         deadline: R::Instant,
     ) -> Result<Precondition<TypeConfig<R>>, Error> {

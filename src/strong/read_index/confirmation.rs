@@ -30,7 +30,7 @@ use crate::{
 
 /// The body of a request for a read index. Older builds send none, and ignore it.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(in crate::strong) struct Confirmation {
+pub(crate) struct Confirmation {
     node_id: u64,
     /// A node with another disk has forgotten its votes, so its term proves nothing.
     disk_id: u64,

@@ -37,7 +37,7 @@ use crate::{
 const BACKFILL_ATTEMPTS: u32 = 5;
 
 /// Serves the change feed from the local buffer, or from peers if the buffer has a gap.
-pub(in crate::strong) struct ChangeFeedService<R: Runtime> {
+pub(crate) struct ChangeFeedService<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     watch_service: Arc<WatchService<R>>,
     watches: Arc<WatchRegistry>,
@@ -45,7 +45,7 @@ pub(in crate::strong) struct ChangeFeedService<R: Runtime> {
 }
 
 impl<R: Runtime> ChangeFeedService<R> {
-    pub(in crate::strong) fn new(
+    pub(crate) fn new(
         ctx: &Arc<NodeContext<R>>,
         watch_service: &Arc<WatchService<R>>,
         watches: &Arc<WatchRegistry>,
@@ -60,7 +60,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     }
 
     /// Waits for the next changes after position `from`, for a consumer in this process.
-    pub(in crate::strong) async fn wait_for_changes(
+    pub(crate) async fn wait_for_changes(
         &self,
         request_id: RequestId,
         from: u64,
@@ -104,7 +104,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     ///
     /// # Errors
     /// `NotYet` if this node has evicted the changes. The client then tries the other members.
-    pub(in crate::strong) async fn handle_changes(
+    pub(crate) async fn handle_changes(
         &self,
         request_id: RequestId,
         from: u64,
@@ -119,7 +119,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     }
 
     /// Fetches changes from the peers on behalf of a client that cannot reach them.
-    pub(in crate::strong) async fn handle_changes_from_peers(
+    pub(crate) async fn handle_changes_from_peers(
         &self,
         request_id: RequestId,
         from: u64,
@@ -165,7 +165,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     }
 
     /// Returns the latest buffered changes up to position `last_position`, for a peer's backfill.
-    pub(in crate::strong) fn handle_backfill(&self, last_position: u64) -> Option<ChangeBackfill> {
+    pub(crate) fn handle_backfill(&self, last_position: u64) -> Option<ChangeBackfill> {
         // Respond only if this node has applied `last_position`, or the page could have a gap. Use
         // openraft's applied index, which only advances once the entry is in the buffer.
         let applied = self
@@ -180,7 +180,7 @@ impl<R: Runtime> ChangeFeedService<R> {
     }
 
     /// Backfills the change buffer from the peers each time it is reset.
-    pub(in crate::strong) async fn backfill_loop(&self) {
+    pub(crate) async fn backfill_loop(&self) {
         // Injected bug `ChangesForgotten`: never backfill.
         while !bug_injected(Bug::ChangesForgotten) {
             self.change_buffer.needs_backfill.notified().await;

@@ -82,7 +82,7 @@ use crate::{
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(2);
 
 /// Admits proposals on the leader, and submits them to Raft in batches.
-pub(in crate::strong) struct Proposer<R: Runtime> {
+pub(crate) struct Proposer<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     schema_checker: Arc<SchemaChecker<R>>,
     clock_sync: Arc<ClockSync<R>>,
@@ -93,7 +93,7 @@ pub(in crate::strong) struct Proposer<R: Runtime> {
 }
 
 impl<R: Runtime> Proposer<R> {
-    pub(in crate::strong) fn new(
+    pub(crate) fn new(
         ctx: &Arc<NodeContext<R>>,
         schema_checker: &Arc<SchemaChecker<R>>,
         clock_sync: &Arc<ClockSync<R>>,
@@ -113,7 +113,7 @@ impl<R: Runtime> Proposer<R> {
     }
 
     /// Hands batches of queued proposals to openraft until the node closes.
-    pub(in crate::strong) async fn propose_loop(&self) {
+    pub(crate) async fn propose_loop(&self) {
         let mut flush_at = R::Instant::now();
         let mut shedder = Shedder::new(&self.ctx, &self.proposals);
         let window = &self.ctx.stats.apply_window;
@@ -456,12 +456,12 @@ impl<R: Runtime> Proposer<R> {
     }
 
     /// Whether an earlier attempt of the encoded `proposal` is tracked, and may still commit.
-    pub(in crate::strong) fn is_retry_of_inflight(&self, proposal: &Bytes) -> bool {
+    pub(crate) fn is_retry_of_inflight(&self, proposal: &Bytes) -> bool {
         self.inflight_dedup.contains(proposal)
     }
 
     /// Handles one proposal from a client or a forwarding member.
-    pub(in crate::strong) async fn handle_propose(
+    pub(crate) async fn handle_propose(
         self: &Arc<Self>,
         proposal: Proposal,
         deadline: R::Instant,
@@ -473,7 +473,7 @@ impl<R: Runtime> Proposer<R> {
     /// Handles independent proposals that arrived together. They share a log entry unless `apply`
     /// is slow, but each has its own deadline and response. For several commands from one caller,
     /// see `propose_many`.
-    pub(in crate::strong) async fn handle_propose_batch(self: &Arc<Self>, requests: Vec<Request>) {
+    pub(crate) async fn handle_propose_batch(self: &Arc<Self>, requests: Vec<Request>) {
         let started = R::Instant::now();
         let running = self.ctx.ensure_running().map_err(rpc::stopped_as_not_leader);
         let longest_timeout =
@@ -566,7 +566,7 @@ fn timeout_outcome_unknown() -> Error {
 }
 
 /// The error for a caller whose deadline passed before its command was proposed.
-pub(in crate::strong) fn timeout_not_proposed() -> Error {
+pub(crate) fn timeout_not_proposed() -> Error {
     expired("the deadline passed before the command was proposed")
 }
 

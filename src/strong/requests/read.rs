@@ -45,7 +45,7 @@ use crate::{
 const TIME_SLICE: Duration = Duration::from_millis(5);
 
 /// Runs queries on the local state, at the requested consistency level.
-pub(in crate::strong) struct ReadService<R: Runtime> {
+pub(crate) struct ReadService<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     barrier: Arc<ReadBarrier<R>>,
     admission: Arc<Admission>,
@@ -55,7 +55,7 @@ pub(in crate::strong) struct ReadService<R: Runtime> {
 }
 
 impl<R: Runtime> ReadService<R> {
-    pub(in crate::strong) fn new(
+    pub(crate) fn new(
         ctx: &Arc<NodeContext<R>>,
         barrier: &Arc<ReadBarrier<R>>,
         admission: &Arc<Admission>,
@@ -72,7 +72,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Performs a linearizable read for this process.
-    pub(in crate::strong) async fn linearizable_read(
+    pub(crate) async fn linearizable_read(
         &self,
         request_id: RequestId,
         query: &dyn Payload,
@@ -83,7 +83,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Performs a linearizable read with the application's closure.
-    pub(in crate::strong) async fn read_with(
+    pub(crate) async fn read_with(
         &self,
         request_id: RequestId,
         read: StateReader<'_>,
@@ -122,7 +122,7 @@ impl<R: Runtime> ReadService<R> {
 
     /// Reads the local state if it is known to be within the staleness bound, and otherwise
     /// performs a linearizable read.
-    pub(in crate::strong) async fn bounded_staleness_read(
+    pub(crate) async fn bounded_staleness_read(
         &self,
         request_id: RequestId,
         max_age: Duration,
@@ -144,7 +144,7 @@ impl<R: Runtime> ReadService<R> {
 
     /// Handles a client's bounded-staleness read. See
     /// [`bounded_staleness_read`](Self::bounded_staleness_read).
-    pub(in crate::strong) async fn handle_bounded_staleness_read(
+    pub(crate) async fn handle_bounded_staleness_read(
         &self,
         request_id: RequestId,
         max_age: Duration,
@@ -185,7 +185,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Queries the local state, and returns an upper bound on its staleness with the result.
-    pub(in crate::strong) fn local_read_with_age(
+    pub(crate) fn local_read_with_age(
         &self,
         lock: QueryLock<'_, R>,
         query: &[u8],
@@ -203,7 +203,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Handles a client's request for [`local_read_with_age`](Self::local_read_with_age).
-    pub(in crate::strong) async fn handle_local_read_with_age(
+    pub(crate) async fn handle_local_read_with_age(
         &self,
         query: &[u8],
         deadline: R::Instant,
@@ -216,7 +216,7 @@ impl<R: Runtime> ReadService<R> {
 
     /// Runs a read barrier periodically, so that the node has a staleness bound if it becomes
     /// partitioned.
-    pub(in crate::strong) async fn staleness_bound_loop(&self) {
+    pub(crate) async fn staleness_bound_loop(&self) {
         loop {
             let started = self.read_clocks();
             let now = R::Instant::now();
@@ -315,11 +315,7 @@ impl<R: Runtime> ReadService<R> {
     /// Performs a local read, which queries the state without a barrier. It promises nothing about
     /// freshness, so it ignores the split-brain fence. It works even after a disk failure has
     /// stopped the node.
-    pub(in crate::strong) fn local_read(
-        &self,
-        lock: QueryLock<'_, R>,
-        query: &[u8],
-    ) -> Result<Bytes, Error> {
+    pub(crate) fn local_read(&self, lock: QueryLock<'_, R>, query: &[u8]) -> Result<Bytes, Error> {
         self.admission.check_size("query", query)?;
         self.run_query(lock, query)
     }
@@ -350,7 +346,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// The request IDs of the client queries that have started, and have not finished.
-    pub(in crate::strong) fn running_queries(&self) -> Vec<RequestId> {
+    pub(crate) fn running_queries(&self) -> Vec<RequestId> {
         self.running.ids()
     }
 
@@ -372,13 +368,13 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Encodes a query from this process and checks that its key belongs to this shard.
-    pub(in crate::strong) fn prepare_query(&self, query: &dyn Payload) -> Result<Bytes, Error> {
+    pub(crate) fn prepare_query(&self, query: &dyn Payload) -> Result<Bytes, Error> {
         let query = encode_query(query, self.ctx.encoding())?;
         self.admission.check_query_shard(&query).map(|()| query)
     }
 
     /// Handles a client's linearizable read. The client does any retrying.
-    pub(in crate::strong) async fn handle_read(
+    pub(crate) async fn handle_read(
         &self,
         request_id: RequestId,
         query: &[u8],
@@ -390,7 +386,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Handles a client's request for `local_read`.
-    pub(in crate::strong) async fn handle_local_read(
+    pub(crate) async fn handle_local_read(
         &self,
         id: RequestId,
         query: &[u8],
@@ -405,7 +401,7 @@ impl<R: Runtime> ReadService<R> {
     }
 
     /// Handles linearizable reads that arrived together, with one read barrier for all of them.
-    pub(in crate::strong) async fn handle_read_batch(self: &Arc<Self>, requests: Vec<Request>) {
+    pub(crate) async fn handle_read_batch(self: &Arc<Self>, requests: Vec<Request>) {
         let started = R::Instant::now();
         let longest_timeout =
             requests.iter().map(|request| request.remaining).max().unwrap_or_default();

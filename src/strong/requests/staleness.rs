@@ -27,7 +27,7 @@ impl ClockPair {
 
 /// The last time at which the state is known to have been up to date.
 #[derive(Debug, Default)]
-pub(in crate::strong) struct StalenessBound(Mutex<Option<ClockPair>>);
+pub(crate) struct StalenessBound(Mutex<Option<ClockPair>>);
 
 impl StalenessBound {
     /// Records that the state includes every write acknowledged before the given time.

@@ -63,7 +63,7 @@ const SLOW_ROUND: Duration = Duration::from_secs(4);
 const MISSED_TURN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Notifies watchers when the result of their query changes.
-pub(in crate::strong) struct WatchService<R: Runtime> {
+pub(crate) struct WatchService<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     reads: Arc<ReadService<R>>,
     admission: Arc<Admission>,
@@ -71,7 +71,7 @@ pub(in crate::strong) struct WatchService<R: Runtime> {
 }
 
 impl<R: Runtime> WatchService<R> {
-    pub(in crate::strong) fn new(
+    pub(crate) fn new(
         ctx: &Arc<NodeContext<R>>,
         reads: &Arc<ReadService<R>>,
         admission: &Arc<Admission>,
@@ -87,7 +87,7 @@ impl<R: Runtime> WatchService<R> {
 
     /// Waits for a result that differs from the cursor's, for a watcher in this process. Without a
     /// cursor, returns the current result.
-    pub(in crate::strong) async fn watch_query(
+    pub(crate) async fn watch_query(
         &self,
         request_id: RequestId,
         query: Bytes,
@@ -111,7 +111,7 @@ impl<R: Runtime> WatchService<R> {
 
     /// Waits for `event` for a watcher in this process. Fails if the node cannot confirm for
     /// `Config::request_timeout` that its state is fresh.
-    pub(in crate::strong) async fn while_fresh<T>(
+    pub(crate) async fn while_fresh<T>(
         &self,
         request_id: RequestId,
         timer: &mut WaitTimer,
@@ -168,7 +168,7 @@ impl<R: Runtime> WatchService<R> {
 
     /// Handles a client's long poll on a watch. Returns `None` if the result did not change in
     /// time.
-    pub(in crate::strong) async fn handle_watch(
+    pub(crate) async fn handle_watch(
         &self,
         request_id: RequestId,
         query: Bytes,
@@ -215,7 +215,7 @@ impl<R: Runtime> WatchService<R> {
 
     /// Confirms that the state is fresh enough for a long poll with a timeout of `poll_time` to
     /// report no change.
-    pub(in crate::strong) async fn confirm_fresh(
+    pub(crate) async fn confirm_fresh(
         &self,
         request_id: RequestId,
         poll_time: Duration,
@@ -277,12 +277,12 @@ impl<R: Runtime> WatchService<R> {
     }
 
     /// Frees dropped watches. While nothing is written, no evaluation would remove them.
-    pub(in crate::strong) fn prune_watches(&self) {
+    pub(crate) fn prune_watches(&self) {
         self.watches.prune();
     }
 
     /// Evaluates watched queries when the state changes or a watcher registers, until Raft stops.
-    pub(in crate::strong) async fn watch_loop(&self) {
+    pub(crate) async fn watch_loop(&self) {
         let mut applied = self.ctx.watch_applied();
         let mut state_changed = true;
         loop {

@@ -24,7 +24,7 @@ const CLIENT_WATCHERS_MAX: usize = 1 << 15;
 
 /// The watchers that are waiting for their query result to change.
 #[derive(Debug)]
-pub(in crate::strong) struct WatchRegistry {
+pub(crate) struct WatchRegistry {
     queries: Mutex<WatchedQueries>,
     /// Notified when a watcher registers.
     pub(super) registered: Notify,
@@ -74,7 +74,7 @@ impl Default for WatchRegistry {
 
 impl WatchRegistry {
     /// Drops all watchers, which tells them that the node has stopped.
-    pub(in crate::strong) fn close(&self) {
+    pub(crate) fn close(&self) {
         *self.queries() = WatchedQueries { closed: true, ..WatchedQueries::default() };
     }
 

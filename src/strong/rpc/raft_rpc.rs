@@ -46,7 +46,7 @@ use crate::{
 };
 
 /// Validates Raft RPCs from peers and passes them to openraft.
-pub(in crate::strong) struct RaftRpcHandler<R: Runtime> {
+pub(crate) struct RaftRpcHandler<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     lifecycle: Arc<Lifecycle<R>>,
     snapshots: Arc<SnapshotService<R>>,
@@ -54,7 +54,7 @@ pub(in crate::strong) struct RaftRpcHandler<R: Runtime> {
 }
 
 impl<R: Runtime> RaftRpcHandler<R> {
-    pub(in crate::strong) fn new(
+    pub(crate) fn new(
         ctx: &Arc<NodeContext<R>>,
         lifecycle: &Arc<Lifecycle<R>>,
         snapshots: &Arc<SnapshotService<R>>,

@@ -39,7 +39,7 @@ const PAGE_BYTES: usize = 1 << 18;
 pub(crate) struct ChangeBuffer {
     inner: Mutex<ChangeBufferInner>,
     /// Notified when the buffer is reset and needs a backfill.
-    pub(in crate::strong) needs_backfill: Notify,
+    pub(crate) needs_backfill: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -122,7 +122,7 @@ fn take_page(commands: impl Iterator<Item = AppliedCommand>) -> (Vec<AppliedComm
 
 impl ChangeBuffer {
     /// Clears the buffer, which will continue with the entry that follows index `after_index`.
-    pub(in crate::strong) fn reset(&self, after_index: Option<u64>) {
+    pub(crate) fn reset(&self, after_index: Option<u64>) {
         // Injected bug `ChangesMissed`: hide the gap from consumers.
         let after_index = if !bug_injected(Bug::ChangesMissed) { after_index } else { None };
         *self.lock() = ChangeBufferInner {
@@ -133,7 +133,7 @@ impl ChangeBuffer {
     }
 
     /// Appends an applied entry, and evicts the oldest commands if the buffer is full.
-    pub(in crate::strong) fn push(
+    pub(crate) fn push(
         &self,
         index: u64,
         time: Time,
@@ -162,10 +162,7 @@ impl ChangeBuffer {
     ///
     /// # Errors
     /// The oldest available position, if the commands have been evicted.
-    pub(in crate::strong) fn page_after(
-        &self,
-        after_position: u64,
-    ) -> Result<Vec<AppliedCommand>, u64> {
+    pub(crate) fn page_after(&self, after_position: u64) -> Result<Vec<AppliedCommand>, u64> {
         let inner = self.lock();
         if after_position < inner.start_after_position {
             return Err(inner.start_after_position);
@@ -182,7 +179,7 @@ impl ChangeBuffer {
 
     /// Returns the page of commands that ends at `last_position`, or `None` if they have been
     /// evicted. This node must have applied `last_position`.
-    pub(in crate::strong) fn page_before(&self, last_position: u64) -> Option<ChangeBackfill> {
+    pub(crate) fn page_before(&self, last_position: u64) -> Option<ChangeBackfill> {
         let inner = self.lock();
         let entries = inner.entries.range(
             ..inner.entries.partition_point(|entry| position(entry.index, 0) <= last_position),
@@ -203,7 +200,7 @@ impl ChangeBuffer {
 
     /// Returns the position up to which commands should be fetched from peers. `None` if none are
     /// missing, or the buffer has no room for another page.
-    pub(in crate::strong) fn backfill_position(&self) -> Option<u64> {
+    pub(crate) fn backfill_position(&self) -> Option<u64> {
         let inner = self.lock();
         (inner.start_after_position > 0 && inner.bytes + PAGE_BYTES <= CAPACITY_BYTES)
             .then_some(inner.start_after_position)
@@ -211,7 +208,7 @@ impl ChangeBuffer {
 
     /// Prepends a backfilled page that ends at `last_position`, unless the buffer no longer starts
     /// there.
-    pub(in crate::strong) fn prepend(
+    pub(crate) fn prepend(
         &self,
         last_position: u64,
         ChangeBackfill { after, commands }: ChangeBackfill,

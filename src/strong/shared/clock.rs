@@ -56,7 +56,7 @@ struct QuorumTimeBounds {
 
 impl ClusterClock {
     /// Assigns the timestamp for the next entry.
-    pub(in crate::strong) fn next_timestamp(&self, now_us: u64) -> Time {
+    pub(crate) fn next_timestamp(&self, now_us: u64) -> Time {
         let mut inner = self.lock();
         inner.last_time_us = inner.time_us(now_us);
         inner.last_uptime_us = now_us.max(inner.last_uptime_us);
@@ -64,12 +64,12 @@ impl ClusterClock {
     }
 
     /// Returns the current cluster time without assigning it.
-    pub(in crate::strong) fn peek(&self, now_us: u64) -> Time {
+    pub(crate) fn peek(&self, now_us: u64) -> Time {
         Time::from_millis(self.lock().time_us(now_us) / 1_000)
     }
 
     /// How far cluster time is ahead of a majority of wall clocks.
-    pub(in crate::strong) fn ahead_of_quorum(&self, now_us: u64) -> Duration {
+    pub(crate) fn ahead_of_quorum(&self, now_us: u64) -> Duration {
         let inner = self.lock();
         Duration::from_micros(inner.bounds.map_or(0, |bounds: QuorumTimeBounds| {
             inner.time_us(now_us).saturating_sub(now_us + bounds.upper_us)
@@ -77,7 +77,7 @@ impl ClusterClock {
     }
 
     /// Advances the clock to the timestamp of an applied entry.
-    pub(in crate::strong) fn observe(&self, time: Time, now_us: u64) {
+    pub(crate) fn observe(&self, time: Time, now_us: u64) {
         let mut inner = self.lock();
         let time_us = time.as_millis() * 1_000;
         if time_us > inner.last_time_us + now_us.saturating_sub(inner.last_uptime_us) {
@@ -87,7 +87,7 @@ impl ClusterClock {
     }
 
     /// Records a member's wall clock, which was read between the two given uptimes.
-    pub(in crate::strong) fn record_sample(
+    pub(crate) fn record_sample(
         &self,
         node_id: NodeId,
         wall_ms: u64,
@@ -104,17 +104,12 @@ impl ClusterClock {
     }
 
     /// Excludes a member's clock until it is sampled again.
-    pub(in crate::strong) fn mark_unreachable(&self, node_id: NodeId) {
+    pub(crate) fn mark_unreachable(&self, node_id: NodeId) {
         self.lock().unreachable.insert(node_id);
     }
 
     /// Recomputes the majority bounds. Returns whether a majority has ever been sampled.
-    pub(in crate::strong) fn update_bounds(
-        &self,
-        local_id: NodeId,
-        voters: &[NodeId],
-        now_us: u64,
-    ) -> bool {
+    pub(crate) fn update_bounds(&self, local_id: NodeId, voters: &[NodeId], now_us: u64) -> bool {
         let mut inner = self.lock();
         // If the clock has been running slow, store its current value. Otherwise wider bounds would
         // recompute that period at full speed, and time would jump.
@@ -150,12 +145,12 @@ impl ClusterClock {
     }
 
     /// Whether a member's clock has been sampled since startup.
-    pub(in crate::strong) fn has_sample(&self, member_id: NodeId) -> bool {
+    pub(crate) fn has_sample(&self, member_id: NodeId) -> bool {
         self.lock().offsets.contains_key(&member_id)
     }
 
     /// Whether a majority of wall clocks has been sampled since startup.
-    pub(in crate::strong) fn is_synced(&self) -> bool {
+    pub(crate) fn is_synced(&self) -> bool {
         self.lock().bounds.is_some()
     }
 
@@ -177,7 +172,7 @@ impl ClusterClockInner {
 }
 
 /// This machine's wall clock, in milliseconds since the Unix epoch.
-pub(in crate::strong) fn wall_clock_ms<R: Runtime>() -> u64 {
+pub(crate) fn wall_clock_ms<R: Runtime>() -> u64 {
     u64::try_from(R::wall().as_millis()).unwrap_or(u64::MAX)
 }
 

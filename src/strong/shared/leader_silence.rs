@@ -35,10 +35,7 @@ const SENDING_TIMEOUTS: u32 = 2;
 const NO_TERM: u64 = u64::MAX;
 
 /// Whether a leader must be silent, `without_quorum` after its last quorum acknowledgement.
-pub(in crate::strong) fn is_silence_due(
-    without_quorum: Duration,
-    election_timeout: Duration,
-) -> bool {
+pub(crate) fn is_silence_due(without_quorum: Duration, election_timeout: Duration) -> bool {
     let Some(overdue) = without_quorum.checked_sub(GRACE_TIMEOUTS * election_timeout) else {
         return false;
     };
@@ -48,7 +45,7 @@ pub(in crate::strong) fn is_silence_due(
 
 /// Tells the senders of `AppendEntries` whether to hold back. The heartbeat loop updates it.
 #[derive(Debug)]
-pub(in crate::strong) struct LeaderSilence {
+pub(crate) struct LeaderSilence {
     silent_term: AtomicU64,
     changed: Notify,
 }
@@ -59,22 +56,22 @@ impl LeaderSilence {
     }
 
     /// Holds back the requests of `term`. Those of a later term are unaffected.
-    pub(in crate::strong) fn start(&self, term: u64) {
+    pub(crate) fn start(&self, term: u64) {
         if self.silent_term.swap(term, SeqCst) != term {
             self.changed.notify_waiters();
         }
     }
 
-    pub(in crate::strong) fn end(&self) {
+    pub(crate) fn end(&self) {
         self.start(NO_TERM);
     }
 
-    pub(in crate::strong) fn is_silent(&self, term: u64) -> bool {
+    pub(crate) fn is_silent(&self, term: u64) -> bool {
         self.silent_term.load(SeqCst) == term
     }
 
     /// Waits until requests of `term` may be sent.
-    pub(in crate::strong) async fn wait_for_end(&self, term: u64) {
+    pub(crate) async fn wait_for_end(&self, term: u64) {
         while self.is_silent(term) {
             let changed = self.changed.notified();
             // The silence may have ended just before the subscription.

@@ -32,7 +32,7 @@ pub(super) const INDEX_BUMP: u64 = 1_000_000_000;
 
 /// The objects that both the apply loop and the services use. They are created before Raft starts,
 /// because starting it replays the log.
-pub(super) struct SharedHandles<R: Runtime> {
+pub(crate) struct SharedHandles<R: Runtime> {
     /// Recent hashes of the state, which members compare to detect divergence.
     pub(super) state_hashes: Arc<StateHashes>,
     pub(super) compaction: Arc<Compaction>,

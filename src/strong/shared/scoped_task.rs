@@ -7,10 +7,10 @@ use tokio::sync::oneshot;
 use crate::runtime::{Runtime, spawn};
 
 /// Cancels a task when dropped.
-pub(in crate::strong) type TaskGuard = oneshot::Sender<()>;
+pub(crate) type TaskGuard = oneshot::Sender<()>;
 
 /// Runs `work` in its own task, until the returned guard is dropped.
-pub(in crate::strong) fn spawn_scoped<R: Runtime>(
+pub(crate) fn spawn_scoped<R: Runtime>(
     work: impl Future<Output = ()> + Send + 'static,
 ) -> TaskGuard {
     let (guard, dropped) = oneshot::channel();

@@ -14,22 +14,22 @@ use crate::{
 };
 
 /// A call that takes at least this long is reported, since it delays other requests.
-pub(in crate::strong) const SLOW_CALL_THRESHOLD: Duration = Duration::from_millis(200);
+pub(crate) const SLOW_CALL_THRESHOLD: Duration = Duration::from_millis(200);
 
 /// The maximum number of command names to list for a slow batch.
 const NAMES_MAX: usize = 3;
 
 /// How long user code took for one entry, excluding the wait for the state lock.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::strong) struct ApplyTiming {
+pub(crate) struct ApplyTiming {
     /// The time in `StateMachine::tick`, which fires the timers that are due.
-    pub(in crate::strong) tick: Duration,
+    pub(crate) tick: Duration,
     /// The time to apply all commands in the entry.
-    pub(in crate::strong) apply: Duration,
+    pub(crate) apply: Duration,
 }
 
 /// Reports the slower of an entry's `tick` and `apply`, if it exceeds the threshold.
-pub(in crate::strong) fn check_apply<R: Runtime>(
+pub(crate) fn check_apply<R: Runtime>(
     warnings: &Warnings<R>,
     batch: &ProposalBatch,
     timing: ApplyTiming,
@@ -48,16 +48,12 @@ pub(in crate::strong) fn check_apply<R: Runtime>(
 }
 
 /// Reports a slow query.
-pub(in crate::strong) fn report_query<R: Runtime>(
-    warnings: &Warnings<R>,
-    query: &[u8],
-    elapsed: Duration,
-) {
+pub(crate) fn report_query<R: Runtime>(warnings: &Warnings<R>, query: &[u8], elapsed: Duration) {
     report_slow_call(warnings, "query", variant_name(query), 1, elapsed);
 }
 
 /// Reports a slow closure of `Node::read_with`, which delays commands as a query does.
-pub(in crate::strong) fn report_read_with<R: Runtime>(warnings: &Warnings<R>, elapsed: Duration) {
+pub(crate) fn report_read_with<R: Runtime>(warnings: &Warnings<R>, elapsed: Duration) {
     report_slow_call(warnings, "query", "read_with", 1, elapsed);
 }
 

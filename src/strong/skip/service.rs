@@ -23,7 +23,7 @@ use crate::{
 
 /// Responds to a poll on a node that has started Raft. Returns the node's disk ID, and its stance:
 /// whether it has skipped or applied `command`.
-pub(in crate::strong) async fn handle_skip_poll<R: Runtime>(
+pub(crate) async fn handle_skip_poll<R: Runtime>(
     ctx: &NodeContext<R>,
     command: CommandId,
 ) -> Result<(DiskId, Stance), Error> {

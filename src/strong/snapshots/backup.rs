@@ -45,7 +45,7 @@ impl<R: Runtime> SnapshotService<R> {
     ///
     /// A peer that only needs a snapshot passes the entry that it must cover. That skips the read
     /// barrier, so it works without a leader.
-    pub(in crate::strong) async fn backup_chunk(
+    pub(crate) async fn backup_chunk(
         &self,
         download_id: u128,
         offset: u64,

@@ -274,7 +274,7 @@ pub(crate) fn stored_voters<R: Runtime>(
 }
 
 /// Applies the unapplied log entries before index `end`.
-pub(in crate::strong) fn apply_log<R: Runtime>(
+pub(crate) fn apply_log<R: Runtime>(
     mut state: ReplicatedState<R>,
     log: &dyn LogStore,
     end: u64,

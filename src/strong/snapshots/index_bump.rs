@@ -27,7 +27,7 @@ const INDEX_MAX: u64 = WALL_MAX_MS * INDEXES_PER_MS + 1_000 * INDEX_BUMP;
 
 /// Returns the new cluster's first log ID, given the old state's last entry and cluster time, and
 /// the current wall clock.
-pub(in crate::strong) fn first_log_id_after_restore(
+pub(crate) fn first_log_id_after_restore(
     last: LogId,
     cluster_time: Option<Time>,
     wall_ms: u64,

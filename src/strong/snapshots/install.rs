@@ -32,12 +32,11 @@ use crate::{
 };
 
 /// The final chunk of the last installed snapshot, and the vote that was returned for it.
-pub(in crate::strong) type LastInstall<R> =
-    tokio::sync::Mutex<Option<(SnapshotChunk, VoteOf<TypeConfig<R>>)>>;
+pub(crate) type LastInstall<R> = tokio::sync::Mutex<Option<(SnapshotChunk, VoteOf<TypeConfig<R>>)>>;
 
 impl<R: Runtime> SnapshotService<R> {
     /// Handles a snapshot chunk. The final chunk is empty and triggers the install.
-    pub(in crate::strong) async fn handle_snapshot_chunk(
+    pub(crate) async fn handle_snapshot_chunk(
         &self,
         chunk: SnapshotChunk,
     ) -> Result<SnapshotReply<VoteOf<TypeConfig<R>>>, Error> {

@@ -17,7 +17,7 @@ pub(crate) struct ForceRecovery {
     pub(crate) lost_node_ids: BTreeSet<NodeId>,
     /// Lost members whose address now belongs to an unrelated process. The operator confirms this
     /// by appending `!` to the ID.
-    pub(in crate::strong) address_reused: BTreeSet<NodeId>,
+    pub(crate) address_reused: BTreeSet<NodeId>,
     /// The entry at which the survivor's log must end for the request to apply.
     last_log_id: Option<LogId>,
 }
@@ -30,12 +30,12 @@ impl ForceRecovery {
     }
 
     /// Whether a recovery is requested wherever the log ends, as `Builder::recover` does.
-    pub(in crate::strong) fn is_unconditional(&self) -> bool {
+    pub(crate) fn is_unconditional(&self) -> bool {
         self.last_log_id.is_none() && !self.lost_node_ids.is_empty()
     }
 
     /// Whether to recover a node whose log ends at `last`. Logs why a request is ignored.
-    pub(in crate::strong) fn applies_to(&self, last: Option<LogId>) -> bool {
+    pub(crate) fn applies_to(&self, last: Option<LogId>) -> bool {
         if is_already_recovered(self.last_log_id, last) {
             tracing::info!(
                 "the forced recovery has already been performed; {RECOVER_ENV} can be unset"

@@ -23,7 +23,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl<R: Runtime> SnapshotService<R> {
     /// Scrubs all rows repeatedly. Never returns.
-    pub(in crate::strong) async fn scrub_loop(&self) {
+    pub(crate) async fn scrub_loop(&self) {
         loop {
             let pass_start = R::Instant::now();
             let mut next_cursor =

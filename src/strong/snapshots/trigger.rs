@@ -29,7 +29,7 @@ impl<R: Runtime> SnapshotService<R> {
     /// for commands to a snapshot with tables, and could not install a deeper one. Until that
     /// member is upgraded, checkpoints of such a state therefore fail, which preserves the log that
     /// the member needs to catch up. A state without tables is not affected.
-    pub(in crate::strong) fn update_nesting_limit(&self) {
+    pub(crate) fn update_nesting_limit(&self) {
         let membership = self.ctx.membership();
         let others = membership
             .nodes()
@@ -72,7 +72,7 @@ impl<R: Runtime> SnapshotService<R> {
     }
 
     /// Triggers snapshots and purges as they become due, until the node closes.
-    pub(in crate::strong) async fn snapshot_loop(&self) {
+    pub(crate) async fn snapshot_loop(&self) {
         let mut recheck_in = None;
         loop {
             let changed = self.ctx.compaction.changed.notified();

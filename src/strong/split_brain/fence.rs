@@ -67,12 +67,12 @@ const FORK_TTL_US: u64 = 3_600_000_000;
 /// A fork that was recovered from one of this cluster's members. Its voters are remembered, because
 /// they can keep serving after that member stops.
 #[derive(Clone, Debug)]
-pub(in crate::strong) struct KnownFork {
+pub(crate) struct KnownFork {
     /// The disk ID of the recovered member.
-    pub(in crate::strong) disk_id: DiskId,
-    pub(in crate::strong) cluster_id: ClusterId,
-    pub(in crate::strong) voters: BTreeMap<NodeId, Member>,
-    pub(in crate::strong) last_seen_us: u64,
+    pub(crate) disk_id: DiskId,
+    pub(crate) cluster_id: ClusterId,
+    pub(crate) voters: BTreeMap<NodeId, Member>,
+    pub(crate) last_seen_us: u64,
 }
 
 /// What this node has observed about conflicting clusters.
@@ -108,7 +108,7 @@ pub(crate) struct SplitBrainFence {
     /// Why both reads and writes are fenced.
     read_write_fence: Mutex<Option<String>>,
     /// Notified when the read-write fence goes up, so that it is persisted without delay.
-    pub(in crate::strong) read_write_fence_raised: Notify,
+    pub(crate) read_write_fence_raised: Notify,
     /// The members that now belong to a fork.
     forked_members: Mutex<BTreeSet<NodeId>>,
     /// When a fork first claimed that this node was removed.
@@ -122,7 +122,7 @@ pub(crate) struct SplitBrainFence {
 impl SplitBrainFence {
     /// Creates the fence. If `is_recovered`, the node belongs to a fork and starts with writes
     /// fenced, because the original cluster may still exist.
-    pub(in crate::strong) fn new(is_recovered: bool) -> Self {
+    pub(crate) fn new(is_recovered: bool) -> Self {
         Self {
             may_be_up: AtomicBool::new(is_recovered),
             first_check_pending: AtomicBool::new(is_recovered),
@@ -131,12 +131,12 @@ impl SplitBrainFence {
     }
 
     /// Locks the set of members that now belong to a fork.
-    pub(in crate::strong) fn forked_members(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
+    pub(crate) fn forked_members(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
         self.forked_members.lock()
     }
 
     /// Whether this node has had a leader at least `RESTART_GRACE_US` after startup.
-    pub(in crate::strong) fn had_leader(&self) -> bool {
+    pub(crate) fn had_leader(&self) -> bool {
         self.had_leader.load(Ordering::Relaxed)
     }
 
@@ -144,7 +144,7 @@ impl SplitBrainFence {
     ///
     /// # Errors
     /// `Unavailable`, which is definite, if the read-write fence is up.
-    pub(in crate::strong) fn check_read(&self) -> Result<(), Error> {
+    pub(crate) fn check_read(&self) -> Result<(), Error> {
         if !self.may_be_up.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -156,7 +156,7 @@ impl SplitBrainFence {
 
     /// Like [`check_read`](Self::check_read), but also fails if only writes are fenced. On a
     /// recovered node, it returns `NotLeader` until the first split-brain check has run.
-    pub(in crate::strong) fn check_write(&self) -> Result<(), Error> {
+    pub(crate) fn check_write(&self) -> Result<(), Error> {
         if !self.may_be_up.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -172,14 +172,14 @@ impl SplitBrainFence {
     }
 
     /// Why this node is fenced, if either fence is up.
-    pub(in crate::strong) fn reason(&self) -> Option<String> {
+    pub(crate) fn reason(&self) -> Option<String> {
         let read_write_reason = self.read_write_fence.lock().clone();
         read_write_reason.or_else(|| self.write_fence.lock().clone().map(|(reason, _)| reason))
     }
 
     /// Records that the cluster has a leader. Just after startup this proves nothing, because the
     /// node may only remember the leader from its persisted vote.
-    pub(in crate::strong) fn record_leader_seen(&self, now_us: u64) {
+    pub(crate) fn record_leader_seen(&self, now_us: u64) {
         self.had_leader.fetch_or(now_us >= RESTART_GRACE_US, Ordering::Relaxed);
         let mut evidence = self.evidence.lock();
         // After a long time without a leader, earlier sightings no longer show that this cluster
@@ -195,24 +195,24 @@ impl SplitBrainFence {
         self.evidence.lock().members_seen.insert(member_id);
     }
 
-    pub(in crate::strong) fn record_fork(&self, member_id: NodeId, fork: KnownFork) {
+    pub(crate) fn record_fork(&self, member_id: NodeId, fork: KnownFork) {
         self.evidence.lock().forks.insert(member_id, fork);
     }
 
     /// Drops the forks that have not responded for a long time, and returns the rest.
-    pub(in crate::strong) fn recent_forks(&self, now_us: u64) -> BTreeMap<u64, KnownFork> {
+    pub(crate) fn recent_forks(&self, now_us: u64) -> BTreeMap<u64, KnownFork> {
         let mut evidence = self.evidence.lock();
         evidence.forks.retain(|_, fork| now_us.saturating_sub(fork.last_seen_us) < FORK_TTL_US);
         evidence.forks.clone()
     }
 
     /// Records that the leader of `member_id`'s fork has fenced its writes.
-    pub(in crate::strong) fn record_fork_fenced(&self, member_id: NodeId, now_us: u64) {
+    pub(crate) fn record_fork_fenced(&self, member_id: NodeId, now_us: u64) {
         self.evidence.lock().fork_fenced_us.insert(member_id, now_us);
     }
 
     /// Summarizes the evidence about the fork that was recovered from `member_id`.
-    pub(in crate::strong) fn assess_fork(
+    pub(crate) fn assess_fork(
         &self,
         member_id: NodeId,
         has_leader_and_added_voters: bool,
@@ -231,14 +231,14 @@ impl SplitBrainFence {
     }
 
     /// Records first-hand evidence that the original cluster is serving.
-    pub(in crate::strong) fn record_original_serving(&self, now_us: u64) {
+    pub(crate) fn record_original_serving(&self, now_us: u64) {
         self.evidence.lock().original_seen_us = Some(now_us);
     }
 
     /// Whether this node has recent first-hand evidence that the original is serving. Probe
     /// responses carry this flag, and make the other members fence their writes. Peers' reports are
     /// not relayed, or they would circulate and never expire.
-    pub(in crate::strong) fn saw_original_serving(&self, now_us: u64) -> bool {
+    pub(crate) fn saw_original_serving(&self, now_us: u64) -> bool {
         self.evidence
             .lock()
             .original_seen_us
@@ -246,7 +246,7 @@ impl SplitBrainFence {
     }
 
     /// Records that this node is taking part in a bootstrap.
-    pub(in crate::strong) fn record_bootstrap(&self, now_us: u64) {
+    pub(crate) fn record_bootstrap(&self, now_us: u64) {
         self.evidence.lock().bootstrap_us = Some(now_us);
     }
 
@@ -273,7 +273,7 @@ impl SplitBrainFence {
     /// The member of another cluster that recently contacted this node directly. Probe responses
     /// report it to peers. Peers' reports are not relayed, or they would circulate and never
     /// expire.
-    pub(in crate::strong) fn contacted_by(&self, now_us: u64) -> Option<u64> {
+    pub(crate) fn contacted_by(&self, now_us: u64) -> Option<u64> {
         self.evidence
             .lock()
             .direct_contact
@@ -295,7 +295,7 @@ impl SplitBrainFence {
     ///
     /// The claim is believed once it is [`RESTART_GRACE_US`] old, unless `had_leader` shows that
     /// this node's own cluster is alive.
-    pub(in crate::strong) fn accept_removal_claim(&self, now_us: u64) -> bool {
+    pub(crate) fn accept_removal_claim(&self, now_us: u64) -> bool {
         let since = *self.removal_claimed_us.lock().get_or_insert(now_us);
         !self.had_leader.load(Ordering::Relaxed) && now_us - since >= RESTART_GRACE_US
     }
@@ -311,7 +311,7 @@ impl SplitBrainFence {
     }
 
     /// Raises or renews the write fence. This also counts as the first check after startup.
-    pub(in crate::strong) fn fence_writes(&self, reason: String, now_us: u64) {
+    pub(crate) fn fence_writes(&self, reason: String, now_us: u64) {
         *self.write_fence.lock() = Some((reason, now_us));
         self.first_check_pending.store(false, Ordering::Relaxed);
         self.may_be_up.store(true, Ordering::Relaxed);
@@ -320,7 +320,7 @@ impl SplitBrainFence {
     /// Lifts the write fence unless it was recently confirmed, and returns whether it is down. The
     /// delay covers the case where the other cluster is only between leaders. This also counts as
     /// the first check after startup.
-    pub(in crate::strong) fn try_unfence_writes(&self, now_us: u64) -> bool {
+    pub(crate) fn try_unfence_writes(&self, now_us: u64) -> bool {
         let read_write_fence = self.read_write_fence.lock();
         let mut write_fence = self.write_fence.lock();
         write_fence

@@ -22,16 +22,13 @@ use crate::{
 };
 
 /// Raises the split-brain fence when an incoming message shows a conflicting cluster.
-pub(in crate::strong) struct SplitBrainGuard<R: Runtime> {
+pub(crate) struct SplitBrainGuard<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     fence: Arc<SplitBrainFence>,
 }
 
 impl<R: Runtime> SplitBrainGuard<R> {
-    pub(in crate::strong) fn new(
-        ctx: &Arc<NodeContext<R>>,
-        fence: &Arc<SplitBrainFence>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(ctx: &Arc<NodeContext<R>>, fence: &Arc<SplitBrainFence>) -> Arc<Self> {
         let guard = Self { ctx: ctx.clone(), fence: fence.clone() };
         guard.resume_fence();
         Arc::new(guard)
@@ -48,7 +45,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     }
 
     /// Records on disk whether this node is a fenced sole founder, if that has changed.
-    pub(in crate::strong) async fn persist_fence(&self) {
+    pub(crate) async fn persist_fence(&self) {
         let contact = self.fence.recent_contact(self.ctx.uptime.now_us());
         let fenced_by = match contact {
             Some(contact) if self.is_single_node() => Some(contact.from),
@@ -72,7 +69,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     /// If the peer belongs to another cluster, this node has probably lost its disk and
     /// bootstrapped an empty cluster while the real one still exists. This may fence writes, and
     /// all reads except local ones.
-    pub(in crate::strong) fn on_disk_id_mismatch(&self, caller: Caller) {
+    pub(crate) fn on_disk_id_mismatch(&self, caller: Caller) {
         let node_id = self.ctx.identity.node;
         let cluster_id = self.ctx.cluster_meta.cluster_id();
         let handshake_info = caller.handshake_info();
@@ -94,7 +91,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     /// Raises or lifts the read-write fence for a cluster that was bootstrapped by accident on
     /// empty disks, depending on recent contacts from an older cluster. Returns whether it raised a
     /// warning.
-    pub(in crate::strong) fn update_bootstrap_fence(&self) -> bool {
+    pub(crate) fn update_bootstrap_fence(&self) -> bool {
         let node_id = self.ctx.identity.node;
         let now_us = self.ctx.uptime.now_us();
         let membership = self.ctx.membership();
@@ -152,7 +149,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     /// the recovered node as the sender knows it.
     ///
     /// If this node's cluster is a fork of the sender's, fences writes and returns `true`.
-    pub(in crate::strong) fn handle_split_brain_notice(
+    pub(crate) fn handle_split_brain_notice(
         &self,
         cluster_id: u64,
         member: u64,
@@ -178,7 +175,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     }
 
     /// Rejects writes, and raises a warning that quotes `evidence`.
-    pub(in crate::strong) fn fence_writes_and_warn(&self, evidence: &str) {
+    pub(crate) fn fence_writes_and_warn(&self, evidence: &str) {
         let text = format!(
             "split brain: {evidence}. The local cluster is rejecting writes. Decide which of the \
              two clusters to keep, and stop the other"
@@ -190,7 +187,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
     /// Records the split-brain evidence in a probe response, and raises a fence if that evidence
     /// calls for one. Also persists the original cluster's ID and members, if this node learns of
     /// them here.
-    pub(in crate::strong) async fn update_split_brain_evidence(&self, node: u64, probe: &NodeInfo) {
+    pub(crate) async fn update_split_brain_evidence(&self, node: u64, probe: &NodeInfo) {
         let cluster_id = self.ctx.cluster_meta.cluster_id();
 
         // Members that joined after the recovery learn about the original cluster here.

@@ -20,7 +20,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_ATTEMPTS: u32 = 3;
 
 /// Probes the node at `addr` once. If `node` is given, only a node with that ID responds.
-pub(in crate::strong) async fn identify(
+pub(crate) async fn identify(
     transport: &dyn Transport,
     node: Option<u64>,
     addr: &str,
@@ -32,7 +32,7 @@ pub(in crate::strong) async fn identify(
 }
 
 /// Finds out what runs at the address of a member that appears to be lost.
-pub(in crate::strong) async fn probe_lost_member<R: Runtime>(
+pub(crate) async fn probe_lost_member<R: Runtime>(
     transport: &dyn Transport,
     node_id: u64,
     addr: &str,

@@ -30,7 +30,7 @@ use crate::{
 impl<R: Runtime> VersionGate<R> {
     /// Has the member with the oldest application version re-encode `command`. Retries until
     /// `deadline` while that is not possible, and fails if the re-encoding loses information.
-    pub(in crate::strong) async fn downgrade_with_retry(
+    pub(crate) async fn downgrade_with_retry(
         &self,
         command: &dyn Payload,
         encoded: Bytes,
@@ -48,7 +48,7 @@ impl<R: Runtime> VersionGate<R> {
     /// Checks the split-brain fence and returns the cluster version, before proposing on this node.
     ///
     /// If there is no version yet, the leader negotiates one, and other nodes return `NotLeader`.
-    pub(in crate::strong) async fn check_fence_and_ensure_version(
+    pub(crate) async fn check_fence_and_ensure_version(
         &self,
         deadline: R::Instant,
     ) -> Result<ClusterVersion, Error> {
@@ -67,7 +67,7 @@ impl<R: Runtime> VersionGate<R> {
     ///
     /// If a member's build does not support versions, proposes nothing and returns
     /// `ClusterVersion::LEGACY`.
-    pub(in crate::strong) async fn negotiate_version(
+    pub(crate) async fn negotiate_version(
         &self,
         deadline: R::Instant,
     ) -> Result<ClusterVersion, Error> {

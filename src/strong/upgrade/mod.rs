@@ -17,7 +17,7 @@ use crate::runtime::Runtime;
 /// Negotiates and advances the cluster version, and holds back proposals until it is known.
 /// `check_fence_and_ensure_version` is also where the leader checks the split-brain fence for
 /// writes.
-pub(super) struct VersionGate<R: Runtime> {
+pub(crate) struct VersionGate<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     barrier: Arc<ReadBarrier<R>>,
     schema_checker: Arc<SchemaChecker<R>>,

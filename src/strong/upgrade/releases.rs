@@ -39,7 +39,7 @@ use crate::{
 impl<R: Runtime> VersionGate<R> {
     /// Advances the cluster's application version if every member runs a newer one and cluster time
     /// is enabled. Runs on the leader.
-    pub(in crate::strong) async fn advance_cluster_app_version(&self) {
+    pub(crate) async fn advance_cluster_app_version(&self) {
         let Some(version) = self.ctx.state.version() else { return };
         if self.ctx.machine.app_version <= version.app_version {
             return;
@@ -99,7 +99,7 @@ impl<R: Runtime> VersionGate<R> {
     /// If no such member is reachable, this node re-encodes the command, provided that the recorded
     /// schemas show that every member can decode it. If the command needs the next version, the
     /// leader first tries to advance the cluster to that version.
-    pub(in crate::strong) async fn downgrade_command(
+    pub(crate) async fn downgrade_command(
         &self,
         command: Bytes,
         deadline: R::Instant,
@@ -179,10 +179,7 @@ impl<R: Runtime> VersionGate<R> {
     }
 
     /// Decodes and re-encodes a command with this node's application. Rejects an unknown command.
-    pub(in crate::strong) fn reencode_locally(
-        &self,
-        command: &[u8],
-    ) -> Result<DowngradedCommand, Error> {
+    pub(crate) fn reencode_locally(&self, command: &[u8]) -> Result<DowngradedCommand, Error> {
         let node = self.ctx.identity.node;
         let release = self.ctx.machine.app_version;
         let command = (self.ctx.machine.reencode_command)(command).map_err(|e| {

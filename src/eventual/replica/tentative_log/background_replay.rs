@@ -30,7 +30,7 @@ impl TentativeLog {
     /// Prepares the replay that inserting `incoming` requires. Returns `None` if it would apply
     /// fewer than `min_commands` commands, if commutativity may make it unnecessary, or if an
     /// operation cannot be decoded.
-    pub(in crate::eventual::replica) fn prepare_replay(
+    pub(crate) fn prepare_replay(
         &self,
         incoming: &[&Operation],
         min_commands: u64,

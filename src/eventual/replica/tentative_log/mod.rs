@@ -32,8 +32,8 @@
 //! - An operation that this application version cannot decode keeps its position, and nothing after
 //!   it is applied or finalized here.
 
-pub(in crate::eventual) mod background_replay;
-pub(in crate::eventual) mod deferred_state;
+pub(crate) mod background_replay;
+pub(crate) mod deferred_state;
 mod responses;
 
 use std::{
@@ -138,7 +138,7 @@ pub(crate) struct ReplicaState {
 
 impl ReplicaState {
     /// Applies the next operation in the order.
-    pub(in crate::eventual) fn apply(
+    pub(crate) fn apply(
         &mut self,
         key: OrderKey,
         proposal: &Proposal,

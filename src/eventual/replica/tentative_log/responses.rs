@@ -33,7 +33,7 @@ impl TentativeLog {
     /// outcome of each operation whose response was revoked, and then in `responses`. A response
     /// that only gained fields counts as unchanged. Skips expired-session outcomes, which do not
     /// come from `apply`.
-    pub(in crate::eventual::replica) fn find_changed_response(
+    pub(crate) fn find_changed_response(
         &self,
         node: u64,
         up_to: HlcTimestamp,
@@ -66,7 +66,7 @@ impl TentativeLog {
     }
 
     /// Returns the revocations that finalizing up to `up_to` would cause.
-    pub(in crate::eventual::replica) fn revocations_up_to(
+    pub(crate) fn revocations_up_to(
         &self,
         up_to: HlcTimestamp,
         responses: &LoggedResponses,

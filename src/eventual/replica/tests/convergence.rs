@@ -67,7 +67,7 @@ impl StateMachine for Account {
     }
 }
 
-pub(in crate::eventual) fn initial_state() -> (ReplicaState, FinalPrefix) {
+pub(crate) fn initial_state() -> (ReplicaState, FinalPrefix) {
     (
         ReplicaState { applier: Applier::new(TypedMachine::<Account>::boxed()), op_count: 0 },
         FinalPrefix::default(),
@@ -94,17 +94,17 @@ const CONFIG: ReplicaConfig = ReplicaConfig {
 
 /// A simulated disk. A crash discards only `unsynced`.
 #[derive(Default)]
-pub(in crate::eventual) struct ModelDisk {
+pub(crate) struct ModelDisk {
     incarnation: u64,
     ceiling: HlcTimestamp,
     finality: FinalityRecord,
-    pub(in crate::eventual) synced: Vec<Operation>,
-    pub(in crate::eventual) unsynced: Vec<Operation>,
+    pub(crate) synced: Vec<Operation>,
+    pub(crate) unsynced: Vec<Operation>,
 }
 
-pub(in crate::eventual) struct ModelNode {
-    pub(in crate::eventual) replica: Replica,
-    pub(in crate::eventual) disk: ModelDisk,
+pub(crate) struct ModelNode {
+    pub(crate) replica: Replica,
+    pub(crate) disk: ModelDisk,
     skew_ms: i64,
 }
 
@@ -112,11 +112,11 @@ pub(in crate::eventual) struct ModelNode {
 type ModelMessage = (SyncDigest, Vec<Operation>);
 
 /// A simulated cluster whose randomness comes from one seed.
-pub(in crate::eventual) struct ModelCluster {
-    pub(in crate::eventual) rng: SmallRng,
+pub(crate) struct ModelCluster {
+    pub(crate) rng: SmallRng,
     now_ms: i64,
     members: BTreeSet<u64>,
-    pub(in crate::eventual) nodes: BTreeMap<u64, ModelNode>,
+    pub(crate) nodes: BTreeMap<u64, ModelNode>,
     /// In-flight messages by `(from, to)`. They may be delayed or lost, but not reordered.
     links: BTreeMap<(u64, u64), VecDeque<ModelMessage>>,
     partitioned: BTreeSet<u64>,
@@ -127,7 +127,7 @@ pub(in crate::eventual) struct ModelCluster {
 }
 
 impl ModelCluster {
-    pub(in crate::eventual) fn new(seed: u64, size: u64) -> Self {
+    pub(crate) fn new(seed: u64, size: u64) -> Self {
         let members: BTreeSet<u64> = (1..=size).collect();
         let mut cluster = Self {
             rng: SmallRng::seed_from_u64(seed),
@@ -162,7 +162,7 @@ impl ModelCluster {
         self.nodes.insert(id, ModelNode { replica, disk, skew_ms });
     }
 
-    pub(in crate::eventual) fn wall_ms(&self, id: u64) -> u64 {
+    pub(crate) fn wall_ms(&self, id: u64) -> u64 {
         (self.now_ms + self.nodes[&id].skew_ms).cast_unsigned()
     }
 
@@ -244,7 +244,7 @@ impl ModelCluster {
         hash_if_due(&mut node.replica);
     }
 
-    pub(in crate::eventual) fn step(&mut self) {
+    pub(crate) fn step(&mut self) {
         let size = self.members.len() as u64;
         let (one, other) = (self.rng.random_range(1..=size), self.rng.random_range(1..=size));
         self.now_ms += self.rng.random_range(0..3);
@@ -268,7 +268,7 @@ impl ModelCluster {
     }
 
     /// Heals all partitions and runs enough sync rounds to converge.
-    pub(in crate::eventual) fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.partitioned.clear();
         let members = self.members.clone();
         for _ in 0..200 {

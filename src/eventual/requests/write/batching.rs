@@ -33,7 +33,7 @@ use crate::{
 
 impl<R: Runtime> WriteService<R> {
     /// Admits, applies and logs a batch of write requests, and responds to each one.
-    pub(in crate::eventual) async fn handle_propose_batch(&self, requests: Vec<Request>) {
+    pub(crate) async fn handle_propose_batch(&self, requests: Vec<Request>) {
         let longest_timeout =
             requests.iter().map(|request| request.remaining).max().unwrap_or_default();
         let version = self

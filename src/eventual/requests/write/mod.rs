@@ -32,7 +32,7 @@ use crate::{
 
 /// Runs admission control on the commands of local and remote clients, and passes them to the
 /// [`Proposer`].
-pub(in crate::eventual) struct WriteService<R: Runtime> {
+pub(crate) struct WriteService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ReplicaStore<R>>,
     admission: Arc<Admission>,
@@ -44,7 +44,7 @@ pub(in crate::eventual) struct WriteService<R: Runtime> {
 }
 
 impl<R: Runtime> WriteService<R> {
-    pub(in crate::eventual) fn new(
+    pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
         store: Arc<ReplicaStore<R>>,
         admission: Arc<Admission>,
@@ -57,7 +57,7 @@ impl<R: Runtime> WriteService<R> {
 
     /// Executes a command for a handle in this process. Retries are deduplicated by `key`, or else
     /// by this node's session.
-    pub(in crate::eventual) async fn write_local(
+    pub(crate) async fn write_local(
         self: &Arc<Self>,
         request_id: RequestId,
         key: Option<IdempotencyKey>,
@@ -79,7 +79,7 @@ impl<R: Runtime> WriteService<R> {
     }
 
     /// Executes a command in this node's own deduplication session.
-    pub(in crate::eventual) async fn write_in_session(
+    pub(crate) async fn write_in_session(
         self: &Arc<Self>,
         request_id: RequestId,
         command: &[u8],
@@ -129,7 +129,7 @@ impl<R: Runtime> WriteService<R> {
     }
 
     /// Handles a remote client's write, and returns its outcome and the updated token.
-    pub(in crate::eventual) async fn handle_propose(
+    pub(crate) async fn handle_propose(
         &self,
         token: Token,
         proposal: Proposal,
@@ -141,7 +141,7 @@ impl<R: Runtime> WriteService<R> {
     }
 
     /// Like [`handle_propose`](Self::handle_propose), but also returns the receipt ID.
-    pub(in crate::eventual) async fn handle_propose_with_receipt(
+    pub(crate) async fn handle_propose_with_receipt(
         &self,
         mut token: Token,
         proposal: Proposal,

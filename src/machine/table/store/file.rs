@@ -45,7 +45,7 @@ pub(super) fn sums_name(name: &str) -> String {
 }
 
 /// Removes the table file `name` and its checksums.
-pub(in crate::machine::table) fn remove_files(disk: &dyn Disk, name: &str) -> io::Result<()> {
+pub(crate) fn remove_files(disk: &dyn Disk, name: &str) -> io::Result<()> {
     ignore_not_found(disk.remove(&sums_name(name)))?;
     disk.remove(name)
 }

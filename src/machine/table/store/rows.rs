@@ -18,7 +18,7 @@ use super::{RawBytes, TableStore, catch_redb_panic};
 use crate::machine::table::memtable::{EncodedKey, KeyRange, ScanDirection};
 
 /// Encodes a row as its checksum followed by its value.
-pub(in crate::machine::table) fn encode_row(key: &[u8], value: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_row(key: &[u8], value: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(4 + value.len());
     row.extend_from_slice(&checksum(key, value).to_le_bytes());
     row.extend_from_slice(value);
@@ -35,11 +35,11 @@ fn checksum(key: &[u8], value: &[u8]) -> u32 {
 /// A read-only view of a table as of one checkpoint.
 pub(crate) struct DiskTable {
     pub(super) table: ReadOnlyTable<RawBytes, RawBytes>,
-    pub(in crate::machine::table) store: Arc<TableStore>,
+    pub(crate) store: Arc<TableStore>,
     pub(super) table_id: u64,
     /// The sequence number of the checkpoint (incremental snapshot) that opened this view, or 0 if
     /// none did, as at startup.
-    pub(in crate::machine::table) checkpoint_seq: u64,
+    pub(crate) checkpoint_seq: u64,
 }
 
 /// Records a fatal storage error and panics.
@@ -62,25 +62,25 @@ fn checksum_matches(key: &[u8], row: &[u8]) -> bool {
 
 /// Whether a key exists, and the keys before and after it.
 #[derive(Debug, Default)]
-pub(in crate::machine::table) struct KeyNeighbours {
-    pub(in crate::machine::table) prev: Option<EncodedKey>,
-    pub(in crate::machine::table) exists: bool,
-    pub(in crate::machine::table) next: Option<EncodedKey>,
+pub(crate) struct KeyNeighbours {
+    pub(crate) prev: Option<EncodedKey>,
+    pub(crate) exists: bool,
+    pub(crate) next: Option<EncodedKey>,
 }
 
 impl DiskTable {
-    pub(in crate::machine::table) fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         read_or_panic(&self.store, || self.table.len())
     }
 
     /// Looks up a row and verifies its checksum.
-    pub(in crate::machine::table) fn get(&self, key: &[u8]) -> Option<StoredRow> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<StoredRow> {
         let row = read_or_panic(&self.store, || self.table.get_owned(key))?;
         Some(StoredRow::verified(key.into(), row, &self.store))
     }
 
     /// Finds the neighbours of `key`.
-    pub(in crate::machine::table) fn neighbours(&self, key: &[u8]) -> KeyNeighbours {
+    pub(crate) fn neighbours(&self, key: &[u8]) -> KeyNeighbours {
         fn key_of((key, _): (AccessGuard<'_, RawBytes>, AccessGuard<'_, RawBytes>)) -> EncodedKey {
             key.value().into()
         }
@@ -96,11 +96,7 @@ impl DiskTable {
     }
 
     /// Iterates over a non-empty key range.
-    pub(in crate::machine::table) fn range(
-        &self,
-        span: &KeyRange,
-        direction: ScanDirection,
-    ) -> DiskCursor {
+    pub(crate) fn range(&self, span: &KeyRange, direction: ScanDirection) -> DiskCursor {
         let range = read_or_panic(&self.store, || self.table.range_owned(span.bounds()));
         DiskCursor { range, store: self.store.clone(), direction }
     }
@@ -124,7 +120,7 @@ impl DiskTable {
 const ROW_COST_BYTES: usize = 128;
 
 /// A row on disk.
-pub(in crate::machine::table) struct StoredRow {
+pub(crate) struct StoredRow {
     key: Arc<[u8]>,
     row: OwnedAccessGuard<RawBytes>,
 }
@@ -138,7 +134,7 @@ impl StoredRow {
         Self { key, row }
     }
 
-    pub(in crate::machine::table) fn key(&self) -> Arc<[u8]> {
+    pub(crate) fn key(&self) -> Arc<[u8]> {
         self.key.clone()
     }
 
@@ -147,13 +143,13 @@ impl StoredRow {
         self.row.value()
     }
 
-    pub(in crate::machine::table) fn value(&self) -> &[u8] {
+    pub(crate) fn value(&self) -> &[u8] {
         self.row.value().get(4..).unwrap_or_default()
     }
 }
 
 /// A one-directional cursor over the on-disk rows in a key range.
-pub(in crate::machine::table) struct DiskCursor {
+pub(crate) struct DiskCursor {
     range: OwnedRange<RawBytes, RawBytes>,
     store: Arc<TableStore>,
     direction: ScanDirection,
@@ -161,7 +157,7 @@ pub(in crate::machine::table) struct DiskCursor {
 
 impl DiskCursor {
     /// Returns the next row in the range. Panics if it is corrupt.
-    pub(in crate::machine::table) fn next_row(&mut self) -> Option<StoredRow> {
+    pub(crate) fn next_row(&mut self) -> Option<StoredRow> {
         let (key, row) = read_or_panic(&self.store, || match self.direction {
             ScanDirection::Forward => self.range.next().transpose(),
             ScanDirection::Reverse => self.range.next_back().transpose(),

@@ -35,7 +35,7 @@ use crate::{
 const ROWS_PER_YIELD: usize = 256;
 
 /// Collects the tables of a state and writes them as one checkpoint.
-pub(in crate::machine::table) struct CheckpointWriter {
+pub(crate) struct CheckpointWriter {
     store: Arc<TableStore>,
     tables: Vec<TableWrite>,
     /// Maps each table ID in the file to the frozen version that last modified the table.
@@ -46,7 +46,7 @@ pub(in crate::machine::table) struct CheckpointWriter {
     used_ids: BTreeSet<u64>,
     next_id: u64,
     /// The nesting depth limit for the state and its rows.
-    pub(in crate::machine::table) nesting: NestingLimit,
+    pub(crate) nesting: NestingLimit,
 }
 
 /// One table that the checkpoint will write.
@@ -80,7 +80,7 @@ impl CheckpointWriter {
 
     /// Returns a table's ID, adding the table to the checkpoint on first sight. `identity` is a
     /// memory address that all clones of one frozen table share, so that they are stored once.
-    pub(in crate::machine::table) fn register_table(
+    pub(crate) fn register_table(
         &mut self,
         identity: usize,
         layers: &TableLayers,
@@ -174,7 +174,7 @@ impl CheckpointWriter {
 
 /// Why a checkpoint failed.
 #[derive(Debug)]
-pub(in crate::machine::table) enum CheckpointError {
+pub(crate) enum CheckpointError {
     /// The tables remain readable. For example, a value cannot be encoded or the disk is too full.
     Recoverable(io::Error),
     /// The disk failed, and the tables can no longer be read.
@@ -182,7 +182,7 @@ pub(in crate::machine::table) enum CheckpointError {
 }
 
 impl CheckpointError {
-    pub(in crate::machine::table) fn into_io(self) -> io::Error {
+    pub(crate) fn into_io(self) -> io::Error {
         let (CheckpointError::Recoverable(error) | CheckpointError::Fatal(error)) = self;
         error
     }

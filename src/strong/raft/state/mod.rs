@@ -93,32 +93,32 @@ pub(crate) struct StateSummary<R: Runtime> {
     membership: Arc<StoredMembershipOf<TypeConfig<R>>>,
     removed_node_ids: Arc<BTreeSet<NodeId>>,
     /// The number of open client sessions.
-    pub(in crate::strong) session_count: usize,
+    pub(crate) session_count: usize,
     /// The number of stored idempotency keys.
-    pub(in crate::strong) idempotency_key_count: usize,
+    pub(crate) idempotency_key_count: usize,
     /// The last fencing token issued to a leader task, or 0 if none has been issued.
-    pub(in crate::strong) fencing_token: u64,
+    pub(crate) fencing_token: u64,
     /// Whether time-based retention of idempotency keys is enabled.
-    pub(in crate::strong) has_key_retention: bool,
+    pub(crate) has_key_retention: bool,
     /// If the store of idempotency keys is full, the time at which it will have space again.
-    pub(in crate::strong) keys_full_until: Option<Time>,
+    pub(crate) keys_full_until: Option<Time>,
     /// Every node that was ever marked as a read replica, that is, a permanent learner.
-    pub(in crate::strong) read_replicas: Arc<BTreeSet<NodeId>>,
+    pub(crate) read_replicas: Arc<BTreeSet<NodeId>>,
     /// Whether the cluster has a [`ClusterVersion`].
-    pub(in crate::strong) has_cluster_version: bool,
+    pub(crate) has_cluster_version: bool,
 }
 
 impl<R: Runtime> StateSummary<R> {
-    pub(in crate::strong) fn applied(&self) -> Option<LogId> {
+    pub(crate) fn applied(&self) -> Option<LogId> {
         self.applied
     }
 
-    pub(in crate::strong) fn membership(&self) -> &Membership<u64, Member> {
+    pub(crate) fn membership(&self) -> &Membership<u64, Member> {
         self.membership.membership()
     }
 
     /// Whether a member with this ID was ever removed.
-    pub(in crate::strong) fn is_removed(&self, node_id: NodeId) -> bool {
+    pub(crate) fn is_removed(&self, node_id: NodeId) -> bool {
         self.removed_node_ids.contains(&node_id)
     }
 
@@ -182,12 +182,12 @@ pub(crate) struct SharedState<R: Runtime> {
     /// How long the last clone of the state took.
     clone_duration_us: AtomicU64,
     /// The call into the state machine that holds the write lock, if any.
-    pub(in crate::strong) running_call: RunningCall,
+    pub(crate) running_call: RunningCall,
     /// Whether a mutation is waiting for the write lock, usually because a query is running.
-    pub(in crate::strong) waits_for_readers: AtomicBool,
+    pub(crate) waits_for_readers: AtomicBool,
     /// Stands in for the state lock while a query takes simulated time.
     #[cfg(any(test, feature = "plant"))]
-    pub(in crate::strong) simulated_lock: tokio::sync::RwLock<()>,
+    pub(crate) simulated_lock: tokio::sync::RwLock<()>,
 }
 
 /// Queries run on a clone of the state only if cloning takes at most this long.
@@ -228,7 +228,7 @@ impl<R: Runtime> SharedState<R> {
 
     /// Like [`from_snapshot`](Self::from_snapshot), but leaves the snapshot's tables in a staging
     /// file until [`install_tables`](Self::install_tables) is called.
-    pub(in crate::strong) fn from_snapshot_staged(
+    pub(crate) fn from_snapshot_staged(
         checkpointer: Arc<Checkpointer>,
         applier: Applier,
         snapshot: Option<&SnapshotFile>,
@@ -254,7 +254,7 @@ impl<R: Runtime> SharedState<R> {
 
     /// Replaces the node's table file with the staged one, if there is one. A build that keeps
     /// those rows in a `BTreeMap` cannot start afterwards.
-    pub(in crate::strong) fn install_tables(&self) -> io::Result<()> {
+    pub(crate) fn install_tables(&self) -> io::Result<()> {
         self.mutate(|state| state.install_tables(&self.checkpointer).map(drop))
     }
 
@@ -320,22 +320,22 @@ impl<R: Runtime> SharedState<R> {
     }
 
     /// The timestamp of the last entry, or `None` if cluster time is not enabled yet.
-    pub(in crate::strong) fn cluster_time(&self) -> Option<Time> {
+    pub(crate) fn cluster_time(&self) -> Option<Time> {
         time_from_bits(self.cluster_time_ms.load(Ordering::Relaxed))
     }
 
     /// When the state machine's next timer is due.
-    pub(in crate::strong) fn next_timer(&self) -> Option<Time> {
+    pub(crate) fn next_timer(&self) -> Option<Time> {
         time_from_bits(self.next_timer_ms.load(Ordering::Relaxed))
     }
 
     /// Completes when the next timer's due time changes. Supports only one waiter.
-    pub(in crate::strong) fn next_timer_changed(&self) -> Notified<'_> {
+    pub(crate) fn next_timer_changed(&self) -> Notified<'_> {
         self.next_timer_changed.notified()
     }
 
     /// The number of retries deduplicated since startup.
-    pub(in crate::strong) fn duplicates(&self) -> u64 {
+    pub(crate) fn duplicates(&self) -> u64 {
         self.duplicates.load(Ordering::Relaxed)
     }
 
@@ -345,14 +345,14 @@ impl<R: Runtime> SharedState<R> {
     }
 
     /// Marks the state as failed, so that all further reads and mutations are rejected.
-    pub(in crate::strong) fn fail(&self, reason: CodedError) {
+    pub(crate) fn fail(&self, reason: CodedError) {
         // Keep the first reason.
         let _ = self.fault.set(reason);
     }
 
     /// Closes the table files so that another node can open the data directory. If the state has
     /// tables, it is dropped and later reads fail.
-    pub(in crate::strong) fn release_storage(&self) {
+    pub(crate) fn release_storage(&self) {
         self.checkpointer.begin_shutdown();
         if !self.checkpointer.has_tables() {
             return;
@@ -373,14 +373,14 @@ impl<R: Runtime> SharedState<R> {
     }
 
     /// Returns `Stopped`, with the fault's code, if the state is unusable.
-    pub(in crate::strong) fn ensure_usable(&self) -> Result<(), Error> {
+    pub(crate) fn ensure_usable(&self) -> Result<(), Error> {
         match self.fault.get() {
             Some(reason) => Err(Error::stopped(reason.clone())),
             None => Ok(()),
         }
     }
 
-    pub(in crate::strong) fn fault_code(&self) -> Option<ErrorCode> {
+    pub(crate) fn fault_code(&self) -> Option<ErrorCode> {
         // A panic poisons the lock at once, but `fault` is set only after the panic has been
         // recorded on disk. A table I/O error also panics, and must not be reported as `Panicked`.
         let has_panicked = self.state.is_poisoned() && self.checkpointer.fatal_error().is_none();
@@ -424,7 +424,7 @@ impl<R: Runtime> SharedState<R> {
     }
 
     /// Clones the state, and records how long that took.
-    pub(in crate::strong) fn capture(&self) -> io::Result<ReplicatedState<R>> {
+    pub(crate) fn capture(&self) -> io::Result<ReplicatedState<R>> {
         self.capture_with(|applier| applier)
     }
 
@@ -443,7 +443,7 @@ impl<R: Runtime> SharedState<R> {
 
     /// Runs a closure on the applier and its last applied index, unless the state is unusable or an
     /// entry is being applied.
-    pub(in crate::strong) fn with_idle_applier(&self, f: impl FnOnce(&Applier, u64)) {
+    pub(crate) fn with_idle_applier(&self, f: impl FnOnce(&Applier, u64)) {
         run_user_code(|| {
             if let Ok(state) = self.state.try_read()
                 && self.fault.get().is_none()
@@ -475,7 +475,7 @@ impl<R: Runtime> SharedState<R> {
 
     /// Captures the state for a snapshot. Returns `None` while the state is ahead of openraft's
     /// applied index, or is waiting to be replaced after an undecodable entry.
-    pub(in crate::strong) fn capture_for_snapshot(&self) -> io::Result<Option<ReplicatedState<R>>> {
+    pub(crate) fn capture_for_snapshot(&self) -> io::Result<Option<ReplicatedState<R>>> {
         // `guarded` makes saving fail if later commands leak into the clone through shared data.
         let captured = self.capture_with(Applier::guarded)?;
         Ok(self.covered.is_empty().then_some(captured))
@@ -483,7 +483,7 @@ impl<R: Runtime> SharedState<R> {
 
     /// Captures the applier to hash it, with its last applied entry. Returns `None` whenever
     /// [`capture_for_snapshot`](Self::capture_for_snapshot) has no state either.
-    pub(in crate::strong) fn capture_for_hash(&self) -> Option<(LogId, Applier)> {
+    pub(crate) fn capture_for_hash(&self) -> Option<(LogId, Applier)> {
         let captured = self.with_state(|state| {
             let applied = state.applied?;
             self.covered.is_empty().then(|| (applied, state.applier.capture().guarded()))
@@ -533,7 +533,7 @@ impl<R: Runtime> SharedState<R> {
 
     /// Makes the command at `position` fail instead of reaching the state machine, because an
     /// operator has had it skipped.
-    pub(in crate::strong) fn skip_command(&self, position: u64) -> io::Result<()> {
+    pub(crate) fn skip_command(&self, position: u64) -> io::Result<()> {
         self.mutate(|state| {
             state.applier.skip_command(position);
             Ok(())
@@ -573,7 +573,7 @@ impl<R: Runtime> SharedState<R> {
     /// Decodes a received snapshot into `staged_state` before openraft sees it, because openraft
     /// treats a decode error as fatal. Does nothing if this node has already applied the snapshot's
     /// last entry.
-    pub(in crate::strong) fn stage_snapshot(&self, file: &SnapshotFile) -> io::Result<()> {
+    pub(crate) fn stage_snapshot(&self, file: &SnapshotFile) -> io::Result<()> {
         if self.with_cached_summary(StateSummary::applied).map_err(io::Error::other)?
             < file.meta.last
         {
@@ -584,9 +584,7 @@ impl<R: Runtime> SharedState<R> {
 
     /// Locks the staged state. The caller must clear it after the install, whether or not that
     /// succeeded.
-    pub(in crate::strong) fn lock_staged_state(
-        &self,
-    ) -> MutexGuard<'_, Option<ReplicatedState<R>>> {
+    pub(crate) fn lock_staged_state(&self) -> MutexGuard<'_, Option<ReplicatedState<R>>> {
         self.staged_state.lock()
     }
 
@@ -666,7 +664,7 @@ impl<R: Runtime> ReplicatedState<R> {
     }
 
     /// Summarizes the fields and variants of the state's types.
-    pub(in crate::strong) fn schema_summary(&self) -> io::Result<SchemaSummary> {
+    pub(crate) fn schema_summary(&self) -> io::Result<SchemaSummary> {
         self.applier.schema_summary()
     }
 
@@ -675,26 +673,26 @@ impl<R: Runtime> ReplicatedState<R> {
     }
 
     /// Hashes the state for comparison between members. This is slow.
-    pub(in crate::strong) fn state_hash(&self) -> io::Result<u64> {
+    pub(crate) fn state_hash(&self) -> io::Result<u64> {
         self.applier.hash()
     }
 
-    pub(in crate::strong) fn into_applier(self) -> Applier {
+    pub(crate) fn into_applier(self) -> Applier {
         self.applier
     }
 
     /// See [`Applier::into_deep_copy`].
-    pub(in crate::strong) fn into_deep_copy(self) -> Option<Self> {
+    pub(crate) fn into_deep_copy(self) -> Option<Self> {
         Some(Self { applier: self.applier.into_deep_copy()?, ..self })
     }
 
     /// Whether this idempotency key is in the key table.
-    pub(in crate::strong) fn has_idempotency_key(&self, key: &[u8]) -> bool {
+    pub(crate) fn has_idempotency_key(&self, key: &[u8]) -> bool {
         self.applier.sessions().contains_key(key)
     }
 
     /// Creates the initial state of a restored cluster.
-    pub(in crate::strong) fn from_backup(
+    pub(crate) fn from_backup(
         applier: Applier,
         last: LogId,
         membership: StoredMembershipOf<TypeConfig<R>>,
@@ -705,7 +703,7 @@ impl<R: Runtime> ReplicatedState<R> {
     /// Turns this into the initial state of a force-recovered cluster. The `others` are marked as
     /// removed, so they can never rejoin. The fencing token is raised to `last.index`, so that new
     /// tokens exceed those of the old cluster.
-    pub(in crate::strong) fn into_recovered(
+    pub(crate) fn into_recovered(
         mut self,
         last: LogId,
         membership: StoredMembershipOf<TypeConfig<R>>,
@@ -716,11 +714,11 @@ impl<R: Runtime> ReplicatedState<R> {
         Self { applied: Some(last), membership, removed_node_ids: removed, ..self }
     }
 
-    pub(in crate::strong) fn membership(&self) -> &Membership<u64, Member> {
+    pub(crate) fn membership(&self) -> &Membership<u64, Member> {
         self.membership.membership()
     }
 
-    pub(in crate::strong) fn cluster_time(&self) -> Option<Time> {
+    pub(crate) fn cluster_time(&self) -> Option<Time> {
         self.applier.time()
     }
 
@@ -729,7 +727,7 @@ impl<R: Runtime> ReplicatedState<R> {
     }
 
     /// Applies one committed entry, and returns the outcome of each proposal in it.
-    pub(in crate::strong) fn apply(
+    pub(crate) fn apply(
         &mut self,
         id: LogId,
         payload: RaftPayload,
@@ -852,7 +850,7 @@ impl<R: Runtime> ReplicatedState<R> {
     }
 
     /// The metadata for a snapshot of this state.
-    pub(in crate::strong) fn meta(&self) -> SnapshotMeta {
+    pub(crate) fn meta(&self) -> SnapshotMeta {
         // Injected bug `SnapshotWithoutMembership`: record an empty membership.
         let membership = if !bug_injected(Bug::SnapshotWithoutMembership) {
             encode_membership::<R>(&self.membership)
@@ -865,7 +863,7 @@ impl<R: Runtime> ReplicatedState<R> {
 
 impl<R: Runtime> ReplicatedState<R> {
     /// Writes everything except the user's state machine.
-    pub(in crate::strong) fn save_header(&self, out: &mut dyn io::Write) -> io::Result<()> {
+    pub(crate) fn save_header(&self, out: &mut dyn io::Write) -> io::Result<()> {
         codec::write(&self.removed_node_ids, out)?;
         self.applier.save_header(out)
     }

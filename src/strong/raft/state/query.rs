@@ -38,10 +38,7 @@ pub(crate) struct QueryLock<'a, R: Runtime> {
 impl<R: Runtime> SharedState<R> {
     /// Waits for a query permit and for the lock, and then calls `query`. Permits limit concurrency
     /// only while user code is slow.
-    pub(in crate::strong) async fn with_query_lock<T>(
-        &self,
-        query: impl FnOnce(QueryLock<'_, R>) -> T,
-    ) -> T {
+    pub(crate) async fn with_query_lock<T>(&self, query: impl FnOnce(QueryLock<'_, R>) -> T) -> T {
         loop {
             let permit = acquire_query_permit().await;
             let changed = self.changed.notified();
@@ -54,7 +51,7 @@ impl<R: Runtime> SharedState<R> {
     }
 
     /// Returns the lock, unless the query would have to wait for it or needs a permit.
-    pub(in crate::strong) fn try_query_lock(&self) -> Option<QueryLock<'_, R>> {
+    pub(crate) fn try_query_lock(&self) -> Option<QueryLock<'_, R>> {
         if recently_blocked() { None } else { self.try_lock() }
     }
 
@@ -84,13 +81,13 @@ impl<R: Runtime> QueryLock<'_, R> {
     }
 
     /// Runs the application's closure, under the same rules as a query.
-    pub(in crate::strong) fn read_with(self, read: StateReader<'_>) -> Result<(), Error> {
+    pub(crate) fn read_with(self, read: StateReader<'_>) -> Result<(), Error> {
         self.run(|_, applier| read(applier.state()))
     }
 
     /// Evaluates a watched query. Returns its cursor, which is the log position and the hash of the
     /// result. Also returns the encoded result if `needs_result` accepts that cursor.
-    pub(in crate::strong) fn query_for_watch(
+    pub(crate) fn query_for_watch(
         self,
         query: &[u8],
         needs_result: &dyn Fn(WatchCursor) -> bool,

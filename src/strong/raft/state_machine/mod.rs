@@ -65,10 +65,10 @@ use crate::{
 /// openraft's state machine and snapshot builder. Clones share the state.
 pub(crate) struct StateMachineStore<R: Runtime> {
     pub(crate) state: Arc<SharedState<R>>,
-    pub(in crate::strong) snapshots: SnapshotStore,
+    pub(crate) snapshots: SnapshotStore,
     /// The latest snapshot, if there is one.
     current_snapshot: Arc<Mutex<Option<SnapshotFile>>>,
-    pub(in crate::strong) log: Arc<dyn LogStore>,
+    pub(crate) log: Arc<dyn LogStore>,
     pub(super) shared: Arc<SharedHandles<R>>,
     /// Fetches a peer's snapshot when an entry cannot be decoded.
     fetcher: Option<Arc<SnapshotFetcher>>,
@@ -160,7 +160,7 @@ impl<R: Runtime> Clone for StateMachineStore<R> {
 }
 
 impl<R: Runtime> StateMachineStore<R> {
-    pub(in crate::strong) fn new(
+    pub(crate) fn new(
         state: Arc<SharedState<R>>,
         snapshots: SnapshotStore,
         current: Option<SnapshotFile>,
@@ -331,7 +331,7 @@ impl<R: Runtime> StateMachineStore<R> {
 
     /// Returns a snapshot file that can be sent. For a table checkpoint, the file is written now
     /// from the current state, so it may cover later entries too.
-    pub(in crate::strong) async fn materialize_snapshot(
+    pub(crate) async fn materialize_snapshot(
         &self,
         file: SnapshotFile,
     ) -> io::Result<SnapshotFile> {
@@ -438,7 +438,7 @@ impl<R: Runtime> StateMachineStore<R> {
 }
 
 /// openraft's view of a snapshot file.
-pub(in crate::strong) fn to_snapshot<R: Runtime>(
+pub(crate) fn to_snapshot<R: Runtime>(
     file: SnapshotFile,
 ) -> io::Result<SnapshotOf<TypeConfig<R>, SnapshotFile>> {
     let meta = SnapshotMetaOf::<TypeConfig<R>> {
@@ -515,7 +515,7 @@ impl<R: Runtime> StateMachineStore<R> {
     }
 
     /// Rebuilds a corrupt snapshot in the background from the state, which is intact.
-    pub(in crate::strong) fn spawn_snapshot_rebuild(&self, corruption: &CodedError) {
+    pub(crate) fn spawn_snapshot_rebuild(&self, corruption: &CodedError) {
         if !self.rebuild_throttle.try_start_rebuild(&self.shared.warnings, corruption) {
             return;
         }
@@ -531,7 +531,7 @@ impl<R: Runtime> StateMachineStore<R> {
     }
 
     /// Verifies the current snapshot, and rebuilds it if it is corrupt.
-    pub(in crate::strong) async fn verify_or_rebuild_snapshot(self) -> io::Result<()> {
+    pub(crate) async fn verify_or_rebuild_snapshot(self) -> io::Result<()> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         // Use a separate task, because the caller may be cancelled.
         spawn::<R>(async move {

@@ -23,7 +23,7 @@ use crate::{
 };
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(in crate::strong) struct Nothing;
+pub(crate) struct Nothing;
 
 impl StateMachine for Nothing {
     type Command = ();
@@ -37,7 +37,7 @@ impl StateMachine for Nothing {
 }
 
 /// Creates an empty state machine store with no snapshot.
-pub(in crate::strong) fn empty_store(log: Arc<dyn LogStore>) -> StateMachineStore<TokioRuntime> {
+pub(crate) fn empty_store(log: Arc<dyn LogStore>) -> StateMachineStore<TokioRuntime> {
     let state = Arc::new(SharedState::open(TypedMachine::<Nothing>::boxed(), None).unwrap());
     let (snapshots, _) = SnapshotStore::open(Arc::new(MemoryDisk::default())).unwrap();
     StateMachineStore::new(

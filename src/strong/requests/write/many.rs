@@ -26,7 +26,7 @@ use crate::{
 
 impl<R: Runtime> WriteService<R> {
     /// Writes as many of `commands` as fit in one entry, and returns their responses.
-    pub(in crate::strong) async fn write_commands(
+    pub(crate) async fn write_commands(
         self: &Arc<Self>,
         request_id: RequestId,
         commands: &[&dyn Payload],
@@ -67,7 +67,7 @@ impl<R: Runtime> WriteService<R> {
 
     /// Handles a multi-command write from a client or a member. If a member has already `forwarded`
     /// it, it is not forwarded again.
-    pub(in crate::strong) async fn handle_propose_many(
+    pub(crate) async fn handle_propose_many(
         &self,
         request_id: RequestId,
         proposals: Vec<Bytes>,

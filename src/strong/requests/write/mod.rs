@@ -52,7 +52,7 @@ use crate::{
 const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Routes the writes that enter the cluster at this node to the leader, and retries them.
-pub(in crate::strong) struct WriteService<R: Runtime> {
+pub(crate) struct WriteService<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     version_gate: Arc<VersionGate<R>>,
     proposer: Arc<Proposer<R>>,
@@ -66,7 +66,7 @@ pub(in crate::strong) struct WriteService<R: Runtime> {
 }
 
 impl<R: Runtime> WriteService<R> {
-    pub(in crate::strong) fn new(
+    pub(crate) fn new(
         ctx: &Arc<NodeContext<R>>,
         version_gate: &Arc<VersionGate<R>>,
         proposer: &Arc<Proposer<R>>,
@@ -85,12 +85,12 @@ impl<R: Runtime> WriteService<R> {
     }
 
     /// Whether this node is executing or forwarding any request.
-    pub(in crate::strong) fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.local_admission.in_flight() + self.admission.in_flight() > 0
     }
 
     /// Performs a write and records it in the audit log. Errors carry the request ID for tracing.
-    pub(in crate::strong) async fn write_audited(
+    pub(crate) async fn write_audited(
         self: &Arc<Self>,
         request_id: RequestId,
         key: Option<IdempotencyKey>,
@@ -241,7 +241,7 @@ impl<R: Runtime> WriteService<R> {
 
     /// Forwards a client's proposal to the leader. It is sent on as a plain `Kind::Propose`, which
     /// the receiver never forwards, so it takes at most one extra hop.
-    pub(in crate::strong) async fn handle_forward_proposal(
+    pub(crate) async fn handle_forward_proposal(
         &self,
         proposal: Bytes,
         deadline: R::Instant,
@@ -254,7 +254,7 @@ impl<R: Runtime> WriteService<R> {
 
     /// Writes a command on behalf of a leader task, without forwarding. The command is appended
     /// only if the task is still current.
-    pub(in crate::strong) async fn write_as_leader(
+    pub(crate) async fn write_as_leader(
         self: &Arc<Self>,
         request_id: RequestId,
         term_guard: &TermGuard,

@@ -18,7 +18,7 @@ use crate::{runtime::sync::Mutex, types::ids::NodeId};
 
 /// The members that are full, and what is needed to decide whether to pause them.
 #[derive(Debug, Default)]
-pub(in crate::strong) struct Backpressure {
+pub(crate) struct Backpressure {
     /// Whether any member may be full. Saves the lock in a healthy cluster.
     any_may_be_full: AtomicBool,
     members: Mutex<MemberSets>,
@@ -53,7 +53,7 @@ impl MemberSets {
 
 impl Backpressure {
     /// Records whether a member's latest response reported that it is full.
-    pub(in crate::strong) fn set_full(&self, node_id: NodeId, is_full: bool) {
+    pub(crate) fn set_full(&self, node_id: NodeId, is_full: bool) {
         if !is_full && !self.any_may_be_full.load(Relaxed) {
             return;
         }
@@ -68,7 +68,7 @@ impl Backpressure {
 
     /// Records the current voters and the members that keep up, and stops treating unresponsive
     /// members as full. Returns the members that are still full.
-    pub(in crate::strong) fn update(
+    pub(crate) fn update(
         &self,
         voter_sets: Vec<BTreeSet<NodeId>>,
         keeping_up: BTreeSet<NodeId>,
@@ -81,7 +81,7 @@ impl Backpressure {
         members.full.clone()
     }
 
-    pub(in crate::strong) fn is_paused(&self, node_id: NodeId) -> bool {
+    pub(crate) fn is_paused(&self, node_id: NodeId) -> bool {
         self.any_may_be_full.load(Relaxed)
             && self.members.lock().paused().any(|node| node == node_id)
     }

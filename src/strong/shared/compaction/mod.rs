@@ -15,11 +15,11 @@
 //! The counters reset when a snapshot completes, so entries applied during it do not count towards
 //! the next.
 
-pub(in crate::strong) mod backpressure;
-pub(in crate::strong) mod retention;
+pub(crate) mod backpressure;
+pub(crate) mod retention;
 mod snapshot_offer;
 mod unapplied_log;
-pub(in crate::strong) mod write_throttle;
+pub(crate) mod write_throttle;
 
 use std::{sync::Arc, time::Duration};
 
@@ -42,15 +42,15 @@ const SNAPSHOT_BYTES_PER_SEC: u64 = 10 << 20;
 /// The policies for snapshots, log retention, write throttling and backpressure.
 #[derive(Debug)]
 pub(crate) struct Compaction {
-    pub(in crate::strong) retention: LogRetention,
-    pub(in crate::strong) throttle: WriteThrottle,
-    pub(in crate::strong) unapplied: UnappliedLog,
-    pub(in crate::strong) backpressure: Backpressure,
+    pub(crate) retention: LogRetention,
+    pub(crate) throttle: WriteThrottle,
+    pub(crate) unapplied: UnappliedLog,
+    pub(crate) backpressure: Backpressure,
     /// Passes a received snapshot to the apply loop, which can then skip its backlog.
-    pub(in crate::strong) snapshot_offer: SnapshotOffer,
+    pub(crate) snapshot_offer: SnapshotOffer,
     counters: Mutex<CompactionCounters>,
     /// Notified when a snapshot or a purge may be due.
-    pub(in crate::strong) changed: Notify,
+    pub(crate) changed: Notify,
 }
 
 #[derive(Debug)]
@@ -100,13 +100,7 @@ impl Compaction {
     }
 
     /// Records an applied entry, with its size and the table bytes that it dirtied.
-    pub(in crate::strong) fn on_applied(
-        &self,
-        index: u64,
-        bytes: usize,
-        dirty_bytes: u64,
-        now_us: u64,
-    ) {
+    pub(crate) fn on_applied(&self, index: u64, bytes: usize, dirty_bytes: u64, now_us: u64) {
         let bytes = bytes as u64;
         let checkpoint_due = self.throttle.add_dirty(dirty_bytes, now_us);
         // Use `|` rather than `||`, because both calls must update their counters.
@@ -117,7 +111,7 @@ impl Compaction {
 
     /// Records the time that user code spent on an entry, and makes a snapshot due if a restart
     /// would take too long to replay the log.
-    pub(in crate::strong) fn add_replay_time(&self, time: Duration) {
+    pub(crate) fn add_replay_time(&self, time: Duration) {
         let mut counters = self.lock();
         counters.replay_time += time;
         if counters.replay_time
@@ -131,7 +125,7 @@ impl Compaction {
     }
 
     /// Records a new snapshot of this size, whatever triggered it.
-    pub(in crate::strong) fn on_snapshot(&self, bytes: u64) {
+    pub(crate) fn on_snapshot(&self, bytes: u64) {
         let mut counters = self.lock();
         counters.threshold_bytes = bytes.max(counters.threshold_bytes_min);
         counters.applied_bytes = 0;
@@ -140,12 +134,12 @@ impl Compaction {
     }
 
     /// The size of the last snapshot, as an estimate for the next.
-    pub(in crate::strong) fn last_snapshot_bytes(&self) -> u64 {
+    pub(crate) fn last_snapshot_bytes(&self) -> u64 {
         self.lock().last_snapshot_bytes
     }
 
     /// Records a failed snapshot. The next attempt is due when the threshold is reached again.
-    pub(in crate::strong) fn on_snapshot_failed(&self, last_index: Option<u64>, reason: String) {
+    pub(crate) fn on_snapshot_failed(&self, last_index: Option<u64>, reason: String) {
         let mut counters = self.lock();
         counters.applied_bytes = 0;
         counters.failure = Some(SnapshotFailure { last_index, reason });
@@ -153,18 +147,18 @@ impl Compaction {
 
     /// Takes the reason for the last snapshot failure, if that snapshot included `index`. The cause
     /// of an earlier state's failure, such as an unserializable row, may be gone.
-    pub(in crate::strong) fn take_failure(&self, index: Option<u64>) -> Option<String> {
+    pub(crate) fn take_failure(&self, index: Option<u64>) -> Option<String> {
         let failure = self.lock().failure.take()?;
         (failure.last_index >= index).then_some(failure.reason)
     }
 
     /// Wakes the snapshot loop to check for work or for shutdown.
-    pub(in crate::strong) fn wake(&self) {
+    pub(crate) fn wake(&self) {
         self.changed.notify_one();
     }
 
     /// Returns whether a snapshot is due, and resets that state.
-    pub(in crate::strong) fn take_snapshot_due(&self) -> bool {
+    pub(crate) fn take_snapshot_due(&self) -> bool {
         std::mem::take(&mut self.lock().snapshot_is_due)
     }
 

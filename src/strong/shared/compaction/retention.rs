@@ -38,7 +38,7 @@ const STALL_TIMEOUT_US: u64 = 60_000_000;
 const SPARE_BYTES: u64 = 1 << 30;
 
 /// Whether there is enough free disk space to pin the log without limit.
-pub(in crate::strong) fn has_spare_space(free_bytes: Option<u64>, snapshot_bytes: u64) -> bool {
+pub(crate) fn has_spare_space(free_bytes: Option<u64>, snapshot_bytes: u64) -> bool {
     free_bytes.is_some_and(|free_bytes| free_bytes > SPARE_BYTES + 2 * snapshot_bytes)
 }
 
@@ -85,7 +85,7 @@ struct PinnedTransfer {
 }
 
 /// Pins the log during a snapshot transfer. Dropping it before delivery releases the pin.
-pub(in crate::strong) struct LogPin<'a> {
+pub(crate) struct LogPin<'a> {
     retention: &'a LogRetention,
     member_id: NodeId,
     started_us: u64,
@@ -103,19 +103,19 @@ impl LogPin<'_> {
     }
 
     /// Pins the entries after `index`, which the snapshot covers.
-    pub(in crate::strong) fn pin_after(&self, index: u64) {
+    pub(crate) fn pin_after(&self, index: u64) {
         self.update(|transfer| {
             transfer.pinned_after_index = Some(index);
             transfer.snapshot_index = index;
         });
     }
 
-    pub(in crate::strong) fn record_progress(&self, bytes: u64, total: u64) {
+    pub(crate) fn record_progress(&self, bytes: u64, total: u64) {
         self.update(|transfer| transfer.sent_and_total_bytes = Some((bytes, total)));
     }
 
     /// Whether the follower has responded to the transfer, which is when the log gets pinned.
-    pub(in crate::strong) fn has_started(&self) -> bool {
+    pub(crate) fn has_started(&self) -> bool {
         self.retention
             .lock()
             .transfers
@@ -123,7 +123,7 @@ impl LogPin<'_> {
             .is_some_and(|transfer| transfer.pinned_after_index.is_some())
     }
 
-    pub(in crate::strong) fn mark_delivered(&self) {
+    pub(crate) fn mark_delivered(&self) {
         self.update(|transfer| transfer.is_delivered = true);
     }
 }
@@ -142,10 +142,10 @@ impl Drop for LogPin<'_> {
 
 /// The node's current conditions that affect purging.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::strong) struct PurgeContext {
-    pub(in crate::strong) now_us: u64,
-    pub(in crate::strong) is_leader: bool,
-    pub(in crate::strong) has_spare_space: bool,
+pub(crate) struct PurgeContext {
+    pub(crate) now_us: u64,
+    pub(crate) is_leader: bool,
+    pub(crate) has_spare_space: bool,
 }
 
 /// A sampled point in the log.
@@ -158,7 +158,7 @@ struct RetentionMark {
 
 impl LogRetention {
     /// Creates the policy for a log whose snapshot is at index `snapshot_index`.
-    pub(in crate::strong) fn new(config: &Config, snapshot_index: LogIndex) -> Self {
+    pub(crate) fn new(config: &Config, snapshot_index: LogIndex) -> Self {
         let first = RetentionMark { index: snapshot_index, total_bytes: 0 };
         // After a restart, the bytes applied since the snapshot are counted from scratch. Start at
         // three quarters of a window, so that the log before the snapshot ages out soon. Otherwise
@@ -184,7 +184,7 @@ impl LogRetention {
     }
 
     /// Records an applied entry. Returns whether more of the log may now be purged.
-    pub(in crate::strong) fn on_applied(&self, index: u64, bytes: u64) -> bool {
+    pub(crate) fn on_applied(&self, index: u64, bytes: u64) -> bool {
         let mut inner = self.lock();
         inner.last_applied =
             RetentionMark { index, total_bytes: inner.last_applied.total_bytes + bytes };
@@ -211,7 +211,7 @@ impl LogRetention {
     /// Advances the purge index, at most to `snapshot_index`, the last entry of the latest
     /// snapshot, after releasing the pins that have expired. Returns the purge index, and whether
     /// further entries could be purged once a snapshot covers them or a pin is released.
-    pub(in crate::strong) fn advance_purge_index(
+    pub(crate) fn advance_purge_index(
         &self,
         snapshot_index: LogIndex,
         context: PurgeContext,
@@ -237,11 +237,7 @@ impl LogRetention {
     }
 
     /// Registers a snapshot transfer to `member_id`.
-    pub(in crate::strong) fn start_transfer(
-        &self,
-        member_id: NodeId,
-        started_us: u64,
-    ) -> LogPin<'_> {
+    pub(crate) fn start_transfer(&self, member_id: NodeId, started_us: u64) -> LogPin<'_> {
         let transfer = PinnedTransfer {
             started_us,
             pinned_after_index: None,
@@ -256,10 +252,7 @@ impl LogRetention {
     }
 
     /// The progress of each running snapshot transfer.
-    pub(in crate::strong) fn transfer_progress(
-        &self,
-        now_us: u64,
-    ) -> BTreeMap<NodeId, SnapshotProgress> {
+    pub(crate) fn transfer_progress(&self, now_us: u64) -> BTreeMap<NodeId, SnapshotProgress> {
         let inner = self.lock();
         let running = inner
             .transfers
@@ -276,7 +269,7 @@ impl LogRetention {
 
     /// Records a follower's match index. Returns whether it needs a snapshot, because the entries
     /// that it is missing are being purged.
-    pub(in crate::strong) fn record_match_index(&self, member_id: NodeId, index: u64) -> bool {
+    pub(crate) fn record_match_index(&self, member_id: NodeId, index: u64) -> bool {
         let mut inner = self.lock();
         let normal_cutoff_index = inner.normal_cutoff_index;
         match inner.transfers.get_mut(&member_id).filter(|transfer| transfer.is_delivered) {
@@ -297,7 +290,7 @@ impl LogRetention {
     ///
     /// A follower that applies faster than the leader writes keeps its pin, or it might need one
     /// snapshot after another. A slower one loses its pin, or the leader's log would grow forever.
-    pub(in crate::strong) fn record_pause(&self, member_id: NodeId, index: u64) -> bool {
+    pub(crate) fn record_pause(&self, member_id: NodeId, index: u64) -> bool {
         let mut inner = self.lock();
         let last_index = inner.last_applied.index;
         if let Some(transfer) = inner.transfers.get_mut(&member_id)

@@ -15,14 +15,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A received snapshot that is already decoded (*staged*) and is waiting for the apply loop, and
 /// the channel that returns its file.
 #[derive(Debug, Default)]
-pub(in crate::strong) struct SnapshotOffer(
-    Mutex<Option<(SnapshotFile, oneshot::Sender<SnapshotFile>)>>,
-);
+pub(crate) struct SnapshotOffer(Mutex<Option<(SnapshotFile, oneshot::Sender<SnapshotFile>)>>);
 
 impl SnapshotOffer {
     /// Offers a staged snapshot while `has_backlog` holds. Returns the file, which has its final
     /// name if the apply loop loaded it.
-    pub(in crate::strong) async fn offer<R: Runtime>(
+    pub(crate) async fn offer<R: Runtime>(
         &self,
         file: SnapshotFile,
         has_backlog: impl Fn() -> bool,
@@ -44,7 +42,7 @@ impl SnapshotOffer {
     }
 
     /// Takes the offered snapshot, and the channel that returns its file.
-    pub(in crate::strong) fn take(&self) -> Option<(SnapshotFile, oneshot::Sender<SnapshotFile>)> {
+    pub(crate) fn take(&self) -> Option<(SnapshotFile, oneshot::Sender<SnapshotFile>)> {
         self.0.lock().take()
     }
 }

@@ -20,7 +20,7 @@ const GRACE_US: u64 = 1_000_000;
 
 /// Decides whether this follower has too many unapplied entries.
 #[derive(Debug)]
-pub(in crate::strong) struct UnappliedLog {
+pub(crate) struct UnappliedLog {
     entries_max: u64,
     bytes_max: u64,
     is_full: AtomicBool,
@@ -43,13 +43,13 @@ struct ReceivedEntries {
 
 /// A log index, and the total bytes received up to it.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::strong) struct LogMark {
+pub(crate) struct LogMark {
     index: u64,
     total_bytes: u64,
 }
 
 impl UnappliedLog {
-    pub(in crate::strong) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         Self {
             entries_max: config.snapshot_entries.max(config.log_keep_entries),
             bytes_max: config.snapshot_bytes.max(config.log_keep_bytes),
@@ -58,13 +58,13 @@ impl UnappliedLog {
         }
     }
 
-    pub(in crate::strong) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.is_full.load(Relaxed)
     }
 
     /// Counts the bytes of a batch that ends at `index`, and returns its end for
     /// [`on_append`](Self::on_append). Call this in the order in which the batches arrive.
-    pub(in crate::strong) fn on_arrival(&self, index: u64, bytes: u64) -> LogMark {
+    pub(crate) fn on_arrival(&self, index: u64, bytes: u64) -> LogMark {
         let mut received = self.received.lock();
         // If the leader has gone back, the batches after the end of the log were rejected or are
         // being resent. They take no further space.
@@ -76,7 +76,7 @@ impl UnappliedLog {
 
     /// Records that the log reaches `end`. Returns whether it has grown enough to call
     /// [`update`](Self::update) ahead of schedule.
-    pub(in crate::strong) fn on_append(&self, end: LogMark, now_us: impl FnOnce() -> u64) -> bool {
+    pub(crate) fn on_append(&self, end: LogMark, now_us: impl FnOnce() -> u64) -> bool {
         let mut received = self.received.lock();
         if end.index <= received.end.index {
             return false;
@@ -94,7 +94,7 @@ impl UnappliedLog {
 
     /// Recomputes [`is_full`](Self::is_full). `commit_index` is the last committed entry in the
     /// local log.
-    pub(in crate::strong) fn update(&self, applied_index: u64, commit_index: u64, now_us: u64) {
+    pub(crate) fn update(&self, applied_index: u64, commit_index: u64, now_us: u64) {
         let mut received = self.received.lock();
         while received.marks.front().is_some_and(|(mark, _)| mark.index <= applied_index) {
             received.marks.pop_front();

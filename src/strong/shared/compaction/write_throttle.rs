@@ -67,7 +67,7 @@ struct WriteThrottleInner {
 
 impl WriteThrottle {
     /// Adds the bytes that an entry dirtied. Returns whether they crossed a checkpoint threshold.
-    pub(in crate::strong) fn add_dirty(&self, bytes: u64, now_us: u64) -> bool {
+    pub(crate) fn add_dirty(&self, bytes: u64, now_us: u64) -> bool {
         if bytes == 0 {
             return false;
         }
@@ -86,7 +86,7 @@ impl WriteThrottle {
     }
 
     /// The time until a checkpoint is due, or `None` if too little is dirty or one is running.
-    pub(in crate::strong) fn checkpoint_due_in(&self, now_us: u64) -> Option<Duration> {
+    pub(crate) fn checkpoint_due_in(&self, now_us: u64) -> Option<Duration> {
         let inner = *self.lock();
         let WriteThrottleInner { dirty_bytes, flushing_bytes, ended_us, duration_us, .. } = inner;
         match dirty_bytes {
@@ -101,19 +101,19 @@ impl WriteThrottle {
     }
 
     /// Whether a checkpoint would noticeably speed up the next startup.
-    pub(in crate::strong) fn is_worth_checkpointing(&self) -> bool {
+    pub(crate) fn is_worth_checkpointing(&self) -> bool {
         let WriteThrottleInner { dirty_bytes, flushing_bytes, .. } = *self.lock();
         dirty_bytes + flushing_bytes >= SMALL_CHECKPOINT_BYTES
     }
 
     /// Whether applying must wait for a checkpoint.
-    pub(in crate::strong) fn is_at_dirty_limit(&self) -> bool {
+    pub(crate) fn is_at_dirty_limit(&self) -> bool {
         let WriteThrottleInner { dirty_bytes, flushing_bytes, .. } = *self.lock();
         dirty_bytes + flushing_bytes >= DIRTY_BYTES_MAX
     }
 
     /// Records the start of a checkpoint, which covers all dirty bytes.
-    pub(in crate::strong) fn on_checkpoint_start(&self, now_us: u64) {
+    pub(crate) fn on_checkpoint_start(&self, now_us: u64) {
         let mut inner = self.lock();
         inner.flushing_bytes += std::mem::take(&mut inner.dirty_bytes);
         inner.started_us = now_us;
@@ -121,7 +121,7 @@ impl WriteThrottle {
     }
 
     /// Records that the checkpoint has succeeded or failed.
-    pub(in crate::strong) fn on_checkpoint_end(&self, now_us: u64, is_durable: bool) {
+    pub(crate) fn on_checkpoint_end(&self, now_us: u64, is_durable: bool) {
         let mut inner = self.lock();
         // The fsync dominates a small checkpoint, so it says little about throughput.
         if is_durable && inner.flushing_bytes >= CHECKPOINT_BYTES / 8 {
@@ -133,12 +133,12 @@ impl WriteThrottle {
     }
 
     /// Records the size of the last checkpoint outside the tables.
-    pub(in crate::strong) fn set_state_bytes(&self, bytes: u64) {
+    pub(crate) fn set_state_bytes(&self, bytes: u64) {
         self.lock().state_bytes = bytes;
     }
 
     /// How long the leader should wait before proposing the next batch.
-    pub(in crate::strong) fn batch_delay(&self, now_us: u64) -> Duration {
+    pub(crate) fn batch_delay(&self, now_us: u64) -> Duration {
         let WriteThrottleInner { flushing_bytes, next_batch_us, .. } = *self.lock();
         match Duration::from_micros(next_batch_us.saturating_sub(now_us)) {
             delay if flushing_bytes == 0 || delay < DELAY_MIN => Duration::ZERO,

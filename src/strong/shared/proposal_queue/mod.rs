@@ -18,7 +18,7 @@
 //!   indefinite.
 //! - A submission without a command of the application is never rejected because of overload.
 
-pub(in crate::strong) mod window;
+pub(crate) mod window;
 
 use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 
@@ -43,14 +43,14 @@ use crate::{
 const BATCH_BYTES: usize = 1 << 16;
 
 /// The log ID of a submission's entry, and the outcome of each of its proposals.
-pub(in crate::strong) type WriteResult = Result<(LogId, Vec<Outcome>), Error>;
+pub(crate) type WriteResult = Result<(LogId, Vec<Outcome>), Error>;
 
 /// The proposals that are waiting to be handed to Raft.
 #[derive(Debug, Default)]
 pub(crate) struct ProposalQueue {
     queue: Mutex<ProposalQueueInner>,
     /// Notified when a submission arrives, a batch completes or the queue closes.
-    pub(in crate::strong) changed: Notify,
+    pub(crate) changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -94,7 +94,7 @@ impl ProposalQueueInner {
 
 /// When the entry of a submission gets a timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::strong) enum Timestamp {
+pub(crate) enum Timestamp {
     /// Only if cluster time is already enabled.
     IfEnabled,
     /// In any case, which enables cluster time.
@@ -103,7 +103,7 @@ pub(in crate::strong) enum Timestamp {
 
 /// Whether the queue has submissions to hand out.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::strong) enum QueueState {
+pub(crate) enum QueueState {
     Waiting,
     /// The first submission must wait for room in the window.
     Held(Limit),
@@ -130,14 +130,14 @@ struct Submission {
 
 /// A batch that is waiting for its result. If it is dropped without one, openraft has stopped and
 /// the batch may or may not have been logged.
-pub(in crate::strong) struct InflightBatch {
+pub(crate) struct InflightBatch {
     queue: Arc<ProposalQueue>,
     submissions: Vec<Submission>,
     work: Work,
     /// The size of this batch and of those that were in flight before it.
     pipeline_bytes: usize,
     /// How long the batch took to commit and apply, once it has.
-    pub(in crate::strong) latency: Option<Duration>,
+    pub(crate) latency: Option<Duration>,
     /// Precedes the submissions in the entry. See
     /// [`reserve_tick_position`](Self::reserve_tick_position).
     no_op: Option<Proposal>,
@@ -146,7 +146,7 @@ pub(in crate::strong) struct InflightBatch {
 impl ProposalQueue {
     /// Queues a submission. It must fit in a frame and have fewer than
     /// [`PROPOSALS_MAX`](crate::command::batch::PROPOSALS_MAX) proposals.
-    pub(in crate::strong) fn submit(
+    pub(crate) fn submit(
         &self,
         proposals: Vec<Proposal>,
         arrived_us: u64,
@@ -157,7 +157,7 @@ impl ProposalQueue {
 
     /// Like [`submit`](Self::submit), but forces a timestamp on the batch, so all members must
     /// support cluster time. `proposals` may be empty.
-    pub(in crate::strong) fn submit_timestamped(
+    pub(crate) fn submit_timestamped(
         &self,
         proposals: Vec<Proposal>,
         arrived_us: u64,
@@ -167,7 +167,7 @@ impl ProposalQueue {
     }
 
     /// Queues the timestamped entry that starts a leader task. It is valid only in the task's term.
-    pub(in crate::strong) fn submit_leader_task_start(
+    pub(crate) fn submit_leader_task_start(
         &self,
         proposal: Proposal,
         term_guard: &TermGuard,
@@ -181,7 +181,7 @@ impl ProposalQueue {
     /// Queues a submission. Returns its number, for [`was_dequeued`](Self::was_dequeued), and the
     /// receiver for its result. `term_guard` is set if the submission comes from a leader task.
     /// With `expires_us`, the submission may be rejected because of overload.
-    pub(in crate::strong) fn enqueue(
+    pub(crate) fn enqueue(
         &self,
         proposals: Vec<Proposal>,
         timestamp: Timestamp,
@@ -231,13 +231,13 @@ impl ProposalQueue {
     }
 
     /// Whether a submission has left the queue.
-    pub(in crate::strong) fn was_dequeued(&self, submission: u64) -> bool {
+    pub(crate) fn was_dequeued(&self, submission: u64) -> bool {
         self.lock().waiting.binary_search_by_key(&submission, |waiting| waiting.number).is_err()
     }
 
     /// Dequeues the next batch if it is ready, and fits in a window of `commands_max` commands. With
     /// `flush`, it does not wait for in-flight batches.
-    pub(in crate::strong) fn next_batch(
+    pub(crate) fn next_batch(
         self: &Arc<Self>,
         flush: bool,
         commands_max: usize,
@@ -298,7 +298,7 @@ impl ProposalQueue {
 
     /// Rejects the submissions that have expired, and drops those whose callers have left. Returns
     /// whether the queue is shedding load. This visits every submission, because deadlines differ.
-    pub(in crate::strong) fn shed(&self, now_us: u64) -> bool {
+    pub(crate) fn shed(&self, now_us: u64) -> bool {
         let mut queue = self.lock();
         if let Some(backlog) = queue.backlog() {
             queue.window.check_trial(&backlog, now_us);
@@ -328,7 +328,7 @@ impl ProposalQueue {
     }
 
     /// Fails all waiting submissions with `error`, which must be definite.
-    pub(in crate::strong) fn reject_all(&self, error: &Error) {
+    pub(crate) fn reject_all(&self, error: &Error) {
         let mut queue = self.lock();
         while let Some(waiting) = queue.pop_front() {
             drop(waiting.responder.send(Err(error.clone())));
@@ -336,7 +336,7 @@ impl ProposalQueue {
     }
 
     /// Closes the queue and fails the waiting submissions.
-    pub(in crate::strong) fn close(&self) {
+    pub(crate) fn close(&self) {
         let mut queue = self.lock();
         queue.closed = true;
         let waiting = mem::take(&mut queue.waiting);
@@ -346,7 +346,7 @@ impl ProposalQueue {
         self.changed.notify_one();
     }
 
-    pub(in crate::strong) fn state(&self) -> QueueState {
+    pub(crate) fn state(&self) -> QueueState {
         let queue = self.lock();
         if queue.closed {
             return QueueState::Closed;
@@ -362,21 +362,21 @@ impl ProposalQueue {
 
 impl InflightBatch {
     /// The arrival time of the oldest submission.
-    pub(in crate::strong) fn arrived_us(&self) -> u64 {
+    pub(crate) fn arrived_us(&self) -> u64 {
         self.submissions.iter().map(|submission| submission.arrived_us).min().unwrap_or(0)
     }
 
     /// The term that the batch is restricted to, if any. All its submissions share it.
-    pub(in crate::strong) fn required_term(&self) -> Option<u64> {
+    pub(crate) fn required_term(&self) -> Option<u64> {
         self.submissions.first().and_then(|submission| submission.required_term)
     }
 
-    pub(in crate::strong) fn forces_timestamp(&self) -> bool {
+    pub(crate) fn forces_timestamp(&self) -> bool {
         self.submissions.iter().any(|submission| submission.timestamp == Timestamp::Always)
     }
 
     /// Whether every earlier batch has its result.
-    pub(in crate::strong) fn is_alone_in_flight(&self) -> bool {
+    pub(crate) fn is_alone_in_flight(&self) -> bool {
         self.queue.lock().batches_in_flight == 1
     }
 
@@ -385,7 +385,7 @@ impl InflightBatch {
     ///
     /// The position is filled with a repetition of the cluster's `version`. That has no effect, and
     /// every build that supports timestamps can apply it.
-    pub(in crate::strong) fn reserve_tick_position(&mut self, version: ClusterVersion) {
+    pub(crate) fn reserve_tick_position(&mut self, version: ClusterVersion) {
         let first = self.proposals().next().map(Proposal::kind);
         if matches!(first, Some(ProposalKind::Session { .. } | ProposalKind::Keyed { .. })) {
             // No client request is involved, so the request ID is 0.
@@ -400,12 +400,12 @@ impl InflightBatch {
     }
 
     /// Encodes the proposals as the payload of one log entry, with an optional timestamp.
-    pub(in crate::strong) fn encode(&self, time: Option<Time>) -> ProposalBatch {
+    pub(crate) fn encode(&self, time: Option<Time>) -> ProposalBatch {
         ProposalBatch::new(&self.proposals().collect::<Vec<_>>(), time)
     }
 
     /// Sends each submission its share of the batch's result.
-    pub(in crate::strong) fn complete(mut self, result: WriteResult) {
+    pub(crate) fn complete(mut self, result: WriteResult) {
         let no_ops = usize::from(self.no_op.is_some());
         let mut result = result.map(|(id, outcomes)| (id, outcomes.into_iter().skip(no_ops)));
         for Submission { proposals, responder, .. } in mem::take(&mut self.submissions) {

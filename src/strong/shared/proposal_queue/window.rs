@@ -79,7 +79,7 @@ impl SubAssign for Work {
 
 /// The limit of the window that holds a submission back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::strong) enum Limit {
+pub(crate) enum Limit {
     Commands,
     Bytes,
 }
@@ -231,13 +231,13 @@ impl Window {
 }
 
 /// The most commands that should share an entry, given a window of `commands`.
-pub(in crate::strong) fn entry_commands_max(commands: usize) -> usize {
+pub(crate) fn entry_commands_max(commands: usize) -> usize {
     commands.div_ceil(ENTRIES_PER_WINDOW)
 }
 
 /// How long a write that has `time` left may be held: for half of it, or less if the rest would be
 /// too short to get through a full window.
-pub(in crate::strong) fn hold_time_max(time: Duration) -> Duration {
+pub(crate) fn hold_time_max(time: Duration) -> Duration {
     time.saturating_sub(2 * WORK_MAX).clamp(time / 8, time / 2)
 }
 

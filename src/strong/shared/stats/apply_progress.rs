@@ -26,70 +26,70 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// The position of the command that is being applied, or 0 if there is none. A position combines
 /// the entry's log index with the command's offset in the entry.
 #[derive(Debug, Default)]
-pub(in crate::strong) struct RunningCall(AtomicU64);
+pub(crate) struct RunningCall(AtomicU64);
 
 impl RunningCall {
-    pub(in crate::strong) fn begin(&self, position: u64) {
+    pub(crate) fn begin(&self, position: u64) {
         self.0.store(position, Relaxed);
     }
 
-    pub(in crate::strong) fn end(&self) {
+    pub(crate) fn end(&self) {
         self.0.store(0, Relaxed);
     }
 
-    pub(in crate::strong) fn position(&self) -> Option<u64> {
+    pub(crate) fn position(&self) -> Option<u64> {
         Some(self.0.load(Relaxed)).filter(|position| *position != 0)
     }
 }
 
 /// This node's log indexes at one moment.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::strong) struct LogIndexes {
+pub(crate) struct LogIndexes {
     /// The end of the log, if this node is the leader.
-    pub(in crate::strong) proposed: Option<u64>,
-    pub(in crate::strong) committed: u64,
-    pub(in crate::strong) applied: u64,
+    pub(crate) proposed: Option<u64>,
+    pub(crate) committed: u64,
+    pub(crate) applied: u64,
     /// The position of the command that is being applied, if any. See [`RunningCall`].
-    pub(in crate::strong) running_position: Option<u64>,
+    pub(crate) running_position: Option<u64>,
 }
 
 /// The apply lag of this node and its peers.
 #[derive(Clone, Debug, Default)]
-pub(in crate::strong) struct ApplyLag {
+pub(crate) struct ApplyLag {
     /// The number of committed entries that this node has received but not applied.
-    pub(in crate::strong) entries: u64,
+    pub(crate) entries: u64,
     /// How long the oldest of those entries has waited.
-    pub(in crate::strong) delay: Duration,
+    pub(crate) delay: Duration,
     /// How long the current call has been running.
-    pub(in crate::strong) running_for: Duration,
+    pub(crate) running_for: Duration,
     /// On the leader, how long the oldest proposed entry has waited to be committed and applied.
-    pub(in crate::strong) write_delay: Duration,
-    pub(in crate::strong) peers: BTreeMap<NodeId, PeerLag>,
+    pub(crate) write_delay: Duration,
+    pub(crate) peers: BTreeMap<NodeId, PeerLag>,
 }
 
 /// A peer's apply lag as of its last response.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::strong) struct PeerLag {
-    pub(in crate::strong) applied: u64,
+pub(crate) struct PeerLag {
+    pub(crate) applied: u64,
     /// The number of committed entries that the peer had not applied.
-    pub(in crate::strong) entries: u64,
+    pub(crate) entries: u64,
     /// How long the oldest of those entries had been committed.
-    pub(in crate::strong) delay: Duration,
+    pub(crate) delay: Duration,
     /// How long ago the peer applied the entry that this node must apply next. Zero if it has not
     /// applied that entry either.
-    pub(in crate::strong) ahead_for: Duration,
+    pub(crate) ahead_for: Duration,
     /// How long the peer needed for that entry, if that was more than half of `LIVENESS_TIMEOUT`,
     /// and otherwise zero.
-    pub(in crate::strong) next_entry_took: Duration,
+    pub(crate) next_entry_took: Duration,
     /// Whether the response is recent.
-    pub(in crate::strong) is_current: bool,
+    pub(crate) is_current: bool,
 }
 
 impl ApplyLag {
     /// Returns a reason to restart the node if one call to `apply` has run for at least a minute,
     /// and a peer applied that entry in at most half the time. A restart would not speed up a call
     /// that is slow everywhere.
-    pub(in crate::strong) fn liveness_problem(&self) -> Option<String> {
+    pub(crate) fn liveness_problem(&self) -> Option<String> {
         if self.running_for < LIVENESS_TIMEOUT {
             return None;
         }
@@ -108,7 +108,7 @@ impl ApplyLag {
 
 /// Turns samples of log indexes into an [`ApplyLag`]. Times are microseconds of uptime.
 #[derive(Debug, Default)]
-pub(in crate::strong) struct ApplyProgress(Mutex<History>);
+pub(crate) struct ApplyProgress(Mutex<History>);
 
 #[derive(Debug, Default)]
 struct History {
@@ -155,13 +155,7 @@ impl PeerHistory {
 impl ApplyProgress {
     /// Records a peer's applied index. `committed` is this node's commit index when it sent the
     /// probe.
-    pub(in crate::strong) fn record_peer(
-        &self,
-        node_id: NodeId,
-        applied: u64,
-        committed: u64,
-        now_us: u64,
-    ) {
+    pub(crate) fn record_peer(&self, node_id: NodeId, applied: u64, committed: u64, now_us: u64) {
         let mut history = self.0.lock();
         let peer = history.peers.entry(node_id).or_default();
         peer.responded_us = now_us;
@@ -177,12 +171,12 @@ impl ApplyProgress {
     }
 
     /// Forgets the peers that are no longer members.
-    pub(in crate::strong) fn retain_peers(&self, is_member: impl Fn(u64) -> bool) {
+    pub(crate) fn retain_peers(&self, is_member: impl Fn(u64) -> bool) {
         self.0.lock().peers.retain(|node, _| is_member(*node));
     }
 
     /// Records this node's indexes, and returns the current lag. Must be called regularly.
-    pub(in crate::strong) fn sample(&self, indexes: LogIndexes, now_us: u64) -> ApplyLag {
+    pub(crate) fn sample(&self, indexes: LogIndexes, now_us: u64) -> ApplyLag {
         let LogIndexes { proposed, committed, applied, running_position } = indexes;
         let history = &mut *self.0.lock();
         match proposed {

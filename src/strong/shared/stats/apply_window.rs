@@ -13,7 +13,7 @@ use std::{
 };
 
 /// How long the commands in the window take to apply.
-pub(in crate::strong) const WORK_MAX: Duration = Duration::from_millis(250);
+pub(crate) const WORK_MAX: Duration = Duration::from_millis(250);
 
 /// The window before any command has been applied.
 const INITIAL_WINDOW: usize = 16;
@@ -26,7 +26,7 @@ const GROWTH_PER_COMMAND: usize = 3;
 
 /// The number of commands that this node applies in [`WORK_MAX`].
 #[derive(Debug)]
-pub(in crate::strong) struct ApplyWindow {
+pub(crate) struct ApplyWindow {
     commands: AtomicUsize,
     /// The mean time per command in the last entry, in nanoseconds.
     command_ns: AtomicU64,
@@ -39,13 +39,13 @@ impl Default for ApplyWindow {
 }
 
 impl ApplyWindow {
-    pub(in crate::strong) fn commands(&self) -> usize {
+    pub(crate) fn commands(&self) -> usize {
         self.commands.load(Relaxed)
     }
 
     /// Records an applied entry. The window shrinks at once, but grows gradually, so that one cheap
     /// command does not release the whole queue.
-    pub(in crate::strong) fn record(&self, commands: usize, elapsed: Duration) {
+    pub(crate) fn record(&self, commands: usize, elapsed: Duration) {
         let Some(command_ns) = nanos(elapsed).checked_div(commands as u64) else { return };
         let fits = usize::try_from(nanos(WORK_MAX) / command_ns.max(1)).unwrap_or(usize::MAX);
         let grown = self.commands() + GROWTH_PER_COMMAND * commands;
@@ -54,7 +54,7 @@ impl ApplyWindow {
     }
 
     /// The time per command, if that is what limits the window. It is not while the window grows.
-    pub(in crate::strong) fn limiting_cost(&self) -> Option<Duration> {
+    pub(crate) fn limiting_cost(&self) -> Option<Duration> {
         let command_ns = self.command_ns.load(Relaxed);
         let window_ns = command_ns.saturating_mul(self.commands() as u64);
         (window_ns >= nanos(WORK_MAX) / 2).then(|| Duration::from_nanos(command_ns))

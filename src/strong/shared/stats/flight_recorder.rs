@@ -21,7 +21,7 @@ const SLOW_THRESHOLD_US: u64 = 50_000;
 
 /// A step in the life of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::strong) enum EntryStep {
+pub(crate) enum EntryStep {
     /// Waiting in the proposal queue, from the arrival of the first command.
     Queued,
     /// From the proposal to its result.
@@ -36,17 +36,17 @@ pub(in crate::strong) enum EntryStep {
 
 /// One step of the entries `first..=last`. Times are in microseconds of uptime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::strong) struct EntrySpan {
-    pub(in crate::strong) step: EntryStep,
-    pub(in crate::strong) first_index: u64,
-    pub(in crate::strong) last_index: u64,
-    pub(in crate::strong) start_us: u64,
-    pub(in crate::strong) end_us: u64,
+pub(crate) struct EntrySpan {
+    pub(crate) step: EntryStep,
+    pub(crate) first_index: u64,
+    pub(crate) last_index: u64,
+    pub(crate) start_us: u64,
+    pub(crate) end_us: u64,
 }
 
 /// The most recent spans, in memory of bounded size.
 #[derive(Debug, Default)]
-pub(in crate::strong) struct FlightRecorder(Mutex<SpanBuffers>);
+pub(crate) struct FlightRecorder(Mutex<SpanBuffers>);
 
 #[derive(Debug, Default)]
 struct SpanBuffers {
@@ -55,7 +55,7 @@ struct SpanBuffers {
 }
 
 impl FlightRecorder {
-    pub(in crate::strong) fn record(&self, span: EntrySpan) {
+    pub(crate) fn record(&self, span: EntrySpan) {
         let mut spans = self.lock();
         if span.end_us.saturating_sub(span.start_us) >= SLOW_THRESHOLD_US {
             push_bounded(&mut spans.slow, SLOW_SPANS_MAX, span);
@@ -66,7 +66,7 @@ impl FlightRecorder {
 
     /// Returns the latest span of each step for `index`. Older spans may belong to a truncated
     /// entry.
-    pub(in crate::strong) fn spans_for(&self, index: u64) -> Vec<EntrySpan> {
+    pub(crate) fn spans_for(&self, index: u64) -> Vec<EntrySpan> {
         let spans = self.lock();
         let mut found: Vec<EntrySpan> = spans.fast.iter().chain(&spans.slow).copied().collect();
         drop(spans);

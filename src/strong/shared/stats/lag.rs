@@ -20,7 +20,7 @@ const STUCK_TIMEOUT_US: u64 = 5_000_000;
 
 /// Tracks whether this node has caught up with the leader.
 #[derive(Debug, Default)]
-pub(in crate::strong) struct LagTracker {
+pub(crate) struct LagTracker {
     /// The highest commit index seen.
     commit_index: AtomicU64,
     /// The first commit index seen since startup, which the node must reach to be ready.
@@ -33,7 +33,7 @@ pub(in crate::strong) struct LagTracker {
 
 /// Why a member has not caught up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(in crate::strong) enum NotCaughtUp {
+pub(crate) enum NotCaughtUp {
     #[error("this node has not heard from a leader since it started")]
     NoLeaderContact,
     #[error("this node is {0} log entries behind")]
@@ -42,32 +42,32 @@ pub(in crate::strong) enum NotCaughtUp {
 
 impl LagTracker {
     /// Records the commit index from an `AppendEntries` request.
-    pub(in crate::strong) fn on_append(&self, commit_index: u64) {
+    pub(crate) fn on_append(&self, commit_index: u64) {
         self.first_commit_index.get_or_init(|| commit_index);
         self.commit_index.fetch_max(commit_index, Relaxed);
         self.appends.fetch_add(1, Relaxed);
     }
 
     /// Records this node's own commit index while it is the leader.
-    pub(in crate::strong) fn on_local_commit(&self, commit_index: u64) {
+    pub(crate) fn on_local_commit(&self, commit_index: u64) {
         // A node that starts out as the leader has no initial index to catch up to.
         self.first_commit_index.get_or_init(|| 0);
         self.commit_index.fetch_max(commit_index, Relaxed);
     }
 
     /// The highest commit index seen, which may be beyond the end of this node's log.
-    pub(in crate::strong) fn commit_index(&self) -> u64 {
+    pub(crate) fn commit_index(&self) -> u64 {
         self.commit_index.load(Relaxed)
     }
 
     /// The number of `AppendEntries` requests accepted, including heartbeats.
-    pub(in crate::strong) fn append_count(&self) -> u64 {
+    pub(crate) fn append_count(&self) -> u64 {
         self.appends.load(Relaxed)
     }
 
     /// Returns why the node has not caught up, if it has not. Must be called regularly to detect a
     /// stuck node.
-    pub(in crate::strong) fn check(&self, applied_index: u64, now_us: u64) -> Option<NotCaughtUp> {
+    pub(crate) fn check(&self, applied_index: u64, now_us: u64) -> Option<NotCaughtUp> {
         let Some(first_commit_index) = self.first_commit_index.get() else {
             return Some(NotCaughtUp::NoLeaderContact);
         };

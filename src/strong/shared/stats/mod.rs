@@ -7,11 +7,11 @@
 //! The cluster diagnosis, [`why`](crate::why), interprets these statistics. Exported metrics are
 //! separate; see [`metric`](crate::telemetry::metric).
 
-pub(in crate::strong) mod apply_progress;
-pub(in crate::strong) mod apply_window;
-pub(in crate::strong) mod flight_recorder;
+pub(crate) mod apply_progress;
+pub(crate) mod apply_window;
+pub(crate) mod flight_recorder;
 mod index_ages;
-pub(in crate::strong) mod lag;
+pub(crate) mod lag;
 mod replaying_peers;
 
 use std::{
@@ -51,7 +51,7 @@ use crate::{
 const SECOND: Duration = Duration::from_secs(1);
 
 /// How often to check whether the next sample is due.
-pub(in crate::strong) const SAMPLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const SAMPLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The number of one-second samples to keep.
 const SAMPLES_MAX: usize = 120;
@@ -93,13 +93,13 @@ pub(crate) struct NodeStats<R: Runtime> {
     membership_change_started_us: AtomicU64,
     /// The free disk space in bytes, or [`DISK_FREE_UNKNOWN`].
     disk_free_bytes: AtomicU64,
-    pub(in crate::strong) flight_recorder: FlightRecorder,
-    pub(in crate::strong) lag: LagTracker,
-    pub(in crate::strong) replaying_peers: ReplayingPeers,
-    pub(in crate::strong) apply_progress: ApplyProgress,
-    pub(in crate::strong) apply_window: ApplyWindow,
+    pub(crate) flight_recorder: FlightRecorder,
+    pub(crate) lag: LagTracker,
+    pub(crate) replaying_peers: ReplayingPeers,
+    pub(crate) apply_progress: ApplyProgress,
+    pub(crate) apply_window: ApplyWindow,
     /// Notified after each time slice within a long run of applied entries.
-    pub(in crate::strong) slice_applied: Notify,
+    pub(crate) slice_applied: Notify,
 }
 
 /// The recent samples, oldest first.
@@ -122,13 +122,13 @@ struct SnapshotFailures {
 }
 
 /// The values in a sample that are tracked elsewhere.
-pub(in crate::strong) struct SampleInputs {
-    pub(in crate::strong) term: Term,
-    pub(in crate::strong) leader: Option<u64>,
+pub(crate) struct SampleInputs {
+    pub(crate) term: Term,
+    pub(crate) leader: Option<u64>,
     /// The number of retries deduplicated since startup.
-    pub(in crate::strong) duplicates: u64,
+    pub(crate) duplicates: u64,
     /// The number of requests rejected since startup.
-    pub(in crate::strong) rejected: u64,
+    pub(crate) rejected: u64,
 }
 
 impl<R: Runtime> NodeStats<R> {
@@ -165,7 +165,7 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Records that `entries` were applied, starting at `start_us`.
-    pub(in crate::strong) fn record_applied(
+    pub(crate) fn record_applied(
         &self,
         commands: u64,
         entries: RangeInclusive<u64>,
@@ -176,13 +176,13 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Keeps the commands that were replayed at startup out of the write rate.
-    pub(in crate::strong) fn discard_replayed_commands(&self) {
+    pub(crate) fn discard_replayed_commands(&self) {
         self.applied_commands.store(0, Relaxed);
     }
 
     /// Records the start of a log write, and returns the time. Pair it with
     /// [`finish_log_append`](Self::finish_log_append).
-    pub(in crate::strong) fn start_log_write(&self) -> u64 {
+    pub(crate) fn start_log_write(&self) -> u64 {
         let now = self.uptime.now_us();
         // Store the time first, or a health check could mistake the preceding idle time for a
         // stall.
@@ -194,14 +194,14 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Records that `entries` are durable. `start_us` is the time that `start_log_write` returned.
-    pub(in crate::strong) fn finish_log_append(&self, entries: RangeInclusive<u64>, start_us: u64) {
+    pub(crate) fn finish_log_append(&self, entries: RangeInclusive<u64>, start_us: u64) {
         let now = self.finish_log_write(start_us);
         self.record_span(EntryStep::Logged, entries, start_us, now);
     }
 
     /// Records the end of a log write, and returns the time. Called directly for writes without
     /// entries, such as votes.
-    pub(in crate::strong) fn finish_log_write(&self, start_us: u64) -> u64 {
+    pub(crate) fn finish_log_write(&self, start_us: u64) -> u64 {
         let now = self.uptime.now_us();
         self.pending_log_writes.fetch_sub(1, Relaxed);
         self.log_progress_us.store(now, Relaxed);
@@ -210,7 +210,7 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// How long the log has had pending writes without finishing any.
-    pub(in crate::strong) fn log_stall_us(&self) -> u64 {
+    pub(crate) fn log_stall_us(&self) -> u64 {
         match self.pending_log_writes.load(Acquire) {
             0 => 0,
             _ => self.uptime.now_us().saturating_sub(self.log_progress_us.load(Relaxed)),
@@ -218,38 +218,38 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Records the latency of a write.
-    pub(in crate::strong) fn record_commit_latency(&self, latency: Duration) {
+    pub(crate) fn record_commit_latency(&self, latency: Duration) {
         self.commit_latency.record(micros(latency));
     }
 
     /// Counts duplicates that were caused by the library's own retries.
-    pub(in crate::strong) fn record_retries(&self, commands: u64) {
+    pub(crate) fn record_retries(&self, commands: u64) {
         self.retried_commands.fetch_add(commands, Relaxed);
     }
 
     /// Records an error's code, which openraft would discard, and returns the error.
-    pub(in crate::strong) fn record_disk_error(&self, error: io::Error) -> io::Error {
+    pub(crate) fn record_disk_error(&self, error: io::Error) -> io::Error {
         // Keep the first error.
         let _ = self.disk_fault.set(ErrorCode::from_io(&error));
         error
     }
 
-    pub(in crate::strong) fn disk_fault(&self) -> Option<ErrorCode> {
+    pub(crate) fn disk_fault(&self) -> Option<ErrorCode> {
         self.disk_fault.get().copied()
     }
 
     /// Records that the leader of `term` is transferring leadership.
-    pub(in crate::strong) fn record_leader_transfer(&self, term: Term) {
+    pub(crate) fn record_leader_transfer(&self, term: Term) {
         self.term_after_transfer.store(term + 1, Relaxed);
     }
 
     /// Counts a command whose outcome is unknown.
-    pub(in crate::strong) fn record_unknown_outcome(&self) {
+    pub(crate) fn record_unknown_outcome(&self) {
         self.unknown_outcomes.fetch_add(1, Relaxed);
     }
 
     /// Records one step of `entries` in the flight recorder.
-    pub(in crate::strong) fn record_span(
+    pub(crate) fn record_span(
         &self,
         step: EntryStep,
         entries: RangeInclusive<u64>,
@@ -267,12 +267,12 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Records a ping from a peer.
-    pub(in crate::strong) fn record_ping(&self, node_id: NodeId) {
+    pub(crate) fn record_ping(&self, node_id: NodeId) {
         self.lock_pings().insert(node_id, self.uptime.now_us());
     }
 
     /// The peers that pinged this node recently.
-    pub(in crate::strong) fn recently_pinged_by(&self) -> Vec<NodeId> {
+    pub(crate) fn recently_pinged_by(&self) -> Vec<NodeId> {
         let now = self.uptime.now_us();
         let mut pings = self.lock_pings();
         pings.retain(|_, at| now.saturating_sub(*at) < PING_TTL_US);
@@ -280,23 +280,23 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Records why a peer has stopped.
-    pub(in crate::strong) fn record_peer_stopped(&self, node_id: NodeId, reason: CodedError) {
+    pub(crate) fn record_peer_stopped(&self, node_id: NodeId, reason: CodedError) {
         self.replaying_peers.remove(node_id);
         self.lock_stop_reasons().insert(node_id, reason);
     }
 
     /// Clears the stop reason of a peer that has restarted.
-    pub(in crate::strong) fn record_peer_started(&self, node_id: NodeId) {
+    pub(crate) fn record_peer_started(&self, node_id: NodeId) {
         self.lock_stop_reasons().remove(&node_id);
     }
 
     /// The stop reasons of the peers that have not restarted.
-    pub(in crate::strong) fn peer_stop_reasons(&self) -> BTreeMap<NodeId, CodedError> {
+    pub(crate) fn peer_stop_reasons(&self) -> BTreeMap<NodeId, CodedError> {
         self.lock_stop_reasons().clone()
     }
 
     /// Records a failed snapshot transfer.
-    pub(in crate::strong) fn record_snapshot_failure(&self, node_id: NodeId, reason: CodedError) {
+    pub(crate) fn record_snapshot_failure(&self, node_id: NodeId, reason: CodedError) {
         let now = self.uptime.now_us();
         let mut by_peer = self.lock_snapshot_failures();
         let (since_us, failures) =
@@ -305,19 +305,19 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Whether the last snapshot transfer to `node_id` failed because its disk was full.
-    pub(in crate::strong) fn peer_disk_was_full(&self, node_id: NodeId) -> bool {
+    pub(crate) fn peer_disk_was_full(&self, node_id: NodeId) -> bool {
         self.lock_snapshot_failures()
             .get(&node_id)
             .is_some_and(|last| last.reason.code() == ErrorCode::DiskFull)
     }
 
     /// Clears a peer's failures after a successful snapshot transfer.
-    pub(in crate::strong) fn record_snapshot_sent(&self, node_id: NodeId) {
+    pub(crate) fn record_snapshot_sent(&self, node_id: NodeId) {
         self.lock_snapshot_failures().remove(&node_id);
     }
 
     /// Returns the failing snapshot transfers, after dropping those that are no longer `needed`.
-    pub(in crate::strong) fn failing_snapshots(
+    pub(crate) fn failing_snapshots(
         &self,
         needed: impl Fn(u64) -> bool,
     ) -> BTreeMap<NodeId, SnapshotSendFailure> {
@@ -339,7 +339,7 @@ impl<R: Runtime> NodeStats<R> {
 
     /// Records whether a membership change is incomplete, and returns for how many milliseconds it
     /// has been.
-    pub(in crate::strong) fn track_membership_change(&self, is_changing: bool) -> Option<u64> {
+    pub(crate) fn track_membership_change(&self, is_changing: bool) -> Option<u64> {
         if !is_changing {
             self.membership_change_started_us.store(0, Relaxed);
             return None;
@@ -354,17 +354,17 @@ impl<R: Runtime> NodeStats<R> {
     }
 
     /// Records the free disk space.
-    pub(in crate::strong) fn set_disk_free(&self, bytes: u64) {
+    pub(crate) fn set_disk_free(&self, bytes: u64) {
         self.disk_free_bytes.store(bytes, Relaxed);
     }
 
     /// The last measured free disk space, in bytes.
-    pub(in crate::strong) fn disk_free_bytes(&self) -> Option<u64> {
+    pub(crate) fn disk_free_bytes(&self) -> Option<u64> {
         Some(self.disk_free_bytes.load(Relaxed)).filter(|bytes| *bytes != DISK_FREE_UNKNOWN)
     }
 
     /// Takes a sample if a second has passed since the last one.
-    pub(in crate::strong) fn maybe_sample(&self, inputs: impl FnOnce() -> SampleInputs) {
+    pub(crate) fn maybe_sample(&self, inputs: impl FnOnce() -> SampleInputs) {
         let now = R::Instant::now();
         if now < self.lock_samples().next_sample_at {
             return;
@@ -398,7 +398,7 @@ impl<R: Runtime> NodeStats<R> {
         window.history.push_back(sample);
     }
 
-    pub(in crate::strong) fn samples(&self) -> Vec<StatsSample> {
+    pub(crate) fn samples(&self) -> Vec<StatsSample> {
         self.lock_samples().history.iter().cloned().collect()
     }
 

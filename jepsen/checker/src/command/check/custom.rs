@@ -16,7 +16,7 @@ pub(super) type CustomCheck<'a> =
 
 impl CheckArgs {
     /// Runs the command with a model written in Rust.
-    pub(in crate::command) fn run_with<M>(&self, model: &M) -> anyhow::Result<Exit>
+    pub(crate) fn run_with<M>(&self, model: &M) -> anyhow::Result<Exit>
     where
         M: HistoryModel + Clone + 'static,
     {

@@ -15,18 +15,18 @@ use crate::budget::{Budget, Exhausted};
 
 /// A configuration saved between batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in super::super) struct SavedConfig {
-    pub(in super::super) state: u32,
+pub(crate) struct SavedConfig {
+    pub(crate) state: u32,
     /// The calls in flight that have yet to be linearized.
-    pub(in super::super) unlinearized: Vec<u32>,
+    pub(crate) unlinearized: Vec<u32>,
     /// The writes in flight that may either count as overwritten or take effect later.
-    pub(in super::super) optional: Vec<u32>,
+    pub(crate) optional: Vec<u32>,
     /// Pairs of a crashed-call group and the number of its calls that took effect.
-    pub(in super::super) crashed_used: Vec<(usize, usize)>,
+    pub(crate) crashed_used: Vec<(usize, usize)>,
 }
 
 /// The result of checking one batch.
-pub(in super::super) enum BatchOutcome<T, C = u32> {
+pub(crate) enum BatchOutcome<T, C = u32> {
     /// The history is linearizable so far.
     Accepted(T),
     /// This call cannot be linearized.
@@ -34,10 +34,10 @@ pub(in super::super) enum BatchOutcome<T, C = u32> {
 }
 
 /// The state of the search between two batches.
-pub(in super::super) struct Checkpoint {
+pub(crate) struct Checkpoint {
     /// The calls in flight.
-    pub(in super::super) pending: Vec<u32>,
-    pub(in super::super) configs: Vec<SavedConfig>,
+    pub(crate) pending: Vec<u32>,
+    pub(crate) configs: Vec<SavedConfig>,
 }
 
 impl<const L: usize, const N: usize> FrontierPass<'_, '_, L, N> {

@@ -39,9 +39,9 @@ pub(super) enum PassResult {
 
 /// The invocation or return of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in super::super) struct CallEvent {
-    pub(in super::super) call: u32,
-    pub(in super::super) is_return: bool,
+pub(crate) struct CallEvent {
+    pub(crate) call: u32,
+    pub(crate) is_return: bool,
 }
 
 /// Each configuration is tested for dominance against at most this many of the best ones with the
