@@ -484,11 +484,14 @@ pub(super) struct NumericType {
 
 /// Parses a type name such as `f64` or `nonzero u8`.
 pub(super) fn parse_numeric_type(name: &str) -> Option<NumericType> {
-    let plain = name.strip_prefix("nonzero ").unwrap_or(name);
+    let (plain, allows_zero) = match name.split_once(' ') {
+        Some(("nonzero", plain)) => (plain, false),
+        _ => (name, true),
+    };
     Some(NumericType {
         kind: plain.chars().next()?,
         bits: plain.get(1..)?.parse().ok()?,
-        allows_zero: plain.len() == name.len(),
+        allows_zero,
     })
 }
 
