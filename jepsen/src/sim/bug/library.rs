@@ -69,6 +69,14 @@ fn concurrent_removals(plan: &mut Plan) {
     set_operator_actions(plan, &[OperatorAction::RemoveTwo(0)]);
 }
 
+/// Moves the leader and one follower. Lost messages can leave the other follower behind, so that it
+/// cannot become the leader, which would commit both new addresses.
+fn lagging_follower_stays(plan: &mut Plan) {
+    short_safety_phase(plan);
+    plan.links.loss = 0.05;
+    plan.calm = vec![Fault::MoveMost(FaultTarget::Follower(0))];
+}
+
 /// Repeatedly cuts the power of all hosts while slow fsyncs are in flight.
 fn many_blackouts(plan: &mut Plan) {
     slow_fsyncs(plan);
@@ -321,7 +329,7 @@ bugs! { STRONG Strong:
         "a member obeys a removal notice from a different cluster";
     "data-forgotten" Bug::Library(Lib::DataForgotten), 10, &[3, 5], &[Kind::FreshStart], unchanged,
         "a node that lost its disk serves as a new single-node cluster";
-    "movers-apart" Bug::Library(Lib::MoversApart), 20, &[3], &[Kind::MoveMost], unchanged,
+    "movers-apart" Bug::Library(Lib::MoversApart), 100, &[3], &[Kind::MoveMost], lagging_follower_stays,
         "members that change address at the same time do not rediscover each other";
     "rival-untold" Bug::Library(Lib::RivalUntold), 100, &[3], &[Kind::Order], short_safety_phase,
         "a live cluster does not notify a cluster that was force-recovered from it";
