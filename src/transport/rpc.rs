@@ -9,7 +9,7 @@
 //! |---|---|---|
 //! | `Propose` | the bytes of a `Proposal` | `Result<Outcome, Error>` |
 //! | `Read`, `ReadLocal` | an encoded query | `Result<Bytes, Error>`, the query result |
-//! | `ReadIndex` | nothing | `Result<LogId, Error>`, the entry that a read has to wait for |
+//! | `ReadIndex` | a `Confirmation`, or nothing | `Result<LogId, Error>`, the entry that a read has to wait for |
 //! | `ReadStable` | an encoded query | `Result<Bytes, Error>`, the query result |
 //! | `ProposeAfter` | a `Token` and a `Proposal` | `Result<(Outcome, Token), Error>` |
 //! | `ReadAfter` | a `Token` and an encoded query | `Result<(Bytes, Token), Error>` |
