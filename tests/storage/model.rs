@@ -130,6 +130,21 @@ fn large_entries_stay_in_synced_files() {
     }
 }
 
+/// A truncation makes sled merge leaves, which can then exceed the size at which they are split.
+/// sled applies a batch in random order, so the leaves differ in every round.
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn merged_sled_leaves_stay_in_synced_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = open_log(LogEngine::Sled, dir.path()).unwrap();
+    for index in 0..300 {
+        let entries = vec![record(1, index, 150_000), record(1, index + 1, 150_000)];
+        Step::Append(entries).apply(&*log);
+        Step::Truncate(Some(id(1, index))).apply(&*log);
+        assert!(files(&dir.path().join("sled/log/blobs")).is_empty(), "unsynced files");
+    }
+}
+
 /// Purging must reclaim disk space.
 #[test]
 fn regularly_purged_log_stays_small() {

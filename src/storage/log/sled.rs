@@ -50,9 +50,10 @@ use crate::{
     types::{ids::LogId, text::format_optional},
 };
 
-/// The maximum size of a sled value. A sled leaf holds up to 17 values and is rewritten as a whole.
-/// It must stay below 128 KiB, because sled moves larger leaves to files that it never fsyncs.
-const CHUNK_BYTES_MAX: usize = 7 << 10;
+/// The maximum size of a sled value. A sled leaf is rewritten as a whole, and holds up to 20 values:
+/// 17 before it is split, and 3 from a sibling that is merged into it. It must stay below 128 KiB,
+/// because sled moves larger leaves to files that it never fsyncs.
+const CHUNK_BYTES_MAX: usize = 6 << 10;
 /// The maximum payload of a slot with more than one entry.
 const SLOT_BYTES_MAX: usize = 64 << 10;
 /// The size at which a batch is committed, because sled holds a batch in memory.
