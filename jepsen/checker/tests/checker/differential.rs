@@ -3,7 +3,7 @@
 //! The rest of the test kit trusts the checker, so we compare it with an independent brute-force
 //! oracle on thousands of small random histories.
 //!
-//! `SIXBELLS_SEED=7 cargo test -p sixbells-checker --test it differential` replays one seed.
+//! `SIXBELLS_SEED=7 cargo test -p sixbells-checker --test checker differential` replays one seed.
 
 use std::time::Duration;
 
@@ -188,7 +188,7 @@ fn checker_matches_brute_force_oracle() {
         operations.iter_mut().enumerate().for_each(|(at, operation)| operation.index = at);
         let oracle_input = to_oracle_ops(&operations);
         let replay = format!(
-            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --test it differential\n\
+            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --test checker differential\n\
              {oracle_input:#?}"
         );
         let all: Vec<OracleOp> =

@@ -1,6 +1,6 @@
 //! Tests incremental checking, and compares it with checking the complete history.
 //!
-//! `SIXBELLS_SEED=7 cargo test -p sixbells-checker --test it streams` replays one seed.
+//! `SIXBELLS_SEED=7 cargo test -p sixbells-checker --test checker streams` replays one seed.
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -93,7 +93,7 @@ fn streaming_verdict_matches_batch_verdict() {
         let mut rng = SmallRng::seed_from_u64(seed);
         let (model, calls) = history(&mut rng, seed);
         let replay = format!(
-            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --test it streams\n{calls:#?}"
+            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --test checker streams\n{calls:#?}"
         );
         let expected = match check(&calls, &model, &mut budget()) {
             Verdict::Linearizable { .. } => true,
