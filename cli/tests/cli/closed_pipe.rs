@@ -1,7 +1,5 @@
 //! A closed pipe, as in `sixbells why | head`, does not change the exit code.
 
-#![cfg(test)]
-
 use std::{io, net::TcpListener, process::Command, thread};
 
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,5 @@
 //! The command never prints a secret that was given in place of a file name.
 
-#![cfg(feature = "tls")]
-
 use std::process::Command;
 
 #[test]
