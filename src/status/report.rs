@@ -190,6 +190,9 @@ pub struct StatsSample {
     pub repeated: u64,
     /// The number of automatic retries of commands without an idempotency key.
     pub resent: u64,
+    /// The number of retries that waited for an earlier attempt that was still in flight. They do
+    /// not reach the log, so `commands` and `repeated` exclude them.
+    pub joined: u64,
     /// The number of commands rejected because of overload or because there was no leader.
     pub refused: u64,
     /// The number of commands whose outcome is unknown.

@@ -718,10 +718,13 @@ fn retry_storm(view: &ClusterView<'_>) -> Vec<Finding> {
     let storm = view.reports.iter().filter_map(|report| {
         // `resent` counts automatic retries, and `repeated` the applied duplicates.
         let resent = recent_sum(report, |s| s.resent);
-        let total = recent_sum(report, |s| s.commands);
+        let joined = recent_sum(report, |s| s.joined);
+        let total = recent_sum(report, |s| s.commands) + joined;
+        let repeated = recent_sum(report, |s| s.repeated);
         // Applications may reuse an idempotency key deliberately, so count duplicates only up to
-        // the number of resent and failed commands.
-        let duplicates = recent_sum(report, |sample| sample.repeated).min(resent + failed);
+        // the number of resent and failed commands. A retry joins only an attempt that is still
+        // waiting for its response, so all of those count.
+        let duplicates = repeated.min(resent + failed) + joined;
         (duplicates >= 20 && duplicates * 5 >= total).then_some((
             duplicates,
             total,
@@ -733,7 +736,7 @@ fn retry_storm(view: &ClusterView<'_>) -> Vec<Finding> {
     let Some((duplicates, total, node)) = storm.max() else { return Vec::new() };
     vec![finding(
         Cause::RetryStorm,
-        "Clients are retrying many commands that were already applied.".into(),
+        "Clients are retrying many commands that the cluster has already accepted.".into(),
         vec![format!(
             "node {node}: {duplicates} of {total} commands in the last {RECENT_SECONDS} s were duplicates"
         )],

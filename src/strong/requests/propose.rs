@@ -235,6 +235,7 @@ impl<R: Runtime> Proposer<R> {
 
         // If an earlier attempt of this command is still in flight, wait for that one.
         if let Some(earlier_result) = self.inflight_dedup.join(&proposal) {
+            self.ctx.stats.record_joined_retry();
             match R::timeout_at(deadline, earlier_result).await {
                 Ok(Ok(earlier_result)) => return earlier_result?.for_caller(rejects_key_reuse),
                 // The earlier attempt was never proposed, so propose this one if there is time

@@ -755,6 +755,8 @@ fn duplicates_alone_are_not_a_retry_storm() {
     assert_eq!(with(|sample| (sample.repeated, sample.failed) = (500, 3)), []);
     assert_eq!(with(|sample| (sample.repeated, sample.failed) = (500, 400)), [Cause::RetryStorm]);
     assert_eq!(with(|sample| (sample.repeated, sample.resent) = (500, 500)), [Cause::RetryStorm]);
+    assert_eq!(with(|sample| sample.joined = 3), []);
+    assert_eq!(with(|sample| sample.joined = 500), [Cause::RetryStorm]);
 }
 
 #[test]

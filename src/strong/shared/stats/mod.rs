@@ -72,6 +72,8 @@ pub(crate) struct NodeStats<R: Runtime> {
     applied_commands: AtomicU64,
     /// The duplicates caused by the library's own retries since the last sample.
     retried_commands: AtomicU64,
+    /// The retries that joined an in-flight proposal since the last sample.
+    joined_retries: AtomicU64,
     /// The commands with an unknown outcome since the last sample.
     unknown_outcomes: AtomicU64,
     /// The code of the first fatal disk error.
@@ -139,6 +141,7 @@ impl<R: Runtime> NodeStats<R> {
             fsync_latency: LatencyHistogram::default(),
             applied_commands: AtomicU64::new(0),
             retried_commands: AtomicU64::new(0),
+            joined_retries: AtomicU64::new(0),
             unknown_outcomes: AtomicU64::new(0),
             disk_fault: OnceLock::new(),
             pending_log_writes: AtomicU64::new(0),
@@ -225,6 +228,11 @@ impl<R: Runtime> NodeStats<R> {
     /// Counts duplicates that were caused by the library's own retries.
     pub(crate) fn record_retries(&self, commands: u64) {
         self.retried_commands.fetch_add(commands, Relaxed);
+    }
+
+    /// Counts a retry that joined an in-flight proposal.
+    pub(crate) fn record_joined_retry(&self) {
+        self.joined_retries.fetch_add(1, Relaxed);
     }
 
     /// Records an error's code, which openraft would discard, and returns the error.
@@ -383,6 +391,7 @@ impl<R: Runtime> NodeStats<R> {
             repeated: duplicates.saturating_sub(window.duplicates),
             refused: rejected.saturating_sub(window.rejected),
             resent: self.retried_commands.swap(0, Relaxed),
+            joined: self.joined_retries.swap(0, Relaxed),
             failed: self.unknown_outcomes.swap(0, Relaxed),
             commit_p50_us: quantile(&commits, 0.5),
             commit_p99_us: quantile(&commits, 0.99),
