@@ -43,6 +43,9 @@ pub(crate) struct DiagnoseArgs {
     /// Inject only this fault. Use a name from the `fault` column of the output.
     #[arg(long, value_parser = parse_fault)]
     fault: Option<AnyCase>,
+    /// Simulate each fault once, and use no real processes.
+    #[arg(long, conflicts_with_all = ["runs", "real", "fault"])]
+    quick: bool,
     /// Number of threads. Default: one per core.
     #[arg(long)]
     jobs: Option<usize>,
@@ -60,6 +63,10 @@ struct DiagnosisStats {
 impl DiagnoseArgs {
     /// Returns the number of simulated runs, and the fault of each run on real processes.
     fn split_runs(&self) -> Result<(u64, Vec<DiagnosisCase>), BadArguments> {
+        if self.quick {
+            return Ok((AnyCase::simulated().len() as u64, Vec::new()));
+        }
+
         let faults = REAL_CASES
             .into_iter()
             .filter(|case| self.fault.is_none_or(|fault| fault == AnyCase::Basic(*case)))
@@ -216,6 +223,11 @@ mod tests {
         let (simulated, real) = split(&[]).unwrap();
         assert!(simulated >= AnyCase::simulated().len() as u64);
         assert_eq!(real, REAL_CASES);
+    }
+
+    #[test]
+    fn quick_run_simulates_every_fault_once() {
+        assert_eq!(split(&["--quick"]).unwrap(), (AnyCase::simulated().len() as u64, Vec::new()));
     }
 
     #[test]

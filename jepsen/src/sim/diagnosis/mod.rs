@@ -237,19 +237,3 @@ async fn write_loop(cluster: Arc<Cluster<Workbench>>) {
         });
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Runs every fourth case. The `diagnose` subcommand runs all of them, with more seeds.
-    #[test]
-    fn faults_are_diagnosed_and_fixed_without_false_alarms() {
-        for (seed, case) in (0..).zip(DiagnosisCase::ALL).step_by(4).take(2) {
-            let DiagnosisVerdict { result: CaseResult { why, mended }, diagnosed } =
-                run_and_check(seed, case).unwrap();
-            assert_eq!(diagnosed, Ok(()), "seed {seed}, {case}: {why}");
-            assert_eq!(mended, Ok(()), "seed {seed}, {case}, was: {why}");
-        }
-    }
-}
