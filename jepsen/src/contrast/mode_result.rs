@@ -262,7 +262,8 @@ impl Side {
 impl Attempt {
     /// Whether the client is one that uses a session token in eventual mode. Clients of real
     /// processes never do; their IDs start at 0.
-    pub(super) fn is_from_session_client(&self, plan: &Plan) -> bool {
+    #[doc(hidden)]
+    pub fn is_from_session_client(&self, plan: &Plan) -> bool {
         // Simulated clients are identified by host. The first client host runs the set-up.
         let index = self.client.checked_sub(CLIENT_ID_BASE + 2);
         index.is_some_and(|index| plan.manner(index) == RoutingPolicy::Session)
@@ -319,30 +320,4 @@ fn replication_lags(
     }
     delays.sort_unstable();
     delays
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{contrast::Setting, sim::run::simulate, workload::Workload};
-
-    #[test]
-    fn set_up_is_excluded_and_session_clients_are_recognized() {
-        let active = Duration::from_secs(1);
-        let setting =
-            Setting { workload: Workload::Bank, seed: 1, nodes: 2, faults: Vec::new(), active };
-        let plan = setting.plan(Mode::Eventual);
-        let suite = setting.workload.suite();
-        let record = simulate(&plan, &suite, None, None);
-        let side = Side::of_story(&suite, plan.mode, &record);
-        assert!(record.entries.iter().any(|entry| entry.manner == RoutingPolicy::Session));
-        for entry in &record.entries {
-            let is_measured = side.attempts.iter().any(|attempt| attempt.number == entry.number);
-            assert_eq!(is_measured, entry.client != record.entries[0].client);
-            if entry.invoked < side.healed {
-                let has_token = entry.manner == RoutingPolicy::Session;
-                assert_eq!(attempt(entry).is_from_session_client(&plan), has_token);
-            }
-        }
-    }
 }

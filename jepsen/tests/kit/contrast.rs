@@ -5,11 +5,12 @@ use std::{fs, path::Path, process::Command, time::Duration};
 use sixbells::{Config, Mode};
 use sixbells_jepsen::{
     checker::Verdict,
-    contrast::{Finding, Setting},
+    contrast::{Finding, Setting, Side},
     sim::{
         Kind,
         campaign::Campaign,
-        plan::{Plan, PlanConstraints},
+        plan::{Plan, PlanConstraints, RoutingPolicy},
+        run::simulate,
     },
     workload::Workload,
 };
@@ -192,6 +193,28 @@ fn eventual_reads_are_stale_and_reordered_but_sessions_keep_their_guarantees() {
     let [without, with] = &side.sessions;
     assert!(!without.lapses.is_empty() && with.judged > 0 && with.lapses.is_empty());
     assert!(contrast.strong.reordered.is_empty() && contrast.strong.staleness.stale() == 0);
+}
+
+#[test]
+fn set_up_is_excluded_and_session_clients_are_recognized() {
+    let setting = Setting { nodes: 2, faults: Vec::new(), ..setting(Workload::Bank, 1, 1) };
+    let plan = setting.plan(Mode::Eventual);
+    let suite = setting.workload.suite();
+
+    let record = simulate(&plan, &suite, None, None);
+    let side = Side::of_story(&suite, plan.mode, &record);
+
+    assert!(record.entries.iter().any(|entry| entry.manner == RoutingPolicy::Session));
+    for entry in &record.entries {
+        let attempt = side.attempts.iter().find(|attempt| attempt.number == entry.number);
+        assert_eq!(attempt.is_some(), entry.client != record.entries[0].client);
+        if let Some(attempt) = attempt
+            && entry.invoked < side.healed
+        {
+            let has_token = entry.manner == RoutingPolicy::Session;
+            assert_eq!(attempt.is_from_session_client(&plan), has_token);
+        }
+    }
 }
 
 #[test]
