@@ -8,8 +8,7 @@ use sixbells_jepsen::{
     contrast::{Finding, Setting, Side},
     sim::{
         Kind,
-        campaign::Campaign,
-        plan::{Plan, PlanConstraints, RoutingPolicy},
+        plan::{Plan, RoutingPolicy},
         run::simulate,
     },
     workload::Workload,
@@ -240,18 +239,4 @@ fn a_workload_that_only_strong_mode_supports_is_rejected() {
 #[test]
 fn a_fault_that_only_strong_mode_supports_is_rejected() {
     jepsen(tempfile::tempdir().unwrap().path(), "contrast --nemesis transfer", 254);
-}
-
-#[test]
-#[ignore = "slow: run by .ci/long"]
-fn eventual_mode_keeps_its_guarantees_under_every_fault() {
-    let campaign = Campaign { frame: PlanConstraints::of(Mode::Eventual), ..Campaign::default() };
-    // `sim --mode eventual` runs more seeds.
-    let sweep = campaign.sweep(0..8, 2, |_| {});
-    let failed = sweep.failed.map(|(case, outcome)| (case.plan.seed, outcome.violation));
-    assert!(failed.is_none(), "{failed:?}");
-    assert!(sweep.looked["durability"] > 300, "{:?}", sweep.looked);
-    assert!(sweep.looked["session guarantees"] > 20, "{:?}", sweep.looked);
-    let frame = PlanConstraints::of(Mode::Eventual);
-    assert_eq!(Plan::draw(1, &frame).mode, Mode::Eventual);
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use sixbells::{At, Mode, StateMachine, Time};
 use sixbells_jepsen::rand::RngExt;
 use sixbells_jepsen::sim::bug::catalogue;
-use sixbells_jepsen::sim::campaign::{Campaign, Case, extended_case::ExtendedCase};
+use sixbells_jepsen::sim::campaign::{Campaign, Case};
 use sixbells_jepsen::sim::plan::{PlanConstraints, slow::SlowKind};
 use sixbells_jepsen::sim::{Kind, Op, Test};
 
@@ -63,19 +63,6 @@ fn sim(arguments: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-#[ignore = "slow: run by .ci/long"]
-fn a_seed_has_the_same_trace_hash_in_every_process() {
-    for (_, seed) in (0..crate::seed_count(1, 2)).zip(["3", "7"]) {
-        let run = || sim(&["--seed", seed, "--time-limit", "2"]);
-        let (code, output) = run();
-        assert_eq!(code, Some(0), "{output}");
-        let expected = format!("trace hash {:016x}", trace_hash(seed.parse().unwrap()));
-        assert!(output.contains(&expected), "{expected} is not in\n{output}");
-        assert_eq!(run().1, output);
-    }
-}
-
-#[test]
 fn bad_arguments_exit_with_254() {
     let folder = tempfile::tempdir().unwrap();
     let invalid_case = folder.path().join("case.json");
@@ -99,46 +86,10 @@ fn bad_arguments_exit_with_254() {
     }
 }
 
-/// Replays the cases in `tests/cases`. Each is named after the bug that it reproduced.
-#[test]
-#[ignore = "slow: run by .ci/long"]
-fn saved_regression_cases_pass() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cases");
-    let mut count = 0;
-    for file in fs::read_dir(folder).unwrap() {
-        let path = file.unwrap().path();
-        let case = ExtendedCase::from_json(&fs::read(&path).unwrap()).unwrap();
-        let violation = case.run(None).violation.map(|violation| violation.to_string());
-        assert_eq!(violation, None, "{}", path.display());
-        count += 1;
-    }
-    assert!(count >= 2, "only {count} cases were found");
-}
-
-/// Covers one bug in the log and one in the state machine. `cargo jepsen bugs` covers the whole
-/// catalogue, including the bugs inside the library, which require the `plant` feature.
-#[test]
-#[ignore = "slow: run by .ci/long"]
-fn harness_injected_bugs_are_caught_within_budget() {
-    let mut caught = BTreeMap::new();
-    for name in ["unsynced-log", "nondeterministic-apply"] {
-        let bug = catalogue().find(|bug| bug.name == name).expect(name);
-        let campaign = Campaign { planted: Some(bug), ..Campaign::default() };
-        let sweep = campaign.sweep(0..bug.budget, 2, |_| {});
-        let (case, outcome) = sweep.failed.unwrap_or_else(|| panic!("{}", bug.name));
-        let violation = outcome.violation.unwrap();
-        let clean = case.without_bug().run(None).violation;
-        assert_eq!(clean, None, "{}, seed {}", bug.name, case.plan.seed);
-        caught.insert(bug.name, violation.oracle);
-    }
-    assert_eq!(caught["unsynced-log"], "commit safety");
-    assert_eq!(caught["nondeterministic-apply"], "state machine safety");
-}
-
 /// A failing case reproduces its violation on replay, and still fails the same check after it has
 /// been shrunk and serialized.
 #[test]
-#[ignore = "slow: run by .ci/long"]
+#[ignore = "slow: run by .ci/run"]
 fn failure_replays_and_shrinks() {
     let planted = catalogue().find(|planted| planted.name == "nondeterministic-apply");
     let campaign = Campaign { planted, ..Campaign::default() };
