@@ -36,8 +36,22 @@ fn jepsen(dir: &Path, arguments: &str, exit: i32) -> String {
     stdout
 }
 
-/// Compares the transcript of a command in `page` with the leading paragraphs of its `output`.
-/// With `UPDATE_DOCS=1`, rewrites the transcript instead.
+/// Returns the words of a transcript with each number masked, because the figures and the column
+/// widths change with the simulator's schedule.
+fn wording(transcript: &str) -> Vec<&str> {
+    let is_number = |word: &str| word.trim_matches(['(', ')', ',', '.']).parse::<f64>().is_ok();
+    transcript.split_whitespace().map(|word| if is_number(word) { "#" } else { word }).collect()
+}
+
+#[test]
+fn wording_ignores_only_figures_and_alignment() {
+    assert_eq!(wording("p50   9.5 ms (of 20)."), wording("p50  104 ms (of 7)."));
+    assert_ne!(wording("p50 9 ms"), wording("p99 9 ms"));
+    assert_ne!(wording("9 served"), wording("9 failed"));
+}
+
+/// Compares the wording of a command's transcript in `page` with the leading paragraphs of its
+/// `output`. With `UPDATE_DOCS=1`, rewrites the transcript instead.
 fn assert_documented(page: &str, arguments: &str, output: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page);
     let text = fs::read_to_string(&path).unwrap();
@@ -50,7 +64,7 @@ fn assert_documented(page: &str, arguments: &str, output: &str) {
         fs::write(path, format!("{before}{prompt}{actual}\n```{after}")).unwrap();
     } else {
         assert!(
-            documented == actual,
+            wording(documented) == wording(&actual),
             "{page} is stale; rerun with UPDATE_DOCS=1 to get:\n{actual}"
         );
     }
@@ -108,20 +122,10 @@ fn assert_shows_the_trade_off(dir: &Path, output: &str) {
 }
 
 #[test]
-#[ignore = "the figures change with the simulator's schedule: run by .ci/long"]
-fn transcripts_in_the_manual_match_the_output() {
+fn scripted_partition_matches_its_transcript() {
     let dir = tempfile::tempdir().unwrap();
     let output = jepsen(dir.path(), "contrast", 0);
     assert_documented("docs/contrast.md", "contrast", &output);
-
-    let output = jepsen(dir.path(), RANDOM_SCHEDULE, 0);
-    assert_documented("jepsen/README.md", RANDOM_SCHEDULE, &output);
-}
-
-#[test]
-fn both_forms_show_the_trade_off() {
-    let dir = tempfile::tempdir().unwrap();
-    let output = jepsen(dir.path(), "contrast", 0);
     assert_shows_the_trade_off(dir.path(), &output);
 
     // With one node down, eventual mode finalizes nothing, and stops acknowledging at its limit.
@@ -136,8 +140,14 @@ fn both_forms_show_the_trade_off() {
     assert!(strong[0] >= 100.0 && strong[1] >= 200.0 && eventual[0] < 10.0, "{output}");
     assert_eq!(row(&output, "p50 to finality")[0], strong);
     assert!(row(&output, "p50 to finality")[1][0] >= 100.0, "{output}");
+}
 
+#[test]
+fn random_schedule_matches_its_transcript() {
+    let dir = tempfile::tempdir().unwrap();
     let output = jepsen(dir.path(), RANDOM_SCHEDULE, 0);
+    assert_documented("jepsen/README.md", RANDOM_SCHEDULE, &output);
+
     let overspent = output.lines().find_map(|line| line.strip_prefix("money overspent")).unwrap();
     let overspent: Vec<u64> = overspent.split_whitespace().map(|n| n.parse().unwrap()).collect();
     assert!(overspent[0] == 0 && overspent[1] > 0, "{output}");
