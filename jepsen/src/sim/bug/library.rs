@@ -9,7 +9,10 @@ use std::time::Duration;
 use sixbells::plant::Bug as Lib;
 
 use super::{Bug, BugSpec, CRASHES, Kind, Plan, high_load, slow_fsyncs, step};
-use crate::sim::plan::{Fault, FaultTarget, OperatorAction, PartitionShape};
+use crate::sim::plan::{
+    Fault, FaultTarget, OperatorAction, PartitionShape,
+    trigger::{Trigger, TriggeredFault},
+};
 
 fn unchanged(_plan: &mut Plan) {}
 
@@ -170,10 +173,7 @@ fn conflicting_snapshots(plan: &mut Plan) {
     plan.limits.append_timeout = Duration::from_millis(500);
     // Slow fsyncs delay the commit of a new leader's first entry.
     plan.sync = Duration::from_millis(40)..Duration::from_millis(120);
-    // The partition is timed to start just after the election.
-    let cut = Fault::Partition(PartitionShape::Alone(FaultTarget::Leader));
-    let round = |at| [step(at, 200, Fault::Blackout), step(at + 1_050, 1_100, cut.clone())];
-    plan.steps = (1_000..14_000).step_by(2_800).flat_map(round).collect();
+    plan.steps = (1_000..14_000).step_by(2_800).map(|at| step(at, 200, Fault::Blackout)).collect();
 }
 
 /// Repeatedly isolates the leader until it is replaced, and cuts all power just after it has
@@ -185,8 +185,25 @@ fn blackout_after_truncation(plan: &mut Plan) {
     plan.limits.heartbeat = Duration::from_millis(100);
     plan.limits.election_timeout = Duration::from_millis(400)..Duration::from_millis(600);
     let cut = Fault::Partition(PartitionShape::Alone(FaultTarget::Leader));
-    let round = |at| [step(at, 1_000, cut.clone()), step(at + 1_150, 200, Fault::Blackout)];
-    plan.steps = (1_000..13_000).step_by(2_500).flat_map(round).collect();
+    plan.steps = (1_000..13_000).step_by(3_000).map(|at| step(at, 1_500, cut.clone())).collect();
+}
+
+/// Returns the second fault of each round of [`conflicting_snapshots`] or
+/// [`blackout_after_truncation`].
+pub(super) fn triggered_fault(bug: Lib) -> Option<TriggeredFault> {
+    match bug {
+        Lib::CutBeforeKept => Some(TriggeredFault {
+            trigger: Trigger::Election,
+            lasting: Duration::from_millis(1_100),
+            fault: Fault::Partition(PartitionShape::Alone(FaultTarget::Leader)),
+        }),
+        Lib::TruncateForgets => Some(TriggeredFault {
+            trigger: Trigger::Truncation,
+            lasting: Duration::from_millis(200),
+            fault: Fault::Blackout,
+        }),
+        _ => None,
+    }
 }
 
 /// Alternately removes the leader and adds a voter, with 10% message loss.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use sixbells::Mode;
 
-use super::plan::{Fault, Kind, Plan, PlanConstraints, SlowMember, Step};
+use super::plan::{Fault, Kind, Plan, PlanConstraints, SlowMember, Step, trigger::TriggeredFault};
 pub use super::world::bug_kind::{Bug, LogBug};
 use crate::workload::Workload;
 
@@ -89,6 +89,15 @@ impl BugSpec {
                 Bug::Library(NoStalledHandover) => return Some(SlowMember::BlockedLeader),
                 _ => {}
             }
+        }
+        None
+    }
+
+    /// Returns the fault that must follow each step of the plan, if this bug needs one.
+    pub(crate) fn triggered_fault(&self) -> Option<TriggeredFault> {
+        #[cfg(feature = "plant")]
+        if let Bug::Library(bug) = self.bug {
+            return library::triggered_fault(bug);
         }
         None
     }

@@ -19,6 +19,7 @@ use crate::{
             habits::Habits,
             shrink::shrink,
             slow::{SlowKind, SlowPlan},
+            trigger::TriggeredFault,
         },
         run::{RunResult, phases::ExtraSteps},
         scenarios::{
@@ -51,6 +52,9 @@ pub struct ExtendedCase {
     /// How the application calls the cluster, in addition to the plan's clients.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) habits: Option<Habits>,
+    /// The fault that follows each step of the plan.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) triggered: Option<TriggeredFault>,
 }
 
 /// The part of a saved case that describes its scenarios.
@@ -60,6 +64,7 @@ struct SavedScenarios {
     join: Option<JoinPlan>,
     large_values: Option<LargeValues>,
     partial_network: Option<PartialNetwork>,
+    triggered: Option<TriggeredFault>,
 }
 
 impl Campaign {
@@ -85,7 +90,8 @@ impl Campaign {
         let join = if is_default_mix { JoinPlan::draw(&base.plan) } else { None };
         let has_habits = is_default_mix || self.planted.is_some_and(BugSpec::needs_habits);
         let habits = has_habits.then(|| Habits::draw(&mut base.plan));
-        ExtendedCase { base, slow, large_values, partial_network, join, habits }
+        let triggered = self.planted.and_then(BugSpec::triggered_fault);
+        ExtendedCase { base, slow, large_values, partial_network, join, habits, triggered }
     }
 }
 
@@ -96,7 +102,7 @@ impl ExtendedCase {
     /// Fails if `json` does not describe a case.
     pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
         // Parse each part, because serde cannot read integer map keys inside a flattened field.
-        let SavedScenarios { habits, join, large_values, partial_network } =
+        let SavedScenarios { habits, join, large_values, partial_network, triggered } =
             serde_json::from_slice(json)?;
         Ok(Self {
             base: serde_json::from_slice(json)?,
@@ -105,6 +111,7 @@ impl ExtendedCase {
             partial_network,
             join,
             habits,
+            triggered,
         })
     }
 
@@ -136,6 +143,7 @@ impl ExtendedCase {
         try_change(&|case| case.join = None);
         try_change(&|case| case.large_values = None);
         try_change(&|case| case.partial_network = None);
+        try_change(&|case| case.triggered = None);
         try_change(&|case| case.slow.slow_member = None);
         try_change(&|case| case.slow.overload = false);
         for step in &self.slow.slow_steps {
@@ -189,6 +197,9 @@ impl ExtraSteps<Workbench> for ExtendedCase {
             if let Some(habits) = &self.habits {
                 callers::spawn(cluster, clients, &self.base.plan, habits);
             }
+            if let Some(triggered) = &self.triggered {
+                nemesis::trigger::spawn(cluster, &self.base.plan, triggered);
+            }
             nemesis::slow::spawn(cluster, &self.slow.slow_steps, self.base.plan.active);
             Ok(())
         })
@@ -198,6 +209,14 @@ impl ExtraSteps<Workbench> for ExtendedCase {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn triggered_fault_is_saved_and_applies_without_the_bug() {
+        let campaign =
+            Campaign { planted: BugSpec::named("cut-before-kept"), ..Campaign::default() };
+        let json = serde_json::to_vec(&campaign.extended_case(0, &[]).without_bug()).unwrap();
+        assert!(ExtendedCase::from_json(&json).unwrap().triggered.is_some());
+    }
 
     #[test]
     fn slowdowns_keep_the_other_faults_and_round_trip_through_json() {

@@ -9,6 +9,7 @@
 
 pub(crate) mod buggify;
 pub(crate) mod slow;
+pub(crate) mod trigger;
 
 use std::{sync::Arc, time::Duration};
 

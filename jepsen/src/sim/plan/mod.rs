@@ -17,6 +17,7 @@ pub(crate) mod habits;
 pub(crate) mod operator_action;
 pub mod shrink;
 pub mod slow;
+pub(crate) mod trigger;
 pub mod variation;
 
 use std::{ops::Range, time::Duration};

@@ -227,9 +227,9 @@ impl RunObserver {
 fn coverage_point(event: &Observation) -> Option<&'static str> {
     Some(match event {
         Observation::Voted { node, vote } if vote.committed && vote.voted_for == *node => {
-            "a leader was elected"
+            world::LEADER_ELECTED
         }
-        Observation::Truncated { .. } => "a log was truncated",
+        Observation::Truncated { .. } => world::LOG_TRUNCATED,
         Observation::Purged { .. } => "a log was purged",
         Observation::Restored { .. } => "a state was restored",
         Observation::Appended { entries, .. }

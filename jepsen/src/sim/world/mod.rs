@@ -595,6 +595,17 @@ pub fn reach(point: &'static str) {
     with_world(|world| *world.coverage.entry(point).or_default() += 1);
 }
 
+/// The coverage point of a won election.
+pub(crate) const LEADER_ELECTED: &str = "a leader was elected";
+
+/// The coverage point of a log truncation.
+pub(crate) const LOG_TRUNCATED: &str = "a log was truncated";
+
+/// Returns how often this run has [reached](reach) a coverage point.
+pub(crate) fn times_reached(point: &str) -> u64 {
+    with_world(|world| world.coverage.get(point).copied()).flatten().unwrap_or(0)
+}
+
 /// Records a task panic on the current host.
 pub(crate) fn record_panic(message: String) {
     with_world(|world| {
