@@ -3,8 +3,8 @@
 //! For each bug, it prints the oracle that caught it and the seeds and time that this took. It then
 //! reruns the same seeds without the bug, as a control.
 //!
-//! The command reports a harness failure (255) if a bug survives its seed budget or a control run
-//! fails.
+//! The command reports a harness failure (255) if too few seeds of a bug's budget catch it, or if a
+//! control run fails.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::{
     report::Exit,
     sim::{
         bug::{BugSpec, catalogue},
-        campaign::{Campaign, Case, seeds},
+        campaign::{Campaign, seeds},
         invariants::oracle::Violation,
     },
 };
@@ -28,14 +28,20 @@ pub(crate) struct BugsArgs {
     #[arg(long)]
     jobs: Option<usize>,
     /// Check fewer seeds for false alarms. By default, every seed that was tried is rerun with the
-    /// bug disabled. With this flag, only the seed that caught the bug is rerun.
+    /// bug disabled. With this flag, only the last seed that caught the bug is rerun.
     #[arg(long)]
     quick: bool,
+    /// Number of seeds within its budget that must catch each bug. A bug that only one seed catches
+    /// is likely to be missed after the next change to the schedule.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    catches: u64,
 }
 
 /// The result of searching for one injected bug.
 struct BugSearch {
-    caught: Option<(Case, Violation, Duration)>,
+    /// The last of the required catches, if the search found them all.
+    caught: Option<(Violation, Duration)>,
+    catches: u64,
     seeds_tried: u64,
     elapsed: Duration,
     /// A seed that fails without the bug, and the violation.
@@ -67,7 +73,7 @@ pub(crate) fn run(args: &BugsArgs) -> anyhow::Result<Exit> {
     let (parallel_bugs, jobs_per_bug) = if wanted.len() > 1 { (jobs, 1) } else { (1, jobs) };
     let test_bug = |index: u64| {
         let bug = wanted[usize::try_from(index).unwrap_or(usize::MAX)];
-        let search = search_for_bug(bug, jobs_per_bug, args.quick);
+        let search = search_for_bug(bug, jobs_per_bug, args);
         let mut lines = format_row(bug, &search);
         if let Some((seed, violation)) = &search.false_alarm {
             lines += &format!("\n    seed {seed} fails without the bug: {violation}");
@@ -85,37 +91,46 @@ pub(crate) fn run(args: &BugsArgs) -> anyhow::Result<Exit> {
     Ok(if caught == all && false_alarms == 0 { Exit::Valid } else { Exit::HarnessFailure })
 }
 
-fn search_for_bug(bug: &'static BugSpec, jobs: usize, quick: bool) -> BugSearch {
+fn search_for_bug(bug: &'static BugSpec, jobs: usize, args: &BugsArgs) -> BugSearch {
     let started = Instant::now();
     let campaign = Campaign { planted: Some(bug), ..Campaign::default() };
-    let sweep = campaign.sweep(0..bug.budget, jobs, |_| {});
+    let mut caught = None;
+    let mut catches = 0;
+    let mut seeds_tried = 0;
+    while catches < args.catches {
+        let Some((case, outcome)) = campaign.sweep(seeds_tried..bug.budget, jobs, |_| {}).failed
+        else {
+            caught = None;
+            seeds_tried = bug.budget;
+            break;
+        };
+        caught = outcome.violation.map(|violation| (violation, outcome.traces.simulated));
+        catches += 1;
+        seeds_tried = case.plan.seed + 1;
+    }
     let elapsed = started.elapsed();
-    let seeds_tried = sweep.seeds;
-    let caught = sweep
-        .failed
-        .and_then(|(case, outcome)| Some((case, outcome.violation?, outcome.traces.simulated)));
-    let last = caught.as_ref().map_or(bug.budget, |(case, ..)| case.plan.seed + 1);
+
     let control_run =
         |seed: u64| campaign.extended_case(seed, &[]).without_bug().run(None).violation;
-    let first = if quick { last - 1 } else { 0 };
-    let results = seeds::each(first..last, jobs, control_run, |_, violation| violation.is_some());
+    let first = if args.quick { seeds_tried - 1 } else { 0 };
+    let results =
+        seeds::each(first..seeds_tried, jobs, control_run, |_, violation| violation.is_some());
     let false_alarm = results.into_iter().find_map(|(seed, violation)| Some((seed, violation?)));
-    BugSearch { caught, seeds_tried, elapsed, false_alarm }
+    BugSearch { caught, catches, seeds_tried, elapsed, false_alarm }
 }
 
 fn format_row(bug: &BugSpec, search: &BugSearch) -> String {
     let BugSpec { name, budget, about, .. } = bug;
+    let seeds = search.seeds_tried;
     let elapsed = search.elapsed.as_secs_f64();
-    match &search.caught {
-        Some((case, violation, simulated)) => format!(
-            "{name:<28} {:>6} {budget:>7}  {:<22} {:>8.1} s {elapsed:>6.1} s  {about}",
-            case.plan.seed + 1,
-            violation.oracle,
-            simulated.as_secs_f64(),
-        ),
-        None => format!(
-            "{name:<28} {:>6} {budget:>7}  {:<22} {:>10} {elapsed:>6.1} s  {about}",
-            search.seeds_tried, "NOT CAUGHT", "-"
-        ),
-    }
+    let (verdict, simulated) = match (&search.caught, search.catches) {
+        (Some((violation, simulated)), _) => {
+            (violation.oracle.to_owned(), format!("{:.1} s", simulated.as_secs_f64()))
+        }
+        (None, 0) => ("NOT CAUGHT".to_owned(), "-".to_owned()),
+        (None, catches) => (format!("TOO FEW SEEDS ({catches})"), "-".to_owned()),
+    };
+    format!(
+        "{name:<28} {seeds:>6} {budget:>7}  {verdict:<22} {simulated:>10} {elapsed:>6.1} s  {about}"
+    )
 }

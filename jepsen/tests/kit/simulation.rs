@@ -86,6 +86,19 @@ fn bad_arguments_exit_with_254() {
     }
 }
 
+#[test]
+fn bug_that_too_few_seeds_catch_fails_the_search() {
+    let search = |catches: &str| {
+        let arguments = ["bugs", "nondeterministic-apply", "--quick", "--jobs=1", catches];
+        Command::new(env!("CARGO_BIN_EXE_sixbells-jepsen")).args(arguments).output().unwrap()
+    };
+    assert_eq!(search("--catches=2").status.code(), Some(0));
+
+    let beyond_the_budget = search("--catches=1000");
+    assert_eq!(beyond_the_budget.status.code(), Some(255));
+    assert!(String::from_utf8_lossy(&beyond_the_budget.stdout).contains("TOO FEW SEEDS"));
+}
+
 /// A failing case reproduces its violation on replay, and still fails the same check after it has
 /// been shrunk and serialized.
 #[test]
