@@ -640,20 +640,23 @@ fn rustdoc_links_to_the_manual_exist() {
 #[test]
 fn ignored_tests_have_a_reason_and_run_in_ci() {
     assert_no_violations(
-        "the reason for ignoring a test must end in `: run by .ci/run` or `: run by .ci/long`",
+        "write `#[ignore = \"REASON: run by SCRIPT\"]`, where SCRIPT calls `ignored_tests 'REASON'`",
         |source| {
             let lines = source.text.lines().map(str::trim);
             lines
                 .filter(|line| line.starts_with("#[ignore"))
-                .filter(|line| {
-                    !line.ends_with(": run by .ci/run\"]")
-                        && !line.ends_with(": run by .ci/long\"]")
-                        && !line.contains("\"not a test: ")
-                })
+                .filter(|line| !is_run_by_its_script(line) && !line.contains("\"not a test: "))
                 .map(str::to_owned)
                 .collect()
         },
     );
+}
+
+fn is_run_by_its_script(ignore_attribute: &str) -> bool {
+    let text = ignore_attribute.split('"').nth(1).unwrap_or_default();
+    let Some((reason, script)) = text.split_once(": run by ") else { return false };
+    let script = fs::read_to_string(root().join(script)).unwrap_or_default();
+    script.contains(&format!("ignored_tests '{reason}'"))
 }
 
 #[test]

@@ -230,7 +230,7 @@ fn leader_stays_if_no_other_voter_would_do_better() {
 }
 
 #[test]
-#[ignore = "slow: run by .ci/long"]
+#[ignore = "exhaustive: run by .ci/long"]
 fn every_link_graph_keeps_the_guarantee() {
     let symmetric = [3, 4, 5].map(|voters| Graph::all(voters, Fault::Cut));
     let directed = ONE_WAY_FAULTS.map(|fault| Graph::all(3, fault));

@@ -199,7 +199,7 @@ fn demo_passes_twice_in_one_directory() {
 /// `script`, from util-linux, provides the terminal.
 #[cfg(target_os = "linux")]
 #[test]
-#[ignore = "needs `script`: run by .ci/run"]
+#[ignore = "needs a terminal: run by .ci/run"]
 fn cluster_serves_as_a_background_job_and_prompts_in_the_foreground() {
     use std::process::Command;
 
