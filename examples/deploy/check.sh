@@ -4,6 +4,8 @@
 #
 #   apt-get install systemd prometheus
 #   pip install kubernetes-validate check-jsonschema
+#
+# To test a binary of the example that is already built, pass its absolute path.
 set -uo pipefail
 cd "$(dirname "$0")" || exit
 scratch=$(mktemp -d)
@@ -33,10 +35,10 @@ else
 fi
 
 export PYTHONDONTWRITEBYTECODE=1
-program=${CARGO_TARGET_DIR:-../../target}/debug/examples/deploy
+program=${1:-${CARGO_TARGET_DIR:-../../target}/debug/examples/deploy}
 if has cargo && has python3; then
   # `--workspace` reuses the artifacts of `cargo build --workspace --examples`.
-  check 'the example' cargo build --quiet --workspace --example deploy --features sixbells-examples/tls
+  [ $# != 0 ] || check 'the example' cargo build --quiet --workspace --example deploy --features sixbells-examples/tls
   check 'payments: idempotency keys, overflow and a connection flood' python3 payments-test.py "$program"
 else
   skipped 'payments' 'cargo or python3'

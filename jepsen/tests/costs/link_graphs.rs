@@ -238,5 +238,8 @@ fn every_link_graph_keeps_the_guarantee() {
 
     assert_eq!(graphs.len(), 6 + 20 + 90 + 3 * 36);
     assert_eq!(graphs.iter().filter(|graph| graph.has_core()).count(), 5 + 8 + 55 + 3 * 21);
-    assert_guarantee(LAN, &graphs);
+
+    let is_long = std::env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1");
+    let stride = if is_long { 1 } else { 10 };
+    assert_guarantee(LAN, &Vec::from_iter(graphs.into_iter().step_by(stride)));
 }
