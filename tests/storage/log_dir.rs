@@ -46,13 +46,18 @@ fn directory_is_locked_against_other_processes() {
 /// The lock also applies within one process, until the log is dropped.
 #[test]
 fn directory_is_locked_within_process() {
-    for engine in ENGINES {
-        let dir = tempfile::tempdir().unwrap();
-        let log = open(engine, dir.path()).unwrap();
-        assert!(matches!(open(engine, dir.path()), Err(StartError::Locked(_))));
-        drop(log);
-        open(engine, dir.path()).unwrap();
-    }
+    // In parallel, because the second `open` waits several seconds for the lock.
+    std::thread::scope(|scope| {
+        for engine in ENGINES {
+            scope.spawn(move || {
+                let dir = tempfile::tempdir().unwrap();
+                let log = open(engine, dir.path()).unwrap();
+                assert!(matches!(open(engine, dir.path()), Err(StartError::Locked(_))));
+                drop(log);
+                open(engine, dir.path()).unwrap();
+            });
+        }
+    });
 }
 
 #[test]

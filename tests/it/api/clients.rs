@@ -123,11 +123,18 @@ async fn node_sending_large_response_is_not_considered_unresponsive() {
         // Each response takes 10 s, which exceeds the attempt timeout.
         let config =
             ClientConfig { attempt_timeout: Duration::from_secs(8), ..real_time::client_config() };
-        let client = Client::<Talker>::connect(&cluster.addrs, config).await.unwrap();
+        let connect =
+            async || Client::<Talker>::connect(&cluster.addrs, config.clone()).await.unwrap();
+        let (reader, local_reader, writer) = tokio::join!(connect(), connect(), connect());
 
-        assert_eq!(client.read(Some(LONG)).await.map(|it| it.len()), Ok(LONG));
-        assert_eq!(client.read_local(Some(LONG)).await.map(|it| it.len()), Ok(LONG));
-        let (long, short) = tokio::join!(client.write((LONG, String::new())), client.read(Some(1)));
+        let (read, local_read, long, short) = tokio::join!(
+            reader.read(Some(LONG)),
+            local_reader.read_local(Some(LONG)),
+            writer.write((LONG, String::new())),
+            writer.read(Some(1)),
+        );
+        assert_eq!(read.map(|it| it.len()), Ok(LONG));
+        assert_eq!(local_read.map(|it| it.len()), Ok(LONG));
         assert_eq!((long.map(|it| it.len()), short), (Ok(LONG), Ok("x".into())));
         node.shutdown().await;
     };

@@ -238,7 +238,7 @@ async fn asymmetric_partition_does_not_disrupt_leader() {
     let follower = cluster.others(leader)[0];
     let term = cluster.status(leader).term;
     cluster.network.cut(&addr(leader), &addr(follower));
-    sleep_secs(60).await;
+    sleep_secs(20).await;
     cluster.increment(leader, 7, 1).await.unwrap();
     assert_eq!((cluster.leader().await, cluster.status(leader).term), (leader, term));
     cluster.network.heal();

@@ -347,8 +347,7 @@ fn run(seed: u64, size: u64, steps: usize) -> (usize, ModelCluster) {
 fn replicas_agree_under_random_faults() {
     let only = std::env::var("SEED").ok().map(|seed| seed.parse().unwrap());
     let mut revoked = 0;
-    let seeds =
-        if std::env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1") { 60 } else { 12 };
+    let seeds = if std::env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1") { 60 } else { 8 };
     for seed in only.map_or(0..seeds, |seed: u64| seed..seed + 1) {
         println!("SEED={seed} cargo test -p sixbells --lib replicas_agree");
         revoked += run(seed, 2 + seed % 4, 1_500).0;

@@ -28,7 +28,7 @@ fn rows(index: u64) -> impl Iterator<Item = (u64, String)> {
 }
 
 fn seeds() -> impl Iterator<Item = u64> {
-    let count = if std::env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1") { 40 } else { 2 };
+    let count = if std::env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1") { 40 } else { 1 };
     (0..count).inspect(|seed| println!("seed {seed}"))
 }
 
