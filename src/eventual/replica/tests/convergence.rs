@@ -333,7 +333,7 @@ impl ModelCluster {
     }
 }
 
-/// Runs one seed. Reproduce it with `SEED=n cargo test -p sixbells --lib eventual`.
+/// Runs one seed. Reproduce it with `SEED=n cargo test --lib eventual`.
 fn run(seed: u64, size: u64, steps: usize) -> (usize, ModelCluster) {
     let mut cluster = ModelCluster::new(seed, size);
     for _ in 0..steps {
@@ -349,7 +349,7 @@ fn replicas_agree_under_random_faults() {
     let mut revoked = 0;
     let seeds = if std::env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1") { 60 } else { 8 };
     for seed in only.map_or(0..seeds, |seed: u64| seed..seed + 1) {
-        println!("SEED={seed} cargo test -p sixbells --lib replicas_agree");
+        println!("SEED={seed} cargo test --lib replicas_agree");
         revoked += run(seed, 2 + seed % 4, 1_500).0;
     }
     assert!(revoked > 0 || only.is_some(), "no run revoked a response");
