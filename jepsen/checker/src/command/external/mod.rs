@@ -10,6 +10,7 @@
 mod program;
 mod reply;
 
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -92,7 +93,7 @@ impl ExternalModel {
 
         let initial = match &init.state {
             Some(state) if *initial == Value::Nil => state.clone(),
-            _ => to_json(initial),
+            _ => initial.to_plain_json()?.into(),
         };
         let session = Rc::new(RefCell::new(session));
         Ok(Self { command: command.to_owned(), init: Rc::new(init), initial, session })
@@ -131,7 +132,7 @@ impl Session {
         expected: &str,
     ) -> Result<T, String> {
         let program = self.program.as_mut().map_err(|failure| failure.clone())?;
-        let failure = match program.ask(request, self.reply_timeout) {
+        let failure = match program.ask(&to_ascii(request), self.reply_timeout) {
             Ok(line) => match parse(&line) {
                 Some(parsed) => return Ok(parsed),
                 None => {
@@ -238,15 +239,20 @@ impl Model for ExternalModel {
 
 impl HistoryModel for ExternalModel {
     fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
-        let mut input =
-            ExternalInput { f: action.f.into(), argument: to_json(action.input), key: None };
+        let mut input = ExternalInput {
+            f: action.f.into(),
+            argument: action.input.to_plain_json()?.into(),
+            key: None,
+        };
         if self.init.is_keyed {
             let request = format!(r#"{{"type":"key",{}}}"#, call_fields(action.f, &input.argument));
             input.key =
                 Some(self.session.borrow_mut().ask(&request, reply::key, r#"{"key": KEY}"#)?);
         }
-        let output = (action.outcome == Outcome::Ok).then(|| to_json(action.value));
-        Ok((input, output))
+        if action.outcome != Outcome::Ok {
+            return Ok((input, None));
+        }
+        Ok((input, Some(action.value.to_plain_json()?.into())))
     }
 }
 
@@ -255,8 +261,19 @@ fn call_fields(f: &str, argument: &str) -> String {
     format!(r#""f":{},"input":{argument}"#, serde_json::Value::from(f))
 }
 
-fn to_json(value: &Value) -> CanonicalJson {
-    value.to_plain_json().to_string().into()
+/// Escapes the non-ASCII characters of `json`, so that the program can read it in any locale.
+fn to_ascii(json: &str) -> Cow<'_, str> {
+    if json.is_ascii() {
+        return json.into();
+    }
+    let mut ascii = String::new();
+    for unit in json.encode_utf16() {
+        match u8::try_from(unit) {
+            Ok(byte) if byte.is_ascii() => ascii.push(byte.into()),
+            _ => ascii += &format!("\\u{unit:04x}"),
+        }
+    }
+    ascii.into()
 }
 
 /// Estimates the memory that a set of states uses.

@@ -57,7 +57,10 @@ impl RawTimestamp {
                     "{name} {value} is neither a number nor a date such as 2026-01-31T10:00:00.5Z"
                 )),
             },
-            other => Err(format!("{name} {other} is not a number")),
+            other => match other.round_decimal() {
+                Some(time) => Self::parse(name, &Value::Float(Float(time))),
+                None => Err(format!("{name} {other} is not a number")),
+            },
         }
     }
 
@@ -83,7 +86,7 @@ pub(crate) fn numeric_value(value: &Value) -> Option<f64> {
         Value::Text(text) => {
             numeric_value(&parse_number(text).or_else(|| parse_date(text).map(Value::Int))?)
         }
-        _ => None,
+        other => other.round_decimal(),
     }
 }
 
@@ -92,7 +95,8 @@ pub(crate) fn numeric_value(value: &Value) -> Option<f64> {
 pub(crate) fn is_infinite(value: &Value) -> bool {
     const INFINITE_MIN: f64 = 9.22e18;
     let number = match value {
-        Value::Symbol(digits) | Value::Text(digits) => digits.parse().ok(),
+        Value::Symbol(digits) => digits.trim_end_matches('M').parse().ok(),
+        Value::Text(digits) => digits.parse().ok(),
         other => numeric_value(other),
     };
     number.is_some_and(|number| number >= INFINITE_MIN)

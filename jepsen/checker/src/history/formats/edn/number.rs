@@ -9,7 +9,8 @@
 
 use std::fmt::Write;
 
-use crate::history::events::value::{Float, Value};
+use crate::history::events::decimal::{self, FLOAT_DIGITS_MAX};
+use crate::history::events::value::Value;
 
 /// The number of significant decimal digits that an `f64` always preserves.
 const FLOAT_DIGITS: usize = 15;
@@ -31,25 +32,11 @@ pub(super) fn parse(token: &str) -> Option<Value> {
         return Some(signed(negative, &magnitude));
     }
 
-    let (decimal, exact) = match token.strip_suffix('M') {
-        Some(decimal) => (decimal, true),
-        None => (token, false),
-    };
-    if !exact && !decimal.contains(['.', 'e', 'E']) {
-        return None;
+    match token.strip_suffix('M') {
+        Some(exact) => decimal::parse(exact, FLOAT_DIGITS),
+        None if token.contains(['.', 'e', 'E']) => decimal::parse(token, FLOAT_DIGITS_MAX),
+        None => None,
     }
-    let number: f64 = decimal
-        .parse()
-        .ok()
-        .filter(|_| decimal.chars().all(|ch| ch.is_ascii_digit() || "+-.eE".contains(ch)))?;
-
-    let mantissa = decimal.split(['e', 'E']).next().unwrap_or_default();
-    let significant =
-        mantissa.chars().filter(char::is_ascii_digit).skip_while(|digit| *digit == '0');
-    if exact && (significant.count() > FLOAT_DIGITS || !number.is_finite()) {
-        return Some(Value::Symbol(token.strip_prefix('+').unwrap_or(token).to_owned()));
-    }
-    Some(Value::Float(Float(number)))
 }
 
 /// Builds an integer from decimal digits without leading zeros, or a symbol if it overflows.

@@ -103,10 +103,10 @@ pub(crate) fn parse_event(form: Value) -> Result<ParsedEvent, String> {
 
     let index = parse_uint(take_field(&mut fields, "index").filter(is_set), ":index")?;
     // Fractions, strings and `#inst` dates stay with the unknown fields, where `Batch` finds them.
-    let is_deferred = matches!(
-        fields.get(&Value::Keyword(TIME_FIELD.to_owned())),
-        Some(Value::Float(_) | Value::Text(_) | Value::Tagged(..))
-    );
+    let is_deferred = fields.get(&Value::Keyword(TIME_FIELD.to_owned())).is_some_and(|time| {
+        matches!(time, Value::Float(_) | Value::Text(_) | Value::Tagged(..))
+            || time.round_decimal().is_some()
+    });
     let (time, negative_time) =
         if is_deferred { (None, None) } else { parse_time(take_field(&mut fields, TIME_FIELD))? };
     let log_index = parse_uint(take_field(&mut fields, "log-index"), ":log-index")?;

@@ -8,10 +8,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use smol_str::SmolStr;
 
-use super::{EDN_KEY, I64_LIMIT, parse_embedded_edn};
+use super::{EDN_KEY, exact, parse_embedded_edn};
 use crate::history::events::batch::Batch;
 use crate::history::events::parsed_event;
 use crate::history::events::process_names::RawProcess;
@@ -19,8 +19,14 @@ use crate::history::events::timestamp::TIME_FIELD;
 use crate::history::events::value::{Float, Value};
 use crate::history::{Details, Event, EventType};
 
-/// Validates `fields` and appends the event to `batch`. Returns `None` to request the slow path.
-pub(super) fn push_event(fields: JsonFields, line: usize, batch: &mut Batch) -> Option<()> {
+/// Validates the `fields` of the object `text`, and appends the event to `batch`. Returns `None` to
+/// request the slow path.
+pub(super) fn push_event(
+    fields: JsonFields,
+    text: &str,
+    line: usize,
+    batch: &mut Batch,
+) -> Option<()> {
     let JsonFields {
         raw_process,
         event_type,
@@ -28,12 +34,23 @@ pub(super) fn push_event(fields: JsonFields, line: usize, batch: &mut Batch) -> 
         time,
         log_index,
         f,
-        value,
+        mut value,
         details,
-        key,
+        mut key,
         seen,
         unknown,
     } = fields;
+
+    // `serde_json` may have rounded these numbers.
+    if value.has_decimal() || key.as_ref().is_some_and(Value::has_decimal) {
+        for (name, exact) in exact::fields(text).ok()? {
+            match &*name {
+                "value" => value = exact,
+                "key" if key.is_some() => key = Some(exact),
+                _ => {}
+            }
+        }
+    }
 
     let to_unsigned = |number: Option<i64>| match number {
         Some(number) => u64::try_from(number).ok().map(Some),
@@ -254,9 +271,9 @@ impl Visitor<'_> for ProcessVisitor {
 /// to request the slow path.
 pub(super) fn try_parse_record(text: &str) -> Option<(parsed_event::Fields, usize)> {
     let mut objects = serde_json::Deserializer::from_str(text).into_iter();
-    let ValueField(Value::Map(fields)) = objects.next()?.ok()? else { return None };
-    let fields = fields.into_iter().map(|(name, value)| (name.to_name().into(), value));
-    Some((fields.collect(), objects.byte_offset()))
+    let IgnoredAny = objects.next()?.ok()?;
+    let end = objects.byte_offset();
+    Some((exact::fields(&text[..end]).ok()?, end))
 }
 
 /// Deserializes a [`Value`] directly, with the result that [`super::from_json`] would give.
@@ -294,11 +311,7 @@ impl<'de> Visitor<'de> for ValueVisitor {
     }
 
     fn visit_f64<E: Error>(self, number: f64) -> Result<ValueField, E> {
-        if number.abs() < I64_LIMIT {
-            Ok(ValueField(Value::Float(Float(number))))
-        } else {
-            Err(fallback_error())
-        }
+        Ok(ValueField(Value::Float(Float(number))))
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<ValueField, E> {

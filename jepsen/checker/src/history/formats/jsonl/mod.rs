@@ -13,7 +13,8 @@
 //! - Objects may also span lines or be wrapped in an array. An object that is not a valid event is
 //!   an error.
 //! - Unknown fields are counted, not rejected, so that applications can add their own.
-//! - An integer beyond 64 bits becomes a symbol, as in EDN, instead of being rounded.
+//! - A number that fits neither an `i64` nor an `f64` becomes a symbol, as in EDN, instead of being
+//!   rounded.
 //! - Negative timestamps are accepted and counted.
 //!
 //! There are two equivalent parsers. The slow path converts a JSON tree, and produces all error
@@ -21,6 +22,7 @@
 //! slow one on invalid or unusual input.
 
 mod duplicate_keys;
+pub(super) mod exact;
 mod fast_path;
 mod reader;
 
@@ -41,9 +43,6 @@ use crate::history::{Details, Event, EventType, Process, Skipped};
 
 /// The key of an embedded EDN value.
 const EDN_KEY: &str = "edn";
-
-/// 2^63. A float of at least this magnitude may be an integer that `serde_json` rounded.
-const I64_LIMIT: f64 = 9_223_372_036_854_775_808.0;
 
 /// Formats an event as one line, without a trailing newline.
 pub fn write(event: &Event) -> String {
@@ -97,6 +96,12 @@ pub(crate) fn format_syntax_error(
 /// The slow path: converts `json`, parsed from `text`, to an event or explains why it is invalid.
 pub(crate) fn parse_event(json: Json, text: &str) -> Result<ParsedEvent, String> {
     let mut fields = into_object(json, text)?;
+    for (name, value) in &exact::fields(text)? {
+        if name == "value" || name == "key" {
+            fields.insert(name.to_string(), to_json(value));
+        }
+    }
+
     if !fields.contains_key("type") {
         let numbers = fields.iter().filter(|(_, value)| value.is_number());
         parsed_event::check_not_operation_record(numbers.map(|(name, _)| name.clone()))?;
@@ -133,7 +138,7 @@ pub(crate) fn parse_event(json: Json, text: &str) -> Result<ParsedEvent, String>
     }
 
     let has_value = value.is_some();
-    let mut value = from_json(value.unwrap_or(Json::Null))?;
+    let value = from_json(value.unwrap_or(Json::Null))?;
     let f = f
         .or_else(|| parsed_event::infer_function(event_type, &value).filter(|_| has_value))
         .ok_or("the event has no `f` (the operation name)")?;
@@ -142,15 +147,7 @@ pub(crate) fn parse_event(json: Json, text: &str) -> Result<ParsedEvent, String>
         request: take_string(&mut fields, "request")?,
         error: take_error(&mut fields),
     };
-    let mut key = fields.remove("key").filter(|key| !key.is_null()).map(from_json).transpose()?;
-
-    // serde_json rounds an integer beyond 64 bits to a float, so parse the text again.
-    if contains_large_float(&value) || key.as_ref().is_some_and(contains_large_float) {
-        let exact: Json =
-            serde_json::from_str(&wrap_big_integers(text)).map_err(|error| error.to_string())?;
-        let field = |name| exact.get(name).cloned().map(from_json).transpose();
-        (value, key) = (field("value")?.unwrap_or_default(), field("key")?.or(key));
-    }
+    let key = fields.remove("key").filter(|key| !key.is_null()).map(from_json).transpose()?;
 
     let unknown = fields.into_iter().map(|(name, value)| Ok((name.into(), from_json(value)?)));
     let unknown = unknown.collect::<Result<Vec<_>, String>>()?;
@@ -172,12 +169,10 @@ fn into_object(json: Json, text: &str) -> Result<Map<String, Json>, String> {
     Ok(fields)
 }
 
-/// Returns the fields of a record, parsing its source `text` again to keep big integers exact.
+/// Returns the fields of a record, parsing its source `text` again to keep numbers exact.
 fn parse_record(json: Json, text: &str) -> Result<parsed_event::Fields, String> {
     into_object(json, text)?;
-    let exact: Map<String, Json> =
-        serde_json::from_str(&wrap_big_integers(text)).map_err(|error| error.to_string())?;
-    exact.into_iter().map(|(name, value)| Ok((name.into(), from_json(value)?))).collect()
+    exact::fields(text)
 }
 
 /// Iterates over the objects at the start of `text`, up to the first one that fails to parse.
@@ -197,45 +192,6 @@ pub(crate) fn leading_records(text: &str) -> impl Iterator<Item = parsed_event::
 fn unknown_field_names(fields: &serde_json::Map<String, Json>) -> impl Iterator<Item = &str> {
     let known = ["node", "request", "error", "key"];
     fields.keys().map(String::as_str).filter(move |name| !known.contains(name))
-}
-
-/// Whether `value` may contain a big integer that `serde_json` rounded to a float.
-fn contains_large_float(value: &Value) -> bool {
-    match value {
-        Value::Float(Float(number)) => number.abs() >= I64_LIMIT,
-        Value::Vector(items) => items.iter().any(contains_large_float),
-        Value::Map(entries) => entries.values().any(contains_large_float),
-        _ => false,
-    }
-}
-
-/// Rewrites the integers of `json` that do not fit in 64 bits as EDN, and keeps the rest.
-fn wrap_big_integers(json: &str) -> String {
-    // Blank out escapes, preserving offsets. The odd parts between quotes are then the strings.
-    let masked = json.replace("\\\\", "  ").replace("\\\"", "  ");
-    let mut exact = String::with_capacity(json.len());
-    let mut start = 0;
-    for (index, part) in masked.split('"').enumerate() {
-        let part = &json[start..start + part.len()];
-        start += part.len() + 1;
-        exact.push_str(if index == 0 { "" } else { "\"" });
-        if index % 2 == 1 {
-            exact.push_str(part);
-            continue;
-        }
-        for token in part.split_inclusive([',', ':', '[', ']', '{', '}', ' ', '\n', '\r', '\t']) {
-            let digits = token.trim_end_matches(|c: char| !c.is_ascii_alphanumeric());
-            let unsigned = digits.strip_prefix('-').unwrap_or(digits);
-            let is_integer =
-                !unsigned.is_empty() && unsigned.bytes().all(|byte| byte.is_ascii_digit());
-            if is_integer && digits.parse::<i64>().is_err() {
-                exact += &format!("{{\"{EDN_KEY}\":\"{digits}\"}}{}", &token[digits.len()..]);
-            } else {
-                exact.push_str(token);
-            }
-        }
-    }
-    exact
 }
 
 /// Removes the timestamp. Returns it clamped to 0, and its magnitude if it is negative. Fractional

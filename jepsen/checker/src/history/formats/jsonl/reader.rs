@@ -172,7 +172,7 @@ impl<'a> JsonEventReader<'a> {
             // Finding the end of the line is faster than finding the end of the object.
             let end = memchr::memchr(b'\n', rest.as_bytes()).unwrap_or(rest.len());
             if let Ok(fields) = serde_json::from_str(&rest[..end])
-                && fast_path::push_event(fields, line, batch).is_some()
+                && fast_path::push_event(fields, &rest[..end], line, batch).is_some()
             {
                 self.offset += end;
                 return Ok(true);
@@ -183,7 +183,7 @@ impl<'a> JsonEventReader<'a> {
         let mut objects = Deserializer::from_str(rest).into_iter();
         if batch.records.is_none()
             && let Some(Ok(fields)) = objects.next()
-            && fast_path::push_event(fields, line, batch).is_some()
+            && fast_path::push_event(fields, &rest[..objects.byte_offset()], line, batch).is_some()
         {
             self.offset += objects.byte_offset();
             self.one_per_line = self.text.as_bytes().get(self.offset) == Some(&b'\n');
@@ -191,7 +191,6 @@ impl<'a> JsonEventReader<'a> {
         }
 
         // Slow path: build a JSON tree, so that errors can be reported precisely.
-        let line_start = self.text[..self.offset].rfind('\n').map_or(0, |end| end + 1);
         let object_error =
             |reason, unfinished| ObjectError { cause: ParseError { line, reason }, unfinished };
         let mut objects = Deserializer::from_str(rest).into_iter();
@@ -206,6 +205,7 @@ impl<'a> JsonEventReader<'a> {
                     self.skipped_truncated = true;
                     return Ok(next < rest.len());
                 }
+                let line_start = self.text[..self.offset].rfind('\n').map_or(0, |end| end + 1);
                 let reason = format_syntax_error(&error, line, self.offset - line_start);
                 return Err(object_error(reason, error.classify() == Category::Eof));
             }

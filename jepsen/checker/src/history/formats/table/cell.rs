@@ -10,7 +10,7 @@ use crate::history::events::flags::parse_flag;
 use crate::history::events::records::FieldKind;
 use crate::history::events::timestamp::is_infinite;
 use crate::history::events::value::Float;
-use crate::history::formats::jsonl::{from_json, parse_embedded_edn};
+use crate::history::formats::jsonl::{exact, parse_embedded_edn};
 
 /// How databases and programming languages export a missing value.
 const NULLS: [&str; 13] =
@@ -93,8 +93,13 @@ fn parse_scalar(text: &str) -> Value {
 fn parse_number(text: &str) -> Option<Value> {
     // pandas writes 7 as 7.0 in a column that has empty cells.
     let digits = text.strip_suffix(".0").filter(|digits| !digits.contains('.')).unwrap_or(text);
-    let number = digits.parse::<Number>().ok().filter(|number| number.to_string() == digits)?;
-    from_json(number.into()).ok()
+    digits.parse::<Number>().ok()?;
+    let number = exact::parse(digits).ok()?;
+    match number {
+        Value::Float(Float(float)) if Number::from_f64(float)?.to_string() != digits => None,
+        Value::Symbol(_) if digits.contains(['e', 'E']) => None,
+        _ => Some(number),
+    }
 }
 
 /// Parses a PostgreSQL array or a Python set, such as `{1,2}`.
@@ -116,8 +121,8 @@ fn parse_collection(text: &str) -> Option<Value> {
     if !text.starts_with(['[', '(', '{']) && !text.starts_with("#{") {
         return None;
     }
-    let value = match serde_json::from_str(text) {
-        Ok(json) => from_json(json),
+    let value = match serde_json::from_str::<serde_json::Value>(text) {
+        Ok(_) => exact::parse(text),
         // EDN ignores commas, so Python's lists and tuples differ only in their quotes.
         Err(_) if !text.contains('"') => parse_embedded_edn(&text.replace('\'', "\"")),
         Err(_) => parse_embedded_edn(text),
@@ -132,6 +137,7 @@ fn normalize_elements(value: Value) -> Value {
             Value::Vector(items.into_iter().map(normalize_elements).collect())
         }
         Value::Set(items) => Value::Set(items.into_iter().map(normalize_elements).collect()),
+        Value::Symbol(_) if value.as_exact_number().is_some() => value,
         Value::Text(_) | Value::Symbol(_) | Value::Float(_) => parse_scalar(&value.to_name()),
         other => other,
     }
