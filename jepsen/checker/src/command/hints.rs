@@ -76,8 +76,9 @@ impl Hints<'_> {
                     .value_hint(culprit)
                     .or_else(|| self.retry_hint(culprit))
                     .or_else(|| self.failed_delete_hint(culprit))
-                    .or_else(|| self.version_hint(culprit)),
-                _ => self.value_hint(culprit),
+                    .or_else(|| self.version_hint(culprit))
+                    .or_else(|| self.initial_hint(culprit)),
+                _ => self.value_hint(culprit).or_else(|| self.initial_hint(culprit)),
             });
         let hint = hint.map(|hint| abbreviate(hint, PHRASE_CHARS_MAX));
         let hints = [hint, self.key_hint(), outcome_hint(self.unknown_fields)];
@@ -92,10 +93,53 @@ impl Hints<'_> {
     /// Appends a hint to an error about an operation that the model could not parse.
     pub(super) fn add_to_error(&self, mut error: OpError) -> OpError {
         let operation = self.operations.iter().find(|operation| operation.index == error.index);
-        if let Some(hint) = operation.and_then(|operation| self.notation_hint(operation)) {
+        if let Some(hint) = operation.and_then(|operation| {
+            self.notation_hint(operation).or_else(|| self.result_hint(operation))
+        }) {
             error.reason += &format!(". Hint: {hint}");
         }
         error
+    }
+
+    /// Says how to check an update that returns something other than its argument.
+    fn result_hint(&self, operation: &Operation) -> Option<String> {
+        let action = self.model.action(operation);
+        if Access::of(operation) != Access::Write || action.argument().is_ok() {
+            return None;
+        }
+        let advice = if action.condition_held() == Some(false) {
+            "if it had no effect, set its type to `fail`"
+        } else if self.has_registers() && matches!(action.f, "write" | "w" | "put") {
+            "if it returned the previous value, record it as a `cas` of [previous, new], for the \
+             model `cas-register` or `kv`"
+        } else {
+            "this model does not check such a result, so omit it"
+        };
+        Some(format!("{advice}; to check the result as it is, use --model-command"))
+    }
+
+    fn has_registers(&self) -> bool {
+        self.model.name == ModelName::Register || self.model.name.checks_refusals()
+    }
+
+    /// Suggests `--initial` if `observer` saw an unwritten value before any operation completed.
+    fn initial_hint(&self, observer: &Operation) -> Option<String> {
+        if !self.has_registers() || self.model.initial != Value::Nil {
+            return None;
+        }
+        let [seen] = self.observed(observer)?[..] else { return None };
+        let is_first = self.visible_to(observer).all(|other| {
+            let precedes = other.outcome == Outcome::Ok && other.returned < Some(observer.invoked);
+            !precedes && self.written(other) != Some(seen)
+        });
+        if !is_first || *seen == Value::Nil {
+            return None;
+        }
+        let argument = match seen {
+            Value::Int(_) => seen.to_string(),
+            _ => format!("'{}'", seen.to_string().replace('\'', r"'\''")),
+        };
+        Some(format!("if {seen} is the initial value, pass --initial {argument}"))
     }
 
     /// Looks for a version or a refusal in a notation that the model does not accept.

@@ -248,6 +248,11 @@ impl<'a> Action<'a> {
         }
     }
 
+    /// Whether the result only reports success.
+    fn is_ack(&self) -> bool {
+        *self.value == Value::Bool(true) || self.value.to_name().eq_ignore_ascii_case("ok")
+    }
+
     /// Rejects a delete that may have been conditional on a value, or may have had no effect.
     pub(crate) fn check_delete(&self) -> Result<(), String> {
         // Go writes its zero value for an argument that is not used.
@@ -259,9 +264,7 @@ impl<'a> Action<'a> {
             ));
         }
 
-        let is_ack =
-            self.condition_held() == Some(true) || self.value.to_name().eq_ignore_ascii_case("ok");
-        if is_ack || self.argument().is_ok() {
+        if self.argument().is_ok() {
             return Ok(());
         }
         Err(format!(
@@ -271,14 +274,15 @@ impl<'a> Action<'a> {
         ))
     }
 
-    /// Returns the argument of a mutating operation, which the completion may repeat or omit.
+    /// Returns the argument of a mutating operation, which the completion may repeat, omit, or
+    /// acknowledge with `true` or `"ok"`.
     ///
     /// # Errors
     /// Fails if the completion has a different value.
     pub fn argument(&self) -> Result<&'a Value, String> {
         let Self { f, input, value, outcome } = self;
         let repeated = value.untagged() == input.untagged();
-        if *outcome == Outcome::Ok && **value != Value::Nil && !repeated {
+        if *outcome == Outcome::Ok && **value != Value::Nil && !repeated && !self.is_ack() {
             Err(format!("{f} was invoked with {input} and completed with {value}"))
         } else {
             Ok(input)

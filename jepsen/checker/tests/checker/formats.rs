@@ -194,13 +194,10 @@ fn inconsistent_keys_are_rejected() {
 fn incomplete_events_are_rejected_rather_than_skipped() {
     let cases = [
         (
-            r#"{"process": 0, "type": "ok", "f": "read", "output": 7}"#,
-            "h:1: the event has no value, and `output`",
+            r#"{"process": 0, "type": "ok", "f": "read", "ret": 7}"#,
+            "h:1: the event has no value, and `ret`",
         ),
-        (
-            "{:process 0, :type :ok, :f :read, :output 7}",
-            "h:1: the event has no :value, and :output",
-        ),
+        ("{:process 0, :type :ok, :f :read, :ret 7}", "h:1: the event has no :value, and :ret"),
         (
             r#"{"process": 0, "type": "ok", "f": "read", "got": 7}"#,
             "h:1: the event has no value, and `got`",

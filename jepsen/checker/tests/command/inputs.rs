@@ -373,3 +373,64 @@ fn merging_events_with_operation_records_names_the_cause() {
     findings::check_files(&[("a", event), ("b", record)], &arguments)
         .assert_verdict(254, "b:1: this record is a whole operation");
 }
+
+#[test]
+fn events_accept_the_field_names_of_records() {
+    let steps = [("write", "1", "true"), ("write", "2", "\"ok\""), ("read", "0", "1")];
+    for (header, layout) in [
+        (
+            "",
+            r#"{"ClientId":0,"status":"invoke","op":"F","input":IN} {"ClientId":0,"status":"ok","op":"F","input":IN,"result":OUT}"#,
+        ),
+        (
+            "",
+            r#"{"process":0,"type":"invoke","f":"F","value":null,"input":IN} {"process":0,"type":"ok","f":"F","value":null,"output":OUT}"#,
+        ),
+        (
+            "",
+            "{:process 0 :type :invoke :f :F :value nil :input IN} {:process 0 :type :ok :f :F :value nil :output OUT}",
+        ),
+        ("client,type,f,input,output\n", "0,invoke,F,IN,\n0,ok,F,,OUT"),
+    ] {
+        let lines = steps.map(|(f, input, output)| {
+            layout.replace('F', f).replace("IN", input).replace("OUT", output)
+        });
+        let run = findings::check(&format!("{header}{}\n", lines.join("\n")), "register");
+        run.assert_verdict(1, "stale read: process 0 read 1");
+        assert!(!run.output.contains("skipped"), "{}", run.output);
+    }
+}
+
+/// Expands `put :value 1; get :value 1` into sequential records.
+fn records(operations: &str) -> String {
+    (0..)
+        .zip(operations.split("; "))
+        .map(|(time, fields)| format!("{{:call {time} :return {time} :f :{fields}}}\n"))
+        .collect()
+}
+
+#[test]
+fn results_of_updates_are_accepted_or_come_with_advice() {
+    for (operations, model, code, part) in [
+        ("acquire; release :result false; release", "mutex", 0, "holds"),
+        ("acquire; release :result false; acquire", "mutex", 1, "invalid"),
+        ("offer :input 1 :output true; poll :output 1", "queue", 0, "holds"),
+        ("offer :input 1 :output false", "queue", 254, "set its type to `fail`"),
+        ("put :input 1; put :input 2 :output 1", "register", 254, "`cas-register` or `kv`"),
+        ("put :key 7 :input 2 :output 1", "kv", 254, "[previous, new]"),
+    ] {
+        findings::check(&records(operations), model).assert_verdict(code, part);
+    }
+}
+
+#[test]
+fn first_read_of_an_unwritten_value_suggests_an_initial_value() {
+    let history = records("read :value 0; write :value 1; read :value 1");
+    findings::check(&history, "register").assert_verdict(1, "pass --initial 0");
+    findings::check(&history, "register --initial 0").assert_verdict(0, "holds");
+    findings::check(&records(r#"get :key 1 :value "a""#), "kv")
+        .assert_verdict(1, r#"--initial '"a"'"#);
+
+    let run = findings::check(&records("write :value 1; read :value 0"), "register");
+    assert!(!run.output.contains("--initial"), "{}", run.output);
+}

@@ -7,6 +7,7 @@
 //! - `histories`: verdicts and exit codes for recorded histories.
 //! - `inputs`: histories as other tools export them.
 //! - `key_value`: deletes, refusals and versions.
+//! - `values`: numbers and text reach the models unchanged.
 
 #[cfg(test)]
 mod check_options;
@@ -23,3 +24,6 @@ mod histories;
 mod inputs;
 #[cfg(test)]
 mod key_value;
+#[cfg(test)]
+#[cfg(unix)]
+mod values;

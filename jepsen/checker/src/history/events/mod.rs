@@ -6,6 +6,7 @@
 //!
 //! This is the bottom layer of `history`: it uses none of the others.
 
+pub(super) mod aliases;
 pub(super) mod batch;
 pub(super) mod decimal;
 pub(super) mod event;

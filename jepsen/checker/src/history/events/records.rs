@@ -20,6 +20,7 @@
 
 use smol_str::SmolStr;
 
+use super::aliases;
 use super::flags::{TimeoutColumn, parse_flag};
 use super::hints::InputHints;
 use super::parse_error::ParseError;
@@ -29,11 +30,11 @@ use super::timestamp::{RawTimestamp, TIME_FIELD, is_infinite, numeric_value};
 use crate::history::{Details, Event, EventType, Process, Value};
 
 // Accepted field names, which are matched ignoring case, `_` and `-`.
-const CLIENT_FIELDS: [&str; 5] = ["process", "client", "clientid", "worker", "thread"];
+pub(super) const CLIENT_FIELDS: [&str; 5] = ["process", "client", "clientid", "worker", "thread"];
 const FUNCTION_FIELDS: [&str; 3] = ["f", "op", "operation"];
-const OUTCOME_FIELDS: [&str; 3] = ["type", "outcome", "status"];
+pub(super) const OUTCOME_FIELDS: [&str; 3] = ["type", "outcome", "status"];
 const OUTPUT_FIELDS: [&str; 4] = ["output", "result", "return", "ret"];
-const ERROR_FIELDS: [&str; 5] = ["error", "err", "exception", "errormessage", "errmsg"];
+pub(super) const ERROR_FIELDS: [&str; 5] = ["error", "err", "exception", "errormessage", "errmsg"];
 
 /// Fields that may hold the result of a read, but are too ambiguous to interpret.
 const AMBIGUOUS_RESULT_FIELDS: [&str; 9] =
@@ -493,6 +494,15 @@ pub(crate) fn is_invocation(fields: &Fields) -> bool {
 
 /// Converts a table row to an ordinary event. Its timestamp stays with the unknown fields.
 pub(crate) fn event_from_row(mut fields: Fields) -> Result<ParsedEvent, String> {
+    for (alias, standard) in aliases::renames(&fields) {
+        let Some(index) = fields.iter().position(|(name, _)| *name == alias) else { continue };
+        let (_, contents) = fields.remove(index);
+        if let Some(standard) = standard {
+            remove_field(&mut fields, &[standard]);
+            fields.push((standard.into(), contents));
+        }
+    }
+
     let kind = take_outcome(&mut fields)?.ok_or(
         "the row has no type (invoke, ok, fail or info). If it is a whole operation, name its \
          timestamp columns `call` and `return`",
@@ -539,7 +549,7 @@ fn build_event(
         && !has_value
         && let Some((name, _)) = fields.iter().find(|(name, _)| value_like(name))
     {
-        let reason = "rename it to value, or add a null value";
+        let reason = "rename it to value, or add a null value if it is neither argument nor result";
         return Err(format!("the record has no value, and `{name}` would be ignored: {reason}"));
     }
 
@@ -678,7 +688,7 @@ fn interpret_ack(
         // A refusal is a result for the model to check. Some stores send an error with it, but
         // then the outcome is only `ok` if the record says so.
         Some(Value::Bool(false)) if f != "acquire" && is_conditional() => Ok((outcome, output)),
-        Some(Value::Bool(false)) if f == "cas" || f == "acquire" => Ok((EventType::Fail, None)),
+        Some(Value::Bool(false)) if f == "acquire" || f == "release" => Ok((EventType::Fail, None)),
         Some(Value::Bool(false)) => {
             Err(format!("the result of this {f} is false: {OUTCOME_ADVICE}"))
         }
@@ -751,7 +761,7 @@ pub(crate) fn matches_name(name: &str, wanted: &str) -> bool {
 }
 
 /// Returns the index of the field that matches the earliest entry of `names`.
-fn field_index(fields: &Fields, names: &[&str]) -> Option<usize> {
+pub(super) fn field_index(fields: &Fields, names: &[&str]) -> Option<usize> {
     names.iter().find_map(|wanted| fields.iter().position(|(name, _)| matches_name(name, wanted)))
 }
 

@@ -11,8 +11,8 @@ use smol_str::SmolStr;
 
 use super::{UNSET, parse_name};
 use crate::history::events::batch::Batch;
-use crate::history::events::parsed_event;
 use crate::history::events::process_names::RawProcess;
+use crate::history::events::{aliases, parsed_event};
 use crate::history::formats::edn::EdnReader;
 use crate::history::{Details, Event, EventType, Value};
 
@@ -108,6 +108,13 @@ impl EdnFields {
         let log_index = to_unsigned(self.log_index)?;
         let raw_process = self.raw_process?;
         let event_type = self.event_type?;
+        for (key, _) in &self.unknown {
+            if let Value::Keyword(name) = key
+                && aliases::may_apply(name, event_type, self.f.is_some(), &self.value)
+            {
+                return None;
+            }
+        }
 
         let has_value = self.seen & (1 << VALUE) != 0;
         let f = self.f.or_else(|| {

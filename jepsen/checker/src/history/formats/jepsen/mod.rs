@@ -27,6 +27,7 @@ use smol_str::SmolStr;
 
 use self::fast_path::EdnFields;
 use super::edn::{DEPTH_MAX, EdnError, EdnReader};
+use crate::history::events::aliases;
 use crate::history::events::batch::{Batch, ChunkPosition};
 use crate::history::events::parse_error::ParseError;
 use crate::history::events::parsed_event::{self, ParsedEvent};
@@ -81,6 +82,13 @@ const UNSET: i64 = -1;
 /// The slow path: converts a form to an event, or explains why it is invalid.
 pub(crate) fn parse_event(form: Value) -> Result<ParsedEvent, String> {
     let mut fields = into_map(form)?;
+    let keywords = fields.clone().into_iter().filter(|(key, _)| matches!(key, Value::Keyword(_)));
+    for (alias, standard) in aliases::renames(&into_named_fields(keywords)) {
+        if let (Some(contents), Some(standard)) = (take_field(&mut fields, &alias), standard) {
+            fields.insert(Value::Keyword(standard.to_owned()), contents);
+        }
+    }
+
     if !fields.keys().any(|name| name.to_name() == "type") {
         let numbers =
             fields.iter().filter(|(_, value)| matches!(value, Value::Int(_) | Value::Float(_)));
@@ -126,7 +134,7 @@ pub(crate) fn parse_event(form: Value) -> Result<ParsedEvent, String> {
         && let mut names = fields.keys().map(Value::to_name)
         && let Some(name) = names.find(|name| parsed_event::may_be_value(event_type, &f, name))
     {
-        let reason = "rename it to :value, or add :value nil";
+        let reason = "rename it to :value, or add :value nil if it is neither argument nor result";
         return Err(format!("the event has no :value, and :{name} would be ignored: {reason}"));
     }
 

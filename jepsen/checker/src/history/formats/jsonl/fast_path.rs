@@ -13,10 +13,10 @@ use smol_str::SmolStr;
 
 use super::{EDN_KEY, exact, parse_embedded_edn};
 use crate::history::events::batch::Batch;
-use crate::history::events::parsed_event;
 use crate::history::events::process_names::RawProcess;
 use crate::history::events::timestamp::TIME_FIELD;
 use crate::history::events::value::{Float, Value};
+use crate::history::events::{aliases, parsed_event};
 use crate::history::{Details, Event, EventType};
 
 /// Validates the `fields` of the object `text`, and appends the event to `batch`. Returns `None` to
@@ -57,6 +57,9 @@ pub(super) fn push_event(
         None => Some(None),
     };
     let event_type = event_type?;
+    if unknown.iter().any(|(name, _)| aliases::may_apply(name, event_type, f.is_some(), &value)) {
+        return None;
+    }
     let has_value = seen & (1 << VALUE) != 0;
     let f = f.or_else(|| parsed_event::infer_function(event_type, &value).filter(|_| has_value))?;
     if !has_value

@@ -35,6 +35,7 @@ pub(crate) use self::reader::JsonEventReader;
 pub(crate) use self::reader::skip_truncated_object;
 
 use super::edn::EdnReader;
+use crate::history::events::aliases;
 use crate::history::events::parsed_event::{self, ParsedEvent};
 use crate::history::events::process_names::RawProcess;
 use crate::history::events::timestamp::TIME_FIELD;
@@ -96,9 +97,13 @@ pub(crate) fn format_syntax_error(
 /// The slow path: converts `json`, parsed from `text`, to an event or explains why it is invalid.
 pub(crate) fn parse_event(json: Json, text: &str) -> Result<ParsedEvent, String> {
     let mut fields = into_object(json, text)?;
-    for (name, value) in &exact::fields(text)? {
-        if name == "value" || name == "key" {
-            fields.insert(name.to_string(), to_json(value));
+    let exact = exact::fields(text)?;
+    for (name, value) in exact.iter().filter(|(name, _)| aliases::may_hold_data(name)) {
+        fields.insert(name.to_string(), to_json(value));
+    }
+    for (alias, standard) in aliases::renames(&exact) {
+        if let (Some(contents), Some(standard)) = (fields.remove(&*alias), standard) {
+            fields.insert(standard.to_owned(), contents);
         }
     }
 
@@ -133,7 +138,8 @@ pub(crate) fn parse_event(json: Json, text: &str) -> Result<ParsedEvent, String>
         && let Some(name) = unknown_field_names(&fields)
             .find(|name| parsed_event::may_be_value(event_type, f, name))
     {
-        let reason = "rename it to value, or add \"value\": null";
+        let reason =
+            "rename it to value, or add \"value\": null if it is neither argument nor result";
         return Err(format!("the event has no value, and `{name}` would be ignored: {reason}"));
     }
 
