@@ -122,6 +122,14 @@ impl Report {
     /// valid verdict repeats the note.
     pub(crate) const WEAK_EVIDENCE: &str = "almost nothing to check";
 
+    /// The start of the note that merged files may have different clocks.
+    pub(crate) const DISJOINT_FILES: &'static str = "the files do not overlap in time";
+
+    /// Returns the note about files that do not overlap, if there is one.
+    pub(crate) fn disjoint_files(&self) -> Option<&str> {
+        self.notes.iter().map(String::as_str).find(|note| note.starts_with(Self::DISJOINT_FILES))
+    }
+
     /// Returns the note about weak evidence, if there is one.
     pub(crate) fn weak_evidence(&self) -> Option<&str> {
         self.notes.iter().map(String::as_str).find(|note| note.starts_with(Self::WEAK_EVIDENCE))
@@ -272,6 +280,9 @@ impl Report {
         }
         if self.notes.iter().any(|note| note == Self::AMBIGUOUS_TIMEOUT) {
             reason += &format!(" ({})", Self::AMBIGUOUS_TIMEOUT);
+        }
+        if let Some(note) = self.disjoint_files() {
+            reason += &format!(" ({note})");
         }
         format!("{}: {}", colour.verdict(exit.label()), terminal::escape_line(&reason))
     }

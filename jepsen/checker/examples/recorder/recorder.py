@@ -52,12 +52,14 @@ class Recorder:
     def __init__(self, out: TextIO) -> None:
         self.out = out
         self.lock = threading.Lock()
-        self.start = time.monotonic_ns()
+        # Wall-clock start plus monotonic elapsed time, as in recorder.go, so that the
+        # histories of several programs on one machine can be merged.
+        self.offset = time.time_ns() - time.monotonic_ns()
 
     def event(self, kind: str, operation: dict[str, object], **fields: object) -> None:
         with self.lock:
-            elapsed = time.monotonic_ns() - self.start
-            event = {"time": elapsed, "type": kind, **operation, **fields}
+            now = self.offset + time.monotonic_ns()
+            event = {"time": now, "type": kind, **operation, **fields}
             self.out.write(json.dumps(event) + "\n")
 
 

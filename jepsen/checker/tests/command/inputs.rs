@@ -434,3 +434,42 @@ fn first_read_of_an_unwritten_value_suggests_an_initial_value() {
     let run = findings::check(&records("write :value 1; read :value 0"), "register");
     assert!(!run.output.contains("--initial"), "{}", run.output);
 }
+
+fn merge(first: &str, second: &str, model: &str) -> findings::Run {
+    let arguments = format!("a b --merge --github --model {model}");
+    findings::check_files(&[("a", first), ("b", second)], &arguments.split(' ').collect::<Vec<_>>())
+}
+
+#[test]
+fn merging_needs_timestamps_if_real_time_matters() {
+    let events = |process: u8, fields: &str| {
+        ["invoke", "ok"]
+            .map(|kind| format!("{{:process {process} :type :{kind} {fields}}}\n"))
+            .concat()
+    };
+    let write = events(1, ":f :write :value 1");
+    merge(&events(0, ":f :read :value 1"), &write, "register")
+        .assert_verdict(254, "a: --merge needs a timestamp");
+    merge("", &write, "register").assert_verdict(0, "holds");
+    findings::check(&write, "register --merge").assert_verdict(0, "holds");
+
+    let read = events(0, ":f :txn :value [[:r 1 1]]");
+    let write = events(1, ":f :txn :value [[:w 1 1]]");
+    merge(&read, &write, "rw-register").assert_verdict(254, "needs a timestamp");
+    merge(&read, &write, "rw-register --consistency serializable").assert_verdict(0, "holds");
+}
+
+#[test]
+fn merging_points_out_different_clocks() {
+    let record =
+        |f: &str, call: u64| format!("{{:f :{f} :value 1 :call {call} :return {}}}\n", call + 10);
+    let now = 1_767_190_000_000;
+    merge(&record("write", now * 1_000_000), &record("read", now), "register")
+        .assert_verdict(254, "in nanoseconds, but those of b are in milliseconds");
+
+    let run = merge(&record("write", now), &record("read", now + 11), "register");
+    run.assert_verdict(0, "do not overlap in time: a ends before b starts");
+    assert!(run.output.starts_with("::warning"), "{}", run.output);
+    let run = merge(&record("write", now), &record("read", now + 10), "register");
+    assert!(run.output.starts_with("::notice"), "{}", run.output);
+}

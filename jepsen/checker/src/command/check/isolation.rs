@@ -95,6 +95,7 @@ impl CheckArgs {
         }
         notes.extend(super::notation_notes(hints, &scale));
         notes.extend(self.unused_options(clock, hints));
+        notes.extend(source.warning());
         notes.extend(is_untimed.then(|| unsupported::UNTIMED_NOTE.to_owned()));
 
         let mut report = Report { subject: name, checks: vec![check], notes, ..Report::default() };

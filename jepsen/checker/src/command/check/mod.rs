@@ -44,6 +44,7 @@ use super::hints::{self, Hints, list_fields};
 use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck, lowercase_name};
 use super::{BadArguments, is_user_error, refusals, stale_junit, versions};
 
+mod clocks;
 mod custom;
 mod isolation;
 mod merge;
@@ -335,6 +336,9 @@ impl CheckArgs {
             Exit::Valid if report.weak_evidence().is_some() => {
                 (Severity::Warning, Report::WEAK_EVIDENCE.to_owned())
             }
+            Exit::Valid if report.disjoint_files().is_some() => {
+                (Severity::Warning, Report::DISJOINT_FILES.to_owned())
+            }
             Exit::Valid => (Severity::Notice, property.to_owned()),
             Exit::Unknown if allows_unknown => (Severity::Warning, "not decided".to_owned()),
             Exit::Unknown => (Severity::Error, "not decided".to_owned()),
@@ -369,8 +373,15 @@ enum HistorySource<'a> {
     File(&'a Path),
     /// A name for messages, and the contents.
     Bytes(String, Vec<u8>),
-    /// The same, after an incomplete record was removed from the contents.
-    Truncated(String, Vec<u8>),
+    /// The joined contents of several files.
+    Merged {
+        name: String,
+        bytes: Vec<u8>,
+        /// Whether an incomplete record was removed.
+        is_truncated: bool,
+        /// A note that the files may not share a clock.
+        warning: Option<String>,
+    },
 }
 
 impl<'a> HistorySource<'a> {
@@ -389,10 +400,17 @@ impl<'a> HistorySource<'a> {
         Ok(HistorySource::Bytes("standard input".to_owned(), bytes))
     }
 
+    fn warning(&self) -> Option<String> {
+        match self {
+            HistorySource::Merged { warning, .. } => warning.clone(),
+            HistorySource::File(_) | HistorySource::Bytes(..) => None,
+        }
+    }
+
     fn as_stream(&self) -> StreamSource<'_> {
         match self {
             HistorySource::File(path) => StreamSource::File(path),
-            HistorySource::Bytes(name, bytes) | HistorySource::Truncated(name, bytes) => {
+            HistorySource::Bytes(name, bytes) | HistorySource::Merged { name, bytes, .. } => {
                 StreamSource::Bytes(name, bytes)
             }
         }
@@ -401,7 +419,7 @@ impl<'a> HistorySource<'a> {
     fn operations(&self, format: Format, time_field: &TimeField) -> Result<Operations, InputError> {
         match self {
             HistorySource::File(path) => Operations::read_with(path, format, time_field),
-            HistorySource::Bytes(name, bytes) | HistorySource::Truncated(name, bytes) => {
+            HistorySource::Bytes(name, bytes) | HistorySource::Merged { name, bytes, .. } => {
                 Operations::from_bytes_with(name, bytes, format, time_field)
             }
         }
@@ -410,7 +428,7 @@ impl<'a> HistorySource<'a> {
     fn history(&self, format: Format, time_field: &TimeField) -> Result<History, InputError> {
         match self {
             HistorySource::File(path) => History::read_with(path, format, time_field),
-            HistorySource::Bytes(name, bytes) | HistorySource::Truncated(name, bytes) => {
+            HistorySource::Bytes(name, bytes) | HistorySource::Merged { name, bytes, .. } => {
                 History::from_bytes_with(name, bytes, format, time_field)
             }
         }
@@ -547,8 +565,8 @@ impl CheckArgs {
                 Err(other) => other,
             }
         })?;
-        let lost_line =
-            matches!(source, HistorySource::Truncated(..)) || paired.skipped.other_lines > 0;
+        let lost_line = matches!(source, HistorySource::Merged { is_truncated: true, .. })
+            || paired.skipped.other_lines > 0;
         if lost_line && paired.hints.has_records {
             results.checks.iter_mut().for_each(|check| hints::append(check, LOST_RECORD_HINT));
         }
@@ -559,6 +577,7 @@ impl CheckArgs {
         let mut report = self.build_report(&paired, results);
         report.notes.splice(0..0, notation_notes(paired.hints, &scale));
         report.notes.extend(self.unused_options(paired.clock, paired.hints));
+        report.notes.extend(source.warning());
         let page = match history {
             Some(history) if self.html.is_some() => {
                 let page =
