@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 pub const STEPS_PER_LOOK: u64 = 32;
 
 /// The default time limit for minimizing a counterexample.
-const DEFAULT_EXPLANATION_TIME: Duration = Duration::from_secs(5);
+pub(crate) const DEFAULT_EXPLANATION_TIME: Duration = Duration::from_secs(5);
 
 /// The time and memory available to a check.
 #[doc(alias = "timeout")]

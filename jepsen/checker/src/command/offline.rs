@@ -9,7 +9,7 @@ use crate::budget::{Budget, Exhausted};
 use crate::call::Call;
 use crate::faults::FaultInterval;
 use crate::history::{Clock, Operation, Value};
-use crate::linearizable::{self, Progress, Verdict};
+use crate::linearizable::{self, LocatedVerdict, Progress, Verdict, Witness};
 use crate::model::{
     Action, AddAndGetCounter, AppendList, Calls, Counter, FencedMutex, HistoryModel, KeyValue,
     Keyed, Model, Mutex, Queue, Register, Set,
@@ -203,11 +203,16 @@ impl ModelConfig {
         model: M,
         visitor: U,
     ) -> U::Result {
-        visitor.visit(if self.keyed {
+        visitor.visit(self.with_keys(model))
+    }
+
+    /// Gives `model` one object per key, if the history has keys.
+    pub(super) fn with_keys<M: Model>(&self, model: M) -> Keyed<M> {
+        if self.keyed {
             Keyed::of(&format!("keyed {}", model.name()), model)
         } else {
             Keyed::alone(model)
-        })
+        }
     }
 }
 
@@ -321,23 +326,34 @@ struct CheckVisitor<'a> {
 impl ModelVisitor for CheckVisitor<'_> {
     type Result = Result<CheckResults, OpError>;
 
-    fn visit<M: HistoryModel + 'static>(self, mut model: M) -> Self::Result {
-        let Self {
-            check:
-                OfflineCheck {
-                    clock, faults, mut budget, progress, with_linearization, explain, ..
-                },
-            operations,
-        } = self;
-        let linearizable::LocatedVerdict { mut verdict, subject: culprit, limits } =
-            linearizable::check_operations_and_locate(
-                &mut model,
-                operations,
-                clock,
-                faults,
-                &mut budget,
-                progress,
-            )?;
+    fn visit<M: HistoryModel + 'static>(mut self, mut model: M) -> Self::Result {
+        let located = self.check.search(&mut model, self.operations)?;
+        self.check.describe(&mut model, located, self.operations)
+    }
+}
+
+impl OfflineCheck<'_> {
+    /// Decides whether `operations` are linearizable, with what is left of the budget.
+    pub(super) fn search<M: HistoryModel>(
+        &mut self,
+        model: &mut M,
+        operations: &[Operation],
+    ) -> Result<LocatedVerdict, OpError> {
+        let Self { clock, faults, budget, progress, .. } = self;
+        linearizable::check_operations_and_locate(
+            model, operations, *clock, faults, budget, progress,
+        )
+    }
+
+    /// Collects what the reports say about a verdict.
+    pub(super) fn describe<M: HistoryModel>(
+        &self,
+        model: &mut M,
+        located: LocatedVerdict,
+        operations: &[Operation],
+    ) -> Result<CheckResults, OpError> {
+        let Self { clock, with_linearization, explain, .. } = *self;
+        let LocatedVerdict { mut verdict, subject: culprit, limits } = located;
         if let Verdict::Unknown { why } = &mut verdict {
             *why += limits_hint(&limits);
         }
@@ -351,12 +367,12 @@ impl ModelVisitor for CheckVisitor<'_> {
             && let Verdict::Linearizable { witness } = &verdict
         {
             let calls = model.calls(operations)?;
-            let steps = || replay_witness(&model, witness, &calls, operations);
+            let steps = || replay_witness(&*model, witness, &calls, operations);
             results.linearization =
                 with_linearization.then(|| steps().map(|(_, step)| step).collect());
             if explain {
                 let count = witness.orders.iter().map(|order| order.calls.len()).sum();
-                results.explain_lines = format_linearization(&model, steps(), count, clock);
+                results.explain_lines = format_linearization(&*model, steps(), count, clock);
             }
         }
 
@@ -408,7 +424,7 @@ type ReplayedCall<'a, M> = (&'a Call<<M as Model>::Input, <M as Model>::Output>,
 /// Replays the linearization of each object, yielding the state after every call.
 fn replay_witness<'a, M: Model>(
     model: &'a M,
-    witness: &'a linearizable::Witness,
+    witness: &'a Witness,
     (calls, sources): &'a Calls<M>,
     operations: &'a [Operation],
 ) -> impl Iterator<Item = ReplayedCall<'a, M>> {
@@ -421,6 +437,17 @@ fn replay_witness<'a, M: Model>(
         Some((call, Step { operation: operations[*source as usize].index, state }))
     };
     witness.orders.iter().flat_map(move |order| order.calls.iter().scan(model.initial(), step))
+}
+
+/// Whether the model accepts every step of `witness`.
+pub(super) fn replays<M: HistoryModel>(
+    model: &mut M,
+    witness: &Witness,
+    operations: &[Operation],
+) -> Result<bool, OpError> {
+    let calls = model.calls(operations)?;
+    let count: usize = witness.orders.iter().map(|order| order.calls.len()).sum();
+    Ok(replay_witness(&*model, witness, &calls, operations).count() == count)
 }
 
 /// Formats up to [`EXPLAIN_STEPS_MAX`] of the `count` steps of a linearization.

@@ -17,6 +17,8 @@ pub(crate) struct Progress {
 impl Progress {
     pub(super) fn on_start(&self, objects: usize) {
         self.objects.store(objects, Relaxed);
+        self.valid.store(0, Relaxed);
+        self.has_violation.store(false, Relaxed);
     }
 
     pub(super) fn on_valid_object(&self) {

@@ -203,3 +203,46 @@ fn readme_shows_the_python_model() {
     let program = &PYTHON_MODEL[PYTHON_MODEL.find("import json").unwrap()..];
     assert!(include_str!("../../README.md").contains(program));
 }
+
+/// A map in insertion order. `put` adds a key, and `oldest` returns the first one.
+const ORDERED_MAP: &str = r#"*'"init"'*) echo '{"state":{"z":0}}' ;;
+    *'"put"'*) key=${request#*'"input":'}; state=${request#*'"state":'}
+               states "${state%??},${key%%,*}:0}" ;;
+    *'"output":"a","state":{"z":0,"a"'*|*'"output":"b","state":{"z":0,"b"'*) states 0 ;;"#;
+
+/// Puts each key during its interval, then finds that `oldest` is the oldest key.
+fn check_ordered_map(puts: &[(char, u8, u8)], oldest: char, flags: &[&str]) -> Run {
+    let mut operations: Vec<Value> = puts.iter().map(|(key, call, end)| json!({"client": key, "f": "put", "input": key, "call": call, "return": end})).collect();
+    operations.push(json!({"f": "oldest", "output": oldest, "call": 98, "return": 99}));
+    check_with_script(ORDERED_MAP, &operations, flags)
+}
+
+#[test]
+fn state_keeps_the_order_of_its_keys() {
+    let sequential = [('b', 1, 2), ('a', 3, 4)];
+    check_ordered_map(&sequential, 'b', &[]).assert_verdict(0, "holds");
+    check_ordered_map(&sequential, 'a', &[]).assert_verdict(1, r#"{"z":0,"b":0,"a":0}"#);
+    for oldest in ['a', 'b'] {
+        check_ordered_map(&[('b', 1, 3), ('a', 2, 4)], oldest, &[]).assert_verdict(0, "holds");
+    }
+}
+
+#[test]
+fn linearization_that_needs_merged_states_is_rejected() {
+    // The second object reaches the state of the first, with its keys in the other order.
+    let operations = [(1, "a", "b"), (2, "b", "a")].map(|(key, first, second)| {
+        [
+            json!({"key": key, "f": "put", "input": first}),
+            json!({"key": key, "f": "put", "input": second}),
+            json!({"key": key, "f": "oldest", "output": "a"}),
+        ]
+    });
+    check_with_script(ORDERED_MAP, operations.as_flattened(), &[]).assert_verdict(1, "key 2: ");
+}
+
+#[test]
+fn violation_states_its_assumption_if_only_merging_decides() {
+    let puts: Vec<_> = ('a'..='g').map(|key| (key, 1, 2)).collect();
+    check_ordered_map(&puts, 'x', &["--memory", "1"])
+        .assert_verdict(1, "assuming that the model does not depend on the order");
+}

@@ -40,7 +40,7 @@ impl CheckArgs {
         // A failure to start is reported for each history, so that it reaches the output files.
         self.check_files(Some(&|check, operations| {
             let model = started.clone().map_err(BadArguments)?;
-            let results = check.run_custom(model.clone(), operations);
+            let results = model.check(check, operations);
             model.confirm_replies().map_err(BadArguments)?;
             let hint = model.take_unknown_outcome_hint();
             let mut results = results?;

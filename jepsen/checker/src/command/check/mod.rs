@@ -15,7 +15,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::budget::Budget;
+use crate::budget::{Budget, DEFAULT_EXPLANATION_TIME};
 use crate::faults;
 use crate::history::edn::EdnReader;
 use crate::history::stream::StreamSource;
@@ -670,7 +670,14 @@ impl CheckArgs {
 
     fn budget(&self) -> Budget {
         let bytes = self.memory.saturating_mul(1 << 20);
-        Budget::new(Duration::from_secs(self.timeout), bytes)
+        let timeout = Duration::from_secs(self.timeout);
+        let budget = Budget::new(timeout, bytes);
+        if self.model_command.is_none() {
+            return budget;
+        }
+        // A second search may have to confirm a violation, so the phases of its explanation must
+        // leave some time.
+        budget.explaining_for(DEFAULT_EXPLANATION_TIME.min(timeout / 8))
     }
 
     fn build_report(&self, paired: &Operations, results: CheckResults) -> Report {

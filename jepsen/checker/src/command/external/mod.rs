@@ -7,6 +7,8 @@
 //! `step` cannot fail either. After a failure of the program, it rejects every call, which ends the
 //! search quickly. The caller must then discard the verdict: see [`ExternalModel::confirm_replies`].
 
+mod check;
+mod merging;
 mod program;
 mod reply;
 
@@ -17,8 +19,9 @@ use std::mem::take;
 use std::rc::Rc;
 use std::time::Duration;
 
+use self::merging::StateMerger;
 use self::program::Program;
-use self::reply::{CanonicalJson, Init};
+use self::reply::{CompactJson, Init};
 use crate::abbreviate::{PHRASE_CHARS_MAX, VALUE_CHARS_MAX, abbreviate};
 use crate::collection::Map;
 use crate::history::{Outcome, SmolStr, Value};
@@ -34,7 +37,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for a reply if the check itself gets even less.
 const REPLY_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-/// The cache may use this fraction of the search's memory limit, in addition to that limit.
+/// The cache and the merger may each use this fraction of the search's memory limit, in addition to
+/// that limit.
 const CACHE_FRACTION: usize = 4;
 
 /// The time and memory limits of the check.
@@ -49,7 +53,7 @@ pub(super) struct Limits {
 pub(super) struct ExternalModel {
     command: String,
     init: Rc<Init>,
-    initial: CanonicalJson,
+    initial: CompactJson,
     session: Rc<RefCell<Session>>,
 }
 
@@ -57,8 +61,8 @@ pub(super) struct ExternalModel {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct ExternalInput {
     f: SmolStr,
-    argument: CanonicalJson,
-    key: Option<CanonicalJson>,
+    argument: CompactJson,
+    key: Option<CompactJson>,
 }
 
 /// The conversation with the program.
@@ -68,9 +72,10 @@ struct Session {
     reply_timeout: Duration,
     /// The replies to `step` requests. Both searches, the verification and the explanation ask
     /// largely the same questions.
-    transitions: Map<String, Vec<CanonicalJson>>,
+    transitions: Map<String, Vec<CompactJson>>,
     transition_bytes: usize,
     transition_bytes_max: usize,
+    merger: StateMerger,
     /// For each function that was tried with an unknown outcome, whether that ever led to a state.
     accepts_unknown: BTreeMap<SmolStr, bool>,
 }
@@ -84,6 +89,7 @@ impl ExternalModel {
             transitions: Map::default(),
             transition_bytes: 0,
             transition_bytes_max: limits.memory / CACHE_FRACTION,
+            merger: StateMerger::new(limits.memory / CACHE_FRACTION),
             accepts_unknown: BTreeMap::new(),
         };
         let init = session
@@ -150,7 +156,7 @@ impl Session {
     }
 
     /// Returns the states that a `step` request leads to, or `None` if the program has failed.
-    fn next_states(&mut self, request: String) -> Option<Vec<CanonicalJson>> {
+    fn next_states(&mut self, request: String) -> Option<Vec<CompactJson>> {
         self.program.as_ref().ok()?;
         if let Some(states) = self.transitions.get(&request) {
             return Some(states.clone());
@@ -169,10 +175,10 @@ impl Session {
 
 impl Model for ExternalModel {
     type Input = ExternalInput;
-    type Output = CanonicalJson;
+    type Output = CompactJson;
     /// The possible states, sorted and never empty.
-    type State = Vec<CanonicalJson>;
-    type Key = Option<CanonicalJson>;
+    type State = Vec<CompactJson>;
+    type Key = Option<CompactJson>;
 
     fn name(&self) -> &str {
         &self.command
@@ -186,7 +192,7 @@ impl Model for ExternalModel {
         &self,
         states: &Self::State,
         input: &ExternalInput,
-        output: Option<&CanonicalJson>,
+        output: Option<&CompactJson>,
     ) -> Option<Self::State> {
         let mut call = call_fields(&input.f, &input.argument);
         if let Some(output) = output {
@@ -202,6 +208,7 @@ impl Model for ExternalModel {
         if output.is_none() {
             *session.accepts_unknown.entry(input.f.clone()).or_default() |= !next.is_empty();
         }
+        next.iter_mut().for_each(|state| session.merger.merge(state));
         next.sort_unstable();
         next.dedup();
         (!next.is_empty()).then_some(next)
@@ -223,7 +230,7 @@ impl Model for ExternalModel {
         states.join(" or ")
     }
 
-    fn words(&self, input: &ExternalInput, output: Option<&CanonicalJson>) -> Words {
+    fn words(&self, input: &ExternalInput, output: Option<&CompactJson>) -> Words {
         let shorten = |json: &str| abbreviate(json.to_owned(), VALUE_CHARS_MAX);
         let noun = match &*input.argument {
             "null" => input.f.to_string(),
@@ -277,10 +284,9 @@ fn to_ascii(json: &str) -> Cow<'_, str> {
 }
 
 /// Estimates the memory that a set of states uses.
-fn set_bytes(states: &[CanonicalJson]) -> usize {
-    let overhead = size_of::<CanonicalJson>() + 2 * ALLOCATION_BYTES;
-    size_of::<Vec<CanonicalJson>>()
-        + states.iter().map(|state| state.len() + overhead).sum::<usize>()
+fn set_bytes(states: &[CompactJson]) -> usize {
+    let overhead = size_of::<CompactJson>() + 2 * ALLOCATION_BYTES;
+    size_of::<Vec<CompactJson>>() + states.iter().map(|state| state.len() + overhead).sum::<usize>()
 }
 
 fn format_failure(command: &str, failure: &str) -> String {

@@ -11,21 +11,33 @@ use serde_json::value::RawValue;
 /// The maximum nesting of a state, which limits the recursion.
 const DEPTH_MAX: usize = 128;
 
-/// JSON without whitespace and with sorted keys, so that equal states have equal text. Numbers keep
-/// their spelling, because parsing could round them.
-pub(super) type CanonicalJson = Rc<str>;
+/// JSON without whitespace. Numbers keep their spelling, because parsing could round them.
+pub(super) type CompactJson = Rc<str>;
+
+/// How to order the keys of objects.
+#[derive(Clone, Copy, PartialEq)]
+enum KeyOrder {
+    AsWritten,
+    Sorted,
+}
 
 /// The reply to `init`.
-#[derive(PartialEq)]
 pub(super) struct Init {
-    pub(super) state: Option<CanonicalJson>,
+    pub(super) state: Option<CompactJson>,
     pub(super) is_keyed: bool,
+}
+
+impl PartialEq for Init {
+    fn eq(&self, other: &Self) -> bool {
+        self.is_keyed == other.is_keyed
+            && self.state.as_ref().map(sort_keys) == other.state.as_ref().map(sort_keys)
+    }
 }
 
 pub(super) fn init(reply: &str) -> Option<Init> {
     let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(reply).ok()?;
     let state = match fields.remove("state") {
-        Some(state) => Some(canonical(state)?),
+        Some(state) => Some(compact(state.get(), KeyOrder::AsWritten)?),
         None => None,
     };
     let is_keyed = match fields.remove("keyed") {
@@ -35,13 +47,13 @@ pub(super) fn init(reply: &str) -> Option<Init> {
     fields.is_empty().then_some(Init { state, is_keyed })
 }
 
-pub(super) fn key(reply: &str) -> Option<CanonicalJson> {
-    canonical(only_field(reply, "key")?)
+pub(super) fn key(reply: &str) -> Option<CompactJson> {
+    compact(only_field(reply, "key")?.get(), KeyOrder::Sorted)
 }
 
-pub(super) fn states(reply: &str) -> Option<Vec<CanonicalJson>> {
+pub(super) fn states(reply: &str) -> Option<Vec<CompactJson>> {
     let states: Vec<&RawValue> = serde_json::from_str(only_field(reply, "states")?.get()).ok()?;
-    states.into_iter().map(canonical).collect()
+    states.into_iter().map(|state| compact(state.get(), KeyOrder::AsWritten)).collect()
 }
 
 fn only_field<'a>(reply: &'a str, name: &str) -> Option<&'a RawValue> {
@@ -50,30 +62,40 @@ fn only_field<'a>(reply: &'a str, name: &str) -> Option<&'a RawValue> {
     fields.is_empty().then_some(value)
 }
 
-fn canonical(json: &RawValue) -> Option<CanonicalJson> {
+/// Sorts the keys of all objects in a state.
+pub(super) fn sort_keys(state: &CompactJson) -> CompactJson {
+    compact(state, KeyOrder::Sorted).unwrap_or_else(|| state.clone())
+}
+
+fn compact(json: &str, order: KeyOrder) -> Option<CompactJson> {
     let mut text = String::new();
-    write_canonical(json.get(), DEPTH_MAX, &mut text)?;
+    write_compact(json, order, DEPTH_MAX, &mut text)?;
     Some(text.into())
 }
 
-fn write_canonical(json: &str, depth_left: usize, out: &mut String) -> Option<()> {
+fn write_compact(json: &str, order: KeyOrder, depth_left: usize, out: &mut String) -> Option<()> {
     let depth_left = depth_left.checked_sub(1)?;
     if json.starts_with('[') {
         let items: Vec<&RawValue> = serde_json::from_str(json).ok()?;
         out.push('[');
         for (index, item) in items.into_iter().enumerate() {
             out.push_str(if index == 0 { "" } else { "," });
-            write_canonical(item.get(), depth_left, out)?;
+            write_compact(item.get(), order, depth_left, out)?;
         }
         out.push(']');
     } else if json.starts_with('{') {
         let fields: BTreeMap<String, &RawValue> = serde_json::from_str(json).ok()?;
+        let mut fields: Vec<_> = fields.into_iter().collect();
+        if order == KeyOrder::AsWritten {
+            // Each value is a slice of `json`, so its address gives its position.
+            fields.sort_by_key(|(_, value)| value.get().as_ptr());
+        }
         out.push('{');
         for (index, (name, value)) in fields.into_iter().enumerate() {
             out.push_str(if index == 0 { "" } else { "," });
             out.push_str(&serde_json::to_string(&name).ok()?);
             out.push(':');
-            write_canonical(value.get(), depth_left, out)?;
+            write_compact(value.get(), order, depth_left, out)?;
         }
         out.push('}');
     } else if json.starts_with('"') {
@@ -90,11 +112,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_states_have_equal_text_and_numbers_are_exact() {
+    fn states_keep_their_key_order_and_numbers() {
         let reply = r#"{"states": [{"b": "\u0061", "a": [1e-7, 123456789012345678901]},
                                    {"a":[1e-7,123456789012345678901],"b":"a"}]}"#;
-        let expected: CanonicalJson = r#"{"a":[1e-7,123456789012345678901],"b":"a"}"#.into();
-        assert_eq!(states(reply), Some(vec![expected.clone(), expected]));
+        let expected: CompactJson = r#"{"a":[1e-7,123456789012345678901],"b":"a"}"#.into();
+        let states = states(reply).unwrap();
+        assert_eq!(&*states[0], r#"{"b":"a","a":[1e-7,123456789012345678901]}"#);
+        assert_eq!(sort_keys(&states[0]), expected);
+        assert_eq!(states[1], expected);
     }
 
     #[test]
