@@ -4,10 +4,11 @@
 //! valid history. The report then says so, and `--require-evidence` makes the verdict unknown.
 
 use super::offline::{ModelConfig, ModelName};
-use crate::Verdict;
 use crate::history::{Operation, Outcome, Value};
-use crate::model::{AddAndGetCounter, is_empty_marker};
+use crate::linearizable::Witness;
+use crate::model::{AddAndGetCounter, HistoryModel, is_empty_marker};
 use crate::report::{Check, Exit, Report};
+use crate::{OpError, Verdict};
 
 /// This many successful operations are enough, however many others failed.
 const ENOUGH_SUCCESSES: usize = 100;
@@ -63,6 +64,25 @@ fn is_initial(model: &ModelConfig, result: &Value) -> bool {
     }
 }
 
+/// Whether no step of `witness` changes the state. Only this tells a custom model's writes from its
+/// reads.
+pub(super) fn stays_initial<M: HistoryModel>(
+    model: &mut M,
+    witness: &Witness,
+    operations: &[Operation],
+) -> Result<bool, OpError> {
+    let initial = model.initial();
+    for source in witness.orders.iter().flat_map(|order| &order.calls) {
+        let (calls, _) = model.calls(std::slice::from_ref(&operations[*source as usize]))?;
+        for call in calls {
+            if model.step(&initial, &call.input, call.answer()).as_ref() != Some(&initial) {
+                return Ok(false);
+            }
+        }
+    }
+    Ok(true)
+}
+
 /// Tracks whether a history could have revealed a violation. Counting stops once that is certain,
 /// so a long history costs no more than a short one.
 #[derive(Clone, Copy, Debug, Default)]
@@ -76,18 +96,18 @@ pub(super) struct Evidence {
     write_attempted: bool,
     /// Whether a write succeeded, or a read saw something other than the initial state.
     state_changed: bool,
+    /// Whether a custom model explains the history without leaving its initial state.
+    pub(super) stayed_initial: bool,
 }
 
 impl Evidence {
-    pub(super) fn from_operations(model: &ModelConfig, operations: &[Operation]) -> Self {
-        let mut evidence = Self::default();
+    pub(super) fn record_all(&mut self, model: &ModelConfig, operations: &[Operation]) {
         for operation in operations {
-            if evidence.is_sufficient() {
+            if self.is_sufficient() {
                 break;
             }
-            evidence.record(model, operation);
+            self.record(model, operation);
         }
-        evidence
     }
 
     fn is_sufficient(&self) -> bool {
@@ -155,6 +175,8 @@ impl Evidence {
             Some("no read succeeded".to_owned())
         } else if self.write_attempted && !self.state_changed {
             Some("no write succeeded or was observed".to_owned())
+        } else if self.stayed_initial {
+            Some("no operation changed the state of the model".to_owned())
         } else {
             None
         }

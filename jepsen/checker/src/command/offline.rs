@@ -4,7 +4,7 @@
 //! it also has the linearization, with the state after each step.
 
 use super::counter::OffsetCounter;
-use super::evidence::Evidence;
+use super::evidence::{self, Evidence};
 use crate::budget::{Budget, Exhausted};
 use crate::call::Call;
 use crate::faults::FaultInterval;
@@ -363,6 +363,11 @@ impl OfflineCheck<'_> {
             methods: describe_methods(&verdict),
             ..CheckResults::default()
         };
+        if self.model.name == ModelName::Custom
+            && let Verdict::Linearizable { witness } = &verdict
+        {
+            results.evidence.stayed_initial = evidence::stays_initial(model, witness, operations)?;
+        }
         if (with_linearization || explain)
             && let Verdict::Linearizable { witness } = &verdict
         {

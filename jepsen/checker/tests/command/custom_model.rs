@@ -246,3 +246,18 @@ fn violation_states_its_assumption_if_only_merging_decides() {
     check_ordered_map(&puts, 'x', &["--memory", "1"])
         .assert_verdict(1, "assuming that the model does not depend on the order");
 }
+
+#[test]
+fn evidence_needs_a_change_of_state() {
+    let cases = r#"*'"set"'*|*'"output":1,"state":1}') states 1 ;;
+                   *'"output":0,"state":0}') states 0 ;;"#;
+    for (outcome, seen, code, part) in [
+        ("fail", 0, 2, "no operation changed the state"),
+        ("info", 0, 2, "no operation changed the state"),
+        ("info", 1, 0, "holds"),
+    ] {
+        let operations =
+            [json!({"f": "set", "type": outcome}), json!({"f": "look", "output": seen})];
+        check_with_script(cases, &operations, &["--require-evidence"]).assert_verdict(code, part);
+    }
+}

@@ -38,7 +38,6 @@ use clap::{ArgGroup, Args, ValueEnum};
 use self::custom::CustomCheck;
 use self::time_scale::{TimeScale, TimeSource, TimeUnit};
 use super::annotation::{self, Annotation, Severity};
-use super::evidence::Evidence;
 use super::follow::{FollowOptions, FollowOutcome};
 use super::hints::{self, Hints, list_fields};
 use super::offline::{CheckResults, ModelConfig, ModelName, OfflineCheck, lowercase_name};
@@ -643,7 +642,7 @@ impl CheckArgs {
             None => Ok(check.run(operations).map_err(|error| hints.add_to_error(error))?),
         })?;
         hints.add_to(&mut results.checks);
-        results.evidence = Evidence::from_operations(&model, operations);
+        results.evidence.record_all(&model, operations);
         Ok(results)
     }
 
