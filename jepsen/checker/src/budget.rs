@@ -27,6 +27,8 @@ pub struct Budget {
     steps: u64,
     steps_max: u64,
     explanation_time: Duration,
+    /// The latest return time in the history that a search reached, but did not get past.
+    stuck_at: Option<u64>,
 }
 
 /// The limit that stopped a search.
@@ -79,6 +81,7 @@ impl Budget {
             steps: 0,
             steps_max,
             explanation_time: explanation,
+            stuck_at: None,
         }
     }
 
@@ -121,6 +124,16 @@ impl Budget {
             Err(Exhausted::Steps(limit)) if limit < steps_max => None,
             result => Some(result),
         }
+    }
+
+    /// Records that a search stopped at the call that returns at `time`.
+    pub(crate) fn record_stuck(&mut self, time: u64) {
+        self.stuck_at = self.stuck_at.max(Some(time));
+    }
+
+    /// Returns and forgets the latest time passed to [`record_stuck`](Self::record_stuck).
+    pub(crate) fn take_stuck(&mut self) -> Option<u64> {
+        self.stuck_at.take()
     }
 
     /// Returns the number of steps taken.

@@ -47,7 +47,8 @@ pub struct Explanation {
     /// A one-sentence summary. For a common anomaly, it starts with the name of the anomaly and the
     /// key, as in `stale read of key 7: ...`.
     pub sentence: String,
-    /// The conflicting operations in chronological order, one per line.
+    /// The conflicting operations in chronological order, one per line. Related operations and the
+    /// end of the longest valid order may follow.
     pub operations: Vec<String>,
     /// The indexes of the conflicting calls or, for a parsed history, of their invocation events.
     pub culprits: Vec<usize>,

@@ -243,9 +243,11 @@ pub(super) struct CheckResults {
     pub(super) checks: Vec<Check>,
     /// The event position of the operation that a CI annotation points to.
     pub(super) culprit: Option<usize>,
+    /// The operations that the page shows instead of a long list of culprits.
+    pub(super) excerpt: Option<Vec<usize>>,
     /// The algorithms used, one per line.
     pub(super) methods: Vec<String>,
-    /// The linearization, if it was requested and the history is valid.
+    /// The linearization if it was requested, or the longest valid order before a violation.
     pub(super) linearization: Option<Vec<Step>>,
     /// The lines that `--explain` prints about the linearization.
     pub(super) explain_lines: Vec<String>,
@@ -303,6 +305,7 @@ impl OfflineCheck<'_> {
         // The report leads with the set check, whose last culprit is the read at fault.
         if let Some(Check { verdict: crate::Verdict::Invalid { explanation }, .. }) = &set_check {
             results.culprit = explanation.culprits.last().copied().or(results.culprit);
+            results.excerpt = None;
         }
         results.checks.splice(0..0, set_check);
         Ok(results)
@@ -353,16 +356,23 @@ impl OfflineCheck<'_> {
         operations: &[Operation],
     ) -> Result<CheckResults, OpError> {
         let Self { clock, with_linearization, explain, .. } = *self;
-        let LocatedVerdict { mut verdict, subject: culprit, limits } = located;
+        let LocatedVerdict { mut verdict, subject: culprit, excerpt, partial_order, limits } =
+            located;
         if let Verdict::Unknown { why } = &mut verdict {
             *why += limits_hint(&limits);
         }
 
         let mut results = CheckResults {
             culprit,
+            excerpt,
             methods: describe_methods(&verdict),
             ..CheckResults::default()
         };
+        if !partial_order.is_empty() {
+            let steps =
+                partial_order.into_iter().map(|(operation, state)| Step { operation, state });
+            results.linearization = Some(steps.collect());
+        }
         if self.model.name == ModelName::Custom
             && let Verdict::Linearizable { witness } = &verdict
         {

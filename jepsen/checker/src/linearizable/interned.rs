@@ -124,6 +124,11 @@ impl<M: Model> StateSpace for InternedStates<'_, M> {
         self.distinctions.is_some()
     }
 
+    fn rejection_reason(&self, state: u32, class: u32) -> Option<String> {
+        let (input, output) = self.classes[class as usize];
+        self.model.rejection_reason(self.state(state), input, output)
+    }
+
     fn format_state(&self, state: u32) -> String {
         self.model.state_words(self.state(state))
     }

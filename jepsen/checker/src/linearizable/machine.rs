@@ -30,6 +30,9 @@ pub(super) trait StateSpace {
     /// Formats a state for explanations.
     fn format_state(&self, state: u32) -> String;
 
+    /// Returns the model's reason why a call of `class` is impossible in `state`.
+    fn rejection_reason(&self, state: u32, class: u32) -> Option<String>;
+
     /// Returns the memory used by the states, in bytes.
     fn bytes(&self) -> usize;
 

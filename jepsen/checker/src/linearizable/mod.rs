@@ -25,7 +25,8 @@
 //! Start at `dispatch`, which splits the history with `partition` and passes each object to
 //! `register` or `general`. The algorithms are in `log_order`, `zones`, `precheck`, `frontier` and
 //! `wgl`, and `race` runs the last two against each other. Model-specific algorithms are next to
-//! their models. `verify` replays a linearization; `shrink` and `explanation` report a violation.
+//! their models. `verify` replays a linearization; `shrink`, `dead_end` and `explanation` report a
+//! violation.
 //!
 //! # Guarantees and limits
 //!
@@ -36,10 +37,11 @@
 //! - Equal timestamps are concurrent, except within one process. Because objects are checked
 //!   separately, a dependency cycle across two objects within a single clock tick is not detected.
 //! - The earliest violation across all objects is reported, unless finding it is too expensive.
-//! - A violation comes with a small counterexample. If there is no time left to minimize it, the
-//!   explanation is longer but the verdict is the same.
+//! - A violation comes with a small counterexample. If there is none, or no time left to find it,
+//!   the explanation shows the first call that no order gets past. The verdict is the same.
 
 mod anomaly;
+mod dead_end;
 mod dispatch;
 mod erased;
 mod expiry;
@@ -111,8 +113,13 @@ pub enum Verdict {
 /// A verdict, and the place in the history to which it sends the user.
 pub(crate) struct LocatedVerdict {
     pub(crate) verdict: Verdict,
-    /// The call that a violation is mainly about, numbered like [`Explanation::culprits`].
+    /// The call that a violation is mainly about, or at which an inconclusive search is stuck. All
+    /// calls here are numbered like [`Explanation::culprits`].
     pub(crate) subject: Option<usize>,
+    /// The subject and the calls that overlap it, if there are too many culprits to show.
+    pub(crate) excerpt: Option<Vec<usize>>,
+    /// A longest valid order before the subject. Its last steps have their resulting state.
+    pub(crate) partial_order: Vec<(usize, String)>,
     /// The limits that made the verdict unknown.
     #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only the CLI has options"))]
     pub(crate) limits: Vec<Exhausted>,
@@ -120,7 +127,13 @@ pub(crate) struct LocatedVerdict {
 
 impl From<Verdict> for LocatedVerdict {
     fn from(verdict: Verdict) -> Self {
-        Self { verdict, subject: None, limits: Vec::new() }
+        Self {
+            verdict,
+            subject: None,
+            excerpt: None,
+            partial_order: Vec::new(),
+            limits: Vec::new(),
+        }
     }
 }
 
@@ -244,11 +257,15 @@ pub(crate) fn check_operations_and_locate<M: HistoryModel>(
             }
         }
         Verdict::Violation { explanation, .. } => {
-            for call in explanation.culprits.iter_mut().chain(&mut located.subject) {
+            for call in &mut explanation.culprits {
                 *call = operations[sources[*call]].index;
             }
         }
         Verdict::Unknown { .. } => {}
+    }
+    let ordered = located.partial_order.iter_mut().map(|(call, _)| call);
+    for call in ordered.chain(located.excerpt.iter_mut().flatten()).chain(&mut located.subject) {
+        *call = operations[sources[*call]].index;
     }
     Ok(located)
 }

@@ -97,6 +97,9 @@ pub(super) fn run(
         }
     };
 
+    if result.is_err() {
+        budget.record_stuck(dfs.stuck_at());
+    }
     budget.release(budget.bytes_taken().saturating_sub(bytes_before));
     result
 }

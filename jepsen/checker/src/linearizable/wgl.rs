@@ -180,6 +180,11 @@ impl<'a, 'm> DepthFirstSearch<'a, 'm> {
         Ok(SearchResult::Order(self.stack.iter().map(|frame| self.call(frame.choice)).collect()))
     }
 
+    /// Returns the first return time that no branch has passed.
+    pub(super) fn stuck_at(&self) -> u64 {
+        self.furthest_return.max(self.first_return())
+    }
+
     /// Returns the memory of the search and its machine to the budget.
     pub(super) fn release_memory(&mut self, budget: &mut Budget) {
         self.machine.release_memory(budget);

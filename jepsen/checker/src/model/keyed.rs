@@ -136,6 +136,15 @@ impl<M: Model> Model for Keyed<M> {
         self.inner.state_words(state)
     }
 
+    fn rejection_reason(
+        &self,
+        state: &M::State,
+        input: &Self::Input,
+        output: Option<&M::Output>,
+    ) -> Option<String> {
+        self.inner.rejection_reason(state, &input.input, output)
+    }
+
     fn words(&self, input: &Self::Input, output: Option<&M::Output>) -> Words {
         self.inner.words(&input.input, output)
     }

@@ -160,6 +160,17 @@ pub trait Model {
         format!("{state:?}")
     }
 
+    /// Says why [`step`](Self::step) rejects a call in `state`. If a search finds no order that gets
+    /// past the call, the explanation quotes this.
+    fn rejection_reason(
+        &self,
+        _state: &Self::State,
+        _input: &Self::Input,
+        _output: Option<&Self::Output>,
+    ) -> Option<String> {
+        None
+    }
+
     /// Formats a call for explanations.
     #[doc(alias = "format_call", alias = "describe_operation")]
     fn words(&self, input: &Self::Input, output: Option<&Self::Output>) -> Words {

@@ -34,6 +34,7 @@ pub struct Spec<S, I, O, F, K = ()> {
     step: F,
     read_only: fn(&I) -> bool,
     state_bytes: fn(&S) -> usize,
+    reason: fn(&S, &I, &O) -> Option<String>,
     key: fn(&I) -> K,
     is_keyed: bool,
     calls: PhantomData<fn(&I, &O)>,
@@ -48,6 +49,7 @@ impl<S, I, O, F: Fn(&S, &I, Option<&O>) -> Option<S>> Spec<S, I, O, F> {
             step,
             read_only: |_| false,
             state_bytes: |_| size_of::<S>(),
+            reason: |_, _, _| None,
             key: |_| (),
             is_keyed: false,
             calls: PhantomData,
@@ -69,8 +71,8 @@ impl<S, I, O, F: Fn(&S, &I, Option<&O>) -> Option<S>> Spec<S, I, O, F> {
     /// ```
     #[doc(alias = "partition")]
     pub fn keyed<K>(self, key: fn(&I) -> K) -> Spec<S, I, O, F, K> {
-        let Self { name, initial, step, read_only, state_bytes, calls, .. } = self;
-        Spec { name, initial, step, read_only, state_bytes, key, is_keyed: true, calls }
+        let Self { name, initial, step, read_only, state_bytes, reason, calls, .. } = self;
+        Spec { name, initial, step, read_only, state_bytes, reason, key, is_keyed: true, calls }
     }
 }
 
@@ -85,6 +87,11 @@ impl<S, I, O, F: Fn(&S, &I, Option<&O>) -> Option<S>, K> Spec<S, I, O, F, K> {
     /// states that own heap memory, such as maps.
     pub fn sized(self, state_bytes: fn(&S) -> usize) -> Self {
         Self { state_bytes, ..self }
+    }
+
+    /// Sets the function that says why an output is impossible in a state, for explanations.
+    pub fn with_reason(self, reason: fn(&S, &I, &O) -> Option<String>) -> Self {
+        Self { reason, ..self }
     }
 
     /// Sets the name that explanations use for the object.
@@ -128,6 +135,10 @@ where
 
     fn read_only(&self, input: &I) -> bool {
         (self.read_only)(input)
+    }
+
+    fn rejection_reason(&self, state: &S, input: &I, output: Option<&O>) -> Option<String> {
+        (self.reason)(state, input, output?)
     }
 
     fn state_bytes(&self, state: &S) -> usize {

@@ -8,6 +8,7 @@ function selectInViolation(number) {
   if (i === undefined) return announce("this history has no violation");
   if (view.only) setLaneFilter(true);
   showOperations(data.culprits);
+  if ($("scroller").getBoundingClientRect().top < 0) $("history").scrollIntoView();
   view.focus = i;
   view.hover = -1;
   view.annotation = null;

@@ -48,6 +48,8 @@ struct PageData<'a> {
     bands: Vec<FaultRow<'a>>,
     nodes: Vec<NodeRow<'a>>,
     culprits: Vec<usize>,
+    /// The operation to select first, instead of the last culprit.
+    subject: Option<usize>,
     order: Option<LinearizationColumns>,
     notes: Vec<Cow<'a, str>>,
 }
@@ -198,6 +200,7 @@ pub(super) fn json(page: &Page<'_>, metadata: &FileMetadata) -> String {
             .iter()
             .filter_map(|index| slots.get(&(*index as u64)).copied())
             .collect(),
+        subject: metadata.subject.and_then(|index| slots.get(&(index as u64)).copied()),
         order,
         notes: page.notes.iter().map(|note| truncate(note)).chain(hidden).collect(),
     };

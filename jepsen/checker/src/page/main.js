@@ -1,6 +1,6 @@
 // Lays out and draws the page, initially zoomed to the violation if there is one.
 
-const COMPACT_LANES_THRESHOLD = 40;
+const COMPACT_LANES_THRESHOLD = 40, SHOWN_STEPS = 3;
 
 /// Recomputes the sizes that depend on the window and the number of visible lanes.
 function layOut() {
@@ -59,17 +59,19 @@ function open() {
   $("scroller").addEventListener("scroll", scheduleRedraw);
   addEventListener("resize", layOut);
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", readPalette);
-  if (!data.culprits.length) return setRange(-span * 0.02, span * 1.02);
-  // Jump to the violation without an animation.
-  if (lanes.count > COMPACT_LANES_THRESHOLD) setLaneFilter(true);
-  showOperations(data.culprits);
-  cancelAnimationFrame(animationFrame);
+  const subject = data.subject ?? data.culprits.at(-1);
+  if (subject === undefined) return setRange(-span * 0.02, span * 1.02);
+  // Jump to the violation, or to where the search is stuck, without an animation.
+  if (lanes.count > COMPACT_LANES_THRESHOLD && data.culprits.length) setLaneFilter(true);
   const { invoked, returned } = ops;
-  const from = Math.min(...data.culprits.map((i) => invoked[i]));
-  const until = Math.max(...data.culprits.map((i) => Math.max(invoked[i], returned[i])));
+  const lastSteps = data.subject === null ? [] : data.order?.operation.slice(-SHOWN_STEPS) ?? [];
+  // A call with an unknown outcome may have begun long before the last steps.
+  const shown = [subject, ...data.culprits, ...lastSteps].filter((i) => !lastSteps.length || returned[i] >= 0);
+  const from = Math.min(...shown.map((i) => invoked[i]));
+  const until = Math.max(...shown.map((i) => Math.max(invoked[i], returned[i])));
   const space = Math.max((until - from) * 0.3, RANGE_MIN / 2);
   setRange(from - space, until + space);
-  view.focus = data.culprits[data.culprits.length - 1];
+  view.focus = subject;
   revealLane(ops.lane[view.focus]);
 }
 

@@ -13,6 +13,8 @@ pub(super) struct FileMetadata {
     pub(super) fields: Map<usize, String>,
     /// The names of the processes that have one.
     pub(super) names: BTreeMap<u64, String>,
+    /// The invocation position of the operation that the verdict names.
+    pub(super) subject: Option<usize>,
 }
 
 impl FileMetadata {

@@ -160,6 +160,12 @@ impl<'a> Page<'a> {
         self.render(cycles, &[], &FileMetadata::from_history(history))
     }
 
+    /// Like [`html_of`](Self::html_of), but opens at the operation that the verdict names.
+    #[cfg(feature = "cli")]
+    pub(crate) fn html_at(&self, history: &History, subject: Option<usize>) -> String {
+        self.render(&[], &[], &FileMetadata { subject, ..FileMetadata::from_history(history) })
+    }
+
     /// Renders the page, with a sequence diagram of `messages` below the timeline.
     pub fn html_with_messages(&self, messages: &[Message]) -> String {
         self.render(&[], messages, &FileMetadata::default())

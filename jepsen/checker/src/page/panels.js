@@ -3,7 +3,7 @@
 //
 // Strings are always inserted as text nodes, never as markup.
 
-const STEP_HEIGHT = 30, EVENT_ROWS_MAX = 1000;
+const STEP_HEIGHT = 30, EVENT_ROWS_MAX = 1000, ROWS_ABOVE_TIMELINE_MAX = 3;
 
 function renderSummary() {
   const kinds = [0, 0, 0];
@@ -37,6 +37,9 @@ function renderSentence() {
 function renderViolation() {
   if (!data.culprits.length) return;
   $("contradiction").hidden = false;
+  // A long table, or a headline that quotes states, would push the timeline off the first screen.
+  const quotesStates = data.subject !== null && data.order;
+  if (quotesStates || data.culprits.length > ROWS_ABOVE_TIMELINE_MAX) document.querySelector(".rest").prepend($("contradiction"));
   $("culprits").replaceChildren(...data.culprits.map((i, number) => {
     const cell = (text, name) => element("td", name ? { class: name } : {}, text);
     const link = element("button", { type: "button", class: "link", onclick: () => selectInViolation(number) }, keyedLabel(i));
@@ -128,7 +131,10 @@ function detailRows(i) {
     const [name, ...value] = line.split("\t");
     rows.push([escapeInvisible(shorten(name, 24)), value.join("\t")]);
   }
-  if (ops.step[i] >= 0) rows.push(["order", `step ${ops.step[i] + 1}, resulting state: ${textOf(data.order.state[ops.step[i]])}`]);
+  if (ops.step[i] >= 0) {
+    const state = textOf(data.order.state[ops.step[i]]);
+    rows.push(["order", `step ${ops.step[i] + 1}${state && `, resulting state: ${state}`}`]);
+  }
   rows.push(["event", numbers.format(ops.index[i])]);
   return rows;
 }
@@ -140,14 +146,17 @@ function renderLinearization() {
   $("order").hidden = false;
   const whole = data.finding === "valid";
   $("order-title").textContent = whole ? "Linearization" : "Partial linearization";
-  const size = `${count(all, "step")}, each with its resulting state.`;
+  // The states before a violation need the full width.
+  if (!whole) document.querySelector(".rest").prepend($("order"));
+  const size = `${count(all, "step")}, ${textOf(data.order.state[0]) ? "each with its" : "the last ones with their"} resulting state.`;
   $("order-words").textContent = whole ? size : `The longest valid prefix found has ${size}`;
   const steps = $("steps");
-  steps.style.height = `${Math.min(all * STEP_HEIGHT + 2, 330)}px`;
+  steps.style.height = `${Math.min(all * STEP_HEIGHT + 2, whole ? 330 : 182)}px`;
   const stepList = element("div", { class: "step-list", role: "presentation" });
   stepList.style.height = `${all * STEP_HEIGHT}px`;
   steps.append(stepList);
-  let active = 0;
+  let active = whole ? 0 : all - 1;
+  steps.scrollTop = active * STEP_HEIGHT;
   const write = () => {
     const first = Math.max(0, Math.floor(steps.scrollTop / STEP_HEIGHT) - 4);
     const last = Math.min(all, first + Math.ceil(steps.clientHeight / STEP_HEIGHT) + 8);
@@ -195,7 +204,7 @@ function stepRow(step, all) {
   },
   element("span", { class: "number" }, numbers.format(step + 1)),
   element("span", { class: "act" }, `${ops.violationNumber[i] ? "! " : ""}${keyedLabel(i, 60)}`),
-  element("span", { class: "state" }, escapeInvisible(shorten(textOf(data.order.state[step]), 60))));
+  element("span", { class: "state" }, escapeInvisible(shorten(textOf(data.order.state[step]), 160))));
   row.style.top = `${step * STEP_HEIGHT}px`;
   return row;
 }

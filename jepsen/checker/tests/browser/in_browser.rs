@@ -459,3 +459,38 @@ fn operation_details_show_extra_fields_and_process_name() {
     }
     assert_clean(&mut tab);
 }
+
+#[test]
+#[cfg(all(unix, feature = "cli"))]
+#[ignore = "needs Chromium: run by .ci/run"]
+fn violation_of_a_custom_model_opens_at_the_operation_in_the_headline() {
+    let sell_twenty = r#"while read -r request; do sold=${request##*:}; case $request in
+        *init*) echo '{"state":0}' ;;
+        *:20?) echo '{"states":[],"reason":"sold out"}' ;;
+        *) echo "{\"states\":[$((${sold%?} + 1))]}" ;;
+    esac; done"#;
+    let history: String =
+        (0..30).map(|id| format!("{{:f :buy :call {id} :return {}}}\n", id + 3)).collect();
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("model"), sell_twenty).unwrap();
+    std::fs::write(folder.path().join("history"), history).unwrap();
+    let run = std::process::Command::new(env!("CARGO_BIN_EXE_sixbells-checker"))
+        .current_dir(&folder)
+        .args(["check", "history", "--model-command", "sh model", "--html", "page.html"])
+        .output()
+        .unwrap();
+    assert_eq!(run.status.code(), Some(1), "{run:?}");
+
+    let program = chromium::find().expect("install chromium or google-chrome to run this test");
+    let _guard = BROWSER_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut tab = Tab::open(&program, &folder.path().join("page.html"), false);
+    assert!(tab.text("#sentence").starts_with("process 20 called buy"));
+    assert_eq!(tab.text("#detail dd"), "20");
+    assert_eq!(tab.evaluate("document.querySelectorAll('#culprits tr').length"), 7);
+    assert_eq!(
+        tab.evaluate("document.querySelector('#timeline').getBoundingClientRect().top < 600"),
+        true
+    );
+    assert_eq!(tab.text("#step-19 .state"), "20");
+    assert_clean(&mut tab);
+}

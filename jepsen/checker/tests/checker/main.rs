@@ -2,6 +2,7 @@
 //!
 //! - `budgets`: time and memory limits.
 //! - `checkers`: detection of injected violations.
+//! - `dead_ends`: the operation that no order gets past.
 //! - `differential`: comparison with a brute-force oracle.
 //! - `formats`: history file formats.
 //! - `junit`: XML reports for CI systems.
@@ -17,6 +18,8 @@
 mod budgets;
 #[cfg(test)]
 mod checkers;
+#[cfg(test)]
+mod dead_ends;
 #[cfg(test)]
 mod differential;
 mod explanations;

@@ -261,3 +261,16 @@ fn evidence_needs_a_change_of_state() {
         check_with_script(cases, &operations, &["--require-evidence"]).assert_verdict(code, part);
     }
 }
+
+#[test]
+fn verdict_quotes_the_reason_of_the_model() {
+    let cases = r#"*'"state":0}') echo '{"states":[1],"reason":null}' ;;
+                   *'"state":1}') echo '{"states":[],"reason":"sold out"}' ;;"#;
+    let run = check_with_script(cases, &[json!({"f": "buy"}), json!({"f": "buy"})], &[]);
+    run.assert_verdict(1, r#"in the state 1, the model says "sold out""#);
+    assert!(
+        run.output.contains("1. process c called buy and got null (0 ns to 1 ns) => 1"),
+        "{}",
+        run.output
+    );
+}

@@ -572,6 +572,8 @@ impl CheckArgs {
         substitute_all_names(&mut results, &paired.names);
         let line = results.culprit.map_or(0, |index| paired.error_at(index, "").line);
         let order = results.linearization.take();
+        let excerpt = results.excerpt.take();
+        let subject = results.culprit;
 
         let mut report = self.build_report(&paired, results);
         report.notes.splice(0..0, notation_notes(paired.hints, &scale));
@@ -581,7 +583,8 @@ impl CheckArgs {
             Some(history) if self.html.is_some() => {
                 let page =
                     Page::from_report(&report, &history.events, paired.clock, &paired.operations);
-                Some(Page { order, ..page }.html_of(&history, &[]))
+                let culprits = excerpt.unwrap_or(page.culprits);
+                Some(Page { order, culprits, ..page }.html_at(&history, subject))
             }
             _ => None,
         };

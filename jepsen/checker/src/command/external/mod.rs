@@ -31,6 +31,7 @@ use crate::terminal::escape_line;
 
 const INIT_REQUEST: &str = r#"{"type":"init"}"#;
 const INIT_FORMAT: &str = r#"{"state": STATE}, optionally with "keyed": true"#;
+const STEP_FORMAT: &str = r#"{"states": [STATE, ..]}, optionally with "reason": STRING"#;
 
 /// The time limit for a reply. The first may take longer, because the program may be compiling.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -161,7 +162,7 @@ impl Session {
         if let Some(states) = self.transitions.get(&request) {
             return Some(states.clone());
         }
-        let states = self.ask(&request, reply::states, r#"{"states": [STATE, ..]}"#).ok()?;
+        let states = self.ask(&request, reply::step, STEP_FORMAT).ok()?.states;
 
         self.transition_bytes += request.len() + set_bytes(&states) + 2 * size_of::<String>();
         if self.transition_bytes > self.transition_bytes_max {
@@ -194,16 +195,10 @@ impl Model for ExternalModel {
         input: &ExternalInput,
         output: Option<&CompactJson>,
     ) -> Option<Self::State> {
-        let mut call = call_fields(&input.f, &input.argument);
-        if let Some(output) = output {
-            call += &format!(r#","output":{output}"#);
-        }
-
         let mut session = self.session.borrow_mut();
         let mut next = Vec::new();
         for state in states {
-            let request = format!(r#"{{"type":"step",{call},"state":{state}}}"#);
-            next.extend(session.next_states(request)?);
+            next.extend(session.next_states(step_request(state, input, output))?);
         }
         if output.is_none() {
             *session.accepts_unknown.entry(input.f.clone()).or_default() |= !next.is_empty();
@@ -212,6 +207,24 @@ impl Model for ExternalModel {
         next.sort_unstable();
         next.dedup();
         (!next.is_empty()).then_some(next)
+    }
+
+    fn rejection_reason(
+        &self,
+        states: &Self::State,
+        input: &ExternalInput,
+        output: Option<&CompactJson>,
+    ) -> Option<String> {
+        // A search rejects many steps, so the cache does not keep their reasons.
+        let mut session = self.session.borrow_mut();
+        states.iter().find_map(|state| {
+            let request = step_request(state, input, output);
+            session
+                .ask(&request, reply::step, STEP_FORMAT)
+                .ok()?
+                .reason
+                .filter(|reason| !reason.is_empty())
+        })
     }
 
     fn key(&self, input: &ExternalInput) -> Self::Key {
@@ -261,6 +274,14 @@ impl HistoryModel for ExternalModel {
         }
         Ok((input, Some(action.value.to_plain_json()?.into())))
     }
+}
+
+fn step_request(state: &str, input: &ExternalInput, output: Option<&CompactJson>) -> String {
+    let mut call = call_fields(&input.f, &input.argument);
+    if let Some(output) = output {
+        call += &format!(r#","output":{output}"#);
+    }
+    format!(r#"{{"type":"step",{call},"state":{state}}}"#)
 }
 
 /// Formats the fields of a request that identify the operation.

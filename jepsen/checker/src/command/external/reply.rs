@@ -51,9 +51,22 @@ pub(super) fn key(reply: &str) -> Option<CompactJson> {
     compact(only_field(reply, "key")?.get(), KeyOrder::Sorted)
 }
 
-pub(super) fn states(reply: &str) -> Option<Vec<CompactJson>> {
-    let states: Vec<&RawValue> = serde_json::from_str(only_field(reply, "states")?.get()).ok()?;
-    states.into_iter().map(|state| compact(state.get(), KeyOrder::AsWritten)).collect()
+/// The reply to `step`.
+pub(super) struct Step {
+    pub(super) states: Vec<CompactJson>,
+    pub(super) reason: Option<String>,
+}
+
+pub(super) fn step(reply: &str) -> Option<Step> {
+    let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(reply).ok()?;
+    let states: Vec<&RawValue> = serde_json::from_str(fields.remove("states")?.get()).ok()?;
+    let states = states.into_iter().map(|state| compact(state.get(), KeyOrder::AsWritten));
+    let states = states.collect::<Option<_>>()?;
+    let reason = match fields.remove("reason") {
+        Some(reason) => serde_json::from_str(reason.get()).ok()?,
+        None => None,
+    };
+    fields.is_empty().then_some(Step { states, reason })
 }
 
 fn only_field<'a>(reply: &'a str, name: &str) -> Option<&'a RawValue> {
@@ -116,7 +129,7 @@ mod tests {
         let reply = r#"{"states": [{"b": "\u0061", "a": [1e-7, 123456789012345678901]},
                                    {"a":[1e-7,123456789012345678901],"b":"a"}]}"#;
         let expected: CompactJson = r#"{"a":[1e-7,123456789012345678901],"b":"a"}"#.into();
-        let states = states(reply).unwrap();
+        let states = step(reply).unwrap().states;
         assert_eq!(&*states[0], r#"{"b":"a","a":[1e-7,123456789012345678901]}"#);
         assert_eq!(sort_keys(&states[0]), expected);
         assert_eq!(states[1], expected);
@@ -126,7 +139,7 @@ mod tests {
     fn stray_output_is_not_a_reply() {
         let deep = format!(r#"{{"states":{}{}}}"#, "[".repeat(1000), "]".repeat(1000));
         for reply in ["[]", "[[1]]", "{}", r#"{"states":1}"#, r#"{"states":[],"x":1}"#, &deep] {
-            assert_eq!(states(reply), None, "{reply}");
+            assert!(step(reply).is_none(), "{reply}");
         }
         assert!(init(r#"{"states":[]}"#).is_none());
     }

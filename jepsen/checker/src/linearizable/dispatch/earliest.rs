@@ -11,6 +11,7 @@
 
 use super::{Counterexample, HistoryChecker, ObjectResult, Proof, Subhistory};
 use crate::budget::Budget;
+use crate::linearizable::dead_end::{DeadEnd, RefutedObject};
 use crate::linearizable::erased::CallSpan;
 use crate::linearizable::machine::{collect_map, to_u32};
 use crate::linearizable::object::{Contradiction, NEVER, Piece};
@@ -91,16 +92,37 @@ impl HistoryChecker<'_> {
 
         if let Some(mut earlier) = search.found {
             self.recheck_unwritten(&mut earlier, budget);
+            let dead_end = self.find_dead_end(earlier.object, &earlier.proof, budget);
             let found = self.minimize(earlier.proof, &earlier.prefix.subhistory, budget);
             let found = self.to_object_counterexample(found, &earlier.prefix);
             // If both describe one violation, prefer the argument that saw the whole history.
             let is_covered = matches!(&proof, Proof::Counterexample(known)
                 if earlier.object == object && known.explains(&found));
             if !is_covered {
-                return self.explain_violation(earlier.object, &found, earlier.method, budget);
+                return self.explain_violation(
+                    earlier.object,
+                    &found,
+                    dead_end,
+                    earlier.method,
+                    budget,
+                );
             }
         }
-        self.explain_violation(object, &self.minimize(proof, &whole, budget), method, budget)
+        let dead_end = self.find_dead_end(object, &proof, budget);
+        let found = self.minimize(proof, &whole, budget);
+        self.explain_violation(object, &found, dead_end, method, budget)
+    }
+
+    /// Locates a violation that a search found. Registers and keys have better explanations.
+    fn find_dead_end(&self, object: usize, proof: &Proof, budget: &Budget) -> Option<DeadEnd> {
+        let Proof::ModelSearch { until } = *proof else { return None };
+        let Subhistory { calls, tie_predecessors } = &self.subhistory(object);
+        if self.history.value_access(calls.first()?.call).is_some() {
+            return None;
+        }
+        let steps = TOTAL_STEPS_FACTOR * step_limit(calls.len());
+        let budget = &mut budget.for_explanation().steps(steps);
+        RefutedObject { history: self.history, calls, tie_predecessors }.dead_end(until, budget)
     }
 
     /// Corrects a model's claim that a value was never written, which it made without seeing the

@@ -12,6 +12,7 @@ use std::num::NonZero;
 use std::panic::resume_unwind;
 use std::thread;
 
+use super::dead_end::DeadEnd;
 use super::erased::{CallMeta, CallSpan, ErasedHistory, TypedHistory};
 use super::explanation::{Context, Explainer};
 use super::object::{Contradiction, NEVER, Piece};
@@ -374,6 +375,7 @@ impl HistoryChecker<'_> {
         &self,
         object: usize,
         found: &Counterexample,
+        dead_end: Option<DeadEnd>,
         method: Method,
         budget: &Budget,
     ) -> LocatedVerdict {
@@ -391,6 +393,7 @@ impl HistoryChecker<'_> {
             counterexample,
             argument,
             failure_point,
+            dead_end,
         };
         let key = self.history.format_key(object);
         explainer.explain(key, method)

@@ -39,6 +39,8 @@ impl HistoryChecker<'_> {
         sort_by_u64_key(&mut pending, |object| size(*object));
         let mut buffers = ZoneBuffers::default();
         let mut undecided = Vec::new();
+        // How far the searches of each object got, in any round.
+        let mut stuck_at = vec![None; found.len()];
         let mut scale = 1_u64;
 
         while let Some(&last) = pending.last() {
@@ -59,6 +61,7 @@ impl HistoryChecker<'_> {
                 let result = budget.run_for(steps, |budget| {
                     self.check_slow(&self.subhistory(object), ops, &mut buffers, budget)
                 });
+                stuck_at[object] = stuck_at[object].max(budget.take_stuck());
                 match result {
                     None => pending.push(object),
                     Some(Err(limit)) => undecided.push((object, limit)),
@@ -77,14 +80,18 @@ impl HistoryChecker<'_> {
         }
 
         if !undecided.is_empty() {
-            return self.explain_unknown(undecided);
+            return self.explain_unknown(undecided, &stuck_at);
         }
         let witness = Witness { orders: found.into_iter().flatten().collect() };
         Verdict::Linearizable { witness }.into()
     }
 
     /// Names the `undecided` objects, grouped by the limit that stopped their search.
-    fn explain_unknown(&self, mut undecided: Vec<(usize, Exhausted)>) -> LocatedVerdict {
+    fn explain_unknown(
+        &self,
+        mut undecided: Vec<(usize, Exhausted)>,
+        stuck_at: &[Option<u64>],
+    ) -> LocatedVerdict {
         sort_by_u64_key(&mut undecided, |(object, _)| *object as u64);
         let mut limits = Vec::new();
         for (_, limit) in &undecided {
@@ -110,7 +117,28 @@ impl HistoryChecker<'_> {
             Some(_) => "try fewer clients, fewer operations per key, or unique values",
             None => "try fewer clients or fewer operations per key",
         };
-        LocatedVerdict { verdict: Verdict::Unknown { why }, subject: None, limits }
+
+        let stuck = undecided.iter().find_map(|(object, _)| {
+            Some((*object, self.call_returning_at(*object, stuck_at[*object]?)?))
+        });
+        if let Some((object, call)) = stuck {
+            let key = self.history.format_key(object);
+            let key = key.map_or(String::new(), |key| format!(" of key {key}"));
+            let call = self.context.format_clause(self.history, call);
+            why += &format!("; the search{key} is stuck where {call}");
+        }
+        let subject = stuck.map(|(_, call)| call as usize);
+        LocatedVerdict { subject, limits, ..Verdict::Unknown { why }.into() }
+    }
+
+    /// Returns the last call of `object` that returns at `time`, on the clock of its search.
+    fn call_returning_at(&self, object: usize, time: u64) -> Option<u32> {
+        let calls = self.subhistory(object).calls;
+        // The timestamps of register operations are shifted up by one.
+        let shift = u64::from(self.history.effect(calls.first()?.call).is_some());
+        let span =
+            calls.iter().rfind(|span| span.is_completed() && span.returned + shift == time)?;
+        Some(span.call)
     }
 
     /// Describes an undecided object: "at key 7 (900 operations, 41 with an unknown outcome)".

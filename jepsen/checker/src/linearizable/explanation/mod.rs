@@ -7,18 +7,20 @@
 //! value that was never written, read before it was written, read after it was overwritten,
 //! replaced by two compare-and-sets, or read again after it had disappeared. Otherwise the sentence
 //! names the first call that cannot be linearized and the states reachable at that point, which
-//! works for any model. If computing those states is too expensive, the calls are only listed.
+//! works for any model. If computing those states is too expensive, the call is only named.
 //!
 //! Each sentence must be a proof in itself: the operations that it names cannot be linearized,
 //! whatever the other operations did. Writers and reachable states are therefore computed from the
 //! object's whole history, not just from the counterexample. Otherwise a claim such as "no process
 //! wrote 17" could be false.
 
+mod dead_end;
 mod key_value;
 
 use std::collections::BTreeSet;
 use std::fmt;
 
+use super::dead_end::DeadEnd;
 use super::erased::{CallMeta, ErasedHistory};
 use super::failure_point::FailurePoint;
 use super::machine::to_u32;
@@ -52,6 +54,23 @@ pub struct Context<'a> {
     pub faults: &'a [FaultInterval],
 }
 
+impl Context<'_> {
+    /// Formats a call of `history` as a clause.
+    pub(super) fn format_clause(&self, history: &dyn ErasedHistory, call: u32) -> String {
+        let CallMeta { process, invoked, returned, log_index } = history.meta(call);
+        let node = (self.node)(call as usize);
+        let node = node.map_or(String::new(), |node| format!("node {node}, "));
+        let index = log_index.map_or(String::new(), |index| format!(", log index {index}"));
+        let from = format_time(self.clock, invoked);
+        let interval = match returned {
+            Some(returned) => format!("{from} to {}", format_time(self.clock, returned)),
+            None => format!("called at {from}, outcome unknown"),
+        };
+        let verb = history.describe(call).verb;
+        format!("process {process} {verb} ({node}{interval}{index})")
+    }
+}
+
 impl Default for Context<'_> {
     fn default() -> Self {
         Self { clock: Clock::Nanoseconds, node: &|_| None, faults: &[] }
@@ -76,6 +95,8 @@ pub(super) struct Explainer<'a> {
     pub(super) argument: &'a [Piece],
     /// Finds the first call that cannot be linearized. This is expensive, so it runs on demand.
     pub(super) failure_point: &'a dyn Fn() -> Option<FailurePoint>,
+    /// Where a search of a general model ended.
+    pub(super) dead_end: Option<DeadEnd>,
 }
 
 /// A call's metadata and its index in the history.
@@ -129,6 +150,7 @@ impl Explainer<'_> {
         let mut needs_related = direct.is_none();
         let mut reasoning = direct
             .or_else(|| self.explain_failure_point(&counterexample))
+            .or_else(|| self.explain_dead_end())
             .unwrap_or_else(|| self.explain_generically(&counterexample));
         if needs_related
             && let Some(read) = reasoning.subject
@@ -180,11 +202,10 @@ impl Explainer<'_> {
         let culprits = counterexample.iter().map(|entry| entry.history_index as usize).collect();
         let explanation = Explanation { key, sentence, operations, culprits };
         let subject = subject.or(counterexample.last().copied());
-        LocatedVerdict {
-            verdict: Verdict::Violation { explanation, method },
-            subject: subject.map(|call| call.history_index as usize),
-            limits: Vec::new(),
-        }
+        let mut located = LocatedVerdict::from(Verdict::Violation { explanation, method });
+        located.subject = subject.map(|call| call.history_index as usize);
+        self.show_dead_end(&mut located);
+        located
     }
 
     /// Looks for an explanation that depends only on the calls that it mentions.
@@ -603,6 +624,10 @@ impl Explainer<'_> {
 
     /// Explains a call whose result is impossible in every reachable state.
     fn explain_failure_point(&self, counterexample: &[IndexedCall]) -> Option<Reasoning> {
+        // The model's own reason says more than a list of states.
+        if self.dead_end.as_ref().is_some_and(|dead_end| dead_end.rejection.is_some()) {
+            return None;
+        }
         let FailurePoint { call, state_count: count, states, fitted_earlier } =
             (self.failure_point)()?;
         let call = self.call_at(call);
@@ -767,17 +792,7 @@ impl Explainer<'_> {
 
     /// Formats a call as a clause: "process 4 read 17 (node 2, 12.204 s to 12.206 s)".
     fn format_clause(&self, entry: IndexedCall) -> String {
-        let CallMeta { process, invoked, returned, log_index } = entry.call;
-        let node = (self.context.node)(entry.history_index as usize);
-        let node = node.map_or(String::new(), |node| format!("node {node}, "));
-        let index = log_index.map_or(String::new(), |index| format!(", log index {index}"));
-        let from = self.format_time(invoked);
-        let interval = match returned {
-            Some(returned) => format!("{from} to {}", self.format_time(returned)),
-            None => format!("called at {from}, outcome unknown"),
-        };
-        let verb = self.describe(entry).verb;
-        format!("process {process} {verb} ({node}{interval}{index})")
+        self.context.format_clause(self.history, entry.history_index)
     }
 
     /// Like [`format_clause`](Self::format_clause), but appends the faults that were active during
@@ -810,10 +825,6 @@ impl Explainer<'_> {
     fn operation_name(&self, entry: IndexedCall) -> String {
         let noun = self.describe(entry).noun;
         noun.split(' ').next().unwrap_or("operation").to_owned()
-    }
-
-    fn format_time(&self, time: u64) -> String {
-        format_time(self.context.clock, time)
     }
 
     fn format_gap(&self, from: u64, to: u64) -> String {

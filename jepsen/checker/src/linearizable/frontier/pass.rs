@@ -152,6 +152,11 @@ impl<'a, 'm, const L: usize, const N: usize> FrontierPass<'a, 'm, L, N> {
         budget: &mut Budget,
     ) -> Result<(PassResult, u64), Exhausted> {
         let result = self.process_events(events, budget);
+        if !matches!(result, Ok(PassResult::Finished(_)))
+            && let Some(event) = events.get(self.event as usize).filter(|event| event.is_return)
+        {
+            budget.record_stuck(self.calls[event.call as usize].returned);
+        }
         budget.release(self.charged_bytes);
         Ok((result?, self.steps_left))
     }
