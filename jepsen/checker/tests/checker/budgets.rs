@@ -118,6 +118,7 @@ fn check_in_steps(mut model: impl HistoryModel, operations: &[Operation], steps:
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn stale_read_among_repeated_values_and_many_timeouts_is_found() {
     let shape = Shape {
         values: Some(20),

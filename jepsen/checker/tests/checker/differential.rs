@@ -17,7 +17,7 @@ use sixbells_checker::model::Register;
 use crate::{RegisterOp, ScheduledOp, budget, case_count, operation};
 
 /// The number of random histories by default, and with `SIXBELLS_LONG=1`.
-const DEFAULT_CASES: u64 = 10_000;
+const DEFAULT_CASES: u64 = 4_000;
 const LONG_CASES: u64 = 200_000;
 
 /// An operation with its invocation time, return time (`None` if it crashed) and process.

@@ -16,7 +16,7 @@ use sixbells_checker::model::{
     Action, AppendAction, AppendInput, AppendList, HistoryModel, Model, Prefix, Spec,
 };
 
-use crate::harness::{TestCase, case_count, compare_with_oracle, time_decision_ms};
+use crate::harness::{TestCase, assert_decides, case_count, compare_with_oracle};
 use crate::history::{Shape, TestCall, object};
 use crate::oracle;
 
@@ -169,26 +169,25 @@ fn model_matches_naive_list() {
 
 #[test]
 #[ignore = "slow: run by .ci/run"]
-fn a_hundred_thousand_appends_take_milliseconds() {
+fn a_hundred_thousand_appends_are_decided_without_a_search() {
     let mut rng = crate::history::seeded_rng(1);
     let shape = Shape { clients: 20, calls: 100_000, duration: 40, crashes_per_mille: 10 };
     let mut plain = valid_history(&mut rng, shape, 0.002);
-    let legal = time_decision_ms(&to_case(AppendList::new(), false, &plain), true);
+    assert_decides(&to_case(AppendList::new(), false, &plain), true);
     let late = plain.iter().rposition(|call| call.output.is_some() && call.completed());
     let late = late.expect("there are reads");
     plain[late].output.as_mut().expect("a read").pop();
     plain[late].output.as_mut().expect("a read").pop();
     let last = plain[late].invoked;
     plain.push(TestCall { input: None, output: Some(vec![]), invoked: last, returned: last + 9 });
-    let illegal = time_decision_ms(&to_case(AppendList::new(), false, &plain), false);
-    println!("append of 100,000 calls: legal {legal} ms, with one stale read {illegal} ms");
+    assert_decides(&to_case(AppendList::new(), false, &plain), false);
 }
 
 /// Ten thousand appends, each followed by a full read. The reads return fifty million elements in
 /// total, but the model only needs to store the longest list.
 #[test]
 #[ignore = "slow: run by .ci/run"]
-fn reads_of_growing_list_share_prefixes() {
+fn full_read_after_every_append_is_decided_without_a_search() {
     let count: i64 = 10_000;
     let mut model = AppendList::new();
     let mut list = Vec::new();
@@ -202,8 +201,7 @@ fn reads_of_growing_list_share_prefixes() {
             calls.push(TestCall { input, output, invoked: at, returned: at + 1 });
         }
     }
-    let milliseconds = time_decision_ms(&TestCase { model, calls, must_decide: true }, true);
-    println!("append, {count} reads of all: {milliseconds} ms");
+    assert_decides(&TestCase { model, calls, must_decide: true }, true);
 }
 
 #[test]

@@ -4,8 +4,6 @@
 //! must replay on the model, and a counterexample must hold whether or not the other calls took
 //! effect. The procedure may decline to decide only if its preconditions do not hold.
 
-use std::time::Instant;
-
 use rand::rngs::StdRng;
 use sixbells_checker::linearizable::{Contradiction, Decision, Piece};
 use sixbells_checker::model::Model;
@@ -107,13 +105,10 @@ fn check_case<M: Model>(case: &TestCase<M>, tally: &mut Tally) -> Result<(), Str
     }
 }
 
-/// Decides a large history, asserts that the verdict matches `legal`, and returns the milliseconds
-/// that the decision took.
-pub(crate) fn time_decision_ms<M: Model>(case: &TestCase<M>, legal: bool) -> u128 {
+/// Asserts that the model's own algorithm decides a history, and that the verdict matches `legal`.
+pub(crate) fn assert_decides<M: Model>(case: &TestCase<M>, legal: bool) {
     let object = object(&case.calls);
-    let started = Instant::now();
     let decision = case.model.decide(&object).expect("the preconditions hold");
-    let milliseconds = started.elapsed().as_millis();
     match decision {
         Decision::Order(order) => {
             assert!(legal, "the violation was not found");
@@ -123,7 +118,6 @@ pub(crate) fn time_decision_ms<M: Model>(case: &TestCase<M>, legal: bool) -> u12
             assert!(!legal, "there is no violation, but {contradiction:?}");
         }
     }
-    milliseconds
 }
 
 /// The number of random histories per procedure by default, and with `SIXBELLS_LONG=1`.

@@ -13,7 +13,7 @@ use sixbells_checker::model::{
     Action, FencedInput, FencedMutex, HistoryModel, Model, Mutex, MutexInput,
 };
 
-use crate::harness::{TestCase, compare_with_oracle, time_decision_ms};
+use crate::harness::{TestCase, assert_decides, compare_with_oracle};
 use crate::history::{Shape, TestCall, object};
 
 type MutexHistory = Vec<TestCall<MutexInput, ()>>;
@@ -191,12 +191,12 @@ fn crashed_acquire_explains_at_most_one_token() {
 }
 
 #[test]
-fn a_hundred_thousand_calls_on_a_lock_take_milliseconds() {
+fn a_hundred_thousand_calls_on_a_lock_are_decided_without_a_search() {
     let mut rng = crate::history::seeded_rng(1);
     let shape = Shape { clients: 20, calls: 100_000, duration: 40, crashes_per_mille: 10 };
     let (plain, calls) = valid_histories(&mut rng, shape);
     let case = |calls| TestCase { model: Mutex::new(), calls, must_decide: true };
-    let legal = time_decision_ms(&case(plain.clone()), true);
+    assert_decides(&case(plain.clone()), true);
     // Add more simultaneous acquires than the crashed and concurrent releases could account for.
     let mut doubled = plain.clone();
     let crashed = plain.iter().filter(|call| !call.completed()).count();
@@ -204,18 +204,16 @@ fn a_hundred_thousand_calls_on_a_lock_take_milliseconds() {
         let (invoked, returned) = (doubled[70_000].invoked, doubled[70_000].invoked + 1);
         doubled.push(TestCall { input: MutexInput::Acquire, output: None, invoked, returned });
     }
-    let illegal = time_decision_ms(&case(doubled), false);
-    println!("mutex of 100,000 calls: legal {legal} ms, held twice {illegal} ms");
+    assert_decides(&case(doubled), false);
 
     let case = |calls| TestCase { model: FencedMutex::new(), calls, must_decide: true };
-    let legal = time_decision_ms(&case(calls.clone()), true);
+    assert_decides(&case(calls.clone()), true);
     let mut swapped = calls;
     let mut known = swapped.iter_mut().filter(|call| call.completed() && call.output.is_some());
     let one = known.next().expect("one");
     let other = known.next_back().expect("another");
     std::mem::swap(&mut one.output, &mut other.output);
-    let illegal = time_decision_ms(&case(swapped), false);
-    println!("fenced mutex of 100,000 calls: legal {legal} ms, tokens swapped {illegal} ms");
+    assert_decides(&case(swapped), false);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use sixbells_checker::history::{Outcome, Value};
 use sixbells_checker::linearizable::{Decision, NEVER};
 use sixbells_checker::model::{Action, HistoryModel, Model, Queue, QueueInput, QueueOutput};
 
-use crate::harness::{TestCase, compare_with_oracle, time_decision_ms};
+use crate::harness::{TestCase, assert_decides, compare_with_oracle};
 use crate::history::{Shape, TestCall, object};
 
 type Calls = Vec<TestCall<QueueInput, QueueOutput>>;
@@ -116,14 +116,13 @@ fn crashed_dequeue_explains_at_most_one_element() {
 
 #[test]
 #[ignore = "slow: run by .ci/run"]
-fn a_hundred_thousand_calls_on_a_queue_take_milliseconds() {
+fn a_hundred_thousand_calls_on_a_queue_are_decided_without_a_search() {
     let mut rng = crate::history::seeded_rng(1);
-    for (name, enqueues, crashes) in [("short", 0.5, 10), ("long", 0.7, 10), ("broken", 0.55, 300)]
-    {
+    for (enqueues, crashes) in [(0.5, 10), (0.7, 10), (0.55, 300)] {
         let shape = Shape { clients: 20, calls: 100_000, duration: 40, crashes_per_mille: crashes };
         let mut calls = valid_history(&mut rng, shape, enqueues);
         let case = |calls| TestCase { model: Queue::new(), calls, must_decide: true };
-        let legal = time_decision_ms(&case(calls.clone()), true);
+        assert_decides(&case(calls.clone()), true);
         let taken = |call: &&mut TestCall<QueueInput, QueueOutput>| {
             call.completed() && matches!(call.output, Some(QueueOutput::Element(_)))
         };
@@ -131,8 +130,7 @@ fn a_hundred_thousand_calls_on_a_queue_take_milliseconds() {
         let one = dequeues.next().expect("one");
         let other = dequeues.next_back().expect("another");
         std::mem::swap(&mut one.output, &mut other.output);
-        let illegal = time_decision_ms(&case(calls), false);
-        println!("{name} queue of 100,000 calls: legal {legal} ms, two swapped {illegal} ms");
+        assert_decides(&case(calls), false);
     }
 }
 

@@ -12,7 +12,7 @@ use sixbells_checker::datum::Datum;
 use sixbells_checker::history::{Outcome, Value};
 use sixbells_checker::model::{Action, HistoryModel, Model, Set, SetInput, SetOutput};
 
-use crate::harness::{TestCase, compare_with_oracle, time_decision_ms};
+use crate::harness::{TestCase, assert_decides, compare_with_oracle};
 use crate::history::{Shape, TestCall};
 
 fn datum(number: usize) -> Datum {
@@ -116,16 +116,15 @@ fn set_is_partitioned_by_element_until_full_read() {
 
 #[test]
 #[ignore = "slow: run by .ci/run"]
-fn a_hundred_thousand_calls_on_a_set_take_milliseconds() {
+fn a_hundred_thousand_calls_on_a_set_are_decided_without_a_search() {
     let mut rng = crate::history::seeded_rng(1);
     let shape = Shape { clients: 20, calls: 100_000, duration: 40, crashes_per_mille: 10 };
     let mut calls = valid_history(&mut rng, shape, 0.002);
     let case = |calls| TestCase { model: Set::whole(), calls, must_decide: true };
-    let legal = time_decision_ms(&case(calls.clone()), true);
+    assert_decides(&case(calls.clone()), true);
     let late = calls.iter().rposition(|call| call.output.is_some() && call.completed()).unwrap();
     let Some(SetOutput::All(elements)) = &calls[late].output else { panic!("not a read") };
     let without = elements.iter().copied().filter(|element| *element != elements[7]);
     calls[late].output = Some(SetOutput::all(without));
-    let illegal = time_decision_ms(&case(calls), false);
-    println!("set of 100,000 calls: legal {legal} ms, with one element lost {illegal} ms");
+    assert_decides(&case(calls), false);
 }

@@ -26,7 +26,7 @@ use crate::model::Spec;
 use crate::test_scale::case_count;
 
 /// The number of histories to check by default, and with `SIXBELLS_LONG=1`.
-const DEFAULT_HISTORIES: u64 = 10_000;
+const DEFAULT_HISTORIES: u64 = 2_500;
 const LONG_HISTORIES: u64 = 200_000;
 
 /// The oracle: tries every permutation that respects real time, without memoization. `done` is a

@@ -317,6 +317,7 @@ fn versions_with_timeouts_agree_with_brute_force() {
 }
 
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn frontier_steps_grow_linearly_despite_timeouts() {
     for (features, has_deletes) in [(Features::Refusals, true), (Features::Versions, false)] {
         let steps = |length| {

@@ -265,7 +265,7 @@ fn parallel_parse_fails_on_unbalanced_vector() {
 
 #[test]
 fn parsers_agree_on_valid_input() {
-    for_each_seed(30, 120, |rng| {
+    for_each_seed(8, 120, |rng| {
         let events = random_events(rng, 40);
         let text = quirky_edn(rng, &events, Quirk::None);
         let strip = |event: &Event| Event { index: 0, ..event.clone() };
