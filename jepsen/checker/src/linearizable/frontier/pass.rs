@@ -6,6 +6,9 @@
 //! Configurations are expanded in order of the number of crashed calls that they used. Of several
 //! paths to one configuration, the pass therefore keeps the one with the fewest.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use hashbrown::HashSet;
