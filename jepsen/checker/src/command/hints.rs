@@ -9,7 +9,7 @@ use super::evidence::Access;
 use super::offline::{ModelConfig, ModelName};
 use super::versions;
 use crate::abbreviate::{PHRASE_CHARS_MAX, abbreviate};
-use crate::history::{Clock, FieldKind, Operation, Outcome, SmolStr, Value};
+use crate::history::{Clock, FieldKind, Operation, Outcome, SmolStr, Value, matches_name};
 use crate::model::AddAndGetCounter;
 use crate::report::Check;
 use crate::time_format::format_time;
@@ -70,7 +70,9 @@ impl Hints<'_> {
             .filter_map(|index| self.operations.iter().find(|other| other.index == *index))
             .filter(|culprit| culprit.outcome == Outcome::Ok)
             .find_map(|culprit| match self.model.name {
-                ModelName::Counter => self.counter_hint(culprit),
+                ModelName::Counter => {
+                    self.counter_hint(culprit).or_else(|| self.initial_hint(culprit))
+                }
                 ModelName::Custom => None,
                 name if name.checks_refusals() => self
                     .value_hint(culprit)
@@ -81,7 +83,8 @@ impl Hints<'_> {
                 _ => self.value_hint(culprit).or_else(|| self.initial_hint(culprit)),
             });
         let hint = hint.map(|hint| abbreviate(hint, PHRASE_CHARS_MAX));
-        let hints = [hint, self.key_hint(), outcome_hint(self.unknown_fields)];
+        let hints =
+            [hint, self.key_hint(), self.skipped_result_hint(), outcome_hint(self.unknown_fields)];
         for check in checks {
             append_ignored_fields(check, self.unknown_fields);
             for hint in hints.iter().flatten() {
@@ -122,24 +125,67 @@ impl Hints<'_> {
         self.model.name == ModelName::Register || self.model.name.checks_refusals()
     }
 
-    /// Suggests `--initial` if `observer` saw an unwritten value before any operation completed.
+    /// Suggests an initial value if `observer` saw one that no other operation explains.
     fn initial_hint(&self, observer: &Operation) -> Option<String> {
-        if !self.has_registers() || self.model.initial != Value::Nil {
+        let is_counter = self.model.name == ModelName::Counter;
+        if !(self.has_registers() || is_counter) || self.model.initial != Value::Nil {
             return None;
         }
-        let [seen] = self.observed(observer)?[..] else { return None };
+        let seen = self.observed_state(observer)?;
         let is_first = self.visible_to(observer).all(|other| {
             let precedes = other.outcome == Outcome::Ok && other.returned < Some(observer.invoked);
-            !precedes && self.written(other) != Some(seen)
+            let may_contribute = is_counter && self.delta(other).is_some();
+            !precedes && !may_contribute && self.written(other) != Some(seen)
         });
-        if !is_first || *seen == Value::Nil {
+        if !is_first || is_counter && *seen == Value::Int(0) {
             return None;
+        }
+        if self.some_key_starts_without(seen) {
+            let hint = "if the keys start with different values, record those values as updates \
+                before the first operation";
+            return Some(hint.to_owned());
         }
         let argument = match seen {
             Value::Int(_) => seen.to_string(),
             _ => format!("'{}'", seen.to_string().replace('\'', r"'\''")),
         };
         Some(format!("if {seen} is the initial value, pass --initial {argument}"))
+    }
+
+    /// Whether the first operation on some key saw an unwritten value other than `initial`.
+    fn some_key_starts_without(&self, initial: &Value) -> bool {
+        let mut keys = BTreeSet::new();
+        self.operations
+            .iter()
+            .filter(|operation| operation.outcome == Outcome::Ok)
+            .filter(|operation| keys.insert(self.model.split_key(&operation.input).0))
+            .filter_map(|first| Some((first, self.observed_state(first)?)))
+            .filter(|(_, seen)| *seen != initial)
+            .take(EXAMINED_MAX)
+            .any(|(first, seen)| {
+                self.visible_to(first).all(|other| self.written(other) != Some(seen))
+            })
+    }
+
+    /// Returns the whole value that `operation` found in a register or counter, unless it is nil.
+    fn observed_state<'v>(&self, operation: &'v Operation) -> Option<&'v Value> {
+        let seen = match Access::of(operation) {
+            Access::Read => self.model.split_key(&operation.value).1,
+            _ => self.observed(operation)?.pop()?,
+        };
+        (*seen != Value::Nil).then_some(seen)
+    }
+
+    /// Points out a field that holds the result in some notations, but was skipped here.
+    fn skipped_result_hint(&self) -> Option<String> {
+        let field = self
+            .unknown_fields
+            .iter()
+            .find(|field| matches_name(field, "result") || matches_name(field, "output"))?;
+        Some(format!(
+            "if `{field}` is what the operation returned, put it in the completion's `value`; \
+             otherwise rename it, so that it is not used in place of a missing value"
+        ))
     }
 
     /// Looks for a version or a refusal in a notation that the model does not accept.

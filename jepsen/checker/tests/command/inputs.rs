@@ -435,6 +435,43 @@ fn first_read_of_an_unwritten_value_suggests_an_initial_value() {
     assert!(!run.output.contains("--initial"), "{}", run.output);
 }
 
+#[test]
+fn suggested_initial_value_makes_the_history_valid() {
+    for (operations, model, initial) in [
+        ("read :value 5; add :value 1; read :value 6", "counter", "5"),
+        ("get :key 1 :value 5; get :key 2 :value 5", "kv", "5"),
+    ] {
+        let history = records(operations);
+        findings::check(&history, model).assert_verdict(1, &format!("pass --initial {initial}"));
+        findings::check(&history, &format!("{model} --initial {initial}"))
+            .assert_verdict(0, "holds");
+    }
+    findings::check(&records("get :key 1 :value 5; get :key 2 :value 6"), "kv")
+        .assert_verdict(1, "if the keys start with different values");
+}
+
+#[test]
+fn status_in_result_does_not_replace_a_null_value() {
+    for layout in [
+        r#"{"process":0,"type":"TYPE","f":"read","value":null,"result":STATUS}"#,
+        "{:process 0 :type :TYPE :f :read :value nil :result STATUS}",
+    ] {
+        for status in [r#""ok""#, r#""not found""#, "404", "true"] {
+            let events = [("invoke", "0"), ("ok", status)]
+                .map(|(kind, status)| layout.replace("TYPE", kind).replace("STATUS", status));
+            findings::check(&events.join("\n"), "register").assert_verdict(0, "holds");
+        }
+    }
+}
+
+#[test]
+fn violation_says_where_a_skipped_result_belongs() {
+    let history = "{:process 0 :type :invoke :f :cas :value [5 6]}\n\
+        {:process 0 :type :ok :f :cas :value [5 6] :result false}\n";
+    findings::check(history, "cas-register")
+        .assert_verdict(1, "put it in the completion's `value`");
+}
+
 fn merge(first: &str, second: &str, model: &str) -> findings::Run {
     let arguments = format!("a b --merge --github --model {model}");
     findings::check_files(&[("a", first), ("b", second)], &arguments.split(' ').collect::<Vec<_>>())

@@ -1,7 +1,7 @@
 //! Lets events use the field names of operation records, such as `client`, `input` and `output`.
 //!
-//! An alias applies only if the standard field is absent, or if `value` is nil. Otherwise, it is an
-//! unknown field.
+//! An alias applies only if the standard field is absent. Otherwise, it is an unknown field.
+//! As an exception, `input` and `output` also replace a `value` of nil.
 
 use smol_str::SmolStr;
 
@@ -46,14 +46,11 @@ pub(crate) fn renames(fields: &Fields) -> Vec<Rename> {
         EventType::Invoke => (find(&INPUT_FIELDS), find(&OUTPUT_FIELDS)),
         _ => (find(&OUTPUT_FIELDS), find(&INPUT_FIELDS)),
     };
-    if let Some((name, contents)) = own {
-        // Next to a `value`, `"result": "ok"` is a status.
-        let is_status = value.is_some()
-            && matches_name(name, "result")
-            && matches_name(&contents.to_name(), "ok");
-        if !is_status {
-            renames.push((name.clone(), Some("value")));
-        }
+    // Next to a `value`, a `result` may be a status, such as "not found" or 404.
+    if let Some((name, _)) = own
+        && (value.is_none() || !matches_name(name, "result"))
+    {
+        renames.push((name.clone(), Some("value")));
     }
     // A completion may repeat the input, and an invocation may have a placeholder for the output.
     if let Some((name, contents)) = other
