@@ -32,7 +32,7 @@ impl Drop for ReplayHint {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let seed = self.0;
-            eprintln!("replay: SIXBELLS_SEED={seed} cargo test --test it crashes");
+            eprintln!("replay: SIXBELLS_SEED={seed} cargo test --test it crashes -- --ignored");
         }
     }
 }

@@ -457,7 +457,9 @@ fn weak_levels_agree_with_brute_force() {
         .map_or(0..crate::test_scale::case_count(4_000, 100_000), |seed: u64| seed..seed + 1);
     let mut counts = [[0; 2]; 2];
     for seed in seeds {
-        println!("replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --lib weak_levels");
+        println!(
+            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --lib weak_levels -- --ignored"
+        );
         let mut all = random_txns(&mut SmallRng::seed_from_u64(seed), Workload::RwRegister);
         all.iter_mut().for_each(|txn| txn.outcome = Outcome::Ok);
         let text = to_edn(&all, Workload::RwRegister);
@@ -592,7 +594,9 @@ fn parallel_snapshot_isolation_agrees_with_brute_force() {
     // Invalid, valid, and valid only with a long fork.
     let mut counts = [0; 3];
     for seed in seeds {
-        println!("replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --lib parallel_snap");
+        println!(
+            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --lib parallel_snap -- --ignored"
+        );
         let rng = &mut SmallRng::seed_from_u64(seed);
         let workload = if seed % 2 == 0 { Workload::ListAppend } else { Workload::RwRegister };
         let all = match seed % 6 {
@@ -728,7 +732,7 @@ fn verdict_is_valid_iff_an_order_exists() {
     let mut valid = [0; 4];
     for seed in seeds {
         println!(
-            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --lib an_order_exists"
+            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --lib an_order_exists -- --ignored"
         );
         let rng = &mut SmallRng::seed_from_u64(seed);
         let workload = if seed % 2 == 0 { Workload::ListAppend } else { Workload::RwRegister };

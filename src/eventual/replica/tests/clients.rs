@@ -107,7 +107,7 @@ impl ModelClient {
     }
 }
 
-/// Runs one seed. Reproduce it with `SEED=n cargo test --lib clients`.
+/// Runs one seed. Reproduce it with `SEED=n cargo test --lib clients -- --ignored`.
 fn run(seed: u64, history: &mut ModelClientHistory) {
     let mut cluster = ModelCluster::new(seed, 2 + seed % 4);
     let mut clients: Vec<ModelClient> = (0..3).map(|_| ModelClient::default()).collect();
@@ -146,7 +146,7 @@ fn acknowledged_commands_survive_in_final_order() {
     let only = std::env::var("SEED").ok().map(|seed| seed.parse().unwrap());
     let mut history = ModelClientHistory::default();
     for seed in only.map_or(0..30, |seed: u64| seed..seed + 1) {
-        println!("SEED={seed} cargo test --lib clients");
+        println!("SEED={seed} cargo test --lib clients -- --ignored");
         run(seed, &mut history);
     }
     let covered = history.unknown > 0 && history.session_changes > 0;

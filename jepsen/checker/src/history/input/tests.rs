@@ -26,7 +26,9 @@ fn for_each_seed(short_count: u64, long_count: u64, test: impl Fn(&mut SmallRng)
     };
     for seed in seeds {
         // Output is shown only on failure, and then its last line names the failing seed.
-        println!("replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --lib fuzz");
+        println!(
+            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --lib fuzz -- --include-ignored"
+        );
         test(&mut SmallRng::seed_from_u64(seed));
     }
 }

@@ -332,7 +332,7 @@ fn all_algorithms_agree_with_brute_force() {
         }
         ops.sort_by_key(|op| op.invoked);
         let replay = format!(
-            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker differential\n{ops:#?}"
+            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker differential -- --include-ignored\n{ops:#?}"
         );
         let expected = brute_force(&ops, 0, 0);
         for (name, found) in all_verdicts(&ops, &replay) {

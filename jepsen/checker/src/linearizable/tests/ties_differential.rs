@@ -213,7 +213,7 @@ fn tied_timestamps_agree_with_brute_force() {
     for seed in seeds {
         let calls = random_history(&mut SmallRng::seed_from_u64(seed));
         let replay = format!(
-            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker ties_differential\n\
+            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker ties_differential -- --ignored\n\
              {calls:#?}"
         );
         let expected = oracle_accepts(&calls);

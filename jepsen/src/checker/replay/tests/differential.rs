@@ -1,6 +1,6 @@
 //! Differential test of the replay checker against a brute-force search without memoization.
 //!
-//! `SIXBELLS_SEED=7 cargo test -p sixbells-jepsen --lib replay` replays one seed.
+//! `SIXBELLS_SEED=7 cargo test --lib replay` replays one seed.
 
 use std::collections::BTreeSet;
 
@@ -246,9 +246,8 @@ fn compare<S: RandomOps>(seed: u64, counts: &mut VerdictCounts) {
         mutate(&mut rng, &mut run);
     }
     let GeneratedRun { operations, order } = &run;
-    let replay = format!(
-        "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-jepsen --lib replay\n{operations:#?} {order:?}"
-    );
+    let replay =
+        format!("replay: SIXBELLS_SEED={seed} cargo test --lib replay\n{operations:#?} {order:?}");
     let judgement = check_history(operations, order);
     let complete = is_complete(&run);
     let expected = complete && has_linearization(operations, Some(order), 0, &S::default());
