@@ -2,8 +2,7 @@
 //!
 //! Older builds close the connection on an unknown [`Kind`], so most RPCs travel as `Status` or
 //! `Admin`. Each is a row of [`StatusRequest`] or [`AdminRequest`], and implements [`Rpc`]. A row's
-//! access applies in strong mode; eventual mode requires the [default](RequiredAccess::of) for the
-//! kind. The data path has kinds of its own:
+//! access applies in both modes. The data path has kinds of its own:
 //!
 //! | kind | body | reply |
 //! |---|---|---|

@@ -95,15 +95,17 @@ impl<'a> EventualRequest<'a> {
     }
 }
 
-/// Returns the access that `message` requires. Only receipt requests differ from the default for
-/// their kind, so other kinds are authorized without decoding them.
+/// Returns the access that `message` requires. Only the kinds that have a table of RPCs are decoded.
 pub(crate) fn required_access(message: &Message) -> RequiredAccess {
-    if message.kind == Kind::Admin
-        && let Ok(EventualRequest::Receipt(request)) = EventualRequest::decode(message)
-    {
-        return request.required_access();
+    if !matches!(message.kind, Kind::Status | Kind::Admin) {
+        return RequiredAccess::of(message.kind);
     }
-    RequiredAccess::of(message.kind)
+    match EventualRequest::decode(message) {
+        Ok(EventualRequest::Receipt(request)) => request.required_access(),
+        Ok(EventualRequest::Status(request)) => request.required_access(),
+        Ok(EventualRequest::Admin(request)) => request.required_access(),
+        _ => RequiredAccess::of(message.kind),
+    }
 }
 
 /// Stamps the proposal in `message` with the client's authenticated name, replacing any name that

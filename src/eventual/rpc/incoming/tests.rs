@@ -56,8 +56,9 @@ fn required_access_of_well_formed_requests() {
         (READ, receipt(ReceiptRequest::ListRevocations { after: 1 })),
         (READ, status(StatusRequest::EventualStatus)),
         (READ, status(StatusRequest::Diagnose)),
-        (READ, status(StatusRequest::Schemas)),
-        (READ, status(StatusRequest::SchemaSummary)),
+        (MEMBER, status(StatusRequest::Schemas)),
+        (MEMBER, status(StatusRequest::SchemaSummary)),
+        (MEMBER, status(StatusRequest::StateHash { index: 1 })),
         (WRITE, message(Kind::ProposeAfter, &(Token::default(), proposal(None)))),
         (WRITE, receipt(write(None))),
         (ADMIN, admin(AdminRequest::Add { node: 1, addr: "a:1".into() })),
@@ -66,10 +67,10 @@ fn required_access_of_well_formed_requests() {
         (ADMIN, admin(AdminRequest::Recover { lost: [1].into() })),
         (ADMIN, admin(AdminRequest::Backup { id: 1, offset: 0 })),
         (ADMIN, admin(AdminRequest::Snapshot)),
-        // Strong-mode requests get the default for their kind, and are then rejected.
-        (READ, status(StatusRequest::Ping { node: 1 })),
-        (ADMIN, admin(AdminRequest::Forward { proposal: Bytes::new() })),
-        (ADMIN, admin(AdminRequest::FetchSnapshot { id: 1, offset: 0, entry: LogId::default() })),
+        // Strong-mode requests require the same access as there, and are then rejected.
+        (MEMBER, status(StatusRequest::Ping { node: 1 })),
+        (WRITE, admin(AdminRequest::Forward { proposal: Bytes::new() })),
+        (MEMBER, admin(AdminRequest::FetchSnapshot { id: 1, offset: 0, entry: LogId::default() })),
     ] {
         assert_eq!(required_access(&message), expected, "{message:?}");
     }
