@@ -197,6 +197,11 @@ impl ErrorCode {
         )
     }
 
+    /// Whether a node has rejected the connection. A hang-up may come from a proxy instead.
+    pub(crate) fn is_rejection(self) -> bool {
+        self.peer_may_be_alive() && self != Self::HungUp
+    }
+
     /// Whether the connection failed because of mismatched TLS settings, an unusable certificate or
     /// denied access.
     pub(crate) fn is_tls_error(self) -> bool {

@@ -279,10 +279,16 @@ pub(super) fn quorum_lost(view: &ClusterView<'_>) -> Vec<Finding> {
         codes().any(|code| advice::for_rpc_error(code).is_none()).then_some(restart_advice),
     );
     next_steps.extend(advice::for_rpc_errors(codes()));
-    let may_be_lost = view.is_formed() && !codes().all(ErrorCode::peer_may_be_alive);
+    let may_be_lost = view.is_formed() && !codes().all(ErrorCode::is_rejection);
     next_steps.extend(
         may_be_lost.then_some("If their disks are permanently lost, see docs/recovery.md."),
     );
+    if may_be_lost && codes().any(|code| code == ErrorCode::HungUp) {
+        next_steps.push(
+            "In the recovery setting, append `!` to the ID of each lost node whose proxy still \
+             accepts connections.",
+        );
+    }
     vec![finding(Cause::NoMajority, summary, evidence, &next_steps.join(" "))]
 }
 

@@ -337,11 +337,14 @@ fn quorum_rtt(voters: &BTreeSet<NodeId>, rtts: &BTreeMap<NodeId, RttResult>) -> 
 
 /// Returns the unreachable members, or `None` if one may be alive. A member that responds but
 /// rejects the handshake is alive. If this node has moved, the others may just have moved too.
+///
+/// A connection that is closed without a word is no sign of life, because a proxy does that for a
+/// dead node. The recovery itself still asks the operator to confirm such a member.
 fn presumed_lost(rtts: &BTreeMap<NodeId, RttResult>, has_moved: bool) -> Option<Vec<NodeId>> {
     // Each unreachable member with its error code.
     let missing =
         || rtts.iter().filter_map(|(node, rtt)| Some((*node, rtt.as_ref().err()?.code())));
-    let may_be_alive = has_moved || missing().any(|(_, code)| code.peer_may_be_alive());
+    let may_be_alive = has_moved || missing().any(|(_, code)| code.is_rejection());
     (!may_be_alive).then(|| missing().map(|(node, _)| node).collect())
 }
 
@@ -392,6 +395,7 @@ mod tests {
         };
         assert_eq!(presumed_lost(&rtts(ErrorCode::Unknown), false), Some(vec![2, 3]));
         assert_eq!(presumed_lost(&rtts(ErrorCode::NameNotFound), false), Some(vec![2, 3]));
+        assert_eq!(presumed_lost(&rtts(ErrorCode::HungUp), false), Some(vec![2, 3]));
         assert_eq!(presumed_lost(&rtts(ErrorCode::NotListening), true), None);
         assert_eq!(presumed_lost(&rtts(ErrorCode::OtherSecret), false), None);
         assert_eq!(presumed_lost(&rtts(ErrorCode::CertificateName), false), None);

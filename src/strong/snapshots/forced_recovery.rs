@@ -208,6 +208,11 @@ fn describe_obstacle(obstacle: RecoveryObstacle, node: NodeId, addr: &str) -> St
              same secret and cluster name, and valid certificates). Its address is {addr}. \
              {stop_it}. {or_override}"
         ),
+        RecoveryObstacle::HangsUp => format!(
+            "node {node} may not be lost: connections to {addr} are accepted and then closed. A \
+             proxy or sidecar does that for a dead node, but so does an overloaded node. If you \
+             are sure that the node is permanently lost, append `!` to its ID, as in `{node}!`"
+        ),
         RecoveryObstacle::OtherCluster => format!(
             "a member of another cluster with the same name runs at {addr}, the address of node \
              {node}. After a recovery, both clusters would accept writes. If that cluster has \

@@ -141,6 +141,8 @@ pub(crate) enum RecoveryObstacle {
     Responds,
     /// A node rejects connections at the member's address.
     Rejects,
+    /// Something accepts connections there and closes them: a proxy, or an overloaded node.
+    HangsUp,
     /// A member of another cluster runs at that address.
     OtherCluster,
 }
@@ -166,6 +168,7 @@ pub(crate) fn recovery_obstacle(
         {
             Some(RecoveryObstacle::OtherCluster)
         }
+        LostMemberProbe::Failed(ErrorCode::HungUp) => Some(RecoveryObstacle::HangsUp),
         // Injected bug `RefusalIsLoss`: treat a member that rejects connections as lost.
         LostMemberProbe::Failed(code)
             if code.peer_may_be_alive() && !bug_injected(Bug::RefusalIsLoss) =>

@@ -220,7 +220,8 @@ fn explain_certificate(reason: &CertificateError, trust: TrustModel) -> CodedErr
 fn explain_io_error(error: &io::Error, peer_name: &str) -> CodedError {
     match is_hang_up(error) {
         true => ErrorCode::HungUp.with_message(format!(
-            "{peer_name} ended the TLS handshake; it may be overloaded, or it might not use TLS"
+            "{peer_name} ended the TLS handshake; it may be down behind a proxy, it may be \
+             overloaded, or it might not use TLS"
         )),
         false => ErrorCode::Unknown.with_message(error.to_string()),
     }
