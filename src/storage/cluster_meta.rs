@@ -26,7 +26,7 @@ use std::{collections::BTreeMap, io, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Disk, atomic_file};
+use super::{Disk, atomic_file, move_marker};
 use crate::{
     error::{Error, StartError, is_disk_full},
     runtime::{
@@ -109,6 +109,10 @@ impl ClusterMeta {
             tracing::warn!(%error, "ignoring the file `{FENCED_FILE}`, which can be deleted");
             None
         });
+
+        if let Some(addr) = &addr {
+            move_marker::forget(&*disk, addr);
+        }
 
         stored.boot_count = stored.boot_count.saturating_add(1);
         let incarnation = match atomic_file::write(&*disk, CLUSTER_META_FILE, &stored) {

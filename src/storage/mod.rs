@@ -31,6 +31,7 @@ mod identity;
 mod lock;
 pub(crate) mod log;
 pub(crate) mod markers;
+pub(crate) mod move_marker;
 pub(crate) mod skip_files;
 mod snapshot_gc;
 pub(crate) mod snapshots;

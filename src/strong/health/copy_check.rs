@@ -8,13 +8,21 @@
 //!   copy cannot stop each other.
 //! - If the original appears only after this node has begun to replicate, the node is not marked.
 //!   It has moved, and may hold acknowledged writes that the directory at the old address lacks.
+//!   This holds across restarts; see [`move_marker`].
+//! - If the other process has lost its directory, the node stops but is not marked. A volume that
+//!   was detached by force is the member's only directory.
 
 use std::time::Duration;
 
-use super::HealthMonitor;
+use super::{HealthMonitor, report::REPORT_TIMEOUT};
 use crate::{
-    error_code::ErrorCode, runtime::Runtime, storage::copy_marker,
+    error_code::ErrorCode,
+    runtime::Runtime,
+    status::cause::Cause,
+    storage::{copy_marker, move_marker},
     strong::split_brain::identify::identify,
+    transport::{Peer, rpc},
+    types::ids::LogId,
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,7 +34,7 @@ impl<R: Runtime> HealthMonitor<R> {
     pub(crate) async fn copy_check_loop(&self) {
         let node = self.ctx.identity.node;
         let last_at_start = self.ctx.log.upgrade().and_then(|log| log.state().last);
-        let last_at_start = last_at_start.map_or(0, |id| id.index);
+        let mut has_moved_earlier = false;
         let mut was_original_absent = false;
 
         loop {
@@ -39,13 +47,28 @@ impl<R: Runtime> HealthMonitor<R> {
                 return;
             }
 
+            if !was_original_absent {
+                has_moved_earlier = self.record_move(recorded.addr.clone(), last_at_start).await;
+            }
+
             match identify(&*self.ctx.transport, Some(node), &recorded.addr, PROBE_TIMEOUT).await {
                 Ok(info) if info.disk_id == self.ctx.identity.disk => {
                     // The same incarnation is this process, under another name.
-                    let is_self = info.incarnation == self.ctx.cluster_meta.incarnation();
-                    let has_moved = was_original_absent && self.has_replicated(last_at_start);
-                    if !is_self && !has_moved {
+                    if info.incarnation == self.ctx.cluster_meta.incarnation() {
+                        return self.forget_move(recorded.addr).await;
+                    }
+                    if has_moved_earlier
+                        || (was_original_absent && self.has_replicated(last_at_start))
+                    {
+                        tracing::warn!(
+                            "node {node} has moved here, but also runs at its old address {}. Stop \
+                             that process, and keep this data directory, which may have newer writes",
+                            recorded.addr
+                        );
+                    } else if info.is_ready || self.has_data_dir(&recorded.addr).await {
                         self.stop_as_copy(recorded.addr).await;
+                    } else {
+                        self.stop_without_marker(&recorded.addr);
                     }
                     return;
                 }
@@ -56,8 +79,49 @@ impl<R: Runtime> HealthMonitor<R> {
     }
 
     /// Whether this process has followed a leader, or has committed a new entry as the leader.
-    fn has_replicated(&self, last_at_start: u64) -> bool {
+    fn has_replicated(&self, last_at_start: Option<LogId>) -> bool {
+        let last_at_start = last_at_start.map_or(0, |id| id.index);
         self.ctx.stats.lag.append_count() > 0 || self.ctx.log_indexes().committed > last_at_start
+    }
+
+    /// Records that this node has left the address `from`. Returns whether an earlier run has
+    /// changed the log since.
+    async fn record_move(&self, from: String, last: Option<LogId>) -> bool {
+        // A node without an address of its own cannot tell that it has left.
+        let (Some(disk), Some(_)) = (self.ctx.disk.upgrade(), &self.ctx.cluster_meta.addr) else {
+            return false;
+        };
+        let recorded = R::blocking(move || move_marker::record(&*disk, from, last)).await;
+        recorded.flatten().unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to record that this node has moved");
+            false
+        })
+    }
+
+    async fn forget_move(&self, from: String) {
+        if let (Some(disk), Some(_)) = (self.ctx.disk.upgrade(), &self.ctx.cluster_meta.addr) {
+            drop(R::blocking(move || move_marker::forget(&*disk, &from)).await);
+        }
+    }
+
+    /// Whether the process at `addr` responds, and does not report that its directory is gone.
+    async fn has_data_dir(&self, addr: &str) -> bool {
+        let peer = Peer { addr: addr.to_owned(), node: Some(self.ctx.identity.node), disk: None };
+        match self.call_peer(&peer, rpc::Report, REPORT_TIMEOUT).await {
+            Ok(Ok(report)) => report.troubles.iter().all(|it| it.cause != Cause::LostDisk),
+            // An older build has no report.
+            Ok(Err(_)) => true,
+            Err(_) => false,
+        }
+    }
+
+    fn stop_without_marker(&self, other_addr: &str) {
+        self.lifecycle.fail_stop(ErrorCode::Replaced.with_message(format!(
+            "node {} is still running at {other_addr}, but may have lost its data directory, as \
+             when a volume is detached by force. Keep this directory, which may be the only one. \
+             Stop that process, then start this node again",
+            self.ctx.identity.node
+        )));
     }
 
     async fn stop_as_copy(&self, original_addr: String) {

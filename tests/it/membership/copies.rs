@@ -1,10 +1,10 @@
 //! Tests that a copy of a data directory stays out of its cluster, and that only a copy does.
 
-use std::io::Write;
+use std::{io::Write, sync::Arc};
 
 use sixbells::{ErrorCode, Node, storage::Disk, why::Cause};
 
-use crate::support::{Deployment, Ledger, PEERS, eventually, sleep_secs};
+use crate::support::{Deployment, DiskFaults, FaultyDisk, Ledger, PEERS, eventually, sleep_secs};
 
 const WITH_COPY: [(u64, &str); 3] = [(1, "n1"), (2, "copy"), (3, "n3")];
 
@@ -116,6 +116,81 @@ async fn moved_cluster_that_has_accepted_writes_is_not_marked() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn moved_cluster_with_newer_writes_is_not_marked_after_a_restart() {
+    let mut deployment = Deployment::start_cluster().await;
+    let moved = [(1, "new1"), (2, "new2"), (3, "new3")];
+    for ((_, from), (_, to)) in PEERS.into_iter().zip(moved) {
+        deployment.stop(from).await;
+        deployment.storage.insert(to.into(), deployment.storage[from].copy());
+    }
+    deployment.start_all(&moved).await;
+    assert_eq!(deployment.increment("new2", 1, 1).await, 2);
+    assert!(deployment.has_voters("new2", ["n1", "n2", "n3"]));
+
+    // A graceful shutdown would leave time to record the new addresses.
+    for (_, addr) in moved {
+        deployment.network.isolate(addr, &["new1", "new2", "new3"]);
+    }
+    for (_, addr) in moved {
+        deployment.stop(addr).await;
+    }
+    deployment.network.heal();
+    deployment.start_all(&PEERS).await;
+    deployment.start_all(&moved).await;
+    sleep_secs(5).await;
+
+    for (_, addr) in moved {
+        assert!(!deployment.is_marked(addr), "{addr}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_move_does_not_protect_a_later_copy() {
+    let mut deployment = Deployment::start_cluster().await;
+    deployment.network.isolate("copy", &["n1", "n2", "n3"]);
+    deployment.move_storage("n2", "copy").await;
+    deployment.start(2, "copy", &WITH_COPY).await;
+    eventually("the move is stored", || deployment.storage["copy"].disk.open("moved").is_ok())
+        .await;
+    deployment.move_storage("copy", "n2").await;
+    deployment.network.heal();
+    deployment.start(2, "n2", &PEERS).await;
+    deployment.increment("n2", 1, 1).await;
+    assert_eq!(deployment.nodes["n2"].handle().read(1).await, Ok(2));
+
+    deployment.start_copy().await;
+
+    eventually("the copy is marked", || deployment.is_marked("copy")).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn volume_that_was_detached_from_a_running_node_is_not_marked() {
+    let mut deployment = Deployment::start_cluster().await;
+    deployment.stop("n2").await;
+    // A node watches its directory only on a disk that reports its free space.
+    let faults = DiskFaults::default();
+    faults.report_free(1 << 40);
+    let mut environment = deployment.storage["n2"].environment(&deployment.network, "n2");
+    environment.disk = Arc::new(FaultyDisk(deployment.storage["n2"].disk.clone(), faults));
+    let old = Node::<Ledger>::builder(2).peers(PEERS).start_on(environment).await.unwrap();
+    assert_eq!(old.handle().read(1).await, Ok(1));
+    deployment.nodes.insert("n2".into(), old);
+
+    deployment.storage.insert("copy".into(), deployment.storage["n2"].copy());
+    deployment.storage["n2"].disk.remove("identity").unwrap();
+    deployment.wait_for_warning("n2", "was deleted or moved").await;
+    deployment.start(2, "copy", &WITH_COPY).await;
+    deployment.wait_until_copy_stops().await;
+    assert!(!deployment.is_marked("copy"));
+
+    deployment.stop("copy").await;
+    deployment.stop("n2").await;
+    deployment.start(2, "copy", &WITH_COPY).await;
+    deployment.wait_for_voters("copy", ["n1", "copy", "n3"]).await;
+    assert_eq!(deployment.increment("copy", 1, 1).await, 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn copies_of_a_whole_running_cluster_are_marked() {
     let mut deployment = Deployment::start_cluster().await;
     let copies = [(1, "copy1"), (2, "copy2"), (3, "copy3")];
@@ -166,4 +241,20 @@ async fn released_copy_marker_is_honoured_even_if_corrupt() {
         let error = deployment.recover(2, "n2", &PEERS, &[]).await.unwrap_err().to_string();
         assert!(error.contains("is a copy") && error.contains(addr), "{error}");
     }
+}
+
+/// The fixture records a move away from "n2", before the last write below.
+#[tokio::test(start_paused = true)]
+async fn released_move_marker_is_honoured() {
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/moved/moved.tar.gz");
+    let marker = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap().stdout;
+    let mut deployment = Deployment::start_cluster().await;
+    deployment.increment("n2", 1, 1).await;
+    assert_eq!(deployment.nodes["n2"].handle().read(1).await, Ok(2));
+
+    deployment.storage["n2"].disk.create("moved").unwrap().write_all(&marker).unwrap();
+    deployment.start_copy().await;
+    sleep_secs(5).await;
+
+    assert!(!deployment.is_marked("copy"));
 }
