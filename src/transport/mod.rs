@@ -41,7 +41,7 @@ pub(crate) mod versioned;
 pub mod wire;
 pub(crate) mod wrapper;
 
-use std::{fmt, future::ready, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt, future::ready, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -69,6 +69,13 @@ pub(crate) const ANY_CLUSTER_ID: u64 = 0;
 
 /// The maximum number of long polls that one client waits for at a time.
 pub(crate) const LONG_POLLS_MAX: usize = 512;
+
+/// Estimates how many hosts have the addresses `ips`. One host may have an address of each family.
+pub(crate) fn host_count(ips: &[SocketAddr]) -> usize {
+    let distinct: BTreeSet<_> = ips.iter().collect();
+    let ipv6_count = distinct.iter().filter(|ip| ip.is_ipv6()).count();
+    ipv6_count.max(distinct.len() - ipv6_count)
+}
 
 /// A traffic class. Each lane has its own connections, to avoid head-of-line blocking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -447,6 +454,26 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// Returns what `addr` resolves to on this machine. By default, host names do not resolve.
     fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Option<SocketAddr>> {
         Box::pin(ready(addr.parse().ok()))
+    }
+
+    /// Returns everything that `addr` last resolved to, without a new lookup.
+    #[doc(hidden)]
+    fn known_ips(&self, _addr: &str) -> Vec<SocketAddr> {
+        Vec::new()
+    }
+
+    /// Reports that the node behind `to` was of no use on [`Lane::Client`]. Returns `true` if later
+    /// calls go to another host of that name. Pending calls are not affected.
+    #[doc(hidden)]
+    fn try_next_ip(&self, _to: &Peer) -> bool {
+        false
+    }
+
+    /// Resolves `to` again, so that later calls on [`Lane::Client`] do not use a connection to an IP
+    /// address that the name has lost. Returns whether the name resolves.
+    #[doc(hidden)]
+    fn follow_name<'a>(&'a self, _to: &'a Peer) -> BoxFuture<'a, bool> {
+        Box::pin(ready(true))
     }
 
     /// Binds the listen address without serving requests yet.

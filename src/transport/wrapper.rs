@@ -9,12 +9,11 @@ use super::{
 };
 use crate::{error::StartError, error_code::CodedError};
 
-/// A transport that intercepts calls, and leaves the rest to another transport. `call_within`,
-/// `cluster_of` and `reads_from` keep their defaults.
+/// A transport that intercepts calls, and leaves the rest to another transport.
 pub(crate) trait Wrapper: Send + Sync + fmt::Debug + 'static {
     fn inner(&self) -> &dyn Transport;
 
-    /// Replaces [`Transport::call_explained`] and [`Transport::call`].
+    /// Replaces [`Transport::call_explained`] and the other ways to call.
     fn on_call<'a>(
         &'a self,
         cluster: u64,
@@ -39,7 +38,18 @@ impl<W: Wrapper> Transport for W {
         request: Message,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, CallError>> {
-        let call = self.call_explained(ANY_CLUSTER_ID, to, lane, request, timeout);
+        self.call_within(ANY_CLUSTER_ID, to, lane, request, timeout)
+    }
+
+    fn call_within<'a>(
+        &'a self,
+        cluster: u64,
+        to: &'a Peer,
+        lane: Lane,
+        request: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Message, CallError>> {
+        let call = self.call_explained(cluster, to, lane, request, timeout);
         Box::pin(call.map_err(|failure| failure.error))
     }
 
@@ -58,6 +68,14 @@ impl<W: Wrapper> Transport for W {
         self.on_preconnect(to, lane);
     }
 
+    fn cluster_of(&self, node: &Peer) -> u64 {
+        self.inner().cluster_of(node)
+    }
+
+    fn reads_from(&self, node: &Peer) -> u64 {
+        self.inner().reads_from(node)
+    }
+
     fn member_address(&self, addr: &str) -> Result<String, String> {
         self.inner().member_address(addr)
     }
@@ -68,6 +86,18 @@ impl<W: Wrapper> Transport for W {
 
     fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Option<SocketAddr>> {
         self.inner().look_up(addr)
+    }
+
+    fn known_ips(&self, addr: &str) -> Vec<SocketAddr> {
+        self.inner().known_ips(addr)
+    }
+
+    fn try_next_ip(&self, to: &Peer) -> bool {
+        self.inner().try_next_ip(to)
+    }
+
+    fn follow_name<'a>(&'a self, to: &'a Peer) -> BoxFuture<'a, bool> {
+        self.inner().follow_name(to)
     }
 
     fn bind(&self) -> BoxFuture<'_, Result<(), StartError>> {

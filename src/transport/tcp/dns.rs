@@ -5,15 +5,19 @@
 //! background, one at a time per name.
 //!
 //! Every connection resolves the name again, because the address may have changed. If that is slow
-//! or fails, the last successful result is used.
+//! or fails, the last successful result is used, but only [with caution](super::dial).
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::sync::oneshot;
 
-use crate::runtime::{
-    AsyncRuntime, BoxFuture, TokioRuntime, spawn,
-    sync::{Mutex, MutexGuard},
+use super::handshake::Responder;
+use crate::{
+    runtime::{
+        AsyncRuntime, BoxFuture, Instant as _, TokioRuntime, spawn,
+        sync::{Mutex, MutexGuard},
+    },
+    transport::host_count,
 };
 
 /// How long to wait for a lookup if there is a cached result.
@@ -28,8 +32,24 @@ const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of cached names.
 const NAMES_MAX: usize = 1_024;
 
+/// How long a result counts as current while the next lookup is pending. Without this, a name
+/// server that always exceeds [`REFRESH_TIMEOUT`] could never introduce a new node.
+const CURRENT_FOR: Duration = Duration::from_secs(10);
+
+/// Maximum number of nodes that are remembered for a name.
+const RESPONDERS_MAX: usize = 16;
+
+type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 type LookupResult = Result<Vec<SocketAddr>, String>;
 type LookupFn = fn(String) -> BoxFuture<'static, LookupResult>;
+
+/// The addresses of a name, in the order in which to try them.
+#[derive(Debug)]
+pub(super) struct Resolved {
+    pub(super) addrs: Vec<SocketAddr>,
+    /// Why the name did not resolve, if the addresses are only remembered.
+    pub(super) failure: Option<String>,
+}
 
 /// Cached results and in-flight lookups, by name.
 #[derive(Debug, Default)]
@@ -39,6 +59,12 @@ pub(super) struct Resolver(Mutex<BTreeMap<String, DnsEntry>>);
 struct DnsEntry {
     /// The last successful result, or empty if there has been none.
     cached: Vec<SocketAddr>,
+    /// When the latest lookup completed, unless it failed.
+    resolved_at: Option<Instant>,
+    /// The cached addresses that were of no use, oldest first.
+    demoted: Vec<SocketAddr>,
+    /// The nodes that answered while the name resolved, oldest first.
+    responders: Vec<Responder>,
     /// Whether any lookup has completed, even with an error.
     has_completed: bool,
     /// The callers waiting for the in-flight lookup, if there is one.
@@ -53,9 +79,9 @@ struct LookupGuard {
 
 impl Resolver {
     /// Resolves `host:port`.
-    pub(super) async fn resolve(self: &Arc<Self>, addr: &str) -> LookupResult {
+    pub(super) async fn resolve(self: &Arc<Self>, addr: &str) -> Result<Resolved, String> {
         match addr.parse() {
-            Ok(addr) => Ok(vec![addr]),
+            Ok(addr) => Ok(Resolved { addrs: vec![addr], failure: None }),
             Err(_) => self.resolve_with(addr, look_up).await,
         }
     }
@@ -78,7 +104,11 @@ impl Resolver {
     }
 
     /// Joins the in-flight lookup of `addr`, or starts one with `look_up`, which tests replace.
-    async fn resolve_with(self: &Arc<Self>, addr: &str, look_up: LookupFn) -> LookupResult {
+    async fn resolve_with(
+        self: &Arc<Self>,
+        addr: &str,
+        look_up: LookupFn,
+    ) -> Result<Resolved, String> {
         let (tx, rx) = oneshot::channel();
         let (cached, starts_lookup) = {
             let mut entries = self.lock();
@@ -100,13 +130,65 @@ impl Resolver {
         }
         let timeout = if cached.is_empty() { LOOKUP_TIMEOUT } else { REFRESH_TIMEOUT };
         // The nested results are those of the timeout, the channel and the lookup.
-        match TokioRuntime::timeout(timeout, rx).await {
-            Ok(Ok(Ok(found))) => Ok(found),
+        let (mut addrs, reason) = match TokioRuntime::timeout(timeout, rx).await {
+            Ok(Ok(Ok(found))) => (found, None),
             // Name servers fail more often than addresses change.
-            _ if !cached.is_empty() => Ok(cached),
-            Ok(Ok(Err(reason))) => Err(format!("cannot find {addr}: {reason}")),
-            _ => Err(format!("cannot find {addr}: the DNS lookup has not completed yet")),
+            Ok(Ok(Err(reason))) => (cached, Some(reason)),
+            _ if self.is_current(addr) => (self.cached(addr), None),
+            _ => (cached, Some("the DNS lookup has not completed yet".into())),
+        };
+
+        if let Some(entry) = self.lock().get(addr) {
+            addrs.sort_by_key(|ip| entry.demoted.iter().position(|demoted| demoted == ip));
         }
+        match reason.map(|reason| format!("cannot find {addr}: {reason}")) {
+            Some(failure) if addrs.is_empty() => Err(failure),
+            failure => Ok(Resolved { addrs, failure }),
+        }
+    }
+
+    fn is_current(&self, addr: &str) -> bool {
+        let resolved_at = self.lock().get(addr).and_then(|entry| entry.resolved_at);
+        resolved_at.is_some_and(|at| at.elapsed() < CURRENT_FOR)
+    }
+
+    /// Returns the last successful result for `addr`, without a lookup.
+    pub(super) fn cached(&self, addr: &str) -> Vec<SocketAddr> {
+        match addr.parse() {
+            Ok(addr) => vec![addr],
+            Err(_) => self.lock().get(addr).map(|entry| entry.cached.clone()).unwrap_or_default(),
+        }
+    }
+
+    /// Makes `ip` the last choice among the addresses of `addr`, however a lookup orders them.
+    pub(super) fn demote(&self, addr: &str, ip: SocketAddr) {
+        if let Some(DnsEntry { cached, demoted, .. }) = self.lock().get_mut(addr) {
+            demoted.retain(|known| *known != ip && cached.contains(known));
+            if host_count(cached) > 1 {
+                demoted.push(ip);
+            }
+        }
+    }
+
+    /// Records that `addr` resolved, and led to `responder`.
+    pub(super) fn record_responder(&self, addr: &str, responder: Responder) {
+        if let Some(DnsEntry { responders, .. }) = self.lock().get_mut(addr) {
+            responders.retain(|known| known.disk_id != responder.disk_id);
+            if responders.len() == RESPONDERS_MAX {
+                responders.remove(0);
+            }
+            responders.push(responder);
+        }
+    }
+
+    /// Whether `addr` has led to `responder`, or to another member of its cluster.
+    pub(super) fn has_led_to(&self, addr: &str, responder: Responder) -> bool {
+        let entries = self.lock();
+        let Some(entry) = entries.get(addr) else { return false };
+        entry.responders.iter().any(|known| {
+            known.disk_id == responder.disk_id
+                || (known.cluster_id != 0 && known.cluster_id == responder.cluster_id)
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, DnsEntry>> {
@@ -123,6 +205,7 @@ impl LookupGuard {
             if let Ok(found) = result {
                 entry.cached.clone_from(found);
             }
+            entry.resolved_at = result.is_ok().then(Instant::now);
             entry.has_completed = true;
             entry.waiters.take()
         };
@@ -145,6 +228,10 @@ impl Drop for LookupGuard {
 
 fn look_up(addr: String) -> BoxFuture<'static, LookupResult> {
     Box::pin(async move {
+        #[cfg(test)]
+        if let Some(result) = super::tests::hosts::look_up(&addr) {
+            return result;
+        }
         let found = tokio::net::lookup_host(addr).await.map_err(|e| e.to_string())?;
         let found: Vec<SocketAddr> = found.collect();
         if found.is_empty() { Err("the name has no address".into()) } else { Ok(found) }
@@ -176,7 +263,7 @@ mod tests {
         let mut timeouts = 0;
         let found = loop {
             match resolver.resolve_with("node-1:7001", slow).await {
-                Ok(found) => break found,
+                Ok(found) => break found.addrs,
                 Err(reason) => {
                     assert!(reason.contains("node-1:7001: the DNS lookup has not"), "{reason}");
                 }
@@ -185,7 +272,7 @@ mod tests {
         };
         assert_eq!((found[0].to_string().as_str(), timeouts), (ADDR, 3));
         let again = resolver.resolve_with("node-1:7001", broken).await.unwrap();
-        assert_eq!(again, found, "the cached address is used");
+        assert_eq!(again.addrs, found, "the cached address is used");
         let reason = resolver.resolve_with("node-2:7001", broken).await.unwrap_err();
         assert!(reason.ends_with("failure in name resolution"), "{reason}");
     }
@@ -201,10 +288,27 @@ mod tests {
         TokioRuntime::timeout(REFRESH_TIMEOUT, again).await.unwrap();
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn result_is_only_remembered_once_it_is_old_or_a_lookup_has_failed() {
+        let resolver = Arc::new(Resolver::default());
+        let is_remembered = async |look_up: LookupFn| {
+            resolver.resolve_with("node-1:7001", look_up).await.unwrap().failure.is_some()
+        };
+        resolver.warm_up_with("node-1:7001", slow).await;
+        assert!(!is_remembered(slow).await);
+
+        TokioRuntime::sleep(2 * CURRENT_FOR).await;
+        assert!(is_remembered(slow).await);
+
+        TokioRuntime::sleep(Duration::from_secs(6)).await;
+        assert!(is_remembered(broken).await);
+        assert!(is_remembered(slow).await);
+    }
+
     #[tokio::test]
     async fn ip_address_skips_lookup() {
         let resolver = Arc::new(Resolver::default());
-        assert_eq!(resolver.resolve(ADDR).await.unwrap(), [ADDR.parse().unwrap()]);
+        assert_eq!(resolver.resolve(ADDR).await.unwrap().addrs, [ADDR.parse().unwrap()]);
         assert!(resolver.lock().is_empty());
     }
 }

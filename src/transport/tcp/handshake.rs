@@ -55,6 +55,14 @@ pub(super) struct EndpointId {
     pub(super) disk_id: u64,
 }
 
+/// What a node has said about itself in its `Welcome`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Responder {
+    /// 0 if the node has no cluster ID.
+    pub(super) cluster_id: u64,
+    pub(super) disk_id: u64,
+}
+
 /// The reason that an inbound connection was rejected.
 #[derive(Debug)]
 pub(super) enum HandshakeError {
@@ -91,7 +99,7 @@ pub(super) struct ConnectionPermits {
     pub(super) members: Arc<Semaphore>,
 }
 
-/// Runs the caller's side of the handshake. Returns the peer's cluster ID, or 0 if it has none.
+/// Runs the caller's side of the handshake.
 ///
 /// `to` is the intended peer, and `peer_identity` is what TLS has verified about the actual one.
 /// `explain` turns a stream error into its likely cause, such as a TLS misconfiguration.
@@ -103,7 +111,7 @@ pub(super) async fn initiate<R, W>(
     to: &Peer,
     peer_identity: &PeerIdentity,
     explain: &(dyn Fn(&StreamError) -> CodedError + Sync),
-) -> Result<u64, CodedError>
+) -> Result<Responder, CodedError>
 where
     R: AsyncRead + Unpin + Send,
     W: AsyncWrite + Unpin + Send,
@@ -158,7 +166,7 @@ where
     peer_info
         .check_same_cluster(local_info)
         .map_err(|reason| reason.with_prefix(format!("node {} ", welcome.node_id)))?;
-    Ok(peer_info.cluster)
+    Ok(Responder { cluster_id: peer_info.cluster, disk_id: welcome.disk_id })
 }
 
 /// Decodes a `Refused` message. Older builds send no code, so it is inferred from the text.

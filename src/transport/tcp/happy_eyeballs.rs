@@ -17,6 +17,7 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Returns the first connection that `connect` establishes, or the error of the attempt that fails
 /// last. A refusal therefore does not hide a silent address, at which the node may still be running.
+/// A rejected handshake says more than either, so its error is kept.
 pub(super) async fn connect_any<T, F: Future<Output = Result<T, CodedError>> + Send>(
     addrs: &[SocketAddr],
     connect: impl Fn(SocketAddr) -> F,
@@ -28,6 +29,7 @@ pub(super) async fn connect_any<T, F: Future<Output = Result<T, CodedError>> + S
         attempts.extend(untried.next().map(&connect));
         match TokioRuntime::timeout(ATTEMPT_DELAY, attempts.next()).await {
             Ok(Some(Ok(connection))) => return Ok(connection),
+            Ok(Some(Err(_))) if last_error.code().is_rejection() => {}
             Ok(Some(Err(error))) => last_error = error,
             Ok(None) => return Err(last_error),
             Err(_elapsed) => {}

@@ -11,42 +11,34 @@
 
 use std::{
     collections::BTreeSet,
-    fmt, io,
-    net::SocketAddr,
-    sync::{Arc, OnceLock, Weak},
+    fmt,
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
     task::yield_now,
 };
 
 use super::{
+    dial::{Connection, dial},
     dns::Resolver,
     frame_batch::FrameBatch,
-    handshake, happy_eyeballs,
     pending::PendingRequests,
-    socket,
     stream::{FrameReader, StreamError},
 };
 use crate::{
     compat::legacy_display::reword,
-    error_code::{CodedError, ErrorCode},
+    error_code::ErrorCode,
     runtime::{AsyncRuntime, Runtime, TokioRuntime},
     telemetry::metric,
-    transport::{
-        HandshakeInfo, Lane, Peer, Service,
-        encryption::{CredentialsRevoked, Encryption, PeerStream, StreamHalves},
-        wire::{FRAME_BYTES_MAX, HELLO_BYTES_MAX, Hello},
-    },
+    transport::{HandshakeInfo, Lane, Peer, Service, encryption::Encryption},
     types::text::printable,
 };
-
-/// The timeout for the TCP connection, and again for the TLS handshake. It allows for a round trip
-/// around the world and one lost SYN.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Upper bound of the first backoff.
 const BACKOFF_BASE: Duration = Duration::from_millis(25);
@@ -65,6 +57,8 @@ pub(super) struct LinkTarget {
     pub(super) from: Option<u64>,
     /// Provides the local node's current handshake metadata.
     pub(super) service: Arc<OnceLock<Weak<dyn Service>>>,
+    /// The cluster ID that the transport's caller last asked for, or 0.
+    pub(super) requested_cluster_id: Arc<AtomicU64>,
     pub(super) to: Peer,
     /// The address to dial: [`Peer::addr`], unless a route overrides it.
     pub(super) dial_addr: String,
@@ -92,6 +86,7 @@ impl LinkTarget {
             cluster_name,
             from,
             service,
+            requested_cluster_id: Arc::default(),
             to,
             dial_addr,
             lane,
@@ -103,10 +98,17 @@ impl LinkTarget {
 
     /// Returns the metadata for the next handshake. A client sends no cluster ID or incarnation
     /// (0).
-    fn handshake_info(&self) -> HandshakeInfo {
+    pub(super) fn handshake_info(&self) -> HandshakeInfo {
         let service = self.service.get().and_then(Weak::upgrade);
-        let local = service.map_or_else(|| HandshakeInfo::new(0, 0), |service| service.passport());
-        local.for_peer(&self.to)
+        service.map_or_else(|| HandshakeInfo::new(0, 0), |service| service.passport())
+    }
+
+    /// Returns the ID of the cluster that the node belongs to or the client uses, or 0.
+    pub(super) fn own_cluster_id(&self) -> u64 {
+        match self.handshake_info().cluster {
+            0 => self.requested_cluster_id.load(Ordering::Relaxed),
+            cluster_id => cluster_id,
+        }
     }
 }
 
@@ -143,7 +145,7 @@ impl<F: Fn() -> bool + Send + Sync> Link<F> {
         tokio::select! {
             biased;
             // Poll timeouts first, so that heavy traffic cannot starve them.
-            never = self.pending.timeout_loop() => match never {},
+            () = self.pending.timeout_loop() => {}
             () = reconnect_loop(&self.target, &self.pending, &self.try_retire) => {}
         }
     }
@@ -168,10 +170,10 @@ async fn reconnect_loop(
             continue;
         }
 
-        let reason = match dial(target).await {
-            Ok((mut reader, mut writer, revoked, cluster_id)) => {
+        let reason = match Box::pin(dial(target)).await {
+            Ok(Connection { mut reader, mut writer, revoked, addr, responder }) => {
                 tracing::debug!(%target, "connected");
-                pending.on_connected(cluster_id);
+                pending.on_connected(addr, responder.cluster_id);
                 let mut has_replied = false;
                 let error = tokio::select! {
                     biased;
@@ -189,6 +191,7 @@ async fn reconnect_loop(
 
                 // Without an error, the connection was closed because it was idle.
                 let Some(reason) = error.map(|error| error.to_string()) else { continue };
+                target.resolver.demote(&target.dial_addr, addr);
                 pending.fail_sent("broken", &reason);
                 if has_replied {
                     // The peer was healthy a moment ago, so reconnect without a backoff.
@@ -218,92 +221,6 @@ fn backoff(failures: u32) -> Duration {
     let doubled = BACKOFF_BASE.saturating_mul(1 << (failures - 1).min(16));
     let bound = u64::try_from(doubled.min(BACKOFF_MAX).as_micros()).unwrap_or(u64::MAX);
     Duration::from_micros(TokioRuntime::random_below(bound + 1))
-}
-
-/// Connects and performs the handshake. The last value returned is the peer's cluster ID.
-async fn dial(
-    target: &LinkTarget,
-) -> Result<
-    (
-        FrameReader<impl AsyncRead + Unpin + Send + use<>>,
-        impl AsyncWrite + Unpin + Send + use<>,
-        CredentialsRevoked,
-        u64,
-    ),
-    CodedError,
-> {
-    let PeerStream { halves: StreamHalves { read, write: mut writer }, identity, revoked } =
-        connect(target).await?;
-    let mut reader = FrameReader::new(read, HELLO_BYTES_MAX);
-    let hello = Hello {
-        cluster_name: target.cluster_name.as_ref().to_owned(),
-        from: target.from,
-        node_id: target.to.node,
-        disk_id: target.to.disk,
-        lane: target.lane.to_byte(),
-    };
-    let explain = |error: &StreamError| error.diagnose(target.encryption.as_deref());
-    let local_info = target.handshake_info();
-    let cluster_id = handshake::initiate(
-        &mut reader,
-        &mut writer,
-        &hello,
-        local_info,
-        &target.to,
-        &identity,
-        &explain,
-    )
-    .await?;
-    reader.frame_bytes_max = FRAME_BYTES_MAX;
-    Ok((reader, writer, revoked, cluster_id))
-}
-
-/// Connects over TCP, then runs the TLS handshake if TLS is configured. During a migration to TLS,
-/// falls back to plaintext.
-async fn connect(target: &LinkTarget) -> Result<PeerStream, CodedError> {
-    let stream = connect_tcp(target).await?;
-    let Some(encryption) = &target.encryption else { return Ok(PeerStream::plaintext(stream)) };
-    let connect = encryption.connect(stream, &target.to.addr);
-    let connected =
-        match TokioRuntime::timeout(CONNECT_TIMEOUT, connect).await {
-            Ok(connected) => connected,
-            Err(_) => Err(ErrorCode::Unknown
-                .with_message(format!("no TLS handshake within {CONNECT_TIMEOUT:?}"))),
-        };
-    match connected {
-        Err(error) if encryption.allows_plaintext() && peer_may_lack_tls(error.code()) => {
-            Ok(PeerStream::plaintext(connect_tcp(target).await?))
-        }
-        connected => connected,
-    }
-}
-
-/// Whether this handshake error could mean that the peer has no TLS. Falling back to plaintext
-/// after other errors would hide a wrong secret or certificate.
-fn peer_may_lack_tls(code: ErrorCode) -> bool {
-    code == ErrorCode::OneSidedTls || !code.is_tls_error()
-}
-
-async fn connect_tcp(target: &LinkTarget) -> Result<TcpStream, CodedError> {
-    let addrs = target.resolver.resolve(&target.dial_addr).await;
-    let addrs = addrs.map_err(|text| ErrorCode::NameNotFound.with_message(text))?;
-    happy_eyeballs::connect_any(&addrs, connect_addr).await
-}
-
-async fn connect_addr(addr: SocketAddr) -> Result<TcpStream, CodedError> {
-    let connect_error = |error: io::Error| {
-        let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
-        let code = if is_refused { ErrorCode::NotListening } else { ErrorCode::Unknown };
-        code.with_message(error.to_string())
-    };
-    let connect = TokioRuntime::timeout(CONNECT_TIMEOUT, TcpStream::connect(addr));
-    let Ok(connected) = connect.await else {
-        return Err(ErrorCode::Unknown
-            .with_message(format!("the connection attempt timed out after {CONNECT_TIMEOUT:?}")));
-    };
-    let stream = connected.map_err(connect_error)?;
-    socket::configure(&stream).map_err(connect_error)?;
-    Ok(stream)
 }
 
 /// Exchanges requests and replies until the connection ends. Returns `None` on idle timeout.

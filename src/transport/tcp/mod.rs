@@ -16,6 +16,7 @@
 //! Traffic is neither encrypted nor authenticated unless TLS is configured. Without TLS, use a
 //! trusted network.
 
+mod dial;
 mod dns;
 mod fd_budget;
 mod frame_batch;
@@ -42,7 +43,10 @@ use std::{
     collections::BTreeMap,
     io,
     net::SocketAddr,
-    sync::{Arc, OnceLock, Weak},
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -50,7 +54,7 @@ use futures_util::TryFutureExt;
 use tokio::net::TcpListener;
 
 use self::{
-    dns::Resolver,
+    dns::{Resolved, Resolver},
     handshake::EndpointId,
     link::{Link, LinkTarget},
     pending::{CallFailure, EnqueueError, PendingRequests},
@@ -61,6 +65,7 @@ use self::{
 use super::{
     ANY_CLUSTER_ID, CallError, Lane, Message, Peer, RpcError, Service, Transport,
     encryption::Encryption,
+    host_count,
     wire::{FRAME_BYTES_MAX, HEADER_BYTES},
 };
 use crate::{
@@ -110,6 +115,8 @@ pub struct TcpTransport {
     node_options: Option<NodeOptions>,
     links: Arc<Links>,
     resolver: Arc<Resolver>,
+    /// The last cluster ID that a call has asked for, or 0. For a client, this is its cluster.
+    requested_cluster_id: Arc<AtomicU64>,
     tasks: Arc<TaskGroup>,
     rejections: Arc<RejectionStats>,
     /// The listener, between `bind` and `listen`.
@@ -145,6 +152,7 @@ impl TcpTransport {
             node_options: node,
             links: Arc::default(),
             resolver: Arc::default(),
+            requested_cluster_id: Arc::default(),
             tasks: Arc::default(),
             rejections: Arc::default(),
             bound_listener: Mutex::default(),
@@ -234,7 +242,8 @@ impl TcpTransport {
         let target = LinkTarget::new(cluster, from, service, to, dial_addr, lane);
         let resolver = self.resolver.clone();
         let encryption = self.encryption.clone();
-        let target = LinkTarget { resolver, encryption, ..target };
+        let requested_cluster_id = self.requested_cluster_id.clone();
+        let target = LinkTarget { requested_cluster_id, resolver, encryption, ..target };
         #[cfg(test)]
         let target =
             LinkTarget { idle_timeout: self.idle_timeout.unwrap_or(target.idle_timeout), ..target };
@@ -277,6 +286,9 @@ impl TcpTransport {
             ));
         }
 
+        if cluster_id != ANY_CLUSTER_ID {
+            self.requested_cluster_id.store(cluster_id, Ordering::Relaxed);
+        }
         for _ in 0..ENQUEUE_ATTEMPTS_MAX {
             let Some(queue) = self.link(to, lane) else {
                 return Err(CallFailure::not_sent("closed", "the transport is closed"));
@@ -421,7 +433,41 @@ impl Transport for TcpTransport {
     }
 
     fn look_up<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, Option<SocketAddr>> {
-        Box::pin(async { self.resolver.resolve(addr).await.ok()?.first().copied() })
+        Box::pin(async { self.resolver.resolve(addr).await.ok()?.addrs.first().copied() })
+    }
+
+    fn known_ips(&self, addr: &str) -> Vec<SocketAddr> {
+        self.resolver.cached(addr)
+    }
+
+    fn try_next_ip(&self, to: &Peer) -> bool {
+        let Some(link) = self.links.client_link(to) else { return false };
+        let Some(ip) = link.peer_addr() else { return false };
+
+        let has_other_hosts = host_count(&self.known_ips(&to.addr)) > 1;
+        // An empty node may go on to join any cluster, which only a new handshake would reveal.
+        let is_empty =
+            link.cluster_id() == 0 && self.requested_cluster_id.load(Ordering::Relaxed) != 0;
+        if has_other_hosts || is_empty {
+            self.resolver.demote(&to.addr, ip);
+            self.links.retire_client_link(to, &link);
+        }
+        has_other_hosts
+    }
+
+    fn follow_name<'a>(&'a self, to: &'a Peer) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let Ok(Resolved { addrs, failure: None }) = self.resolver.resolve(&to.addr).await
+            else {
+                return false;
+            };
+            if let Some(link) = self.links.client_link(to)
+                && link.peer_addr().is_some_and(|ip| !addrs.contains(&ip))
+            {
+                self.links.retire_client_link(to, &link);
+            }
+            true
+        })
     }
 
     fn bind(&self) -> BoxFuture<'_, Result<(), StartError>> {
@@ -476,6 +522,15 @@ impl Links {
     /// Returns the client-lane link to `node`, if any.
     fn client_link(&self, node: &Peer) -> Option<Arc<PendingRequests>> {
         self.lock().get(node)?[usize::from(Lane::Client.to_byte())].clone()
+    }
+
+    /// Sends further requests to a new link, and lets the pending ones finish on this one.
+    fn retire_client_link(&self, to: &Peer, queue: &Arc<PendingRequests>) {
+        let mut links = self.lock();
+        queue.retire();
+        if let Some(lanes) = links.get_mut(to) {
+            lanes[usize::from(Lane::Client.to_byte())].take_if(|known| Arc::ptr_eq(known, queue));
+        }
     }
 
     /// Retires a link if it is idle. Holds the lock throughout, so that no caller can look up a

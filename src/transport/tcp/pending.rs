@@ -16,7 +16,7 @@
 //! Every request ends with a reply, a timeout or a link failure. [`PendingRequests::timeout_loop`]
 //! uses a single timer, because per-request timers would almost always be cancelled without firing.
 
-use std::{convert::Infallible, mem, pin::pin, sync::Arc, time::Duration};
+use std::{mem, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, oneshot};
 
@@ -46,6 +46,9 @@ pub(super) const QUEUED_BYTES_MAX: usize = 2 * wire::FRAME_BYTES_MAX;
 /// Minimum time without data before a connection is considered dead.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 
+/// How often a retired link checks whether its last requests have ended.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Caps timeouts so that deadlines cannot overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -70,7 +73,7 @@ pub(super) struct PendingRequests {
     pub(super) request_queued: Notify,
     /// Notified when [`PendingRequests::is_silent`] becomes true.
     pub(super) silence_detected: Notify,
-    /// Notified when a new request has the earliest deadline.
+    /// Notified when a new request has the earliest deadline, or the link is retired early.
     deadline_changed: Notify,
 }
 
@@ -86,7 +89,7 @@ struct PendingRequestsState {
     connect_error: Option<CodedError>,
     /// Whether to connect even though no request is queued.
     is_connection_requested: bool,
-    /// The link has ended; a new one may take its place.
+    /// The link accepts no more requests; a new one may take its place.
     is_retired: bool,
     /// When the current wait for data began: at the last read, or when a request was sent while no
     /// reply was outstanding. `None` once all replies have arrived.
@@ -97,6 +100,8 @@ struct PendingRequestsState {
     read_count: u64,
     /// The cluster ID from the peer's handshake, or 0 if the peer has not reported one.
     cluster_id: u64,
+    /// The peer's IP address, while the link is connected.
+    peer_addr: Option<SocketAddr>,
 }
 
 /// The requests of one class, which are sent in order.
@@ -313,9 +318,10 @@ impl PendingRequests {
     }
 
     /// Records a new connection to `cluster_id`, and fails requests queued for a different cluster.
-    pub(super) fn on_connected(&self, cluster_id: u64) {
+    pub(super) fn on_connected(&self, peer_addr: SocketAddr, cluster_id: u64) {
         let mut state = self.lock();
         state.is_silent = false;
+        state.peer_addr = Some(peer_addr);
         state.cluster_id = cluster_id;
         let mismatched =
             state.remove_queued_if(|call| !cluster_ids_compatible(call.cluster_id, cluster_id));
@@ -328,6 +334,7 @@ impl PendingRequests {
     /// Forgets the cluster ID, because the next connection may reach a different node.
     pub(super) fn on_disconnected(&self) {
         let mut state = self.lock();
+        state.peer_addr = None;
         state.cluster_id = 0;
         state.is_connection_requested = false;
     }
@@ -335,6 +342,10 @@ impl PendingRequests {
     /// Returns the connected peer's cluster ID, or 0 if it is unknown.
     pub(super) fn cluster_id(&self) -> u64 {
         self.lock().cluster_id
+    }
+
+    pub(super) fn peer_addr(&self) -> Option<SocketAddr> {
+        self.lock().peer_addr
     }
 
     /// Whether a request timed out while the peer sent no data at all.
@@ -381,6 +392,12 @@ impl PendingRequests {
         state.is_retired
     }
 
+    /// Rejects new requests, and ends the link once the pending ones have ended.
+    pub(super) fn retire(&self) {
+        self.lock().is_retired = true;
+        self.deadline_changed.notify_one();
+    }
+
     /// Ends the link and all its calls.
     pub(super) fn close(&self, reason: &str) {
         let mut state = self.lock();
@@ -393,9 +410,9 @@ impl PendingRequests {
         self.fail_sent("closed", reason);
     }
 
-    /// Fails requests as their deadlines pass.
-    pub(super) async fn timeout_loop(&self) -> Infallible {
-        loop {
+    /// Fails requests as their deadlines pass. Returns once the link is retired and idle.
+    pub(super) async fn timeout_loop(&self) {
+        while !self.lock().is_retired {
             let deadline_changed = self.deadline_changed.notified();
             match self.fail_expired() {
                 Some(next_deadline) => {
@@ -403,6 +420,10 @@ impl PendingRequests {
                 }
                 None => deadline_changed.await,
             }
+        }
+
+        while let Some(next_deadline) = self.fail_expired() {
+            TokioRuntime::sleep_until(next_deadline.min(Instant::now() + DRAIN_INTERVAL)).await;
         }
     }
 

@@ -4,6 +4,7 @@
 //! conditions, and sleep only to give an unwanted event a chance to occur.
 
 mod dialing;
+pub(super) mod hosts;
 mod misbehaving_peers;
 mod serving;
 mod shutdown;
