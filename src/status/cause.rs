@@ -66,7 +66,8 @@ causes! {
     /// The nodes have different `peers` lists, so the cluster cannot bootstrap. In eventual mode,
     /// the nodes disagree about the membership.
     PeersDiffer "peers-differ";
-    /// A member listens on or advertises a loopback address, which other machines cannot reach.
+    /// A member listens on or advertises a loopback address, which other machines cannot reach, or
+    /// it listens on IPv4 and advertises IPv6.
     LoopbackAddress "loopback-address";
     /// A secret or certificate is unusable or about to expire, or the members' TLS settings are
     /// incompatible.

@@ -1,4 +1,5 @@
-//! Detects a node that members on other machines cannot reach, because its address is loopback.
+//! Detects a node that members on other machines cannot reach, because its address is loopback, or
+//! because it listens on IPv4 and advertises IPv6.
 //!
 //! A loopback address is also right behind a proxy or a tunnel. The warning therefore ends once a
 //! member with a non-loopback address has connected.
@@ -23,6 +24,33 @@ pub(crate) struct LoopbackCheck<'a> {
 impl LoopbackCheck<'_> {
     /// Returns the warning for the operator, if one is due.
     pub(crate) async fn warning(&self) -> Option<String> {
+        match self.loopback_warning().await {
+            None => self.ipv6_warning().await,
+            warning => warning,
+        }
+    }
+
+    async fn ipv6_warning(&self) -> Option<String> {
+        let node = self.node;
+        let advertised = self.members.get(&node)?;
+        let bound = self.transport.bound_addr().filter(SocketAddr::is_ipv4)?;
+        if self.members.len() == 1 || self.callers.iter().any(|caller| *caller != node) {
+            return None;
+        }
+
+        let mut ips = vec![self.transport.look_up(advertised).await?];
+        ips.extend(self.transport.known_ips(advertised));
+        if ips.iter().any(|ip| ip.ip().to_canonical().is_ipv4()) {
+            return None;
+        }
+        Some(format!(
+            "node {node} listens on the IPv4 address {bound}, but {advertised} has only IPv6 \
+             addresses, so no member can connect. Restart node {node} with `listen` set to [::]:{}",
+            bound.port()
+        ))
+    }
+
+    async fn loopback_warning(&self) -> Option<String> {
         let Self { node, setting, .. } = self;
         let advertised = self.members.get(node)?;
         let bound = self.transport.bound_addr().filter(is_loopback_ip);
