@@ -41,6 +41,7 @@ use crate::{
     transport::{
         CallError, Lane, RpcError, Transport, cluster_ids_compatible,
         encryption::Encryption,
+        host_count,
         rpc::{self, AdminRequest, Rpc},
         tcp::{TcpTransport, handshake::ANY_CLUSTER},
     },
@@ -203,8 +204,24 @@ impl AdminClient {
         Ok(diagnosis)
     }
 
-    /// Fetches the diagnosis of the node at `addr`.
+    /// Fetches a diagnosis from `addr`. If that name has several hosts, prefers a member to an empty
+    /// node.
     async fn fetch_diagnosis(&self, addr: &str) -> Result<Why, Error> {
+        let mut diagnosis = self.fetch_one_diagnosis(addr).await?;
+        for _ in 1..host_count(&self.transport.known_ips(addr)) {
+            let is_empty = |report: &Report| report.status.voters.is_empty();
+            if diagnosis.reports.is_empty()
+                || !diagnosis.reports.iter().all(is_empty)
+                || !self.transport.try_next_ip(&any_node_at(addr))
+            {
+                break;
+            }
+            diagnosis = self.fetch_one_diagnosis(addr).await.unwrap_or(diagnosis);
+        }
+        Ok(diagnosis)
+    }
+
+    async fn fetch_one_diagnosis(&self, addr: &str) -> Result<Why, Error> {
         let diagnosis = match self.query_node(addr, rpc::Diagnose, DIAGNOSIS_TIMEOUT).await? {
             Err(Error::Refused(_)) => {
                 // An older sixbells build can only report its status.
@@ -452,6 +469,9 @@ impl AdminClient {
             match status {
                 Ok((addr, status)) => {
                     let cluster_id = self.transport.cluster_of(&any_node_at(addr));
+                    if status.leader.is_none() {
+                        self.transport.try_next_ip(&any_node_at(addr));
+                    }
                     responses.push((ReportedCluster::new(addr, cluster_id, &status), status));
                 }
                 Err(error)

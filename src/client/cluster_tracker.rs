@@ -6,14 +6,18 @@
 //!
 //! # Invariants
 //!
-//! - The client stays with its cluster as long as that cluster has a leader.
+//! - The client stays with its cluster as long as that cluster has a leader, unless the configured
+//!   addresses lead back to a cluster that it has left.
 //! - Otherwise, if several clusters have a leader, none is chosen, because the user has mixed up
 //!   their addresses.
+//! - A member's advertised IP address never leads to another cluster, unless that member has
+//!   itself been force-recovered.
 //! - Only the members in the latest refresh are stored, with those that a node without a quorum has
 //!   named since, up to [`MEMBERS_MAX`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     time::Duration,
 };
 
@@ -22,11 +26,14 @@ use crate::{
     error::Error,
     error_code::ErrorCode,
     status::strong::{QUORUM_ACK_TIMEOUT, Role, Status},
-    types::ids::{ClusterId, NodeId},
+    types::ids::{ClusterId, DiskId, NodeId},
 };
 
 /// The maximum number of discovered members to store.
 const MEMBERS_MAX: usize = 64;
+
+/// The maximum number of clusters that the client can return to.
+const FORMER_CLUSTERS_MAX: usize = 8;
 
 /// Bounds of an active client's membership refresh interval. The interval resets after a change,
 /// because more changes often follow, and then doubles.
@@ -41,6 +48,10 @@ const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct ClusterTracker {
     /// The random ID that the cluster chose at bootstrap, or 0 if it is not known yet.
     cluster_id: ClusterId,
+    /// The clusters that the client has left, oldest first.
+    former_ids: Vec<ClusterId>,
+    /// The members' disk IDs.
+    member_disks: BTreeSet<DiskId>,
     /// The members' advertised addresses by node ID, excluding configured ones.
     discovered_addrs: BTreeMap<NodeId, String>,
     /// When the cluster was last known to have a leader.
@@ -77,6 +88,8 @@ impl Default for ClusterTracker {
     fn default() -> Self {
         Self {
             cluster_id: 0,
+            former_ids: Vec::new(),
+            member_disks: BTreeSet::new(),
             discovered_addrs: BTreeMap::new(),
             leader_seen_at: Duration::ZERO,
             // The first request discovers the members anyway, so no early refresh is needed.
@@ -117,6 +130,8 @@ impl ClusterTracker {
             REFRESH_INTERVAL_MIN
         };
         self.discovered_addrs = discovered;
+        let members = status.voters.values().chain(status.learners.values());
+        self.member_disks = members.map(|member| member.disk).take(MEMBERS_MAX).collect();
         self.refresh_at = now + self.refresh_interval;
     }
 
@@ -199,7 +214,56 @@ impl ClusterTracker {
         let Some(chosen_id) = chosen_id else { return Ok(false) };
         let previous_id = std::mem::replace(&mut self.cluster_id, chosen_id);
         self.leader_seen_at = now;
-        Ok(previous_id != 0 && previous_id != chosen_id)
+        if previous_id == 0 || previous_id == chosen_id {
+            return Ok(false);
+        }
+
+        self.former_ids.retain(|id| *id != chosen_id);
+        if self.former_ids.len() == FORMER_CLUSTERS_MAX {
+            self.former_ids.remove(0);
+        }
+        self.former_ids.push(previous_id);
+        Ok(true)
+    }
+
+    /// Whether `status` comes from an unrelated node, which has been given a member's IP address.
+    pub(super) fn is_at_reused_ip(
+        &self,
+        reported: &ReportedCluster,
+        status: &Status,
+        configured: &[String],
+    ) -> bool {
+        self.cluster_id != 0
+            && reported.cluster_id != 0
+            && reported.cluster_id != self.cluster_id
+            && reported.addr.parse::<SocketAddr>().is_ok()
+            && !contains_addr(configured, &reported.addr)
+            && !status.voters.values().any(|voter| self.member_disks.contains(&voter.disk))
+    }
+
+    pub(super) fn has_former_cluster(&self) -> bool {
+        !self.former_ids.is_empty()
+    }
+
+    /// Returns to a former cluster with a leader, if the `configured` addresses lead there and not
+    /// to the current cluster. Returns whether the client switched clusters.
+    pub(super) fn return_to_former(
+        &mut self,
+        configured: &[ReportedCluster],
+        now: Duration,
+    ) -> bool {
+        if configured.iter().any(|reported| reported.cluster_id == self.cluster_id) {
+            return false;
+        }
+        let is_serving = |id: &ClusterId| {
+            configured.iter().any(|reported| reported.cluster_id == *id && reported.has_leader)
+        };
+        let Some(position) = self.former_ids.iter().rposition(is_serving) else { return false };
+
+        self.cluster_id = self.former_ids[position];
+        self.former_ids.truncate(position);
+        self.leader_seen_at = now;
+        true
     }
 }
 
@@ -270,6 +334,19 @@ mod tests {
         let neither = [reported("a", 7, false), reported("b", 8, false)];
         let error = tracking(0, NOW).choose_cluster(&neither, NOW).unwrap_err();
         assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    }
+
+    #[test]
+    fn returns_only_to_a_serving_former_cluster_that_has_the_addresses() {
+        let mut tracker = tracking(7, NOW);
+        assert!(tracker.choose_cluster(&[reported("a", 8, true)], NOW).unwrap());
+
+        assert!(!tracker.return_to_former(&[reported("a", 8, false), reported("b", 7, true)], NOW));
+        assert!(!tracker.return_to_former(&[reported("a", 7, false)], NOW));
+        assert!(!tracker.return_to_former(&[reported("a", 9, true)], NOW));
+
+        assert!(tracker.return_to_former(&[reported("a", 7, true)], NOW));
+        assert_eq!((tracker.cluster_id(), tracker.has_former_cluster()), (7, false));
     }
 
     #[test]

@@ -9,13 +9,16 @@
 //! after a redirect to an unknown leader, and when an address turns out to belong to another
 //! cluster.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 
 use super::{
     backend::ClientCore,
-    cluster_tracker::ReportedCluster,
+    cluster_tracker::{ClusterTracker, ReportedCluster},
     detector::Verdict,
     request::{ClientRequest, any_node_at, status_request},
 };
@@ -23,7 +26,7 @@ use crate::{
     error::Error,
     runtime::{Instant, Runtime, spawn},
     status::strong::Status,
-    transport::{ANY_CLUSTER_ID, cluster_ids_compatible},
+    transport::{ANY_CLUSTER_ID, cluster_ids_compatible, host_count},
 };
 
 /// How long initial discovery waits for a node before it also tries the next one.
@@ -52,10 +55,19 @@ impl<R: Runtime> ClientCore<R> {
             )
             .await?;
         self.selector().record_node_id(addr, status.id);
-        if is_empty_node(&status) {
+        if is_empty_node(&status) && !self.try_next_ip(addr) {
             self.on_empty_node(addr);
         }
         Ok(status)
+    }
+
+    /// Moves on to another host of the name `addr`. Returns `false` if there is none.
+    pub(super) fn try_next_ip(&self, addr: &str) -> bool {
+        let has_moved_on = self.transport.try_next_ip(&any_node_at(addr));
+        if has_moved_on {
+            self.selector().forget_node_at(addr);
+        }
+        has_moved_on
     }
 
     fn on_empty_node(&self, addr: &str) {
@@ -77,13 +89,14 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Option<(T, String)> {
         // A discovery is repeated if the node did not know the encoding. By then, the preferred
         // node is the leader, which does.
-        let mut untried_addrs = self.selector().addrs_by_preference().into_iter();
+        let mut untried_addrs = VecDeque::from(self.selector().addrs_by_preference());
+        let mut empty_count = 0;
         let mut in_flight = FuturesUnordered::new();
         let mut pending_addrs = BTreeSet::new();
         let mut from_empty_node = None;
 
         loop {
-            let hedge_at = match untried_addrs.next() {
+            let hedge_at = match untried_addrs.pop_front() {
                 Some(addr) => {
                     pending_addrs.insert(addr.clone());
                     in_flight.push(async {
@@ -102,7 +115,12 @@ impl<R: Runtime> ClientCore<R> {
             match R::timeout_at(hedge_at, in_flight.next()).await {
                 Ok(Some((addr, Some(response)))) if is_empty(&response) => {
                     pending_addrs.remove(&addr);
-                    self.on_empty_node(&addr);
+                    empty_count += 1;
+                    if !self.try_next_ip(&addr) {
+                        self.on_empty_node(&addr);
+                    } else if empty_count < host_count(&self.transport.known_ips(&addr)) {
+                        untried_addrs.push_back(addr.clone());
+                    }
                     from_empty_node.get_or_insert((response, addr));
                 }
                 Ok(Some((addr, Some(response)))) => {
@@ -147,6 +165,7 @@ impl<R: Runtime> ClientCore<R> {
             selector.non_member_addrs(&addr, &status)
         };
         let mut statuses = vec![(self.reported_cluster(&addr, &status), status)];
+        statuses.retain(|found| !self.is_at_reused_ip(found));
         statuses.extend(self.discover_nodes(&non_members, deadline).await);
         self.apply_discovery(&statuses)?;
         let cluster_id = self.current_cluster_id();
@@ -187,20 +206,51 @@ impl<R: Runtime> ClientCore<R> {
         spawn::<R>(async move {
             let deadline = R::Instant::now() + core.config.attempt_timeout;
             // On failure, a later request triggers another refresh.
-            if let Ok(status) = core.discover_node(&addr, deadline).await {
-                drop(core.apply_discovery(&[status]));
+            if let Ok(found) = core.discover_node(&addr, deadline).await
+                && cluster_ids_compatible(found.0.cluster_id, core.current_cluster_id())
+            {
+                drop(core.apply_discovery(&[found]));
+            }
+            if core.selector().tracker.has_former_cluster() {
+                core.look_for_former_cluster().await;
             }
         });
     }
 
-    /// Fetches the statuses at `addrs` concurrently, omitting the nodes that fail to respond.
+    /// Undoes a switch of clusters that a stale DNS record or a reused IP address has caused.
+    /// Otherwise the client would keep using the members that it has discovered since.
+    async fn look_for_former_cluster(&self) {
+        let addrs = self.selector().configured_addrs().to_vec();
+        let statuses = addrs.iter().map(|addr| async move {
+            if !self.transport.follow_name(&any_node_at(addr)).await {
+                return None;
+            }
+            self.discover_node(addr, R::Instant::now() + self.config.attempt_timeout).await.ok()
+        });
+        let statuses: Vec<_> = join_all(statuses).await.into_iter().flatten().collect();
+
+        // A status of the current cluster adds nothing to the refresh that has just run.
+        if statuses.iter().all(|(reported, _)| reported.cluster_id != self.current_cluster_id()) {
+            drop(self.apply_choice(&statuses, |tracker, reported, now| {
+                Ok(tracker.return_to_former(reported, now))
+            }));
+        }
+    }
+
+    fn is_at_reused_ip(&self, (reported, status): &(ReportedCluster, Status)) -> bool {
+        let selector = self.selector();
+        selector.tracker.is_at_reused_ip(reported, status, selector.configured_addrs())
+    }
+
+    /// Fetches the statuses at `addrs` concurrently, omitting the nodes that fail to respond, and
+    /// unrelated nodes at the members' IP addresses.
     async fn discover_nodes(
         &self,
         addrs: &[String],
         deadline: R::Instant,
     ) -> Vec<(ReportedCluster, Status)> {
         let statuses = join_all(addrs.iter().map(|addr| self.discover_node(addr, deadline))).await;
-        statuses.into_iter().flatten().collect()
+        statuses.into_iter().flatten().filter(|found| !self.is_at_reused_ip(found)).collect()
     }
 
     async fn discover_node(
@@ -220,16 +270,38 @@ impl<R: Runtime> ClientCore<R> {
     /// Chooses the cluster and updates its membership. Returns whether the client switched
     /// clusters, in which case the session is discarded.
     fn apply_discovery(&self, statuses: &[(ReportedCluster, Status)]) -> Result<bool, Error> {
+        self.apply_choice(statuses, ClusterTracker::choose_cluster)
+    }
+
+    /// Like [`apply_discovery`](Self::apply_discovery), with the rule `choose`.
+    fn apply_choice(
+        &self,
+        statuses: &[(ReportedCluster, Status)],
+        choose: impl FnOnce(&mut ClusterTracker, &[ReportedCluster], Duration) -> Result<bool, Error>,
+    ) -> Result<bool, Error> {
         let now = self.uptime(R::Instant::now());
         let reported: Vec<ReportedCluster> =
             statuses.iter().map(|(reported, _)| reported.clone()).collect();
         let mut selector = self.selector();
-        let switched = selector.choose_cluster(&reported, now)?;
+        let previous_id = selector.tracker.cluster_id();
+        let switched = choose(&mut selector.tracker, &reported, now)?;
         if switched {
             // The new cluster may have assigned our session ID to another client.
             self.session.reset();
         }
         selector.update_members(statuses, now);
+        let current_id = selector.tracker.cluster_id();
+        drop(selector);
+
+        if switched {
+            tracing::warn!(
+                from = format_args!("{previous_id:016x}"),
+                to = format_args!("{current_id:016x}"),
+                "the client has switched to another cluster with the same name. This is expected \
+                 after a restore or a forced recovery. Otherwise, check where its addresses lead, \
+                 and give each cluster a unique name"
+            );
+        }
         Ok(switched)
     }
 }

@@ -228,6 +228,10 @@ impl<R: Runtime> ClientCore<R> {
             Err(verdict) => verdict,
         };
 
+        if matches!(verdict, Verdict::Silent | Verdict::NoQuorum | Verdict::Empty) {
+            self.try_next_ip(addr);
+        }
+
         let mut running_queries = Vec::new();
         if let Verdict::Lagging(..) = verdict
             && let Ok(reply) = self.send_probe(addr, rpc::RunningQueries.message(), timeout).await

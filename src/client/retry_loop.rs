@@ -68,6 +68,20 @@ pub(super) fn is_less_specific(error: &Error, previous: &Error) -> bool {
     code == ErrorCode::Deadline || (previous.is_permanent() && !code.is_permanent())
 }
 
+/// Whether the node answered, but can neither serve the request nor name a node that can.
+fn is_useless_node(failure: &AttemptFailure) -> bool {
+    match failure {
+        AttemptFailure::Transport(error) => error.code() == ErrorCode::OtherCluster,
+        AttemptFailure::Response(error) => matches!(
+            error,
+            Error::NotLeader { leader: None }
+                | Error::Unavailable(_)
+                | Error::NotYet(_)
+                | Error::Stopped(_)
+        ),
+    }
+}
+
 impl AttemptErrors {
     pub(super) fn record(&mut self, error: Error) {
         if error.is_applied_without_response()
@@ -228,6 +242,9 @@ impl<R: Runtime> ClientCore<R> {
         tracing::debug!(request = format_args!("{id:032x}"), addr, ?failure, "attempt failed");
         let now = || self.uptime(R::Instant::now());
         let action = self.selector().on_failure(route, addr, &failure, now());
+        if is_useless_node(&failure) {
+            self.try_next_ip(addr);
+        }
         let is_leader_missing = matches!(
             failure,
             AttemptFailure::Transport(_)

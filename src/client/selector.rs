@@ -72,7 +72,7 @@ pub(super) struct EndpointSelector {
     /// When each address last responded.
     last_response_at: BTreeMap<String, Duration>,
     /// The cluster's ID and membership.
-    tracker: ClusterTracker,
+    pub(super) tracker: ClusterTracker,
     pub(super) elections: ElectionTracker,
     pub(super) detector: FailureDetector,
     /// Until this time, nodes are asked to forward commands to the leader.
@@ -366,6 +366,15 @@ impl EndpointSelector {
         }
     }
 
+    /// Forgets which node is at `addr`, because the next connection goes to another.
+    pub(super) fn forget_node_at(&mut self, addr: &str) {
+        self.addr_by_node.retain(|_, known| known != addr);
+    }
+
+    pub(super) fn configured_addrs(&self) -> &[String] {
+        &self.configured_addrs
+    }
+
     /// Returns the configured addresses whose node ID is unknown.
     pub(super) fn unidentified_addrs(&self) -> Vec<String> {
         let known: BTreeSet<_> = self.addr_by_node.values().collect();
@@ -419,15 +428,6 @@ impl EndpointSelector {
 
     pub(super) fn had_leader_recently(&self, now: Duration) -> bool {
         self.tracker.had_leader_recently(now)
-    }
-
-    /// Chooses the cluster to use. Returns whether the client switched clusters.
-    pub(super) fn choose_cluster(
-        &mut self,
-        reported: &[ReportedCluster],
-        now: Duration,
-    ) -> Result<bool, Error> {
-        self.tracker.choose_cluster(reported, now)
     }
 
     /// Records a failed attempt at `addr` and decides what the request does next.
