@@ -9,13 +9,36 @@ use crate::{
     error_code::ErrorCode,
     status::strong::Status,
     transport::{
-        Lane, Peer, Transport,
+        Lane, Peer, RpcError, Transport, host_count,
         rpc::{self, Rpc},
     },
     types::ids::ClusterId,
 };
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The result of a status request. The inner error is the node's reply.
+type Reply = Result<Result<Status, Error>, RpcError>;
+
+/// Asks `peer` for its status. If its name has several hosts, asks each in turn until one knows a
+/// leader. Such a name may list empty nodes, and the caller itself.
+async fn ask(transport: &dyn Transport, cluster_id: ClusterId, peer: &Peer) -> Vec<(Peer, Reply)> {
+    let mut replies = Vec::new();
+    loop {
+        let call =
+            rpc::BareStatus.call_within(transport, cluster_id, peer, Lane::Client, STATUS_TIMEOUT);
+        let reply = call.await;
+        let knows_leader = matches!(&reply, Ok(Ok(status)) if status.leader.is_some());
+        replies.push((peer.clone(), reply));
+
+        if knows_leader
+            || !transport.try_next_ip(peer)
+            || replies.len() >= host_count(&transport.known_ips(&peer.addr))
+        {
+            return replies;
+        }
+    }
+}
 
 /// The responses to a status request that was sent to several addresses.
 #[derive(Default)]
@@ -33,13 +56,11 @@ impl Survey {
         cluster_id: ClusterId,
         peers: Vec<Peer>,
     ) -> Self {
-        let calls = peers.iter().map(|peer| {
-            rpc::BareStatus.call_within(transport, cluster_id, peer, Lane::Client, STATUS_TIMEOUT)
-        });
+        let calls = peers.iter().map(|peer| ask(transport, cluster_id, peer));
         let replies = join_all(calls).await;
 
         let mut survey = Self::default();
-        for (peer, reply) in peers.into_iter().zip(replies) {
+        for (peer, reply) in replies.into_iter().flatten() {
             let reply =
                 reply.map_err(|error| Error::from_coded(Error::Unavailable, error.reason()));
             match reply.flatten() {

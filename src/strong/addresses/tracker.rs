@@ -9,7 +9,8 @@
 //! # Invariants
 //!
 //! - A new address is accepted only if a newer incarnation responds there, and the member no longer
-//!   responds at the old address.
+//!   responds at the old address. The exception is a [rename](is_rename), where one process
+//!   responds at both.
 //! - A clone that was found alongside its member is rejected for the lifetime of this process, even
 //!   if the member goes down. It is no longer recognized once it restarts, so a clone that
 //!   can reach its member also marks its own directory (`health::copy_check`).
@@ -18,13 +19,14 @@
 //! - The leader commits new addresses to the membership, so that they survive restarts and reach
 //!   clients.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use openraft::ChangeMembers;
 
 use super::seeds::Survey;
 use crate::{
+    config::address::is_loopback,
     error_code::{CodedError, ErrorCode},
     runtime::{Instant, Runtime},
     status::strong::Member,
@@ -32,7 +34,7 @@ use crate::{
     strong::{context::NodeContext, probe::Prober, read_index::barrier::ReadBarrier},
     test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
-        Caller, Peer,
+        Caller, Peer, Transport, host_count,
         rpc::{self, NodeInfo, ProbeRequest},
     },
     types::ids::{DiskId, NodeId},
@@ -57,6 +59,22 @@ pub(crate) enum AddressCheck {
     Clone,
     /// No response, another disk or a stale process.
     Unverified,
+}
+
+/// Whether the operator wants the `alias` that a member announces to replace its `recorded` address,
+/// which still works. `theirs` and `ours` are its entries in its own `peers` and in this node's.
+///
+/// An alias alone does not show that. It may be the private address of a member that was added
+/// under a public one.
+fn is_rename(recorded: &str, alias: &str, theirs: Option<&String>, ours: Option<&String>) -> bool {
+    if theirs.is_none() || (is_loopback(alias) && !is_loopback(recorded)) {
+        return false;
+    }
+    match ours {
+        Some(ours) => ours == alias,
+        // A node that joined later has no `peers` to compare, so it accepts only a name for an IP.
+        None => recorded.parse::<SocketAddr>().is_ok() && alias.parse::<SocketAddr>().is_err(),
+    }
 }
 
 /// Announces this node's address, and verifies and commits the address changes of its peers.
@@ -104,11 +122,15 @@ impl<R: Runtime> AddressTracker<R> {
 
         let changed_addr = self.ctx.changed_address();
         let mut configured = Peers::new();
+        let mut own_alias = None;
         if let Some(new_addr) = changed_addr {
             configured = self.configured_addresses().await;
             notified.clear();
             // Record the move locally too, because this node may be the leader that commits it.
-            self.verify_and_redirect(node_id, self.ctx.identity.disk, new_addr).await;
+            let check = self.verify_and_redirect(node_id, self.ctx.identity.disk, new_addr).await;
+            if check == AddressCheck::Alias {
+                own_alias = Some(new_addr);
+            }
         }
 
         let peers =
@@ -136,6 +158,16 @@ impl<R: Runtime> AddressTracker<R> {
                 .filter_map(|(node, moves): &(u64, Option<Peers>)| moves.as_ref().map(|_| *node)),
         );
         let all_responded = responses.iter().all(|(_, known_moves)| known_moves.is_some());
+
+        // A name may resolve only on its own machine, so wait until a peer has accepted it.
+        if let Some(alias) = own_alias {
+            let mut known_moves = responses.iter().filter_map(|(_, moves)| moves.as_ref());
+            let is_alone =
+                responses.is_empty() && self.ctx.cluster_meta.peers.contains_key(&node_id);
+            if is_alone || known_moves.any(|moves| moves.get(&node_id) == Some(alias)) {
+                self.rename(node_id, alias);
+            }
+        }
 
         let is_done = changed_addr.is_none() && all_responded;
         // Injected bug `MoversApart`: ignore the addresses that peers report.
@@ -165,7 +197,13 @@ impl<R: Runtime> AddressTracker<R> {
         let survey = Survey::run(&*self.ctx.transport, cluster_id, self.ctx.seeds().to_vec()).await;
 
         let mut addresses = self.ctx.cluster_meta.peers.clone();
-        addresses.extend(survey.statuses.into_iter().map(|(seed, status)| (status.id, seed.addr)));
+        for (seed, status) in survey.statuses {
+            // A name with several hosts must not be recorded as the address of one of them. They
+            // are reached by `announce_to_current_voters` instead.
+            if host_count(&self.ctx.transport.known_ips(&seed.addr)) <= 1 {
+                addresses.insert(status.id, seed.addr);
+            }
+        }
         addresses.remove(&self.ctx.identity.node);
         addresses
     }
@@ -239,6 +277,36 @@ impl<R: Runtime> AddressTracker<R> {
                 );
                 None
             }
+        }
+    }
+
+    /// Handles the address that a member has announced, together with its `peers`.
+    pub(crate) async fn on_announcement(
+        &self,
+        node: NodeId,
+        disk_id: DiskId,
+        addr: &str,
+        peers: &Peers,
+    ) {
+        if self.verify_and_redirect(node, disk_id, addr).await == AddressCheck::Alias
+            && let Some(member) = self.ctx.membership().get_node(&node)
+            && is_rename(
+                &member.addr,
+                addr,
+                peers.get(&node),
+                self.ctx.cluster_meta.peers.get(&node),
+            )
+        {
+            self.rename(node, addr);
+        }
+    }
+
+    /// Replaces a member's address with a verified `alias`.
+    fn rename(&self, node: NodeId, alias: &str) {
+        if let Some(member) = self.ctx.membership().get_node(&node) {
+            let old_addr = self.ctx.transport.resolve(node, &member.addr);
+            tracing::info!(node, from = old_addr, to = alias, "member address changed");
+            self.ctx.transport.record_move(node, &old_addr, alias);
         }
     }
 
@@ -393,5 +461,23 @@ impl<R: Runtime> AddressTracker<R> {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alias_replaces_a_working_address_only_if_peers_ask_for_it() {
+        let [ip, name, local] = &["10.0.0.1:1", "bank-0:1", "localhost:1"].map(String::from);
+        assert!(is_rename(ip, name, Some(name), Some(name)));
+        assert!(is_rename(name, ip, Some(ip), Some(ip)));
+        assert!(is_rename(ip, name, Some(name), None));
+
+        assert!(!is_rename(name, ip, Some(ip), Some(name)), "only its own entry differs");
+        assert!(!is_rename(name, ip, Some(ip), None));
+        assert!(!is_rename(ip, name, None, None), "it merely listens there");
+        assert!(!is_rename(ip, local, Some(local), Some(local)));
     }
 }

@@ -331,7 +331,7 @@ impl<R: Runtime> Bootstrap<R> {
         if self.is_initialized().await? {
             let is_member = self.ctx.membership().get_node(&node).is_some();
             if let Some(addr) = addr {
-                self.addresses.verify_and_redirect(node, disk, &addr).await;
+                self.addresses.on_announcement(node, disk, &addr, &peers).await;
             } else if !is_member
                 && let Some(mismatch) =
                     peer_list_mismatch(node, &peers, &self.ctx.cluster_meta.peers)
