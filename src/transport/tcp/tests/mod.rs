@@ -6,6 +6,7 @@
 mod dialing;
 pub(super) mod hosts;
 mod misbehaving_peers;
+mod names;
 mod serving;
 mod shutdown;
 
