@@ -3,6 +3,8 @@
 name: bank
 
 x-environment: &environment
+  # The cluster name. Set it in `.env` before the first start, because it cannot change.
+  CLUSTER: ${BANK_CLUSTER:-}
   PEERS: 1=bank-0:7001,2=bank-1:7001,3=bank-2:7001
   # Listen on all interfaces, because published ports do not reach the container's loopback.
   ADMIN: 0.0.0.0:9001

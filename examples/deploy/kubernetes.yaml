@@ -112,6 +112,10 @@ spec:
           # SIGTERM reaches the node rather than the shell.
           command: [sh, -c, 'export NODE="`cat /ids/$HOSTNAME 2>/dev/null`"; exec bank']
           env:
+            # The cluster name, which cannot change. Without this ConfigMap, it is `sixbells`.
+            - name: CLUSTER
+              valueFrom:
+                configMapKeyRef: { name: bank-cluster, key: name, optional: true }
             # The initial members only. Add later nodes with `sixbells members add` or `Node::add`.
             - name: PEERS
               value: 1=bank-0.bank:7001,2=bank-1.bank:7001,3=bank-2.bank:7001

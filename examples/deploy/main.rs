@@ -14,6 +14,7 @@
 //! |---|---|
 //! | `NODE` | Node ID. Default: the host name's numeric suffix plus one (`bank-0` is node 1). |
 //! | `PEERS` | Initial members, identical on every node: `1=host:7001,2=host:7001,3=host:7001`. |
+//! | `CLUSTER` | A name that is unique to this deployment. It cannot change. Default: `sixbells`. |
 //! | `DATA_DIR` | This node's data directory. |
 //! | `LISTEN` | Address for clients and other nodes. Default: `0.0.0.0:7001`. |
 //! | `HTTP` | Address of the bank's API, which has no authentication. Default: `127.0.0.1:8080`. |
@@ -133,6 +134,9 @@ fn builder_from_env() -> anyhow::Result<Builder<Bank>> {
     let dir = env_var("DATA_DIR")?.context("DATA_DIR is not set; set it to the data directory")?;
     let listen = env_var("LISTEN")?.unwrap_or_else(|| "0.0.0.0:7001".into());
     let mut builder = Node::<Bank>::builder(id).data_dir(dir).listen(listen);
+    if let Some(name) = env_var("CLUSTER")? {
+        builder = builder.cluster(name);
+    }
 
     if peers.contains_key(&id) {
         builder = builder.peers(peers);
