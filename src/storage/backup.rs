@@ -74,8 +74,8 @@ impl Backup {
             (IDENTITY_FILE, "the data directory already belongs to a node; choose an empty one"),
             (
                 STAGED_BACKUP,
-                "the data directory already holds a backup; start the node to restore it, or \
-                 delete this file",
+                "the data directory already holds a backup; start the node to restore it, or move \
+                 this file aside",
             ),
         ] {
             let file = dir.join(name);

@@ -178,8 +178,9 @@ impl ClusterMeta {
             Some(agreed) => {
                 let others = format_peers(agreed);
                 return Err(Error::invalid(format!(
-                    "has already agreed to bootstrap a cluster with {others}. To abandon that \
-                     agreement, empty the data directory of the node that agreed, and restart it"
+                    "has already agreed to bootstrap a cluster with {others}. Check that the \
+                     address leads to the right node. To abandon that agreement, stop the node \
+                     that agreed, move its data directory aside, and restart it"
                 )));
             }
             None => return Err(Error::invalid("is already part of a cluster")),

@@ -31,9 +31,10 @@ pub(crate) fn check(disk: &dyn Disk, node: u64) -> Result<(), StartError> {
 pub(crate) fn explain(disk: &dyn Disk, node: u64, original_addr: &str) -> String {
     format!(
         "this data directory is a copy: node {node} was found running on the original at \
-         {original_addr}. Delete the copy. To start a separate cluster with this data, restore a \
-         backup. To move node {node}, stop it, then copy its directory into an empty one. If the \
-         original is lost and you need the copy for a forced recovery, delete the file {}",
+         {original_addr}. Check that the original still has its data, then move the copy aside. To \
+         start a separate cluster with this data, restore a backup. To move node {node}, stop it, \
+         then copy its directory into an empty one. If this is the original's detached volume, or \
+         the original is lost and you need the copy for a forced recovery, delete the file {}",
         disk.path(FILE).display()
     )
 }

@@ -80,7 +80,7 @@ impl Identity {
                 format!("a node in {} mode", found.mode()),
                 format!(
                     "a node in {} mode. To change modes, restore a backup into a new cluster. If \
-                     this node has never served requests, empty its directory instead",
+                     this node has never served requests, move its directory aside instead",
                     expected.mode()
                 ),
             )),

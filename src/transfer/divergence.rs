@@ -83,7 +83,8 @@ impl Divergence<'_> {
             tracing::error!(
                 %error,
                 "failed to record the divergence on disk. Do not restart this node, because it \
-                 would not remember that its state has diverged; replace it"
+                 would not remember that its state has diverged; replace it, and move its data \
+                 directory aside"
             );
         }
         ErrorCode::Diverged.with_message(reason)
@@ -190,7 +191,7 @@ fn check_agreement(
              the cause, and start the other members"
         )
     } else if voters.sets.iter().any(|set| set.contains_key(&id)) {
-        format!("Fix the cause, then replace node {id}")
+        format!("Fix the cause, then replace node {id}, and move its data directory aside")
     } else {
         format!("Fix the cause, then remove node {id}, and add a learner with a new ID")
     };

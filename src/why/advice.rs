@@ -9,7 +9,10 @@ use crate::{error_code::ErrorCode, status::cause::Cause};
 /// Returns the advice for a warning that a member raised itself.
 pub(super) fn for_cause(cause: Cause) -> &'static str {
     match cause {
-        Cause::TwoClusters => "Decide which cluster to keep, and stop the nodes of the other one.",
+        Cause::TwoClusters => {
+            "Rule out an unrelated cluster at a reused address. Decide which \
+            cluster to keep, and stop the nodes of the other one. Keep their data directories."
+        }
         Cause::LostDisk => {
             "Take a backup before you stop any node. If a majority of the voters still have their \
              data directories, replace the others with `sixbells members replace`. Otherwise, \
@@ -136,19 +139,20 @@ pub(super) fn for_rpc_error(code: ErrorCode) -> Option<&'static str> {
              `Tls::refuse` call."
         }
         ErrorCode::NameNotFound => {
-            "The host name cannot be resolved. Check DNS and `/etc/hosts` on \
-             the connecting machine. If the name resolves only while its node \
-             is running, start that node."
+            "The host name cannot be resolved. If the name resolves only while its node is \
+             running, start that node, or wait for its pending pod. Check DNS and `/etc/hosts` on \
+             the connecting machine."
         }
         ErrorCode::OtherNode
         | ErrorCode::OtherCluster
         | ErrorCode::OtherClusterName
         | ErrorCode::NotANode => {
             "A different node or service is listening at that address, instead of the expected \
-             member. Check each node's configured ID, cluster name and address. If the node at \
-             that address is a new one that should replace a lost member, run `sixbells members \
-             replace`. If it is already a voter, remove the lost member with `sixbells members \
-             remove`."
+             member. If the member is stopped or its pod is pending, its address may have been \
+             reused, so start the member. Check each node's configured ID, cluster name and \
+             address. If the node at that address is a new one that should replace a lost member, \
+             run `sixbells members replace`. If it is already a voter, remove the lost member with \
+             `sixbells members remove`."
         }
         ErrorCode::HungUp => {
             "Connections to that address are accepted and then closed. If the address belongs to \

@@ -105,16 +105,18 @@ pub(super) fn member_in_other_cluster(view: &ClusterView<'_>) -> Vec<Finding> {
 
     let next_step = if view.live_voter_count() >= view.quorum_size() {
         format!(
-            "Decide which cluster has the right data. To keep the cluster shown here, stop {nodes} \
-             and the rest of the other cluster, then run `sixbells members replace` with a new ID \
-             and an empty data directory. Keep the old directories until you are sure."
+            "If a stopped member's address was only reused, start that member. Otherwise, decide \
+             which cluster has the right data. To keep the cluster shown here, stop {nodes} and \
+             the rest of the other cluster, then run `sixbells members replace` with a new ID and \
+             an empty data directory. Keep the old directories until you are sure."
         )
     } else {
         // The other cluster may use the same node IDs, so give the addresses.
         let shown: Vec<String> = view.reports.iter().map(locate).collect();
         format!(
-            "Decide which cluster has the right data. If the other cluster has replaced this one, \
-             as after a restore, stop {}. To continue from the data shown here instead, stop that \
+            "If a stopped member's address was only reused, start that member. Otherwise, decide \
+             which cluster has the right data. If the other cluster has replaced this one, as \
+             after a restore, stop {}. To continue from the data shown here instead, stop that \
              cluster first, disable its services, and run `sixbells why` again. Keep the data \
              directories until you are sure.",
             shown.join(" and ")

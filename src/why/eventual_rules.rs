@@ -89,8 +89,8 @@ fn split_brain(replicas: &[EventualStatus]) -> Vec<Finding> {
     {
         let summary =
             format!("Nodes {} and {} were not restored from the same backup.", one.id, other.id);
-        let next_step =
-            "Stop all nodes, empty their data directories, and restore again from a single backup.";
+        let next_step = "Stop all nodes, move their data directories aside, and restore again from a single \
+             backup.";
         return vec![finding(
             Cause::TwoClusters,
             summary,

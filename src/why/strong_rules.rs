@@ -139,8 +139,8 @@ fn replacement_advice(view: &ClusterView<'_>, id: u64) -> String {
         format!("remove node {id}, and add a learner with a new ID")
     } else {
         format!(
-            "replace node {id}: start a node with an empty data directory and a new ID, and run \
-             `sixbells members replace`"
+            "replace node {id}: move its directory aside, start a node with an empty data \
+             directory and a new ID, and run `sixbells members replace`"
         )
     }
 }
@@ -263,7 +263,9 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
             ErrorCode::Replaced => (
                 Cause::CopiedDisk,
                 format!("This process of node {id} runs on a copied data directory, so it"),
-                "Disable this process's service, and query the original cluster instead.",
+                "If the other process has lost its volume, stop it and restart this one. \
+                 Otherwise, disable this process's service, and query the original cluster \
+                 instead.",
             ),
             ErrorCode::OtherCluster => (
                 Cause::TwoClusters,
@@ -273,9 +275,9 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
                 ),
                 &format!(
                     "Choose which data to keep. Normally, keep the original cluster's data: leave \
-                     that cluster running, and replace node {id} with a new node. If you need to \
-                     keep the data of node {id} instead, do not replace it, and stop the original \
-                     cluster first."
+                     that cluster running, and replace node {id} with a new node. Move its \
+                     directory aside. If you need to keep the data of node {id} instead, do not \
+                     replace it, and stop the original cluster first."
                 ),
             ),
             ErrorCode::Panicked => (
@@ -359,7 +361,10 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
             Cause::LostDisk,
             format!("Node {node} restarted without its data, so the other members reject it."),
             vec![message.clone()],
-            &format!("If the old disk still exists, restart node {node} with it. {otherwise}"),
+            &format!(
+                "Rule out an unmounted volume and a reused address. If the old disk still \
+                exists, restart node {node} with it. {otherwise}"
+            ),
         )
     });
     let mut findings: Vec<Finding> = lost.collect();
@@ -546,7 +551,8 @@ fn no_leader(view: &ClusterView<'_>) -> Finding {
             &format!(
                 "To join a cluster, make sure its members are running, then run `sixbells members \
                  add ID HOST:PORT --at MEMBER`. To bootstrap a new cluster, start the node with \
-                 `peers`. If node {id} was a member and lost its disk, replace it using a new ID."
+                 `peers`. If node {id} was a member, check that its volume is mounted. If it has \
+                 lost its disk, replace it using a new ID."
             ),
         );
     }

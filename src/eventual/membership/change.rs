@@ -342,8 +342,8 @@ impl<R: Runtime> MembershipService<R> {
 
         let unreplicated_writes_note = self.prober.record_exclusion(next).await;
         let reason = format!(
-            "node {node_id} was removed. To rejoin, add node {node_id} again and start it on \
-             an empty directory. Before you delete the old directory, note that \
+            "node {node_id} was removed. To rejoin, add node {node_id} again and start it on an \
+             empty directory. Move the old directory aside, and note that \
              {unreplicated_writes_note}"
         );
         self.ctx.halt(ErrorCode::Removed.with_message(&reason));

@@ -209,8 +209,9 @@ impl<R: Runtime> HandshakeService<R> {
             have_different_backups(replica.version_vector(), &response.version_vector)
         })? {
             return Err(Error::Unavailable(format!(
-                "node {node} belongs to another cluster: the two nodes were not restored from \
-                 the same backup. When restoring, start all members on empty directories"
+                "node {node} belongs to another cluster: the two nodes were not restored from the \
+                 same backup. Check its address. When restoring, move the old directories aside, \
+                 and start all members on empty directories"
             )));
         }
 
@@ -283,10 +284,10 @@ impl<R: Runtime> HandshakeService<R> {
         }
 
         let reason = format!(
-            "this data directory is obsolete, because node {} was removed, or because a newer \
-             data directory has replaced this one. To rejoin, restart the node on an empty \
-             directory. If `sixbells members` does not list the node, also run `sixbells \
-             members add`. Before you delete the old directory, note that {}",
+            "this data directory is obsolete, because node {} was removed, or because a newer data \
+             directory has replaced this one. To rejoin, restart the node on an empty directory. \
+             If `sixbells members` does not list the node, also run `sixbells members add`. Move \
+             the old directory aside, and note that {}",
             self.ctx.identity.node,
             self.prober.record_exclusion(peer_members).await
         );

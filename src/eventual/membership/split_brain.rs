@@ -235,7 +235,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
             "node {node_id} was force-recovered while other members were still alive, and those \
              members have overridden the recovery. Note that {}. Node {node_id} can rejoin once \
              you no longer need its data. First, use `sixbells members` to {removal_step}add it \
-             again. Then start it on an empty directory",
+             again. Then move its directory aside, and start it on an empty directory",
             self.prober.record_exclusion(&winners).await
         );
         self.ctx.halt(ErrorCode::Removed.with_message(reason));

@@ -71,8 +71,8 @@ impl Replica {
     pub(crate) fn fence_message(&self) -> Option<String> {
         let reason = match self.write_fence? {
             FenceReason::Excluded => {
-                "its data directory is no longer part of the cluster. Add the node again and \
-                 start it on an empty directory"
+                "its data directory is no longer part of the cluster. Move the directory aside. \
+                 Add the node again and start it on an empty directory"
             }
             FenceReason::Contested => {
                 "another member was force-recovered without this node, which removes this node \

@@ -45,9 +45,9 @@ use crate::{
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const ANNOUNCE_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
-const CLONE_ADVICE: &str = "stop the copy and delete the copied directory. If there is no copy and \
-    you only moved the node to a new address, keep the directory and restart the node. To make \
-    backups, use `Node::backup` instead of copying the directory";
+const CLONE_ADVICE: &str = "first check whether the node or its volume has only moved. If so, stop \
+    the old process, keep the directory and restart the node. Otherwise, stop the copy and move \
+    its directory aside. To make backups, use `Node::backup` instead of copying the directory";
 
 /// What was found at an address that a member claims.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

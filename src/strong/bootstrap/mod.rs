@@ -208,8 +208,9 @@ impl<R: Runtime> Bootstrap<R> {
                         }
                         None => format!(
                             "node {node} is already in a cluster, so node {id} is waiting to be \
-                             added to that cluster. If node {id} was a member and lost its disk, \
-                             replace it using a new ID"
+                             added to that cluster. If node {id} was a member, check that its \
+                             volume is mounted. If it has lost its disk, replace it using a new \
+                             ID"
                         ),
                     };
                     self.ctx.warnings.raise_with_cause(

@@ -171,9 +171,8 @@ impl<R: Runtime> Lifecycle<R> {
 
         if removed {
             self.fail_stop(ErrorCode::Removed.with_message(format!(
-                "node {node_id} {REMOVED}. You can delete its data directory. If a forced \
-                 recovery removed the node, first check the directory for writes that the \
-                 cluster is missing"
+                "node {node_id} {REMOVED}. Move its data directory aside. If a forced recovery \
+                 removed the node, the directory may hold writes that the cluster is missing"
             )));
         }
     }

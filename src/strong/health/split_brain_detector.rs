@@ -129,8 +129,8 @@ impl<R: Runtime> SplitBrainDetector<R> {
                         format!(
                             "this node was force-recovered, but the original cluster is still \
                          serving on nodes {responders}. Writes accepted here since the recovery \
-                         exist only in this data directory. Copy the directory if you need those \
-                         writes. Then start a new node with an empty data directory and a new ID"
+                         exist only in this data directory. Move the directory aside. Then start a \
+                         new node with an empty data directory and a new ID"
                         ),
                     ));
                 }

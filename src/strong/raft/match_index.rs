@@ -101,9 +101,10 @@ impl<R: Runtime> MatchIndexGuard<R> {
 /// A member is missing an entry that it had acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "node {member} {ENTRIES_LOST}, including entry {entry}. Its data directory is an older copy \
-     or is corrupt. The node cannot rejoin, so replace it with a new node that has an empty data \
-     directory and a new ID"
+    "node {member} {ENTRIES_LOST}, including entry {entry}. Its data directory is an older copy or \
+     is corrupt. Check that the right volume is mounted. The node cannot rejoin with this \
+     directory, so replace it with a new node that has an empty data directory and a new ID. Move \
+     the old directory aside"
 )]
 pub(crate) struct LogRegression {
     pub(crate) member: u64,

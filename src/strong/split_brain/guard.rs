@@ -125,17 +125,19 @@ impl<R: Runtime> SplitBrainGuard<R> {
             (true, false) => {
                 let members = format_list(membership.nodes().map(|(node, _)| node));
                 format!(
-                    "{evidence}. This means that the cluster of node {node_id} has formed on empty \
-                     disks, and node {from} has the data. Stop that cluster (nodes {members}), and \
-                     recover from node {from} as described in docs/recovery.md. To keep the empty \
-                     cluster instead, stop node {from}"
+                    "{evidence}. Unless that cluster is unrelated and is calling a reused address, \
+                     the cluster of node {node_id} has formed on empty disks, and node {from} has \
+                     the data. Stop that cluster (nodes {members}), and recover from node {from} \
+                     as described in docs/recovery.md. To keep the empty cluster instead, stop \
+                     node {from}"
                 )
             }
             (false, _) => {
                 format!(
-                    "{evidence}. Node {from} is probably a decommissioned machine. The local \
-                     cluster remains available. Stop node {from} of the second cluster, unless \
-                     you need its data"
+                    "{evidence}. Node {from} may be calling a reused address, which is harmless. \
+                     Otherwise, it is probably a decommissioned machine. The local cluster remains \
+                     available. Stop node {from} of the second cluster, unless that cluster is in \
+                     use or you need its data"
                 )
             }
         };
@@ -258,11 +260,13 @@ fn describe_contact(ForeignContact { from, to, .. }: ForeignContact) -> String {
 /// Explains why `contact` has fenced the single-node cluster of `node_id`, and what to do.
 fn sole_founder_reason(node_id: u64, contact: ForeignContact) -> String {
     format!(
-        "node {node_id} has lost its data and formed a cluster of its own: {}. Stop node \
-         {node_id}, and replace it with a node that has an empty data directory, a new ID and no \
-         `peers`. To keep the new cluster of node {node_id} instead, as after a deliberate \
-         restore, stop node {} and the rest of its cluster. Node {node_id} serves again once it \
-         has run for {} s without contact from them",
+        "either an unrelated cluster is calling a reused address, or node {node_id} has lost its \
+         data and formed a cluster of its own: {}. If the address was reused, keep this node's \
+         data, and start the other cluster's missing member or block its calls. Otherwise, stop \
+         node {node_id}, move its directory aside, and replace it with a node that has an empty \
+         data directory, a new ID and no `peers`. To keep the new cluster of node {node_id} \
+         instead, as after a deliberate restore, stop node {} and the rest of its cluster. Node \
+         {node_id} serves again once it has run for {} s without contact from them",
         describe_contact(contact),
         contact.from,
         CONTACT_TTL_US / 1_000_000

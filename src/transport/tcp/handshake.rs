@@ -362,8 +362,8 @@ fn identity_mismatch(actual: &EndpointId, hello: &Hello) -> Option<CodedError> {
     {
         return Some(ErrorCode::OtherDisk.with_message(format!(
             "node {node_id} has a different disk from the one recorded in the cluster membership \
-             (disk ID {disk_id:016x} instead of {expected:016x}). This means that {DATA_LOST}; \
-             replace it under a new ID"
+             (disk ID {disk_id:016x} instead of {expected:016x}). Its address may have been \
+             reused, or its volume may not be mounted. If {DATA_LOST}, replace it under a new ID"
         )));
     }
     None

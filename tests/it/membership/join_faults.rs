@@ -221,7 +221,7 @@ async fn wiped_founder_is_fenced_after_a_restart_with_join() {
     eventually("node 1 warns", || founder.status().to_string().contains("second cluster")).await;
 
     let error = founder.handle().write(Command::Add(0, 1)).await.unwrap_err();
-    assert!(error.to_string().contains("Stop node 1"), "{error}");
+    assert!(error.to_string().contains("stop node 1, move its directory aside"), "{error}");
 }
 
 /// Crashes learner 4 during its first catch-up. Its log lists only node 1, but node 2 leads.

@@ -119,7 +119,7 @@ impl StoreFile {
         if is_gone {
             Err(io::Error::other(format!(
                 "{} was removed or replaced while the node was running. Do not restart the node: \
-                 take a backup, then replace this member",
+                 take a backup, then replace this member, and move its data directory aside",
                 path.display()
             )))
         } else {

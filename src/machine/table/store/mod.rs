@@ -139,7 +139,9 @@ fn catch_redb_panic<T, E: Into<redb::Error>>(
 ) -> Result<T, redb::Error> {
     match panic::catch_unwind(AssertUnwindSafe(operation)) {
         Ok(result) => result.map_err(Into::into),
-        Err(_panic) => Err(redb::Error::Corrupted("a page is corrupt; replace this member".into())),
+        Err(_panic) => Err(redb::Error::Corrupted(
+            "a page is corrupt; replace this member, and move its data directory aside".into(),
+        )),
     }
 }
 

@@ -128,7 +128,8 @@ pub(crate) struct StoredRow {
 impl StoredRow {
     fn verified(key: Arc<[u8]>, row: OwnedAccessGuard<RawBytes>, store: &TableStore) -> Self {
         if !checksum_matches(&key, row.value()) {
-            let reason = "the checksum of a row does not match; replace this member";
+            let reason = "the checksum of a row does not match; replace this member, and move \
+                its data directory aside";
             fail_store(store, &store.file.corruption(reason.into()).into());
         }
         Self { key, row }

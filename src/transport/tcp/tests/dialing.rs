@@ -26,7 +26,7 @@ async fn handshake_rejects_wrong_identity() {
     let error = caller.call(&replaced, Lane::Log, request("x"), LONG_TIMEOUT).await.unwrap_err();
     let text = error.to_string();
     assert!(text.contains("node 3 has a different disk from the one recorded"), "{text}");
-    assert!(text.contains("its data was lost; replace it under a new ID"), "{text}");
+    assert!(text.contains("its data was lost, replace it under a new ID"), "{text}");
     assert!(matches!(error, CallError::NotSent { .. }), "{error:?}");
     assert_eq!(service.received(), 0);
     let any_node = Peer { node: None, disk: None, ..to };
