@@ -116,32 +116,29 @@ async fn moved_cluster_that_has_accepted_writes_is_not_marked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn moved_cluster_with_newer_writes_is_not_marked_after_a_restart() {
+async fn moved_member_with_newer_writes_is_not_marked_after_a_restart() {
     let mut deployment = Deployment::start_cluster().await;
-    let moved = [(1, "new1"), (2, "new2"), (3, "new3")];
-    for ((_, from), (_, to)) in PEERS.into_iter().zip(moved) {
-        deployment.stop(from).await;
-        deployment.storage.insert(to.into(), deployment.storage[from].copy());
-    }
-    deployment.start_all(&moved).await;
-    assert_eq!(deployment.increment("new2", 1, 1).await, 2);
-    assert!(deployment.has_voters("new2", ["n1", "n2", "n3"]));
+    deployment.stop("n2").await;
+    let original = deployment.storage["n2"].copy();
 
-    // A graceful shutdown would leave time to record the new addresses.
-    for (_, addr) in moved {
-        deployment.network.isolate(addr, &["new1", "new2", "new3"]);
-    }
-    for (_, addr) in moved {
-        deployment.stop(addr).await;
-    }
+    // Node 2 finds nobody at its old address, and replicates. Its new address does not work yet,
+    // so the leader cannot record it.
+    deployment.network.cut("n2", "n2");
+    deployment.start(2, "n2", &WITH_COPY).await;
+    deployment.increment("n2", 1, 1).await;
+    assert_eq!(deployment.nodes["n2"].handle().read(1).await, Ok(2));
+
+    deployment.move_storage("n2", "copy").await;
+    deployment.stop("n1").await;
+    deployment.stop("n3").await;
     deployment.network.heal();
-    deployment.start_all(&PEERS).await;
-    deployment.start_all(&moved).await;
+    deployment.storage.insert("n2".into(), original);
+    deployment.start(2, "n2", &PEERS).await;
+    deployment.start(2, "copy", &WITH_COPY).await;
     sleep_secs(5).await;
 
-    for (_, addr) in moved {
-        assert!(!deployment.is_marked(addr), "{addr}");
-    }
+    assert!(!deployment.is_marked("copy"));
+    assert_eq!(deployment.nodes["copy"].fault_code(), None);
 }
 
 #[tokio::test(start_paused = true)]
