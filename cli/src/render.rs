@@ -1,7 +1,7 @@
 //! Renders member tables and progress for the terminal.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
     io::{IsTerminal, Write as _},
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -100,7 +100,37 @@ fn active_version(why: &Why) -> Option<String> {
     let eventual = why.replicas.iter().map(|replica| (replica.encoding, replica.release));
     let versions =
         strong.chain(eventual).filter_map(|(encoding, version)| encoding.and(Some(version)));
-    versions.max().map(|version| format!("Version {version} is active."))
+    let version = versions.max()?;
+    if version == 0 {
+        return Some("Version 0 is active.".into());
+    }
+
+    let waiting = Vec::from_iter(members_without_snapshot(why, version).iter().map(u64::to_string));
+    let guards = match &waiting[..] {
+        [] => "Its guards can be deleted".to_owned(),
+        [node] => format!("Keep its guards until node {node} reports a snapshot of it"),
+        nodes => {
+            format!("Keep its guards until nodes {} report a snapshot of it", nodes.join(", "))
+        }
+    };
+    Some(format!("Version {version} is active. {guards}."))
+}
+
+/// Returns the members that may still replay commands from before the activation of `version`.
+/// That includes learners, and every member that has not responded.
+fn members_without_snapshot(why: &Why, version: u32) -> BTreeSet<u64> {
+    let mut members: BTreeSet<u64> = why.silent.keys().copied().collect();
+    let mut reported = BTreeMap::new();
+    for Report { status, .. } in &why.reports {
+        members.extend(status.voters.keys().chain(status.learners.keys()));
+        reported.insert(status.id, status.snapshot_release);
+    }
+    for replica in &why.replicas {
+        members.extend(replica.members.keys());
+        reported.insert(replica.id, replica.snapshot_release);
+    }
+    members.retain(|id| reported.get(id).copied().flatten() < Some(version));
+    members
 }
 
 /// Renders the line below a table, if there is anything to say.
@@ -359,6 +389,28 @@ mod tests {
         for text in [status(&why), members(&why)] {
             assert!(text.lines().nth(1).unwrap().ends_with(" 4"), "{text}");
             assert!(text.contains("Version 3 is active."), "{text}");
+        }
+    }
+
+    #[test]
+    fn guards_can_be_deleted_only_once_every_member_has_reported_a_snapshot() {
+        let cases: [(&[Option<u32>], &str); 4] = [
+            (&[Some(3); 4], "Its guards can be deleted."),
+            (&[Some(3); 3], "Keep its guards until node 4 reports"),
+            (&[Some(3), Some(3), Some(2), Some(3)], "Keep its guards until node 3 reports"),
+            (&[Some(3), None, Some(3)], "Keep its guards until nodes 2, 4 report"),
+        ];
+        for (snapshots, expected) in cases {
+            let mut why = diagnosis(10);
+            let mut report = why.reports.remove(0);
+            report.status.encoding = Some(sixbells::Encoding::MessagePack);
+            report.status.release = 3;
+            for (id, snapshot_release) in (1..).zip(snapshots) {
+                report.status.id = id;
+                report.status.snapshot_release = *snapshot_release;
+                why.reports.push(report.clone());
+            }
+            assert!(status(&why).contains(expected), "{}", status(&why));
         }
     }
 

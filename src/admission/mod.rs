@@ -12,6 +12,7 @@
 //! once it is in the log. It is checked against the [`ClusterVersion`]: the encoding and the
 //! application version (`StateMachine::RELEASE`) that the members have agreed on.
 
+mod field_defaults;
 pub(crate) mod limiter;
 pub(crate) mod pending;
 pub(crate) mod schema_registry;

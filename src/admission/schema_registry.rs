@@ -24,8 +24,9 @@ use std::{
 use bytes::Bytes;
 use tokio::sync::Notify;
 
+use super::field_defaults;
 use crate::{
-    command::{applier::Applier, version::too_old_reason},
+    command::{applier::Applier, trailer::LostFields, version::too_old_reason},
     encoding::{codec::CodecError, payload},
     error::{Error, StartError},
     error_code::ErrorCode,
@@ -66,6 +67,12 @@ impl StartupSchemaCheck {
         let stored = markers::read_schema_history(disk)?;
         let mut history = stored.clone();
         let comparison = history.record_start((machine.app_schema)());
+        if let Some(previous) = &comparison.previous_state
+            && let Ok(Some(reason)) =
+                catch_panic(|| field_defaults::rejection_reason(machine, previous))
+        {
+            return Err(markers::incompatible_schema_error(disk, reason));
+        }
         Ok(Self { machine, history_changed: history != stored, history, comparison })
     }
 
@@ -73,6 +80,15 @@ impl StartupSchemaCheck {
     pub(crate) fn configure_applier(&self, applier: Applier) -> Applier {
         let applier = applier.with_removed_fields(self.history.retired.removed_fields.clone());
         if self.comparison.trusts_state_values { applier.trusting_stored_values() } else { applier }
+    }
+
+    /// Makes `applier`, which is about to load the node's snapshot, refuse a rollback that would
+    /// drop values.
+    pub(crate) fn guard_lost_fields(&self, applier: Applier) -> Applier {
+        applier.with_lost_fields(LostFields {
+            paths: self.comparison.lost_fields.clone(),
+            tables: self.comparison.lost_tables.clone(),
+        })
     }
 
     /// Whether the logged commands must be passed to [`check`](Self::check).
@@ -145,10 +161,9 @@ impl StartupSchemaCheck {
         }
         for field in &self.comparison.lost_fields {
             tracing::warn!(
-                "this node was rolled back to an application version without `{field}`, and will \
-                 lose that field's values. Upgrading again will not restore the values. If other \
-                 members still have the values, replace this node: the new node will copy the \
-                 state from those members"
+                "this node was rolled back to an application version without `{field}`. If the \
+                 field holds values in a `Table` or on other members, this node may lose them. In \
+                 that case, roll back no further member; see docs/upgrades.md#roll-back"
             );
         }
         warn_of_unversioned_fields(&self.comparison.unversioned_fields);

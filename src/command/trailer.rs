@@ -19,11 +19,15 @@ use std::{
 
 use super::stored_state;
 use crate::{
-    encoding::{codec, payload::Encoding},
+    encoding::{
+        codec,
+        payload::{Encoding, with_msgpack_prefix},
+    },
     machine::{erased::DynStateMachine, table},
     schema::{
         Schema,
         app_schema::{StateCompatibility, WriterSchema, from_bytes, to_bytes},
+        history::rollback_advice,
     },
     storage::markers::data_name_mismatch,
 };
@@ -32,11 +36,22 @@ const NAME_TAG: [u8; 8] = *b"named\xff\xff\xff";
 const SCHEMA_TAG: [u8; 8] = *b"typed\xff\xff\xff";
 const FINGERPRINTS_TAG: [u8; 8] = *b"keyed\xff\xff\xff";
 
+/// The fields that a rollback drops.
+#[derive(Debug)]
+pub(crate) struct LostFields {
+    pub(crate) paths: BTreeSet<String>,
+    /// Those of the `paths` that are tables, for which a checkpoint stores only an ID.
+    pub(crate) tables: BTreeSet<String>,
+}
+
 /// The schema history needed to write and check a trailer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct StateTrailer {
     /// Fields that this node knows to have been removed deliberately.
     pub(super) removed_fields: Arc<BTreeSet<String>>,
+    /// Set only until the node has loaded its own snapshot, so that it can still catch up from a
+    /// peer's.
+    pub(super) lost: Option<Arc<LostFields>>,
     /// Whether states are loaded without the check in [`stored_state`].
     pub(super) trusts_values: bool,
     /// Earlier schemas in which table rows may still be stored.
@@ -46,7 +61,7 @@ pub(super) struct StateTrailer {
 impl StateTrailer {
     /// Returns the trailer for a state that has no table rows yet.
     pub(super) fn without_row_schemas(&self) -> Self {
-        Self { row_schemas: Arc::default(), ..self.clone() }
+        Self { row_schemas: Arc::default(), lost: None, ..self.clone() }
     }
 
     /// Writes the sections that follow the serialized `machine`.
@@ -66,6 +81,34 @@ impl StateTrailer {
         } else {
             codec::write(&(FINGERPRINTS_TAG, fingerprints), out)
         }
+    }
+
+    /// Fails if a field that a rollback drops holds a value in `saved`, the MessagePack from which
+    /// `machine` was decoded.
+    pub(super) fn check_lost_fields(
+        &self,
+        machine: &dyn DynStateMachine,
+        saved: &[u8],
+    ) -> io::Result<()> {
+        let Some(lost) = &self.lost else { return Ok(()) };
+        let saved = with_msgpack_prefix(saved);
+        for field in machine.app_schema().state.check_value(&saved).ignored_fields {
+            let path = &field.path;
+            let has_value = if lost.tables.contains(path) && table::is_opening_checkpoint() {
+                field.integers_in(&saved).any(table::has_stored_rows)
+            } else {
+                !field.is_zero
+            };
+            if has_value && lost.paths.contains(path) {
+                let reason = format!(
+                    "the snapshot has a value in the field `{path}`, which this application \
+                     version would drop. {}",
+                    rollback_advice(path)
+                );
+                return Err(io::Error::new(io::ErrorKind::InvalidData, IncompatibleState(reason)));
+            }
+        }
+        Ok(())
     }
 
     /// Reads and checks the trailer after `machine`. Also returns the command fingerprints.
@@ -130,7 +173,10 @@ impl StateTrailer {
                 return Err(incompatible(reason));
             }
         }
-        Ok((Self { row_schemas: Arc::new(row_schemas), ..self.clone() }, fingerprints))
+        Ok((
+            Self { row_schemas: Arc::new(row_schemas), ..self.without_row_schemas() },
+            fingerprints,
+        ))
     }
 }
 

@@ -110,6 +110,7 @@ use self::{
 use crate::{
     admission::Admission,
     command::state_monitor::StateMonitor,
+    config::mode::Mode,
     error::StartError,
     error_code::ErrorCode,
     replay_check::{ReplayCheck, ReplayOptions},
@@ -181,7 +182,14 @@ impl<R: Runtime> Eventual<R> {
         let recovered = R::blocking(move || startup.recover::<R>(options));
         let (recovered, check) = recovered.await.map_err(recover_error)??;
 
-        let mut recovered = check.verify::<R, _>(recovered, Recovered::replay_on_copy).await?;
+        let snapshot_last = recovered.snapshot.as_ref().and_then(|file| file.meta.last);
+        let verified = check.verify::<R, _>(
+            Mode::Eventual,
+            snapshot_last,
+            recovered,
+            Recovered::replay_on_copy,
+        );
+        let mut recovered = verified.await?;
         recovered.compare_with_own_record::<R>(&check);
 
         let opened = R::blocking(move || Self::from_recovered(recovered, check, transport));
@@ -216,9 +224,16 @@ impl<R: Runtime> Eventual<R> {
             wall_clock,
             recovered.members,
         ));
-        let Recovered { snapshots, snapshot, diverged, .. } = recovered;
+        let Recovered { snapshots, snapshot, snapshot_version, diverged, .. } = recovered;
         let snapshot_receiver = SnapshotReceiver::new(snapshots.clone());
-        let store = Arc::new(ReplicaStore::new(ctx.clone(), replica, log, snapshots, snapshot));
+        let store = Arc::new(ReplicaStore::new(
+            ctx.clone(),
+            replica,
+            log,
+            snapshots,
+            snapshot,
+            snapshot_version,
+        ));
         let divergence =
             Arc::new(DivergenceDetector::new(ctx.clone(), store.clone(), weak_disk, diverged));
         Ok(Arc::new(Self::assemble(ctx, store, snapshot_receiver, divergence, replay_check)))

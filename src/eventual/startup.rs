@@ -53,6 +53,8 @@ pub(crate) struct Recovered {
     pub(super) members: EventualMembership,
     pub(super) snapshots: SnapshotStore,
     pub(super) snapshot: Option<SnapshotFile>,
+    /// The agreed application version in the snapshot, or 0 if there is none.
+    pub(super) snapshot_version: u32,
     pub(super) schema_check: StartupSchemaCheck,
     pub(super) diverged: Option<DivergenceMarker>,
     /// What to log once the node is certain to start.
@@ -105,9 +107,11 @@ impl Startup {
             members: &members,
             snapshot: snapshot.as_ref(),
             empty_applier: &mut empty_applier,
+            schema_check: &schema_check,
             app_version: machine.app_version,
         };
-        let (replica, initial_app_version) = replay.run(&mut logged)?;
+        let Replayed { replica, initial_app_version, snapshot_version } =
+            replay.run(&mut logged)?;
         if logged.metadata.initial_app_version.is_none() {
             metadata_to_log.push(OperationLogEntry::InitialAppVersion(initial_app_version));
         }
@@ -125,6 +129,7 @@ impl Startup {
             members,
             snapshots,
             snapshot,
+            snapshot_version,
             schema_check,
             diverged,
             metadata_to_log,
@@ -187,21 +192,31 @@ struct LogReplay<'a> {
     members: &'a EventualMembership,
     snapshot: Option<&'a SnapshotFile>,
     empty_applier: &'a mut Applier,
+    schema_check: &'a StartupSchemaCheck,
     /// The running application version.
     app_version: u32,
 }
 
+/// The result of a [`LogReplay`].
+struct Replayed {
+    replica: Replica,
+    initial_app_version: u32,
+    snapshot_version: u32,
+}
+
 impl LogReplay<'_> {
-    /// Replays the log, repeatedly if necessary, and returns the replica and its initial
-    /// application version. Removes the state hash from `recovered` if replays disagree on it.
-    fn run(self, recovered: &mut RecoveredLog) -> Result<(Replica, u32), StartError> {
+    /// Replays the log, repeatedly if necessary. Removes the state hash from `recovered` if replays
+    /// disagree on it.
+    fn run(self, recovered: &mut RecoveredLog) -> Result<Replayed, StartError> {
         let mut initial_app_version =
             recovered.metadata.initial_app_version.unwrap_or(self.app_version);
         let mut versions_to_try = self.fallback_app_versions(recovered);
         let mut replayed_hash = None;
+        let mut snapshot_version;
 
         let replica = loop {
             let (base_state, final_prefix) = self.load_base_state(initial_app_version)?;
+            snapshot_version = base_state.applier.active_app_version();
             let clone_check = base_state.applier.clone_check().clone();
             let opened = Replica::open(
                 self.identity.node,
@@ -243,7 +258,7 @@ impl LogReplay<'_> {
             }
         };
 
-        Ok((replica, initial_app_version))
+        Ok(Replayed { replica, initial_app_version, snapshot_version })
     }
 
     /// Returns a stack of the initial application versions to try if a replay changes a response.
@@ -265,7 +280,8 @@ impl LogReplay<'_> {
         &self,
         initial_app_version: u32,
     ) -> Result<(ReplicaState, FinalPrefix), StartError> {
-        let mut applier = self.empty_applier.to_initial_state();
+        let mut applier =
+            self.schema_check.guard_lost_fields(self.empty_applier.to_initial_state());
         applier.set_initial_app_version(initial_app_version);
         applier.start_clone_check();
         snapshot::load_or_empty(self.snapshot, applier)

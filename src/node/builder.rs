@@ -394,9 +394,8 @@ impl<S: StateMachine> Builder<S> {
     /// its [error](StartError::ReplayDiffers), where it follows `SIXBELLS_ACCEPT_REPLAY=`. That
     /// environment variable has the same effect. Every other build ignores the setting.
     ///
-    /// **Stop all members, and start them all with this setting.** A member that accepts the new
-    /// history alone diverges from the others. The exception is a member that returns to the build
-    /// that the others still run. Read [`docs/upgrades.md`] first.
+    /// **Members that accept a new history can end up with different states**, because each replays
+    /// from its own snapshot. Follow the procedure for your case in [`docs/upgrades.md`].
     ///
     /// [`docs/upgrades.md`]: https://docs.rs/crate/sixbells/latest/source/docs/upgrades.md
     pub fn accept_replay(mut self, build_id: impl Into<String>) -> Self {

@@ -20,7 +20,7 @@ use crate::{
     eventual::{self, Eventual},
     executor::NodeRuntime,
     machine::erased::MachineVtable,
-    replay_check::ReplayOptions,
+    replay_check::{RebuildCheck, ReplayOptions},
     runtime::{BoxFuture, Runtime, TokioRuntime, low_priority},
     storage::{
         ClusterMeta, Disk, Identity, LogEngine, LogStore, OsDisk, backup::STAGED_BACKUP, data_dir,
@@ -189,7 +189,10 @@ impl NodeSetup {
             config,
         };
         let wal_dir = (engine == LogEngine::Wal).then_some(dir);
-        Repair { corruption, cluster_meta, fetcher, disk, wal_dir }.run::<TokioRuntime>().await
+        let rebuild_check = RebuildCheck { machine, options: self.replay.clone() };
+        Repair { corruption, cluster_meta, fetcher, disk, wal_dir, rebuild_check }
+            .run::<TokioRuntime>()
+            .await
     }
 
     /// Starts a strong-mode node in `environment`, on the caller's tokio runtime.

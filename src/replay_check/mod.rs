@@ -12,10 +12,12 @@
 //!
 //! - A build is never refused on a record of its own, nor if two of its replays differ. Its `apply`
 //!   is then not deterministic, which only raises a warning.
-//! - Responses are not compared, and neither are fields whose types have changed.
+//! - Responses are not compared, and neither are fields whose types have changed, apart from
+//!   the length of a collection. The check warns about such fields.
 //! - The check precedes every write that could keep the previous build from starting again.
-//! - If the check cannot be made, the node starts.
+//! - If the check cannot be made, the node starts. The exception is a [`RebuildCheck`].
 
+mod rebuild;
 mod recorder;
 mod running_build;
 
@@ -27,7 +29,7 @@ use std::{
 use self::{recorder::Progress, running_build::RunningBuild};
 use crate::{
     command::applier::Applier,
-    config::Config,
+    config::{Config, mode::Mode},
     encoding::payload::field_hashes::in_field,
     error::StartError,
     machine::{
@@ -40,7 +42,7 @@ use crate::{
     types::ids::LogId,
 };
 
-pub(crate) use self::recorder::LiveState;
+pub(crate) use self::{rebuild::RebuildCheck, recorder::LiveState};
 
 /// The environment variable that lists the builds whose replay is accepted.
 const ACCEPT_ENV: &str = "SIXBELLS_ACCEPT_REPLAY";
@@ -79,8 +81,6 @@ pub(crate) struct ReplayCheck {
 
 impl ReplayCheck {
     /// Reads the record of a node whose log ends at `log_end`. This blocks.
-    ///
-    /// `log_end` is `None` if the data was repaired, because it is then partly another member's.
     pub(crate) fn open(
         machine: MachineVtable,
         options: ReplayOptions,
@@ -98,6 +98,9 @@ impl ReplayCheck {
                     .map_err(|e| StartError::io("remove the recorded state hash", e))?;
                 previous = None;
             }
+        }
+        if is_enabled && previous.is_none() && log_end.is_some_and(|last| last.index > 0) {
+            tracing::info!("the replay check has nothing to compare, because no state is recorded");
         }
 
         let build = RunningBuild::new(machine, options.simulated_executable);
@@ -120,21 +123,44 @@ impl ReplayCheck {
     }
 
     /// Fails if this is another build than before, and `replay` leads to another state. Otherwise
-    /// hands `data` back.
+    /// hands `data` back. The replay starts after `snapshot_last`.
     pub(crate) async fn verify<R: Runtime, T: Send + 'static>(
         self: &Arc<Self>,
+        mode: Mode,
+        snapshot_last: Option<LogId>,
         data: T,
         replay: Replay<T>,
     ) -> Result<T, StartError> {
         let Some((recorded, build_id)) = self.record_of_other_build() else { return Ok(data) };
         let index = recorded.position.index;
+        if snapshot_last >= Some(recorded.position) {
+            tracing::info!(
+                index,
+                "the replay check has nothing to compare, because the snapshot covers the record"
+            );
+            return Ok(data);
+        }
 
+        tracing::info!(index, "checking that this build replays the log as the previous one did");
         let started = R::Instant::now();
         let (data, first) = self.trial::<R, T>(data, replay, recorded.position).await?;
         let Some(first) = first else { return Ok(data) };
         let Some(field) = recorded.differing_field(&first) else {
             let elapsed = R::Instant::now() - started;
-            tracing::info!(index, ?elapsed, "this build replays the log to the recorded state");
+            match self.build.uncompared_fields(recorded) {
+                None => tracing::info!(
+                    index,
+                    ?elapsed,
+                    "this build replays the log to the recorded state"
+                ),
+                Some(fields) => tracing::warn!(
+                    index,
+                    ?elapsed,
+                    "the replay check could not compare all of {fields}, whose type or name has \
+                     changed. If this build also edits a rule, it may have changed the effect of \
+                     past commands there; see docs/upgrades.md#the-replay-check"
+                ),
+            }
             return Ok(data);
         };
 
@@ -147,7 +173,7 @@ impl ReplayCheck {
         }
 
         if !self.is_accepted() {
-            return Err(refusal(recorded, field, format_build_id(build_id)));
+            return Err(refusal(mode, recorded, field, format_build_id(build_id)));
         }
         tracing::warn!(
             index,
@@ -173,16 +199,20 @@ impl ReplayCheck {
             take_dirty_bytes();
             (data, record)
         });
-        finished.await.map_err(|e| StartError::io("check the replay", e))
+        let (data, record) = finished.await.map_err(|e| StartError::io("check the replay", e))?;
+        if record.is_none() {
+            tracing::warn!(
+                index = position.index,
+                "the replay check has no result, because the log could not be replayed on a copy \
+                 of the state. This build starts unchecked"
+            );
+        }
+        Ok((data, record))
     }
 
     /// Returns whether the operator has accepted that this build changes history.
     pub(crate) fn is_accepted(&self) -> bool {
-        let Some(build_id) = self.build_id.map(format_build_id) else { return false };
-        let from_env = std::env::var(ACCEPT_ENV).ok();
-        let mut accepted =
-            from_env.iter().chain(&self.accepted_build).flat_map(|ids| ids.split(','));
-        accepted.any(|id| id.trim().eq_ignore_ascii_case(&build_id))
+        self.build_id.is_some_and(|id| is_accepted(id, self.accepted_build.as_deref()))
     }
 
     /// Returns the position at which the ordinary replay must call [`on_replayed`]. A build needs
@@ -211,7 +241,8 @@ impl ReplayCheck {
     pub(crate) fn covers(&self, position: LogId) -> bool {
         self.previous.as_ref().is_some_and(|record| {
             record.position == position
-                && record.fields.get("").map(|root| &root.ty) == self.build.field_types().get("")
+                && record.fields.get("").map(|root| root.ty)
+                    == self.build.field_types().get("").map(|root| root.fingerprint)
         })
     }
 
@@ -237,15 +268,38 @@ fn format_build_id(build_id: u64) -> String {
     format!("{build_id:016x}")
 }
 
-fn refusal(recorded: &StateRecord, field: &str, build_id: String) -> StartError {
+/// Returns whether the environment or the builder's `setting` lists `build_id`.
+fn is_accepted(build_id: u64, setting: Option<&str>) -> bool {
+    let build_id = format_build_id(build_id);
+    let from_env = std::env::var(ACCEPT_ENV).ok();
+    let mut accepted =
+        from_env.as_deref().into_iter().chain(setting).flat_map(|ids| ids.split(','));
+    accepted.any(|id| id.trim().eq_ignore_ascii_case(&build_id))
+}
+
+fn refusal(mode: Mode, recorded: &StateRecord, field: &str, build_id: String) -> StartError {
+    // Eventual mode takes no snapshot on request, and its empty nodes rejoin by themselves.
+    let (or_snapshot, rebuild_others) = match mode {
+        Mode::Strong => (
+            ". Or pause writes, run `sixbells snapshot` on every member, and deploy this build \
+             everywhere before writes resume",
+            "continue from it with a forced recovery",
+        ),
+        Mode::Eventual => ("", "move the others' directories aside before you start them"),
+    };
     let reason = format!(
         "this build would rewrite history: replaying the log up to index {} changes the state{}. \
-         The data is untouched. Either (1) return to the previous build, which ends the outage if \
-         all members were redeployed at once; (2) raise `RELEASE` above {}, and apply the new rule \
-         only once `at.release()` has reached it; or (3) to accept the new history, stop all \
-         members, and start them all with {ACCEPT_ENV}={build_id}. If the other members already \
-         run this build and have the right state, as when you roll back one member, restart only \
-         this node with that setting. See docs/upgrades.md#the-replay-check",
+         The data is untouched.\n\
+         - If you changed a rule, return to the previous build. Then raise `RELEASE` above {}, and \
+         apply the new rule only once `at.release()` has reached it{or_snapshot}.\n\
+         - If you are rolling back a faulty build, restart only this node with \
+         {ACCEPT_ENV}={build_id}, and then each other member that ran the faulty build.\n\
+         - If only a representation changed (`String` to `IpAddr`, `HashSet` to `BTreeSet`, \
+         `skip_serializing_if`), raise `RELEASE`, and restart one node at a time with the setting \
+         from that build's error.\n\
+         - To accept the new history, which changes acknowledged writes, stop all members. Start \
+         only the most up-to-date one with the setting, and {rebuild_others}.\n\
+         See docs/upgrades.md#the-replay-check",
         recorded.position.index,
         in_field(field),
         recorded.app_version

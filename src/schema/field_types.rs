@@ -14,6 +14,17 @@ use super::{Schema, Type, app_schema::fingerprint};
 const FIELDS_MAX: usize = 1_024;
 const DEPTH_MAX: usize = 8;
 
+/// What two builds need to know about a field in order to compare it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FieldType {
+    pub(crate) fingerprint: u64,
+    /// For a collection, a fingerprint that ignores the type of its elements. Builds that agree on
+    /// it can compare the collection's length.
+    pub(crate) collection: Option<u64>,
+    /// Whether the field is a struct, so that its own fields make up all of it.
+    pub(crate) is_struct: bool,
+}
+
 /// One place where a field occurs. Several variants or tuple elements may share a field name.
 struct Occurrence<'a> {
     /// The collections, variants and tuple elements between the root and the field.
@@ -34,11 +45,11 @@ struct Outline<'a> {
 }
 
 impl Schema {
-    /// Returns the fingerprint of each field's type by dotted path. The root's path is empty.
+    /// Returns each field's type by dotted path. The root's path is empty.
     ///
     /// Nothing shows whether an opaque type has changed, except that a change needs a new
     /// `app_version`. The fingerprint of a field that contains one therefore includes that version.
-    pub(crate) fn field_types(&self, app_version: u32) -> BTreeMap<String, u64> {
+    pub(crate) fn field_types(&self, app_version: u32) -> BTreeMap<String, FieldType> {
         let mut types = BTreeMap::new();
         let root = Occurrence { route: String::new(), ty: &self.root };
         let mut level = Occurrences::from([(String::new(), vec![root])]);
@@ -46,6 +57,10 @@ impl Schema {
         for _ in 0..DEPTH_MAX {
             let mut next_level = Occurrences::new();
             for (path, occurrences) in level {
+                let collection = self.collection_fingerprint(&occurrences);
+                let is_struct = occurrences
+                    .iter()
+                    .all(|at| matches!(self.resolve(at.ty, "").0, Type::Fields(_)));
                 let mut outline = Outline::default();
                 let mut fields = Occurrences::new();
                 for Occurrence { route, ty } in occurrences {
@@ -58,7 +73,8 @@ impl Schema {
                 next_level
                     .extend(fields.into_iter().map(|(name, at)| (prefix.clone() + &name, at)));
                 let version = outline.is_opaque.then_some(app_version);
-                types.insert(path, fingerprint(&(outline.text, version)));
+                let fingerprint = fingerprint(&(outline.text, version));
+                types.insert(path, FieldType { fingerprint, collection, is_struct });
             }
 
             if types.len() + next_level.values().map(Vec::len).sum::<usize>() > FIELDS_MAX {
@@ -67,6 +83,23 @@ impl Schema {
             level = next_level;
         }
         types
+    }
+
+    /// Returns [`FieldType::collection`].
+    fn collection_fingerprint(&self, occurrences: &[Occurrence<'_>]) -> Option<u64> {
+        let mut text = String::new();
+        for Occurrence { route, ty } in occurrences {
+            text += route;
+            text += match self.resolve(ty, "").0 {
+                // This may be a struct with `flatten`, whose length is its number of fields.
+                Type::Map(key, _) if **key == Type::Any => return None,
+                Type::Map(..) | Type::Table(..) => "map",
+                Type::List(_) => "list",
+                Type::Set(_) => "set",
+                _ => return None,
+            };
+        }
+        Some(fingerprint(&text))
     }
 
     /// Appends the structure of `ty`, which is the definition of `owner` if it has named parts.
@@ -129,7 +162,7 @@ impl Schema {
         self.name_indexes.get(owner)?.indexes.get(name).copied()
     }
 
-    fn has_alias(&self, owner: &str, name: &str) -> bool {
+    pub(super) fn has_alias(&self, owner: &str, name: &str) -> bool {
         let Some(names) = self.name_indexes.get(owner) else { return false };
         let index = names.indexes.get(name);
         names.indexes.values().filter(|other| Some(*other) == index).count() > 1

@@ -60,10 +60,14 @@ pub(crate) struct RetiredSchemas {
 pub(crate) struct StoredSchemaComparison {
     /// Fields that this upgrade removes.
     pub(crate) removed_fields: BTreeSet<String>,
-    /// State fields whose values this node loses by rolling back. Other members may keep them.
+    /// State fields that this rollback drops. None may hold a value in the snapshot.
     pub(crate) lost_fields: BTreeSet<String>,
+    /// Those of the `lost_fields` that are tables.
+    pub(crate) lost_tables: BTreeSet<String>,
     /// State fields that this upgrade adds without increasing the application version.
     pub(crate) unversioned_fields: BTreeSet<String>,
+    /// The previous state schema, if this upgrade changes it.
+    pub(crate) previous_state: Option<Schema>,
     /// Why this version's command schema is incompatible with the previous one. It prevents startup
     /// only if the cluster uses MessagePack, because the checks do not apply to bincode.
     rejection: Option<String>,
@@ -99,14 +103,20 @@ impl StoredSchemaComparison {
                 .find(|field| !field.is_zero && self.unsupported_fields.contains(&field.path))?;
             Some(format!(
                 "a command in the log has the field `{place}`, which this application version \
-                 would drop during replay. To roll back anyway and discard the field's values, \
-                 first start the application version that last ran on this node. Then run \
-                 `sixbells snapshot` (strong mode only), and start this version again. See \
-                 docs/upgrades.md for the consequences. Alternatively, list \"{place}\" in \
-                 `StateMachine::MAY_LOSE`"
+                 would drop during replay. {}",
+                rollback_advice(&place)
             ))
         })
     }
+}
+
+/// Returns the remedy for a rollback that would lose the values of the field at `path`.
+pub(crate) fn rollback_advice(path: &str) -> String {
+    format!(
+        "The data is untouched. Deploy the old logic, but keep the field and the code that stores \
+         it. To discard the field's values instead, list \"{path}\" in `StateMachine::MAY_LOSE`, \
+         and deploy that build on every member. See docs/upgrades.md#roll-back"
+    )
 }
 
 impl SchemaHistory {
@@ -172,6 +182,9 @@ impl SchemaHistory {
             });
             comparison.removed_fields.extend(removed.map(|diff| diff.place));
 
+            if previous.state != current.state {
+                comparison.previous_state = Some(previous.state.clone());
+            }
             if current.app_version == previous.app_version {
                 let differences = previous.state.differences(&current.state).into_iter();
                 let added =
@@ -192,6 +205,8 @@ impl SchemaHistory {
                     .into_iter()
                     .filter(|path| !removed_fields.contains(path)),
             );
+            let tables = comparison.lost_fields.iter().filter(|path| previous.state.is_table(path));
+            comparison.lost_tables = tables.cloned().collect();
         }
         comparison
     }

@@ -26,7 +26,7 @@
 
 pub(crate) mod app_schema;
 mod compare;
-mod field_types;
+pub(crate) mod field_types;
 pub(crate) mod history;
 mod probe;
 mod renamed_command;
@@ -158,6 +158,24 @@ impl Schema {
     /// Whether a set of any kind occurs anywhere in the schema.
     pub(crate) fn has_set(&self) -> bool {
         self.contains(|ty| matches!(ty, Type::Set(_)))
+    }
+
+    /// Whether a `Table` occurs anywhere in the schema.
+    pub(crate) fn has_table(&self) -> bool {
+        self.contains(|ty| matches!(ty, Type::Table(..)))
+    }
+
+    /// Whether the struct field at `path` is a `Table`.
+    fn is_table(&self, path: &str) -> bool {
+        let Some((owner, name)) = path.split_once('.') else { return false };
+        let Some(Type::Fields(fields)) = self.types.get(owner) else { return false };
+        fields.get(name).is_some_and(|field| matches!(field.value_type, Type::Table(..)))
+    }
+
+    /// Whether any field with the name at the end of `path` is also read under another name.
+    pub(crate) fn is_aliased(&self, path: &str) -> bool {
+        let name = path.rsplit('.').next().unwrap_or(path);
+        self.name_indexes.keys().any(|owner| self.has_alias(owner, name))
     }
 
     /// Whether a value may contain a hash map or set, so that equal values may be encoded

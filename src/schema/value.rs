@@ -51,6 +51,14 @@ pub(super) const MASK_BYTE: u8 = b'?';
 const IGNORED_FIELDS_MAX: usize = 64;
 
 impl IgnoredField {
+    /// Returns those of the field's values in `bytes` that are unsigned integers.
+    pub(crate) fn integers_in(&self, bytes: &[u8]) -> impl Iterator<Item = u64> {
+        self.name_ranges.iter().filter_map(move |name| match next_token(&bytes[name.end..])? {
+            (Token::Int(value), _) => u64::try_from(value).ok(),
+            _ => None,
+        })
+    }
+
     /// Overwrites the field's name in `bytes`, so that no reader recognizes the field.
     pub(crate) fn mask_in(&self, bytes: &mut [u8]) {
         self.name_ranges.iter().for_each(|name| bytes[name.clone()].fill(MASK_BYTE));

@@ -100,6 +100,11 @@ pub struct EventualStatus {
     /// The node's uptime in milliseconds, or 0 if its sixbells build does not report it.
     #[serde(default)]
     pub up_ms: u64,
+    /// The application version at which a replay of this node's log begins, or `None` if unknown.
+    /// It reaches [`release`](Self::release) once a snapshot covers that version's activation. When
+    /// it has done so on **every** member, the version's `at.release()` guards can be deleted.
+    #[serde(default)]
+    pub snapshot_release: Option<u32>,
 }
 
 impl EventualStatus {

@@ -128,6 +128,11 @@ pub struct Status {
     /// it. While it is above [`release`](Self::release), an upgrade is unfinished.
     #[serde(default)]
     pub running_release: Option<u32>,
+    /// The application version at which a replay of this node's log begins, or `None` if unknown.
+    /// It reaches [`release`](Self::release) once a snapshot covers that version's activation. When
+    /// it has done so on **every** member, the version's `at.release()` guards can be deleted.
+    #[serde(default)]
+    pub snapshot_release: Option<u32>,
 }
 
 impl Status {

@@ -11,6 +11,15 @@ use crate::types::ids::LogId;
 
 const FILE: &str = "state-hash";
 
+/// Follows the path of a collection in the entry whose `hash` is the collection's length. Older
+/// builds ignore that entry, as they do any field that they lack.
+pub(crate) const LENGTH_SUFFIX: &str = "#len";
+
+/// Returns the path of the field that an entry of [`StateRecord::fields`] describes.
+pub(crate) fn field_of(key: &str) -> &str {
+    key.trim_end_matches(LENGTH_SUFFIX)
+}
+
 /// The hashes of a state that a node has had.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct StateRecord {
@@ -60,7 +69,7 @@ impl StateRecord {
             other.fields.get(*path).is_some_and(|it| it.ty == field.ty && it.hash != field.hash)
         });
         // A field sorts directly before the fields inside it.
-        let paths = differing.map(|(path, _)| path.as_str());
+        let paths = differing.map(|(path, _)| field_of(path));
         paths.reduce(|outer, path| if path.starts_with(outer) { path } else { outer })
     }
 }

@@ -273,6 +273,7 @@ impl<R: Runtime> Strong<R> {
             &addresses,
             &proposals,
         );
+        let snapshots = SnapshotService::new(&ctx, &barrier, store.snapshots);
         let membership = MembershipService::new(
             &ctx,
             &barrier,
@@ -281,8 +282,8 @@ impl<R: Runtime> Strong<R> {
             &version_gate,
             &leadership,
             &proposals,
+            &snapshots,
         );
-        let snapshots = SnapshotService::new(&ctx, &barrier, store.snapshots);
         let bootstrap = Bootstrap::new(&ctx, &prober, &addresses, &snapshots, &fence);
 
         let health = HealthMonitor::new(

@@ -78,6 +78,7 @@ pub(super) fn recover<R: Runtime>(
     let schema_check = StartupSchemaCheck::read(machine, &**disk)?;
     let initial_state = with_normalized_rows(machine.encoding, machine.create);
     let applier = schema_check.configure_applier(Applier::new(initial_state));
+    let applier = schema_check.guard_lost_fields(applier);
     let checkpointer = Arc::new(checkpointer);
     let state = match &checkpoint {
         Some(checkpoint) => {

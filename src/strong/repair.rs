@@ -14,6 +14,7 @@
 //!   different place.
 //! - Data is accepted only from the node's own cluster. The new snapshot and the log together cover
 //!   at least what the corrupt snapshot covered.
+//! - A peer's snapshot is preferred to a replay of the whole log, which must pass a [`RebuildCheck`].
 
 use std::{
     collections::BTreeSet,
@@ -32,18 +33,21 @@ use super::{
     context::NodeContext,
     raft::{
         peer_fetch::SnapshotFetcher,
-        types::{decode_membership, membership_in_payload},
+        state::ReplicatedState,
+        types::{decode_membership, membership_in_payload, to_entry},
     },
 };
 use crate::{
+    command::applier::Applier,
     error::{Corruption, Error, StartError},
     error_code::{CodedError, ErrorCode},
     machine::table::{Checkpointer, TABLES_FILE},
+    replay_check::RebuildCheck,
     runtime::{BoxFuture, Instant, Runtime, sync::Mutex},
     status::strong::Member,
     storage::{
-        ClusterMeta, CorruptRange, Disk, InspectedSnapshot, Record, RepairError, SnapshotStore,
-        WalRepair,
+        ClusterMeta, CorruptRange, Disk, InspectedSnapshot, Record, RepairError, SnapshotFile,
+        SnapshotStore, WalRepair,
     },
     transport::{
         Caller, HandshakeInfo, Kind, Lane, Message, Peer,
@@ -63,9 +67,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// starting.
 const TIMEOUT_FACTOR: u32 = 3;
 
-const REPLACE_ADVICE: &str = "Replace this node. If a majority cannot start, see docs/recovery.md";
+const REPLACE_ADVICE: &str = "Replace this node, and move its data directory aside instead of \
+     deleting it. If a majority cannot start, see docs/recovery.md";
 const RESTART_ADVICE: &str = "Restart this node while the other members are running or starting. \
-     Make sure that `peers` has their current addresses. Alternatively, replace this node";
+     Make sure that `peers` has their current addresses. Alternatively, move its data directory \
+     aside and replace this node";
 
 /// Log entries as sent between peers: each log ID with its encoded payload.
 type RawEntries = Vec<(LogId, Bytes)>;
@@ -78,6 +84,7 @@ pub(crate) struct Repair {
     pub(crate) disk: Arc<dyn Disk>,
     /// The data directory, if it uses the WAL engine.
     pub(crate) wal_dir: Option<PathBuf>,
+    pub(crate) rebuild_check: RebuildCheck,
 }
 
 /// The result of inspecting the data directory.
@@ -108,8 +115,10 @@ enum PeerRepairError {
 enum SnapshotRepair {
     /// Nothing is missing, or the table checkpoint is unreadable, which cannot be repaired.
     NotNeeded,
-    /// Delete the corrupt snapshot, because the state can be rebuilt from the log.
-    Replay,
+    /// Delete the corrupt snapshot, because the table checkpoint covers it.
+    Discard,
+    /// Fetch a snapshot that covers this entry, or else rebuild the state from the whole log.
+    FetchOrReplay(LogId),
     /// Fetch a snapshot that covers this entry.
     Fetch(LogId),
 }
@@ -130,7 +139,9 @@ impl SnapshotRepair {
             (Some((last, false)), _) => Self::Fetch(last),
             // Replay cannot bridge the gap between the intact state and the start of the log.
             (_, Some(purged)) if Some(purged) > intact => Self::Fetch(purged),
-            (Some(_), _) => Self::Replay,
+            (Some((last, _)), _) if Some(last) <= intact => Self::Discard,
+            (Some(_), Some(purged)) => Self::Fetch(purged),
+            (Some((last, _)), None) => Self::FetchOrReplay(last),
             (None, _) => Self::NotNeeded,
         }
     }
@@ -246,34 +257,70 @@ impl Repair {
             return Err(format!("a corrupt table file cannot be repaired. {REPLACE_ADVICE}"));
         }
 
+        let corrupt = inspection.newest_snapshot.clone().filter(|snapshot| snapshot.is_corrupt);
+        let mut fetch = async |must_cover: LogId| {
+            listen().await?;
+            let preferred = corrupt.as_ref().map_or(must_cover, |corrupt| corrupt.last_log_id);
+            let from_peer = async |peer: &Peer| {
+                // An older snapshot leaves entries to replay that this build was not checked against.
+                if preferred > must_cover
+                    && let Ok(file) = self.fetch_snapshot::<R>(inspection, peer, preferred).await
+                {
+                    return Ok(file);
+                }
+                self.fetch_snapshot::<R>(inspection, peer, must_cover).await
+            };
+            self.try_peers::<R, _>(inspection, from_peer).await
+        };
         let file = match inspection.snapshot_repair() {
             SnapshotRepair::NotNeeded => return Ok(()),
-            SnapshotRepair::Replay => None,
-            SnapshotRepair::Fetch(last) => {
-                listen().await?;
-                let fetch = async |peer: &Peer| {
-                    let cluster_id = self.cluster_meta.cluster_id();
-                    let file = self
-                        .fetcher
-                        .fetch::<R>(&inspection.snapshots, cluster_id, peer, last)
-                        .await;
-                    let file =
-                        file.map_err(|error| PeerRepairError::Unavailable(error.to_coded().text))?;
-                    if file.meta.last < Some(last) {
-                        return Err(PeerRepairError::Unusable(RepairError::Missing));
-                    }
-                    Ok(file)
-                };
-                Some(self.try_peers::<R, _>(inspection, fetch).await?)
-            }
+            SnapshotRepair::Discard => None,
+            SnapshotRepair::Fetch(last) => Some(fetch(last).await?),
+            SnapshotRepair::FetchOrReplay(last) => match fetch(last).await {
+                Ok(file) => Some(file),
+                Err(no_peer) => {
+                    let verified = self.verify_replay::<R>(inspection, last).await;
+                    verified.map_err(|reason| format!("{no_peer}. {reason}"))?;
+                    None
+                }
+            },
         };
 
         let snapshots = inspection.snapshots.clone();
-        let corrupt = inspection.newest_snapshot.clone().filter(|snapshot| snapshot.is_corrupt);
         let replaced = R::blocking(move || snapshots.replace_corrupt(corrupt.as_ref(), file)).await;
         replaced.and_then(|replaced| replaced).map_err(|e| e.to_string())?;
         tracing::warn!("replaced a corrupt or missing snapshot; check this disk");
         Ok(())
+    }
+
+    async fn fetch_snapshot<R: Runtime>(
+        &self,
+        inspection: &DirInspection,
+        peer: &Peer,
+        must_cover: LogId,
+    ) -> Result<SnapshotFile, PeerRepairError> {
+        let cluster_id = self.cluster_meta.cluster_id();
+        let file =
+            self.fetcher.fetch::<R>(&inspection.snapshots, cluster_id, peer, must_cover).await;
+        let file = file.map_err(|error| PeerRepairError::Unavailable(error.to_coded().text))?;
+        if file.meta.last < Some(must_cover) {
+            return Err(PeerRepairError::Unusable(RepairError::Missing));
+        }
+        Ok(file)
+    }
+
+    /// Checks that the log can replace a snapshot that ended at `last`. This must precede the
+    /// snapshot's removal, after which any build would replay the log.
+    async fn verify_replay<R: Runtime>(
+        &self,
+        inspection: &DirInspection,
+        last: LogId,
+    ) -> Result<(), String> {
+        let check = self.rebuild_check.clone();
+        let disk = self.disk.clone();
+        let log = inspection.log.clone();
+        let replay = move |initial, position| replay_log::<R>(log.as_deref()?, initial, position);
+        R::blocking(move || check.verify(&*disk, last, &replay)).await.map_err(|e| e.to_string())?
     }
 
     /// The other members, once for each known address.
@@ -342,6 +389,26 @@ impl Repair {
             entries.into_iter().map(|(id, payload)| Record { id, payload }).collect();
         corrupt_range.repair_from_peer(&records).map_err(PeerRepairError::Unusable)
     }
+}
+
+/// Applies the log to `initial`, from its first entry up to `position`. This blocks.
+fn replay_log<R: Runtime>(
+    log: &Mutex<WalRepair>,
+    initial: Applier,
+    position: LogId,
+) -> Option<Applier> {
+    let mut state = ReplicatedState::<R>::new(initial);
+    let mut next_index = 0;
+    while state.applied() != Some(position) {
+        let records = log.lock().entries(next_index..position.index + 1, ENTRIES_BYTES_MAX).ok()?;
+        next_index = records.last()?.id.index + 1;
+        for record in records {
+            state
+                .apply(record.id, to_entry::<R>(record).ok()?.payload, &Default::default())
+                .ok()?;
+        }
+    }
+    Some(state.into_applier())
 }
 
 /// Opens the log, snapshots and checkpoint despite corruption, and collects the members' addresses
@@ -486,7 +553,14 @@ mod tests {
             SnapshotRepair::choose(Some((at(9), true)), None, Some(at(4))),
             SnapshotRepair::Fetch(at(4))
         );
-        assert_eq!(SnapshotRepair::choose(Some((at(9), true)), None, None), SnapshotRepair::Replay);
+        assert_eq!(
+            SnapshotRepair::choose(Some((at(9), true)), None, None),
+            SnapshotRepair::FetchOrReplay(at(9))
+        );
+        assert_eq!(
+            SnapshotRepair::choose(Some((at(9), true)), Some(at(9)), Some(at(4))),
+            SnapshotRepair::Discard
+        );
         assert_eq!(
             SnapshotRepair::choose(Some((at(9), false)), None, Some(at(4))),
             SnapshotRepair::Fetch(at(9))

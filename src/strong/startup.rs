@@ -43,7 +43,7 @@ use super::{
 use crate::{
     admission::schema_registry::{SchemaRegistry, StartupSchemaCheck},
     command::applier::Applier,
-    config::Config,
+    config::{Config, mode::Mode},
     error::{Corruption, StartError},
     error_code::ErrorCode,
     machine::erased::MachineVtable,
@@ -200,7 +200,7 @@ impl Startup {
         let config = self.config.clone();
         let disk = self.disk.clone();
         let log = self.log.clone();
-        let log_end = if self.repaired_corruption.is_none() { log.state().last } else { None };
+        let log_end = log.state().last;
 
         let loaded = R::blocking(move || {
             let recovered = recovery::recover::<R>(machine, expected, &disk, &*log)?;
@@ -210,7 +210,8 @@ impl Startup {
         let (recovered, check) = loaded.await.map_err(|e| StartError::io("recover", e))??;
 
         let data = (recovered.state.clone(), self.log.clone());
-        check.verify::<R, _>(data, replay_on_copy).await?;
+        let snapshot_last = recovered.snapshot.as_ref().and_then(|file| file.meta.last);
+        check.verify::<R, _>(Mode::Strong, snapshot_last, data, replay_on_copy).await?;
         Ok((recovered, check))
     }
 

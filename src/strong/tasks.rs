@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
-use futures_util::future::{join3, join5};
+use futures_util::future::{join4, join5};
 
 use super::{
     Strong,
@@ -118,7 +118,12 @@ impl<R: Runtime> Strong<R> {
             self.reads.staleness_bound_loop(),
             self.membership.resume_join_loop(),
         );
-        let loops = join3(loops, self.health.copy_check_loop(), self.health.loopback_loop());
+        let loops = join4(
+            loops,
+            self.snapshots.retire_history_loop(),
+            self.health.copy_check_loop(),
+            self.health.loopback_loop(),
+        );
         R::select2(pin!(self.ctx.liveness.shutdown.notified()), pin!(loops)).await;
     }
 

@@ -54,6 +54,7 @@ added_fields! {
         11 readers = std::collections::BTreeSet::new();
         13 apply_lag = std::collections::BTreeMap::new();
         15 running_release = None;
+        16 snapshot_release = None;
     }
     NodeInfo {
         2 cluster_id = 0;
@@ -88,6 +89,7 @@ added_fields! {
         13 relayed = std::collections::BTreeMap::new();
         15 running_release = None;
         15 up_ms = 0;
+        16 snapshot_release = None;
     }
 }
 

@@ -167,6 +167,7 @@ fn status(addr: &str) -> Status {
         lag: BTreeMap::default(),
         apply_lag: [].into(),
         running_release: None,
+        snapshot_release: None,
         quorum_ack_age_ms: None,
         sessions: 0,
         idempotency_keys: 0,

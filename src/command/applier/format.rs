@@ -16,6 +16,7 @@ use crate::{
         codec,
         payload::{Encoding, hasher, sampler::Sampler},
     },
+    machine::table::is_opening_checkpoint,
     storage::{ChecksumWriter, ReadBackCheck, SnapshotLayout},
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::{ids::NodeId, time::Time},
@@ -184,12 +185,21 @@ impl Applier {
         let checks_values = !self.trailer.trusts_values
             && encoding == Encoding::MessagePack
             && self.agreed_app_version(saved_version) < self.machine.app_version();
-        let (machine, sample) = if checks_values {
-            let mut sampler = Sampler::new(input, stored_state::SAMPLE_BYTES);
+        let checks_losses = self.trailer.lost.is_some() && encoding == Encoding::MessagePack;
+        let (machine, sample) = if checks_values || checks_losses {
+            // A checkpoint has no table rows. In a full snapshot, they may not fit in memory.
+            let has_rows = self.machine.app_schema().state.has_table() && !is_opening_checkpoint();
+            let budget =
+                if checks_losses && !has_rows { usize::MAX } else { stored_state::SAMPLE_BYTES };
+            let mut sampler = Sampler::new(input, budget);
             (self.machine.read(encoding, &mut sampler)?, Some(sampler.into_sample()))
         } else {
             (self.machine.read(encoding, input)?, None)
         };
+        if checks_losses && let Some(saved) = &sample {
+            self.trailer.check_lost_fields(&*machine, saved)?;
+        }
+        let sample = if checks_values { sample } else { None };
 
         // `fingerprints` are the hashes of the commands that used each idempotency key.
         let (trailer, fingerprints) =

@@ -30,7 +30,7 @@ use super::{
     key_expiry::{ExpiryIndex, KeyRetention},
     proposal::{Proposal, ProposalKind},
     session::{DedupResult, KeyEviction, SessionTable},
-    trailer::StateTrailer,
+    trailer::{LostFields, StateTrailer},
     version::{ClusterVersion, too_old_reason},
 };
 use crate::{
@@ -139,6 +139,17 @@ impl Applier {
     pub(crate) fn with_removed_fields(mut self, removed_fields: BTreeSet<String>) -> Self {
         self.trailer.removed_fields = Arc::new(removed_fields);
         self
+    }
+
+    /// Makes the next [`load`](Self::load) fail if one of these fields holds a value.
+    pub(crate) fn with_lost_fields(mut self, lost: LostFields) -> Self {
+        self.trailer.lost = (!lost.paths.is_empty()).then(|| Arc::new(lost));
+        self
+    }
+
+    /// Returns the application version that the members have agreed on, or 0 if there is none.
+    pub(crate) fn active_app_version(&self) -> u32 {
+        self.version.map_or(0, |version| self.agreed_app_version(version))
     }
 
     /// Loads states without checking their values for renamed fields.

@@ -15,6 +15,8 @@ pub(crate) type FieldPaths = Vec<(String, u64)>;
 #[derive(Debug, Default)]
 pub(crate) struct FieldHashes {
     pub(crate) hash: u64,
+    /// The value's number of elements, if it is a collection.
+    pub(super) length: u64,
     /// The value's approximate size in memory, without the rows of its tables.
     pub(crate) bytes: u64,
     bytes_max: Option<u64>,
@@ -36,6 +38,8 @@ struct FieldHash {
     /// The index of the enclosing field in `FieldHashes::fields`, or `None` at the top level.
     parent_index: Option<usize>,
     sum: u64,
+    /// The total number of elements, if the field is a collection.
+    length: u64,
 }
 
 impl FieldHashes {
@@ -67,17 +71,18 @@ impl FieldHashes {
 
         let index = existing_index.unwrap_or(count);
         if index == count {
-            self.fields.push(FieldHash { name, parent_index: parent, sum: 0 });
+            self.fields.push(FieldHash { name, parent_index: parent, sum: 0, length: 0 });
         }
         self.current_index = Some(index);
         self.search_hint = index + 1;
         index
     }
 
-    /// Leaves the field at `index`, and adds the hash of this occurrence to the field's sum.
-    pub(super) fn leave(&mut self, index: usize, hash: u64) {
+    /// Leaves the field at `index`, and adds this occurrence's hash and length to the field's sums.
+    pub(super) fn leave(&mut self, index: usize, hash: u64, length: u64) {
         let field = &mut self.fields[index];
         field.sum = field.sum.wrapping_add(hash);
+        field.length += length;
         self.current_index = field.parent_index;
     }
 
@@ -87,10 +92,17 @@ impl FieldHashes {
         (self.hash != other.hash).then(|| differing_field(&self.paths(), &other.paths()))
     }
 
+    /// Returns the length of the value and of every field by path. It is meaningful only for those
+    /// that are collections.
+    pub(crate) fn lengths(&self) -> impl Iterator<Item = (String, u64)> {
+        let fields = self.paths().into_iter().zip(&self.fields);
+        fields.map(|((path, _), field)| (path, field.length)).chain([(String::new(), self.length)])
+    }
+
     /// Returns the dotted path and summed hash of every field.
     pub(crate) fn paths(&self) -> FieldPaths {
         let mut paths: Vec<(String, u64)> = Vec::new();
-        for FieldHash { name, parent_index: parent, sum } in &self.fields {
+        for FieldHash { name, parent_index: parent, sum, .. } in &self.fields {
             let path = match parent.and_then(|parent_position| paths.get(parent_position)) {
                 Some((parent_path, _)) => format!("{parent_path}.{name}"),
                 None => (*name).to_owned(),

@@ -181,6 +181,7 @@ pub(crate) fn state_field_hashes<T: Serialize + ?Sized>(
         return Ok(FieldHashes::default());
     };
     hashes.set_size(hasher.estimated_bytes)?;
+    hashes.length = hasher.last_count;
     Ok(hashes.with_hash(hasher.hash))
 }
 
@@ -239,6 +240,8 @@ struct HashingSerializer {
     values_since_yield: u32,
     /// The approximate memory size of the values seen so far.
     estimated_bytes: u64,
+    /// The number of elements in the compound value that ended last.
+    last_count: u64,
     collector: HashCollector,
 }
 
@@ -287,6 +290,7 @@ impl HashingSerializer {
             should_yield: false,
             values_since_yield: 0,
             estimated_bytes: 0,
+            last_count: 0,
             collector: HashCollector::HashOnly,
         }
     }
@@ -442,9 +446,10 @@ impl HashingSerializer {
                 // Start from zero, so that earlier fields do not affect this field's hash.
                 let field_slot = hashes.enter(name);
                 let outer_hash = mem::take(&mut self.hash);
+                self.last_count = 0;
                 self.visit(value)?;
                 if let HashCollector::Fields(hashes) = &mut self.collector {
-                    hashes.leave(field_slot, self.hash);
+                    hashes.leave(field_slot, self.hash, self.last_count);
                 }
                 self.hash = mix(outer_hash.rotate_left(5), self.hash);
                 Ok(())
@@ -523,6 +528,7 @@ impl<'a> CompoundHasher<'a> {
     /// Leaves the compound value, and mixes its elements and their count into the hash.
     fn finish(self) {
         self.hasher.depth -= 1;
+        self.hasher.last_count = self.count;
         if self.is_unordered {
             self.hasher.hash = mix(self.outer_hash, self.sum);
         }

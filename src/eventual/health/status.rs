@@ -63,6 +63,7 @@ impl EventualStatus {
             relayed: BTreeMap::new(),
             running_release: Some(tentative_log.current().applier.running_app_version()),
             up_ms: 0,
+            snapshot_release: None,
         }
     }
 
@@ -142,7 +143,8 @@ impl<R: Runtime> HealthReporter<R> {
             .chain(membership_warnings)
             .chain(backlog_warning);
         let up_ms = self.ctx.wall_clock.uptime_ms().unsigned_abs();
-        EventualStatus { relayed, up_ms, ..status }.with_node_state(
+        let snapshot_release = self.store.snapshot_version();
+        EventualStatus { relayed, up_ms, snapshot_release, ..status }.with_node_state(
             &self.ctx.config,
             &self.ctx.membership().members,
             self.store.log().as_deref(),

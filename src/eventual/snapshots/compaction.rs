@@ -10,6 +10,8 @@
 //!   having it. Only new members and those that lost their disk need a snapshot.
 //! - An idle node keeps logging ceilings. They count towards the next snapshot, because a single
 //!   operation that no snapshot covers would otherwise keep them all in the log.
+//! - A snapshot is due once the activation of an application version is final, so that the
+//!   application can delete the rules of earlier versions.
 //! - A member that already has all of a snapshot's operations does not install it.
 //! - Snapshots do not record revocations. After a node installs one, it reports the outcomes of the
 //!   writes in it as unknown, never as confirmed.
@@ -57,14 +59,18 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 struct LogTotals {
     finalized: Volume,
     ceilings: u64,
+    /// The agreed application version of the final state.
+    app_version: u32,
 }
 
 impl LogTotals {
-    /// Returns whether the log has grown enough since `start` for a snapshot.
+    /// Returns whether the log has grown enough since `start`, or has activated a version.
     fn is_snapshot_due(self, start: Self, threshold: Volume) -> bool {
         let finalized = self.finalized.since(start.finalized);
         let ceilings = self.ceilings.saturating_sub(start.ceilings);
-        finalized.reaches(threshold) || (finalized.count > 0 && ceilings >= threshold.count)
+        self.app_version > start.app_version
+            || finalized.reaches(threshold)
+            || (finalized.count > 0 && ceilings >= threshold.count)
     }
 }
 
@@ -129,11 +135,20 @@ impl<R: Runtime> SnapshotService<R> {
             start.finalized.count = start.finalized.count.max(covered_count);
         }
 
+        let snapshot_version = self.store.snapshot_version().unwrap_or(0);
+        start.app_version = start.app_version.max(snapshot_version);
+
         // A snapshot may be requested before it is due, for example to replace a corrupt one.
         let is_requested = self.health.take_snapshot_request();
         let ceilings = self.store.log().map_or(0, |log| log.ceiling_count());
         let captured = self.store.with_replica(|replica| {
-            let totals = LogTotals { finalized: replica.tentative().final_volume(), ceilings };
+            // Computing the final state takes time, so do it only while an activation is pending.
+            let mut app_version = start.app_version;
+            if replica.tentative().current().applier.active_app_version() > app_version {
+                app_version = replica.final_state()?.0.applier.active_app_version();
+            }
+            let finalized = replica.tentative().final_volume();
+            let totals = LogTotals { finalized, ceilings, app_version };
             if !is_requested && !totals.is_snapshot_due(start, threshold) {
                 return Ok(None);
             }
@@ -199,6 +214,7 @@ impl<R: Runtime> SnapshotService<R> {
         final_prefix: FinalPrefix,
     ) -> bool {
         let store = snapshots.clone();
+        let app_version = state.applier.active_app_version();
         let previous_snapshot = self.store.snapshot();
         let built = low_priority::<R, _>(move || {
             let file = store.build(snapshot_meta(&state, &final_prefix), state)?;
@@ -211,7 +227,7 @@ impl<R: Runtime> SnapshotService<R> {
         let is_saved = built.is_ok();
         match built {
             Ok(file) => {
-                self.store.set_latest_snapshot(file);
+                self.store.set_latest_snapshot(file, app_version);
                 self.clear_snapshot_warnings();
             }
             // This is not fatal, because the log and memory still hold the state.
@@ -312,7 +328,7 @@ impl<R: Runtime> SnapshotService<R> {
             }
         });
         if let Some(file) = published.await.and_then(|file| file).map_err(stopped_error)? {
-            self.store.set_latest_snapshot(file);
+            self.store.set_latest_snapshot(file, state.applier.active_app_version());
             self.clear_snapshot_warnings();
             snapshots.spawn_gc::<R>();
             self.store.with_replica(|replica| replica.install_snapshot(state, final_prefix))?;

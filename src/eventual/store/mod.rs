@@ -51,6 +51,8 @@ struct EventualStorage {
     snapshots: SnapshotStore,
     /// The latest snapshot.
     snapshot: Option<SnapshotFile>,
+    /// The agreed application version in that snapshot, or 0 if there is none.
+    snapshot_version: u32,
 }
 
 /// Owns the replica and its storage, and keeps the log in step with the replica.
@@ -73,13 +75,19 @@ impl<R: Runtime> ReplicaStore<R> {
         log: OperationLog,
         snapshots: SnapshotStore,
         snapshot: Option<SnapshotFile>,
+        snapshot_version: u32,
     ) -> Self {
         Self {
             ctx,
             durable_count: Arc::new(AtomicU64::new(replica.arrivals().count())),
             replica: Mutex::new(replica),
             is_rebuild_paused: AtomicBool::new(false),
-            storage: Mutex::new(Some(EventualStorage { log: Arc::new(log), snapshots, snapshot })),
+            storage: Mutex::new(Some(EventualStorage {
+                log: Arc::new(log),
+                snapshots,
+                snapshot,
+                snapshot_version,
+            })),
         }
     }
 
@@ -190,12 +198,18 @@ impl<R: Runtime> ReplicaStore<R> {
         self.storage().as_ref().and_then(|storage| storage.snapshot.clone())
     }
 
+    /// Returns the application version at which a replay would begin, or `None` after shutdown.
+    pub(super) fn snapshot_version(&self) -> Option<u32> {
+        self.storage().as_ref().map(|storage| storage.snapshot_version)
+    }
+
     /// Makes `file` the latest snapshot, unless a newer one exists.
-    pub(super) fn set_latest_snapshot(&self, file: SnapshotFile) {
+    pub(super) fn set_latest_snapshot(&self, file: SnapshotFile, app_version: u32) {
         if let Some(storage) = &mut *self.storage() {
             let last_id = |file: &SnapshotFile| file.meta.last;
             if storage.snapshot.as_ref().map(last_id) <= Some(last_id(&file)) {
                 storage.snapshot = Some(file);
+                storage.snapshot_version = app_version;
             }
         }
     }

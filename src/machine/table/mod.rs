@@ -66,7 +66,7 @@ pub(crate) use self::{
     export::WithTableRows,
     layers::take_dirty_bytes,
     serde_mode::{
-        FrozenTables, is_opening_checkpoint, listing_stored_rows, nesting_limit,
+        FrozenTables, has_stored_rows, is_opening_checkpoint, listing_stored_rows, nesting_limit,
         with_cached_hashes, with_cloned_tables, with_empty_clones, with_fingerprints,
         with_normalized_rows, with_reopened_tables, with_sampled_rows, with_tables_as_maps,
         with_tables_hashed, without_loading_rows,

@@ -144,6 +144,16 @@ pub(crate) fn is_opening_checkpoint() -> bool {
     access_mode(|mode| matches!(mode, SerdeMode::Opening(..)))
 }
 
+/// Whether the checkpoint that this thread is opening has rows under `table_id`. This reads no row.
+pub(crate) fn has_stored_rows(table_id: u64) -> bool {
+    access_mode(|mode| match mode {
+        SerdeMode::Opening(store, _) => {
+            store.open_table(table_id, 0).is_ok_and(|rows| rows.len() > 0)
+        }
+        _ => false,
+    })
+}
+
 /// Returns the nesting limit for the state that this thread is saving.
 pub(crate) fn nesting_limit() -> NestingLimit {
     access_mode(|mode| match mode {

@@ -66,6 +66,11 @@ impl<R: Runtime> HealthMonitor<R> {
         let stopped = metrics.running_state.as_ref().err().map(errors::describe_fatal);
         let fault = self.ctx.state.fault().or(stopped).or(poisoned);
 
+        // Read the version first, because an activation is recorded before it becomes visible.
+        let release = self.ctx.state.version().map(|version| version.app_version);
+        let snapshot_index = metrics.snapshot.as_ref().map(|last| last.index);
+        let snapshot_release = self.ctx.compaction.uncovered_version(snapshot_index).or(release);
+
         Status {
             cluster: self.ctx.identity.cluster.clone(),
             id: self.ctx.identity.node,
@@ -94,7 +99,8 @@ impl<R: Runtime> HealthMonitor<R> {
             fault,
             warnings,
             encoding: self.ctx.state.version().map(|version| version.encoding),
-            release: self.ctx.state.version().map_or(0, |version| version.app_version),
+            release: release.unwrap_or(0),
+            snapshot_release,
             running_release: Some(self.ctx.machine.app_version),
             // Cluster time: the later of the last applied timestamp and the running clock.
             time: self

@@ -57,8 +57,9 @@ impl<R: Runtime> MembershipService<R> {
             Some(existing) if *existing != member => {
                 return Err(Error::invalid(format!(
                     "node {node} is already a member, with a different address or disk than the \
-                     node being added. The existing member's address is {}. If that member's data \
-                     directory was lost, replace it with a node that has a new ID; see \
+                     node being added. The existing member's address is {}. Check that the node has \
+                     the right ID, and that its volume is mounted. If that member's data directory \
+                     was lost, replace it with a node that has a new ID; see \
                      docs/members.md#replace-a-node",
                     existing.addr
                 )));
@@ -79,11 +80,13 @@ impl<R: Runtime> MembershipService<R> {
             Some(_) => {}
             None if probe.initialized && !is_from_this_cluster => {
                 return Err(Error::invalid(format!(
-                    "node {node} already has a log, which may be from another cluster. Start a new \
-                     node with an empty data directory"
+                    "node {node} already has a log, which may be from another cluster. Check the \
+                     address. If it is right, move that directory aside, and start a new node with \
+                     an empty data directory"
                 )));
             }
             None => {
+                self.snapshots.prepare_for_new_member(node, deadline).await?;
                 if role == JoinRole::ReadReplica {
                     self.mark_read_replica(node, deadline).await?;
                 }
@@ -157,7 +160,7 @@ impl<R: Runtime> MembershipService<R> {
             AddressCheck::Clone => {
                 return Err(Error::invalid(format!(
                     "the process at {addr} runs on a copy of node {node}'s data directory. Stop \
-                     that process, and delete the copy"
+                     that process, and move its directory aside"
                 )));
             }
             AddressCheck::Unverified => {}

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::{
     addresses::tracker::AddressTracker, context::NodeContext, leader::LeaderService, probe::Prober,
     read_index::barrier::ReadBarrier, schemas::SchemaChecker,
-    shared::proposal_queue::ProposalQueue, upgrade::VersionGate,
+    shared::proposal_queue::ProposalQueue, snapshots::SnapshotService, upgrade::VersionGate,
 };
 use crate::runtime::Runtime;
 
@@ -25,12 +25,14 @@ pub(crate) struct MembershipService<R: Runtime> {
     version_gate: Arc<VersionGate<R>>,
     leadership: Arc<LeaderService<R>>,
     proposals: Arc<ProposalQueue>,
+    snapshots: Arc<SnapshotService<R>>,
     addresses: Arc<AddressTracker<R>>,
     /// Held while a node without a log joins, to keep the background attempts out.
     join_lock: tokio::sync::Mutex<()>,
 }
 
 impl<R: Runtime> MembershipService<R> {
+    #[expect(clippy::too_many_arguments, reason = "a component receives each of its dependencies")]
     pub(super) fn new(
         ctx: &Arc<NodeContext<R>>,
         barrier: &Arc<ReadBarrier<R>>,
@@ -39,6 +41,7 @@ impl<R: Runtime> MembershipService<R> {
         version_gate: &Arc<VersionGate<R>>,
         leadership: &Arc<LeaderService<R>>,
         proposals: &Arc<ProposalQueue>,
+        snapshots: &Arc<SnapshotService<R>>,
     ) -> Arc<Self> {
         Arc::new(Self {
             ctx: ctx.clone(),
@@ -48,6 +51,7 @@ impl<R: Runtime> MembershipService<R> {
             version_gate: version_gate.clone(),
             leadership: leadership.clone(),
             proposals: proposals.clone(),
+            snapshots: snapshots.clone(),
             addresses: AddressTracker::new(ctx, barrier, prober),
             join_lock: tokio::sync::Mutex::default(),
         })

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod forced_recovery;
+mod history;
 pub(super) mod index_bump;
 pub(super) mod install;
 pub(super) mod recovery_request;
@@ -10,10 +11,10 @@ mod trigger;
 
 use std::{sync::Arc, time::Duration};
 
-use self::install::LastInstall;
+use self::{history::AwaitedSnapshot, install::LastInstall};
 use super::{context::NodeContext, read_index::barrier::ReadBarrier};
 use crate::{
-    runtime::Runtime,
+    runtime::{Runtime, sync::Mutex},
     storage::SnapshotStore,
     transfer::{backup::BackupStreams, snapshot_receiver::SnapshotReceiver},
 };
@@ -28,6 +29,7 @@ pub(crate) struct SnapshotService<R: Runtime> {
     snapshot_receiver: SnapshotReceiver,
     last_install: LastInstall<R>,
     backup_streams: BackupStreams<R>,
+    awaited_snapshot: Mutex<Option<AwaitedSnapshot<R>>>,
 }
 
 impl<R: Runtime> SnapshotService<R> {
@@ -42,6 +44,7 @@ impl<R: Runtime> SnapshotService<R> {
             snapshot_receiver: SnapshotReceiver::new(snapshots),
             last_install: tokio::sync::Mutex::default(),
             backup_streams: BackupStreams::default(),
+            awaited_snapshot: Mutex::default(),
         })
     }
 

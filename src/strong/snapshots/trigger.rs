@@ -20,6 +20,7 @@ use crate::{
         },
         shared::compaction::retention::{PurgeContext, has_spare_space},
     },
+    types::ids::LogId,
 };
 
 impl<R: Runtime> SnapshotService<R> {
@@ -44,15 +45,21 @@ impl<R: Runtime> SnapshotService<R> {
     /// is up to date, verifies it instead.
     pub(crate) async fn snapshot(&self) -> Result<(), Error> {
         let target = self.ctx.state.with_cached_summary(StateSummary::applied)?;
-        let mut metrics = self.ctx.raft.metrics();
-        let mut next_trigger = R::Instant::now();
+        let metrics = self.ctx.raft.metrics();
         self.update_nesting_limit();
-        drop(self.ctx.compaction.take_failure(None));
         if metrics.borrow_watched().snapshot.as_ref().map(types::log_id_from_raft::<R>) >= target {
             let repaired = self.state_machine_store().await?.verify_or_rebuild_snapshot().await;
             repaired
                 .map_err(|error| overloaded("disk", format!("cannot take a snapshot: {error}")))?;
         }
+        self.snapshot_through(target).await
+    }
+
+    /// Takes a snapshot unless one covers `target`, and waits until it is durable.
+    pub(super) async fn snapshot_through(&self, target: Option<LogId>) -> Result<(), Error> {
+        let mut metrics = self.ctx.raft.metrics();
+        let mut next_trigger = R::Instant::now();
+        drop(self.ctx.compaction.take_failure(None));
         while metrics.borrow_watched().snapshot.as_ref().map(types::log_id_from_raft::<R>) < target
         {
             // openraft ignores the trigger while an earlier snapshot is running, so repeat it.

@@ -101,6 +101,7 @@ fn status_is_compatible_with_all_versions() {
         readers: [26].into(),
         apply_lag: [(27, 28)].into(),
         running_release: Some(29),
+        snapshot_release: Some(30),
     };
     type Id = Option<(u64, u64)>;
     type Members = Vec<(u64, (&'static str, u64))>;
@@ -129,6 +130,7 @@ fn status_is_compatible_with_all_versions() {
             row(11, vec![26_u64], vec![]),
             row(13, vec![(27_u64, 28_u64)], vec![]),
             row(15, Some(29_u32), None),
+            row(16, Some(30_u32), None),
         ],
     );
 }
@@ -209,6 +211,7 @@ fn eventual_status_is_compatible_with_all_versions() {
         relayed: [(22, 23)].into(),
         running_release: Some(24),
         up_ms: 25,
+        snapshot_release: Some(26),
         fault_fact: Some(ErrorCode::DiskFull),
     };
     let first = (
@@ -230,6 +233,7 @@ fn eventual_status_is_compatible_with_all_versions() {
             row(11, vec![21_u64], vec![]),
             row(13, vec![(22_u64, 23_u64)], vec![]),
             row(15, (Some(24_u32), 25_u64), (None, 0)),
+            row(16, Some(26_u32), None),
         ],
     );
 }

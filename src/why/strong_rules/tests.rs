@@ -38,6 +38,7 @@ fn report(id: u64) -> Report {
         lag: if id == 1 { BTreeMap::from([(2, 0), (3, 1)]) } else { BTreeMap::new() },
         apply_lag: [].into(),
         running_release: None,
+        snapshot_release: None,
         quorum_ack_age_ms: (id == 1).then_some(40),
         sessions: 3,
         idempotency_keys: 0,

@@ -78,6 +78,7 @@ build!(without_discount, 0, [], [], |sold, _, _| sell(sold, 2, 0));
 build!(reworded, 0, [], |sold, buy, _| sell(sold, 2, buy.discount).or(Err("no seats are left")));
 build!(refactored, 0, [#[serde(default)] notes: Vec<String>,], |sold, buy, _| sell(sold + 1, 3, buy.discount));
 build!(guarded, 1, [], |sold, buy, at| sell(sold, 2 - at.release() as usize, buy.discount));
+build!(guard_deleted, 1, [], |sold, buy, _| sell(sold, 1, buy.discount));
 build!(panicking, 0, [], |sold, buy, _| {
     assert_ne!(buy.seat, UNLUCKY_SEAT, "this panic is part of the test");
     sell(sold, 2, buy.discount)
@@ -128,6 +129,18 @@ impl Member {
             Self::Strong(node) => node.shutdown().await,
             Self::Eventual(node) => node.shutdown().await,
         }
+    }
+
+    fn snapshot_release(&self) -> Option<u32> {
+        match self {
+            Self::Strong(node) => node.status().snapshot_release,
+            Self::Eventual(node) => node.status().snapshot_release,
+        }
+    }
+
+    fn strong(&self) -> &Node<original::Shop> {
+        let Self::Strong(node) = self else { panic!("the member is in eventual mode") };
+        node
     }
 
     fn has_tentative_writes(&self) -> bool {
@@ -237,6 +250,36 @@ impl Deployment {
         self.start(id, build).await.unwrap();
     }
 
+    async fn roll_out(&mut self, build: Build) {
+        for id in IDS {
+            self.stop(id, Stop::Graceful).await;
+            self.start(id, build).await.unwrap();
+        }
+    }
+
+    /// Replaces a member with an empty node, which keeps the ID only in eventual mode.
+    async fn replace(&mut self, id: u64, build: Build) {
+        self.stop(id, Stop::Graceful).await;
+        self.hosts.storage.remove(&id);
+        let new_id = if self.mode == Mode::Strong { id + 3 } else { id };
+        self.start(new_id, build).await.unwrap();
+        match &self.members[&1] {
+            Member::Strong(node) => {
+                with_retries(async || node.replace(id, new_id, addr(new_id)).await).await;
+            }
+            Member::Eventual(_) => sleep_secs(5).await,
+        }
+    }
+
+    /// Asserts that every member has sold `seats`, and survives the comparison of idle states.
+    async fn assert_all_have_sold(&self, seats: usize) {
+        for id in self.members.keys() {
+            assert_eq!(self.seats_sold(*id).await, seats, "node {id}");
+        }
+        sleep_secs(15).await;
+        assert_eq!(self.members.values().find_map(Member::fault), None);
+    }
+
     /// Sends commands for a while, so often that the cluster is never idle.
     async fn stay_busy(&self, seconds: u64) {
         let shop = self.members[&1].handle();
@@ -309,6 +352,121 @@ async fn edits_that_keep_the_state_start() {
                 assert!(!warnings.contains("`apply`"), "{warnings}");
             }
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
+async fn members_with_different_snapshots_are_replaced_after_each_deployment() {
+    let edits: [(&str, Build); 4] = [
+        ("a reworded response", build::<reworded::Shop>),
+        ("a refactoring", build::<refactored::Shop>),
+        ("a correct RELEASE", build::<guarded::Shop>),
+        ("a newer sixbells", rebuild::<original::Shop>),
+    ];
+    for (edit, new) in edits {
+        println!("{edit}");
+        let mut cluster = Deployment::with_sales(Mode::Strong, build::<original::Shop>).await;
+        for id in [2, 3] {
+            cluster.members[&id].strong().snapshot().await.unwrap();
+            cluster.stay_busy(5).await;
+        }
+
+        cluster.roll_out(new).await;
+        cluster.replace(3, new).await;
+
+        cluster.assert_all_have_sold(2).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
+async fn guard_can_be_deleted_once_every_member_reports_a_snapshot() {
+    for mode in MODES {
+        println!("{mode} mode");
+        let mut cluster = Deployment::with_sales(mode, build::<original::Shop>).await;
+        cluster.roll_out(build::<guarded::Shop>).await;
+        eventually("every snapshot covers the activation", || {
+            cluster.members.values().all(|member| member.snapshot_release() == Some(1))
+        })
+        .await;
+
+        cluster.roll_out(build::<guard_deleted::Shop>).await;
+        assert_eq!(cluster.members[&3].snapshot_release(), Some(1));
+        for id in [3, 2] {
+            cluster.replace(id, build::<guard_deleted::Shop>).await;
+        }
+
+        cluster.assert_all_have_sold(2).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
+async fn failed_snapshot_of_an_activation_is_not_reported_and_is_retried() {
+    for mode in MODES {
+        println!("{mode} mode");
+        let mut cluster = Deployment::with_sales(mode, build::<original::Shop>).await;
+        let disks = cluster.hosts.use_faulty_disks();
+        cluster.roll_out(build::<guarded::Shop>).await;
+
+        disks.set_full(true);
+        let member = &cluster.members[&1];
+        eventually("a snapshot fails", || member.warnings().contains("a snapshot")).await;
+        sleep_secs(5).await;
+        assert_eq!(member.snapshot_release(), Some(0));
+
+        disks.set_full(false);
+        eventually("the snapshot is retried", || member.snapshot_release() == Some(1)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unguarded_edit_keeps_history_after_a_snapshot_on_every_member() {
+    let mut cluster = Deployment::with_sales(Mode::Strong, build::<original::Shop>).await;
+    for member in cluster.members.values() {
+        member.strong().snapshot().await.unwrap();
+    }
+
+    cluster.roll_out(build::<edited::Shop>).await;
+    for id in [3, 2] {
+        cluster.replace(id, build::<edited::Shop>).await;
+    }
+
+    cluster.assert_all_have_sold(2).await;
+}
+
+/// Node 2's snapshot holds the old history, so it would differ if all members just accepted.
+#[tokio::test(start_paused = true)]
+async fn new_history_is_accepted_by_continuing_from_one_member() {
+    for mode in MODES {
+        let mut cluster = Deployment::with_sales(mode, build::<original::Shop>).await;
+        if let Member::Strong(node) = &cluster.members[&2] {
+            node.snapshot().await.unwrap();
+        }
+        for id in IDS {
+            cluster.stop(id, Stop::Graceful).await;
+        }
+        let error = cluster.start(1, build::<edited::Shop>).await.unwrap_err();
+        assert_eq!(error.to_string().contains("forced recovery"), mode == Mode::Strong, "{error}");
+        let StartError::ReplayDiffers { build_id, .. } = error else { panic!("{error}") };
+
+        let mut builder = cluster.hosts.builder::<edited::Shop>(1).accept_replay(build_id);
+        if mode == Mode::Strong {
+            builder = builder.recover([2, 3]);
+        }
+        let survivor = cluster.start_with(1, builder).await.unwrap();
+        for id in if mode == Mode::Strong { [4, 5] } else { [2, 3] } {
+            cluster.hosts.storage.remove(&id);
+            cluster.start(id, build::<edited::Shop>).await.unwrap();
+            if let Member::Strong(node) = &survivor {
+                with_retries(async || node.add(id, addr(id)).await).await;
+            }
+        }
+        cluster.members.insert(1, survivor);
+        sleep_secs(5).await;
+
+        cluster.assert_all_have_sold(1).await;
     }
 }
 
@@ -463,18 +621,16 @@ async fn idle_member_writes_no_further_record() {
     }
 }
 
-/// A new member has no record, so only the comparison with its peers can stop it.
+/// A new member has no record, so nothing could check its replay.
 #[tokio::test(start_paused = true)]
-async fn new_member_with_an_edited_rule_stops_in_an_idle_cluster() {
+async fn new_members_with_an_edited_rule_get_the_acknowledged_state() {
     let mut cluster = Deployment::with_sales(Mode::Strong, build::<original::Shop>).await;
-    cluster.start(4, build::<edited::Shop>).await.unwrap();
-    let Member::Strong(node) = &cluster.members[&1] else { unreachable!() };
-    node.add(4, addr(4)).await.unwrap();
 
-    eventually("node 4 stops", || cluster.members[&4].fault().is_some()).await;
+    for id in [3, 2] {
+        cluster.replace(id, build::<edited::Shop>).await;
+    }
 
-    assert!(cluster.members[&4].fault().unwrap().contains("in the field `prices`"));
-    assert_eq!(cluster.stopped_members(), [0; 0]);
+    cluster.assert_all_have_sold(2).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -611,6 +767,42 @@ async fn run_on_files<S: StateMachine>(
     let sold = with_retries(async || member.handle().read(()).await).await;
     member.shutdown().await;
     Ok(sold)
+}
+
+#[tokio::test]
+async fn lone_node_replaces_a_corrupt_snapshot_only_by_a_verified_or_accepted_replay() {
+    for accepts in [false, true] {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("recorded-strong");
+        for seat in [1, 2] {
+            run_on_files::<original::Shop>(Mode::Strong, root.path(), seat).await.unwrap();
+        }
+        let node = real_time::single_node::<guarded::Shop>(&dir).start().await.unwrap();
+        eventually("version 1 is active", || node.status().release == 1).await;
+        node.snapshot().await.unwrap();
+        node.shutdown().await;
+        let run = async || run_on_files::<guard_deleted::Shop>(Mode::Strong, root.path(), 3).await;
+        assert_eq!(run().await.unwrap(), 2);
+
+        for file in std::fs::read_dir(&dir).unwrap().map(Result::unwrap) {
+            if file.file_name().to_str().unwrap().starts_with("snapshot-") {
+                std::fs::write(file.path(), [0; 100]).unwrap();
+            }
+        }
+
+        run().await.unwrap_err();
+        let error = run().await.unwrap_err().to_string();
+        assert!(error.contains("`prices`"), "{error}");
+        if accepts {
+            let build_id = &error.split_once("SIXBELLS_ACCEPT_REPLAY=").unwrap().1[..16];
+            let builder = real_time::single_node::<guard_deleted::Shop>(&dir);
+            builder.accept_replay(build_id).start().await.unwrap().shutdown().await;
+            assert_eq!(run().await.unwrap(), 1);
+        } else {
+            let sold = run_on_files::<guarded::Shop>(Mode::Strong, root.path(), 3).await;
+            assert_eq!(sold.unwrap(), 2);
+        }
+    }
 }
 
 /// With `SIXBELLS_KEEP`, also saves this build's fixture in that directory.

@@ -4,4 +4,5 @@ mod deployments;
 mod incompatible_data;
 mod released;
 mod schema_evolution;
+mod state_fields;
 mod upgrades;

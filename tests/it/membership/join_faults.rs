@@ -224,26 +224,20 @@ async fn wiped_founder_is_fenced_after_a_restart_with_join() {
     assert!(error.to_string().contains("stop node 1, move its directory aside"), "{error}");
 }
 
-/// Crashes learner 4 during its first catch-up. Its log lists only node 1, but node 2 leads.
+/// Crashes learner 4 during its first catch-up. Its snapshot lists only node 1, but node 2 leads.
 async fn interrupt_catch_up() -> Cluster {
-    let mut cluster =
-        Cluster::start(1, Config { append_entries_max: 1, ..Config::default() }).await;
-    // More entries than replication keeps in flight.
-    for _ in 0..600 {
-        cluster.increment(1, 0, 1).await.unwrap();
-    }
+    let mut cluster = start(1).await;
+    cluster.start_empty_node(4).await;
+    let has_snapshot = eventually("node 4 has a snapshot", || cluster.status(4).purged.is_some());
+    select(pin!(cluster.node(1).add_reader(4, "n4")), Box::pin(has_snapshot)).await;
+    assert!(cluster.status(4).learners.is_empty());
+    cluster.crash(4).await;
+
     for (id, addr) in [(2, "n2"), (3, "n3")] {
         cluster.start_empty_node(id).await;
         cluster.node(1).add(id, addr).await.unwrap();
     }
     cluster.node(1).transfer_leadership(2).await.unwrap();
-    cluster.network.delay(LATENCY);
-
-    cluster.start_empty_node(4).await;
-    let has_log = eventually("node 4 has a log", || cluster.status(4).last_log_index > Some(5));
-    select(pin!(cluster.node(2).add_reader(4, "n4")), Box::pin(has_log)).await;
-    assert!(cluster.status(4).last_log_index < Some(600));
-    cluster.crash(4).await;
     cluster
 }
 

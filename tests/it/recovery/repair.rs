@@ -42,8 +42,10 @@ async fn prepare(mut cluster: TcpCluster<Notes>, purge_log: bool) -> TcpCluster<
             with_retries(async || node.handle().read(()).await).await;
             if n == 9 {
                 node.snapshot().await.unwrap();
-                let is_as_configured = || node.status().purged.is_some() == purge_log;
-                eventually("the log is purged as configured", is_as_configured).await;
+                // Whatever the retention, a member purges the start of its log.
+                let is_purged =
+                    || node.status().purged.is_some_and(|id| id.index > 1 || !purge_log);
+                eventually("the log is purged as configured", is_purged).await;
             }
         }
     }
@@ -76,7 +78,9 @@ impl TcpCluster<Notes> {
     fn flip_in_snapshot(&self, id: u64) {
         let is_snapshot =
             |file: &PathBuf| file.file_name().unwrap().to_str().unwrap().starts_with("snap");
-        flip_bit(&self.files(&id.to_string()).find(is_snapshot).unwrap(), |length| length - 20);
+        flip_bit(&self.files(&id.to_string()).filter(is_snapshot).max().unwrap(), |length| {
+            length - 20
+        });
     }
 
     /// Starts node 1 and returns the corruption error that it is expected to fail with.
@@ -135,11 +139,22 @@ async fn repair_names_unreachable_peers_and_succeeds_when_one_returns() {
     assert_has_all_notes(&cluster.builder(1).start().await.unwrap()).await;
 }
 
+/// With an older snapshot, the node would replay entries that its build was not checked against.
 #[tokio::test]
-async fn corrupt_snapshot_is_ignored_when_log_is_complete() {
+async fn replacement_covers_as_much_as_the_corrupt_snapshot() {
     let cluster = prepare(TcpCluster::new(3), false).await;
-    (1..=3).for_each(|id| cluster.flip_in_snapshot(id));
-    join_all(cluster.start_together().await.values().map(assert_has_all_notes)).await;
+    let nodes = cluster.start_together().await;
+    assert_has_all_notes(&nodes[&1]).await;
+    nodes[&1].snapshot().await.unwrap();
+    let covered = nodes[&1].status().snapshot;
+    assert_has_all_notes(&nodes[&2]).await;
+    nodes[&1].shutdown().await;
+
+    cluster.flip_in_snapshot(1);
+    let repaired = cluster.builder(1).start().await.unwrap();
+
+    assert_has_all_notes(&repaired).await;
+    assert!(repaired.status().snapshot >= covered, "{}", repaired.status());
 }
 
 /// The peers have purged the corrupt entry. While the repair is running, `why` advises keeping the

@@ -268,3 +268,47 @@ async fn snapshot_transfer_backs_off_when_follower_disk_is_full() {
     assert_eq!(cluster.converged_value(219).await, 1);
     assert!(cluster.status(3).warnings.is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn new_member_gets_a_current_snapshot_and_a_lagging_one_the_log() {
+    let mut cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    let [follower, lagging] = cluster.others(leader)[..] else { unreachable!() };
+    cluster.increment(leader, 0, 1).await.unwrap();
+    cluster.converged_value(0).await;
+    cluster.shut_down(lagging).await;
+    for id in [leader, follower] {
+        cluster.node(id).snapshot().await.unwrap();
+    }
+    cluster.increment(leader, 0, 1).await.unwrap();
+    let acknowledged = cluster.status(leader).applied;
+
+    cluster.start_empty_node(4).await;
+    cluster.node(leader).add(4, "n4").await.unwrap();
+    cluster.start_node(lagging).await;
+
+    assert_eq!(cluster.converged_value(0).await, 2);
+    assert!(cluster.status(4).snapshot >= acknowledged);
+    assert_eq!(cluster.status(lagging).snapshot, None);
+    eventually("a follower purges too", || cluster.status(follower).purged.is_some()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_that_cannot_take_a_snapshot_adds_no_member() {
+    let mut cluster = Cluster::new(3, Config::default());
+    let disks = cluster.use_faulty_disks();
+    cluster.start_all().await;
+    let leader = cluster.leader().await;
+    cluster.increment(leader, 0, 1).await.unwrap();
+    cluster.use_faulty_disks();
+    cluster.start_empty_node(4).await;
+
+    disks.set_full(true);
+    let error = cluster.node(leader).add(4, "n4").await.unwrap_err();
+    assert!(error.is_definite() && error.to_string().contains("cannot take a snapshot"), "{error}");
+    assert!(cluster.status(leader).learners.is_empty());
+
+    disks.set_full(false);
+    cluster.node(leader).add(4, "n4").await.unwrap();
+    assert_eq!(cluster.converged_value(0).await, 1);
+}

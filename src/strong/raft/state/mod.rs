@@ -651,7 +651,7 @@ fn state_panicked_error() -> Error {
 }
 
 impl<R: Runtime> ReplicatedState<R> {
-    fn new(applier: Applier) -> Self {
+    pub(crate) fn new(applier: Applier) -> Self {
         let membership = StoredMembershipOf::<TypeConfig<R>>::default();
         Self {
             applier,

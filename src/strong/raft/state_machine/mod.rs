@@ -217,6 +217,16 @@ impl<R: Runtime> StateMachineStore<R> {
         }
     }
 
+    /// Records whether entry `id` has activated an application version. This must run under the
+    /// state's lock, where the cached version is still the previous one.
+    fn record_activation(&self, id: LogId, applier: &Applier) {
+        if let Some((previous, current)) = self.state.version().zip(applier.version())
+            && previous.app_version < current.app_version
+        {
+            self.shared.compaction.on_activation(id.index, previous.app_version);
+        }
+    }
+
     /// If `error` is a panic in `entry`, records it and returns an error that describes it.
     /// `is_proposer` tells whether this process appended the entry as the leader.
     async fn on_apply_error(&self, error: io::Error, entry: LogId, is_proposer: bool) -> io::Error {
@@ -719,6 +729,7 @@ impl<R: Runtime> RaftStateMachine<TypeConfig<R>> for StateMachineStore<R> {
                 if let Some(journal) = &self.panic_journal {
                     journal.on_applied(id.index)?;
                 }
+                self.record_activation(id, applier);
                 self.hash_if_due(id, previous_time, applier);
                 // If a state hash is due at this index, clone the state to hash it in the
                 // background.

@@ -49,6 +49,8 @@ pub(crate) struct Compaction {
     /// Passes a received snapshot to the apply loop, which can then skip its backlog.
     pub(crate) snapshot_offer: SnapshotOffer,
     counters: Mutex<CompactionCounters>,
+    /// The index of each activation since startup, with the application version that it ended.
+    activations: Mutex<Vec<(u64, u32)>>,
     /// Notified when a snapshot or a purge may be due.
     pub(crate) changed: Notify,
 }
@@ -95,6 +97,7 @@ impl Compaction {
             backpressure: Backpressure::default(),
             snapshot_offer: SnapshotOffer::default(),
             counters: Mutex::new(counters),
+            activations: Mutex::default(),
             changed: Notify::new(),
         })
     }
@@ -122,6 +125,18 @@ impl Compaction {
             counters.snapshot_is_due = true;
             self.changed.notify_one();
         }
+    }
+
+    /// Records that the entry at `index` has replaced the application version `previous`.
+    pub(crate) fn on_activation(&self, index: u64, previous: u32) {
+        self.activations.lock().push((index, previous));
+    }
+
+    /// Returns the oldest replaced application version that has entries after `snapshot_index`.
+    pub(crate) fn uncovered_version(&self, snapshot_index: Option<u64>) -> Option<u32> {
+        let activations = self.activations.lock();
+        let uncovered = activations.iter().find(|(index, _)| Some(*index) > snapshot_index);
+        uncovered.map(|(_, previous)| *previous)
     }
 
     /// Records a new snapshot of this size, whatever triggered it.

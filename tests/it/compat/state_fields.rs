@@ -1,0 +1,248 @@
+//! Tests deployments that add a field to the state, and rollbacks that drop one.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use sixbells::{Config, Node, StartError, StateMachine, Table};
+
+use crate::support::{Hosts, IDS, logging, real_time, sleep_secs, with_retries};
+
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(rename = "Row")]
+struct PlainRow {
+    price: u64,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(rename = "Row")]
+struct TippedRow {
+    price: u64,
+    #[serde(default)]
+    tip: u64,
+}
+
+impl From<u64> for PlainRow {
+    fn from(_tip: u64) -> Self {
+        Self { price: 100 }
+    }
+}
+
+impl From<u64> for TippedRow {
+    fn from(tip: u64) -> Self {
+        Self { price: 100, tip }
+    }
+}
+
+/// Defines one build of a shop that sells `limit` seats. A command is a seat and a tip.
+macro_rules! build {
+    ($name:ident, $seats:ty, limit $limit:literal, may_lose $may_lose:expr, [$($field:tt)*]) => {
+        #[derive(Clone, Default, Serialize, Deserialize)]
+        #[serde(rename = "Shop")]
+        struct $name {
+            seats: $seats,
+            $($field)*
+        }
+
+        impl StateMachine for $name {
+            const MAY_LOSE: &[&str] = &$may_lose;
+            type Command = (u32, u64);
+            type Response = ();
+            type Query = ();
+            type Answer = usize;
+
+            fn data_name() -> &'static str {
+                "Shop"
+            }
+
+            fn apply(&mut self, (seat, tip): (u32, u64)) {
+                if self.seats.len() < $limit {
+                    self.seats.insert(seat, tip.into());
+                }
+            }
+
+            fn query(&self, (): ()) -> usize {
+                self.seats.len()
+            }
+        }
+    };
+}
+
+build!(Plain, BTreeMap<u32, PlainRow>, limit 9, may_lose [], []);
+build!(Tipped, BTreeMap<u32, TippedRow>, limit 9, may_lose [], []);
+build!(LosingTips, BTreeMap<u32, PlainRow>, limit 9, may_lose ["Row.tip"], []);
+build!(EditedTable, Table<u32, TippedRow>, limit 1, may_lose [], []);
+build!(TwoDefaults, BTreeMap<u32, PlainRow>, limit 9, may_lose [], [#[serde(default = "five")] fee: u64]);
+build!(OneDefault, BTreeMap<u32, PlainRow>, limit 9, may_lose [], [#[serde(default)] fee: Fee]);
+
+fn five() -> u64 {
+    5
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Fee(u64);
+
+impl Default for Fee {
+    fn default() -> Self {
+        Self(five())
+    }
+}
+
+/// Runs three members of one build, which sell a seat.
+async fn sell<S: StateMachine>(hosts: &mut Hosts, seat: u32, tip: u64) -> Vec<Node<Plain>> {
+    let mut nodes: Vec<Node<Plain>> = Vec::new();
+    for id in IDS {
+        nodes.push(hosts.start::<S>(id).await.spoken_to_as());
+    }
+    with_retries(async || nodes[0].handle().write((seat, tip)).await).await;
+    for node in &nodes {
+        with_retries(async || node.handle().read(()).await).await;
+    }
+    nodes
+}
+
+async fn shut_down(nodes: Vec<Node<Plain>>) {
+    for node in nodes {
+        node.shutdown().await;
+    }
+}
+
+async fn with_two_sales() -> Hosts {
+    let mut hosts = Hosts::new(3, Config::default());
+    for seat in [1, 2] {
+        shut_down(sell::<Plain>(&mut hosts, seat, 0).await).await;
+    }
+    hosts
+}
+
+async fn with_tip_in_snapshot(tip: u64) -> Hosts {
+    let mut hosts = with_two_sales().await;
+    let nodes = sell::<Tipped>(&mut hosts, 3, tip).await;
+    nodes[0].snapshot().await.unwrap();
+    shut_down(nodes).await;
+    hosts
+}
+
+#[tokio::test(start_paused = true)]
+async fn rollback_that_drops_a_value_of_the_snapshot_is_refused_unless_it_may_be_lost() {
+    let mut hosts = with_tip_in_snapshot(7).await;
+
+    for _ in 0..2 {
+        let error = hosts.try_start::<Plain>(1).await.unwrap_err().to_string();
+        assert!(error.contains("`Row.tip`") && error.contains("keep the field"), "{error}");
+    }
+
+    hosts.start::<Tipped>(1).await.shutdown().await;
+    assert_eq!(hosts.start::<LosingTips>(1).await.handle().read_local(()).await, Ok(3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rollback_that_drops_an_unused_field_starts() {
+    let mut hosts = with_tip_in_snapshot(0).await;
+    assert_eq!(hosts.start::<Plain>(1).await.handle().read_local(()).await, Ok(3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rollback_that_drops_a_value_of_the_snapshot_is_refused_in_eventual_mode() {
+    let mut hosts = Hosts::new(1, Config { snapshot_entries: 1, ..Config::default() });
+    hosts.start_eventual::<Plain>(1).await.shutdown().await;
+    let node = hosts.start_eventual::<Tipped>(1).await;
+    with_retries(async || node.handle().write((1, 7)).await).await;
+    sleep_secs(2).await;
+    node.shutdown().await;
+
+    let error = hosts.try_start_eventual::<Plain>(1).await.unwrap_err().to_string();
+    assert!(error.contains("`Row.tip`"), "{error}");
+}
+
+/// A checkpoint stores a table's ID, which says nothing about its rows.
+#[tokio::test]
+async fn rollback_that_drops_tables_is_refused_only_if_they_have_rows() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Shop {
+        seats: BTreeMap<u32, PlainRow>,
+        tips: Table<u32, u64>,
+        unused: Table<u32, u64>,
+    }
+    impl StateMachine for Shop {
+        type Command = (u32, u64);
+        type Response = ();
+        type Query = ();
+        type Answer = usize;
+
+        fn apply(&mut self, (seat, tip): (u32, u64)) {
+            if tip > 0 {
+                self.tips.insert(seat, tip);
+            }
+        }
+
+        fn query(&self, (): ()) -> usize {
+            self.seats.len()
+        }
+    }
+
+    for tip in [0, 7] {
+        let dir = tempfile::tempdir().unwrap();
+        real_time::single_node::<Plain>(&dir).start().await.unwrap().shutdown().await;
+        let node = real_time::single_node::<Shop>(&dir).start().await.unwrap();
+        with_retries(async || node.handle().write((1, tip)).await).await;
+        node.snapshot().await.unwrap();
+        node.shutdown().await;
+
+        let rolled_back = real_time::single_node::<Plain>(&dir).start().await;
+        if tip == 0 {
+            rolled_back.unwrap().shutdown().await;
+        } else {
+            let error = rolled_back.unwrap_err().to_string();
+            assert!(error.contains("`Shop.tips`"), "{error}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_field_with_two_defaults_is_refused() {
+    let mut hosts = with_two_sales().await;
+
+    for _ in 0..2 {
+        let error = hosts.try_start::<TwoDefaults>(1).await.unwrap_err().to_string();
+        assert!(error.contains("`Shop.fee`") && error.contains("`Default`"), "{error}");
+    }
+
+    hosts.start::<OneDefault>(1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn length_of_a_collection_is_compared_although_its_type_has_changed() {
+    let error = with_two_sales().await.try_start::<EditedTable>(1).await.unwrap_err();
+    let StartError::ReplayDiffers { field, .. } = error else { panic!("{error}") };
+    assert_eq!(field, "seats");
+}
+
+/// Returns the lines that the replay check logs while node `id` starts.
+async fn log_of_check<S: StateMachine>(hosts: &mut Hosts, id: u64) -> Vec<String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let log = logging::isolated(tracing_subscriber::fmt().with_writer(file.reopen().unwrap()));
+    let _default = tracing::dispatcher::set_default(&log);
+    hosts.start::<S>(id).await.shutdown().await;
+
+    let text = std::fs::read_to_string(file.path()).unwrap();
+    text.lines().filter(|line| line.contains("replay_check")).map(str::to_owned).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_check_logs_what_it_has_compared() {
+    let mut hosts = with_two_sales().await;
+
+    let partial = log_of_check::<Tipped>(&mut hosts, 1).await;
+    assert!(partial[0].contains("checking"), "{partial:?}");
+    assert!(partial[1].contains("WARN") && partial[1].contains("`seats`"), "{partial:?}");
+
+    let complete = log_of_check::<OneDefault>(&mut hosts, 2).await;
+    assert!(complete[1].contains("replays the log to the recorded state"), "{complete:?}");
+
+    let node = hosts.start::<Plain>(3).await;
+    node.snapshot().await.unwrap();
+    node.shutdown().await;
+    let skipped = log_of_check::<Tipped>(&mut hosts, 3).await;
+    assert!(skipped[0].contains("nothing to compare"), "{skipped:?}");
+}
