@@ -2,6 +2,7 @@
 //!
 //! - `closed_pipe`: exit codes when nobody reads the output.
 //! - `contrast`: the comparison of strong and eventual mode.
+//! - `deleted_guard`: a simulated operator deletes a guard, and then replaces the members.
 //! - `nemesis`: fault schedules, against a fake cluster.
 //! - `processes`: complete runs on real processes.
 //! - `simulation`: determinism, detection of injected bugs, and the `Test` API.
@@ -10,6 +11,8 @@
 mod closed_pipe;
 #[cfg(test)]
 mod contrast;
+#[cfg(test)]
+mod deleted_guard;
 #[cfg(test)]
 mod nemesis;
 #[cfg(test)]
