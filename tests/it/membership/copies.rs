@@ -243,7 +243,7 @@ async fn released_copy_marker_is_honoured_even_if_corrupt() {
 /// The fixture records a move away from "n2", before the last write below.
 #[tokio::test(start_paused = true)]
 async fn released_move_marker_is_honoured() {
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/moved/moved.tar.gz");
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/1d9001d/moved.tar.gz");
     let marker = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap().stdout;
     let mut deployment = Deployment::start_cluster().await;
     deployment.increment("n2", 1, 1).await;
