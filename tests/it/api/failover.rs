@@ -236,6 +236,7 @@ async fn failed_calls(fault: Fault, patience: Duration, listed: usize) -> Vec<St
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn every_call_leaves_a_failed_node() {
     let mut failed = Vec::new();
     for fault in FAULTS {

@@ -144,6 +144,7 @@ async fn assert_operations_fail_with(node: &Node<Ledger>, expected: ErrorCode) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn every_operation_reports_the_code_of_its_cause() {
     for cause in [ErrorCode::NoLeader, ErrorCode::ShutDown, ErrorCode::Panicked] {
         // Only the leader is sure to panic. It may stop before a follower learns of the commit.

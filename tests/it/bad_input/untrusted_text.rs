@@ -69,6 +69,7 @@ async fn a_stored_invalid_address_loads_is_escaped_and_can_be_removed() {
 const PANIC_MESSAGE: &str = "as the test requested";
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn a_panic_message_reaches_the_program_but_not_the_admin_port() {
     let dir = TempDir::new().unwrap();
     let admin::AdminNode { node, http, .. } = admin::start(&dir, 1).await.remove(0);

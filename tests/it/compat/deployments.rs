@@ -328,6 +328,7 @@ async fn edits_that_change_the_state_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn edits_that_keep_the_state_start() {
     let original: Build = build::<original::Shop>;
     let edits: [(&str, Build, Build); 4] = [
@@ -634,6 +635,7 @@ async fn new_members_with_an_edited_rule_get_the_acknowledged_state() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn diverged_member_stops_within_a_minute_and_can_roll_back() {
     for (mode, is_busy) in MODES.into_iter().flat_map(|mode| [(mode, false), (mode, true)]) {
         println!("{mode} mode, busy: {is_busy}");

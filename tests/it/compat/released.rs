@@ -2,7 +2,8 @@
 //!
 //! Each directory in `tests/compat/data` is named after the commit that wrote it. To add fixtures for
 //! a new format, run
-//! `SIXBELLS_KEEP=$PWD/tests/compat/data/<commit> cargo test --test it data_of_this_release`.
+//! `SIXBELLS_KEEP=$PWD/tests/compat/data/<commit> cargo test --test it -- --ignored
+//! data_of_this_release`.
 
 use std::{future::pending, path::Path, pin::pin, process::Command as Program};
 
@@ -64,6 +65,7 @@ fn builder(dir: &Path, kind: &str, engine: LogEngine) -> Builder<Shop> {
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn data_of_every_release_is_readable() {
     let releases: Vec<_> = std::fs::read_dir(FIXTURES_DIR).unwrap().collect();
     assert!(!releases.is_empty());
@@ -102,6 +104,7 @@ async fn run_workload(shop: &Handle<Shop>) {
 
 /// Also generates the fixtures that later builds must be able to read.
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn data_of_this_release_is_readable() {
     let dir = tempfile::tempdir().unwrap();
 

@@ -78,6 +78,7 @@ async fn only_a_transfer_skips_the_leaders_backlog() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn leader_with_backlog_transfers_leadership() {
     let cluster = start_with_backlog().await;
     elect_slow_node(&cluster).await;
@@ -87,6 +88,7 @@ async fn leader_with_backlog_transfers_leadership() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn blocked_leader_transfers_leadership_and_later_fails_liveness() {
     let cluster = start().await;
     set_cost(1, Duration::MAX);
@@ -101,6 +103,7 @@ async fn blocked_leader_transfers_leadership_and_later_fails_liveness() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn command_that_is_slow_everywhere_causes_no_transfer_or_restart() {
     let cluster = start().await;
     let term = cluster.status(1).term;

@@ -58,6 +58,7 @@ impl StateMachine for Slow {
 
 /// Heartbeats must not wait for application code, or every slow command would cause an election.
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn slow_command_or_query_causes_no_election() {
     let cluster = TcpCluster::<Slow>::start(3, real_time::cluster_config()).await;
     let nodes = Vec::from_iter(cluster.nodes.values());
@@ -247,6 +248,7 @@ impl StateMachine for Scans {
 /// A client must not resend a query that is still running, or copies would pile up and none would
 /// return in time.
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn client_does_not_resend_slow_query() {
     let cluster = TcpCluster::<Scans>::start(2, real_time::stable_leader_config()).await;
     with_retries(async || cluster.node(1).handle().write(()).await).await;

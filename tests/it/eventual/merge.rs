@@ -68,6 +68,7 @@ fn restore_links(cluster: &EventualCluster) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn busy_receiver_does_not_look_like_a_slow_link() {
     let cluster = partitioned_cluster(Config::default(), LONG_BACKLOG).await;
     let total = operation_count(&cluster, 1) + LONG_BACKLOG;
@@ -103,6 +104,7 @@ async fn one_early_write_is_merged_in_the_background() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn nodes_merge_and_keep_serving_under_load() {
     let cluster = partitioned_cluster(Config::default(), BACKLOG).await;
     let backlog_end = operation_count(&cluster, 1) + BACKLOG;
@@ -124,6 +126,7 @@ async fn nodes_merge_and_keep_serving_under_load() {
 
 /// The receiver holds less than either backlog, so the sender must wait for merges.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn backlog_that_exceeds_the_stage_is_merged_in_parts() {
     let config = Config { tentative_operations_max: 1_300, ..Config::default() };
     let cluster = partitioned_cluster(config, BACKLOG).await;

@@ -190,6 +190,7 @@ async fn relay_does_not_bypass_a_rejected_certificate() {
 
 /// The outages end at different points between two searches for a route.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn relaying_resumes_after_a_certificate_is_accepted_again() {
     for outage_ms in (1_000..1_250).step_by(25) {
         let cluster = EventualCluster::start_paused().await;
@@ -417,6 +418,7 @@ async fn new_address_of_a_spoke_reaches_the_hub() {
 
 /// An older build cannot wait for omitted operations, and neither uses nor acts as a relay.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn older_member_gets_complete_requests_in_its_own_format() {
     for older in IDS {
         let mut cluster = EventualCluster::start_paused().await;

@@ -39,6 +39,7 @@ async fn steady_sizes(cluster: &EventualCluster) -> [u64; 2] {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn traffic_and_tokens_do_not_grow_with_restarts() {
     let is_long = std::env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1");
     let restarts = if is_long { 1_000 } else { 60 };

@@ -300,6 +300,7 @@ async fn rollback_of_every_member_clears_the_marker() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn correct_follower_outlasts_a_wrong_leader_while_a_voter_is_down() {
     let mut hosts = Hosts::new(3, Config { state_hash_entries: 2, ..Config::default() });
     let nodes =

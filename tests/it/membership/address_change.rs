@@ -124,6 +124,7 @@ async fn isolated_peer_learns_that_member_moved_back() {
 /// Two hosts are mistakenly started on the data of an older cluster that had removed its node 3.
 /// The current node 3 must not accept their claim that it was removed.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn removal_claim_from_another_cluster_is_ignored() {
     let mut deployment = Deployment::default();
     deployment.start_all(&[(1, "o1"), (2, "o2"), (3, "o3")]).await;

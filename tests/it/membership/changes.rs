@@ -360,6 +360,7 @@ async fn change_survives_a_network_stall_at_any_step() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn silence_of_a_new_member_counts_from_its_addition() {
     let mut cluster = Cluster::start(3, Config::default()).await;
     let leader = cluster.leader().await;

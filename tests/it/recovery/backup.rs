@@ -122,6 +122,7 @@ async fn restore_migrates_bincode_data_to_message_pack() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run by .ci/run"]
 async fn forced_recovery_continues_with_survivor_and_excludes_lost_nodes() {
     let mut cluster = start_cluster().await;
     assert_eq!(add(&cluster.node(1).handle(), "payment 1", 1).await, 1);

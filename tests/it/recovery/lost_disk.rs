@@ -65,6 +65,7 @@ async fn wiped_node_cannot_vote() {
 
 /// The control for the previous test: without the disk ID check, the scenario does lose the write.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
 async fn acknowledged_write_is_lost_without_disk_id_check() {
     let (cluster, _old, behind) = wipe_follower_and_crash_leader(false).await;
     assert_eq!(cluster.status(behind).role, Role::Leader);

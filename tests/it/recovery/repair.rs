@@ -107,6 +107,7 @@ async fn assert_has_all_notes(node: &Node<Notes>) {
 
 /// Every node is corrupt, but an intact copy of each item exists, so the cluster must recover.
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn three_corrupt_nodes_repair_each_other() {
     let cluster = prepare(TcpCluster::new(3), true).await;
 
@@ -129,6 +130,7 @@ async fn three_corrupt_nodes_repair_each_other() {
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn repair_names_unreachable_peers_and_succeeds_when_one_returns() {
     let cluster = prepare(TcpCluster::new(3), true).await;
 
@@ -160,6 +162,7 @@ async fn replacement_covers_as_much_as_the_corrupt_snapshot() {
 /// The peers have purged the corrupt entry. While the repair is running, `why` advises keeping the
 /// disk. The final error advises replacing the node, because another restart cannot help.
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn unrepairable_node_is_reported_by_error_and_why() {
     let cluster = prepare(TcpCluster::new(3), true).await;
 
@@ -192,6 +195,7 @@ async fn unrepairable_node_is_reported_by_error_and_why() {
 
 /// Another cluster has entries with the same terms and indexes, but they must not be used.
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn repair_rejects_data_from_another_cluster() {
     let cluster = prepare(TcpCluster::new(3), true).await;
     let mut other = TcpCluster::new(3);

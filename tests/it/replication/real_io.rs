@@ -92,6 +92,7 @@ async fn failover_and_restart_with_wal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: run by .ci/run"]
 async fn failover_and_restart_with_sled() {
     check_failover_and_restart(LogEngine::Sled).await;
 }

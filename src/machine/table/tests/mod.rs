@@ -110,6 +110,7 @@ fn digest(value: &impl Serialize) -> u64 {
 
 /// Applies random changes, interleaved with checkpoints, restarts and clones.
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn random_operations_match_btreemap() {
     for seed in 0..3 {
         println!("seed {seed}");

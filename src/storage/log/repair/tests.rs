@@ -97,6 +97,7 @@ fn count_repaired(cases: u64, corrupt: impl Fn(&mut SmallRng, &mut [u8])) -> u64
 
 /// The two truncated entries cannot be repaired, because no other log has them.
 #[test]
+#[ignore = "slow: run by .ci/run"]
 fn repairs_bit_flip() {
     let flip = |rng: &mut SmallRng, bytes: &mut [u8]| {
         bytes[rng.random_range(0..bytes.len())] ^= 1 << rng.random_range(0..8);

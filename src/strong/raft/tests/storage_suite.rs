@@ -71,6 +71,7 @@ where
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn wal_passes_openraft_suite() {
     Suite::test_all(TestStoreBuilder(|dir: &Path| open_log(LogEngine::Wal, dir).unwrap()))
         .await
@@ -78,6 +79,7 @@ async fn wal_passes_openraft_suite() {
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn sled_passes_openraft_suite() {
     Suite::test_all(TestStoreBuilder(|dir: &Path| open_log(LogEngine::Sled, dir).unwrap()))
         .await
@@ -85,6 +87,7 @@ async fn sled_passes_openraft_suite() {
 }
 
 #[tokio::test]
+#[ignore = "slow: run by .ci/run"]
 async fn memory_log_passes_openraft_suite() {
     let open = |_: &Path| Arc::new(MemoryLog::new()) as Arc<dyn LogStore>;
     Suite::test_all(TestStoreBuilder(open)).await.unwrap();
