@@ -91,6 +91,13 @@ impl StartupSchemaCheck {
         })
     }
 
+    /// Makes `applier` stop at a command whose values a rollback would drop. The scan at startup
+    /// misses the commands that the leader accepted before it learned of the rollback.
+    pub(crate) fn guard_later_commands(&self, applier: Applier) -> Applier {
+        let current = (self.machine.app_schema)();
+        applier.with_newer_command_fields(self.history.newer_command_fields(current))
+    }
+
     /// Whether the logged commands must be passed to [`check`](Self::check).
     pub(crate) fn needs_log_scan(&self) -> bool {
         self.comparison.needs_log_scan()

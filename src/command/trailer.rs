@@ -52,6 +52,8 @@ pub(super) struct StateTrailer {
     /// Set only until the node has loaded its own snapshot, so that it can still catch up from a
     /// peer's.
     pub(super) lost: Option<Arc<LostFields>>,
+    /// The command fields that only members with a newer schema read, if there are any.
+    pub(super) newer_command_fields: Option<Arc<BTreeSet<String>>>,
     /// Whether states are loaded without the check in [`stored_state`].
     pub(super) trusts_values: bool,
     /// Earlier schemas in which table rows may still be stored.

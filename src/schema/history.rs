@@ -211,6 +211,21 @@ impl SchemaHistory {
         comparison
     }
 
+    /// Returns the command fields that other members read and `current` does not, if an upgrade has
+    /// superseded `current`.
+    pub(crate) fn newer_command_fields(&self, current: &AppSchema) -> BTreeSet<String> {
+        if !self.retired.superseded_ids.contains(&current.id()) {
+            return BTreeSet::new();
+        }
+        self.member_fingerprints
+            .values()
+            .filter(|fingerprint| **fingerprint != current.command_fingerprint())
+            .filter_map(|fingerprint| self.command_schemas.get(fingerprint))
+            .flat_map(|schema| schema.fields_missing_from(&current.command))
+            .filter(|path| !self.retired.removed_fields.contains(path))
+            .collect()
+    }
+
     fn record_app_version(&mut self, app_version: u32, fingerprint: u64, command: &Schema) {
         self.version_fingerprints.insert(app_version, fingerprint);
         self.command_schemas.entry(fingerprint).or_insert_with(|| command.clone());

@@ -79,6 +79,7 @@ pub(super) fn recover<R: Runtime>(
     let initial_state = with_normalized_rows(machine.encoding, machine.create);
     let applier = schema_check.configure_applier(Applier::new(initial_state));
     let applier = schema_check.guard_lost_fields(applier);
+    let applier = schema_check.guard_later_commands(applier);
     let checkpointer = Arc::new(checkpointer);
     let state = match &checkpoint {
         Some(checkpoint) => {

@@ -44,6 +44,7 @@ use crate::{
         clone_check::{CloneCheck, CloneGuard},
         erased::DynStateMachine,
     },
+    schema::history::rollback_advice,
     telemetry::metric,
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::{ids::NodeId, time::Time},
@@ -144,6 +145,12 @@ impl Applier {
     /// Makes the next [`load`](Self::load) fail if one of these fields holds a value.
     pub(crate) fn with_lost_fields(mut self, lost: LostFields) -> Self {
         self.trailer.lost = (!lost.paths.is_empty()).then(|| Arc::new(lost));
+        self
+    }
+
+    /// Makes [`apply`](Self::apply) fail on a command that has a value in one of these fields.
+    pub(crate) fn with_newer_command_fields(mut self, paths: BTreeSet<String>) -> Self {
+        self.trailer.newer_command_fields = (!paths.is_empty()).then(|| Arc::new(paths));
         self
     }
 
@@ -385,12 +392,35 @@ impl Applier {
         if !self.skipped_positions.is_empty() && self.skipped_positions.contains(&position) {
             return Ok(Bytes::from_static(SKIPPED_RESPONSE));
         }
+        if let Some(paths) = &self.trailer.newer_command_fields {
+            self.check_fields_are_unset(command, paths)?;
+        }
+
         let apply = AssertUnwindSafe(|| self.machine.apply(command, context));
         panic::catch_unwind(apply).unwrap_or_else(|payload| {
             let variant = self.machine.app_schema().command.variant_of(command);
             let command = PanickedCommand { position, variant };
             panic::resume_unwind(Box::new(CommandPanic { command, payload }))
         })
+    }
+
+    #[cold]
+    fn check_fields_are_unset(
+        &self,
+        command: &[u8],
+        paths: &BTreeSet<String>,
+    ) -> Result<(), CodecError> {
+        for field in self.machine.app_schema().command.check_value(command).ignored_fields {
+            if !field.is_zero && paths.contains(&field.path) {
+                // With `Malformed`, the node would fetch a snapshot and drop the value from that.
+                return Err(CodecError::Unencodable(format!(
+                    "a command has the field `{}`, which this application version would drop. {}",
+                    field.path,
+                    rollback_advice(&field.path)
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Makes the command at `position` fail instead of reaching the state machine.

@@ -1,19 +1,19 @@
 //! Tests deployments that add a field to the state, and rollbacks that drop one.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt::Debug};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sixbells::{Config, Node, StartError, StateMachine, Table};
 
-use crate::support::{Hosts, IDS, logging, real_time, sleep_secs, with_retries};
+use crate::support::{Hosts, IDS, eventually, logging, real_time, sleep_secs, with_retries};
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename = "Row")]
 struct PlainRow {
     price: u64,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename = "Row")]
 struct TippedRow {
     price: u64,
@@ -152,6 +152,72 @@ async fn rollback_that_drops_a_value_of_the_snapshot_is_refused_in_eventual_mode
 
     let error = hosts.try_start_eventual::<Plain>(1).await.unwrap_err().to_string();
     assert!(error.contains("`Row.tip`"), "{error}");
+}
+
+/// A shop whose commands are rows.
+#[derive(Clone, Serialize, Deserialize)]
+struct Till<Row>(Vec<Row>);
+
+impl<Row> Default for Till<Row> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<Row> StateMachine for Till<Row>
+where
+    Row: Clone + Debug + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static,
+{
+    type Command = Row;
+    type Response = ();
+    type Query = ();
+    type Answer = Vec<Row>;
+
+    fn data_name() -> &'static str {
+        "Till"
+    }
+
+    fn apply(&mut self, row: Row) {
+        self.0.push(row);
+    }
+
+    fn query(&self, (): ()) -> Vec<Row> {
+        self.0.clone()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rolled_back_member_stops_at_a_value_that_was_written_while_it_was_down() {
+    let mut hosts = Hosts::new(3, Config::default());
+    let mut nodes = Vec::new();
+    for id in IDS {
+        hosts.start::<Till<PlainRow>>(id).await.shutdown().await;
+        nodes.push(hosts.start::<Till<TippedRow>>(id).await);
+    }
+    let till = nodes[0].handle();
+    with_retries(async || till.write(0.into()).await).await;
+    sleep_secs(5).await; // The members exchange their schemas.
+
+    nodes.pop().unwrap().shutdown().await;
+    with_retries(async || till.write(7.into()).await).await;
+
+    // A restart must not get past the command. It may already fail while it replays the log.
+    for _ in 0..2 {
+        let reason = match hosts.try_start::<Till<PlainRow>>(3).await {
+            Ok(node) => {
+                eventually("node 3 stops", || node.status().fault.is_some()).await;
+                let fault = node.status().fault.unwrap();
+                node.shutdown().await;
+                fault
+            }
+            Err(error) => error.to_string(),
+        };
+        assert!(reason.contains("`Row.tip`") && reason.contains("keep the field"), "{reason}");
+    }
+
+    let upgraded = hosts.start::<Till<TippedRow>>(3).await;
+    let rows = with_retries(async || upgraded.handle().read(()).await).await;
+    assert_eq!(rows.last().unwrap().tip, 7);
 }
 
 /// A checkpoint stores a table's ID, which says nothing about its rows.
