@@ -11,6 +11,7 @@ use crate::{
         erased::{MachineVtable, catch_panic},
         table::{take_dirty_bytes, with_normalized_rows},
     },
+    schema::app_schema::fingerprint,
     storage::{Disk, state_record::StateRecord},
     types::ids::LogId,
 };
@@ -37,8 +38,9 @@ impl RebuildCheck {
         let build = RunningBuild::new(self.machine, self.options.simulated_executable);
         let Err(reason) = self.compare(&build, disk, snapshot_last, replay) else { return Ok(()) };
 
-        let build_id = build.id().unwrap_or_default();
-        if is_accepted(build_id, self.options.accepted_build.as_deref()) {
+        // The setting names this snapshot too, so one that was left set accepts no later replay.
+        let token = fingerprint(&(build.id(), snapshot_last.term, snapshot_last.index));
+        if is_accepted(token, self.options.accepted_build.as_deref()) {
             tracing::warn!("accepting a replay of the whole log, although {reason}");
             // The record describes the history that the operator has given up.
             drop(StateRecord::remove(disk));
@@ -49,7 +51,7 @@ impl RebuildCheck {
              build that still has the rules for all commands in the log and take a snapshot, or \
              restore a backup. To replay the log anyway, which may change the effect of \
              acknowledged writes, start with {ACCEPT_ENV}={}",
-            format_build_id(build_id)
+            format_build_id(token)
         ))
     }
 

@@ -786,23 +786,35 @@ async fn lone_node_replaces_a_corrupt_snapshot_only_by_a_verified_or_accepted_re
         let run = async || run_on_files::<guard_deleted::Shop>(Mode::Strong, root.path(), 3).await;
         assert_eq!(run().await.unwrap(), 2);
 
-        for file in std::fs::read_dir(&dir).unwrap().map(Result::unwrap) {
-            if file.file_name().to_str().unwrap().starts_with("snapshot-") {
-                std::fs::write(file.path(), [0; 100]).unwrap();
-            }
-        }
+        corrupt_snapshots(&dir);
 
         run().await.unwrap_err();
         let error = run().await.unwrap_err().to_string();
         assert!(error.contains("`prices`"), "{error}");
+        let setting = &error.split_once("SIXBELLS_ACCEPT_REPLAY=").unwrap().1[..16];
+        let builder = real_time::single_node::<guard_deleted::Shop>(&dir);
         if accepts {
-            let build_id = &error.split_once("SIXBELLS_ACCEPT_REPLAY=").unwrap().1[..16];
-            let builder = real_time::single_node::<guard_deleted::Shop>(&dir);
-            builder.accept_replay(build_id).start().await.unwrap().shutdown().await;
+            builder.accept_replay(setting).start().await.unwrap().shutdown().await;
             assert_eq!(run().await.unwrap(), 1);
         } else {
             let sold = run_on_files::<guarded::Shop>(Mode::Strong, root.path(), 3).await;
             assert_eq!(sold.unwrap(), 2);
+
+            // The setting from that error does not cover the next corrupt snapshot.
+            let node = real_time::single_node::<guarded::Shop>(&dir).start().await.unwrap();
+            with_retries(async || node.handle().read(()).await).await;
+            node.snapshot().await.unwrap();
+            node.shutdown().await;
+            corrupt_snapshots(&dir);
+            builder.accept_replay(setting).start().await.unwrap_err();
+        }
+    }
+}
+
+fn corrupt_snapshots(dir: &Path) {
+    for file in std::fs::read_dir(dir).unwrap().map(Result::unwrap) {
+        if file.file_name().to_str().unwrap().starts_with("snapshot-") {
+            std::fs::write(file.path(), [0; 100]).unwrap();
         }
     }
 }
