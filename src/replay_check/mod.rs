@@ -293,7 +293,9 @@ fn refusal(mode: Mode, recorded: &StateRecord, field: &str, build_id: String) ->
          - If you changed a rule, return to the previous build. Then raise `RELEASE` above {}, and \
          apply the new rule only once `at.release()` has reached it{or_snapshot}.\n\
          - If you are rolling back a faulty build, restart only this node with \
-         {ACCEPT_ENV}={build_id}, and then each other member that ran the faulty build.\n\
+         {ACCEPT_ENV}={build_id}, and then each other member that ran the faulty build. A \
+         member that took a snapshot or served a backup under that build keeps its effects, so \
+         replace it. If most members did, keep those effects, and correct the rule as above.\n\
          - If only a representation changed (`String` to `IpAddr`, `HashSet` to `BTreeSet`, \
          `skip_serializing_if`), raise `RELEASE`, and restart one node at a time with the setting \
          from that build's error.\n\

@@ -71,7 +71,7 @@ const REPLACE_ADVICE: &str = "Replace this node, and move its data directory asi
      deleting it. If a majority cannot start, see docs/recovery.md";
 const RESTART_ADVICE: &str = "Restart this node while the other members are running or starting. \
      Make sure that `peers` has their current addresses. Alternatively, move its data directory \
-     aside and replace this node";
+     aside and replace this node. If a majority cannot start, see docs/recovery.md";
 
 /// Log entries as sent between peers: each log ID with its encoded payload.
 type RawEntries = Vec<(LogId, Bytes)>;

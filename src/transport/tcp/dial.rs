@@ -134,7 +134,8 @@ fn blame_lookup(failure: &str, error: &CodedError) -> CodedError {
 /// Explains that a node may be running although its port seems closed.
 fn with_ipv6_hint(mut error: CodedError, addrs: &[SocketAddr]) -> CodedError {
     if error.code() == ErrorCode::NotListening && addrs.iter().all(SocketAddr::is_ipv6) {
-        error.text += ". The address is IPv6 only, so the node must listen on [::], not 0.0.0.0";
+        error.text += ". If the node is running, it must listen on [::], not 0.0.0.0, because the \
+            address is IPv6 only";
     }
     error
 }
