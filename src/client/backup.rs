@@ -42,6 +42,7 @@ impl<R: Runtime> ClientCore<R> {
         let mut last_error = Error::Unavailable("no address was given".into());
         let addrs = self.addrs_by_health();
         for addr in &addrs {
+            self.skip_useless_hosts(addr).await;
             let backup_id = random_request_id::<R>();
             let is_last_node = addrs.last() == Some(addr);
             let fetch = |offset| -> BoxFuture<'_, _> {

@@ -31,7 +31,7 @@ use crate::{
     runtime::{Instant, Runtime, spawn},
     status::strong::Status,
     transport::{
-        ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError,
+        ANY_CLUSTER_ID, Kind, Lane, Message, Peer, RpcError, host_count,
         rpc::{self, Rpc},
     },
     types::ids::RequestId,
@@ -51,6 +51,11 @@ pub(super) struct Probe {
     /// On a lagging follower, the queries that it is running.
     running_queries: Vec<RequestId>,
     finished_at: Duration,
+}
+
+/// Whether a probe with this verdict moves on to the name's next host.
+fn is_useless(verdict: &Verdict) -> bool {
+    matches!(verdict, Verdict::Silent | Verdict::NoQuorum | Verdict::Empty)
 }
 
 /// An attempt that awaits its response.
@@ -155,6 +160,17 @@ impl<R: Runtime> ClientCore<R> {
         addrs
     }
 
+    /// Moves on to a host of the name `addr` that can serve, for a request that is not retried.
+    pub(super) async fn skip_useless_hosts(&self, addr: &str) {
+        for _ in 1..host_count(&self.transport.known_ips(addr)) {
+            let since = self.uptime(R::Instant::now());
+            let probe = self.join_or_spawn_probe(addr, since, TimeoutPolicy::Download).await;
+            if !probe.is_ok_and(|probe| is_useless(&probe.verdict)) {
+                return;
+            }
+        }
+    }
+
     /// How long an attempt waits before its first probe.
     fn probe_delay(&self) -> Duration {
         self.config.attempt_timeout / 2
@@ -228,7 +244,7 @@ impl<R: Runtime> ClientCore<R> {
             Err(verdict) => verdict,
         };
 
-        if matches!(verdict, Verdict::Silent | Verdict::NoQuorum | Verdict::Empty) {
+        if is_useless(&verdict) {
             self.try_next_ip(addr);
         }
 

@@ -197,6 +197,20 @@ async fn clients_skip_the_frozen_and_empty_nodes_of_a_name() {
 }
 
 #[tokio::test]
+async fn backup_skips_the_empty_node_of_a_name() {
+    let pods = start_cluster("backup", 1, 1).await;
+    let mut empty = Pod::new("backup", 2);
+    empty.start_at(empty.ip).await;
+    publish("backup.test:1", &[empty.ip, pods[0].ip]);
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("backup");
+
+    AdminClient::connect(["backup.test:1"], "").unwrap().backup(&file, |_, _| ()).await.unwrap();
+
+    assert!(file.is_file());
+}
+
+#[tokio::test]
 async fn node_joins_through_a_name_that_lists_it_first() {
     let pods = start_cluster("join", 2, 1).await;
     let mut new = Pod::new("join", 3);
