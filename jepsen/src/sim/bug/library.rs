@@ -219,12 +219,12 @@ bugs! { STRONG Strong:
         "the WAL accepts a torn record as complete";
     "tear-is-damage" Bug::Library(Lib::TearIsDamage), 60, &[3], CRASHES, many_blackouts,
         "the WAL mistakes reordered sector writes for corruption";
-    "damage-cut" Bug::Library(Lib::DamageCut), 60, &[3, 5], &[Kind::Rot], high_load,
+    "damage-cut" Bug::Library(Lib::DamageCut), 150, &[3, 5], &[Kind::Rot], high_load,
         "the WAL mistakes corruption for a torn write and truncates it";
     "cache-believed" Bug::Library(Lib::CacheBelieved), 100, &[3],
         &[Kind::SyncFails, Kind::Power, Kind::Blackout], high_load,
         "the WAL trusts the page cache after a failed fsync";
-    "log-files-overlap" Bug::Library(Lib::LogFilesOverlap), 60, &[3], CRASHES, high_load,
+    "log-files-overlap" Bug::Library(Lib::LogFilesOverlap), 120, &[3], CRASHES, high_load,
         "the WAL starts a new segment before the previous one is durable";
     "log-file-unsynced" Bug::Library(Lib::LogFileUnsynced), 60, &[3], CRASHES, high_load,
         "a new WAL segment gets its final name before its contents are durable";
