@@ -4,7 +4,7 @@
 //! can take the job. Idle workers watch the queue instead of polling it.
 //!
 //! The example runs one node, two workers and an HTTP API for external workers, until Ctrl-C.
-//! `cargo test --example queue` tests the queue in a deterministic simulation with fault injection.
+//! `cargo test --example queue -- --ignored` tests the queue in a deterministic simulation with fault injection.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -186,6 +186,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: run by .ci/run"]
     fn no_job_is_lost_or_done_twice() {
         Test::<Queue>::of(Worker::default)
             .invariant("every job is waiting, leased or done", |queue| {
