@@ -311,7 +311,7 @@ bugs! { STRONG Strong:
     "command-unread" Bug::Library(Lib::CommandUnread), 40, &[3],
         &[Kind::Upgrade, Kind::Transfer, Kind::Kill], high_load,
         "the leader proposes a command that older members cannot decode";
-    "types-unasked" Bug::Library(Lib::TypesUnasked), 40, &[3],
+    "types-unasked" Bug::Library(Lib::TypesUnasked), 150, &[3],
         &[Kind::Upgrade, Kind::Transfer, Kind::Kill], high_load,
         "members with the same application version are assumed to have the same schema";
     "backup-at-once" Bug::Library(Lib::BackupAtOnce), 60, &[3, 5],
