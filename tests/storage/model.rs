@@ -1,6 +1,14 @@
 //! Model-based tests: applies scripted and random writes to a log, and compares it with an
 //! in-memory log before and after reopening.
 
+use std::{
+    sync::{
+        atomic::{AtomicBool, Ordering},
+        mpsc,
+    },
+    thread,
+};
+
 use sixbells::storage::{LogEngine, MemoryLog, Vote, open_log};
 
 use crate::support::*;
@@ -77,6 +85,45 @@ fn random_scripts_match_in_memory_model() {
             assert_same(&*log, &model, &format!("{engine}, in flight in round {round}"));
             wait_durable(|done| log.append(vec![], done)).unwrap();
             assert_same(&*log, &model, &format!("{engine}, round {round}"));
+        }
+    }
+}
+
+/// A read can start while a truncation is still queued. sled then rewrites the slot being read.
+#[test]
+fn queued_truncation_does_not_fail_reads_of_other_entries() {
+    for engine in ENGINES {
+        let dir = tempfile::tempdir().unwrap();
+        let fill = Step::Append((0..100).map(|i| record(1, i, 600)).collect());
+        fill.apply(&*open(engine, dir.path()).unwrap());
+        let log = open(engine, dir.path()).unwrap();
+
+        for round in 0..40 {
+            // Hold the writer in a callback until the readers have started.
+            let (release, released) = mpsc::channel();
+            let (hold, held) = mpsc::channel();
+            let wait = move |_| {
+                hold.send(()).unwrap();
+                released.recv().unwrap();
+            };
+            log.purge(id(1, round), Box::new(wait));
+            held.recv().unwrap();
+            log.truncate_after(Some(id(1, 98 - round)), Box::new(Result::unwrap));
+
+            let is_done = AtomicBool::new(false);
+            thread::scope(|scope| {
+                for _ in 0..4 {
+                    scope.spawn(|| {
+                        while !is_done.load(Ordering::Relaxed) {
+                            assert_eq!(log.read(50..51, 0).unwrap(), [record(1, 50, 600)]);
+                        }
+                    });
+                }
+                release.send(()).unwrap();
+                let flushed = wait_durable(|done| log.append(vec![], done));
+                is_done.store(true, Ordering::Relaxed);
+                flushed.unwrap();
+            });
         }
     }
 }

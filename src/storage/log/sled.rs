@@ -396,6 +396,27 @@ impl SledEngine {
         self.log_dir.engine_dir().join("db")
     }
 
+    /// Reads the first slot that has an entry in `range`.
+    fn read_first_slot(&self, range: Range<u64>) -> io::Result<Option<(SlotInfo, Vec<Record>)>> {
+        if range.is_empty() {
+            return Ok(None);
+        }
+
+        // Hold the lock throughout, because a truncation rewrites the entries that it keeps.
+        let index = self.lock();
+        let before = index.slots.range(..range.start).next_back();
+        let straddling = before.filter(|(_, slot)| slot.last_index >= range.start);
+        let Some((&slot_start, _)) = straddling.or_else(|| index.slots.range(range).next()) else {
+            return Ok(None);
+        };
+        read_slot(&self.db, slot_start).map(Some).map_err(|e| match e.kind() {
+            io::ErrorKind::InvalidData => {
+                Corruption { file: self.path(), offset: 0, reason: e.to_string() }.into()
+            }
+            _ => e,
+        })
+    }
+
     /// Writes `ops` without syncing, and returns the number of payload bytes.
     fn write_ops(&self, ops: &[LogOp]) -> io::Result<u64> {
         // Hold the lock throughout, so that readers never see an index ahead of the database.
@@ -437,34 +458,18 @@ impl StorageEngine for SledEngine {
     }
 
     fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Record>> {
-        let slots: Vec<u64> = {
-            let index = self.lock();
-            // Begin with the slot that contains `range.start`.
-            let start =
-                index.slots.range(..=range.start).next_back().map(|(slot_start, _)| *slot_start);
-            let start = start.unwrap_or(range.start);
-            index
-                .slots
-                .range(start..range.end.max(start))
-                .map(|(slot_start, _)| *slot_start)
-                .collect()
-        };
         let mut records = Vec::new();
         let mut bytes = 0_u64;
-        for slot_start in slots {
-            let (_, slot) = read_slot(&self.db, slot_start).map_err(|e| match e.kind() {
-                io::ErrorKind::InvalidData => {
-                    Corruption { file: self.path(), offset: 0, reason: e.to_string() }.into()
-                }
-                _ => e,
-            })?;
-            for record in slot.into_iter().filter(|record| range.contains(&record.id.index)) {
+        let mut unread = range;
+        while let Some((info, slot)) = self.read_first_slot(unread.clone())? {
+            for record in slot.into_iter().filter(|record| unread.contains(&record.id.index)) {
                 bytes = bytes.saturating_add(record.payload.len() as u64);
                 if bytes > bytes_max && !records.is_empty() {
                     return Ok(records);
                 }
                 records.push(record);
             }
+            unread.start = info.last_index.saturating_add(1);
         }
         Ok(records)
     }
