@@ -64,6 +64,17 @@ fn recover_while_partitioned(plan: &mut Plan) {
     );
 }
 
+/// The recovered node cannot call its former peers, so only they can detect the split brain.
+fn recover_without_name_resolution(plan: &mut Plan) {
+    let member = plan.seed;
+    set_operator_actions(plan, &[OperatorAction::Unresolve(member), OperatorAction::Recover(0)]);
+}
+
+fn restore_twice(plan: &mut Plan) {
+    let restore = OperatorAction::Restore(0, false);
+    set_operator_actions(plan, &[OperatorAction::Backup, restore, restore]);
+}
+
 fn add_learner(plan: &mut Plan) {
     set_operator_actions(plan, &[OperatorAction::AddReader]);
 }
@@ -348,7 +359,7 @@ bugs! { STRONG Strong:
         "a node that lost its disk serves as a new single-node cluster";
     "movers-apart" Bug::Library(Lib::MoversApart), 100, &[3], &[Kind::MoveMost], lagging_follower_stays,
         "members that change address at the same time do not rediscover each other";
-    "rival-untold" Bug::Library(Lib::RivalUntold), 100, &[3], &[Kind::Order], short_safety_phase,
+    "rival-untold" Bug::Library(Lib::RivalUntold), 100, &[3], &[Kind::Order], recover_without_name_resolution,
         "a live cluster does not notify a cluster that was force-recovered from it";
     "rival-kept-quiet" Bug::Library(Lib::RivalKeptQuiet), 10, &[3], &[Kind::Order], recover_while_partitioned,
         "a follower detects a split brain, but does not notify its leader";
@@ -360,7 +371,7 @@ bugs! { STRONG Strong:
         "an empty cluster keeps serving after a member with the data contacts it";
     "not-passed-on" Bug::Library(Lib::NotPassedOn), 100, &[3], &[Kind::Order], short_safety_phase,
         "writes from a client behind a load balancer are not forwarded to the leader";
-    "same-index" Bug::Library(Lib::SameIndex), 100, &[3], &[Kind::Order], short_safety_phase,
+    "same-index" Bug::Library(Lib::SameIndex), 100, &[3], &[Kind::Order], restore_twice,
         "two restores of the same backup reuse log indexes";
     "token-falls" Bug::Library(Lib::TokenFalls), 10, &[3], &[Kind::Order], restore_after_clock_skew,
         "fencing tokens decrease after a restore";
