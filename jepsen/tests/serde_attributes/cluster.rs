@@ -108,7 +108,12 @@ async fn row_outcome(case: &Case) -> Outcome {
 
     assert_eq!(cluster.nodes[&1].snapshot().await.is_ok(), is_saved);
     cluster.start(4).await;
-    cluster.nodes[&1].add(4, addr(4)).await.unwrap();
+    let added = cluster.nodes[&1].add(4, addr(4)).await;
+    assert_eq!(added.is_ok(), is_saved, "a new member needs a snapshot: {added:?}");
+    if let Err(error) = added {
+        assert!(error.is_definite() && error.to_string().contains("cannot be saved"), "{error}");
+        cluster.nodes.remove(&4).unwrap().shutdown().await;
+    }
     rows.extend(cluster.rows().await);
 
     for node in cluster.nodes.values() {
