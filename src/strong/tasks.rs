@@ -178,6 +178,7 @@ impl<R: Runtime> Strong<R> {
                 }
                 Some(leader) => {
                     self.health.on_leader_alive(leader);
+                    self.membership.finish_joint_change().await;
                     self.leadership
                         .leader_tick(&mut leading_since, all_support_time, &mut preference)
                         .await;

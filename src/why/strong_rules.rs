@@ -641,7 +641,8 @@ fn stalled_membership_change(view: &ClusterView<'_>) -> Vec<Finding> {
              voters (joint consensus)"
                 .into(),
         ],
-        "Start any members that are down. If the membership change was interrupted, retry it.",
+        "Start any members that are down. The leader then finishes the change by itself. If it runs \
+         an older sixbells build, retry the change.",
     )]
 }
 

@@ -12,14 +12,40 @@ use openraft::{
     membership::RaftMembershipEdit,
 };
 
-use super::{MembershipService, admin::RemovedVoters};
+use super::{MembershipService, admin::RemovedVoters, precondition::MembershipPrecondition};
 use crate::{
-    runtime::Runtime,
+    runtime::{Instant, Runtime},
     status::strong::Member,
     strong::{raft::types::TypeConfig, shared::POLL_INTERVAL},
 };
 
 impl<R: Runtime> MembershipService<R> {
+    /// Leaves a joint configuration whose admin operation was interrupted. Runs on the leader.
+    ///
+    /// Until then, writes need a majority of the old voters too, one of which may be gone for good.
+    pub(crate) async fn finish_joint_change(&self) {
+        let interrupted = self.ctx.membership();
+        let [old, new] = &interrupted.get_joint_config()[..] else { return };
+        if self.ctx.membership_change_lock.try_lock().is_err() {
+            // The operation is still running.
+            return;
+        }
+
+        let finished = self
+            .change_membership_if(
+                ChangeMembers::RemoveVoters(old - new),
+                RemovedVoters::Evict,
+                &MembershipPrecondition::default(),
+                &|latest| Ok(*latest == interrupted),
+                R::Instant::now() + self.ctx.config.request_timeout,
+            )
+            .await;
+        match finished {
+            Ok(()) => tracing::info!(voters = ?new, "finished an interrupted membership change"),
+            Err(error) => tracing::debug!(%error, "failed to leave the joint configuration"),
+        }
+    }
+
     /// Commits `change`, provided that the membership is still `current`. The caller must set a
     /// timeout, because this waits for as long as the leader has no quorum.
     pub(super) async fn commit_change(

@@ -339,6 +339,25 @@ async fn half_removed_leader_leaves_the_next_change_to_its_successor() {
     eventually("two voters remain", || cluster.status(2).voters.keys().eq(&[2, 3])).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn leader_finishes_an_interrupted_joint_change() {
+    for removed in [1, 4] {
+        let cluster = Cluster::start(4, Config::default()).await;
+        cluster.increment(1, 0, 1).await.unwrap();
+        cluster.node(1).transfer_leadership(1).await.unwrap();
+        cluster.network.delay(Duration::from_millis(20));
+
+        let last = cluster.status(1).last_log_index;
+        let is_joint = eventually("joint consensus", || cluster.status(1).last_log_index > last);
+        let removal = cluster.node(1).remove(removed);
+        futures_util::future::select(Box::pin(removal), Box::pin(is_joint)).await;
+
+        eventually("the change ends", || !cluster.status(2).voters.contains_key(&removed)).await;
+        assert!(cluster.status(2).learners.is_empty());
+        assert_eq!(cluster.increment(2, 0, 1).await, Ok(2));
+    }
+}
+
 /// The stall is longer than the leader's lease, but too short to cause an election.
 #[tokio::test(start_paused = true)]
 async fn change_survives_a_network_stall_at_any_step() {
