@@ -8,6 +8,7 @@
 
 pub(crate) mod address;
 pub(crate) mod mode;
+pub(crate) mod replicas;
 pub(crate) mod shard_name;
 
 use std::{ops::Range, time::Duration};

@@ -464,6 +464,14 @@ pub enum StartError {
     /// retryable](Error::is_retryable), start the node again.
     #[error("cannot join the cluster: {}", .0.message_without_outcome())]
     Join(Error),
+
+    /// The leader has assigned this ID to an empty [replica](crate::Node::replica), which has
+    /// stored it. Start the replica again on the same storage.
+    ///
+    /// Only a start with a custom [`Environment`](crate::Environment) returns this.
+    /// [`Builder::start`](crate::Builder::start) restarts by itself.
+    #[error("this replica was assigned the node ID {0}; start it again")]
+    Reassigned(u64),
 }
 
 impl StartError {

@@ -7,11 +7,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     marker::PhantomData,
     path::Path,
+    time::Duration,
 };
 
 use super::{
     Node,
     eventual::EventualNode,
+    replica::ReplicaOptions,
     setup::{Environment, NodeSetup},
 };
 use crate::{
@@ -28,7 +30,8 @@ use crate::{
     strong::ForceRecovery,
 };
 
-/// Configures and starts a node. Created by [`Node::builder`] or [`Builder::from_env`].
+/// Configures and starts a node. Created by [`Node::replica`], [`Node::builder`] or
+/// [`Builder::from_env`].
 ///
 /// ```no_run
 /// # use serde::{Deserialize, Serialize};
@@ -63,6 +66,7 @@ pub struct Builder<S> {
     setup: NodeSetup,
     /// An error message for a peer that was listed twice, reported at startup.
     duplicate_peer_error: Option<String>,
+    pub(super) replica: ReplicaOptions,
     shard: Option<Shard>,
     /// Whether the cluster name is from `SIXBELLS_CLUSTER`, which may include the shard's suffix.
     pub(super) cluster_may_name_shard: bool,
@@ -74,6 +78,52 @@ impl<S: StateMachine> Node<S> {
     /// to one data directory.
     pub fn builder(id: u64) -> Builder<S> {
         Builder::new(id)
+    }
+
+    /// Returns a builder for one of the replicas at `addrs`, which can all have the same settings.
+    /// They form a cluster, admit replicas that are appended to the list, and replace a lost disk
+    /// by themselves. Strong mode only.
+    ///
+    /// ```no_run
+    /// # async fn start<S: sixbells::StateMachine>() -> Result<(), sixbells::StartError> {
+    /// let replicas = ["bank-0.bank:7001", "bank-1.bank:7001", "bank-2.bank:7001"];
+    /// let node = sixbells::Node::<S>::replica(replicas).data_dir("/data").start().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// A replica's own entry is the one given to [`advertise`](Builder::advertise) or
+    /// [`listen`](Builder::listen), or else the one that starts with the machine's host name. If
+    /// the entry has a DNS name, the replica listens on its port on all IPv4 interfaces.
+    ///
+    /// # Node IDs
+    ///
+    /// A replica's position in the list is its first ID, and each new disk adds 100: 2, 102, 202.
+    /// An existing directory keeps its ID. [`prefer_leader`](Builder::prefer_leader) and
+    /// [`route`](Builder::route) take positions, and a certificate for `node-2` covers all IDs of
+    /// that position.
+    ///
+    /// # Starting on an empty directory
+    ///
+    /// If every listed replica is empty, they [bootstrap](Builder::bootstrap) a cluster. Otherwise,
+    /// the replica claims its position from the leader, with the rights of a
+    /// [`join`](Builder::join). It catches up, and replaces the member that had its address. The
+    /// claim waits while:
+    ///
+    /// - the other voters are no healthy majority, or their states differ;
+    /// - that member still responds;
+    /// - another position has healed within the [`heal_interval`](Builder::heal_interval);
+    /// - the leader is no replica, or a member runs a sixbells build without replicas.
+    ///
+    /// [`start`](Builder::start) returns once the replica is a voter, so start the replicas of one
+    /// process concurrently. Meanwhile, the log and the [`admin`](Builder::admin) server say what
+    /// it is waiting for.
+    #[doc(alias = "self-healing", alias = "statefulset")]
+    pub fn replica(addrs: impl IntoIterator<Item = impl Into<String>>) -> Builder<S> {
+        // The ID is chosen at startup.
+        let mut builder = Builder::new(0);
+        builder.replica.list = Some(addrs.into_iter().map(Into::into).collect());
+        builder
     }
 }
 
@@ -100,10 +150,13 @@ impl<S: StateMachine> Builder<S> {
             has_custom_environment: false,
             seeds: None,
             advertise: None,
+            replica: None,
+            may_bootstrap: true,
         };
         Self {
             setup,
             duplicate_peer_error: None,
+            replica: ReplicaOptions::default(),
             shard: None,
             cluster_may_name_shard: false,
             machine: PhantomData,
@@ -118,7 +171,9 @@ impl<S: StateMachine> Builder<S> {
     /// Checks for conflicting options, and returns the settings and the type-erased state machine.
     /// For a shard, it also appends the shard's suffix to the cluster name.
     pub(super) fn into_parts(self, mode: Mode) -> Result<(NodeSetup, MachineVtable), StartError> {
-        let Self { mut setup, duplicate_peer_error, shard, cluster_may_name_shard, .. } = self;
+        let Self {
+            mut setup, duplicate_peer_error, replica, shard, cluster_may_name_shard, ..
+        } = self;
         if let Some(message) = duplicate_peer_error {
             return Err(StartError::Config(message));
         }
@@ -127,6 +182,12 @@ impl<S: StateMachine> Builder<S> {
                 "only strong mode supports groups and a preferred leader".into(),
             ));
         }
+        if mode == Mode::Eventual && !setup.may_bootstrap {
+            return Err(StartError::Config(
+                "bootstrap (SIXBELLS_BOOTSTRAP): only strong mode can forbid a bootstrap".into(),
+            ));
+        }
+        replica.apply_to(&mut setup, mode).map_err(StartError::Config)?;
         setup.check_join(mode).map_err(|problem| StartError::Config(problem.into()))?;
         if mode == Mode::Eventual && setup.skip_command.is_some() {
             return Err(StartError::Config(
@@ -176,7 +237,7 @@ impl<S: StateMachine> Builder<S> {
     /// check with. **Never restart it on an empty directory with its original `peers`**, because it
     /// would bootstrap a second cluster (split brain). Once the cluster has grown, give the founder
     /// [`join`](Self::join) instead; it warns until you do.
-    #[doc(alias = "bootstrap", alias = "initial_cluster")]
+    #[doc(alias = "initial_cluster")]
     pub fn peers<A: Into<String>>(mut self, peers: impl IntoIterator<Item = (u64, A)>) -> Self {
         let mut listed = BTreeSet::new();
         for (id, addr) in peers {
@@ -191,6 +252,26 @@ impl<S: StateMachine> Builder<S> {
                 ));
             }
         }
+        self
+    }
+
+    /// Sets whether empty nodes may form a new cluster. Default: `true`. Strong mode only.
+    ///
+    /// The loss of all disks looks like a first start, so pass `false` once the cluster exists.
+    /// Empty nodes then wait for their volumes, or for a [restore](Self::restore), instead of
+    /// serving an empty state.
+    pub fn bootstrap(mut self, is_allowed: bool) -> Self {
+        self.setup.may_bootstrap = is_allowed;
+        self
+    }
+
+    /// Sets how long the other [replicas](Node::replica) must wait to heal after one has. Default:
+    /// 24 hours. The leader's setting decides, and the healed replica warns for that long.
+    ///
+    /// Without the limit, a rollout with a wrong data path would move every replica to scratch
+    /// space. Zero suits local disks that are replaced in turn. [`Node::replace`] is never limited.
+    pub fn heal_interval(mut self, interval: Duration) -> Self {
+        self.replica.heal_interval = Some(interval);
         self
     }
 
@@ -218,7 +299,7 @@ impl<S: StateMachine> Builder<S> {
 
     /// Sets the address at which the members can reach a node that has no [`peers`](Self::peers).
     /// Defaults to the [`listen`](Self::listen) address, unless that is a wildcard such as
-    /// `0.0.0.0`.
+    /// `0.0.0.0`. For a [replica](Node::replica), this selects its entry in the list.
     pub fn advertise(mut self, addr: impl Into<String>) -> Self {
         self.setup.advertise = Some(addr.into());
         self
@@ -362,7 +443,7 @@ impl<S: StateMachine> Builder<S> {
     ///    `term.index`, such as `5.160`.
     /// 2. Start only that node with this option. It forms a new single-node cluster from its entire
     ///    log.
-    /// 3. Add the other nodes with empty directories and new IDs.
+    /// 3. Start the other replicas on empty directories, or add nodes with new IDs.
     ///
     /// Startup fails if one of the `lost` members responds, or if the remaining members still form
     /// a majority. The recovery is performed only once.
@@ -414,8 +495,8 @@ impl<S: StateMachine> Builder<S> {
     /// runs on its own threads.
     ///
     /// Returns once the node is listening, which may be before a leader is elected. Writes wait for
-    /// the election. Dropping the future cancels startup, and releases the port and data directory
-    /// shortly afterwards.
+    /// the election. An empty [replica](Node::replica) returns only once it is a voter. Dropping
+    /// the future cancels startup, and releases the port and data directory shortly afterwards.
     ///
     /// # Errors
     /// Returns a [`StartError`] if the configuration, address or data directory is unusable.

@@ -3,7 +3,7 @@
 //! Every error names its variable. No error shows the value of `SIXBELLS_SECRET` unless that is an
 //! existing file, because the value may be the secret itself.
 
-use std::{ffi::OsString, fmt::Display, path::PathBuf};
+use std::{ffi::OsString, fmt::Display, path::PathBuf, time::Duration};
 
 use super::{Node, builder::Builder};
 use crate::{config::address, error::StartError, machine::StateMachine, types::ids::NodeId};
@@ -15,6 +15,15 @@ struct Variable {
     format: &'static str,
 }
 
+const REPLICAS: Variable = Variable::new(
+    "SIXBELLS_REPLICAS",
+    "the addresses of all replicas, such as a:7001,b:7001,c:7001",
+);
+const BOOTSTRAP: Variable = Variable::new("SIXBELLS_BOOTSTRAP", "true or false");
+const HEAL_INTERVAL: Variable = Variable::new(
+    "SIXBELLS_HEAL_INTERVAL",
+    "0, or a number with the unit s, m, h or d, such as 24h",
+);
 const NODE: Variable = Variable::new("SIXBELLS_NODE", "this node's ID, such as 1");
 const DATA_DIR: Variable =
     Variable::new("SIXBELLS_DATA_DIR", "this node's data directory, such as data/1");
@@ -36,14 +45,16 @@ impl<S: StateMachine> Builder<S> {
     /// Returns a builder with the settings in the environment, such as:
     ///
     /// ```sh
-    /// SIXBELLS_NODE=1
-    /// SIXBELLS_DATA_DIR=data/1
-    /// SIXBELLS_PEERS=1=a:7001,2=b:7001,3=c:7001
+    /// SIXBELLS_DATA_DIR=/data
+    /// SIXBELLS_REPLICAS=bank-0.bank:7001,bank-1.bank:7001,bank-2.bank:7001
     /// ```
     ///
-    /// `SIXBELLS_JOIN`, `_LISTEN`, `_ADVERTISE`, `_ADMIN`, `_ADMIN_NAME`, `_CLUSTER` and `_SECRET`
-    /// set the options of those names. `SIXBELLS_SECRET` is the path of a file. An empty variable
-    /// counts as unset. [`docs/configuration.md`] has the formats.
+    /// That configures a [replica](Node::replica). To choose the ID yourself, set `SIXBELLS_NODE`
+    /// and either `SIXBELLS_PEERS` or `SIXBELLS_JOIN` instead of the list.
+    ///
+    /// `SIXBELLS_BOOTSTRAP`, `_HEAL_INTERVAL`, `_LISTEN`, `_ADVERTISE`, `_ADMIN`, `_ADMIN_NAME`,
+    /// `_CLUSTER` and `_SECRET` set the options of those names. `SIXBELLS_SECRET` is the path of a
+    /// file. An empty variable counts as unset. [`docs/configuration.md`] has the formats.
     ///
     /// # Errors
     /// [`StartError::Config`] names the variable that is missing or invalid, and its format.
@@ -54,13 +65,67 @@ impl<S: StateMachine> Builder<S> {
     }
 
     fn from_variables(variables: &Variables<'_>) -> Result<Self, StartError> {
-        let id = variables.string(NODE)?.ok_or_else(|| NODE.error("it is not set"))?;
-        let id = NODE.parse_id(&id)?;
+        let builder = match variables.value(REPLICAS) {
+            Some(_) => Self::replica_from(variables)?,
+            None => Self::explicit_node_from(variables)?,
+        };
         let data_dir = variables.path(DATA_DIR).ok_or_else(|| DATA_DIR.error("it is not set"))?;
-        let mut builder = Node::builder(id).data_dir(data_dir);
+        let mut builder = builder.data_dir(data_dir);
+
+        if let Some(flag) = variables.string(BOOTSTRAP)? {
+            builder = builder.bootstrap(BOOTSTRAP.parse_flag(&flag)?);
+        }
+        if let Some(interval) = variables.string(HEAL_INTERVAL)? {
+            builder = builder.heal_interval(HEAL_INTERVAL.parse_duration(&interval)?);
+        }
+        if let Some(addr) = variables.address(LISTEN)? {
+            builder = builder.listen(addr);
+        }
+        if let Some(addr) = variables.address(ADVERTISE)? {
+            builder = builder.advertise(addr);
+        }
+        if let Some(addr) = variables.address(ADMIN)? {
+            builder = builder.admin(addr);
+        }
+        for name in variables.list(ADMIN_NAME)? {
+            builder = builder.admin_name(name);
+        }
+        if let Some(name) = variables.string(CLUSTER)? {
+            builder = builder.cluster(name);
+            builder.cluster_may_name_shard = true;
+        }
+        match variables.path(SECRET) {
+            Some(file) => builder.with_secret_file(&file),
+            None => Ok(builder),
+        }
+    }
+
+    fn replica_from(variables: &Variables<'_>) -> Result<Self, StartError> {
+        for other in [NODE, PEERS, JOIN] {
+            if variables.value(other).is_some() {
+                return Err(StartError::Config(format!(
+                    "{} replaces {}. Set only one of them. A data directory keeps its node ID",
+                    REPLICAS.name, other.name
+                )));
+            }
+        }
+        if variables.list(REPLICAS)?.iter().any(|entry| entry.contains('=')) {
+            return Err(REPLICAS.error("it has node IDs, but those are assigned"));
+        }
+        Ok(Node::replica(variables.addresses(REPLICAS)?))
+    }
+
+    fn explicit_node_from(variables: &Variables<'_>) -> Result<Self, StartError> {
+        let Some(id) = variables.string(NODE)? else {
+            return Err(match variables.value(PEERS).or(variables.value(JOIN)) {
+                Some(_) => NODE.error("it is not set"),
+                None => REPLICAS.error(format!("it is not set, and neither is {}", NODE.name)),
+            });
+        };
+        let id = NODE.parse_id(&id)?;
 
         let peers = variables.peers()?;
-        let seeds = variables.seeds()?;
+        let seeds = variables.addresses(JOIN)?;
         let listen = variables.address(LISTEN)?;
         let advertise = variables.address(ADVERTISE)?;
         for (other, is_set) in [(JOIN, !seeds.is_empty()), (ADVERTISE, advertise.is_some())] {
@@ -79,30 +144,8 @@ impl<S: StateMachine> Builder<S> {
             return Err(PEERS.error(format!("it does not list node {id}")));
         }
 
-        builder = builder.peers(peers);
-        if !seeds.is_empty() {
-            builder = builder.join(seeds);
-        }
-        if let Some(addr) = listen {
-            builder = builder.listen(addr);
-        }
-        if let Some(addr) = advertise {
-            builder = builder.advertise(addr);
-        }
-        if let Some(addr) = variables.address(ADMIN)? {
-            builder = builder.admin(addr);
-        }
-        for name in variables.list(ADMIN_NAME)? {
-            builder = builder.admin_name(name);
-        }
-        if let Some(name) = variables.string(CLUSTER)? {
-            builder = builder.cluster(name);
-            builder.cluster_may_name_shard = true;
-        }
-        match variables.path(SECRET) {
-            Some(file) => builder.with_secret_file(&file),
-            None => Ok(builder),
-        }
+        let builder = Node::builder(id).peers(peers);
+        Ok(if seeds.is_empty() { builder } else { builder.join(seeds) })
     }
 
     #[cfg(feature = "tls")]
@@ -135,6 +178,28 @@ impl Variable {
 
     fn parse_id(self, id: &str) -> Result<u64, StartError> {
         id.trim().parse().map_err(|_invalid| self.error(format!("{id:?} is not a node ID")))
+    }
+
+    fn parse_flag(self, flag: &str) -> Result<bool, StartError> {
+        match flag.to_ascii_lowercase().as_str() {
+            "true" | "yes" | "on" | "1" => Ok(true),
+            "false" | "no" | "off" | "0" => Ok(false),
+            _ => Err(self.error(format!("{flag:?} is not a boolean"))),
+        }
+    }
+
+    fn parse_duration(self, text: &str) -> Result<Duration, StartError> {
+        let number = text.trim_end_matches(char::is_alphabetic);
+        let unit = text[number.len()..].to_ascii_lowercase();
+        let seconds = match (number.trim().parse::<u32>().map(u64::from), unit.as_str()) {
+            (Ok(0), "") => 0,
+            (Ok(count), "s") => count,
+            (Ok(count), "m" | "min") => count * 60,
+            (Ok(count), "h") => count * 3_600,
+            (Ok(count), "d") => count * 86_400,
+            _ => return Err(self.error(format!("{text:?} is not a duration"))),
+        };
+        Ok(Duration::from_secs(seconds))
     }
 
     fn parse_address(self, addr: &str) -> Result<String, StartError> {
@@ -174,8 +239,8 @@ impl Variables<'_> {
         Ok(items.map(str::to_owned).collect())
     }
 
-    fn seeds(&self) -> Result<Vec<String>, StartError> {
-        self.list(JOIN)?.iter().map(|addr| JOIN.parse_address(addr)).collect()
+    fn addresses(&self, variable: Variable) -> Result<Vec<String>, StartError> {
+        self.list(variable)?.iter().map(|addr| variable.parse_address(addr)).collect()
     }
 
     fn peers(&self) -> Result<Vec<(NodeId, String)>, StartError> {
@@ -268,6 +333,41 @@ mod tests {
     }
 
     #[test]
+    fn replica_finds_its_entry() {
+        let setup = setup(&[
+            ("NODE", ""),
+            ("PEERS", ""),
+            ("REPLICAS", "a:7001, b:7002,\r\n"),
+            ("ADVERTISE", "B.:7002"),
+            ("BOOTSTRAP", "False"),
+            ("HEAL_INTERVAL", "2h"),
+        ]);
+
+        assert_eq!((setup.id, setup.may_bootstrap), (2, false));
+        assert_eq!(setup.advertised_addr().unwrap(), "b:7002");
+        assert_eq!(setup.listen.unwrap(), "0.0.0.0:7002");
+        assert_eq!(setup.replica.unwrap().heal_interval, Duration::from_secs(7_200));
+    }
+
+    #[test]
+    fn errors_in_the_list_of_replicas_name_the_cause() {
+        for (list, own, mode, expected) in [
+            ("1=a:1", "a:1", Mode::Strong, "has node IDs"),
+            (",", "a:1", Mode::Strong, "has 0 entries"),
+            ("a:1,A:1", "a:1", Mode::Strong, "listed twice"),
+            ("a:1,0.0.0.0:1", "a:1", Mode::Strong, "cannot connect"),
+            ("a:1", "b:1", Mode::Strong, "is not in a:1"),
+            ("no-such-host:1", "", Mode::Strong, "does not identify one entry"),
+            ("a:1", "a:1", Mode::Eventual, "not supported in eventual mode"),
+        ] {
+            let builder =
+                read(&[("NODE", ""), ("PEERS", ""), ("REPLICAS", list), ("ADVERTISE", own)]);
+            let error = builder.and_then(|it| it.into_parts(mode)).err().unwrap().to_string();
+            assert!(error.contains("SIXBELLS_REPLICAS") && error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
     fn errors_name_the_variable_and_its_format() {
         for (name, value, expected) in [
             ("NODE", "", "not set. Set it to this node's ID"),
@@ -283,6 +383,9 @@ mod tests {
             ("ADVERTISE", "a:7001", "Set only one"),
             ("LISTEN", "7001", "has no host"),
             ("ADMIN", "localhost", "has no port"),
+            ("REPLICAS", "a:7001", "Set only one"),
+            ("BOOTSTRAP", "never", "true or false"),
+            ("HEAL_INTERVAL", "24", "such as 24h"),
         ] {
             let error = read(&[(name, value)]).unwrap_err().to_string();
             assert!(error.contains(&format!("SIXBELLS_{name}")), "{error}");

@@ -49,8 +49,13 @@ impl NodeSetup {
         Ok(())
     }
 
-    /// Returns the seeds to contact, or none if `join` is not set.
+    /// Returns the seeds to contact, which are the other replicas or the addresses from `join`.
     pub(super) fn seed_peers(&self) -> Result<Vec<Peer>, StartError> {
+        if let Some(replica) = &self.replica {
+            let others = replica.list.iter().filter(|addr| **addr != replica.addr).cloned();
+            return Ok(others.map(|addr| Peer { addr, node: None, disk: None }).collect());
+        }
+
         let Some(mut seeds) = self.seeds.clone() else { return Ok(Vec::new()) };
         let is_connectable =
             |addr: &String| !address::is_wildcard(addr) && address::port(addr) != Some(0);
@@ -83,5 +88,5 @@ pub(super) async fn join_or_shut_down(
 ) -> Result<(), StartError> {
     let Err(error) = node.control.join(client).await else { return Ok(()) };
     node.shut_down(node.control.clone().shutdown(node.storage.clone())).await;
-    Err(StartError::Join(error))
+    Err(error)
 }

@@ -15,6 +15,7 @@ pub(crate) mod if_members;
 mod in_memory;
 mod join;
 pub(crate) mod memory_cluster;
+mod replica;
 pub(crate) mod running;
 mod settings_warning;
 pub(crate) mod setup;
@@ -74,7 +75,7 @@ use crate::{
 /// Use [`shutdown`](Self::shutdown) to stop gracefully. Dropping the node stops it immediately,
 /// without a leadership transfer. The port and data directory are then released shortly after the
 /// last [`Handle`] is dropped.
-#[doc(alias = "raft", alias = "replica", alias = "server")]
+#[doc(alias = "raft", alias = "server")]
 pub struct Node<S> {
     handle: Handle<S>,
     running: RunningStrong,

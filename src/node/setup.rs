@@ -15,7 +15,10 @@ use super::{
 };
 use crate::{
     admin::{self, AdminListener, AllowedHosts},
-    config::{Config, address},
+    config::{
+        Config, address,
+        replicas::{Replica, position_of},
+    },
     error::{Corruption, StartError},
     eventual::{self, Eventual},
     executor::NodeRuntime,
@@ -66,7 +69,7 @@ impl fmt::Debug for Environment {
 }
 
 /// A startup future. It is boxed because an `async fn` is compiled in each crate that awaits it.
-type StartFuture<T> = BoxFuture<'static, Result<T, StartError>>;
+pub(super) type StartFuture<T> = BoxFuture<'static, Result<T, StartError>>;
 
 /// Like [`StartFuture`], for futures that the compiler cannot prove to be `Send`.
 type LocalStartFuture<T> = LocalBoxFuture<'static, Result<T, StartError>>;
@@ -83,6 +86,9 @@ pub(crate) struct NodeSetup {
     pub(crate) advertise: Option<String>,
     /// The members through which this node joins a cluster, if it should.
     pub(crate) seeds: Option<Vec<String>>,
+    /// Set for a replica, whose `peers`, `routes` and `preferred_leader` refer to positions.
+    pub(crate) replica: Option<Replica>,
+    pub(crate) may_bootstrap: bool,
     /// Addresses to connect to instead of the peers' advertised ones.
     pub(crate) routes: BTreeMap<NodeId, String>,
     pub(crate) config: Config,
@@ -107,18 +113,29 @@ pub(crate) struct NodeSetup {
 }
 
 impl NodeSetup {
-    /// Starts a strong-mode node on its own threads, with the real disk and TCP. If the data is
-    /// corrupt, repairs it and retries once. If the node has seeds, also joins their cluster.
-    pub(crate) fn spawn_strong(mut self, machine: MachineVtable) -> StartFuture<RunningStrong> {
+    /// Starts a strong-mode node on its own threads, with the real disk and TCP.
+    pub(crate) fn spawn_strong(self, machine: MachineVtable) -> StartFuture<RunningStrong> {
+        metric::on_node_start();
+        if self.replica.is_some() {
+            self.spawn_replica(machine)
+        } else {
+            self.spawn_strong_once(machine)
+        }
+    }
+
+    /// Starts the node under its current ID. If the data is corrupt, repairs it and retries once.
+    /// A new node that joins or is a replica also waits until it is a member.
+    pub(super) fn spawn_strong_once(
+        mut self,
+        machine: MachineVtable,
+    ) -> StartFuture<RunningStrong> {
         Box::pin(async move {
-            metric::on_node_start();
             if let Some(request) = ForceRecovery::from_env()? {
                 self.force_recovery = request;
             }
             self.config.check()?;
-            let join_client = (!self.seed_peers()?.is_empty()).then(|| {
-                TcpTransport::client(self.cluster.clone()).with_encryption(self.encryption.clone())
-            });
+            let must_join = !self.seed_peers()?.is_empty() || self.replica.is_some();
+            let join_client = must_join.then(|| self.join_client());
             let admin = self.bind_admin()?;
             self.use_staged_backup();
 
@@ -153,6 +170,21 @@ impl NodeSetup {
             }
             Ok(running)
         })
+    }
+
+    /// Returns a transport with a client's rights, for a node that no leader has approved yet.
+    pub(super) fn join_client(&self) -> TcpTransport {
+        TcpTransport::client(self.cluster.clone())
+            .with_encryption(self.encryption.clone())
+            .with_address_routes(self.address_routes())
+    }
+
+    /// Returns a replica's routes by the address that they override, because the IDs there change.
+    fn address_routes(&self) -> BTreeMap<String, String> {
+        let entries = self.replica.iter().flat_map(Replica::peers);
+        entries
+            .filter_map(|(position, addr)| Some((addr, self.routes.get(&position)?.clone())))
+            .collect()
     }
 
     /// Tries to repair corrupt data from the other members.
@@ -190,7 +222,8 @@ impl NodeSetup {
         };
         let wal_dir = (engine == LogEngine::Wal).then_some(dir);
         let rebuild_check = RebuildCheck { machine, options: self.replay.clone() };
-        Repair { corruption, cluster_meta, fetcher, disk, wal_dir, rebuild_check }
+        let is_replica = self.replica.is_some();
+        Repair { corruption, cluster_meta, fetcher, disk, wal_dir, rebuild_check, is_replica }
             .run::<TokioRuntime>()
             .await
     }
@@ -206,11 +239,13 @@ impl NodeSetup {
 
     /// Starts a strong-mode node in `environment`, and waits for it to join if it is new.
     pub(crate) async fn start_and_join<R: Runtime>(
-        self,
+        mut self,
         machine: MachineVtable,
         environment: Environment,
     ) -> Result<RunningStrong, StartError> {
-        let must_join = self.seeds.is_some() && environment.log.state().last.is_none();
+        self.adopt_stored_id::<R>(environment.disk.clone()).await;
+        let must_join = (self.seeds.is_some() || self.replica.is_some())
+            && environment.log.state().last.is_none();
         let running = self.start_strong::<R>(machine, environment).await?;
         if must_join {
             join_or_shut_down(&running, None).await?;
@@ -241,6 +276,8 @@ impl NodeSetup {
             config: Arc::new(self.config),
             peers: self.peers,
             seeds,
+            replica: self.replica,
+            may_bootstrap: self.may_bootstrap,
             restore_from: self.restore_from,
             force_recovery: self.force_recovery,
             replay: self.replay,
@@ -400,6 +437,9 @@ impl NodeSetup {
 
     /// Returns the address at which peers can reach this node, if known.
     pub(super) fn advertised_addr(&self) -> Option<String> {
+        if let Some(replica) = &self.replica {
+            return Some(replica.addr.clone());
+        }
         let listen = self.listen.as_ref().filter(|addr| !address::is_wildcard(addr));
         self.peers.get(&self.id).or(self.advertise.as_ref()).or(listen).cloned()
     }
@@ -438,7 +478,11 @@ impl NodeSetup {
 
         match &self.encryption {
             Some(encryption) => {
-                encryption.load_credentials(Some(member_name(&self.cluster, self.id)))?;
+                let certified_id = match &self.replica {
+                    Some(replica) if position_of(self.id) == replica.position => replica.position,
+                    _ => self.id,
+                };
+                encryption.load_credentials(Some(member_name(&self.cluster, certified_id)))?;
                 if let Some(addr) = self.advertised_addr() {
                     encryption.set_advertised_addr(&addr);
                 }
@@ -452,7 +496,8 @@ impl NodeSetup {
         }
 
         let config = self.config.clone();
-        let routes = self.routes.clone();
+        let routes = if self.replica.is_some() { BTreeMap::new() } else { self.routes.clone() };
+        let address_routes = self.address_routes();
         let encryption = self.encryption.clone();
         Ok(Box::new(move |identity: &Identity| {
             let options = NodeOptions {
@@ -464,7 +509,8 @@ impl NodeSetup {
                 client_frame_bytes_max: config.command_bytes_max + FRAME_SLACK_BYTES,
                 routes,
             };
-            Arc::new(TcpTransport::node(options).with_encryption(encryption)) as Arc<dyn Transport>
+            let transport = TcpTransport::node(options).with_address_routes(address_routes);
+            Arc::new(transport.with_encryption(encryption)) as Arc<dyn Transport>
         }))
     }
 }

@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use super::running::{NodeControl, RunningNode};
 use crate::{
     admin::{self, AdminSource},
-    error::Error,
+    error::{Error, StartError},
     error_code::CodedError,
     handle::leadership::LeadershipBackend,
     runtime::{BoxFuture, Instant, Runtime},
@@ -23,7 +23,10 @@ pub(crate) type RunningStrong = RunningNode<dyn StrongControl, Arc<StorageHandle
 /// Node operations that are specific to strong mode.
 pub(crate) trait StrongControl: NodeControl + LeadershipBackend {
     fn status(&self) -> Status;
-    fn join<'a>(&'a self, client: Option<&'a dyn Transport>) -> BoxFuture<'a, Result<(), Error>>;
+    fn join<'a>(
+        &'a self,
+        client: Option<&'a dyn Transport>,
+    ) -> BoxFuture<'a, Result<(), StartError>>;
     fn snapshot(&self) -> BoxFuture<'_, Result<(), Error>>;
     fn shutdown(self: Arc<Self>, storage: Arc<StorageHandles>) -> BoxFuture<'static, ()>;
 }
@@ -33,8 +36,19 @@ impl<R: Runtime> StrongControl for Strong<R> {
         self.health.status()
     }
 
-    fn join<'a>(&'a self, client: Option<&'a dyn Transport>) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(self.membership.join(client))
+    fn join<'a>(
+        &'a self,
+        client: Option<&'a dyn Transport>,
+    ) -> BoxFuture<'a, Result<(), StartError>> {
+        Box::pin(async move {
+            let joined = self.membership.join_or_claim(client).await;
+            let Some(assignment) = joined.map_err(StartError::Join)? else { return Ok(()) };
+
+            // Stop first, so that no entry can arrive under the old ID.
+            self.stop().await;
+            self.membership.store_assignment(assignment).await?;
+            Err(StartError::Reassigned(assignment.node))
+        })
     }
 
     fn snapshot(&self) -> BoxFuture<'_, Result<(), Error>> {

@@ -61,6 +61,8 @@ causes! {
     NodeStopped "node-stopped";
     /// A member restarted without its data, or its data directory was deleted while it was running.
     LostDisk "lost-disk";
+    /// All initial members are empty, and [may not form](crate::Builder::bootstrap) a cluster.
+    BootstrapForbidden "bootstrap-forbidden";
     /// A node was started from a copied or rolled-back data directory.
     CopiedDisk "copied-disk";
     /// The nodes have different `peers` lists, so the cluster cannot bootstrap. In eventual mode,

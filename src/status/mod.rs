@@ -5,6 +5,7 @@
 
 pub(crate) mod cause;
 pub(crate) mod eventual;
+pub(crate) mod healing;
 pub(crate) mod health;
 pub(crate) mod report;
 pub(crate) mod skip;

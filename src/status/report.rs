@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use super::{cause::Cause, health::Health, strong::Status};
+use super::{cause::Cause, healing::Occupant, health::Health, strong::Status};
 use crate::{
     compat::legacy_messages,
     error_code::{CodedError, ErrorCode},
@@ -133,6 +133,12 @@ pub struct Report {
     /// The peers that are replaying their log at startup, each with the number of entries left.
     #[serde(default)]
     pub replaying: BTreeMap<u64, u64>,
+    /// The member's position in the list, if it is a [replica](crate::Node::replica).
+    #[serde(default)]
+    pub position: Option<u64>,
+    /// The voters at whose address this member has met another data directory.
+    #[serde(default)]
+    pub(crate) occupants: BTreeMap<u64, Occupant>,
 }
 
 /// The parameters for a forced recovery after quorum loss.
@@ -296,6 +302,8 @@ impl Report {
             readiness: Health::default(),
             preferred_leader: None,
             replaying: BTreeMap::new(),
+            position: None,
+            occupants: BTreeMap::new(),
         }
     }
 

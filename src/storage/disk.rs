@@ -137,7 +137,12 @@ impl OsDisk {
     /// has used it. Creates and locks nothing, because the directory may belong to another program.
     pub(crate) fn inspect_if_unused(dir: &Path) -> Option<Self> {
         let unused = dir.is_dir() && !dir.join(lock::LOCK_FILE).exists();
-        unused.then(|| Self { dir: dir.to_owned(), _lock: None })
+        unused.then(|| Self::inspect(dir))
+    }
+
+    /// Opens a directory for reading, without creating or locking it.
+    pub(crate) fn inspect(dir: &Path) -> Self {
+        Self { dir: dir.to_owned(), _lock: None }
     }
 }
 

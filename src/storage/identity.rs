@@ -1,7 +1,7 @@
 //! The identity file, which ties a data directory to one node.
 //!
 //! It holds the cluster name, node ID, log engine and [disk ID](Identity::disk). It is fsynced
-//! before the node votes or stores any entry, and never changes.
+//! before the node votes or stores any entry. Only a replica without a log may change its node ID.
 //!
 //! The disk ID keeps a node from rejoining under its old ID with an empty disk. The replicated
 //! membership identifies each member by node ID and disk ID, so a node that lost its disk is

@@ -27,6 +27,7 @@ pub(crate) mod executable;
 // The `plant` feature enables the test kit's hooks, such as bug injection and fuzz targets.
 #[cfg(any(test, feature = "plant"))]
 pub(crate) mod fuzz;
+pub(crate) mod heal_marker;
 mod identity;
 mod lock;
 pub(crate) mod log;

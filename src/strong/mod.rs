@@ -89,7 +89,7 @@ use self::{
     bootstrap::Bootstrap,
     context::{
         NodeContext, leader_changes::watch_leader, liveness::LeaderLiveness,
-        redirect::RedirectingTransport,
+        redirect::RedirectingTransport, replica::ReplicaState,
     },
     health::{
         HealthMonitor, consistency_check::ConsistencyChecker, fail_stop::Lifecycle,
@@ -124,6 +124,7 @@ use crate::{
 };
 
 pub(crate) use self::{
+    addresses::seeds::Survey,
     health::metrics,
     membership::admin::ignore_never_member,
     raft::{peer_fetch::SnapshotFetcher, types::record_content},
@@ -171,6 +172,8 @@ struct NodeParts<R: Runtime> {
     shared: Arc<SharedHandles<R>>,
     pre_vote_guard: Arc<PreVoteGuard<R>>,
     cluster_meta: Arc<ClusterMeta>,
+    replica: Option<ReplicaState>,
+    may_bootstrap: bool,
     config: Arc<Config>,
     schemas: Arc<SchemaRegistry>,
     transport: Arc<RedirectingTransport>,
@@ -187,6 +190,8 @@ impl<R: Runtime> Strong<R> {
             shared,
             pre_vote_guard,
             cluster_meta,
+            replica,
+            may_bootstrap,
             config,
             schemas,
             transport,
@@ -208,6 +213,8 @@ impl<R: Runtime> Strong<R> {
         let ctx = Arc::new(NodeContext {
             identity,
             cluster_meta,
+            replica,
+            may_bootstrap,
             seeds: OnceLock::new(),
             config,
             leader_changes: watch_leader(&raft),

@@ -104,6 +104,7 @@ impl<R: Runtime> Prober<R> {
             && let Some(member) = membership.get_node(&node_id)
             && member.disk == probe.disk_id
         {
+            self.ctx.forget_occupant(node_id);
             let applied = probe.applied.map_or(0, |id| id.index);
             progress.record_peer(node_id, applied, committed, self.ctx.uptime.now_us());
 

@@ -85,6 +85,7 @@ pub(crate) struct Repair {
     /// The data directory, if it uses the WAL engine.
     pub(crate) wal_dir: Option<PathBuf>,
     pub(crate) rebuild_check: RebuildCheck,
+    pub(crate) is_replica: bool,
 }
 
 /// The result of inspecting the data directory.
@@ -195,6 +196,11 @@ impl Repair {
         })
     }
 
+    /// Formats `advice` to follow a sentence. A replica's startup gives its own advice instead.
+    fn advise(&self, advice: &str) -> String {
+        if self.is_replica { String::new() } else { format!(". {advice}") }
+    }
+
     /// Patches each corrupt range of the log, then replaces the snapshot if necessary.
     async fn repair_from_peers<R: Runtime>(
         &self,
@@ -226,8 +232,8 @@ impl Repair {
         let unrepairable = || {
             format!(
                 "the log cannot be repaired, because the corruption is not limited to log entries, \
-                 and entries are the only part of the log that other members can supply. \
-                 {REPLACE_ADVICE}"
+                 and entries are the only part of the log that other members can supply{}",
+                self.advise(REPLACE_ADVICE)
             )
         };
 
@@ -254,7 +260,8 @@ impl Repair {
         }
 
         if inspection.checkpoint.is_err() && self.corruption.file == self.disk.path(TABLES_FILE) {
-            return Err(format!("a corrupt table file cannot be repaired. {REPLACE_ADVICE}"));
+            let advice = self.advise(REPLACE_ADVICE);
+            return Err(format!("a corrupt table file cannot be repaired{advice}"));
         }
 
         let corrupt = inspection.newest_snapshot.clone().filter(|snapshot| snapshot.is_corrupt);
@@ -361,8 +368,9 @@ impl Repair {
 
             if R::Instant::now() >= deadline {
                 let reasons = reasons.join("; ");
+                let advice = self.advise(advice);
                 return Err(format!(
-                    "no member provided the data within {timeout:.0?}. {advice}. Members tried: \
+                    "no member provided the data within {timeout:.0?}{advice}. Members tried: \
                      {reasons}"
                 ));
             }

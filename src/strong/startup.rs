@@ -21,7 +21,7 @@ use openraft::errors::RaftError;
 use super::{
     NodeParts, Raft, Strong,
     bootstrap::restore::PendingRestore,
-    context::redirect::RedirectingTransport,
+    context::{redirect::RedirectingTransport, replica::ReplicaState},
     health::replay::announce_replay,
     raft::{
         config::raft_config, errors::describe_fatal, log::RaftLog, network::RaftClientFactory,
@@ -35,7 +35,8 @@ use super::{
     skip::{SkipStartup, service::StartupListener},
     snapshots::{
         forced_recovery::{
-            Survivor, finish_forced_recovery, force_new_cluster, replay_state_hash, stored_voters,
+            Survivor, finish_forced_recovery, force_new_cluster, replay_state_hash,
+            stored_membership, stored_voters,
         },
         recovery_request::ForceRecovery,
     },
@@ -43,7 +44,7 @@ use super::{
 use crate::{
     admission::schema_registry::{SchemaRegistry, StartupSchemaCheck},
     command::applier::Applier,
-    config::{Config, mode::Mode},
+    config::{Config, mode::Mode, replicas::Replica},
     error::{Corruption, StartError},
     error_code::ErrorCode,
     machine::erased::MachineVtable,
@@ -53,6 +54,7 @@ use crate::{
         ClusterMeta, Disk, Identity, LogStore, SnapshotFile, copy_marker,
         data_dir::{self, StorageHandles},
         divergence_marker::DivergenceMarker,
+        heal_marker::HealMarker,
         markers,
         skip_files::CommandId,
     },
@@ -75,6 +77,8 @@ pub(crate) struct Startup {
     /// The address at which peers can reach this node, if known.
     pub(crate) addr: Option<String>,
     pub(crate) seeds: Vec<Peer>,
+    pub(crate) replica: Option<Replica>,
+    pub(crate) may_bootstrap: bool,
     pub(crate) restore_from: Option<PathBuf>,
     pub(crate) force_recovery: ForceRecovery,
     pub(crate) skip_command: Option<CommandId>,
@@ -105,6 +109,7 @@ impl Startup {
             (None, None) => Contents::Empty,
             _ => Contents::HasData,
         };
+        let replica = self.load_replica(&state).await?;
         let backup = self.check_restore_and_recovery::<R>(contents).await?;
         let diverged = self.check_markers::<R>(contents).await?;
         let pending_restore = self.open_backup::<R>(backup).await?;
@@ -182,6 +187,8 @@ impl Startup {
             shared,
             pre_vote_guard,
             cluster_meta,
+            replica,
+            may_bootstrap: self.may_bootstrap,
             config: self.config.clone(),
             schemas,
             transport,
@@ -246,6 +253,36 @@ impl Startup {
             Ok::<_, StartError>((recovered, skip))
         });
         inspected.await.map_err(|e| StartError::io("recover", e))?
+    }
+
+    /// Loads the state of a replica. Fails if the directory belongs to another entry of the list.
+    async fn load_replica<R: Runtime>(
+        &self,
+        state: &Arc<SharedState<R>>,
+    ) -> Result<Option<ReplicaState>, StartError> {
+        let Some(replica) = self.replica.clone() else { return Ok(None) };
+        let node = self.new_identity.node;
+        let state = state.clone();
+        let log = self.log.clone();
+        let disk = self.disk.clone();
+        let read =
+            R::blocking(move || Ok((stored_membership(&state, &*log)?, HealMarker::read(&*disk))));
+        let (membership, heal_marker) =
+            read.await.flatten().map_err(|e| StartError::io("read the log", e))?;
+
+        let recorded_addr = membership.get_node(&node).map(|member| member.addr.as_str());
+        if let Err(owner) = replica.check_owner(node, recorded_addr) {
+            return Err(StartError::WrongIdentity {
+                dir: self.disk.path(""),
+                found: format!("node {node}, which is replica {owner} of the list"),
+                expected: format!(
+                    "replica {} at {}. Mount this replica's own volume, and keep the order of the \
+                     list. If this directory is a copy, move it aside",
+                    replica.position, replica.addr
+                ),
+            });
+        }
+        Ok(Some(ReplicaState::new(replica, heal_marker)))
     }
 
     /// Checks that the directory suits the requested restore or forced recovery. Returns the backup

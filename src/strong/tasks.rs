@@ -68,6 +68,14 @@ impl<R: Runtime> Strong<R> {
         let consistency = self.consistency.clone();
         let _timed_checks = spawn_scoped::<R>(async move { consistency.timed_check_loop().await });
 
+        let node = self.clone();
+        let _claims = self.ctx.replica.is_some().then(|| {
+            spawn_scoped::<R>(async move {
+                let removal = node.membership.claim_loop().await;
+                node.lifecycle.fail_stop(removal);
+            })
+        });
+
         // Watches get their own task because they wait for the state lock, which a blocked `apply`
         // holds.
         let node = self.clone();

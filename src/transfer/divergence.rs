@@ -191,7 +191,10 @@ fn check_agreement(
              the cause, and start the other members"
         )
     } else if voters.sets.iter().any(|set| set.contains_key(&id)) {
-        format!("Fix the cause, then replace node {id}, and move its data directory aside")
+        format!(
+            "Fix the cause, then replace node {id}, and move its data directory aside. A replica \
+             replaces itself when it restarts empty"
+        )
     } else {
         format!("Fix the cause, then remove node {id}, and add a learner with a new ID")
     };

@@ -21,7 +21,8 @@ use tokio::{
 
 use super::rights::Rights;
 use crate::{
-    error::StartError, error_code::CodedError, runtime::BoxFuture, types::text::printable,
+    config::replicas::position_of, error::StartError, error_code::CodedError, runtime::BoxFuture,
+    types::text::printable,
 };
 
 /// Encrypts connections and authenticates peers.
@@ -122,19 +123,20 @@ impl PeerIdentity {
     }
 
     /// Whether the peer may act as `node_id`. If `cluster_name` is `None`, any cluster name
-    /// matches.
+    /// matches. The name of a position covers all of its IDs. That holds in every cluster, because
+    /// clients and read replicas cannot know whether the voters are replicas.
     pub(crate) fn may_act_as(&self, cluster_name: Option<&str>, node_id: u64) -> bool {
         match &self.member_scope {
             MemberScope::All => true,
             MemberScope::None => false,
-            MemberScope::Named(names) => {
+            MemberScope::Named(names) => [node_id, position_of(node_id)].into_iter().any(|id| {
                 // Without a cluster name, this is just the prefix `node-N.`.
-                let name = member_name(cluster_name.unwrap_or_default(), node_id);
+                let name = member_name(cluster_name.unwrap_or_default(), id);
                 names.iter().any(|cert_name| match cluster_name {
                     Some(_) => *cert_name == name,
                     None => cert_name.starts_with(&name),
                 })
-            }
+            }),
         }
     }
 }

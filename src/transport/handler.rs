@@ -20,6 +20,8 @@ pub(crate) trait Handler: Send + Sync + 'static {
 
     fn on_disk_id_mismatch(&self, _caller: Caller) {}
 
+    fn on_node_id_mismatch(&self, _caller: Caller, _expected: u64) {}
+
     fn required_access(&self, _request: &Message) -> RequiredAccess {
         RequiredAccess::Member
     }
@@ -97,6 +99,10 @@ impl Service for HandlerService {
 
     fn mistaken(&self, caller: Caller) {
         self.handler().on_disk_id_mismatch(caller);
+    }
+
+    fn on_node_id_mismatch(&self, caller: Caller, expected: u64) {
+        self.handler().on_node_id_mismatch(caller, expected);
     }
 
     fn needs(&self, request: &Message) -> RequiredAccess {

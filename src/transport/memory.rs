@@ -181,8 +181,12 @@ impl<R: Runtime> MemoryTransport<R> {
             let text = format!("this is cluster {cluster:?}, not {:?}", self.cluster_name);
             return Err(ErrorCode::OtherClusterName.with_message(text));
         }
-        if to.node.is_some_and(|expected| expected != *node) {
-            return Err(ErrorCode::OtherNode.with_message(format!("this is node {node}")));
+        if let Some(expected) = to.node.filter(|expected| expected != node) {
+            let message = format!("this is node {node}");
+            let service = listener.service.clone();
+            drop(state);
+            service.on_node_id_mismatch(self.caller(to), expected);
+            return Err(ErrorCode::OtherNode.with_message(message));
         }
         if to.disk.is_some_and(|expected| expected != *disk) {
             let message = format!(

@@ -329,6 +329,10 @@ pub trait Service: Send + Sync + 'static {
     #[doc(alias = "on_disk_id_mismatch")]
     fn mistaken(&self, _caller: Caller) {}
 
+    /// Called after a caller was rejected because it expected the node `expected` at this address.
+    /// A [replica](crate::Node::replica) uses this to detect a split brain.
+    fn on_node_id_mismatch(&self, _caller: Caller, _expected: u64) {}
+
     /// Returns `true` if requests of this kind are cheaper to serve in batches.
     #[doc(alias = "is_batchable")]
     fn shares(&self, _kind: Kind) -> bool {

@@ -46,7 +46,9 @@ use crate::{
     error::Error,
     error_code::ErrorCode,
     status::{
-        eventual, report,
+        eventual,
+        healing::{Assignment, HealingStance, PositionClaim},
+        report,
         skip::Stance,
         strong::{self, Member},
         trace,
@@ -116,6 +118,8 @@ rpc_table! {
     CallBack { node: NodeId } -> bool, MEMBER, PLAIN, 0;
     /// Returns whether a quorum can call the receiver back.
     HasTwoWayQuorum -> bool, MEMBER, PLAIN, 0;
+    /// Returns what the leader must know about the receiver before it accepts a replica's claim.
+    PollHealing -> HealingStance, MEMBER, PLAIN, 0;
 }
 
 rpc_table! {
@@ -153,6 +157,8 @@ rpc_table! {
     ProposeBatch { proposals: Vec<Bytes>, forwarded: bool } -> BatchOutcomes, WRITE, PLAIN, 0;
     /// Like `Add`, but sent by the node itself, so a permanent learner keeps its role.
     Join { node: NodeId, addr: String } -> (), ADMIN, PLAIN, 0;
+    /// Makes the sender the voter at its position, or returns the ID that it needs for that.
+    Claim { claim: PositionClaim } -> Option<Assignment>, ADMIN, PLAIN, 0;
 }
 
 /// Any row of [`AdminRequest`] that returns `()`.
@@ -320,6 +326,7 @@ impl AdminRequest {
                 format!("add node {node} at {addr:?}")
             }
             Self::AddLearner { node, addr } => format!("add node {node} at {addr:?} as a reader"),
+            Self::Claim { claim } => format!("claim {:?} for node {}", claim.addr, claim.node),
             Self::IfMembers { members, op } => {
                 format!("{} if the members are {members:?}", op.audit_description()?)
             }

@@ -18,6 +18,10 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              data directories, replace the others with `sixbells members replace`. Otherwise, \
              restore the backup into a new cluster."
         }
+        Cause::BootstrapForbidden => {
+            "Check the data path, and that the volumes are mounted. If all disks are lost, restore \
+             a backup. For a first start, unset SIXBELLS_BOOTSTRAP until the cluster has formed."
+        }
         Cause::PeersDiffer => "Give all initial members the same `peers`, then restart them.",
         Cause::LoopbackAddress => {
             "Restart that node with an address that the other machines can reach: `listen` sets \

@@ -16,7 +16,7 @@ use std::{
 use super::{
     advice,
     finding::{Finding, UnreachableMember},
-    progress,
+    healing, progress,
     view::{ClusterView, capitalize, finding, format_micros, format_nodes},
 };
 use crate::{
@@ -503,6 +503,10 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
             ErrorCode::NotListening if view.live_voter_count() < view.quorum_size() => {
                 "Start the node again."
             }
+            ErrorCode::NotListening if healing::is_replica(view, node) => &format!(
+                "Start node {node} again. If its disk is lost or its data is unusable, {}.",
+                healing::remedy(view, node)
+            ),
             ErrorCode::NotListening if !view.voters.contains(&node) => &format!(
                 "Start node {node} again. If its disk is lost, remove it with `sixbells members \
                  remove`."

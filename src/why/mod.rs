@@ -15,6 +15,7 @@ mod clusters;
 mod connectivity;
 mod eventual_rules;
 pub(crate) mod finding;
+mod healing;
 mod progress;
 mod roster;
 mod strong_rules;

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     advice, clusters, connectivity,
     finding::{Finding, UnreachableMember},
-    progress,
+    healing, progress,
     roster::Roster,
     view::{ClusterView, capitalize, finding, format_micros, format_nodes},
 };
@@ -135,6 +135,8 @@ fn replacement_advice(view: &ClusterView<'_>, id: u64) -> String {
             "keep the data directory of node {id}, because the running members disagree too: {}",
             warning.text
         )
+    } else if healing::is_replica(view, id) {
+        healing::remedy(view, id)
     } else if view.is_read_replica(id) {
         format!("remove node {id}, and add a learner with a new ID")
     } else {
@@ -200,8 +202,8 @@ fn no_state_has_a_majority(view: &ClusterView<'_>) -> Vec<Finding> {
         "Fix the cause, and restart the members. If the stopped ones refuse to start, force a \
          recovery on the member whose state you want to keep: (1) note its recovery setting; (2) \
          stop all members, and copy their data directories; (3) delete its `diverged` file, if it \
-         has one; (4) start it with SIXBELLS_RECOVER; (5) add nodes with new IDs and empty data \
-         directories.",
+         has one; (4) start it with SIXBELLS_RECOVER; (5) start empty replicas, or add nodes with \
+         new IDs and empty data directories.",
     )]
 }
 
@@ -344,6 +346,9 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
     }
     let lost = view.lost_disks.iter().filter(|(node, _)| !view.in_other_cluster.contains_key(node));
     let lost = lost.map(|(node, message)| {
+        if healing::is_replica(view, *node) {
+            return healing::lost_disk(view, *node, message);
+        }
         let otherwise = if view.is_read_replica(*node) {
             format!(
                 "If that disk is lost, add a learner with a new ID (`sixbells members add \
@@ -939,6 +944,12 @@ fn is_warning_explained(view: &ClusterView<'_>, existing: &[Finding], cause: Cau
 fn advice_for_warning(view: &ClusterView<'_>, id: u64, cause: Cause) -> String {
     match cause {
         Cause::SlowReplication => progress::advice_for_slow_replication(view).into(),
+        Cause::LostDisk => healing::advice_for_deleted_directory(view, id)
+            .unwrap_or_else(|| advice::for_cause(cause).into()),
+        Cause::DamagedDisk if healing::is_replica(view, id) => format!(
+            "Check that node's disk (`dmesg`, `smartctl`). If the disk is failing, {}.",
+            healing::remedy(view, id)
+        ),
         Cause::DamagedDisk => format!(
             "Check that node's disk (`dmesg`, `smartctl`). If the disk is failing, replace node \
              {id} with `sixbells members replace`."

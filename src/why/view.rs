@@ -67,7 +67,15 @@ impl<'a> ClusterView<'a> {
             reports.iter().flat_map(Report::unreachable_peers).chain(collection_errors);
         // `OtherDisk` means that the node has a new disk ID.
         let lost_disks = rpc_errors.filter(|(_, reason)| reason.code() == ErrorCode::OtherDisk);
-        let lost_disks = lost_disks.map(|(node, reason)| (node, reason.text)).collect();
+        let mut lost_disks: BTreeMap<_, _> =
+            lost_disks.map(|(node, reason)| (node, reason.text)).collect();
+        for report in reports {
+            for node in report.occupants.keys() {
+                if let Some(Err(reason)) = report.ways.get(node) {
+                    lost_disks.insert(*node, reason.clone());
+                }
+            }
+        }
 
         let in_other_cluster = reports.iter().flat_map(|report| report.in_other_cluster.clone());
         let in_other_cluster = in_other_cluster.collect();
@@ -146,16 +154,17 @@ impl<'a> ClusterView<'a> {
         warnings.find(|warning| warning.cause == Cause::StateDiffers)
     }
 
-    /// Counts the voters that are reachable, running and still have their data.
-    pub(super) fn live_voter_count(&self) -> usize {
-        let is_live = |node: &&u64| {
-            let is_running = match self.report(**node) {
-                Some(report) => report.status.fault.is_none(),
-                None => self.find_member_reaching(**node).is_some(),
-            };
-            is_running && !self.lost_disks.contains_key(*node)
+    /// Whether a member is reachable, running and still has its data.
+    pub(super) fn is_live(&self, node: NodeId) -> bool {
+        let is_running = match self.report(node) {
+            Some(report) => report.status.fault.is_none(),
+            None => self.find_member_reaching(node).is_some(),
         };
-        self.voters.iter().filter(is_live).count()
+        is_running && !self.lost_disks.contains_key(&node)
+    }
+
+    pub(super) fn live_voter_count(&self) -> usize {
+        self.voters.iter().filter(|node| self.is_live(**node)).count()
     }
 
     /// Returns a member that is in contact with `node_id`, preferring the leader.

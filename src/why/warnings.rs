@@ -59,6 +59,10 @@ pub(crate) enum WarningKind {
     PeerMismatch(u64),
     /// This node's last attempt to join the cluster failed.
     Joining,
+    /// This replica has recently replaced a lost disk.
+    Healed,
+    /// All initial members are empty, and this node may not bootstrap a cluster.
+    BootstrapForbidden,
     /// A copy of the given member's data directory was started.
     CopiedDisk(u64),
     /// The given member has lost entries that it had acknowledged.
@@ -107,9 +111,10 @@ impl From<WarningKind> for why::Cause {
         match kind {
             WarningKind::DiskFull | WarningKind::LowDiskSpace => Self::FullDisk,
             WarningKind::SnapshotFailed | WarningKind::PreferredLeader => Self::Other,
-            WarningKind::Settings | WarningKind::LoneFounder | WarningKind::UnsupportedTimer => {
-                Self::Other
-            }
+            WarningKind::Settings
+            | WarningKind::LoneFounder
+            | WarningKind::Healed
+            | WarningKind::UnsupportedTimer => Self::Other,
             WarningKind::DataDirDeleted => Self::LostDisk,
             WarningKind::StateDiffers => Self::StateDiffers,
             WarningKind::Undecodable => Self::ReleasesDiffer,
@@ -123,6 +128,7 @@ impl From<WarningKind> for why::Cause {
             WarningKind::PeerMismatch(_) => Self::PeersDiffer,
             WarningKind::CopiedDisk(_) | WarningKind::LostEntries(_) => Self::CopiedDisk,
             WarningKind::Loopback => Self::LoopbackAddress,
+            WarningKind::BootstrapForbidden => Self::BootstrapForbidden,
             WarningKind::Joining => Self::ChangeWaiting,
             WarningKind::SplitBrain => Self::TwoClusters,
             WarningKind::Unresponsive(_) => Self::MemberDown,
@@ -301,12 +307,12 @@ impl<R: Runtime> Warnings<R> {
         self.lock_active().values().map(ActiveWarning::full_message).collect()
     }
 
-    /// Returns the active messages with their diagnostic causes. `LoneFounder` is left out, because
-    /// every cluster that grows from one node has it for a while, and is healthy.
+    /// Returns the active messages with their diagnostic causes. `LoneFounder` and `Healed` are
+    /// left out, because a cluster that has grown or healed has them for a while, and is healthy.
     pub(crate) fn messages_with_causes(&self) -> Vec<(why::Cause, String)> {
         self.lock_active()
             .iter()
-            .filter(|(kind, _)| **kind != WarningKind::LoneFounder)
+            .filter(|(kind, _)| !matches!(kind, WarningKind::LoneFounder | WarningKind::Healed))
             .map(|(_, warning)| (warning.cause, warning.full_message()))
             .collect()
     }
@@ -318,6 +324,7 @@ impl<R: Runtime> Warnings<R> {
         warnings.retain(|kind, warning| {
             let ttl = match kind {
                 WarningKind::PeerMismatch(_)
+                | WarningKind::BootstrapForbidden
                 | WarningKind::CopiedDisk(_)
                 | WarningKind::Overload
                 | WarningKind::SlowWatches => SHORT_TTL,

@@ -2,6 +2,7 @@
 
 use std::{fs, path::Path, time::Duration};
 
+use futures_util::future::try_join_all;
 use sixbells::{
     Client, ClientConfig, Config, EventualNode, Mode, Node, Refusal, Rights, Secret, StartError,
     Tls, Token,
@@ -9,7 +10,9 @@ use sixbells::{
 };
 use tempfile::TempDir;
 
-use crate::support::{Command, Ledger, TcpCluster, eventually, free_ports, with_retries};
+use crate::support::{
+    Command, Ledger, TcpCluster, eventually, free_ports, real_time, with_retries,
+};
 
 fn pem(label: &str, der: &[u8]) -> String {
     const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
@@ -91,6 +94,50 @@ async fn joining_requires_admin_rights() {
     let joined = builder(3, granted).listen(&addrs[1]).join(&addrs).start().await.unwrap();
     joined.shutdown().await;
     founder.shutdown().await;
+}
+
+/// Forms a cluster of replicas, wipes the third, and returns the result of its next start. The
+/// last of `credentials` is a client's.
+async fn heal_third_replica(credentials: [Tls; 4]) -> Result<(), StartError> {
+    let dir = TempDir::new().unwrap();
+    let addrs = free_ports(3);
+    let start = |index: usize, volume: &str| {
+        let builder = Node::<Ledger>::replica(&addrs).advertise(&addrs[index]);
+        let builder = builder.config(real_time::stable_leader_config());
+        builder.data_dir(dir.path().join(volume)).tls(credentials[index].clone()).start()
+    };
+    let nodes = try_join_all([start(0, "a"), start(1, "b"), start(2, "c")]).await.unwrap();
+    nodes[0].handle().write(Command::Add(1, 7)).await.unwrap();
+
+    nodes[2].shutdown().await;
+    let _healed = start(2, "empty").await?;
+
+    let client =
+        Client::<Ledger>::connect_tls(&addrs, real_time::client_config(), credentials[3].clone());
+    let client = client.await.unwrap();
+    assert_eq!(client.status_of(&addrs[2]).await.unwrap().id, 103);
+    assert_eq!(client.read(1).await, Ok(7));
+    Ok(())
+}
+
+#[tokio::test]
+async fn replica_heals_with_the_secret() {
+    let secret = Secret::generate();
+    heal_third_replica([(); 4].map(|()| secret.clone().into())).await.unwrap();
+}
+
+#[tokio::test]
+async fn replica_heals_with_the_certificate_of_its_position_and_admin_rights() {
+    let dir = TempDir::new().unwrap();
+    let credentials = ["node-1.sixbells", "node-2.sixbells", "node-3.sixbells", "shop.example"]
+        .map(|name| certificate(dir.path(), name));
+
+    let error = heal_third_replica(credentials.clone()).await.unwrap_err();
+    let StartError::Join(error) = error else { panic!("{error}") };
+    assert_eq!(error.refusal(), Some(Refusal::Forbidden), "{error}");
+
+    let granted = credentials.map(|tls| tls.grant("node-3.sixbells", Rights::Administer));
+    heal_third_replica(granted).await.unwrap();
 }
 
 /// Connects a client with read rights to a cluster in eventual mode.

@@ -416,6 +416,7 @@ impl<R: Runtime> MembershipService<R> {
             | AdminRequest::Reencode { .. }
             | AdminRequest::FetchSnapshot { .. }
             | AdminRequest::Join { .. }
+            | AdminRequest::Claim { .. }
             | AdminRequest::Forward { .. } => Err(rpc::mode_mismatch(Mode::Eventual, Kind::Admin)),
         }
     }

@@ -7,7 +7,8 @@ use futures_util::future::join_all;
 use crate::{
     error::Error,
     error_code::ErrorCode,
-    status::strong::Status,
+    status::strong::{QUORUM_ACK_TIMEOUT, Status},
+    storage::Peers,
     transport::{
         Lane, Peer, RpcError, Transport, host_count,
         rpc::{self, Rpc},
@@ -76,6 +77,19 @@ impl Survey {
             }
         }
         survey
+    }
+
+    /// Whether a responder leads a majority.
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.statuses.iter().any(|(_, status)| status.leads_a_quorum(QUORUM_ACK_TIMEOUT))
+    }
+
+    /// Returns the voters according to the most up-to-date responder.
+    pub(crate) fn voters(&self) -> Peers {
+        let statuses = self.statuses.iter().map(|(_, status)| status);
+        let newest = statuses.max_by_key(|status| (status.applied, status.last_log_index));
+        let voters = newest.into_iter().flat_map(|status| &status.voters);
+        voters.map(|(node, voter)| (*node, voter.addr.clone())).collect()
     }
 
     /// Returns the leader of the highest term, and the status that names it.

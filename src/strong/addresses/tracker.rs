@@ -26,7 +26,7 @@ use openraft::ChangeMembers;
 
 use super::seeds::Survey;
 use crate::{
-    config::address::is_loopback,
+    config::{address::is_loopback, replicas::position_of},
     error_code::{CodedError, ErrorCode},
     runtime::{Instant, Runtime},
     status::strong::Member,
@@ -162,8 +162,8 @@ impl<R: Runtime> AddressTracker<R> {
         // A name may resolve only on its own machine, so wait until a peer has accepted it.
         if let Some(alias) = own_alias {
             let mut known_moves = responses.iter().filter_map(|(_, moves)| moves.as_ref());
-            let is_alone =
-                responses.is_empty() && self.ctx.cluster_meta.peers.contains_key(&node_id);
+            let is_alone = responses.is_empty()
+                && self.entry_of(node_id, alias, &self.ctx.cluster_meta.peers).is_some();
             if is_alone || known_moves.any(|moves| moves.get(&node_id) == Some(alias)) {
                 self.rename(node_id, alias);
             }
@@ -293,12 +293,21 @@ impl<R: Runtime> AddressTracker<R> {
             && is_rename(
                 &member.addr,
                 addr,
-                peers.get(&node),
-                self.ctx.cluster_meta.peers.get(&node),
+                self.entry_of(node, addr, peers),
+                self.entry_of(node, addr, &self.ctx.cluster_meta.peers),
             )
         {
             self.rename(node, addr);
         }
+    }
+
+    /// Returns the entry of `node`, which runs at `addr`. A replica's `peers` has positions instead
+    /// of node IDs.
+    fn entry_of<'a>(&self, node: NodeId, addr: &str, peers: &'a Peers) -> Option<&'a String> {
+        if self.ctx.replica.is_none() {
+            return peers.get(&node);
+        }
+        peers.values().find(|entry| *entry == addr).or(peers.get(&position_of(node)))
     }
 
     /// Replaces a member's address with a verified `alias`.

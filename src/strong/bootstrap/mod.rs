@@ -14,6 +14,7 @@
 //! - Bootstrap does not proceed while the `peers` lists differ. Each node that notices raises a
 //!   warning.
 //! - A node takes part in at most one bootstrap.
+//! - A node that may not bootstrap commits only to a cluster that is restored from a backup.
 
 mod from_backup;
 pub(super) mod restore;
@@ -49,6 +50,9 @@ const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How long an initial member may be unreachable before this node warns.
 const UNREACHABLE_WARN_AFTER: Duration = Duration::from_secs(2);
+
+const FORBIDDEN: &str = "all initial members have empty data directories, and `bootstrap` \
+    (SIXBELLS_BOOTSTRAP) is false, so they will not form a new cluster";
 
 /// What this node has learned about the other initial members.
 struct BootstrapProgress<R: Runtime> {
@@ -113,8 +117,13 @@ impl<R: Runtime> Bootstrap<R> {
         };
 
         while !self.ctx.is_closed() && !self.is_initialized().await? {
-            progress.cluster_exists = false;
-            self.poll_initial_members(&mut progress).await;
+            // A replica that has found a cluster claims its position instead.
+            progress.cluster_exists = self.ctx.reported_voters().is_some();
+            if progress.cluster_exists {
+                peers.keys().for_each(|it| self.ctx.warnings.clear(WarningKind::PeerMismatch(*it)));
+            } else {
+                self.poll_initial_members(&mut progress).await;
+            }
             if progress.cluster_exists {
                 R::sleep(IDLE_POLL_INTERVAL).await;
                 continue;
@@ -126,7 +135,14 @@ impl<R: Runtime> Bootstrap<R> {
                 }
                 // A member with a backup must coordinate, or the cluster would start empty.
                 let coordinator = progress.members_with_backup.first().or(peers.keys().next());
-                if coordinator != Some(&node_id) {
+                let is_forbidden =
+                    !self.ctx.may_bootstrap && progress.members_with_backup.is_empty();
+                if is_forbidden {
+                    self.ctx.warnings.raise(WarningKind::BootstrapForbidden, FORBIDDEN.into());
+                } else {
+                    self.ctx.warnings.clear(WarningKind::BootstrapForbidden);
+                }
+                if is_forbidden || coordinator != Some(&node_id) {
                     // Poll all peers again, because one may restart with or without a backup.
                     progress.matching_members.clear();
                     progress.members_with_backup.clear();
@@ -170,6 +186,7 @@ impl<R: Runtime> Bootstrap<R> {
 
         if !self.ctx.is_closed() {
             // Another member has formed the cluster.
+            self.ctx.warnings.clear(WarningKind::BootstrapForbidden);
             self.warn_if_backup_unused();
             self.finish_restore().await;
         }
@@ -189,6 +206,9 @@ impl<R: Runtime> Bootstrap<R> {
                 Ok(NodeInfo { initialized: true, cluster_id: cluster, .. })
                     if cluster != 0 && cluster == self.ctx.cluster_meta.cluster_id() =>
                 {
+                    progress.cluster_exists = true;
+                }
+                Ok(NodeInfo { initialized: true, .. }) if self.ctx.replica.is_some() => {
                     progress.cluster_exists = true;
                 }
                 Ok(NodeInfo { initialized: true, peers, removed, .. }) => {
@@ -236,7 +256,8 @@ impl<R: Runtime> Bootstrap<R> {
                     let reason = failure_reason(&error);
                     let text = format!(
                         "the cluster cannot form until node {node} at {addr} responds. Start \
-                         that node, or correct `peers`. Cause: {reason}"
+                         that node, or correct {}. Cause: {reason}",
+                        if self.ctx.replica.is_some() { "the list of replicas" } else { "`peers`" }
                     );
                     self.ctx.warnings.raise_with_cause(
                         WarningKind::PeerMismatch(*node),
@@ -302,13 +323,17 @@ impl<R: Runtime> Bootstrap<R> {
     /// Warns while this node is one of several members, but has only itself in `peers`.
     pub(super) fn update_lone_founder_warning(&self) {
         let id = self.ctx.identity.node;
-        let is_at_risk = self.ctx.cluster_meta.peers.keys().eq([&id])
+        let is_at_risk = self.ctx.may_bootstrap
+            && self.ctx.cluster_meta.peers.keys().eq([&id])
             && self.ctx.membership().nodes().count() > 1;
+        let (list, remedy) = match self.ctx.replica {
+            Some(_) => ("as a replica", "the whole list"),
+            None => ("in `peers`", "`join` instead of `peers`"),
+        };
         let text = is_at_risk.then(|| {
             format!(
-                "node {id} lists only itself in `peers`, so it would form a second cluster if it \
-                 lost its disk. Restart it with `join` instead of `peers`; see \
-                 docs/members.md#grow-a-cluster-from-one-node"
+                "node {id} lists only itself {list}, so it would form a second cluster if it lost \
+                 its disk. Restart it with {remedy}, or with SIXBELLS_BOOTSTRAP=false"
             )
         });
         self.ctx.warnings.set(WarningKind::LoneFounder, text);
@@ -334,6 +359,7 @@ impl<R: Runtime> Bootstrap<R> {
             if let Some(addr) = addr {
                 self.addresses.on_announcement(node, disk, &addr, &peers).await;
             } else if !is_member
+                && self.ctx.replica.is_none()
                 && let Some(mismatch) =
                     peer_list_mismatch(node, &peers, &self.ctx.cluster_meta.peers)
             {
@@ -360,6 +386,9 @@ impl<R: Runtime> Bootstrap<R> {
         if !peers_match {
             return Err(Error::invalid("has a different `peers` list"));
         }
+        if !self.ctx.may_bootstrap && !self.has_backup(node, &peers).await {
+            return Err(Error::invalid("may not bootstrap, because SIXBELLS_BOOTSTRAP is false"));
+        }
 
         // Two clusters that use the same node IDs may both list this node. If the two `peers` lists
         // disagree on the caller's address, probe the locally listed address to verify that the
@@ -385,6 +414,14 @@ impl<R: Runtime> Bootstrap<R> {
 
         self.fence.record_bootstrap(self.ctx.uptime.now_us());
         self.ctx.cluster_meta.commit_to_bootstrap::<R>(cluster, peers).await
+    }
+
+    /// Whether the coordinator `node`, whose list is `peers`, is restoring a backup.
+    async fn has_backup(&self, node: NodeId, peers: &Peers) -> bool {
+        let Some(addr) = self.ctx.cluster_meta.peers.get(&node).or(peers.get(&node)) else {
+            return false;
+        };
+        self.prober.probe_node(node, addr).await.is_ok_and(|info| info.has_backup)
     }
 
     /// Returns whether a node's `peers` list matches, and raises a warning if not.

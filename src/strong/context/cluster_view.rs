@@ -6,8 +6,9 @@ use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver};
 
 use super::{NodeContext, liveness::leader_timeout};
 use crate::{
+    compat::legacy_messages::REMOVED,
     error::Error,
-    error_code::ErrorCode,
+    error_code::{CodedError, ErrorCode},
     runtime::{Instant, Runtime},
     status::strong::Member,
     strong::raft::types::TypeConfig,
@@ -109,6 +110,22 @@ impl<R: Runtime> NodeContext<R> {
     /// Whether a member with this ID was ever removed. Such IDs cannot be reused.
     pub(crate) fn was_removed(&self, node_id: NodeId) -> Result<bool, Error> {
         self.state.with_cached_summary(|summary| summary.is_removed(node_id))
+    }
+
+    /// The fault with which this node stops once it has been removed.
+    pub(crate) fn removal_reason(&self) -> CodedError {
+        let remedy = match self.replica {
+            Some(_) => {
+                "If this replica has a newer volume, mount that. To rejoin without one, move \
+                 this data directory aside, and restart the replica"
+            }
+            None => "Move its data directory aside",
+        };
+        ErrorCode::Removed.with_message(format!(
+            "node {} {REMOVED}. {remedy}. If a forced recovery removed the node, the directory may \
+             hold writes that the cluster is missing",
+            self.identity.node
+        ))
     }
 
     /// Whether this node has neither a membership nor `peers` to bootstrap with.

@@ -9,6 +9,7 @@ pub(super) mod leader_changes;
 pub(super) mod liveness;
 mod peer_calls;
 pub(super) mod redirect;
+pub(super) mod replica;
 
 use std::{
     pin::pin,
@@ -25,6 +26,7 @@ use tokio::sync::oneshot;
 
 use self::{
     leader_changes::LeaderChanges, liveness::LeaderLiveness, redirect::RedirectingTransport,
+    replica::ReplicaState,
 };
 use super::{
     Raft,
@@ -61,8 +63,11 @@ pub(crate) struct NodeContext<R: Runtime> {
     pub(super) identity: Identity,
     /// The persistent cluster ID, and the configured `peers` and address.
     pub(super) cluster_meta: Arc<ClusterMeta>,
-    /// The addresses from `Builder::join`. Set before the tasks start.
+    /// The other replicas, or the addresses from `Builder::join`. Set before the tasks start.
     pub(crate) seeds: OnceLock<Vec<Peer>>,
+    pub(super) replica: Option<ReplicaState>,
+    /// Whether this node may help to form an empty cluster.
+    pub(super) may_bootstrap: bool,
     pub(crate) config: Arc<Config>,
     pub(crate) raft: Raft<R>,
     pub(crate) state: Arc<SharedState<R>>,

@@ -278,8 +278,8 @@ impl<R: Runtime> HealthMonitor<R> {
     /// bootstrap, uses the configured `peers`.
     fn voters_or_peers(&self) -> (Vec<BTreeSet<NodeId>>, BTreeMap<NodeId, Peer>) {
         let membership = self.ctx.membership();
-        let peers = &self.ctx.cluster_meta.peers;
         if membership.get_joint_config().is_empty() {
+            let peers = self.ctx.expected_voters();
             let all = peers.iter().map(|(node, addr)| {
                 (*node, Peer { addr: addr.clone(), node: Some(*node), disk: None })
             });

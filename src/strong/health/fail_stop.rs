@@ -21,7 +21,6 @@ use openraft::errors::RaftError;
 
 use crate::{
     command::state_hash::StateHashes,
-    compat::legacy_messages::REMOVED,
     error::Error,
     error_code::{CodedError, ErrorCode},
     runtime::{self, Runtime},
@@ -170,10 +169,7 @@ impl<R: Runtime> Lifecycle<R> {
         }
 
         if removed {
-            self.fail_stop(ErrorCode::Removed.with_message(format!(
-                "node {node_id} {REMOVED}. Move its data directory aside. If a forced recovery \
-                 removed the node, the directory may hold writes that the cluster is missing"
-            )));
+            self.fail_stop(self.ctx.removal_reason());
         }
     }
 

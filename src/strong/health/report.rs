@@ -70,7 +70,10 @@ impl<R: Runtime> HealthMonitor<R> {
     async fn build_report(&self) -> Report {
         let rtts = self.peers().into_iter().map(async |(node, peer)| {
             let fast_us = micros(round_trip_max(&self.ctx.config) / 2);
-            (node, best_round_trip(fast_us, || self.ping(&peer)).await)
+            match best_round_trip(fast_us, || self.ping(&peer)).await {
+                Ok(round_trip) => (node, Ok(round_trip)),
+                Err(error) => (node, Err(self.explain_ping_error(&peer, error).await)),
+            }
         });
         let has_stale_address =
             async { self.ctx.live_leader().is_none() && self.has_stale_address().await };
@@ -128,9 +131,25 @@ impl<R: Runtime> HealthMonitor<R> {
             readiness: self.ready(),
             preferred_leader: self.leadership.preferred_leader(),
             replaying: self.ctx.stats.replaying_peers.current(self.ctx.uptime.now_us()),
+            position: self.ctx.replica.as_ref().map(|replica| replica.settings.position),
+            occupants: self.ctx.occupants(),
             ..Report::from_status(status)
         };
         report.with_peers(rtts, self.ctx.stats.peer_stop_reasons())
+    }
+
+    /// Recognizes a replica that has lost its disk, although it now runs under another node ID.
+    async fn explain_ping_error(&self, peer: &Peer, error: CodedError) -> CodedError {
+        if self.ctx.replica.is_some()
+            && peer.disk.is_some()
+            && matches!(error.code(), ErrorCode::OtherNode | ErrorCode::OtherDisk)
+            && let Ok(info) = identify(&*self.ctx.transport, None, &peer.addr, PING_TIMEOUT).await
+            && !info.initialized
+        {
+            return ErrorCode::OtherDisk
+                .with_message(format!("an empty node runs at {}", peer.addr));
+        }
+        error
     }
 
     /// Returns the ID of the cluster that each peer has joined instead of this one. The handshake
@@ -173,11 +192,8 @@ impl<R: Runtime> HealthMonitor<R> {
     pub(crate) fn peers(&self) -> Vec<(NodeId, Peer)> {
         let membership = self.ctx.membership();
         let all: Vec<_> = if membership.get_joint_config().is_empty() {
-            let peers = self.ctx.cluster_meta.peers.iter();
-            let peers = peers.map(|(node, addr)| {
-                (*node, Peer { addr: addr.clone(), node: Some(*node), disk: None })
-            });
-            peers.collect()
+            let peers = self.ctx.expected_voters().into_iter();
+            peers.map(|(node, addr)| (node, Peer { addr, node: Some(node), disk: None })).collect()
         } else {
             membership.nodes().map(|(node, m)| (*node, to_peer(*node, m))).collect()
         };

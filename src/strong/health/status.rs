@@ -41,7 +41,8 @@ impl<R: Runtime> HealthMonitor<R> {
         });
         let warnings =
             self.ctx.warnings.messages().into_iter().chain(self.ctx.transport.warnings());
-        let warnings = warnings.collect();
+        let occupants = self.ctx.occupants().into_iter();
+        let warnings = warnings.chain(occupants.map(|(voter, it)| it.describe(voter))).collect();
         let read_replicas = self.ctx.read_replica_ids();
         let apply_lag = self.members_apply_lag();
 

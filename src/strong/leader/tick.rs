@@ -37,8 +37,7 @@ impl<R: Runtime> LeaderService<R> {
 
     /// Transfers leadership to the preferred leader once the cluster is stable.
     async fn maybe_transfer_to_preferred(&self, preference: &mut LeaderPreference) {
-        let Some(&node) =
-            self.preferred_leader.get().filter(|node| **node != self.ctx.identity.node)
+        let Some(node) = self.preferred_leader().filter(|node| *node != self.ctx.identity.node)
         else {
             return;
         };
@@ -143,9 +142,13 @@ impl<R: Runtime> LeaderService<R> {
         }
     }
 
-    /// The configured preferred leader, if any.
+    /// The ID of the preferred leader, if any. A replica is configured with its position.
     pub(crate) fn preferred_leader(&self) -> Option<u64> {
-        self.preferred_leader.get().copied()
+        let preferred = *self.preferred_leader.get()?;
+        if self.ctx.replica.is_none() {
+            return Some(preferred);
+        }
+        self.ctx.voter_at(self.ctx.cluster_meta.peers.get(&preferred)?)
     }
 
     /// Sets the preferred leader at startup. Later calls have no effect.

@@ -161,6 +161,7 @@ impl<R: Runtime> MembershipService<R> {
                 Err(Error::invalid("an admin operation can have at most one precondition"))
             }
             AdminRequest::Backup { .. }
+            | AdminRequest::Claim { .. }
             | AdminRequest::ProposeBatch { .. }
             | AdminRequest::Reencode { .. }
             | AdminRequest::Snapshot

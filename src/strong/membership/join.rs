@@ -25,7 +25,7 @@ use crate::{
     strong::addresses::{seeds::Survey, tracker::AddressCheck},
     transport::{
         ANY_CLUSTER_ID, Lane, Peer, Transport,
-        rpc::{self, AdminRequest, Rpc},
+        rpc::{self, Rpc},
     },
     types::{ids::NodeId, text::format_list},
     why::warnings::WarningKind,
@@ -44,7 +44,7 @@ const REJECTED_DELAY: Duration = Duration::from_secs(10);
 
 /// Whether a join has nothing left to do for `node`. During joint consensus, the first voter set is
 /// the old one, so it lacks a node that is being promoted, and has one that is being removed.
-fn has_joined(
+pub(super) fn has_joined(
     node: NodeId,
     membership: &Membership<u64, Member>,
     read_replicas: &BTreeSet<NodeId>,
@@ -64,7 +64,7 @@ fn may_add(node: NodeId, status: &Status) -> bool {
 impl<R: Runtime> MembershipService<R> {
     /// Joins the cluster as a node without a log. Connects through `client` if there is one, so
     /// that the leader checks for admin rights.
-    pub(crate) async fn join(&self, client: Option<&dyn Transport>) -> Result<(), Error> {
+    pub(super) async fn join(&self, client: Option<&dyn Transport>) -> Result<(), Error> {
         let _joining = self.join_lock.lock().await;
         let transport = client.unwrap_or(&*self.ctx.transport);
         let mut deadline = R::Instant::now() + JOIN_TIMEOUT;
@@ -95,7 +95,7 @@ impl<R: Runtime> MembershipService<R> {
 
     /// Finishes an interrupted join, if this node has seeds.
     pub(crate) async fn resume_join_loop(&self) {
-        if self.ctx.seeds().is_empty() {
+        if self.ctx.seeds().is_empty() || self.ctx.replica.is_some() {
             return;
         }
         loop {
@@ -138,10 +138,7 @@ impl<R: Runtime> MembershipService<R> {
 
         let node = self.ctx.identity.node;
         let addr = self.ctx.cluster_meta.addr.clone().unwrap_or_default();
-        match self
-            .send_op(transport, &leader, AdminRequest::Join { node, addr: addr.clone() })
-            .await
-        {
+        match self.ask_leader(transport, &leader, rpc::Join { node, addr: addr.clone() }).await {
             Err(error) if error.code() == ErrorCode::OlderBuild => {}
             result => return result,
         }
@@ -152,17 +149,17 @@ impl<R: Runtime> MembershipService<R> {
         if !may_add(node, &status) {
             return Err(Error::Unavailable("the leader has not confirmed this node's role".into()));
         }
-        self.send_op(transport, &leader, AdminRequest::Add { node, addr }).await
+        self.ask_leader(transport, &leader, rpc::Add { node, addr }).await
     }
 
-    async fn send_op(
+    pub(super) async fn ask_leader<Q: Rpc>(
         &self,
         transport: &dyn Transport,
         leader: &Peer,
-        op: AdminRequest,
-    ) -> Result<(), Error> {
+        request: Q,
+    ) -> Result<Q::Reply, Error> {
         let timeout = ATTEMPT_TIMEOUT.max(self.ctx.config.request_timeout);
-        match rpc::AdminOp(op).call(transport, leader, Lane::Client, timeout).await {
+        match request.call(transport, leader, Lane::Client, timeout).await {
             Ok(result) => result,
             Err(error) if error.was_sent() => Err(Error::Unknown(error.to_string())),
             Err(error) => Err(Error::from_coded(Error::Unavailable, error.to_coded_error())),

@@ -1,6 +1,7 @@
 //! Membership changes, learners and read replicas.
 
 pub(crate) mod admin;
+mod claim;
 mod join;
 mod joint;
 pub(super) mod learner;
@@ -29,6 +30,8 @@ pub(crate) struct MembershipService<R: Runtime> {
     addresses: Arc<AddressTracker<R>>,
     /// Held while a node without a log joins, to keep the background attempts out.
     join_lock: tokio::sync::Mutex<()>,
+    /// Held while the leader serves a claim, so that the next claim knows of that healing.
+    claim_lock: tokio::sync::Mutex<()>,
 }
 
 impl<R: Runtime> MembershipService<R> {
@@ -54,6 +57,7 @@ impl<R: Runtime> MembershipService<R> {
             snapshots: snapshots.clone(),
             addresses: AddressTracker::new(ctx, barrier, prober),
             join_lock: tokio::sync::Mutex::default(),
+            claim_lock: tokio::sync::Mutex::default(),
         })
     }
 }

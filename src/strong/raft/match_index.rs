@@ -104,7 +104,7 @@ impl<R: Runtime> MatchIndexGuard<R> {
     "node {member} {ENTRIES_LOST}, including entry {entry}. Its data directory is an older copy or \
      is corrupt. Check that the right volume is mounted. The node cannot rejoin with this \
      directory, so replace it with a new node that has an empty data directory and a new ID. Move \
-     the old directory aside"
+     the old directory aside. A replica takes a new ID by itself when it restarts empty"
 )]
 pub(crate) struct LogRegression {
     pub(crate) member: u64,

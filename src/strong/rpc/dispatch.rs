@@ -22,6 +22,7 @@ use crate::{
     error::Error,
     error_code::{CodedError, ErrorCode},
     runtime::{BoxFuture, Instant, Runtime},
+    status::healing::Occupant,
     strong::{Strong, repair, shared::clock::wall_clock_ms, skip::service::handle_skip_poll},
     transport::{
         Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Turn,
@@ -103,6 +104,10 @@ impl<R: Runtime> Handler for StrongService<R> {
 
     fn on_disk_id_mismatch(&self, caller: Caller) {
         self.0.split_brain_guard.on_disk_id_mismatch(caller);
+    }
+
+    fn on_node_id_mismatch(&self, caller: Caller, expected: u64) {
+        self.0.split_brain_guard.on_node_id_mismatch(caller, expected);
     }
 
     fn required_access(&self, request: &Message) -> RequiredAccess {
@@ -241,6 +246,9 @@ impl<R: Runtime> Strong<R> {
             StatusRequest::HasTwoWayQuorum => {
                 rpc::HasTwoWayQuorum::reply(id, &Ok(self.leadership.has_two_way_quorum().await))
             }
+            StatusRequest::PollHealing => {
+                rpc::PollHealing::reply(id, &self.membership.healing_stance())
+            }
             StatusRequest::Replaying { node, entries_left } => {
                 if self.ctx.membership().get_node(&node).is_some() {
                     let now_us = self.ctx.uptime.now_us();
@@ -310,6 +318,10 @@ impl<R: Runtime> Strong<R> {
                 let taken = Box::pin(self.snapshots.snapshot()).await;
                 rpc::Snapshot::reply(id, &taken.map_err(rpc::stopped_as_unknown))
             }
+            AdminRequest::Claim { claim } => rpc::Claim::reply(
+                id,
+                &Box::pin(self.membership.handle_claim(claim, deadline)).await,
+            ),
             op => {
                 let result = Box::pin(self.membership.execute_admin_op(op, deadline)).await;
                 rpc::AdminOp::reply(id, &result)
@@ -327,6 +339,9 @@ impl<R: Runtime> Strong<R> {
             caller_was_removed = self.ctx.was_removed(request.node_id)?;
             if !caller_was_removed {
                 self.bootstrap.handle_announcement(request).await?;
+            } else if let Some(voter) = request.addr.and_then(|addr| self.ctx.voter_at(&addr)) {
+                // Only a node that has been in a cluster announces an address.
+                self.ctx.record_occupant(voter, Occupant::OldVolume { node: request.node_id });
             }
         }
 

@@ -259,6 +259,17 @@ pub(crate) fn stored_voters<R: Runtime>(
     state: &SharedState<R>,
     log: &dyn LogStore,
 ) -> std::io::Result<Vec<Peers>> {
+    let membership = stored_membership(state, log)?;
+    let with_addr = |node: &NodeId| Some((*node, membership.get_node(node)?.addr.clone()));
+    let sets = membership.get_joint_config().iter();
+    Ok(sets.map(|voters| voters.iter().filter_map(with_addr).collect()).collect())
+}
+
+/// Returns the latest membership in `state` or `log`.
+pub(crate) fn stored_membership<R: Runtime>(
+    state: &SharedState<R>,
+    log: &dyn LogStore,
+) -> std::io::Result<Membership<NodeId, Member>> {
     let (mut last, mut membership) = state
         .with_cached_summary(|summary| (summary.applied(), summary.membership().clone()))
         .map_err(std::io::Error::other)?;
@@ -272,10 +283,7 @@ pub(crate) fn stored_voters<R: Runtime>(
             }
         }
     }
-
-    let with_addr = |node: &NodeId| Some((*node, membership.get_node(node)?.addr.clone()));
-    let sets = membership.get_joint_config().iter();
-    Ok(sets.map(|voters| voters.iter().filter_map(with_addr).collect()).collect())
+    Ok(membership)
 }
 
 /// Applies the unapplied log entries before index `end`.

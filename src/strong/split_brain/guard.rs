@@ -13,6 +13,7 @@ use super::{
     rules::AccidentalBootstrap,
 };
 use crate::{
+    config::replicas::position_of,
     runtime::Runtime,
     strong::{context::NodeContext, shared::INDEX_BUMP},
     test_hooks::injected_bugs::{Bug, bug_injected},
@@ -62,6 +63,20 @@ impl<R: Runtime> SplitBrainGuard<R> {
     /// Whether this node formed its cluster alone, and is still its only member.
     fn is_single_node(&self) -> bool {
         self.ctx.cluster_meta.is_sole_founder() && self.ctx.membership().nodes().count() == 1
+    }
+
+    /// Handles a handshake from a peer that expected the member `expected` at this address.
+    ///
+    /// An earlier ID of this replica's position is as much evidence as an earlier disk. Only a
+    /// replica with its first ID can have bootstrapped a cluster. The others are healing, so the
+    /// caller belongs to the cluster that they will join.
+    pub(crate) fn on_node_id_mismatch(&self, caller: Caller, expected: u64) {
+        if self.ctx.replica.is_some()
+            && caller.knows_disk
+            && position_of(expected) == self.ctx.identity.node
+        {
+            self.on_disk_id_mismatch(caller);
+        }
     }
 
     /// Handles a handshake from a peer that expected this node ID on a different disk.
@@ -264,9 +279,10 @@ fn sole_founder_reason(node_id: u64, contact: ForeignContact) -> String {
          data and formed a cluster of its own: {}. If the address was reused, keep this node's \
          data, and start the other cluster's missing member or block its calls. Otherwise, stop \
          node {node_id}, move its directory aside, and replace it with a node that has an empty \
-         data directory, a new ID and no `peers`. To keep the new cluster of node {node_id} \
-         instead, as after a deliberate restore, stop node {} and the rest of its cluster. Node \
-         {node_id} serves again once it has run for {} s without contact from them",
+         data directory, a new ID and no `peers`, or with a replica that has the whole list. To keep \
+         the new cluster of node {node_id} instead, as after a deliberate restore, stop node {} and \
+         the rest of its cluster. Node {node_id} serves again once it has run for {} s without \
+         contact from them",
         describe_contact(contact),
         contact.from,
         CONTACT_TTL_US / 1_000_000

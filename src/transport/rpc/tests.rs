@@ -29,7 +29,7 @@ fn status_requests() {
     use StatusRequest::*;
     let command = CommandId { cluster_id: 1, entry: ENTRY, offset: 2 };
     let members = || [(3, Member { addr: "a".into(), disk: 4 })].into();
-    assert_eq!(variants::<StatusRequest>().count(), 23);
+    assert_eq!(variants::<StatusRequest>().count(), 24);
     variants().for_each(|variant| match variant {
         Status => pin(Status, "00."),
         EventualStatus => pin(EventualStatus, "01."),
@@ -54,6 +54,7 @@ fn status_requests() {
         RunningQueries => pin(RunningQueries, "14."),
         CallBack { .. } => pin(CallBack { node: 1 }, "15. 01_"),
         HasTwoWayQuorum => pin(HasTwoWayQuorum, "16."),
+        PollHealing => pin(PollHealing, "17."),
     });
 }
 
@@ -61,7 +62,8 @@ fn status_requests() {
 #[rustfmt::skip]
 fn admin_requests() {
     use AdminRequest::*;
-    assert_eq!(variants::<AdminRequest>().count(), 14);
+    let claim = PositionClaim { node: 1, disk: 2, addr: "a".into(), list: vec!["b".into()] };
+    assert_eq!(variants::<AdminRequest>().count(), 15);
     variants().for_each(|variant| match variant {
         Add { .. } => pin(Add { node: 1, addr: "a".into() }, "00. 01_ 01_61"),
         Remove { .. } => pin(Remove { node: 1 }, "01. 01_"),
@@ -77,6 +79,7 @@ fn admin_requests() {
         IfMembers { .. } => pin(IfMembers { members: [2].into(), op: Snapshot.into() }, "0b. 01_ 02_ 06."),
         ProposeBatch { .. } => pin(ProposeBatch { proposals: vec![A], forwarded: true }, "0c. 01_ 01_61 01"),
         Join { .. } => pin(Join { node: 1, addr: "a".into() }, "0d. 01_ 01_61"),
+        Claim { .. } => pin(Claim { claim: claim.clone() }, "0e. 01_ 02_ 01_61 01_ 01_62"),
     });
 }
 
@@ -87,6 +90,11 @@ fn replies() {
     let applied =
         AppliedCommand { position: 2, time: Time::from_millis(3), command: A, response: b() };
     pin(ChangeBackfill { after: 4, commands: vec![applied] }, "04_ 01_ 02_ 03_ 01_61 01_62");
+    pin(Assignment { node: 2, is_healing: true }, "02_ 01");
+    pin(
+        HealingStance { healed_ago: Some(Duration::new(2, 3)), state_differs: true },
+        "01 02_ 03. 01",
+    );
     pin(WatchEvent { cursor: CURSOR, query_result: A }, "01_ 02_ 01_61");
     pin(StateHash { value: 2, has_sets: true, fields: Vec::new() }, "02_ 01 00_");
     pin(DowngradedCommand { command: A, node_id: 2, app_version: 3 }, "01_61 02_ 03.");

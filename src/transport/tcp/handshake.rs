@@ -262,11 +262,13 @@ async fn admit_hello(
         let is_authenticated = hello
             .from
             .is_some_and(|node| peer_identity.may_act_as(Some(&identity.cluster_name), node));
-        let targets_this_node =
-            hello.node_id == Some(identity.node_id) && hello.cluster_name == identity.cluster_name;
-        if is_authenticated && targets_this_node && caller.knows_disk {
-            // Report the disk ID mismatch to the node, which uses it to detect split brain.
-            service.mistaken(caller);
+        if is_authenticated && caller.knows_disk {
+            // Report the mismatch to the node, which uses it to detect split brain.
+            match (reason.code(), hello.node_id) {
+                (ErrorCode::OtherDisk, Some(_)) => service.mistaken(caller),
+                (ErrorCode::OtherNode, Some(node)) => service.on_node_id_mismatch(caller, node),
+                _ => {}
+            }
         }
         return Err(reason);
     }

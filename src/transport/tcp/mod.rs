@@ -113,6 +113,8 @@ pub struct TcpTransport {
     cluster_name: Arc<str>,
     /// `None` for a client.
     node_options: Option<NodeOptions>,
+    /// Like [`NodeOptions::routes`], by the address that each route overrides.
+    address_routes: BTreeMap<String, String>,
     links: Arc<Links>,
     resolver: Arc<Resolver>,
     /// The last cluster ID that a call has asked for, or 0. For a client, this is its cluster.
@@ -150,6 +152,7 @@ impl TcpTransport {
         Self {
             cluster_name: cluster,
             node_options: node,
+            address_routes: BTreeMap::new(),
             links: Arc::default(),
             resolver: Arc::default(),
             requested_cluster_id: Arc::default(),
@@ -182,6 +185,11 @@ impl TcpTransport {
     /// Makes this transport encrypt its connections, if an `encryption` is given.
     pub(crate) fn with_encryption(mut self, encryption: Option<Arc<dyn Encryption>>) -> Self {
         self.encryption = encryption;
+        self
+    }
+
+    pub(crate) fn with_address_routes(mut self, routes: BTreeMap<String, String>) -> Self {
+        self.address_routes = routes;
         self
     }
 
@@ -235,7 +243,7 @@ impl TcpTransport {
             .as_ref()
             .zip(to.node)
             .and_then(|(options, id)| options.routes.get(&id));
-        let dial_addr = route.unwrap_or(&to.addr).clone();
+        let dial_addr = route.or(self.address_routes.get(&to.addr)).unwrap_or(&to.addr).clone();
         let from = self.node_options.as_ref().map(|options| options.node);
         let cluster = Arc::clone(&self.cluster_name);
         let service = Arc::clone(&self.service);

@@ -388,6 +388,39 @@ async fn why_leads_to_a_forced_recovery_if_no_state_has_a_majority() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn empty_replica_does_not_heal_while_the_states_differ() {
+    fn start<S: StateMachine>(
+        hosts: &mut Hosts,
+        position: u64,
+    ) -> impl Future<Output = Result<Node<S>, StartError>> + use<S> {
+        let builder = Node::replica((1..=3).map(addr)).advertise(addr(position));
+        builder.config(hosts.config.clone()).start_on(hosts.environment(position))
+    }
+    let hosts = &mut hosts(3);
+    let (first, second, third) = futures_util::future::try_join3(
+        start::<Correct>(hosts, 1),
+        start::<Fees<1, 0>>(hosts, 2),
+        start::<Correct>(hosts, 3),
+    )
+    .await
+    .unwrap();
+    first.handle().write(()).await.unwrap();
+    third.shutdown().await;
+    for _ in 0..20 {
+        first.handle().write(()).await.unwrap();
+    }
+    eventually("node 2 warns", || second.status().to_string().contains("differs")).await;
+
+    hosts.storage.remove(&3);
+    assert!(matches!(start::<Correct>(hosts, 3).await, Err(StartError::Reassigned(103))));
+    let claim = Box::pin(start::<Correct>(hosts, 3));
+    let waits = || first.status().to_string().contains("cannot heal as node 103 yet: the state");
+    futures_util::future::select(claim, Box::pin(eventually("the claim waits", waits))).await;
+
+    assert!(waits() && first.status().learners.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn forced_recovery_can_keep_the_state_of_a_stopped_member() {
     let mut hosts = hosts(3);
     let nodes = cluster_without_a_majority_state(&mut hosts).await;

@@ -7,3 +7,4 @@ mod copies;
 mod join;
 mod join_faults;
 mod learners;
+mod replicas;

@@ -74,6 +74,7 @@ fn required_access_of_requests_sent_as_status() {
         (MEMBER, StatusRequest::Replaying { node: 1, entries_left: 2 }),
         (MEMBER, StatusRequest::CallBack { node: 1 }),
         (MEMBER, StatusRequest::HasTwoWayQuorum),
+        (MEMBER, StatusRequest::PollHealing),
         (MEMBER, StatusRequest::Schemas),
         (MEMBER, StatusRequest::SchemaSummary),
         (READ, StatusRequest::RunningQueries),

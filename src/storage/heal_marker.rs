@@ -1,0 +1,38 @@
+//! The "healed" file, which records that a replica's data directory replaces a lost one.
+//!
+//! The leader limits how often positions heal, and learns of earlier healings from these files. The
+//! file is written before the replica claims its position, so no crash can hide a healing.
+
+use std::{io, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Disk, atomic_file};
+
+const FILE: &str = "healed";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum HealMarker {
+    Started,
+    Finished { wall_time: Duration },
+}
+
+impl HealMarker {
+    /// Reads the file. A corrupt one counts as missing, because it is not worth a failed start.
+    pub(crate) fn read(disk: &dyn Disk) -> Option<Self> {
+        atomic_file::read(disk, FILE).ok().flatten()
+    }
+
+    pub(crate) fn write(self, disk: &dyn Disk) -> io::Result<()> {
+        atomic_file::write(disk, FILE, &self)
+    }
+
+    /// The time since the healing. A time in the future counts by its distance too, so that a clock
+    /// that was years ahead does not block healing for years.
+    pub(crate) fn age(self, now: Duration) -> Duration {
+        match self {
+            Self::Started => Duration::ZERO,
+            Self::Finished { wall_time } => now.abs_diff(wall_time),
+        }
+    }
+}

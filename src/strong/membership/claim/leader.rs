@@ -1,0 +1,165 @@
+//! The leader's side of a claim.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+
+use super::rules::{self, Incumbents, Stances, not_now};
+use crate::{
+    config::replicas::Replica,
+    error::Error,
+    error_code::ErrorCode,
+    runtime::Runtime,
+    status::healing::{Assignment, HealingStance, Occupant, PositionClaim},
+    strong::{context::cluster_view::Leader, membership::MembershipService, raft::types::to_peer},
+    transport::{
+        Lane,
+        rpc::{self, AdminRequest, Rpc},
+    },
+    types::ids::{NodeId, random_request_id},
+    why::warnings::WarningKind,
+};
+
+impl<R: Runtime> MembershipService<R> {
+    /// Performs the remaining steps of a claim, or returns the ID that the claimant needs first.
+    pub(crate) async fn handle_claim(
+        &self,
+        claim: PositionClaim,
+        deadline: R::Instant,
+    ) -> Result<Option<Assignment>, Error> {
+        let Some(replica) = &self.ctx.replica else {
+            return Err(not_now(
+                "the leader is not a replica. Restart the members with SIXBELLS_REPLICAS first",
+            ));
+        };
+        let position = rules::claimed_position(&claim, &replica.settings.list)?;
+        let turn = R::timeout_at(self.ctx.request_deadline(deadline), self.claim_lock.lock()).await;
+        let _turn = turn.map_err(|_elapsed| not_now("the leader is busy with another claim"))?;
+
+        self.check_claimant(&claim).await?;
+        if !matches!(self.ctx.leader(), Leader::Local) {
+            return Err(Error::NotLeader { leader: None });
+        }
+        let barrier_deadline = self.ctx.request_deadline(deadline);
+        self.barrier.read_barrier(random_request_id::<R>(), barrier_deadline).await?;
+
+        let membership = self.ctx.membership();
+        let [voters] = &membership.get_joint_config()[..] else {
+            return Err(not_now("a membership change is in progress"));
+        };
+        let read_replicas = self.ctx.read_replica_ids();
+        let incumbents = Incumbents::find(&claim, &membership, &read_replicas);
+        let mut members: BTreeSet<NodeId> = membership.nodes().map(|(node, _)| *node).collect();
+
+        if membership.get_node(&claim.node).is_none_or(|member| member.disk != claim.disk) {
+            let assignment = self.ctx.state.with_cached_summary(|state| {
+                let is_used = |node| members.contains(&node) || state.is_removed(node);
+                incumbents.assign_id(claim.node, position, is_used)
+            })?;
+            if assignment.is_some() {
+                return Ok(assignment);
+            }
+        }
+
+        let stances = self.poll_members().await;
+        incumbents.check_gone(&stances)?;
+        for &node in &incumbents.learners {
+            self.execute_if(&members, AdminRequest::Remove { node }, deadline).await?;
+            members.remove(&node);
+        }
+
+        if !voters.contains(&claim.node) && !read_replicas.contains(&claim.node) {
+            let op = self.admit(claim, &replica.settings, &incumbents, voters, &stances)?;
+            self.execute_if(&members, op, deadline).await?;
+        }
+        Ok(None)
+    }
+
+    /// Checks that the claimed address leads to the claimant, and that it has no other data.
+    async fn check_claimant(&self, claim: &PositionClaim) -> Result<(), Error> {
+        let addr = &claim.addr;
+        let found = self.prober.probe_node(claim.node, addr).await.map_err(|error| {
+            let cause = error.message_without_outcome();
+            not_now(format!("the leader cannot reach this replica at {addr}: {cause}"))
+        })?;
+
+        if found.disk_id != claim.disk {
+            return Err(not_now(format!("the leader reaches another data directory at {addr}")));
+        }
+        if found.has_backup {
+            return Err(not_now(
+                "this replica has a backup to restore, but a cluster is running. To restore, stop \
+                 all replicas, and start the others on empty directories. To join instead, start \
+                 this one on an empty directory",
+            ));
+        }
+        if found.initialized && found.cluster_id != self.ctx.cluster_meta.cluster_id() {
+            return Err(Error::refused(
+                ErrorCode::OtherCluster,
+                "this data directory belongs to another cluster than the leader's; see \
+                 docs/runbook.md#two-clusters",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the operation that makes the claimant a voter, and records the decision for `why`.
+    fn admit(
+        &self,
+        claim: PositionClaim,
+        settings: &Replica,
+        incumbents: &Incumbents,
+        voters: &BTreeSet<NodeId>,
+        stances: &Stances,
+    ) -> Result<AdminRequest, Error> {
+        let admitted =
+            rules::check_admission(&claim, incumbents, voters, stances, settings.heal_interval);
+        let PositionClaim { node, addr, .. } = claim;
+        let Some(lost) = incumbents.voter else {
+            return admitted.map(|()| AdminRequest::Add { node, addr });
+        };
+
+        let occupant = match &admitted {
+            Ok(()) => Occupant::Healing { node },
+            Err(error) => Occupant::Waiting { node, reason: error.to_coded().text },
+        };
+        self.ctx.record_occupant(lost, occupant);
+        admitted.map(|()| AdminRequest::Replace { lost, node, addr })
+    }
+
+    /// Executes `op`, unless an operator has changed the `members` on which the decision was based.
+    async fn execute_if(
+        &self,
+        members: &BTreeSet<NodeId>,
+        op: AdminRequest,
+        deadline: R::Instant,
+    ) -> Result<(), Error> {
+        let op = AdminRequest::IfMembers { members: members.clone(), op: Box::new(op) };
+        self.execute_admin_op(op, deadline).await
+    }
+
+    /// Polls the members over the connections of the heartbeats, which may outlast a DNS change.
+    async fn poll_members(&self) -> Stances {
+        let membership = self.ctx.membership();
+        let polls = membership.nodes().map(async |(&node, member)| {
+            if node == self.ctx.identity.node {
+                return Some((node, self.healing_stance()));
+            }
+            let peer = to_peer(node, member);
+            let timeout = self.ctx.config.append_timeout;
+            let call = rpc::PollHealing.call(&*self.ctx.transport, &peer, Lane::Control, timeout);
+            Some((node, call.await.ok()?))
+        });
+        join_all(polls).await.into_iter().flatten().collect()
+    }
+
+    /// Returns this member's response to the leader's poll.
+    pub(crate) fn healing_stance(&self) -> Result<HealingStance, Error> {
+        self.ctx.ensure_running()?;
+        let marker = self.ctx.replica.as_ref().and_then(|replica| *replica.heal_marker.lock());
+        Ok(HealingStance {
+            healed_ago: marker.map(|marker| marker.age(R::wall())),
+            state_differs: self.ctx.warnings.message(WarningKind::StateDiffers).is_some(),
+        })
+    }
+}

@@ -1,0 +1,232 @@
+//! Tests the cases in which replicas must not act by themselves.
+
+use std::time::Duration;
+
+use sixbells::{Node, why::Cause};
+
+use super::fleet::{Fleet, with_empty_fleet, with_fleet};
+use crate::support::{
+    Command, Ledger, NodeStorage, PEERS, addr, eventually, intercept, sleep_secs,
+};
+
+async fn detach_all(fleet: &mut Fleet) {
+    for position in 1..=fleet.size {
+        fleet.detach(position).await;
+    }
+}
+
+#[test]
+fn two_empty_replicas_wait_until_a_volume_returns() {
+    with_fleet(3, async |fleet| {
+        fleet.wipe(1).await;
+        fleet.assert_serves(&[101, 2, 3]).await;
+        fleet.crash(3).await;
+        fleet.wipe(1).await;
+        let volume = fleet.wipe(2).await;
+
+        sleep_secs(5).await;
+        fleet.start(3);
+        let why = fleet.wait_for_diagnosis(3, "SIXBELLS_RECOVER=2,101@").await.to_string();
+        assert!(why.contains("Node 101 restarted without its data"), "{why}");
+        assert!(why.contains("cannot heal without a majority") && !why.contains("aside"), "{why}");
+        assert!(!fleet.has_started(1) && !fleet.has_started(2));
+
+        fleet.mount(2, volume).await;
+        fleet.assert_serves(&[201, 2, 3]).await;
+    });
+}
+
+#[test]
+fn loss_of_all_disks_looks_like_a_first_start() {
+    with_fleet(3, async |fleet| {
+        detach_all(fleet).await;
+        fleet.writes = 0;
+
+        fleet.start_all();
+
+        fleet.assert_serves(&[1, 2, 3]).await;
+    });
+}
+
+#[test]
+fn forbidden_bootstrap_waits_for_a_backup() {
+    with_fleet(3, async |fleet| {
+        let dir = tempfile::tempdir().unwrap();
+        let backup = dir.path().join("backup");
+        fleet.node(1).backup(&backup).await.unwrap();
+        detach_all(fleet).await;
+
+        for position in 1..=3 {
+            fleet.start_with(position, fleet.builder(position).bootstrap(false));
+        }
+        sleep_secs(5).await;
+        fleet.wait_for_warning(2, "SIXBELLS_BOOTSTRAP").await;
+
+        fleet.detach(2).await;
+        fleet.start_with(2, fleet.builder(2).bootstrap(false).restore(&backup));
+        fleet.assert_serves(&[1, 2, 3]).await;
+    });
+}
+
+#[test]
+fn any_node_with_peers_can_forbid_the_bootstrap() {
+    for objector in [1, 3] {
+        with_empty_fleet(3, async |fleet| {
+            for id in 1..=3 {
+                fleet.start_with(id, Node::builder(id).peers(PEERS).bootstrap(id != objector));
+            }
+
+            sleep_secs(3).await;
+
+            let why = fleet.wait_for_diagnosis(2, "SIXBELLS_BOOTSTRAP").await;
+            assert_eq!(why.findings[0].cause, Cause::BootstrapForbidden, "{why}");
+            assert!(fleet.status(1).voters.is_empty());
+        });
+    }
+}
+
+#[test]
+fn learner_fences_an_empty_cluster_although_all_ids_have_changed() {
+    with_fleet(3, async |fleet| {
+        for (position, voters) in [(2, [1, 102, 3]), (3, [1, 102, 103]), (1, [101, 102, 103])] {
+            fleet.wipe(position).await;
+            fleet.assert_serves(&voters).await;
+        }
+        fleet.start_with(9, Node::builder(9));
+        fleet.started(9).await.unwrap();
+        fleet.node(2).add_reader(9, addr(9)).await.unwrap();
+        detach_all(fleet).await;
+
+        fleet.start_all();
+        sleep_secs(6).await;
+
+        let error = fleet.node(1).handle().write(Command::Add(0, 1)).await.unwrap_err();
+        assert!(error.to_string().contains("node 9 has the data"), "{error}");
+    });
+}
+
+#[test]
+fn rollout_with_a_wrong_data_path_stalls_at_the_second_replica() {
+    with_empty_fleet(3, async |fleet| {
+        fleet.heal_interval = Duration::from_secs(24 * 3_600);
+        fleet.start_all();
+        fleet.assert_serves(&[1, 2, 3]).await;
+
+        fleet.wipe(3).await;
+        fleet.assert_serves(&[1, 2, 103]).await;
+        assert!(fleet.status(3).to_string().contains("No other replica heals for 24 h"));
+        // The limit does not depend on any process's memory.
+        fleet.restart(3).await;
+        fleet.restart(1).await;
+        let real_volume = fleet.wipe(2).await;
+        fleet.wait_for_warning(2, "members replace 2 102 n2").await;
+        fleet.wait_for_diagnosis(1, "members replace 2 102 n2").await;
+
+        // The real volumes are a majority, and the same position may heal again.
+        fleet.wipe(3).await;
+        fleet.mount(2, real_volume).await;
+        fleet.assert_serves(&[1, 2, 203]).await;
+
+        // An operator is not limited.
+        fleet.wipe(2).await;
+        fleet.wait_for_diagnosis(1, "node 203 has healed recently").await;
+        fleet.node(1).replace(2, 102, addr(2)).await.unwrap();
+        fleet.assert_serves(&[1, 102, 203]).await;
+    });
+}
+
+#[test]
+fn only_one_of_two_simultaneous_claims_heals() {
+    with_empty_fleet(5, async |fleet| {
+        fleet.heal_interval = Duration::from_secs(3_600);
+        fleet.start_all();
+        fleet.assert_serves(&[1, 2, 3, 4, 5]).await;
+        fleet.network.delay(Duration::from_millis(20));
+
+        fleet.wipe(4).await;
+        fleet.wipe(5).await;
+
+        fleet.wait_for_diagnosis(1, "has healed recently").await;
+        assert_eq!(fleet.status(1).voters.keys().filter(|id| **id > 100).count(), 1);
+    });
+}
+
+#[test]
+fn replica_refuses_a_copy_of_another_volume() {
+    with_fleet(3, async |fleet| {
+        fleet.crash(3).await;
+
+        fleet.mount(2, fleet.volumes[&3].copy()).await;
+
+        let error = fleet.started(2).await.unwrap_err();
+        assert!(error.contains("node 3, which is replica 3 of the list"), "{error}");
+    });
+}
+
+/// The name "n2" leads to a new process, but the connections to its predecessor are still open.
+#[test]
+fn claim_waits_while_the_predecessor_responds() {
+    with_fleet(3, async |fleet| {
+        let mut environment = fleet.detach(1).await.environment(&fleet.network, "n1");
+        environment.transport = Box::new(|identity| {
+            intercept((environment.transport)(identity), async |mut call| {
+                if call.to.addr == "n2" && call.to.disk.is_none() {
+                    call.to.addr = addr(9);
+                }
+                call.send().await
+            })
+        });
+        let leader = fleet.builder(1).start_on(environment).await.unwrap();
+        fleet.client().write(Command::Add(0, 1)).await.unwrap();
+        eventually("node 1 is ready", || leader.ready().is_ok()).await;
+        leader.transfer_leadership(1).await.unwrap();
+
+        fleet.start_with(9, fleet.builder(2));
+
+        fleet.wait_for_warning(9, "node 2 has the same address, and still responds").await;
+        assert!(
+            leader.status().voters.keys().eq(&[1, 2, 3]) && leader.status().learners.is_empty()
+        );
+    });
+}
+
+#[test]
+fn cluster_with_another_list_refuses_the_claim() {
+    with_fleet(3, async |fleet| {
+        let builder = Node::<Ledger>::replica(["n7", "n8", "n1", "n9"]).advertise("n9");
+
+        let environment = NodeStorage::default().environment(&fleet.network, "n9");
+        let error = builder.start_on(environment).await.unwrap_err().to_string();
+
+        assert!(error.contains("the leader's replicas are n1,n2,n3"), "{error}");
+        fleet.assert_serves(&[1, 2, 3]).await;
+    });
+}
+
+/// Two namespaces have the same list, and this replica reaches the wrong one.
+#[test]
+fn cluster_in_which_the_name_leads_elsewhere_refuses_the_claim() {
+    with_fleet(3, async |fleet| {
+        fleet.start_with(9, fleet.builder(2));
+
+        fleet.wait_for_warning(9, "the leader reaches another data directory at n2").await;
+        fleet.assert_serves(&[1, 2, 3]).await;
+    });
+}
+
+#[test]
+fn replica_with_a_backup_does_not_join() {
+    with_fleet(3, async |fleet| {
+        let dir = tempfile::tempdir().unwrap();
+        let backup = dir.path().join("backup");
+        fleet.node(1).backup(&backup).await.unwrap();
+
+        fleet.detach(2).await;
+        fleet.start_with(2, fleet.builder(2).restore(&backup));
+
+        fleet.wait_for_warning(2, "has a backup to restore, but a cluster is running").await;
+        assert!(
+            fleet.status(1).voters.keys().eq(&[1, 2, 3]) && fleet.status(1).learners.is_empty()
+        );
+    });
+}

@@ -1,0 +1,6 @@
+//! Tests replicas, which form, grow and heal their cluster without an operator.
+
+mod fleet;
+mod guards;
+mod healing;
+mod on_disk;
