@@ -7,10 +7,20 @@
 use std::{any::Any, fmt, sync::OnceLock};
 
 use super::Error;
-use crate::{error_code::CodedError, types::text::printable};
+use crate::{
+    error_code::{CodedError, ErrorCode},
+    types::text::printable,
+};
 
 /// The published reason for a panic in the state machine.
 pub(crate) const PANICKED: &str = "the state machine panicked (see the node's log)";
+
+/// Returns the stop reason for a panic in a background task. Unlike after a panic in `apply`, a
+/// restart is likely to help, so the code is not `Panicked`.
+pub(crate) fn task_panicked() -> CodedError {
+    ErrorCode::Unknown
+        .with_message("a background task panicked (see the node's stderr); restart the node")
+}
 
 /// Describes a command that panicked in `apply`, without its data.
 #[derive(Clone, Copy, Debug)]

@@ -16,12 +16,12 @@ impl StopReason {
 
     /// Returns whether the same program may run again on the same data directory.
     ///
-    /// This is `true` after a disk fault, although the disk may first need free space or a repair.
-    /// It is `false` if the node would only stop again, for example because it was removed, its
-    /// state has diverged, or `apply` panics.
+    /// This is `true` after a panic in a background task, and after a disk fault, although the disk
+    /// may first need free space or a repair. It is `false` if the node would only stop again, for
+    /// example because it was removed, its state has diverged, or `apply` panics.
     pub fn restart_helps(&self) -> bool {
         use ErrorCode::{Damaged, DiskFull, DiskHangs, Unknown};
-        // `Unknown` is the code of any other failed disk operation.
+        // `Unknown` is the code of a task's panic, and of any other failed disk operation.
         matches!(self.code(), Unknown | DiskFull | DiskHangs | Damaged)
     }
 }

@@ -114,7 +114,7 @@ use crate::{
     error::StartError,
     error_code::ErrorCode,
     replay_check::{ReplayCheck, ReplayOptions},
-    runtime::{self, Runtime},
+    runtime::Runtime,
     storage::ignore_flush_result,
     transfer::snapshot_receiver::SnapshotReceiver,
     transport::Transport,
@@ -362,20 +362,23 @@ impl<R: Runtime> Eventual<R> {
 
     /// Starts replication and the other background tasks. `local_addr` is this node's address.
     pub(crate) fn start_tasks(self: &Arc<Self>, local_addr: String) {
-        runtime::spawn::<R>(self.clone().maintenance_loop(local_addr));
+        self.ctx.halt_on_task_panic();
+
+        let supervisor = &self.ctx.supervisor;
+        supervisor.spawn::<R>(self.clone().maintenance_loop(local_addr));
         self.sender.reconcile_replicators();
         let schemas = self.ctx.schemas.clone();
-        runtime::spawn::<R>(async move { schemas.persist_loop::<R>().await });
-        runtime::spawn::<R>(self.clock.clone().clock_loop());
-        runtime::spawn::<R>(self.finalizer.clone().finality_loop());
-        runtime::spawn::<R>(self.snapshots.clone().compaction_loop());
-        runtime::spawn::<R>(self.reporter.clone().disk_space_loop());
+        supervisor.spawn::<R>(async move { schemas.persist_loop::<R>().await });
+        supervisor.spawn::<R>(self.clock.clone().clock_loop());
+        supervisor.spawn::<R>(self.finalizer.clone().finality_loop());
+        supervisor.spawn::<R>(self.snapshots.clone().compaction_loop());
+        supervisor.spawn::<R>(self.reporter.clone().disk_space_loop());
 
         let state = Arc::downgrade(&self.store);
         let timed = self.store.replica().tentative().hashes().timed.clone();
-        runtime::spawn::<R>(self.replay_check.clone().record_loop::<R>(state, timed.clone()));
+        supervisor.spawn::<R>(self.replay_check.clone().record_loop::<R>(state, timed.clone()));
         let node = self.clone();
-        runtime::spawn::<R>(async move {
+        supervisor.spawn::<R>(async move {
             node.divergence.timed_check_loop(&timed, node.reporter.warnings()).await;
         });
     }

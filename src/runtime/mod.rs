@@ -13,6 +13,7 @@ mod async_runtime;
 pub(crate) mod clock_skew;
 pub mod mpsc;
 pub(crate) mod openraft_bridge;
+pub(crate) mod supervisor;
 pub(crate) mod sync;
 
 use std::{

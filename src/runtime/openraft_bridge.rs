@@ -10,7 +10,7 @@ use std::{
 
 use openraft::async_runtime::mpsc as raft_mpsc;
 
-use super::{AsyncRuntime, Instant, OptionalSend, mpsc};
+use super::{AsyncRuntime, Instant, OptionalSend, mpsc, supervisor};
 
 impl<I: openraft::Instant> Instant for I {
     fn now() -> Self {
@@ -108,7 +108,7 @@ impl<R: AsyncRuntime> openraft::AsyncRuntime for RaftRuntime<R> {
         F: Future + OptionalSend + 'static,
         F::Output: OptionalSend + 'static,
     {
-        R::spawn(future)
+        R::spawn(supervisor::inherit(Box::pin(future)))
     }
 
     fn is_panic(error: &Self::JoinError) -> bool {

@@ -500,6 +500,7 @@ async fn start_raft<R: Runtime>(parts: &NodeParts<R>) -> Result<Raft<R>, StartEr
     let (raft_log, slow_disk_election) = raft_log.with_network(&client_factory);
     let raft_config = Arc::new(raft_config(identity, config)?);
     let raft = Raft::<R>::new(node, raft_config, client_factory, raft_log, store.clone());
+    let raft = store.state.supervisor.clone().scope(raft);
 
     let replay_notices = announce_replay(node, store, transport.clone());
     let raft = parts.shared.state_hashes.during_replay(raft).await.map_err(|error| {

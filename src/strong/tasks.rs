@@ -1,7 +1,7 @@
 //! The node's background tasks and its periodic maintenance tick.
 //!
 //! This file only starts the tasks; the components implement the work they do. Every task
-//! exits when the node closes.
+//! exits when the node closes, and stops the node if it panics.
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
@@ -15,11 +15,14 @@ use super::{
         clock_sync::{SkewTrend, WaitFor},
         preference::LeaderPreference,
     },
-    shared::{scoped_task::spawn_scoped, stats},
+    shared::{
+        scoped_task::{TaskGuard, spawn_scoped},
+        stats,
+    },
 };
 use crate::{
     command::state_monitor::StateMonitor,
-    runtime::{Instant, Runtime, spawn},
+    runtime::{Instant, Runtime},
     why::warnings::WarningKind,
 };
 
@@ -31,27 +34,30 @@ impl<R: Runtime> Strong<R> {
     /// Spawns the background tasks.
     pub(crate) fn start_tasks(self: &Arc<Self>) {
         self.ctx.stats.discard_replayed_commands();
-        spawn::<R>(metrics::metrics_loop::<R>(
+        self.lifecycle.stop_on_task_panic();
+
+        let supervisor = &self.ctx.state.supervisor;
+        supervisor.spawn::<R>(metrics::metrics_loop::<R>(
             self.ctx.identity.node,
             self.ctx.raft.metrics(),
             self.ctx.liveness.clone(),
             Arc::downgrade(&self.ctx.state),
         ));
-        spawn::<R>(self.clone().run_loops());
+        supervisor.spawn::<R>(self.clone().run_loops());
         let node = self.clone();
-        spawn::<R>(async move { node.proposer.propose_loop().await });
+        supervisor.spawn::<R>(async move { node.proposer.propose_loop().await });
         let node = self.clone();
-        spawn::<R>(async move { node.snapshots.snapshot_loop().await });
+        supervisor.spawn::<R>(async move { node.snapshots.snapshot_loop().await });
         let node = self.clone();
-        spawn::<R>(async move { node.consistency.consistency_check_loop().await });
+        supervisor.spawn::<R>(async move { node.consistency.consistency_check_loop().await });
         let state = Arc::downgrade(&self.ctx);
-        spawn::<R>(
+        supervisor.spawn::<R>(
             self.replay_check.clone().record_loop::<R>(state, self.state_hashes.timed.clone()),
         );
         let schemas = self.ctx.schemas.clone();
-        spawn::<R>(async move { schemas.persist_loop::<R>().await });
+        supervisor.spawn::<R>(async move { schemas.persist_loop::<R>().await });
         let node = self.clone();
-        spawn::<R>(async move {
+        supervisor.spawn::<R>(async move {
             if let Err(error) = node.bootstrap.run().await {
                 tracing::error!(
                     error = error.message_without_outcome(),
@@ -61,12 +67,17 @@ impl<R: Runtime> Strong<R> {
         });
     }
 
+    /// Runs `task` under supervision, until the returned guard is dropped.
+    fn spawn_scoped(&self, task: impl Future<Output = ()> + Send + 'static) -> TaskGuard {
+        spawn_scoped::<R>(self.ctx.state.supervisor.clone().supervise(Box::pin(task)))
+    }
+
     /// Runs the loops that never return. Most share one task. All are dropped when the node closes.
     async fn run_loops(self: Arc<Self>) {
-        let _reads = spawn_scoped::<R>(self.barrier.clone().shared_read_index_loop());
+        let _reads = self.spawn_scoped(self.barrier.clone().shared_read_index_loop());
 
         let consistency = self.consistency.clone();
-        let _timed_checks = spawn_scoped::<R>(async move { consistency.timed_check_loop().await });
+        let _timed_checks = self.spawn_scoped(async move { consistency.timed_check_loop().await });
 
         let node = self.clone();
         let _claims = self.ctx.replica.is_some().then(|| {
@@ -79,19 +90,19 @@ impl<R: Runtime> Strong<R> {
         // Watches get their own task because they wait for the state lock, which a blocked `apply`
         // holds.
         let node = self.clone();
-        let _watches = spawn_scoped::<R>(async move { node.watch_service.watch_loop().await });
+        let _watches = self.spawn_scoped(async move { node.watch_service.watch_loop().await });
 
         // Stall detection gets its own task, so that it keeps running even if another loop is
         // blocked in the application's `tracing` subscriber.
         let node = self.clone();
         let _stalled_apply =
-            spawn_scoped::<R>(async move { node.leadership.stalled_apply_loop().await });
+            self.spawn_scoped(async move { node.leadership.stalled_apply_loop().await });
 
         // The warning about a stalled `apply` gets its own task too. If `apply` is blocked in the
         // subscriber, logging the warning blocks as well, and must not hold up the other loops.
         let node = self.clone();
         let _apply_warnings =
-            spawn_scoped::<R>(async move { node.health.apply_warning_loop().await });
+            self.spawn_scoped(async move { node.health.apply_warning_loop().await });
 
         // Separate from the heartbeat loop, which blocks whenever openraft waits for the disk.
         let stats_loop = async {

@@ -19,11 +19,15 @@ use super::types::{EventualMembership, membership::EventualMembershipState};
 use crate::{
     admission::schema_registry::SchemaRegistry,
     config::Config,
-    error::{Error, panic::PanicMessage},
+    error::{
+        Error,
+        panic::{PanicMessage, task_panicked},
+    },
     error_code::{CodedError, ErrorCode},
     machine::erased::MachineVtable,
     runtime::{
         Instant, Runtime,
+        supervisor::Supervisor,
         sync::{Mutex, MutexGuard},
     },
     storage::Identity,
@@ -50,6 +54,8 @@ pub(crate) struct EventualContext<R: Runtime> {
     membership: Mutex<EventualMembershipState<R>>,
     stop_reason: OnceLock<CodedError>,
     panic: PanicMessage,
+    /// Stops the node if a background task panics.
+    pub(super) supervisor: Supervisor,
     /// Never has permits. It is closed when the node stops, which wakes all waiters.
     running: Semaphore,
 }
@@ -78,6 +84,7 @@ impl<R: Runtime> EventualContext<R> {
             membership: Mutex::new(EventualMembershipState::new(members)),
             stop_reason: OnceLock::new(),
             panic: PanicMessage::default(),
+            supervisor: Supervisor::default(),
             running: Semaphore::new(0),
         }
     }
@@ -105,6 +112,16 @@ impl<R: Runtime> EventualContext<R> {
             tracing::warn!(node = self.identity.node, reason = text, "stopped");
         }
         self.wake_for_stop();
+    }
+
+    /// Makes a panic in a supervised task stop the node.
+    pub(super) fn halt_on_task_panic(self: &Arc<Self>) {
+        let ctx = Arc::downgrade(self);
+        self.supervisor.on_panic(move || {
+            if let Some(ctx) = ctx.upgrade() {
+                ctx.halt(task_panicked());
+            }
+        });
     }
 
     /// Stops the node permanently at the application's request.

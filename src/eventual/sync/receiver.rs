@@ -40,7 +40,7 @@ use crate::{
             sync::{Delivery, SendOnceExt, StagingExt, SyncMessage, SyncRequestExt, SyncResponse},
         },
     },
-    runtime::{self, Instant, Runtime, sync::Mutex},
+    runtime::{Instant, Runtime, sync::Mutex},
     status::eventual::{ReplicaId, VersionVector},
     test_hooks::buggify::{BuggifyPoint, buggify},
     transport::{Message, rpc},
@@ -259,7 +259,7 @@ impl<R: Runtime> SyncReceiver<R> {
         check_delivery(&replica, &delivery, source)?;
         let now_ms = self.ctx.wall_clock.uptime_ms();
         let stage = stages.entry(sender).or_insert_with(|| {
-            runtime::spawn::<R>(self.clone().stage_loop(sender));
+            self.ctx.supervisor.spawn::<R>(self.clone().stage_loop(sender));
             Stage::new(delivery.digest.clone(), replica.stage_capacity(), now_ms)
         });
         stage.on_request(&delivery.digest, has_more);
@@ -333,7 +333,7 @@ impl<R: Runtime> SyncReceiver<R> {
         let this = self.clone();
         let (sender, receiver) = oneshot::channel();
         self.is_replaying.store(true, Ordering::Relaxed);
-        runtime::spawn::<R>(async move {
+        self.ctx.supervisor.spawn::<R>(async move {
             // If the background replay fails, the inline replay hits the same failure and handles
             // it.
             let replayed = R::blocking(move || replay.run()).await.ok().flatten();

@@ -50,7 +50,7 @@ use crate::{
             },
         },
     },
-    runtime::{self, Instant, Runtime, sync::Mutex},
+    runtime::{Instant, Runtime, sync::Mutex},
     status::eventual::VersionVector,
     storage::ignore_flush_result,
     test_hooks::buggify::{self, BuggifyPoint, buggify},
@@ -388,7 +388,7 @@ impl<R: Runtime> SyncSender<R> {
                     exchange_failed: Notify::new(),
                     last_error: Mutex::default(),
                 });
-                runtime::spawn::<R>(self.clone().serve_peer(replicator.clone()));
+                self.ctx.supervisor.spawn::<R>(self.clone().serve_peer(replicator.clone()));
                 replicator
             });
         }

@@ -21,7 +21,7 @@ use openraft::errors::RaftError;
 
 use crate::{
     command::state_hash::StateHashes,
-    error::Error,
+    error::{Error, panic::task_panicked},
     error_code::{CodedError, ErrorCode},
     runtime::{self, Runtime},
     strong::{
@@ -75,6 +75,20 @@ impl<R: Runtime> Lifecycle<R> {
         if self.ctx.state.fault().is_none() {
             self.begin_fail_stop(reason);
         }
+    }
+
+    /// Makes a panic in a supervised task stop this node.
+    pub(crate) fn stop_on_task_panic(self: &Arc<Self>) {
+        let lifecycle = Arc::downgrade(self);
+        self.ctx.state.supervisor.on_panic(move || {
+            // A failed table read also panics, but has a more specific reason.
+            if let Some(lifecycle) = lifecycle.upgrade()
+                && !lifecycle.ctx.is_closed()
+                && !lifecycle.stop_if_tables_failed()
+            {
+                lifecycle.fail_stop(task_panicked());
+            }
+        });
     }
 
     /// Stops this node if the tables have had a fatal error, and returns whether they have. This

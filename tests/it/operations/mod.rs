@@ -9,3 +9,4 @@ mod diagnostics;
 mod log_volume;
 mod loopback;
 mod slow_admin_ops;
+mod task_panics;

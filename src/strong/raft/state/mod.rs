@@ -54,6 +54,7 @@ use crate::{
     },
     runtime::{
         Instant, Runtime,
+        supervisor::Supervisor,
         sync::{Mutex, MutexGuard},
     },
     status::strong::Member,
@@ -164,6 +165,8 @@ pub(crate) struct SharedState<R: Runtime> {
     fault: OnceLock<CodedError>,
     /// The message of a panic in the state machine, if there was one.
     pub(crate) panic: PanicMessage,
+    /// Stops the node if a background task panics.
+    pub(crate) supervisor: Supervisor,
     /// The encoded cluster version, or 0 if there is none. Cached for lock-free reads.
     version: AtomicU64,
     /// The number of deduplicated retries, cached likewise.
@@ -302,6 +305,7 @@ impl<R: Runtime> SharedState<R> {
             changed: Notify::new(),
             fault: OnceLock::new(),
             panic: PanicMessage::default(),
+            supervisor: Supervisor::default(),
             version,
             duplicates: AtomicU64::new(0),
             cluster_time_ms: AtomicU64::new(time),
