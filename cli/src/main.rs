@@ -6,9 +6,11 @@
 // These macros panic on a closed pipe; use the `output` module.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod backup;
 mod output;
 mod redact;
 mod render;
+mod wait_to_stop;
 
 use std::{
     io::{ErrorKind, IsTerminal, Write},
@@ -26,7 +28,7 @@ use tokio::signal::unix::{SignalKind, signal};
 ///
 /// Exit codes:
 ///   0    success, or no problems found
-///   1    problems found (for `trace`: request not found)
+///   1    problems found (for `trace`: request not found; for `wait-to-stop`: timed out)
 ///   2    invalid arguments
 ///   3    the operation failed, its outcome is unknown, or no member responded
 ///   130  interrupted
@@ -110,14 +112,24 @@ enum Command {
     /// Take a snapshot on the member at the first `--at` address.
     Snapshot,
     /// Back up the cluster's state to a local file.
-    Backup {
-        /// The output file. An existing file is replaced only after the backup is complete.
-        file: PathBuf,
+    Backup(backup::Args),
+    /// Wait while the cluster has a majority only with this member. Run it before stopping a node.
+    ///
+    /// It returns at once if waiting cannot help: without a leader, with fewer than three voters, or
+    /// in eventual mode. It is not a lock, so stop one member at a time.
+    WaitToStop {
+        /// The address of the member that is about to stop. `--at` is ignored.
+        #[arg(value_name = "HOST:PORT")]
+        addr: String,
+        /// Give up after this long, with exit code 1.
+        #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+        #[arg(value_parser = clap::value_parser!(u64).range(1..=120))]
+        timeout: u64,
     },
     /// Restore a backup into an empty data directory, to bootstrap a new cluster from it.
     ///
-    /// Run this for one member, then start all members with the same `peers`. The other members
-    /// must have empty data directories. Members of the old cluster cannot join the new one.
+    /// Run this for one member, then start all members with the same replica list or `peers`. The
+    /// others must have empty data directories. Members of the old cluster cannot join the new one.
     Restore {
         /// The backup file.
         file: PathBuf,
@@ -241,11 +253,18 @@ fn error_text(error: &anyhow::Error) -> String {
 
 impl Cluster {
     fn connect(&self) -> anyhow::Result<AdminClient> {
+        self.connect_to(&self.at)
+    }
+
+    fn connect_to<'a>(
+        &self,
+        addrs: impl IntoIterator<Item = &'a String>,
+    ) -> anyhow::Result<AdminClient> {
         #[cfg(feature = "tls")]
         if let Some(tls) = self.encryption()? {
-            return Ok(AdminClient::connect_tls(&self.at, &self.cluster, tls)?);
+            return Ok(AdminClient::connect_tls(addrs, &self.cluster, tls)?);
         }
-        Ok(AdminClient::connect(&self.at, &self.cluster)?)
+        Ok(AdminClient::connect(addrs, &self.cluster)?)
     }
 
     #[cfg(feature = "tls")]
@@ -314,31 +333,37 @@ async fn run(cli: &Cli) -> anyhow::Result<u8> {
             cli.cluster.connect()?.snapshot().await?;
             cli.print_done("snapshot written to disk")?;
         }
-        Command::Backup { file } => {
-            let progress = render::Progress::default();
-            let on_progress = |written, total| progress.update(written, total);
-            let cluster = cli.cluster.connect()?;
+        Command::Backup(args) => {
             // Catch the signals, because only dropping the download removes its partial file.
             let mut interrupt = signal(SignalKind::interrupt())?;
             let mut terminate = signal(SignalKind::terminate())?;
-            let backup = tokio::select! {
-                backup = cluster.backup(file, on_progress) => Some(backup?),
+            let saved = tokio::select! {
+                saved = backup::run(&cli.cluster, args) => Some(saved?),
                 _ = interrupt.recv() => None,
                 _ = terminate.recv() => None,
             };
-            progress.end();
-            let Some(backup) = backup else {
+            let Some(saved) = saved else {
                 output::note("sixbells: interrupted; run the backup again");
                 return Ok(INTERRUPTED);
             };
-            cli.print(&backup, || format!("{}: {backup}\n", file.display()))?;
+            cli.print(&saved, || format!("{}: {}\n", saved.file, saved.backup))?;
+        }
+        Command::WaitToStop { addr, timeout } => {
+            let member = cli.cluster.connect_to([addr])?;
+            let wait = wait_to_stop::wait(&member);
+            let Ok(reason) = tokio::time::timeout(Duration::from_secs(*timeout), wait).await else {
+                output::note("sixbells: timed out; stopping this node may cause an outage");
+                return Ok(PROBLEMS_FOUND);
+            };
+            cli.print_done(reason?)?;
         }
         Command::Restore { file, data_dir } => {
             let backup = Backup::stage(file, data_dir)?;
             cli.print(&backup, || {
                 format!(
-                    "{backup}\nNext, start all members with the same `peers`. Give one member \
-                     the data directory {}, and give the others empty data directories.\n",
+                    "{backup}\nNext, start all members with the same `peers` or replica list. Give \
+                     one member the data directory {}, and give the others empty data \
+                     directories.\n",
                     data_dir.display()
                 )
             })?;

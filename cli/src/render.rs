@@ -284,8 +284,10 @@ impl Progress {
             let _ = out.flush();
         }
     }
+}
 
-    pub(crate) fn end(&self) {
+impl Drop for Progress {
+    fn drop(&mut self) {
         if self.shown.load(Relaxed) > 0 {
             crate::output::note("");
         }

@@ -2,8 +2,11 @@
 
 #![cfg(test)]
 
+mod backup;
 mod closed_pipe;
+mod cluster;
 mod interrupted;
 #[cfg(feature = "tls")]
 mod secret;
 mod unreachable;
+mod wait_to_stop;

@@ -1,0 +1,156 @@
+//! `sixbells backup`: downloads a backup to a file, or into a directory that it rotates.
+//!
+//! Rotation deletes files only after a verified backup, and only those with the same cluster ID. A
+//! cluster that has lost all its disks forms again with a new ID, so its empty backups never
+//! displace the real ones.
+
+use std::{
+    fs::{self, DirBuilder, File},
+    io,
+    num::NonZeroUsize,
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use serde::Serialize;
+use sixbells::{AdminClient, Time, storage::Backup};
+
+use crate::{Cluster, diagnose, render::Progress};
+
+/// The time in a file name, in UTC. Each `0` stands for a digit.
+const TIME_PATTERN: &str = "00000000T000000.000Z";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The output file. An existing file is replaced only after the backup is complete.
+    #[arg(required_unless_present = "dir", conflicts_with_all = ["dir", "keep"])]
+    file: Option<PathBuf>,
+    /// Write a new file in this directory, named after the cluster ID and the time.
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    /// After a verified backup, delete all but the newest N backups of the same cluster ID in DIR.
+    #[arg(long, value_name = "N", requires = "dir")]
+    keep: Option<NonZeroUsize>,
+}
+
+/// A verified backup, and its path.
+#[derive(Serialize)]
+pub(crate) struct Saved {
+    pub(crate) file: String,
+    #[serde(flatten)]
+    pub(crate) backup: Backup,
+}
+
+pub(crate) async fn run(cluster: &Cluster, args: &Args) -> anyhow::Result<Saved> {
+    // This also validates every address.
+    let any_member = cluster.connect()?;
+    if let Some(file) = &args.file {
+        let backup = download(&any_member, file).await?;
+        return Ok(Saved { file: file.display().to_string(), backup });
+    }
+
+    let dir = args.dir.as_ref().context("specify a file or --dir")?;
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(|error| anyhow!("cannot create the directory {}: {error}", dir.display()))?;
+
+    // Use one address at a time, because the addresses may belong to different clusters.
+    let mut failures = Vec::new();
+    for addr in &cluster.at {
+        match download_into(&cluster.connect_to([addr])?, dir).await {
+            Ok((name, backup)) => {
+                let file = dir.join(&name).display().to_string();
+                if let Some(keep) = args.keep {
+                    prune(dir, &name, keep).map_err(|error| {
+                        anyhow!("saved {file}, but cannot delete older backups: {error}")
+                    })?;
+                }
+                return Ok(Saved { file, backup });
+            }
+            Err(error) => failures.push(format!("\n  {addr}: {error}")),
+        }
+    }
+    bail!("the backup failed at every address, so nothing was deleted:{}", failures.concat())
+}
+
+async fn download(cluster: &AdminClient, file: &Path) -> anyhow::Result<Backup> {
+    let progress = Progress::default();
+    Ok(cluster.backup(file, |written, total| progress.update(written, total)).await?)
+}
+
+/// Adds a backup to `dir`, and returns its file name.
+async fn download_into(member: &AdminClient, dir: &Path) -> anyhow::Result<(String, Backup)> {
+    let id = cluster_id(member).await?;
+    let time = Time::from(SystemTime::now()).to_string().replace(['-', ':'], "");
+    let name = format!("{id:016x}-{time}.backup");
+
+    // A backup does not contain its cluster ID, so confirm the ID before the file gets its name.
+    let partial = dir.join(format!("{name}.partial"));
+    let backup = download(member, &partial).await?;
+    ensure!(cluster_id(member).await? == id, "the cluster ID changed during the backup");
+    fs::rename(partial, dir.join(&name))?;
+    File::open(dir)?.sync_all()?;
+    Ok((name, backup))
+}
+
+/// Returns the cluster ID of the node that `member` connects to.
+async fn cluster_id(member: &AdminClient) -> anyhow::Result<u64> {
+    let why = diagnose(member).await?;
+    let strong = why.reports.iter().map(|report| (report.status.id, report.cluster_id));
+    let eventual = why.replicas.iter().map(|replica| (replica.id, replica.number));
+    match strong.chain(eventual).find(|(node, _)| *node == why.from) {
+        Some((_, id)) if id != 0 => Ok(id),
+        _ => bail!("the node does not belong to a cluster yet"),
+    }
+}
+
+fn prune(dir: &Path, newest: &str, keep: NonZeroUsize) -> io::Result<()> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        names.extend(entry?.file_name().into_string());
+    }
+    expired(names, newest, keep).iter().try_for_each(|name| fs::remove_file(dir.join(name)))
+}
+
+/// Selects the cluster's files that precede its last `keep` backups, including the partial files
+/// of killed downloads. Files dated after `newest` do not count, because a clock was wrong.
+fn expired(mut names: Vec<String>, newest: &str, keep: NonZeroUsize) -> Vec<String> {
+    names.retain(|name| cluster_of(name) == cluster_of(newest) && name.as_str() <= newest);
+    names.sort();
+    let complete = names.iter().enumerate().filter(|(_, name)| name.ends_with(".backup"));
+    let oldest_kept = complete.rev().nth(keep.get() - 1).map_or(0, |(index, _)| index);
+    names.truncate(oldest_kept);
+    names
+}
+
+/// Returns the cluster ID in a file name, or `None` if this module did not choose the name.
+fn cluster_of(name: &str) -> Option<&str> {
+    let (id, rest) = name.split_once('-')?;
+    let (time, suffix) = rest.split_once(".backup")?;
+    let is_time = time.replace(|c: char| c.is_ascii_digit(), "0") == TIME_PATTERN;
+    (is_time && (suffix.is_empty() || suffix.ends_with(".partial"))).then_some(id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_older_files_of_the_same_cluster_expire() {
+        let newest = "aa-20260105T000000.000Z.backup";
+        let old = ["aa-20260101T000000.000Z.backup", "aa-20260102T000000.000Z.backup.partial"];
+        let kept = [
+            newest,
+            "aa-20260103T000000.000Z.backup",
+            "aa-20260104T000000.000Z.backup.partial",
+            "aa-20990101T000000.000Z.backup",
+            "aa-20260101T000000.000Z.backup.gz",
+            "aa-2025-audit.backup",
+            "00-20260101T000000.000Z.backup",
+        ];
+        let names: Vec<_> = kept.into_iter().chain(old).map(String::from).collect();
+        assert_eq!(expired(names.clone(), newest, 2.try_into().unwrap()), old);
+        assert!(expired(names, newest, 4.try_into().unwrap()).is_empty());
+    }
+}

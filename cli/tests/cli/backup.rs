@@ -1,0 +1,66 @@
+//! Tests the rotation of backups in a directory.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    process::Child,
+};
+
+use crate::cluster::{Cluster, assert_exit, eventually, sixbells};
+
+fn back_up(cluster: &Cluster, dir: &Path, keep: &str) -> Child {
+    let at = Vec::from_iter(cluster.addrs.values().cloned()).join(",");
+    sixbells(&["backup", "--json", "--at", &at, "--dir", dir.to_str().unwrap(), "--keep", keep])
+}
+
+fn saved_file(command: Child) -> PathBuf {
+    let saved: serde_json::Value = serde_json::from_str(&assert_exit(command, 0)).unwrap();
+    saved["file"].as_str().unwrap().into()
+}
+
+fn files(dir: &Path) -> BTreeSet<PathBuf> {
+    dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+#[tokio::test]
+async fn only_a_verified_backup_of_the_same_cluster_prunes() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("backups");
+    let mut cluster = Cluster::start(3).await;
+    saved_file(back_up(&cluster, &dir, "2"));
+    let second = saved_file(back_up(&cluster, &dir, "2"));
+    cluster.stop(1, 2).await;
+    let third = saved_file(back_up(&cluster, &dir, "2"));
+    sixbells::storage::Backup::stage(&third, root.path().join("restored")).unwrap();
+    let mut expected = BTreeSet::from([second, third]);
+    assert_eq!(files(&dir), expected);
+
+    // The last node still reports the cluster ID, but cannot serve a backup.
+    cluster.stop(2, 0).await;
+    assert_exit(back_up(&cluster, &dir, "1"), 3);
+    assert_eq!(files(&dir), expected);
+
+    let successor = Cluster::start(1).await;
+    expected.insert(saved_file(back_up(&successor, &dir, "1")));
+    assert_eq!(files(&dir), expected);
+}
+
+#[tokio::test]
+async fn rotates_in_eventual_mode() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new(1);
+    let node = cluster.builder(1).start_eventual().await.unwrap();
+    eventually(async || node.status().number != 0).await;
+    saved_file(back_up(&cluster, dir.path(), "1"));
+    let newest = saved_file(back_up(&cluster, dir.path(), "1"));
+    assert_eq!(files(dir.path()), [newest].into());
+}
+
+#[test]
+fn rejects_invalid_destinations() {
+    let cluster = Cluster::new(1);
+    for args in ["", "--keep 1", "file --keep 1", "file --dir dir", "--dir dir --keep 0"] {
+        let line = format!("backup --at {} {args}", cluster.addrs[&1]);
+        assert_exit(sixbells(&Vec::from_iter(line.split_whitespace())), 2);
+    }
+}
