@@ -81,7 +81,7 @@ impl<R: Runtime> Strong<R> {
 
         let node = self.clone();
         let _claims = self.ctx.replica.is_some().then(|| {
-            spawn_scoped::<R>(async move {
+            self.spawn_scoped(async move {
                 let removal = node.membership.claim_loop().await;
                 node.lifecycle.fail_stop(removal);
             })
