@@ -49,7 +49,7 @@ pub enum DiagnosisCase {
     SecondCopy,
     /// One initial member is configured with different `peers`.
     OtherPeers,
-    /// The leader crashed during joint consensus, leaving a membership change unfinished.
+    /// The leader crashed after it had added a new member as a learner.
     HalfChange,
     /// Each successive leader is paused, which causes repeated elections.
     Stumbling,

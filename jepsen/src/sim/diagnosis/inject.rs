@@ -304,23 +304,21 @@ impl DiagnosisRun {
         self.nodes.iter().copied().filter(move |other| *other != node)
     }
 
-    /// Kills the leader after the followers have received the joint configuration, but before their
+    /// Kills the leader after the followers have received the new learner, but before their
     /// acknowledgements reach it.
     async fn interrupt_membership_change(&self) -> Result<(), String> {
         let cluster = self.cluster.clone();
-        let voters_before = cluster.voters().len();
         let leader = cluster.leader().ok_or("there is no leader")?;
         let admin = cluster.clone();
         world::spawn_on(world::HARNESS, async move { drop(admin.add().await) });
-        let has_joint_config =
-            |node| cluster.status(node).is_some_and(|s| s.voters.len() > voters_before);
-        while !has_joint_config(leader) {
+        let has_learner = |node| cluster.status(node).is_some_and(|s| !s.learners.is_empty());
+        while !has_learner(leader) {
             SimRuntime::sleep(Duration::from_micros(50)).await;
         }
         for other in cluster.active_nodes().into_iter().filter(|other| *other != leader) {
             cluster.network.cut(other, leader);
         }
-        let replicated = async || self.others(leader).all(has_joint_config).then_some(());
+        let replicated = async || self.others(leader).all(has_learner).then_some(());
         eventually("the membership change has not reached the followers", replicated).await?;
         cluster.kill(leader, NEVER);
         cluster.network.heal();
