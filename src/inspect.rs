@@ -9,7 +9,7 @@ use std::io;
 use crate::{
     encoding::codec,
     runtime::TokioRuntime,
-    storage::Record,
+    storage::{Disk, Identity, Record},
     strong,
     transport::{Kind, Message, rpc::AdminRequest},
     types::ids::LogId,
@@ -38,4 +38,10 @@ pub fn undecodable_entry(request: &Message) -> Option<LogId> {
         Ok(AdminRequest::FetchSnapshot { entry, offset: 0, .. }) => Some(entry),
         _ => None,
     }
+}
+
+/// Returns the node ID that a data directory has stored, if it is readable. For the simulator.
+#[doc(hidden)]
+pub fn node_id(disk: &dyn Disk) -> Option<u64> {
+    Some(Identity::read(disk).ok()??.node)
 }

@@ -21,6 +21,7 @@ use crate::{
         campaign::{Campaign, Case, Sweep, THOROUGH_SEEDS_MIN, extended_case::ExtendedCase, seeds},
         plan::{PlanConstraints, slow::SlowKind},
         run::RunResult,
+        scenarios::volumes::suits_replicas,
     },
     store::RunFolder,
     terminal::ColorChoice,
@@ -58,6 +59,10 @@ pub(crate) struct SimArgs {
     /// Comma-separated faults to inject. Default: a random subset for each seed.
     #[arg(long, value_delimiter = ',', value_parser = parse_fault)]
     nemesis: Vec<AnyKind>,
+    /// Run the nodes as replicas, and also wipe and remount their volumes. Leaves out the faults
+    /// that need an operator or change an address.
+    #[arg(long, conflicts_with_all = ["plant", "case"])]
+    replicas: bool,
     /// How long to inject faults, in simulated seconds.
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=600))]
     time_limit: u64,
@@ -115,7 +120,16 @@ impl SimArgs {
         let mut kinds = SlowKind::supported(self.mode).to_vec();
         kinds
             .retain(|kind| self.nemesis.is_empty() || self.nemesis.contains(&AnyKind::Slow(*kind)));
+        // These scenarios end before any volume is lost.
+        kinds.retain(|kind| {
+            !self.replicas || !matches!(kind, SlowKind::Member | SlowKind::Overload)
+        });
         kinds
+    }
+
+    fn draw_case(&self, campaign: &Campaign, seed: u64) -> ExtendedCase {
+        let case = campaign.extended_case(seed, &self.slow_kinds());
+        if self.replicas { case.with_replicas() } else { case }
     }
 }
 
@@ -137,7 +151,7 @@ pub(crate) fn run(args: &SimArgs) -> anyhow::Result<Exit> {
         return run_case(args, &case);
     }
     match args.seeds {
-        None => run_case(args, &campaign.extended_case(args.seed, &args.slow_kinds())),
+        None => run_case(args, &args.draw_case(&campaign, args.seed)),
         Some(0) => Err(BadArguments("--seeds must be at least 1".to_owned()).into()),
         Some(count) => run_seeds(args, &campaign, count),
     }
@@ -159,6 +173,13 @@ fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
     if !args.nodes.is_empty() {
         constraints.nodes.clone_from(&args.nodes);
     }
+    if args.replicas {
+        if args.mode == Mode::Eventual || args.nodes.iter().any(|nodes| *nodes < 3) {
+            return Err(BadArguments("--replicas needs strong mode and three nodes".into()).into());
+        }
+        constraints.nodes.retain(|nodes| *nodes >= 3);
+        constraints.faults.retain(|kind| suits_replicas(*kind));
+    }
 
     if args.nemesis.contains(&AnyKind::Basic(Kind::RareBranches)) {
         super::require_plant_feature("the rare-branches fault")?;
@@ -171,7 +192,11 @@ fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
         for fault in &args.nemesis {
             match fault {
                 AnyKind::Basic(kind) if supported.contains(kind) => constraints.faults.push(*kind),
-                AnyKind::Slow(kind) if SlowKind::supported(args.mode).contains(kind) => {}
+                AnyKind::Slow(kind) if args.slow_kinds().contains(kind) => {}
+                _ if args.replicas => {
+                    let reason = format!("--replicas does not support the {} fault", fault.name());
+                    return Err(BadArguments(reason).into());
+                }
                 _ => {
                     let reason =
                         format!("{} mode does not support the {} fault", args.mode, fault.name());
@@ -251,7 +276,8 @@ fn run_seeds(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<
     let slow_kinds = args.slow_kinds();
     let mutate_after =
         if args.fresh || campaign.planted.is_some() { u64::MAX } else { THOROUGH_SEEDS_MIN };
-    let sweep = campaign.run_batches(args.seed..end, mutate_after, &slow_kinds, jobs, &progress);
+    let draw_case = |seed| args.draw_case(campaign, seed);
+    let sweep = campaign.run_batches(args.seed..end, mutate_after, &draw_case, jobs, &progress);
     if is_terminal {
         errln!("");
     }
@@ -267,7 +293,7 @@ fn run_seeds(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<
     );
 
     if let Some((case, outcome)) = &sweep.failed {
-        let case = campaign.extended_case(case.plan.seed, &slow_kinds);
+        let case = args.draw_case(campaign, case.plan.seed);
         return report_failure(&case, outcome, Some(args));
     }
     report_coverage(campaign, &slow_kinds, &sweep)
@@ -401,6 +427,9 @@ fn replay_command(case: &Case, args: &SimArgs) -> String {
     if !args.nemesis.is_empty() {
         let faults = args.nemesis.iter().map(|kind| kind.name().to_owned()).collect();
         command += &format!(" --nemesis {}", joined(faults));
+    }
+    if args.replicas {
+        command += " --replicas";
     }
     command + &format!(" --time-limit {}", args.time_limit)
 }

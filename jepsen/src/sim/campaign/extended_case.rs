@@ -28,6 +28,7 @@ use crate::{
             overload,
             partial_network::{self, PartialNetwork},
             slow_member,
+            volumes::{self, VolumePlan},
         },
         workload::callers,
     },
@@ -55,6 +56,9 @@ pub struct ExtendedCase {
     /// The fault that follows each step of the plan.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) triggered: Option<TriggeredFault>,
+    /// If set, the nodes are replicas, and lose their volumes during the safety phase.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) volumes: Option<VolumePlan>,
 }
 
 /// The part of a saved case that describes its scenarios.
@@ -65,6 +69,7 @@ struct SavedScenarios {
     large_values: Option<LargeValues>,
     partial_network: Option<PartialNetwork>,
     triggered: Option<TriggeredFault>,
+    volumes: Option<VolumePlan>,
 }
 
 impl Campaign {
@@ -91,7 +96,16 @@ impl Campaign {
         let has_habits = is_default_mix || self.planted.is_some_and(BugSpec::needs_habits);
         let habits = has_habits.then(|| Habits::draw(&mut base.plan));
         let triggered = self.planted.and_then(BugSpec::triggered_fault);
-        ExtendedCase { base, slow, large_values, partial_network, join, habits, triggered }
+        ExtendedCase {
+            base,
+            slow,
+            large_values,
+            partial_network,
+            join,
+            habits,
+            triggered,
+            volumes: None,
+        }
     }
 }
 
@@ -102,7 +116,7 @@ impl ExtendedCase {
     /// Fails if `json` does not describe a case.
     pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
         // Parse each part, because serde cannot read integer map keys inside a flattened field.
-        let SavedScenarios { habits, join, large_values, partial_network, triggered } =
+        let SavedScenarios { habits, join, large_values, partial_network, triggered, volumes } =
             serde_json::from_slice(json)?;
         Ok(Self {
             base: serde_json::from_slice(json)?,
@@ -112,12 +126,18 @@ impl ExtendedCase {
             join,
             habits,
             triggered,
+            volumes,
         })
     }
 
     /// Runs and checks the case. `log` receives the lines of the event trace.
     pub fn run(&self, log: Option<Box<dyn FnMut(String)>>) -> RunResult {
         self.base.run_with(Some(self), log)
+    }
+
+    /// Runs the nodes as replicas. The plan's faults must [suit](volumes::suits_replicas) them.
+    pub(crate) fn with_replicas(self) -> Self {
+        Self { volumes: Some(VolumePlan::draw(&self.base.plan)), join: None, ..self }
     }
 
     pub(crate) fn without_bug(self) -> Self {
@@ -149,6 +169,13 @@ impl ExtendedCase {
         for step in &self.slow.slow_steps {
             try_change(&|case| case.slow.slow_steps.retain(|other| other != step));
         }
+        for step in self.volumes.iter().flat_map(|volumes| &volumes.steps) {
+            try_change(&|case| {
+                if let Some(volumes) = &mut case.volumes {
+                    volumes.steps.retain(|other| other != step);
+                }
+            });
+        }
 
         let with_plan = |plan: &Plan| {
             let mut case = best.clone();
@@ -160,6 +187,12 @@ impl ExtendedCase {
 }
 
 impl ExtraSteps<Workbench> for ExtendedCase {
+    fn configure(&self, cluster: &Cluster<Workbench>) {
+        if self.volumes.is_some() {
+            cluster.use_replicas();
+        }
+    }
+
     fn after_setup<'a>(
         &'a self,
         cluster: &'a Arc<Cluster<Workbench>>,
@@ -191,6 +224,10 @@ impl ExtraSteps<Workbench> for ExtendedCase {
                 result.map_err(|error| format!("with {network}: {error}"))?;
             }
 
+            if let Some(plan) = &self.volumes {
+                volumes::wait_for_full_tolerance(cluster).await?;
+                plan.spawn(cluster, self.base.plan.active);
+            }
             if let Some(join) = &self.join {
                 join.spawn(cluster, self.base.plan.active);
             }

@@ -141,7 +141,7 @@ impl Campaign {
     /// Runs `seeds` on `jobs` threads until one fails. After each run, calls `progress` with the
     /// number of completed seeds.
     pub fn sweep(&self, seeds: Range<u64>, jobs: usize, progress: impl Fn(u64) + Sync) -> Sweep {
-        self.run_batches(seeds, u64::MAX, &[], jobs, &progress)
+        self.run_batches(seeds, u64::MAX, &|seed| self.extended_case(seed, &[]), jobs, &progress)
     }
 
     /// Runs a coverage-guided sweep.
@@ -149,7 +149,13 @@ impl Campaign {
     /// The number of runs and the first 200 seeds match [`sweep`](Self::sweep). After that, three
     /// out of four runs are [`variation`]s of seeds that added coverage.
     pub fn explore(&self, seeds: Range<u64>, jobs: usize, progress: impl Fn(u64) + Sync) -> Sweep {
-        self.run_batches(seeds, THOROUGH_SEEDS_MIN, &[], jobs, &progress)
+        self.run_batches(
+            seeds,
+            THOROUGH_SEEDS_MIN,
+            &|seed| self.extended_case(seed, &[]),
+            jobs,
+            &progress,
+        )
     }
 
     /// Runs seeds in batches, and mixes in variations once `mutate_after` seeds have completed.
@@ -159,7 +165,7 @@ impl Campaign {
         &self,
         mut fresh_seeds: Range<u64>,
         mutate_after: u64,
-        slow_kinds: &[SlowKind],
+        make_case: &(dyn Fn(u64) -> extended_case::ExtendedCase + Sync),
         jobs: usize,
         progress: &(impl Fn(u64) + Sync),
     ) -> Sweep {
@@ -180,7 +186,7 @@ impl Campaign {
             let done = AtomicU64::new(done);
             let run = |index| {
                 let seed = batch[usize::try_from(index).unwrap_or_default()];
-                let case = self.extended_case(seed, slow_kinds);
+                let case = make_case(seed);
                 let (outcome, pairs) = pair_coverage::collect(|| case.run(None));
                 progress(done.fetch_add(1, Ordering::Relaxed) + 1);
                 (case.base, outcome, pairs)

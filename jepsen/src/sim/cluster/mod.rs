@@ -16,6 +16,7 @@ pub mod backups;
 pub(crate) mod calls;
 pub mod observer;
 pub mod process;
+pub(crate) mod replicas;
 pub mod upgrade;
 
 use std::{
@@ -36,6 +37,7 @@ pub use self::process::CLUSTER;
 use self::{
     backups::BackupFile,
     process::{NodeExit, RunningNode, StartOptions, environment},
+    replicas::ReplicaSettings,
     upgrade::{AppVersion, OldVersion},
 };
 use super::{
@@ -68,6 +70,8 @@ struct HostState<S: StateMachine> {
     down_until: Duration,
     /// Whether the node stays down permanently, because it left the cluster or lost its disk.
     retired: bool,
+    /// Whether this replica's volume was ever detached, so that it may have been replaced.
+    was_detached: bool,
     /// The process incarnation that may stop itself, for example because of an injected disk fault.
     expected_exit: Option<u64>,
     /// A file that was corrupted on purpose. The node must refuse to start.
@@ -109,6 +113,8 @@ pub struct Cluster<S: StateMachine> {
     lost_node: Mutex<Option<Host>>,
     /// The node that starts with `Builder::join`.
     joiner: Mutex<Option<Host>>,
+    /// Set if the nodes are replicas.
+    replicas: Mutex<Option<ReplicaSettings>>,
     bootstrap: BootstrapOptions<S>,
     backups: Mutex<Vec<BackupFile>>,
     /// The backup that node 1 restores when it starts.
@@ -159,6 +165,7 @@ impl<S: StateMachine> Cluster<S> {
             hosts: Mutex::default(),
             lost_node: Mutex::default(),
             joiner: Mutex::default(),
+            replicas: Mutex::default(),
             started_with_skew: AtomicBool::new(false),
             address_changes: Mutex::default(),
             peer_overrides: Mutex::default(),
@@ -303,6 +310,7 @@ impl<S: StateMachine> Cluster<S> {
             starting: false,
             down_until: Duration::ZERO,
             retired: false,
+            was_detached: false,
             expected_exit: None,
             corrupt_file: None,
             kind,
@@ -401,6 +409,7 @@ impl<S: StateMachine> Cluster<S> {
             node,
             listen: listen_addr,
             executable,
+            replica: self.replica_settings().clone(),
             preferred_leader: self.plan.prefers.get(&node).copied(),
             config: self.config(),
             peers,
@@ -421,7 +430,21 @@ impl<S: StateMachine> Cluster<S> {
     }
 
     /// Starts a node's process, and waits until it is running or has exited.
+    ///
+    /// A replica starts in the background, because an empty one waits for a majority.
     pub async fn start(self: &Arc<Self>, node: Host) {
+        if !self.has_replicas() {
+            return self.start_process(node).await;
+        }
+        let cluster = self.clone();
+        world::spawn_on(world::HARNESS, async move {
+            if let Some(host) = cluster.move_volume_to_its_host(node) {
+                cluster.start_process(host).await;
+            }
+        });
+    }
+
+    async fn start_process(self: &Arc<Self>, node: Host) {
         let lost = *self.lost_node();
         let (disk, incarnation, outdated) = {
             let mut servers = self.lock();
@@ -543,6 +566,10 @@ impl<S: StateMachine> Cluster<S> {
         if !world::is_alive(node) {
             // The host lost power during a disk operation, so the error is not the node's fault.
             return self.on_power_failure(node);
+        }
+
+        if self.on_replica_exit(node, exit) {
+            return;
         }
 
         // In eventual mode, the scenario that removes a node also excuses its exit.

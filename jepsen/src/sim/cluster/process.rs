@@ -19,7 +19,7 @@ use sixbells::{
     transport::Transport,
 };
 
-use super::observer::Subject;
+use super::{observer::Subject, replicas::ReplicaSettings};
 use crate::sim::{
     Host, SimRuntime,
     bug::Bug,
@@ -49,15 +49,33 @@ pub(crate) struct StartOptions {
     pub(crate) preferred_leader: Option<Host>,
     /// Identifies the executable. A node with another one than before checks its replay.
     pub(crate) executable: u64,
+    /// Set if the node is a replica, which ignores `node` and `peers`.
+    pub(crate) replica: Option<ReplicaSettings>,
 }
 
 impl StartOptions {
     /// Converts the options into a node builder for state machine `S`.
     pub(crate) fn into_builder<S: StateMachine>(self) -> Builder<S> {
-        let Self { node, listen, config, peers, seeds, backup, lost, preferred_leader, executable } =
-            self;
-        let builder = Node::builder(node).cluster(CLUSTER).listen(listen).config(config);
-        let builder = builder.peers(peers).recover(lost).simulate_executable(executable);
+        let Self {
+            node,
+            listen,
+            config,
+            peers,
+            seeds,
+            backup,
+            lost,
+            preferred_leader,
+            executable,
+            replica,
+        } = self;
+        let builder = match replica {
+            Some(ReplicaSettings { list, may_bootstrap }) => {
+                Node::replica(list).bootstrap(may_bootstrap).heal_interval(Duration::ZERO)
+            }
+            None => Node::builder(node).peers(peers),
+        };
+        let builder = builder.cluster(CLUSTER).listen(listen).config(config);
+        let builder = builder.recover(lost).simulate_executable(executable);
         let builder = seeds.into_iter().fold(builder, Builder::join);
         let builder = preferred_leader.into_iter().fold(builder, Builder::prefer_leader);
         match backup {

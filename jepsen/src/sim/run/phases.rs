@@ -38,7 +38,7 @@ use crate::{
             address_change, clock_skew, conflicting_removals, decommission, disk_swap,
             forced_recovery, join, lasting_faults,
             operator_fuzz::scenario::{self, Pace},
-            split_brain,
+            split_brain, volumes,
         },
         workload::{
             change_feed, embedded_reads::EmbeddedReads, leader_tasks::LeaderTaskWorkload,
@@ -87,6 +87,9 @@ pub(crate) struct RunArtifacts {
 
 /// Extra steps that a particular test adds to a run. An error describes the check that failed.
 pub(crate) trait ExtraSteps<S: StateMachine> {
+    /// Runs before any node starts.
+    fn configure(&self, _cluster: &Cluster<S>) {}
+
     /// Runs between the setup and the safety phase.
     fn after_setup<'a>(
         &'a self,
@@ -122,6 +125,9 @@ pub(crate) async fn run_phases<S: StateMachine>(
     }
     let cluster =
         Cluster::with_bootstrap(plan, bug, BootstrapOptions { old_version, backup: None });
+    if let Some(step) = extra_step {
+        step.configure(&cluster);
+    }
     start_nodes(&cluster, plan).await;
 
     let mut clients = Clients::new(cluster.clone(), record.clone(), plan.mode);
@@ -441,6 +447,9 @@ async fn strong_liveness_phase<S: StateMachine>(
     clients: &mut Clients<S>,
 ) -> Result<Vec<Replica>, String> {
     eventually("there is no leader", async || cluster.leader()).await?;
+    if cluster.has_replicas() {
+        volumes::wait_for_full_tolerance(cluster).await?;
+    }
     eventually("a lost node was not replaced", async || cluster.replace().await.then_some(()))
         .await?;
     eventually("not every node was upgraded", async || {

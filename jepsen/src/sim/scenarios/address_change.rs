@@ -12,7 +12,7 @@ use sixbells::{Mode, StateMachine};
 
 use crate::sim::{
     Host,
-    cluster::{Cluster, address},
+    cluster::{Cluster, address, replicas::position_of},
     invariants::liveness::eventually,
     nemesis::resolve_target,
     plan::Fault,
@@ -27,6 +27,7 @@ impl<S: StateMachine> Cluster<S> {
     pub(crate) fn address_of(&self, node: Host) -> String {
         match self.address_changes().get(&node) {
             Some(times) => format!("moved-{node}:{times}"),
+            None if self.has_replicas() => address(position_of(node)),
             None => address(node),
         }
     }

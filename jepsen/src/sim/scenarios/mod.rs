@@ -19,3 +19,4 @@ pub(crate) mod restore;
 pub(crate) mod rolling_upgrade;
 pub(crate) mod slow_member;
 pub(crate) mod split_brain;
+pub(crate) mod volumes;

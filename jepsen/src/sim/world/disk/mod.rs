@@ -216,6 +216,11 @@ impl SimDisk {
         state.fs.fail_next_sync || state.fs.free_bytes.is_some()
     }
 
+    /// Returns the same disk, attached to another host.
+    pub(crate) fn attached_to(&self, node: Host) -> Self {
+        Self { node, ..self.clone() }
+    }
+
     /// Erases all files.
     pub fn wipe(&self) {
         self.lock().fs.wipe();

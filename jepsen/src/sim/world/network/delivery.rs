@@ -106,11 +106,16 @@ impl SimNetwork {
             self.lock().listeners.get(&envelope.to.addr).map(|service| service.service.clone());
         let server_passport = service.as_ref().map(|service| service.passport());
         let arrival = self.lock().admit(&envelope, server_passport);
-        if let (Some(service), Arrival::Rejected(reason)) = (service, &arrival)
-            && reason.fact == ErrorCode::OtherDisk
-        {
+        if let (Some(service), Arrival::Rejected(reason)) = (service, &arrival) {
             // The node reads its own clock, which may differ from that of the harness.
-            world::on(envelope.link.to, || service.mistaken(envelope.caller));
+            let Envelope { link, caller, .. } = envelope;
+            match (reason.fact, envelope.to.node) {
+                (ErrorCode::OtherDisk, _) => world::on(link.to, || service.mistaken(caller)),
+                (ErrorCode::OtherNode, Some(node)) => {
+                    world::on(link.to, || service.on_node_id_mismatch(caller, node));
+                }
+                _ => {}
+            }
         }
 
         match arrival {

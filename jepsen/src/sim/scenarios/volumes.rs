@@ -1,0 +1,239 @@
+//! Strong-mode scenario: a platform wipes and remounts the volumes of replicas during the safety
+//! phase.
+//!
+//! A majority of the voters always keep their volumes, or get them back. Once all faults are
+//! healed, each position must have a voter again. The only help from an operator is to empty a
+//! replica that has stopped on a replaced volume.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
+use serde::{Deserialize, Serialize};
+use sixbells::{StateMachine, runtime::AsyncRuntime};
+
+use crate::{
+    machine::instrumented::Question,
+    sim::{
+        SimRuntime,
+        cluster::{Cluster, replicas::position_of},
+        invariants::liveness::eventually,
+        plan::{Kind, Plan, variation},
+        world,
+    },
+};
+
+/// Each step uses up to two IDs, and the simulator has eight for a position.
+const STEPS_MAX: usize = 4;
+
+/// How long an interruption waits for its stage, and how often it checks.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(3);
+
+const DOWNTIME: Duration = Duration::from_millis(300);
+
+/// Whether replicas can run under this fault. The others are an operator's procedures with explicit
+/// IDs, or change an address in the list.
+pub(crate) fn suits_replicas(kind: Kind) -> bool {
+    use Kind::{Add, LostDisk, Move, Order, Recover, Remove, Rot};
+    !matches!(kind, Add | Remove | LostDisk | Rot | Move | Recover | Order)
+        && !Kind::ENDINGS.contains(&kind)
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VolumePlan {
+    pub(crate) steps: Vec<VolumeStep>,
+}
+
+/// Wipes the replica at `position` after `pause`. Interrupts its healing `delay` after `stage`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VolumeStep {
+    pause: Duration,
+    position: u64,
+    /// If set, this many replicas first run on empty volumes for a while. They are a majority.
+    outage: Option<u64>,
+    /// If set, the power fails after this many operations on the empty volume.
+    power_fails_after: Option<u32>,
+    stage: Stage,
+    delay: Duration,
+    interruption: Interruption,
+}
+
+/// How far a healing has come in the leader's log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Stage {
+    Empty,
+    Learner,
+    Joint,
+    Healed,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Interruption {
+    CrashReplica,
+    CrashLeader,
+    WipeAgain,
+    RemountNewest,
+    RemountOldest,
+}
+
+impl VolumePlan {
+    pub(crate) fn draw(plan: &Plan) -> Self {
+        use Interruption::{CrashLeader, CrashReplica, RemountNewest, RemountOldest, WipeAgain};
+
+        let rng = &mut SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x766f_6c75);
+        let steps = (0..rng.random_range(2..=STEPS_MAX)).map(|_| VolumeStep {
+            pause: plan.active * rng.random_range(1..20) / 100,
+            position: rng.random_range(1..=plan.nodes),
+            outage: rng
+                .random_bool(0.15)
+                .then(|| rng.random_range(plan.nodes / 2 + 1..=plan.nodes)),
+            power_fails_after: rng.random_bool(0.3).then(|| rng.random_range(0..80)),
+            stage: [Stage::Empty, Stage::Learner, Stage::Joint, Stage::Healed]
+                [rng.random_range(0..4)],
+            delay: Duration::from_micros(250 << rng.random_range(0..10)),
+            interruption: [CrashReplica, CrashLeader, WipeAgain, RemountNewest, RemountOldest]
+                [rng.random_range(0..5)],
+        });
+        Self { steps: steps.collect() }
+    }
+
+    /// Runs the plan in the background, during a safety phase that starts now and lasts `active`.
+    pub(crate) fn spawn<S: StateMachine>(&self, cluster: &Arc<Cluster<S>>, active: Duration) {
+        cluster.forbid_bootstrap();
+
+        let steps = self.steps.clone();
+        let end = world::now() + active;
+        let mut platform = Platform { cluster: cluster.clone(), at_risk: BTreeSet::new(), end };
+        world::spawn_on(world::HARNESS, async move {
+            let run = async {
+                for step in steps {
+                    platform.run_step(step).await;
+                }
+            };
+            let _ = SimRuntime::timeout(active, run).await;
+        });
+    }
+}
+
+struct Platform<S: StateMachine> {
+    cluster: Arc<Cluster<S>>,
+    /// The positions whose mounted volume may not be a voter's. They are a minority.
+    at_risk: BTreeSet<u64>,
+    /// When the safety phase ends.
+    end: Duration,
+}
+
+impl<S: StateMachine> Platform<S> {
+    async fn run_step(&mut self, step: VolumeStep) {
+        let cluster = self.cluster.clone();
+        SimRuntime::sleep(step.pause).await;
+        if let Ok(Some(settled)) = SimRuntime::timeout(DOWNTIME, settled_positions(&cluster)).await
+        {
+            self.at_risk.retain(|position| !settled.contains(position));
+        }
+        if let Some(count) = step.outage {
+            self.lose_majority(count).await;
+        }
+
+        let position = match self.at_risk.first() {
+            Some(position) if self.at_risk.len() as u64 >= (cluster.initial_size() - 1) / 2 => {
+                *position
+            }
+            _ => step.position,
+        };
+        self.at_risk.insert(position);
+        world::trace("fault", position, || format!("replica {position} is wiped: {step:?}"));
+        cluster.mount_empty(position);
+        if let (Some(count), Some(disk)) =
+            (step.power_fails_after, cluster.disk(cluster.host_at(position)))
+        {
+            disk.crash_after(count);
+        }
+
+        let deadline = world::now() + STAGE_TIMEOUT;
+        while self.stage(position) < step.stage && world::now() < deadline {
+            SimRuntime::sleep(POLL_INTERVAL).await;
+        }
+        SimRuntime::sleep(step.delay).await;
+        self.interrupt(position, step.interruption);
+    }
+
+    /// Runs the first `count` replicas on empty volumes, and then mounts their own again.
+    async fn lose_majority(&self, count: u64) {
+        let duration = Duration::from_secs(2);
+        if !self.at_risk.is_empty() || world::now() + duration >= self.end {
+            return;
+        }
+
+        world::reach("replicas: a majority ran on empty volumes");
+        let hosts: Vec<_> = (1..=count).map(|position| self.cluster.host_at(position)).collect();
+        (1..=count).for_each(|position| self.cluster.mount_empty(position));
+        SimRuntime::sleep(duration).await;
+        hosts.into_iter().for_each(|host| self.cluster.remount(host));
+    }
+
+    fn stage(&self, position: u64) -> Stage {
+        let cluster = &self.cluster;
+        let host = cluster.host_at(position);
+        match cluster.leader().and_then(|leader| cluster.status(leader)) {
+            Some(status) if status.learners.contains_key(&host) => Stage::Learner,
+            Some(status) if !status.voters.contains_key(&host) => Stage::Empty,
+            Some(status) if status.voters.len() as u64 > cluster.initial_size() => Stage::Joint,
+            Some(_) => Stage::Healed,
+            None => Stage::Empty,
+        }
+    }
+
+    fn interrupt(&self, position: u64, interruption: Interruption) {
+        let cluster = &self.cluster;
+        world::trace("fault", position, || format!("{interruption:?} at replica {position}"));
+        world::reach(match self.stage(position) {
+            Stage::Empty => "replicas: interrupted before the addition",
+            Stage::Learner => "replicas: interrupted during the catch-up",
+            Stage::Joint => "replicas: interrupted in the joint step",
+            Stage::Healed => "replicas: interrupted after the promotion",
+        });
+
+        let crash = |host| cluster.power_off(host, world::now() + DOWNTIME);
+        let volumes = cluster.detached_volumes(position);
+        match (interruption, cluster.leader(), &volumes[..]) {
+            (Interruption::WipeAgain, ..) => cluster.mount_empty(position),
+            (Interruption::CrashLeader, Some(leader), _) => crash(leader),
+            (Interruption::RemountNewest, _, [.., host])
+            | (Interruption::RemountOldest, _, [host, ..]) => cluster.remount(*host),
+            _ => crash(cluster.host_at(position)),
+        }
+    }
+}
+
+/// Returns the positions whose only member, in a committed membership, is the mounted voter.
+async fn settled_positions<S: StateMachine>(cluster: &Cluster<S>) -> Option<BTreeSet<u64>> {
+    let status = cluster.ask(cluster.leader()?, async |node| {
+        node.handle().read(Question::Summary).await.ok()?;
+        let status = node.status();
+        while node.status().committed.map(|id| id.index) < status.last_log_index {
+            SimRuntime::sleep(POLL_INTERVAL).await;
+        }
+        (node.status().term == status.term).then_some(status)
+    });
+    let status = status.await??;
+
+    let is_settled = |position: &u64| {
+        let is_here = |node: &&u64| position_of(**node) == *position;
+        status.voters.keys().filter(is_here).eq([&cluster.host_at(*position)])
+            && !status.learners.keys().any(|node| is_here(&node))
+    };
+    Some((1..=cluster.initial_size()).filter(is_settled).collect())
+}
+
+/// Waits until each replica is running, and is the voter and the only member at its position.
+pub(crate) async fn wait_for_full_tolerance<S: StateMachine>(
+    cluster: &Cluster<S>,
+) -> Result<(), String> {
+    eventually("not every replica is a voter", async || {
+        let is_full = settled_positions(cluster).await?.len() as u64 == cluster.initial_size()
+            && cluster.active_nodes().into_iter().all(|host| cluster.is_up(host));
+        is_full.then_some(())
+    })
+    .await
+}
