@@ -1,4 +1,5 @@
 //! The failover demo: kills the leader under load, measures failover time and restarts the node.
+//! Then it deletes another node's data, and waits for that node to heal.
 //!
 //! The demo passes if the recorded history is linearizable and all three nodes converge.
 
@@ -72,6 +73,16 @@ pub(crate) async fn run(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster.restart(leader)?;
     outln!("restarted node {leader} from its data directory");
     sleep(Duration::from_secs(2)).await;
+
+    let third = cluster.ids().find(|id| ![leader, successor].contains(id));
+    cluster.wipe(third.unwrap_or(leader)).await?;
+    let wiped = Instant::now();
+    while !cluster.report_healing(&client).await {
+        cluster.check_running()?;
+        ensure!(wiped.elapsed() < Duration::from_secs(60), "the node did not heal within 60 s");
+        sleep(Duration::from_millis(50)).await;
+    }
+
     load.stop.store(true, Ordering::Relaxed);
     while clients.join_next().await.transpose()?.is_some() {}
 

@@ -43,9 +43,9 @@ use tracing_subscriber::{filter::Targets, layer::SubscriberExt, util::Subscriber
 #[derive(Parser)]
 #[command(about = "A three-node key-value cluster on loopback")]
 struct Arguments {
-    /// Kill the leader under load, restart it, check the history, and exit. In eventual mode:
-    /// partition a node, sell the same seats on both sides, heal, check convergence, and exit.
-    /// Overwrites the keys `key-N` or `seat-N` in --dir.
+    /// Under load, kill and restart the leader, and delete another node's data. Then check the
+    /// history, and exit. In eventual mode: partition a node, sell the same seats on both sides,
+    /// heal, check convergence, and exit. Overwrites the keys `key-N` or `seat-N` in --dir.
     #[arg(long)]
     demo: bool,
     /// The cluster's mode: strong or eventual.

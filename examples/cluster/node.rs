@@ -1,7 +1,8 @@
 //! A node process: a sixbells node and its HTTP API. Exits with an error if a fault stops the node.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{path::PathBuf, pin::pin, sync::Arc, time::Duration};
 
+use anyhow::Context;
 use clap::Args;
 use sixbells::{Error, EventualNode, Handle, LogEngine, Mode, Node, StartError, StopReason};
 use tokio::net::TcpListener;
@@ -51,11 +52,18 @@ pub(crate) enum RunningNode {
 
 impl RunningNode {
     async fn start(options: &Options) -> anyhow::Result<Self> {
-        let mut builder = Node::<Kv>::builder(options.id)
-            .cluster(&options.cluster)
-            .data_dir(&options.dir)
-            .admin(&options.admin)
-            .peers(options.peers.clone());
+        let builder = match options.mode {
+            Mode::Strong => {
+                let own = options.peers.iter().find(|(id, _)| *id == options.id);
+                let (_, addr) = own.context("--id is not among the peers")?;
+                let addrs = options.peers.iter().map(|(_, addr)| addr);
+                // By default, only one replica heals per day.
+                Node::<Kv>::replica(addrs).advertise(addr).heal_interval(Duration::ZERO)
+            }
+            Mode::Eventual => Node::builder(options.id).peers(options.peers.clone()),
+        };
+        let mut builder =
+            builder.cluster(&options.cluster).data_dir(&options.dir).admin(&options.admin);
         for (peer, addr) in &options.routes {
             builder = builder.route(*peer, addr);
         }
@@ -141,7 +149,13 @@ fn exit_with_startup_error(id: u64, error: &anyhow::Error) -> ! {
 }
 
 pub(crate) async fn run(options: Options) -> anyhow::Result<()> {
-    let (listener, node) = match start(&options).await {
+    // An empty replica may wait indefinitely for the others.
+    let mut parent_exit = pin!(wait_for_parent_exit());
+    let started = tokio::select! {
+        started = start(&options) => started,
+        result = &mut parent_exit => return result,
+    };
+    let (listener, node) = match started {
         Ok(started) => started,
         Err(error) => exit_with_startup_error(options.id, &error),
     };
@@ -152,7 +166,7 @@ pub(crate) async fn run(options: Options) -> anyhow::Result<()> {
     let stop = async {
         outcome = tokio::select! {
             result = tokio::signal::ctrl_c() => result.map_err(Into::into),
-            result = wait_for_parent_exit() => result,
+            result = parent_exit => result,
             served = http::serve(listener, node.clone()) => served,
         };
     };

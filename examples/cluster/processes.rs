@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::Context;
-use sixbells::{Client, ClientConfig, Mode};
+use sixbells::{Client, ClientConfig, Mode, Status};
 use tokio::{
     io::AsyncReadExt,
     process::{Child, Command},
@@ -20,6 +20,11 @@ use crate::{
 };
 
 const NODES: u64 = 3;
+
+/// This program numbers the nodes by position. A node's ID grows by 100 with each lost disk.
+fn position(node_id: u64) -> u64 {
+    node_id % 100
+}
 
 /// File name of the cluster secret. TLS is enabled if the cluster directory contains this file.
 #[cfg(feature = "tls")]
@@ -69,6 +74,8 @@ pub(crate) struct Cluster {
     mode: Mode,
     pub(crate) links: Links,
     children: Vec<Option<Child>>,
+    /// The IDs that `report_healing` last saw.
+    voters: Option<Vec<u64>>,
 }
 
 impl Cluster {
@@ -86,6 +93,7 @@ impl Cluster {
             mode,
             links: Links::default(),
             children: Vec::new(),
+            voters: None,
         };
 
         if mode == Mode::Eventual {
@@ -142,9 +150,9 @@ impl Cluster {
         command.spawn().with_context(|| format!("start node {id}"))
     }
 
-    /// Waits until every node has opened its ports and its data directory.
+    /// Waits until every node has started, or one has failed to.
     pub(crate) async fn wait_until_started(&mut self) -> anyhow::Result<()> {
-        for (id, child) in (1..).zip(self.children.iter_mut().flatten()) {
+        let starts = (1..).zip(self.children.iter_mut().flatten()).map(async |(id, child)| {
             let stdout = child.stdout.as_mut().context("the node has no stdout")?;
             if stdout.read(&mut [0; 16]).await? == 0 {
                 anyhow::bail!(
@@ -152,8 +160,40 @@ impl Cluster {
                     child.wait().await?
                 );
             }
+            Ok(())
+        });
+        futures_util::future::try_join_all(starts).await.map(drop)
+    }
+
+    /// Simulates the loss of a disk: kills a node, deletes its data directory and restarts it.
+    pub(crate) async fn wipe(&mut self, id: u64) -> anyhow::Result<()> {
+        if let Some(mut child) = self.children[usize::try_from(id - 1)?].take() {
+            child.kill().await?;
         }
-        Ok(())
+        let dir = self.dir.join(id.to_string());
+        if dir.exists() {
+            std::fs::remove_dir_all(dir)?;
+        }
+        outln!("deleted the data directory of node {id}, and restarted the node");
+        self.restart(id)
+    }
+
+    /// Reports each node that has become a voter under a new ID, and returns whether one has.
+    pub(crate) async fn report_healing(&mut self, client: &Client<Kv>) -> bool {
+        let Some(leader) = self.leader_status(client).await else { return false };
+        if leader.voters.len() as u64 != NODES {
+            return false;
+        }
+
+        let previous = self.voters.replace(leader.voters.keys().copied().collect());
+        let mut has_healed = false;
+        for id in leader.voters.keys() {
+            if previous.as_ref().is_some_and(|previous| !previous.contains(id)) {
+                outln!("node {} has healed itself, and votes with the new ID {id}", position(*id));
+                has_healed = true;
+            }
+        }
+        has_healed
     }
 
     /// Simulates a crash with SIGKILL, and waits for the process to exit.
@@ -231,25 +271,22 @@ impl Cluster {
     pub(crate) async fn wait_for_leader(&mut self, client: &Client<Kv>) -> anyhow::Result<u64> {
         for _ in 0..600 {
             self.check_running()?;
-            if let Some(leader) = self.current_leader(client).await {
-                return Ok(leader);
+            if let Some(leader) = self.leader_status(client).await {
+                self.voters.get_or_insert_with(|| leader.voters.into_keys().collect());
+                return Ok(position(leader.id));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         anyhow::bail!("no leader was elected within 30 s")
     }
 
-    async fn current_leader(&self, client: &Client<Kv>) -> Option<u64> {
-        let mut leader: Option<(u64, u64)> = None;
+    async fn leader_status(&self, client: &Client<Kv>) -> Option<Status> {
+        let mut statuses = Vec::new();
         for addr in self.addrs() {
-            match client.status_of(addr).await {
-                Ok(status) if status.leads_a_quorum(QUORUM_CONTACT_MAX_AGE) => {
-                    leader = leader.max(Some((status.term, status.id)));
-                }
-                _ => {}
-            }
+            statuses.extend(client.status_of(addr).await);
         }
-        leader.map(|(_, id)| id)
+        statuses.retain(|status| status.leads_a_quorum(QUORUM_CONTACT_MAX_AGE));
+        statuses.into_iter().max_by_key(|status| status.term)
     }
 
     /// Connects a client to node `id`.
@@ -300,16 +337,20 @@ impl Cluster {
             outln!("  kill -9 {:<8} # node {id}", pid.map_or("?".into(), |pid| pid.to_string()));
         }
         outln!("\nTo restart node 2 from its data directory, type here:\n\n  start 2\n");
+        outln!("To delete its data directory, and watch it heal:\n\n  wipe 2\n");
         self.print_how_to_stop();
     }
 
     /// Executes one command from the interactive prompt.
-    fn handle_command(&mut self, line: &str) -> anyhow::Result<()> {
+    async fn handle_command(&mut self, line: &str) -> anyhow::Result<()> {
         let words: Vec<&str> = line.split_whitespace().collect();
+        if let Some(id) = self.ids().find(|id| words == ["wipe", &id.to_string()]) {
+            return self.wipe(id).await;
+        }
         let target = self.ids().find(|id| words == ["start", &id.to_string()]);
         let Some(id) = target else {
             if !words.is_empty() {
-                outln!("unknown command: type start 1, start 2 or start 3");
+                outln!("unknown command: type start or wipe, followed by 1, 2 or 3");
             }
             return Ok(());
         };
@@ -338,11 +379,12 @@ pub(crate) async fn run_interactive(cluster: &mut Cluster) -> anyhow::Result<()>
     loop {
         tokio::select! {
             biased;
-            Some(line) = lines.recv() => cluster.handle_command(&line)?,
+            Some(line) = lines.recv() => cluster.handle_command(&line).await?,
             () = tokio::time::sleep(Duration::from_millis(500)) => {}
         }
 
-        let current = cluster.current_leader(&client).await;
+        cluster.report_healing(&client).await;
+        let current = cluster.leader_status(&client).await.map(|leader| position(leader.id));
         match current {
             Some(leader) if previous != current => outln!("node {leader} is now the leader"),
             None if previous.is_some() => {

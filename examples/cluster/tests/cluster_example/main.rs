@@ -196,6 +196,19 @@ fn demo_passes_twice_in_one_directory() {
     }
 }
 
+#[test]
+fn wiped_node_heals() {
+    let sandbox = Sandbox::new();
+    let mut cluster = sandbox.cluster("");
+    cluster.wait_for("Ctrl-C");
+    assert_eq!(sandbox.http("PUT /kv/a", "b").0, 200);
+
+    cluster.type_in("wipe 1\n");
+
+    cluster.wait_for("node 1 has healed itself, and votes with the new ID 101");
+    assert_eq!(sandbox.http("GET /kv/a?local", ""), (200, "b".into()));
+}
+
 /// `script`, from util-linux, provides the terminal.
 #[cfg(target_os = "linux")]
 #[test]
