@@ -8,13 +8,14 @@
 use std::{future::pending, path::Path, pin::pin, process::Command as Program};
 
 use futures_util::future::{Either, select};
-use sixbells::{Builder, Handle, LogEngine};
+use sixbells::{Builder, Handle, LogEngine, Node};
 
 use tokio::sync::Notify;
 
 use crate::support::{
+    eventually,
     fixture_machine::{Command, DATA_DIR_KINDS, EXPECTED, Reply, Shop},
-    real_time, with_retries,
+    free_ports, real_time, with_retries,
 };
 
 /// The directory that holds the fixtures of released builds.
@@ -88,6 +89,32 @@ async fn data_of_every_release_is_readable() {
         assert!(opened > 0, "{}: there is nothing to open", release.display());
         check_fixtures(dir.path()).await;
     }
+}
+
+#[tokio::test]
+async fn released_data_starts_as_a_replica_and_heals() {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = format!("{FIXTURES_DIR}/6b5308b/strong-wal.tar.gz");
+    let unpacked = Program::new("tar").args(["xzf", &archive, "-C"]).arg(dir.path()).status();
+    assert!(unpacked.unwrap().success());
+    let addrs = free_ports(3);
+    let start = async |index: usize, volume: &str| {
+        let builder = Node::<Shop>::replica(&addrs).advertise(&addrs[index]);
+        let builder = builder.config(real_time::cluster_config()).data_dir(dir.path().join(volume));
+        builder.start().await.unwrap()
+    };
+
+    let founder = start(0, "strong-wal").await;
+    eventually("the new address is recorded", || {
+        founder.status().voters.get(&1).is_some_and(|voter| voter.addr == addrs[0])
+    })
+    .await;
+    let _others = [start(1, "second").await, start(2, "third").await];
+    founder.shutdown().await;
+    let healed = start(0, "empty").await;
+
+    assert_eq!(healed.status().id, 101);
+    check_state(&healed.handle()).await;
 }
 
 /// Writes the commands that produce [`EXPECTED`].

@@ -1,8 +1,8 @@
 //! Tests the cases in which replicas must not act by themselves.
 
-use std::time::Duration;
+use std::{io::Write, time::Duration};
 
-use sixbells::{Node, why::Cause};
+use sixbells::{Node, storage::Disk, why::Cause};
 
 use super::fleet::{Fleet, with_empty_fleet, with_fleet};
 use crate::support::{
@@ -132,6 +132,25 @@ fn rollout_with_a_wrong_data_path_stalls_at_the_second_replica() {
         fleet.wait_for_diagnosis(1, "node 203 has healed recently").await;
         fleet.node(1).replace(2, 102, addr(2)).await.unwrap();
         fleet.assert_serves(&[1, 102, 203]).await;
+    });
+}
+
+#[test]
+fn released_heal_marker_delays_a_healing_until_the_interval_has_passed() {
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/b86122e/healed.tar.gz");
+    let marker = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap().stdout;
+    with_fleet(3, async |fleet| {
+        fleet.volumes[&3].disk.create("healed").unwrap().write_all(&marker).unwrap();
+        fleet.heal_interval = Duration::MAX;
+        fleet.restart(1).await;
+        fleet.restart(3).await;
+        fleet.wipe(2).await;
+        fleet.wait_for_warning(2, "node 3 has healed recently").await;
+
+        fleet.heal_interval = Duration::from_secs(1);
+        fleet.restart(1).await;
+        fleet.restart(3).await;
+        fleet.assert_serves(&[1, 102, 3]).await;
     });
 }
 
