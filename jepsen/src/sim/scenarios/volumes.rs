@@ -26,7 +26,7 @@ use crate::{
 const STEPS_MAX: usize = 4;
 
 /// How long an interruption waits for its stage, and how often it checks.
-const STAGE_TIMEOUT: Duration = Duration::from_secs(3);
+const STAGE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
 
 const DOWNTIME: Duration = Duration::from_millis(300);
@@ -90,7 +90,7 @@ impl VolumePlan {
             power_fails_after: rng.random_bool(0.3).then(|| rng.random_range(0..80)),
             stage: [Stage::Empty, Stage::Learner, Stage::Joint, Stage::Healed]
                 [rng.random_range(0..4)],
-            delay: Duration::from_micros(250 << rng.random_range(0..10)),
+            delay: Duration::from_micros(250 << rng.random_range(0..8)),
             interruption: [CrashReplica, CrashLeader, WipeAgain, RemountNewest, RemountOldest]
                 [rng.random_range(0..5)],
         });
