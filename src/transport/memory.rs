@@ -9,8 +9,8 @@
 //! - Ordering and timing depend only on the runtime, so a deterministic runtime gives a
 //!   deterministic cluster.
 //!
-//! Unlike the simulator's network, it never reorders or duplicates messages. Requests on an ordered
-//! lane start in order, but are served concurrently.
+//! Unlike the simulator's network, it never duplicates messages. As with TCP, requests on an
+//! ordered lane are served in the order sent, even if the latency changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,11 +20,12 @@ use std::{
     time::Duration,
 };
 
-use tokio::sync::Semaphore;
+use futures_util::future::try_join;
+use tokio::{sync::Semaphore, task::unconstrained};
 
 use super::{
     ANY_CLUSTER_ID, CallError, Caller, HandshakeInfo, Lane, Message, Peer, RpcError, Service,
-    Transport,
+    Transport, Turn,
 };
 use crate::{
     error::StartError,
@@ -96,6 +97,7 @@ impl MemoryNetwork {
             cluster_name: cluster,
             identity,
             close_signal,
+            turns: Mutex::default(),
             runtime: PhantomData,
         })
     }
@@ -147,6 +149,8 @@ struct MemoryTransport<R> {
     /// `None` for a client.
     identity: Option<Identity>,
     close_signal: CloseSignal,
+    /// One permit for each destination address and ordered lane.
+    turns: Mutex<BTreeMap<(String, Lane), Arc<Semaphore>>>,
     runtime: PhantomData<fn() -> R>,
 }
 
@@ -223,14 +227,25 @@ impl<R: Runtime> MemoryTransport<R> {
         &self,
         route: MemoryRoute,
         to: &Peer,
+        lane: Lane,
         request: Message,
         timeout: Duration,
     ) -> Result<Message, CodedError> {
         if let MemoryRoute::To(MemoryListener { identity, service, .. }) = route {
-            let admitted = service.admit_explained(self.caller(to)).await;
-            admitted.map_err(|reason| reason.with_prefix(format!("node {} ", identity.node)))?;
-            self.simulate_latency().await;
-            let reply = service.serve(request, timeout).await;
+            let arrival = async {
+                let admitted = service.admit_explained(self.caller(to)).await;
+                admitted
+                    .map_err(|reason| reason.with_prefix(format!("node {} ", identity.node)))?;
+                self.simulate_latency().await;
+                Ok::<_, CodedError>(())
+            };
+            // Join the queue now, because a later request may arrive first.
+            let turn = async { Ok(self.wait_for_turn(to, lane).await) };
+            let reply = match try_join(turn, arrival).await? {
+                (Some(turn), ()) => service.serve_in_turn(request, timeout, turn).await,
+                (None, ()) => service.serve(request, timeout).await,
+            };
+
             self.simulate_latency().await;
             if !self.network.state().cut_links.contains(&(to.addr.clone(), self.addr.clone())) {
                 return Ok(reply);
@@ -238,6 +253,19 @@ impl<R: Runtime> MemoryTransport<R> {
         }
         // The request or the reply was dropped, so wait for the caller's timeout.
         std::future::pending().await
+    }
+
+    /// Waits for the earlier requests on `lane`. Returns `None` if the lane is not ordered.
+    async fn wait_for_turn(&self, to: &Peer, lane: Lane) -> Option<Turn> {
+        if !matches!(lane, Lane::Log | Lane::Snapshot) {
+            return None;
+        }
+        let key = (to.addr.clone(), lane);
+        let turns =
+            self.turns.lock().entry(key).or_insert_with(|| Semaphore::new(1).into()).clone();
+
+        // A task that has used up its tokio budget would yield without joining the queue.
+        unconstrained(turns.acquire_owned()).await.ok().map(Turn::new)
     }
 
     async fn simulate_latency(&self) {
@@ -265,7 +293,7 @@ impl<R: Runtime> Transport for MemoryTransport<R> {
         &'a self,
         _cluster: u64,
         to: &'a Peer,
-        _lane: Lane,
+        lane: Lane,
         request: Message,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, RpcError>> {
@@ -277,7 +305,7 @@ impl<R: Runtime> Transport for MemoryTransport<R> {
                 // Never closed: across a cut link, the caller cannot see the peer shut down.
                 MemoryRoute::Partitioned => Arc::new(Semaphore::new(0)),
             };
-            let exchange = self.exchange(route, to, request, timeout);
+            let exchange = self.exchange(route, to, lane, request, timeout);
             let reply_or_close =
                 R::select3(self.close_signal.acquire(), peer_closed.acquire(), exchange);
             let lost = |reason: &str| RpcError::lost(to, reason);

@@ -81,3 +81,23 @@ async fn slow_network_works_with_longer_election_timeout() {
         assert_eq!(cluster.increment(leader, 7, 1).await, Ok(n));
     }
 }
+
+/// If the second append overtook the first, the follower would reject it.
+#[tokio::test(start_paused = true)]
+async fn falling_latency_does_not_reorder_appends() {
+    let cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    cluster.increment(leader, 7, 0).await.unwrap();
+    cluster.converged_value(7).await;
+
+    cluster.network.delay(Duration::from_millis(60));
+    let results = tokio::join!(cluster.increment(leader, 7, 1), async {
+        TokioRuntime::sleep(Duration::from_millis(10)).await;
+        cluster.network.delay(Duration::ZERO);
+        cluster.increment(leader, 7, 1).await
+    });
+
+    assert_eq!(results, (Ok(1), Ok(2)));
+    sleep_secs(1).await;
+    assert_eq!(cluster.increment(leader, 7, 1).await, Ok(3));
+}
