@@ -238,6 +238,8 @@ pub use why::Why;
 /// - A command may take an [`&At`](At), which the node supplies. Any other parameter `&T` is sent
 ///   as the owned form of `T`.
 /// - Methods cannot be `async` or generic, and results cannot borrow.
+/// - A result cannot contain an `anyhow::Error`, `Some(())` or `Some(None)`. A type that allows the
+///   last two causes a warning, which `#[allow(deprecated)]` on the method silences.
 /// - **The names of methods and parameters are stored**, without leading underscores. `#[serde]`
 ///   attributes on either apply to the variant or field. See [`docs/upgrades.md`].
 ///
@@ -251,6 +253,11 @@ pub use why::Why;
 ///
 /// [`ENCODING`](StateMachine::ENCODING) is rejected, because bincode would store the order of the
 /// methods. To set it, or for a generic state, implement the trait by hand.
+///
+/// # A large service
+///
+/// A state has only one attributed block. Keep its methods short, and let them call helpers in
+/// other files: methods of the state's fields, or of plain `impl` blocks.
 ///
 /// # A renamed dependency
 ///

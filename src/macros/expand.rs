@@ -22,6 +22,21 @@ pub(crate) fn machine(machine: &Machine, library: &Path) -> TokenStream {
     .collect()
 }
 
+/// Reports a second block for the same state, and adds placeholders to the first block's handle.
+pub(crate) fn second_block(
+    Machine { name, ty, methods, .. }: &Machine,
+    library: &Path,
+) -> TokenStream {
+    let message = format!(
+        "`{name}` already has a `state_machine` block. Move these methods there. To divide a large \
+         service, let them call helpers in plain `impl` blocks"
+    );
+    let error = Error::new_spanned(ty, message).into_compile_error();
+    let handle = format_ident!("{name}Handle");
+    let placeholders = methods.iter().map(|method| placeholder(&method.signature, ty, library));
+    quote!(#error impl #handle { #(#placeholders)* })
+}
+
 fn implementation(
     Machine { ty, hooks, .. }: &Machine,
     library: &Path,

@@ -4,10 +4,11 @@
 
 mod expand;
 mod parse;
+mod second_block;
 
 use proc_macro::TokenStream;
 use quote::quote;
-use syn::{Error, ItemImpl, Path, parse_macro_input, parse_quote};
+use syn::{ItemImpl, Path, parse_macro_input, parse_quote};
 
 #[expect(missing_docs, reason = "rustdoc would append these docs to those in `sixbells`")]
 #[proc_macro_attribute]
@@ -24,8 +25,11 @@ pub fn state_machine(options: TokenStream, item: TokenStream) -> TokenStream {
     let mut block = parse_macro_input!(item as ItemImpl);
 
     // Keep the block even after an error, or every use of its methods would fail too.
-    let generated = parse::machine(&mut block)
-        .map_or_else(Error::into_compile_error, |machine| expand::machine(&machine, &library));
+    let generated = match parse::machine(&mut block) {
+        Ok(machine) if second_block::is_current() => expand::second_block(&machine, &library),
+        Ok(machine) => expand::machine(&machine, &library),
+        Err(error) => error.into_compile_error(),
+    };
     quote! {
         // `pub` exports a method to the handle, even if the state type is private.
         #[allow(unreachable_pub)]

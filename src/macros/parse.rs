@@ -6,8 +6,9 @@
 use proc_macro2::{Group, TokenStream, TokenTree};
 use quote::{ToTokens, quote};
 use syn::{
-    Attribute, Error, FnArg, Ident, ImplItem, ImplItemFn, ItemImpl, Pat, PatType, ReceiverKind,
-    Result, ReturnType, Signature, Type, Visibility, ext::IdentExt,
+    Attribute, Error, FnArg, GenericArgument, Ident, ImplItem, ImplItemFn, ItemImpl, Pat, PatType,
+    PathArguments, ReceiverKind, Result, ReturnType, Signature, Type, Visibility, ext::IdentExt,
+    parse_quote_spanned, spanned::Spanned,
 };
 
 /// The optional items of `StateMachine` that the block may define.
@@ -37,6 +38,7 @@ pub(crate) enum Kind {
 
 pub(crate) struct Method {
     pub(crate) name: Ident,
+    pub(crate) signature: Signature,
     pub(crate) variant: Ident,
     pub(crate) kind: Kind,
     pub(crate) visibility: Visibility,
@@ -147,9 +149,13 @@ fn method(item: &mut ImplItemFn, state: &Type) -> Result<Option<Method>> {
     }
 
     let Some(kind) = kind(&item.sig)? else { return Ok(None) };
+    let output = output(&item.sig.output, state)?;
+    warn_of_ambiguous_result(item);
+
     let parameters = inputs.into_iter().map(|(serde, input)| parameter(&input, serde, kind, state));
     Ok(Some(Method {
         name: item.sig.ident.clone(),
+        signature: item.sig.clone(),
         variant: variant_name(&item.sig.ident)?,
         kind,
         visibility: item.vis.clone(),
@@ -157,7 +163,7 @@ fn method(item: &mut ImplItemFn, state: &Type) -> Result<Option<Method>> {
         cfg: select(&item.attrs, &["cfg"]),
         serde,
         parameters: parameters.collect::<Result<_>>()?,
-        output: output(&item.sig.output, state)?,
+        output,
     }))
 }
 
@@ -240,7 +246,75 @@ fn output(output: &ReturnType, state: &Type) -> Result<TokenStream> {
         let message = "MessagePack cannot tell `Some(())` from `None`. Return `bool` or a `Result`";
         return Err(Error::new_spanned(ty, message));
     }
+    if mentions(ty, is_anyhow) {
+        let message = "an `anyhow` error cannot be sent between processes. Return \
+                       `Result<T, String>`, or your own error type with serde's derives";
+        return Err(Error::new_spanned(ty, message));
+    }
     Ok(tokens)
+}
+
+/// Warns if the result can hold `Some(())` or `Some(None)`. This is not an error, because the
+/// method may never return that value.
+fn warn_of_ambiguous_result(item: &mut ImplItemFn) {
+    let ReturnType::Type(_, ty) = &item.sig.output else { return };
+    if !mentions(ty, is_ambiguous_option) {
+        return;
+    }
+
+    // A deprecation is the only warning that a macro can cause. Inside the body, it obeys the
+    // method's `cfg` and `allow` attributes.
+    let note = "MessagePack cannot tell `Some(())` or `Some(None)` from `None`, so a call that \
+                returns one fails after it has run. Replace the `Option` with `bool` or an enum";
+    let warning = parse_quote_spanned! {ty.span()=>
+        const _: () = {
+            #[deprecated(note = #note)]
+            const AMBIGUOUS_RESULT: () = ();
+            AMBIGUOUS_RESULT
+        };
+    };
+    item.block.stmts.insert(0, warning);
+}
+
+fn is_ambiguous_option(ty: &Type) -> bool {
+    let [inner] = inner_types(ty)[..] else { return false };
+    let is_unit = matches!(inner, Type::Tuple(tuple) if tuple.elems.is_empty());
+    is_named(ty, &["Option"]) && (is_unit || is_named(inner, &["Option"]))
+}
+
+/// Whether `ty` is anyhow's error, or its `Result` with the default error type.
+fn is_anyhow(ty: &Type) -> bool {
+    is_named(ty, &["anyhow", "Error"])
+        || is_named(ty, &["anyhow", "Result"]) && inner_types(ty).len() == 1
+}
+
+/// Whether `ty` is a path that ends with `suffix`.
+fn is_named(ty: &Type, suffix: &[&str]) -> bool {
+    let Type::Path(path) = ty else { return false };
+    let names = path.path.segments.iter().rev().map(|segment| &segment.ident);
+    names.take(suffix.len()).eq(suffix.iter().rev())
+}
+
+/// Whether `ty`, or any type inside it, satisfies `is_wanted`.
+fn mentions(ty: &Type, is_wanted: fn(&Type) -> bool) -> bool {
+    let ty = ungrouped(ty);
+    is_wanted(ty) || inner_types(ty).into_iter().any(|inner| mentions(inner, is_wanted))
+}
+
+/// Returns the element types of a tuple or an array, or the type arguments of a path.
+fn inner_types(ty: &Type) -> Vec<&Type> {
+    let arguments = match ty {
+        Type::Tuple(tuple) => return tuple.elems.iter().collect(),
+        Type::Array(array) => return vec![&array.elem],
+        Type::Path(path) => path.path.segments.last().map(|last| &last.arguments),
+        _ => None,
+    };
+    let Some(PathArguments::AngleBracketed(arguments)) = arguments else { return Vec::new() };
+    let types = arguments.args.iter().filter_map(|argument| match argument {
+        GenericArgument::Type(ty) => Some(ungrouped(ty)),
+        _ => None,
+    });
+    types.collect()
 }
 
 /// Rejects a type that cannot be sent, and replaces `Self`, which would name the generated enum.
@@ -295,6 +369,11 @@ fn field_name(parameter: &Ident) -> Result<Ident> {
 
 /// Creates the identifier `name`, which is raw if it is a keyword, at the location of `source`.
 fn derived_name(name: &str, source: &Ident) -> Result<Ident> {
+    // syn does not know this keyword of edition 2024.
+    if name == "gen" {
+        return Ok(Ident::new_raw(name, source.span()));
+    }
+
     let parsed = syn::parse_str::<Ident>(name).or_else(|_| syn::parse_str(&format!("r#{name}")));
     let Ok(mut derived) = parsed else {
         let message = format!("this would be stored as `{name}`, which is not a valid name");

@@ -38,4 +38,28 @@ struct Private;
 #[bells::state_machine(crate = bells)]
 impl Private {
     pub fn undocumented(&mut self, _other: Self) {}
+    pub fn keywords(&mut self, r#gen: u8, r#type: u8) -> u8 { r#gen ^ r#type }
+    pub fn unused_keyword(&mut self, _gen: u8) {}
+    pub fn unit(&mut self) -> Result<Option<()>, u8> { Ok(None) } //~ with `bool` or an enum
+    pub fn nested(&self) -> Option<Option<u8>> { None } //~ with `bool` or an enum
+    #[allow(deprecated)]
+    pub fn allowed(&self) -> Option<Option<u8>> { None }
+}
+
+/// Neither a namesake in another module nor a disabled block counts as a first block.
+mod old {
+    use super::*;
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    #[serde(crate = "bells::__serde")]
+    struct Private;
+
+    #[cfg(any())]
+    #[bells::state_machine(crate = bells)]
+    impl Private {}
+
+    #[bells::state_machine(crate = bells)]
+    impl Private {
+        pub fn get(&self) {}
+    }
 }

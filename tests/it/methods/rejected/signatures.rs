@@ -23,15 +23,28 @@ impl Shop {
     pub fn owned_context(&mut self, _at: At) {} //~ take the context as `&At`
     pub fn pattern(&mut self, (_a, _b): (u8, u8)) {} //~ a plain name
     pub fn unit(&mut self) -> Option<()> { None } //~ Return `bool`
+    pub fn any(&mut self) -> anyhow::Result<u8> { Ok(0) } //~ an `anyhow` error cannot be sent
+    pub fn own(&mut self) -> anyhow::Result<u8, String> { Ok(0) }
     pub fn tick(&mut self, _at: &At) {} //~ Remove `pub`
     fn due(&self) -> u64 { 0 } //~ mismatched types
 
     pub fn valid(&self) {}
 }
 
+#[bells::state_machine(crate = bells)]
+impl Shop { //~ already has a `state_machine` block
+    pub fn second(&mut self) {}
+}
+
+mod anyhow {
+    pub struct Error;
+    pub type Result<T, E = Error> = std::result::Result<T, E>;
+}
+
 /// Using a state machine that has mistakes causes no further errors.
 pub async fn caller(node: bells::Node<Shop>) {
     let shop = ShopHandle::from(node.handle());
+    shop.second().await.unwrap();
     shop.valid().await.unwrap();
     shop.fetch(String::new()).await.unwrap();
     shop.borrowed().local().await.unwrap();
