@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use sixbells::StateMachine;
 
 use super::encoded_state::EncodedState;
-use super::replay::Act;
+use super::replay::{Act, is_same_result};
 use crate::history::{Outcome, Value};
 use crate::model::{Action, HistoryModel, Model, Read, Words};
 
@@ -130,12 +130,16 @@ impl<S: StateMachine> Model for ServiceModel<S> {
             Act::Write { command, response } => {
                 let mut machine = S::clone(&state.machine);
                 let actual = machine.apply(command.clone());
-                let fits = response.as_ref().is_none_or(|response| *response == actual);
+                let fits =
+                    response.as_ref().is_none_or(|response| is_same_result(response, &actual));
                 fits.then(|| EncodedState::new(machine))
             }
             Act::Read { query, answer } => {
                 let actual = state.machine.query(query.clone());
-                answer.as_ref().is_none_or(|answer| *answer == actual).then(|| state.clone())
+                answer
+                    .as_ref()
+                    .is_none_or(|answer| is_same_result(answer, &actual))
+                    .then(|| state.clone())
             }
         }
     }

@@ -36,7 +36,7 @@ use std::vec::IntoIter;
 
 use sixbells::StateMachine;
 
-use super::{Act, ApplyTimeline, Typed, precedes};
+use super::{Act, ApplyTimeline, Typed, is_same_result, precedes};
 use crate::checker::budget::{Budget, Exhausted};
 
 /// Why the log order is not a linearization. Operations are identified by their history index.
@@ -260,7 +260,7 @@ impl<'a, S: StateMachine> LogOrderChecker<'a, S> {
         let Act::Write { command, response } = &operation.act else { return Ok(()) };
         let expected = machine.apply_at(command.clone(), &self.timeline.at(gap));
         match response {
-            Some(actual) if operation.returned.is_some() && *actual != expected => {
+            Some(actual) if operation.returned.is_some() && !is_same_result(actual, &expected) => {
                 Err(LogOrderError::WrongResponse { write, expected: format!("{expected:?}") })
             }
             _ => Ok(()),
@@ -404,7 +404,9 @@ impl<'a, S: StateMachine> LogOrderChecker<'a, S> {
 /// Whether querying `machine` gives the result that the client received.
 fn result_matches<S: StateMachine>(machine: &S, act: &Act<S>) -> bool {
     match act {
-        Act::Read { query, answer: Some(answer) } => machine.query(query.clone()) == *answer,
+        Act::Read { query, answer: Some(answer) } => {
+            is_same_result(answer, &machine.query(query.clone()))
+        }
         Act::Read { answer: None, .. } | Act::Write { .. } => true,
     }
 }

@@ -38,7 +38,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use sixbells::StateMachine;
+use serde::Serialize;
+use sixbells::{ContentHash, StateMachine};
 
 pub(crate) use self::explain::debug_truncated;
 pub(crate) use self::timeline::ApplyTimeline;
@@ -246,6 +247,11 @@ fn check_well_formed<S: StateMachine>(operations: &[Typed<S>]) -> Result<(), Str
         }
     }
     Ok(())
+}
+
+/// Like `==`, but compares the content of results that do not even equal themselves, as with NaN.
+pub(crate) fn is_same_result<T: PartialEq + Serialize>(one: &T, other: &T) -> bool {
+    one == other || one.ne(one) && ContentHash::of(one).value() == ContentHash::of(other).value()
 }
 
 /// Whether the operation at index `one` completed before the one at index `other` was invoked.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use sixbells::StateMachine;
 
-use super::{Act, Typed};
+use super::{Act, Typed, is_same_result};
 use crate::checker::encoded_state::EncodedState;
 use crate::{checker::call::Call, model::Model};
 
@@ -81,12 +81,14 @@ impl<S: StateMachine> Model for MachineModel<'_, S> {
             Act::Write { command, response } => {
                 let mut machine = S::clone(&state.machine);
                 let actual = machine.apply(command.clone());
-                let result_matches = response.as_ref().is_none_or(|response| *response == actual);
+                let result_matches =
+                    response.as_ref().is_none_or(|response| is_same_result(response, &actual));
                 (output.is_none() || result_matches).then(|| EncodedState::new(machine))
             }
             Act::Read { query, answer } => {
-                let result_matches =
-                    |answer: &S::Answer| *answer == state.machine.query(query.clone());
+                let result_matches = |answer: &S::Answer| {
+                    is_same_result(answer, &state.machine.query(query.clone()))
+                };
                 (output.is_none() || answer.as_ref().is_none_or(result_matches))
                     .then(|| state.clone())
             }

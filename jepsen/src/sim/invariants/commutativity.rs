@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use sixbells::StateMachine;
 
 use crate::{
-    checker::replay::ApplyTimeline,
+    checker::replay::{ApplyTimeline, is_same_result},
     generator::Op,
     machine::instrumented::Numbered,
     sim::{client::history::Entry, cluster::observer::Subject},
@@ -58,7 +58,9 @@ pub(crate) fn check<S: StateMachine>(
             };
             let (a_first, b_second, forward_state) = apply_pair(command, next.1);
             let (b_first, a_second, swapped_state) = apply_pair(next.1, command);
-            if (a_first, b_second, forward_state) != (a_second, b_first, swapped_state) {
+            if forward_state != swapped_state
+                || !is_same_result(&(a_first, b_second), &(a_second, b_first))
+            {
                 return Err(format!(
                     "`commutes` claims that {command:?} and {:?} commute, but swapping them \
                      changes the state or a response",
