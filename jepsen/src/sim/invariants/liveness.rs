@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use sixbells::{StateMachine, runtime::AsyncRuntime};
 
 use crate::{
-    generator::{Op, Suite},
+    generator::{Generator, Op, Suite},
     sim::{
         Host, OpOutcome, SimRuntime,
         client::Clients,
@@ -23,6 +23,12 @@ use crate::{
 /// The simulated time that a healed cluster gets for each liveness condition. An election takes
 /// only a second or two, but a restarted node may have to fetch a snapshot in small chunks.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// How many reads a wait for a write performs before it skips ahead to the generator's next write.
+const READS_MAX: usize = 20;
+
+/// A generator that yields this many reads in a row is taken to have no writes.
+const DRAWS_MAX: usize = 1_000;
 
 /// Like [`poll_until`], with a timeout of [`LIVENESS_TIMEOUT`].
 pub(crate) async fn eventually<T>(
@@ -62,7 +68,18 @@ async fn pause_before_retry(
     Ok(())
 }
 
-/// Waits until the cluster acknowledges a new write.
+/// Returns the generator's next command, or `None` if it only reads.
+pub(crate) fn next_command<S: StateMachine>(
+    generator: &mut dyn Generator<S>,
+    rng: &mut SmallRng,
+) -> Option<S::Command> {
+    (0..DRAWS_MAX).find_map(|_| match generator.next_at(rng, reference_time()) {
+        Op::Write(command) => Some(command),
+        Op::Read(_) => None,
+    })
+}
+
+/// Waits until the cluster acknowledges a new write, or a read if the generator has no writes.
 pub(crate) async fn wait_for_write<S: StateMachine>(
     cluster: &Cluster<S>,
     suite: &Suite<S>,
@@ -79,13 +96,20 @@ pub(crate) async fn wait_for_write_via<S: StateMachine>(
 ) -> Result<(), String> {
     let mut generator = (suite.generator)();
     let mut client = clients.new_client(nodes, RoutingPolicy::Sticky);
+    let mut reads_in_a_row = 0;
     eventually("no new write has succeeded", async || {
         let mut rng = world::draw(Stream::Load, |rng| SmallRng::seed_from_u64(rng.random()));
-        let op = generator.next_at(&mut rng, reference_time());
-        let is_write = matches!(op, Op::Write(_));
+        let mut op = generator.next_at(&mut rng, reference_time());
+        reads_in_a_row = if matches!(op, Op::Read(_)) { reads_in_a_row + 1 } else { 0 };
+        let writes_are_rare = reads_in_a_row > READS_MAX;
+        if writes_are_rare && let Some(command) = next_command(&mut *generator, &mut rng) {
+            op = Op::Write(command);
+        }
+        let is_proof = matches!(op, Op::Write(_)) || writes_are_rare;
+
         let process = client.host + world::now().as_secs();
         let (outcome, _) = clients.perform(&mut client, process, op, None).await;
-        (outcome == OpOutcome::Ok && is_write).then_some(())
+        (outcome == OpOutcome::Ok && is_proof).then_some(())
     })
     .await
 }

@@ -20,9 +20,9 @@ use crate::{
         Host, OpOutcome, SimNetwork, SimRuntime,
         client::{Clients, history::Record},
         cluster::Cluster,
-        invariants::liveness::{eventually, wait_for_write},
+        invariants::liveness::{eventually, next_command, wait_for_write},
         plan::{Kind, Plan, RoutingPolicy},
-        world::{self, runtime::reference_time},
+        world,
     },
 };
 
@@ -31,9 +31,6 @@ const PROCESS_ID_BASE: u64 = 1 << 43;
 
 /// For how many election timeouts the leader must keep its term.
 const STABLE_TIMEOUTS: u32 = 8;
-
-/// How many operations are drawn in search of a write, in each attempt.
-const DRAWS_MAX: usize = 100;
 
 /// How a link fails.
 #[derive(Clone, Copy, Debug)]
@@ -213,11 +210,7 @@ async fn wait_until_majority_serves<S: StateMachine>(
     eventually("a node with a two-way link to the leader does not serve", async || {
         let leader = cluster.leader()?;
         for node in &graph.majority_around(leader)? - &served {
-            let command =
-                (0..DRAWS_MAX).find_map(|_| match generator.next_at(rng, reference_time()) {
-                    Op::Write(command) => Some(command),
-                    Op::Read(_) => None,
-                })?;
+            let command = next_command(&mut *generator, rng);
             read_and_write(cluster, record, node, command).await?;
             served.insert(node);
         }
@@ -226,15 +219,16 @@ async fn wait_until_majority_serves<S: StateMachine>(
     .await
 }
 
-/// Returns `None` unless both a linearizable read and `command` succeed on `node`.
+/// Returns `None` unless both a linearizable read and `command`, if any, succeed on `node`.
 async fn read_and_write<S: StateMachine>(
     cluster: &Cluster<S>,
     record: &Record<S>,
     node: Host,
-    command: S::Command,
+    command: Option<S::Command>,
 ) -> Option<()> {
     let read = cluster.ask(node, |node| async move { node.handle().read(Question::Summary).await });
     read.await?.ok()?;
+    let Some(command) = command else { return Some(()) };
 
     let process = PROCESS_ID_BASE + record.entries().len() as u64;
     let op = Op::Write(command.clone());
