@@ -661,14 +661,31 @@ fn replay<S: StateMachine>(
                 "operation {number} was applied, but no client submitted it as a write"
             ));
         };
+        let add_context = |error| with_earlier_commands(error, history, &order[..position]);
         for at in contexts.ticks_before(position) {
             machine.tick(at);
-            after_step(machine, &|| format!("the `tick` at {:?}", at.time()))?;
+            after_step(machine, &|| format!("the `tick` at {:?}", at.time()))
+                .map_err(add_context)?;
         }
         machine.apply_at(command.clone(), &contexts.at(position));
-        after_step(machine, &|| format!("operation {number}, {:?}", entry.op))?;
+        after_step(machine, &|| format!("operation {number}, {:?}", entry.op))
+            .map_err(add_context)?;
     }
     Ok(())
+}
+
+/// Appends the last five commands of `order` to `message`, latest first.
+fn with_earlier_commands<S: StateMachine>(
+    mut message: String,
+    history: &[Entry<S>],
+    order: &[u64],
+) -> String {
+    for number in order.iter().rev().take(5) {
+        if let Some(entry) = history.iter().find(|entry| entry.number == *number) {
+            message += &format!("\n    after operation {number}, {:?}", entry.op);
+        }
+    }
+    message
 }
 
 /// Replays all commands, checks the invariants after each step, and compares the resulting state
@@ -698,7 +715,8 @@ fn check_replay<S: StateMachine>(
         contexts.ticks_before(order.len()).iter().filter(|tick| tick.index() <= last_applied);
     for tick in ticks {
         machine.tick(tick);
-        check_invariants(&machine, &|| format!("the `tick` at {:?}", tick.time()))?;
+        check_invariants(&machine, &|| format!("the `tick` at {:?}", tick.time()))
+            .map_err(|error| with_earlier_commands(error, history, order))?;
     }
 
     let state = digest(Subject::<S>::comparable(&machine));
