@@ -7,31 +7,14 @@
 //! # use serde::{Deserialize, Serialize};
 //! # #[derive(Clone, Default, Serialize, Deserialize)]
 //! # struct Counter(u64);
-//! # impl sixbells::StateMachine for Counter {
-//! #     type Command = u64;
-//! #     type Response = u64;
-//! #     type Query = ();
-//! #     type Answer = u64;
-//! #     fn apply(&mut self, n: u64) -> u64 { self.0 += n; self.0 }
-//! #     fn query(&self, (): ()) -> u64 { self.0 }
+//! # #[sixbells::state_machine]
+//! # impl Counter {
+//! #     pub fn reset(&mut self) { self.0 = 0 }
 //! # }
-//! use std::time::Duration;
-//!
-//! use sixbells_jepsen::{
-//!     rand::RngExt,
-//!     sim::{Op, Test},
-//! };
-//!
-//! // Clients add to a `Counter` and read it.
-//! Test::<Counter>::new(|rng| match rng.random_bool(0.5) {
-//!     true => Op::Write(rng.random_range(1..100)),
-//!     false => Op::Read(()),
-//! })
-//! .lasting(Duration::from_secs(5))
-//! .simulate(0..4);
+//! sixbells_jepsen::sim::Test::<Counter>::random().simulate(0..4);
 //! ```
 //!
-//! Four seeds of 5 simulated seconds suit `cargo test`. Set `SIXBELLS_SEEDS=1000` to run more in a
+//! This calls every method with invented arguments. Set `SIXBELLS_SEEDS=1000` for more seeds in a
 //! nightly job. [`mod@sim::test`] explains what is checked, how to write a generator, and the
 //! profile override that halves the run time.
 //!

@@ -5,7 +5,12 @@ use std::{collections::BTreeMap, fmt};
 
 use sixbells::StateMachine;
 
-use super::{OpOutcome, plan::Kind, run::RunRecord};
+use super::{
+    OpOutcome,
+    plan::Kind,
+    random::{Random, names::method_of, quick::Coverage},
+    run::RunRecord,
+};
 use crate::{checker::replay::ApplyTimeline, generator::Op};
 
 /// A condition on a command's response and on the state after that command.
@@ -21,6 +26,14 @@ pub(super) struct Summary {
     failed: u64,
     unknown: u64,
     ticks: usize,
+    has_set_timer: bool,
+    release: u32,
+    /// How often each method was called without a definite failure, by name.
+    calls: BTreeMap<String, u64>,
+    /// The methods whose arguments a random test cannot invent, or can invent only in part.
+    impossible: Vec<String>,
+    partial: Vec<String>,
+    quick_run: Option<Coverage>,
     /// How often each fault fired, by name.
     faults: BTreeMap<&'static str, u64>,
     /// How often each condition held, by name.
@@ -28,6 +41,18 @@ pub(super) struct Summary {
 }
 
 impl Summary {
+    /// Creates a summary for the methods that `random` has found.
+    pub(super) fn new<S: StateMachine>(random: &Random<S>, quick_run: Option<Coverage>) -> Self {
+        let calls = random.names.iter().map(|name| (name.clone(), 0)).collect();
+        let mut summary = Self { release: S::RELEASE, calls, ..Self::default() };
+        if let Some(coverage) = &quick_run {
+            summary.has_set_timer = coverage.has_set_timer;
+            summary.impossible.clone_from(&random.impossible);
+            summary.partial.clone_from(&random.partial);
+        }
+        Self { quick_run, ..summary }
+    }
+
     /// Adds the operations, timer ticks and faults of a run.
     pub(super) fn add_run<S: StateMachine>(
         &mut self,
@@ -37,6 +62,9 @@ impl Summary {
         self.seeds += 1;
         self.ticks += timeline.tick_count();
         for entry in &run.entries {
+            if entry.end() != OpOutcome::Fail {
+                *self.calls.entry(method_of(&entry.op)).or_default() += 1;
+            }
             match (entry.end(), &entry.op) {
                 (OpOutcome::Ok, Op::Write(_)) => self.writes += 1,
                 (OpOutcome::Ok, _) => self.reads += 1,
@@ -51,22 +79,25 @@ impl Summary {
         }
     }
 
-    /// Replays a run's commands, and counts those after which each condition holds.
+    /// Replays a run's commands, and counts those after which each condition holds. Also notes
+    /// whether any of them sets a timer.
     pub(super) fn add_conditions<S: StateMachine>(
         &mut self,
         conditions: &BTreeMap<String, Condition<S>>,
         run: &RunRecord<S>,
         timeline: &ApplyTimeline,
     ) {
-        if conditions.is_empty() {
+        if conditions.is_empty() && self.has_set_timer {
             return;
         }
         let ops: BTreeMap<_, _> =
             run.entries.iter().map(|entry| (entry.number, &entry.op)).collect();
         let mut state = S::default();
+        self.has_set_timer |= state.due().is_some();
         for (position, number) in run.order.iter().enumerate() {
             let Some(Op::Write(command)) = ops.get(number) else { continue };
             let response = timeline.apply(position, &mut state, command.clone());
+            self.has_set_timer |= state.due().is_some();
             for (name, holds) in conditions {
                 if holds(&state, &response) {
                     *self.conditions.entry(name.clone()).or_default() += 1;
@@ -83,16 +114,47 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { seeds, writes, reads, failed, unknown, ticks, faults, conditions } = self;
-        writeln!(f, "  seeds: {seeds}")?;
-        writeln!(
-            f,
-            "  operations: {writes} writes, {reads} reads, {failed} failed, {unknown} unknown"
-        )?;
-        writeln!(f, "  timer ticks: {ticks}")?;
-        let faults: Vec<_> = faults.iter().map(|(name, count)| format!("{count} {name}")).collect();
-        let faults = if faults.is_empty() { "none".into() } else { faults.join(", ") };
-        writeln!(f, "  faults: {faults}")?;
-        conditions.iter().try_for_each(|(name, count)| writeln!(f, "  sometimes {name}: {count}"))
+        let Self { seeds, writes, reads, failed, unknown, ticks, .. } = self;
+        writeln!(f, "  RELEASE: {}", self.release)?;
+        let mut uncalled = self.calls.clone();
+        uncalled.retain(|_, count| *count == 0);
+
+        if let Some(Coverage { calls, ticks, .. }) = &self.quick_run {
+            writeln!(f, "  quick run: {}; {ticks} ticks", counts(calls))?;
+            uncalled.retain(|name, _| !calls.contains_key(name));
+        }
+        if *seeds > 0 {
+            writeln!(f, "  seeds: {seeds}")?;
+            writeln!(
+                f,
+                "  operations: {writes} writes, {reads} reads, {failed} failed, {unknown} unknown"
+            )?;
+            writeln!(f, "  calls: {}", counts(&self.calls))?;
+            writeln!(f, "  timer ticks: {ticks}")?;
+            writeln!(f, "  faults: {}", counts(&self.faults))?;
+        }
+        for (name, count) in &self.conditions {
+            writeln!(f, "  sometimes {name}: {count}")?;
+        }
+
+        let uncalled: Vec<_> = uncalled.into_keys().collect();
+        for (label, methods) in [
+            ("never called", &uncalled),
+            ("cannot invent arguments (use `Test::arguments`)", &self.impossible),
+            ("can invent only some arguments", &self.partial),
+        ] {
+            if !methods.is_empty() {
+                writeln!(f, "  {label}: {}", methods.join(", "))?;
+            }
+        }
+        if !self.has_set_timer {
+            writeln!(f, "  no timer was ever set")?;
+        }
+        Ok(())
     }
+}
+
+fn counts(counts: &BTreeMap<impl fmt::Display, u64>) -> String {
+    let counts: Vec<_> = counts.iter().map(|(name, count)| format!("{count} {name}")).collect();
+    if counts.is_empty() { "none".into() } else { counts.join(", ") }
 }

@@ -1,46 +1,33 @@
 //! Deterministic simulation of your own state machine in a `#[test]`.
 //!
-//! Give [`Test`] your [`StateMachine`], a generator of client operations and any invariants. It
-//! simulates one cluster per seed under faults, and panics if a check fails.
+//! Give [`Test`] your [`StateMachine`] and any invariants. It simulates one cluster per seed under
+//! faults, and panics if a check fails. [`Test::random`] invents the clients' operations, and
+//! [`Test::new`] takes a generator of your own.
 //!
 //! ```
-//! use std::time::Duration;
+//! use sixbells_jepsen::sim::Test;
 //!
-//! use serde::{Deserialize, Serialize};
-//! use sixbells::StateMachine;
-//! use sixbells_jepsen::{
-//!     rand::RngExt,
-//!     sim::{Op, Test},
-//! };
-//!
-//! #[derive(Clone, Default, Serialize, Deserialize)]
+//! #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 //! struct Counter(u64);
 //!
-//! impl StateMachine for Counter {
-//!     type Command = u64;
-//!     type Response = u64;
-//!     type Query = ();
-//!     type Answer = u64;
-//!     fn apply(&mut self, n: u64) -> u64 {
-//!         self.0 += n;
+//! #[sixbells::state_machine]
+//! impl Counter {
+//!     pub fn add(&mut self, n: u64) -> u64 {
+//!         self.0 = self.0.saturating_add(n);
 //!         self.0
 //!     }
-//!     fn query(&self, (): ()) -> u64 {
+//!
+//!     pub fn get(&self) -> u64 {
 //!         self.0
 //!     }
 //! }
 //!
-//! Test::<Counter>::new(|rng| match rng.random_bool(0.5) {
-//!     true => Op::Write(rng.random_range(1..100)),
-//!     false => Op::Read(()),
-//! })
-//! .lasting(Duration::from_secs(2))
-//! .simulate(0..1);
+//! Test::<Counter>::random().simulate(0..1);
 //! ```
 //!
 //! # Choosing the number of seeds
 //!
-//! The example runs a single short seed. For `cargo test`, use about four seeds
+//! The example runs a single seed. For `cargo test`, use about four seeds
 //! [lasting](Test::lasting) 5 simulated seconds each, which takes a few seconds. Set
 //! `SIXBELLS_SEEDS=1000` to run more in a nightly job.
 //!
@@ -52,6 +39,9 @@
 //! debug-assertions = false
 //! ```
 //!
+//! For long runs, also set `opt-level = 1` for the packages `sixbells` and `sixbells-jepsen`, at
+//! the cost of a longer first build.
+//!
 //! # What is checked
 //!
 //! - The history is linearizable, with your state machine as the specification.
@@ -60,7 +50,8 @@
 //!   serialized content, ignoring the order of maps and hash sets.
 //! - A clone of the state does not change when later commands are applied to the original.
 //! - Requests, results and the state can be serialized, and a node that loads a snapshot returns
-//!   the same results as one that does not.
+//!   the same results as one that does not. The check decodes the state again after each command,
+//!   or less often if the state is larger than 4 KiB.
 //! - Raft's safety properties hold.
 //! - The cluster becomes available again after all faults have healed.
 //!
@@ -100,6 +91,8 @@
 //! - `SIXBELLS_TRACE=file` writes all events to a file. It requires `SIXBELLS_SEED` or
 //!   `SIXBELLS_PLAN`.
 
+mod random;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fmt, fs,
@@ -118,6 +111,7 @@ use super::{
     campaign::seeds,
     cluster::upgrade::OldVersion,
     plan::{Fault, FaultTarget, Kind, PartitionShape, Plan, PlanConstraints, Step, shrink::shrink},
+    random::Options,
     run::{
         RunResult,
         phases::ExtraSteps,
@@ -142,6 +136,10 @@ pub struct Test<S: StateMachine> {
     suite: Suite<S>,
     constraints: PlanConstraints,
     old_version: Option<OldVersion<S>>,
+    /// The application version on which a cluster starts.
+    first_release: u32,
+    /// `None` if the test has a generator of its own.
+    random: Option<Options<S>>,
     /// The conditions that must each hold at least once, by name.
     sometimes: BTreeMap<String, Condition<S>>,
 }
@@ -177,7 +175,14 @@ impl<S: StateMachine> Test<S> {
         let mut constraints = PlanConstraints::default();
         // These faults are slow, and test only the library rather than the user's state machine.
         constraints.faults.retain(|kind| ![Kind::Order, Kind::RareBranches].contains(kind));
-        Self { suite, constraints, old_version: None, sometimes: BTreeMap::new() }
+        Self {
+            suite,
+            constraints,
+            old_version: None,
+            first_release: S::RELEASE,
+            random: None,
+            sometimes: BTreeMap::new(),
+        }
     }
 
     /// Adds commands that run in order before the first fault.
@@ -260,30 +265,35 @@ impl<S: StateMachine> Test<S> {
     /// Both versions must return the same results until all members have agreed on the new one.
     ///
     /// The test also runs one upgrade without faults, in which old clients send a synthetic command
-    /// of every variant and one member is rolled back. That member may reject the rollback.
+    /// of every variant and one member is rolled back. That member may reject the rollback, so
+    /// a pass does not prove that a rollback is possible.
     pub fn upgrade_from<M: StateMachine>(mut self) -> Self {
         self.old_version = Some(OldVersion::release::<M>());
+        self.first_release = M::RELEASE;
         self
     }
 
-    /// Sets how long faults are injected, in simulated time. Default: 15 s.
+    /// Sets how long faults are injected, in simulated time. Default: 15 s, or 5 s for a
+    /// [`random`](Self::random) test.
     pub fn lasting(mut self, simulated: Duration) -> Self {
         self.constraints.active = simulated;
         self
     }
 
     /// Runs one simulation per seed, in parallel on all cores. [Environment
-    /// variables](self#environment-variables) can override `seeds`.
+    /// variables](self#environment-variables) can override `seeds`. A [`random`](Self::random) test
+    /// starts with a [quick run](Self::quick_run) from the first seed.
     ///
-    /// On success, this prints a summary of the operations, timer ticks and faults to standard
-    /// error.
+    /// On success, this prints a summary of the calls per method, timer ticks and faults to
+    /// standard error.
     ///
     /// # Panics
     ///
     /// Panics if a seed fails, with the violation, the seed and the command that reproduces it.
     /// Also panics if `seeds` is empty, or if a fault selected with [`nemesis`](Self::nemesis)
     /// never fired, or if a [`sometimes`](Self::sometimes) condition never held.
-    pub fn simulate(self, seeds: Range<u64>) {
+    pub fn simulate(mut self, seeds: Range<u64>) {
+        let random = self.prepare_generator();
         if let Some(plan) = env::var_os("SIXBELLS_PLAN") {
             let plan = fs::read(&plan).map_err(|error| error.to_string()).and_then(|bytes| {
                 let plan: Plan = serde_json::from_slice(&bytes).map_err(|e| e.to_string())?;
@@ -294,10 +304,12 @@ impl<S: StateMachine> Test<S> {
                 Err(error) => panic!("SIXBELLS_PLAN: {error}"),
             }
         } else if let Some(seed) = env_u64("SIXBELLS_SEED") {
+            self.check_quickly(&random, seed);
             self.replay(&self.plan(seed));
         } else {
             let count = env_u64("SIXBELLS_SEEDS").unwrap_or(seeds.end.saturating_sub(seeds.start));
-            self.sweep(seeds.start..seeds.start.saturating_add(count));
+            let summary = self.check_quickly(&random, seeds.start);
+            self.sweep(seeds.start..seeds.start.saturating_add(count), summary);
         }
     }
 
@@ -342,19 +354,19 @@ impl<S: StateMachine> Test<S> {
     }
 
     fn check_upgrade(&self, seed: u64) {
-        if let Some(Err(error)) =
-            self.old_version.map(|old_version| check_upgrade(old_version, &self.suite, seed))
-        {
+        let Some(old_version) = self.old_version else { return };
+        let skipped = self.random.as_ref().map(Options::overridden).unwrap_or_default();
+        if let Err(error) = check_upgrade(old_version, &self.suite, &skipped, seed) {
             panic!("the fault-free upgrade test failed with seed {seed}: {error}");
         }
     }
 
-    fn sweep(&self, seeds: Range<u64>) {
+    fn sweep(&self, seeds: Range<u64>, summary: Summary) {
         assert!(!seeds.is_empty(), "the seed range is empty, so nothing was tested");
 
         let first = seeds.start;
         let fired = Mutex::new(BTreeSet::new());
-        let summary = Mutex::default();
+        let summary = Mutex::new(summary);
         let failing_oracle = |plan: &Plan| {
             let outcome = self.run(plan, &summary, None);
             let mut fired = fired.lock().unwrap_or_else(PoisonError::into_inner);
@@ -400,22 +412,15 @@ impl<S: StateMachine> Test<S> {
              so that it reaches them, or run more seeds\n{summary}"
         );
 
-        // The test harness would hide the output of `eprint!` for a test that passes.
-        let text = format!("simulated {}\n{summary}", thread::current().name().unwrap_or("a test"));
-        drop(io::stderr().write_all(text.as_bytes()));
+        announce(&format!("simulated {}\n{summary}", test_name()));
     }
 
     /// Reruns a failing plan and saves it with its history and trace. Returns the failure message.
     fn report(&self, plan: &Plan) -> String {
         let seed = plan.seed;
-        let folder = artifact_dir();
-        let current = thread::current();
-        let name = current.name().unwrap_or_default();
-        let file_prefix = name.replace(|c: char| !c.is_alphanumeric(), "-");
-        let file = |suffix: &str| folder.join(format!("{file_prefix}-{seed}-{suffix}"));
+        let file = |suffix: &str| artifact_path(&format!("{seed}-{suffix}"));
 
-        let trace_file =
-            fs::create_dir_all(&folder).and_then(|()| fs::File::create(file("trace.txt")));
+        let trace_file = create_artifact(&file("trace.txt"));
         let outcome = self.run(plan, &Mutex::default(), trace_file.ok().map(trace_writer));
         let violation = match &outcome.violation {
             Some(violation) => violation.to_string(),
@@ -427,18 +432,16 @@ impl<S: StateMachine> Test<S> {
         let path = file("plan.json");
         let plan_summary =
             format!("{} nodes, {} clients, {} faults", plan.nodes, plan.clients, plan.steps.len());
-        let name = match example_name() {
-            Some(example) => format!("--example {example} {name}"),
-            None => name.to_owned(),
-        };
+        let name = test_selector();
         let message = format!(
             "{violation}\nseed {seed} failed; to reproduce: SIXBELLS_SEED={seed} cargo test \
              {name}\nminimized plan ({plan_summary}): SIXBELLS_PLAN={} cargo test {name}",
             path.display()
         );
 
-        match save_failure(&path, &file("history.edn"), plan, &outcome) {
-            Ok(()) => message,
+        let history = file("history.edn");
+        match save_failure(&path, &history, plan, &outcome) {
+            Ok(()) => format!("{message}\nhistory: {}", history.display()),
             Err(error) => format!("{message}\nfailed to save the minimized plan: {error}"),
         }
     }
@@ -471,6 +474,23 @@ fn env_u64(variable: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|error| panic!("{variable}={text}: {error}")))
 }
 
+/// Writes to standard error. The test harness would hide `eprint!` in a test that passes or aborts.
+fn announce(text: &str) {
+    drop(io::stderr().write_all(text.as_bytes()));
+}
+
+fn test_name() -> String {
+    thread::current().name().unwrap_or_default().to_owned()
+}
+
+/// Returns the arguments with which `cargo test` runs the current test.
+fn test_selector() -> String {
+    match example_name() {
+        Some(example) => format!("--example {example} {}", test_name()),
+        None => test_name(),
+    }
+}
+
 /// Returns the example's name if this test binary is a Cargo example. Reproducing a failure then
 /// needs `--example`.
 fn example_name() -> Option<String> {
@@ -485,6 +505,16 @@ fn artifact_dir() -> PathBuf {
     let program = env::current_exe().unwrap_or_default();
     let target = program.ancestors().find(|folder| folder.join("CACHEDIR.TAG").is_file());
     target.map_or_else(env::temp_dir, PathBuf::from).join("sixbells")
+}
+
+fn artifact_path(suffix: &str) -> PathBuf {
+    let prefix = test_name().replace(|c: char| !c.is_alphanumeric(), "-");
+    artifact_dir().join(format!("{prefix}-{suffix}"))
+}
+
+fn create_artifact(path: &Path) -> io::Result<fs::File> {
+    fs::create_dir_all(artifact_dir())?;
+    fs::File::create(path)
 }
 
 /// Returns a trace sink that writes to `file`. Write errors are ignored, so they cannot fail a

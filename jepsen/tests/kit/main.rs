@@ -5,6 +5,7 @@
 //! - `deleted_guard`: a simulated operator deletes a guard, and then replaces the members.
 //! - `nemesis`: fault schedules, against a fake cluster.
 //! - `processes`: complete runs on real processes.
+//! - `random`: tests without a generator.
 //! - `simulation`: determinism, detection of injected bugs, and the `Test` API.
 
 #[cfg(test)]
@@ -17,6 +18,8 @@ mod deleted_guard;
 mod nemesis;
 #[cfg(test)]
 mod processes;
+#[cfg(test)]
+mod random;
 #[cfg(test)]
 mod simulation;
 

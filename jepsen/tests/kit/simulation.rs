@@ -313,6 +313,9 @@ fn invariant_violation_includes_reproduction_steps() {
     let path = message.split("SIXBELLS_PLAN=").nth(1).and_then(|rest| rest.split(' ').next());
     let plan = fs::read_to_string(path.expect("the message should name the shrunk plan")).unwrap();
     assert!(plan.contains("\"steps\""), "{plan}");
+    assert_eq!(message.matches("\n    after operation").count(), 5, "{message}");
+    let (_, history) = message.split_once("\nhistory: ").expect(&message);
+    assert!(fs::read_to_string(history).unwrap().contains(":invoke"));
 }
 
 /// A reminder service with a bug: `tick` drops each reminder that is due.
@@ -383,7 +386,7 @@ fn invariants_are_checked_on_ticks_after_the_last_command() {
 }
 
 /// Runs `test`, which must panic, and returns the panic message.
-fn panic_message(test: impl FnOnce()) -> String {
+pub(crate) fn panic_message(test: impl FnOnce()) -> String {
     let panic = catch_unwind(AssertUnwindSafe(test)).expect_err("the test should fail");
     let text = panic.downcast_ref::<String>().cloned();
     text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string)).unwrap_or_default()
@@ -767,5 +770,5 @@ fn summary_counts_timer_ticks() {
     let message = panic_message(|| test.simulate(0..1));
 
     let (_, ticks) = message.split_once("timer ticks: ").expect(&message);
-    assert!(!ticks.starts_with('0'), "{message}");
+    assert!(!ticks.starts_with('0') && !ticks.contains("no timer"), "{message}");
 }

@@ -4,7 +4,7 @@
 //! the new version's types. It starts old nodes, and encodes commands as an old client would. The
 //! `admin` module performs the upgrade itself.
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use serde::{Serialize, de::DeserializeOwned};
@@ -14,7 +14,11 @@ use super::{
     observer::Subject,
     process::{RunningNode, StartOptions},
 };
-use crate::{machine::instrumented::Numbered, sim::SimRuntime};
+use crate::{
+    generator::Op,
+    machine::instrumented::Numbered,
+    sim::{SimRuntime, random::names::method_of},
+};
 
 #[doc(hidden)]
 pub use crate::deprecated::upgrade::*;
@@ -29,12 +33,13 @@ type WriteFn<S> = fn(
     Option<Vec<u8>>,
     Conversion,
 ) -> Option<BoxFuture<'static, Response<S>>>;
+type WriteSamplesFn<S> = fn(Client<Subject<S>>, u64, &BTreeSet<String>) -> BoxFuture<'_, u64>;
 
 /// An old application version from which a cluster is upgraded to `S`.
 pub struct OldVersion<S: StateMachine> {
     start: StartFn<S>,
     write: WriteFn<S>,
-    write_samples: fn(Client<Subject<S>>, u64) -> BoxFuture<'static, u64>,
+    write_samples: WriteSamplesFn<S>,
 }
 
 impl<S: StateMachine> Clone for OldVersion<S> {
@@ -88,9 +93,14 @@ impl<S: StateMachine> OldVersion<S> {
     }
 
     /// Sends a synthetic command for each variant of the old command type, numbered from `first`.
-    /// Returns the next unused number.
-    pub(crate) async fn write_samples(self, client: Client<Subject<S>>, first: u64) -> u64 {
-        (self.write_samples)(client, first).await
+    /// Leaves out the `skipped` methods. Returns the next unused number.
+    pub(crate) async fn write_samples(
+        self,
+        client: Client<Subject<S>>,
+        first: u64,
+        skipped: &BTreeSet<String>,
+    ) -> u64 {
+        (self.write_samples)(client, first, skipped).await
     }
 }
 
@@ -150,9 +160,13 @@ fn write<S: StateMachine, M: StateMachine>(
 fn write_samples<S: StateMachine, M: StateMachine>(
     client: Client<Subject<S>>,
     mut number: u64,
-) -> BoxFuture<'static, u64> {
+    skipped: &BTreeSet<String>,
+) -> BoxFuture<'_, u64> {
     Box::pin(async move {
         for command in sixbells::schema::samples::<M::Command>() {
+            if skipped.contains(&method_of(&Op::<M>::Write(command.clone()))) {
+                continue;
+            }
             // A member on the new version may reject the command.
             drop(client.write_as::<Subject<M>>(None, Numbered::<M> { number, command }).await);
             number += 1;

@@ -11,12 +11,13 @@
 //! version they run. The rollback is the exception: node 1 may reject it, and is then upgraded
 //! again.
 
-use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
 use rand::{SeedableRng, rngs::SmallRng};
 use sixbells::{Client, StateMachine, runtime::AsyncRuntime};
 
 use crate::{
+    checker::replay::is_same_result,
     generator::{Op, Suite},
     machine::instrumented::{Numbered, Question},
     sim::{
@@ -41,13 +42,15 @@ const OPERATIONS_PER_STEP: usize = 12;
 /// How long to wait for a rolled-back member before assuming that it rejected the rollback.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs the upgrade test in a simulation of its own.
+/// Runs the upgrade test in a simulation of its own. The `skipped` methods get no synthetic
+/// commands.
 ///
 /// # Errors
 /// Describes the failure and the step in which it occurred.
 pub(crate) fn check_upgrade<S: StateMachine>(
     old_version: OldVersion<S>,
     suite: &Suite<S>,
+    skipped: &BTreeSet<String>,
     seed: u64,
 ) -> Result<(), String> {
     let mut plan = Plan::draw(
@@ -81,7 +84,7 @@ pub(crate) fn check_upgrade<S: StateMachine>(
         let client = clients.new_client(&NODES, RoutingPolicy::Sticky).primary_client();
         let rng = SmallRng::seed_from_u64(seed);
         let queries = suite.last.clone();
-        UpgradeScenario { cluster, suite, old_version, client, rng, op_number: 0, queries }
+        UpgradeScenario { cluster, suite, skipped, old_version, client, rng, op_number: 0, queries }
             .run()
             .await
     });
@@ -91,6 +94,7 @@ pub(crate) fn check_upgrade<S: StateMachine>(
 struct UpgradeScenario<'a, S: StateMachine> {
     cluster: Arc<Cluster<S>>,
     suite: &'a Suite<S>,
+    skipped: &'a BTreeSet<String>,
     old_version: OldVersion<S>,
     client: Client<Subject<S>>,
     rng: SmallRng,
@@ -171,8 +175,10 @@ impl<S: StateMachine> UpgradeScenario<'_, S> {
                 Op::Read(query) => self.queries.push(query),
             }
         }
-        self.op_number =
-            self.old_version.write_samples(self.client.clone(), self.op_number + 1).await;
+        self.op_number = self
+            .old_version
+            .write_samples(self.client.clone(), self.op_number + 1, self.skipped)
+            .await;
 
         let caught_up =
             eventually("a member has not caught up", async || self.all_caught_up().then_some(()));
@@ -186,7 +192,10 @@ impl<S: StateMachine> UpgradeScenario<'_, S> {
                 mismatch = format!(
                     "{stage}, the members return different results for {query:?}: {results:?}"
                 );
-                results.iter().all(|(_, result)| *result == results[0].1).then_some(())
+                results
+                    .iter()
+                    .all(|(_, result)| is_same_result(result, &results[0].1))
+                    .then_some(())
             });
             agreement.await.map_err(|_timeout| mismatch)?;
         }

@@ -1,0 +1,339 @@
+//! The quick run: many random calls on a plain copy of the state, without a cluster.
+//!
+//! Each *episode* starts from the initial state, with its own length, methods and share of
+//! extremes. A bug that needs a full queue would stay hidden if `clear` were always among them.
+//!
+//! A call keeps its [`At::order`] while the sequence is shrunk, so IDs made from it stay valid.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io::{self, Seek, Write},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::SliceRandom};
+use sixbells::{At, ContentHash, StateMachine, Time};
+
+use super::{
+    Random,
+    guard::{Failure, HANG_TIMEOUT, Progress, catch, unless_hung},
+    names::method_of,
+    render,
+};
+use crate::generator::{Generator, Op, OpResult, Suite};
+
+pub(super) const START: Time = Time::from_millis(1_800_000_000_000);
+
+/// The `At::order` of the first call. It is odd, and each call leaves the number before it to a
+/// tick. It is large, so that an ID does not match a small number by chance.
+const FIRST_ORDER: u64 = 1_001;
+
+/// How many calls may be spent on shrinking a failure.
+const SHRINK_CALLS_MAX: u64 = 200_000;
+
+#[derive(Clone)]
+pub(super) struct Call<S: StateMachine> {
+    pub(super) at: At,
+    /// `None` for a tick.
+    pub(super) op: Option<Op<S>>,
+    pub(super) result: Option<OpResult<S>>,
+}
+
+/// What a quick run exercised.
+#[derive(Default)]
+pub(crate) struct Coverage {
+    pub(crate) calls: BTreeMap<String, u64>,
+    pub(crate) ticks: usize,
+    pub(crate) has_set_timer: bool,
+}
+
+pub(crate) struct QuickRun<S: StateMachine> {
+    suite: Suite<S>,
+    /// The application version under which each episode starts.
+    first_release: u32,
+    /// Receives each call of the episode before it runs, in case it aborts the process.
+    journal: Option<File>,
+    /// The calls of the episode, including the one in progress.
+    trace: Mutex<Vec<Call<S>>>,
+    progress: Progress,
+}
+
+struct Counterexample<S: StateMachine> {
+    failure: Failure,
+    calls: Vec<Call<S>>,
+}
+
+/// A state, and the latest result of its `due`.
+struct Episode<S> {
+    state: S,
+    due: Option<Time>,
+}
+
+impl<S: StateMachine> QuickRun<S> {
+    pub(crate) fn new(suite: Suite<S>, first_release: u32, journal: Option<File>) -> Arc<Self> {
+        let trace = Mutex::default();
+        Arc::new(Self { suite, first_release, journal, trace, progress: Progress::default() })
+    }
+
+    /// Makes `count` calls. An error describes the first failure, and the calls that lead to it.
+    pub(in crate::sim) fn run(
+        self: Arc<Self>,
+        random: Random<S>,
+        seed: u64,
+        count: u64,
+    ) -> Result<Coverage, String> {
+        let this = self.clone();
+        let outcome = unless_hung(&self.progress, move || {
+            this.search(&random, seed, count).map_err(|failure| this.shrink(failure))
+        });
+
+        let Counterexample { failure: Failure { what, detail }, calls } = match outcome {
+            Some(Ok(coverage)) => return Ok(coverage),
+            Some(Err(shrunk)) => shrunk,
+            None => {
+                let detail = format!("the last call did not return within {HANG_TIMEOUT:?}");
+                let failure = Failure { what: "a hang".into(), detail };
+                Counterexample { failure, calls: self.shrink_hang() }
+            }
+        };
+        Err(format!("the quick run found {what}: {detail}\n\n{}", render::calls(&calls)))
+    }
+
+    fn search(&self, random: &Random<S>, seed: u64, count: u64) -> Result<Coverage, Failure> {
+        assert!(
+            !random.methods.is_empty(),
+            "no method can be called, so nothing was tested; supply `arguments` for {:?}",
+            random.names
+        );
+        let rng = &mut SmallRng::seed_from_u64(seed);
+        let mut coverage = Coverage::default();
+
+        let mut remaining = count;
+        while remaining > 0 {
+            let mut random = random.clone();
+            random.values.extremes *= [0.0, 1.0, 4.0][rng.random_range(0..3)];
+            if rng.random_bool(0.7) {
+                random.methods.shuffle(rng);
+                random.methods.truncate(rng.random_range(1..=random.methods.len()));
+            }
+            let length = if rng.random_bool(0.02) { 2_000 } else { rng.random_range(5..100) };
+            let length = remaining.min(length);
+
+            self.run_episode(random, rng, length, &mut coverage)?;
+            remaining -= length;
+        }
+        Ok(coverage)
+    }
+
+    fn run_episode(
+        &self,
+        mut random: Random<S>,
+        rng: &mut SmallRng,
+        length: u64,
+        coverage: &mut Coverage,
+    ) -> Result<(), Failure> {
+        let mut episode = self.start()?;
+        let mut observed = 0;
+        let mut now = START;
+        let upgrade_at = rng.random_range(0..length);
+
+        for number in 0..length {
+            for call in &self.trace()[observed..] {
+                observed += 1;
+                if let (Some(op), Some(result)) = (&call.op, &call.result) {
+                    random.observe(op, result);
+                }
+            }
+
+            now = advance(now, episode.due, rng);
+            random.values.now = now;
+            let release = if number < upgrade_at { self.first_release } else { S::RELEASE };
+            let method = rng.random_range(0..random.methods.len());
+            let op = random.call(method, rng);
+            if matches!(&op, Op::Write(command) if S::since(command) > release) {
+                continue;
+            }
+
+            let order = self.order_after_setup() + 2 * number;
+            let at = At::with_time(now).and_order(order).and_release(release);
+            self.step(&mut episode, at, Some(op))?;
+            *coverage.calls.entry(random.methods[method].0.clone()).or_default() += 1;
+            coverage.has_set_timer |= episode.due.is_some();
+        }
+
+        coverage.ticks += self.trace().iter().filter(|call| call.op.is_none()).count();
+        Ok(())
+    }
+
+    /// Creates the initial state, and applies the setup commands.
+    fn start(&self) -> Result<Episode<S>, Failure> {
+        self.trace().clear();
+        self.write_journal(|mut file| file.set_len(0).and_then(|()| file.rewind()));
+
+        let state = catch(S::default)?;
+        let mut episode = Episode { due: catch(|| state.due())?, state };
+        for (order, command) in (FIRST_ORDER..).step_by(2).zip(&self.suite.setup) {
+            let at = At::with_time(START).and_order(order).and_release(self.first_release);
+            self.step(&mut episode, at, Some(Op::Write(command.clone())))?;
+        }
+        Ok(episode)
+    }
+
+    /// Runs `tick` if it is due, as a node would, and then `op`.
+    fn step(&self, episode: &mut Episode<S>, at: At, op: Option<Op<S>>) -> Result<(), Failure> {
+        if episode.due.is_some_and(|due| due <= at.time()) {
+            // In a replay, the tick may have been a step of its own.
+            let at = at.and_order(at.order() & !1);
+            if self.trace().last().is_none_or(|last| last.at != at) {
+                self.call(episode, at, None)?;
+            }
+        }
+        if op.is_some() { self.call(episode, at, op) } else { Ok(()) }
+    }
+
+    /// Makes one call, and checks its result and the invariants.
+    fn call(&self, episode: &mut Episode<S>, at: At, op: Option<Op<S>>) -> Result<(), Failure> {
+        self.progress.calls.fetch_add(1, Relaxed);
+        self.trace().push(Call { at, op: op.clone(), result: None });
+        let line = op.as_ref().map_or_else(|| "tick\n".into(), |op| format!("{op:?}\n"));
+        self.write_journal(|mut file| file.write_all(line.as_bytes()));
+
+        let Episode { state, due } = episode;
+        let is_query = matches!(op, Some(Op::Read(_)));
+        let result = catch(|| match op {
+            Some(Op::Write(command)) => Some(OpResult::Response(state.apply_at(command, &at))),
+            Some(Op::Read(query)) => Some(OpResult::Answer(state.query(query))),
+            None => {
+                state.tick(&at);
+                None
+            }
+        })?;
+
+        let sendable = catch(|| match &result {
+            Some(OpResult::Response(it)) => ContentHash::check_message("response", it, S::ENCODING),
+            Some(OpResult::Answer(it)) => ContentHash::check_message("result", it, S::ENCODING),
+            None => Ok(()),
+        })?;
+        if let Some(call) = self.trace().last_mut() {
+            call.result = result;
+        }
+        let what = "a result that cannot be sent";
+        sendable.map_err(|error| Failure { what: what.into(), detail: error.to_string() })?;
+        if is_query {
+            return Ok(());
+        }
+
+        *due = catch(|| state.due())?;
+        for (name, invariant) in &self.suite.invariants {
+            if let Err(detail) = catch(|| invariant(state))? {
+                return Err(Failure { what: format!("a violation of {name:?}"), detail });
+            }
+        }
+        Ok(())
+    }
+
+    fn replay<'a>(&self, calls: impl IntoIterator<Item = &'a Call<S>>) -> Result<(), Failure> {
+        let mut episode = self.start()?;
+        // `start` has repeated the setup.
+        let mut calls =
+            calls.into_iter().filter(|it| (it.at.order() | 1) >= self.order_after_setup());
+        calls.try_for_each(|call| self.step(&mut episode, call.at, call.op.clone()))
+    }
+
+    /// Simplifies the episode, as long as it fails in the same way. Removes whole methods, then ever
+    /// shorter runs of calls, and then the passing of time.
+    fn shrink(&self, failure: Failure) -> Counterexample<S> {
+        let mut best = Counterexample { failure, calls: self.trace().clone() };
+
+        let method = |call: &Call<S>| call.op.as_ref().map(method_of);
+        for name in best.calls.iter().map(method).collect::<BTreeSet<_>>() {
+            let others = best.calls.iter().filter(|call| method(call) != name);
+            self.keep_if_simpler(self.replay(others), &mut best);
+        }
+
+        let limit = self.progress.calls.load(Relaxed) + SHRINK_CALLS_MAX;
+        let mut width = best.calls.len().next_power_of_two();
+        while width > 0 {
+            let length = best.calls.len();
+            for start in (0..length).step_by(width.div_ceil(2)).rev() {
+                if self.progress.calls.load(Relaxed) < limit {
+                    let others =
+                        best.calls.iter().take(start).chain(best.calls.iter().skip(start + width));
+                    self.keep_if_simpler(self.replay(others), &mut best);
+                }
+            }
+            if best.calls.len() == length {
+                width /= 2;
+            }
+        }
+
+        let mut timeless = best.calls.clone();
+        timeless.iter_mut().for_each(|call| call.at = call.at.and_time(START));
+        self.keep_if_simpler(self.replay(&timeless), &mut best);
+        best
+    }
+
+    /// Replaces `best` with the latest replay, if that has failed in the same way and is no longer.
+    fn keep_if_simpler(&self, replayed: Result<(), Failure>, best: &mut Counterexample<S>) {
+        let calls = self.trace();
+        if let Err(failure) = replayed
+            && failure.what == best.failure.what
+            && calls.len() <= best.calls.len()
+        {
+            *best = Counterexample { failure, calls: calls.clone() };
+        }
+    }
+
+    /// Each attempt that hangs costs a timeout and a thread, so this tries the shortest sequences
+    /// first: the last call alone, with one or two others, and then with ever more predecessors.
+    fn shrink_hang(&self) -> Vec<Call<S>> {
+        let original = self.trace().clone();
+        let calls = original.clone();
+        let retry = Self::new(self.suite.clone(), self.first_release, None);
+        let this = retry.clone();
+
+        let finished = unless_hung(&retry.progress, move || {
+            let Some((last, earlier)) = calls.split_last() else { return };
+            drop(this.replay([last]));
+            for call in earlier {
+                drop(this.replay([call, last]));
+            }
+            let recent = &earlier[earlier.len().saturating_sub(100)..];
+            for (index, second) in recent.iter().enumerate() {
+                recent[..index].iter().for_each(|first| drop(this.replay([first, second, last])));
+            }
+            for start in (1..earlier.len()).rev().step_by(1 + earlier.len() / 100) {
+                drop(this.replay(&calls[start..]));
+            }
+        });
+        if finished.is_some() { original } else { retry.trace().clone() }
+    }
+
+    /// Ignores errors, so that they cannot fail a test.
+    fn write_journal(&self, write: impl FnOnce(&File) -> io::Result<()>) {
+        let Some(file) = &self.journal else { return };
+        self.progress.is_writing.store(true, Relaxed);
+        drop(write(file));
+        self.progress.is_writing.store(false, Relaxed);
+    }
+
+    fn order_after_setup(&self) -> u64 {
+        FIRST_ORDER + 2 * self.suite.setup.len() as u64
+    }
+
+    fn trace(&self) -> MutexGuard<'_, Vec<Call<S>>> {
+        self.trace.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the time of the next call. It never goes far beyond `due`, because a correct periodic
+/// job would seem to hang while it catches up.
+fn advance(now: Time, due: Option<Time>, rng: &mut SmallRng) -> Time {
+    match (rng.random_range(0..50), due) {
+        (0, Some(due)) => due.clamp(now, now + Duration::from_secs(3_600)),
+        (0..8, _) => now + Duration::from_millis([1, 100, 1_000, 5_000][rng.random_range(0..4)]),
+        _ => now,
+    }
+}

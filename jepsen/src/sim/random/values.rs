@@ -1,0 +1,411 @@
+//! Invents values of any type, by answering its `Deserialize` with random data.
+//!
+//! Most values come from a tiny range or from recent results, so that calls collide. A type that
+//! parses a string is offered one of the [`FORMATS`] after another, until it accepts one.
+
+use std::{
+    any::type_name,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use rand::{RngExt, rngs::SmallRng, seq::IndexedRandom};
+use serde::{
+    Serialize,
+    de::{
+        self, DeserializeOwned, DeserializeSeed, Deserializer, Error as _, IntoDeserializer,
+        Visitor,
+        value::{Error, SeqDeserializer},
+    },
+};
+use serde_json::Value as Json;
+use sixbells::Time;
+
+pub(super) type Name = &'static str;
+
+/// Where a value goes: the enclosing field or variant, and the value's Rust type.
+type Site = (Name, Name);
+
+type Visited<'de, V> = Result<<V as Visitor<'de>>::Value, Error>;
+
+const FORMATS: [&[&str]; 10] = [
+    &["a", "b", "c"],
+    &["1", "2", "3"],
+    &["10.0.0.1", "10.0.0.2", "10.0.0.3"],
+    &["::1", "::2"],
+    &["10.0.0.1:1", "10.0.0.2:1"],
+    &["00000000-0000-4000-8000-000000000001", "00000000-0000-4000-8000-000000000002"],
+    &["2000-01-01T00:00:00Z", "2030-01-01T00:00:00Z"],
+    &["2000-01-01", "2030-01-01"],
+    &["a@a.example", "b@a.example"],
+    &["https://a.example/", "https://b.example/"],
+];
+
+/// How many recent numbers, and how many recent strings, are kept for reuse.
+const RECENT_MAX: usize = 8;
+
+/// Collections and options are empty from half this depth, so that recursive types end.
+const DEPTH_MAX: usize = 16;
+
+/// Without extremes, only an ID may exceed this. A total that is added to itself would overflow.
+const MODEST_MAX: u128 = 100_000;
+
+/// Numbers and strings to reuse as arguments.
+#[derive(Clone, Default)]
+pub(super) struct Pool {
+    numbers: Vec<i128>,
+    strings: Vec<String>,
+}
+
+impl Pool {
+    pub(super) fn remember(&mut self, value: &impl Serialize) {
+        self.add(serde_json::to_value(value).unwrap_or_default());
+        self.numbers.drain(..self.numbers.len().saturating_sub(RECENT_MAX));
+        self.strings.drain(..self.strings.len().saturating_sub(RECENT_MAX));
+    }
+
+    fn add(&mut self, json: Json) {
+        match json {
+            Json::Number(number) => {
+                let is_new = |n: &i128| !(0..4).contains(n) && !self.numbers.contains(n);
+                self.numbers.extend(number.as_i128().filter(is_new));
+            }
+            // The limit keeps a method that joins its arguments from doubling them forever.
+            Json::String(text) if text.len() <= 256 && !self.strings.contains(&text) => {
+                self.strings.push(text);
+            }
+            Json::Array(items) => items.into_iter().take(4).for_each(|item| self.add(item)),
+            Json::Object(map) => map.into_values().take(8).for_each(|item| self.add(item)),
+            _ => {}
+        }
+    }
+}
+
+/// The settings for inventing values, and what has been learned about their types.
+#[derive(Clone, Default)]
+pub(super) struct Values {
+    /// The probability that a value is an extreme.
+    pub(super) extremes: f64,
+    pub(super) is_modest: bool,
+    pub(super) has_nan: bool,
+    pub(super) now: Time,
+    pub(super) recent: Pool,
+    pub(super) from_setup: Pool,
+    sites: BTreeMap<Site, SiteState>,
+    /// The sites that were opaque or rejected a value, since the last `take_gaps`.
+    suspects: BTreeSet<Site>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct SiteState {
+    /// An index into [`FORMATS`].
+    format: usize,
+    has_accepted: bool,
+    /// Whether the type hides its structure, as it does with `tag`, `untagged` and `flatten`.
+    is_opaque: bool,
+}
+
+impl Values {
+    /// Makes one attempt to invent a value. If `T` is an enum, `variant` selects its variant.
+    pub(super) fn invent<T: DeserializeOwned>(
+        &mut self,
+        rng: &mut SmallRng,
+        variant: Option<Name>,
+    ) -> Result<T, Error> {
+        let mut source = Source { values: self, rng, variant, site: ("", ""), depth: 0 };
+        source.nested(variant.unwrap_or_default(), |source| T::deserialize(source))
+    }
+
+    /// Returns whether some type could not be fully invented since the last call.
+    pub(super) fn take_gaps(&mut self) -> bool {
+        let suspects = std::mem::take(&mut self.suspects);
+        suspects.iter().any(|site| self.sites[site].is_opaque || !self.sites[site].has_accepted)
+    }
+}
+
+struct Source<'a> {
+    values: &'a mut Values,
+    rng: &'a mut SmallRng,
+    /// The variant that the next enum must have.
+    variant: Option<Name>,
+    site: Site,
+    depth: usize,
+}
+
+impl Source<'_> {
+    /// Invents a part of a value, and records whether its type accepted it.
+    fn nested<T>(
+        &mut self,
+        field: Name,
+        invent: impl FnOnce(&mut Self) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        if self.depth == DEPTH_MAX {
+            return Err(Error::custom("the type is nested too deeply"));
+        }
+        let site = (field, type_name::<T>());
+        let outer = std::mem::replace(&mut self.site, site);
+        self.depth += 1;
+        let result = invent(self);
+        self.depth -= 1;
+        self.site = outer;
+
+        let state = self.values.sites.entry(site).or_default();
+        state.has_accepted |= result.is_ok();
+        if !state.has_accepted {
+            state.format = (state.format + 1) % FORMATS.len();
+            self.values.suspects.insert(site);
+        }
+        result
+    }
+
+    fn mark_opaque(&mut self) {
+        self.values.sites.entry(self.site).or_default().is_opaque = true;
+        self.values.suspects.insert(self.site);
+    }
+
+    fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.rng.random_range(0..items.len())]
+    }
+
+    fn is_extreme(&mut self) -> bool {
+        self.rng.random_bool(self.values.extremes)
+    }
+
+    fn length(&mut self) -> usize {
+        if self.depth < DEPTH_MAX / 2 { self.rng.random_range(0..4) } else { 0 }
+    }
+
+    fn reused<T: Clone>(&mut self, items: fn(&Pool) -> &[T]) -> Option<T> {
+        let pool = match self.rng.random_range(0..10) {
+            0..3 => &self.values.recent,
+            3..6 => &self.values.from_setup,
+            _ => return None,
+        };
+        items(pool).choose(self.rng).cloned()
+    }
+
+    fn integer<T: Copy + TryFrom<i128>>(&mut self, min: T, half: T, max: T) -> T {
+        if self.is_extreme() {
+            let other = T::try_from(self.pick(&[-1, 0, 100, 1_000])).unwrap_or(max);
+            return self.pick(&[min, half, max, max, other, other]);
+        }
+        let (field, _) = self.site;
+        if let Some(number) = self.reused(|pool| &pool.numbers)
+            && (!self.values.is_modest
+                || number.unsigned_abs() <= MODEST_MAX
+                || matches!(field.rsplit('_').next(), Some("id" | "token")))
+            && let Ok(number) = T::try_from(number)
+        {
+            return number;
+        }
+        T::try_from(self.pick(&[0, 1, 2, 3])).unwrap_or(min)
+    }
+
+    fn float<T: Copy + From<f32>>(&mut self, max: T) -> T {
+        if self.values.has_nan && self.rng.random_bool(0.1) {
+            self.pick(&[f32::NAN, f32::INFINITY]).into()
+        } else if self.is_extreme() {
+            self.pick(&[max, T::from(-1.0), f32::MIN_POSITIVE.into()])
+        } else {
+            self.pick(&[0.0, 0.5, 1.0, 2.5]).into()
+        }
+    }
+
+    fn string(&mut self) -> String {
+        let state = self.values.sites.get(&self.site).copied().unwrap_or_default();
+        if state.has_accepted {
+            if self.is_extreme() {
+                return self.pick(&["", " ", "é", "a/b", "日本語日本語日本語日本語"]).into();
+            }
+            if let Some(text) = self.reused(|pool| &pool.strings) {
+                return text;
+            }
+        }
+        self.pick(FORMATS[state.format]).into()
+    }
+
+    fn duration(&mut self) -> Duration {
+        if self.is_extreme() {
+            return self.pick(&[Duration::ZERO, Duration::from_nanos(1), Duration::MAX]);
+        }
+        Duration::from_millis(self.pick(&[100, 1_000, 2_000, 5_000]))
+    }
+}
+
+/// Defines methods of `Deserializer` that take only a visitor.
+macro_rules! methods {
+    ($source:ident, $visitor:ident; $($($name:ident)|+ => $body:expr,)*) => {$($(
+        fn $name<V: Visitor<'de>>($source, $visitor: V) -> Visited<'de, V> {
+            $body
+        }
+    )+)*};
+}
+
+impl<'de> Deserializer<'de> for &mut Source<'_> {
+    type Error = Error;
+
+    methods! { self, visitor;
+        deserialize_u8 => visitor.visit_u8(self.integer(0, 1 << 7, u8::MAX)),
+        deserialize_u16 => visitor.visit_u16(self.integer(0, 1 << 15, u16::MAX)),
+        deserialize_u32 => visitor.visit_u32(self.integer(0, 1 << 31, u32::MAX)),
+        deserialize_u64 => visitor.visit_u64(self.integer(0, 1 << 63, u64::MAX)),
+        deserialize_u128 => visitor.visit_u128(self.integer(0, 1 << 127, u128::MAX)),
+        deserialize_i8 => visitor.visit_i8(self.integer(i8::MIN, 1 << 6, i8::MAX)),
+        deserialize_i16 => visitor.visit_i16(self.integer(i16::MIN, 1 << 14, i16::MAX)),
+        deserialize_i32 => visitor.visit_i32(self.integer(i32::MIN, 1 << 30, i32::MAX)),
+        deserialize_i64 => visitor.visit_i64(self.integer(i64::MIN, 1 << 62, i64::MAX)),
+        deserialize_i128 => visitor.visit_i128(self.integer(i128::MIN, 1 << 126, i128::MAX)),
+        deserialize_f32 => visitor.visit_f32(self.float(f32::MAX)),
+        deserialize_f64 => visitor.visit_f64(self.float(f64::MAX)),
+        deserialize_bool => visitor.visit_bool(self.rng.random()),
+        deserialize_char => visitor.visit_char(self.string().pop().unwrap_or_default()),
+        deserialize_str | deserialize_string => visitor.visit_string(self.string()),
+        deserialize_bytes | deserialize_byte_buf => visitor.visit_byte_buf(self.string().into()),
+        deserialize_unit | deserialize_ignored_any => visitor.visit_unit(),
+        deserialize_seq => visitor.visit_seq(Parts::unnamed(self.length(), self)),
+        deserialize_map => visitor.visit_map(Parts::unnamed(self.length(), self)),
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Visited<'de, V> {
+        self.mark_opaque();
+        match self.rng.random_range(0..6) {
+            0 => visitor.visit_unit(),
+            1 => self.deserialize_bool(visitor),
+            2 => self.deserialize_u64(visitor),
+            3 => self.deserialize_str(visitor),
+            4 => self.deserialize_seq(visitor),
+            _ => self.deserialize_map(visitor),
+        }
+    }
+
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Visited<'de, V> {
+        self.mark_opaque();
+        self.deserialize_str(visitor)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Visited<'de, V> {
+        if self.length() == 0 {
+            return visitor.visit_none();
+        }
+        // A site of its own, because an accepted `None` says nothing about the content.
+        self.nested("Some", |source| visitor.visit_some(source))
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: Name, visitor: V) -> Visited<'de, V> {
+        visitor.visit_unit()
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: Name, visitor: V) -> Visited<'de, V> {
+        if type_name::<V::Value>() == type_name::<Time>() && !self.is_extreme() {
+            let time = self.values.now + self.duration() - Duration::from_secs(1);
+            return visitor.visit_newtype_struct(time.as_millis().into_deserializer());
+        }
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Visited<'de, V> {
+        visitor.visit_seq(Parts::unnamed(length, self))
+    }
+
+    fn deserialize_tuple_struct<V>(self, _: Name, length: usize, visitor: V) -> Visited<'de, V>
+    where
+        V: Visitor<'de>,
+    {
+        self.deserialize_tuple(length, visitor)
+    }
+
+    fn deserialize_struct<V>(self, _: Name, fields: &'static [Name], visitor: V) -> Visited<'de, V>
+    where
+        V: Visitor<'de>,
+    {
+        if type_name::<V::Value>() == type_name::<Duration>() {
+            let duration = self.duration();
+            let parts = [duration.as_secs(), duration.subsec_nanos().into()];
+            return visitor.visit_seq(SeqDeserializer::new(parts.into_iter()));
+        }
+        // A sequence, because `fields` includes aliases, which would be duplicates in a map.
+        visitor.visit_seq(Parts { source: self, remaining: fields.len(), fields })
+    }
+
+    fn deserialize_enum<V>(self, _: Name, variants: &'static [Name], visitor: V) -> Visited<'de, V>
+    where
+        V: Visitor<'de>,
+    {
+        let variant = self.variant.take().or_else(|| variants.choose(self.rng).copied());
+        self.site.0 = variant.ok_or_else(|| Error::custom("the enum has no variants"))?;
+        visitor.visit_enum(self)
+    }
+}
+
+impl<'de> de::EnumAccess<'de> for &mut Source<'_> {
+    type Error = Error;
+    type Variant = Self;
+
+    fn variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<(T::Value, Self), Error> {
+        seed.deserialize(self.site.0.into_deserializer()).map(|variant| (variant, self))
+    }
+}
+
+impl<'de> de::VariantAccess<'de> for &mut Source<'_> {
+    type Error = Error;
+
+    fn unit_variant(self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Error> {
+        self.nested(self.site.0, |source| seed.deserialize(source))
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Visited<'de, V> {
+        self.deserialize_tuple(length, visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(self, names: &'static [Name], visit: V) -> Visited<'de, V> {
+        self.deserialize_struct("", names, visit)
+    }
+}
+
+/// The elements of a sequence, the entries of a map, or the fields of a struct.
+struct Parts<'a, 'b> {
+    source: &'a mut Source<'b>,
+    remaining: usize,
+    fields: &'static [Name],
+}
+
+impl<'a, 'b> Parts<'a, 'b> {
+    fn unnamed(remaining: usize, source: &'a mut Source<'b>) -> Self {
+        Self { source, remaining, fields: &[] }
+    }
+}
+
+impl<'de> de::SeqAccess<'de> for Parts<'_, '_> {
+    type Error = Error;
+
+    fn next_element_seed<T>(&mut self, seed: T) -> Result<Option<T::Value>, Error>
+    where
+        T: DeserializeSeed<'de>,
+    {
+        de::MapAccess::next_key_seed(self, seed)
+    }
+}
+
+impl<'de> de::MapAccess<'de> for Parts<'_, '_> {
+    type Error = Error;
+
+    fn next_key_seed<T>(&mut self, seed: T) -> Result<Option<T::Value>, Error>
+    where
+        T: DeserializeSeed<'de>,
+    {
+        if self.remaining == 0 {
+            return Ok(None);
+        }
+        self.remaining -= 1;
+        self.next_value_seed(seed).map(Some)
+    }
+
+    fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, Error> {
+        let field = self.fields.split_off_first().copied().unwrap_or(self.source.site.0);
+        self.source.nested(field, |source| seed.deserialize(source))
+    }
+}

@@ -1,0 +1,123 @@
+//! The methods of [`Test`] for a test without a generator.
+
+use std::{fs, process, sync::Arc, time::Duration};
+
+use rand::rngs::SmallRng;
+use sixbells::StateMachine;
+
+use super::{Test, announce, artifact_path, create_artifact, env_u64, test_name, test_selector};
+use crate::{
+    generator::Op,
+    sim::{
+        random::{Options, Random, quick::QuickRun},
+        summary::Summary,
+    },
+};
+
+/// Tests without a generator. The methods that adjust one panic on any other test.
+impl<S: StateMachine> Test<S> {
+    /// Creates a test that calls every command and query with invented arguments.
+    ///
+    /// The values come from the types' own `Deserialize`. Most are small numbers, short strings,
+    /// or parts of recent results and of the [`setup`](Self::setup) commands. Some are extremes:
+    /// the smallest and largest numbers, and empty or non-ASCII text. A [`Time`](sixbells::Time) is
+    /// mostly near the present, and a `Duration` mostly a few seconds. Calls that the encoding
+    /// rejects are skipped.
+    ///
+    /// The summary names the methods whose arguments cannot be invented, or only in part, as with
+    /// serde's `tag` and `flatten` or a validated string. Supply their
+    /// [`arguments`](Self::arguments).
+    #[doc(alias("fuzz", "property test"))]
+    pub fn random() -> Self {
+        let options = Options { has_extremes: true, quick_calls: 100_000, ..Options::default() };
+        let test = Self::of(Random::<S>::default).lasting(Duration::from_secs(5));
+        Self { random: Some(options), ..test }
+    }
+
+    /// Never calls `method`. Use the name that the summary shows, which is the stored name of its
+    /// variant in snake case. An unknown name fails the test.
+    pub fn exclude(mut self, method: &str) -> Self {
+        self.options().excluded.insert(method.to_owned());
+        self
+    }
+
+    /// Takes each call of `method` from `call`, instead of inventing its arguments.
+    pub fn arguments(
+        mut self,
+        method: &str,
+        call: impl Fn(&mut SmallRng) -> Op<S> + Send + Sync + 'static,
+    ) -> Self {
+        self.options().supplied.insert(method.to_owned(), Arc::new(call));
+        self
+    }
+
+    /// Invents no extreme values. The small numbers still include zero. A result above 100,000 is
+    /// reused only for a parameter whose name ends in the word `id` or `token`.
+    pub fn without_extremes(mut self) -> Self {
+        self.options().has_extremes = false;
+        self
+    }
+
+    /// Also passes NaN and infinity as floating-point arguments.
+    pub fn with_nan(mut self) -> Self {
+        self.options().has_nan = true;
+        self
+    }
+
+    /// Sets the number of calls in the quick run. Default: 100,000.
+    pub fn quick_calls(mut self, count: u64) -> Self {
+        self.options().quick_calls = count;
+        self
+    }
+
+    /// Runs only the first part of [`simulate`](Self::simulate): calls and timer ticks on a plain
+    /// copy of the state. It does not evaluate [`sometimes`](Self::sometimes) conditions.
+    ///
+    /// Each call is first written to a file, whose path is printed. If a stack overflow or a failed
+    /// allocation aborts the process, that file ends with the call.
+    ///
+    /// # Panics
+    ///
+    /// Panics with a shrunk sequence of calls if a command, query or tick panics, violates an
+    /// invariant, returns a result that cannot be sent, or runs for five seconds. A call that hangs
+    /// keeps running until the process exits. Integer overflow panics only in a debug build.
+    pub fn quick_run(mut self, seed: u64) {
+        assert!(self.options().quick_calls > 0, "`quick_calls` is zero, so nothing was tested");
+        let random = self.prepare_generator();
+        let summary = self.check_quickly(&random, env_u64("SIXBELLS_SEED").unwrap_or(seed));
+        announce(&format!("tested {}\n{summary}", test_name()));
+    }
+
+    fn options(&mut self) -> &mut Options<S> {
+        self.random.as_mut().expect("this method needs a test from `Test::random()`")
+    }
+
+    /// Finds the state machine's methods. In a random test, also makes the clients call them.
+    pub(super) fn prepare_generator(&mut self) -> Random<S> {
+        let Some(options) = &self.random else { return Random::new(&Options::default(), &[]) };
+        let random = Random::new(options, &self.suite.setup);
+        let generator = random.clone();
+        self.suite.generator = Arc::new(move || Box::new(generator.clone()));
+        random
+    }
+
+    /// Performs the quick run if this is a random test, and starts the summary.
+    pub(super) fn check_quickly(&self, random: &Random<S>, seed: u64) -> Summary {
+        let Some(options) = &self.random else { return Summary::new(random, None) };
+
+        let path = artifact_path(&format!("calls-{}.txt", process::id()));
+        let journal = create_artifact(&path).ok();
+        if journal.is_some() {
+            announce(&format!("if the quick run aborts, see its calls in {}\n", path.display()));
+        }
+        let run = QuickRun::new(self.suite.clone(), self.first_release, journal);
+        let outcome = run.run(random.clone(), seed, options.quick_calls);
+        drop(fs::remove_file(path));
+
+        let name = test_selector();
+        match outcome {
+            Ok(coverage) => Summary::new(random, Some(coverage)),
+            Err(report) => panic!("{report}\nto reproduce: SIXBELLS_SEED={seed} cargo test {name}"),
+        }
+    }
+}
