@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use sixbells::{Node, StateMachine};
+use sixbells::Node;
 
 type Account = u64;
 type Cents = u64;
@@ -21,55 +21,29 @@ struct Bank {
     balances: BTreeMap<Account, Cents>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-enum Command {
-    Open { account: Account, deposit: Cents },
-    Transfer { from: Account, to: Account, amount: Cents },
-}
-
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Refusal {
     AccountExists,
+    DepositTooLarge,
     NoSuchAccount(Account),
     InsufficientFunds { balance: Cents },
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-enum Query {
-    Balance(Account),
-    Total,
-}
-
-impl StateMachine for Bank {
-    type Command = Command;
-    type Response = Result<(), Refusal>;
-    type Query = Query;
-    type Answer = Option<Cents>;
-
-    fn apply(&mut self, command: Command) -> Result<(), Refusal> {
-        match command {
-            Command::Open { account, .. } if self.balances.contains_key(&account) => {
-                Err(Refusal::AccountExists)
-            }
-            Command::Open { account, deposit } => {
-                self.balances.insert(account, deposit);
-                Ok(())
-            }
-            Command::Transfer { from, to, amount } => self.transfer(from, to, amount),
-        }
-    }
-
-    fn query(&self, query: Query) -> Option<Cents> {
-        match query {
-            Query::Balance(account) => self.balances.get(&account).copied(),
-            Query::Total => Some(self.balances.values().sum()),
-        }
-    }
-}
-
+#[sixbells::state_machine]
 impl Bank {
-    /// Validates before mutating, because `apply` has no rollback.
-    fn transfer(&mut self, from: Account, to: Account, amount: Cents) -> Result<(), Refusal> {
+    pub fn open(&mut self, account: Account, deposit: Cents) -> Result<(), Refusal> {
+        if self.balances.contains_key(&account) {
+            return Err(Refusal::AccountExists);
+        }
+        // As long as the total fits, no transfer can overflow a balance.
+        self.total().checked_add(deposit).ok_or(Refusal::DepositTooLarge)?;
+
+        self.balances.insert(account, deposit);
+        Ok(())
+    }
+
+    /// Validates first, because returning `Err` does not undo a change.
+    pub fn transfer(&mut self, from: Account, to: Account, amount: Cents) -> Result<(), Refusal> {
         let balance = *self.balances.get(&from).ok_or(Refusal::NoSuchAccount(from))?;
         if !self.balances.contains_key(&to) {
             return Err(Refusal::NoSuchAccount(to));
@@ -81,34 +55,40 @@ impl Bank {
         *self.balances.entry(to).or_default() += amount;
         Ok(())
     }
+
+    pub fn balance(&self, account: Account) -> Option<Cents> {
+        self.balances.get(&account).copied()
+    }
+
+    pub fn total(&self) -> Cents {
+        self.balances.values().sum()
+    }
 }
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let node = Node::<Bank>::in_memory().await?;
-    let bank = node.handle();
+    let bank = BankHandle::from(node.handle());
 
     for (account, deposit) in [(1, 10_000), (2, 500)] {
-        let opened = bank.write(Command::Open { account, deposit }).await?;
+        let opened = bank.open(account, deposit).await?;
         println!("open account {account} with {deposit}: {opened:?}");
     }
 
-    let too_much = Command::Transfer { from: 2, to: 1, amount: 600 };
-    println!("pay 600 from account 2: {:?}", bank.write(too_much).await?);
+    println!("pay 600 from account 2: {:?}", bank.transfer(2, 1, 600).await?);
 
     // A double click or a queue redelivery can submit a payment more than once. The idempotency key
     // deduplicates it.
-    let payment = Command::Transfer { from: 1, to: 2, amount: 2_500 };
     for attempt in 1..=3 {
-        let paid = bank.write_once("payment-4711", payment.clone()).await?;
-        let balance = bank.read(Query::Balance(1)).await?;
+        let paid = bank.transfer(1, 2, 2_500).once("payment-4711").await?;
+        let balance = bank.balance(1).await?;
         println!("payment 4711, attempt {attempt}: {paid:?}; account 1 has {balance:?}");
     }
 
-    let total = bank.read(Query::Total).await?;
-    println!("total: {total:?}");
-    anyhow::ensure!(total == Some(10_500), "the total balance changed");
-    anyhow::ensure!(bank.read(Query::Balance(1)).await? == Some(7_500), "paid more than once");
+    let total = bank.total().await?;
+    println!("total: {total}");
+    anyhow::ensure!(total == 10_500, "the total balance changed");
+    anyhow::ensure!(bank.balance(1).await? == Some(7_500), "paid more than once");
 
     node.shutdown().await;
     Ok(())
@@ -129,21 +109,27 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow: run by .ci/run"]
+    fn survives_random_calls_and_faults() {
+        Test::<Bank>::random().simulate(0..1);
+    }
+
+    #[test]
     fn total_balance_is_conserved_under_faults() {
         Test::<Bank>::new(|rng| {
             let (from, to) = (rng.random_range(1..4), rng.random_range(1..4));
             match rng.random_range(0..4) {
-                0 => Op::Read(Query::Balance(from)),
-                1 => Op::Read(Query::Total),
-                _ => Op::Write(Command::Transfer { from, to, amount: rng.random_range(1..80) }),
+                0 => Op::Read(BankQuery::Balance { account: from }),
+                1 => Op::Read(BankQuery::Total {}),
+                _ => Op::Write(BankCommand::Transfer { from, to, amount: rng.random_range(1..80) }),
             }
         })
-        .setup((1..4).map(|account| Command::Open { account, deposit: 100 }))
+        .setup((1..4).map(|account| BankCommand::Open { account, deposit: 100 }))
         .invariant("the total balance is conserved", |bank| {
-            bank.balances.values().sum::<Cents>() == 100 * bank.balances.len() as u64
+            bank.total() == 100 * bank.balances.len() as u64
         })
         .sometimes("an overdraft is rejected", |_, response| {
-            matches!(response, Err(Refusal::InsufficientFunds { .. }))
+            matches!(response, BankResponse::Transfer(Err(Refusal::InsufficientFunds { .. })))
         })
         .lasting(Duration::from_secs(5))
         .simulate(0..4);

@@ -19,7 +19,7 @@ use anyhow::ensure;
 use futures_util::future::{join, join_all, try_join_all};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use sixbells::{Client, ClientConfig, Grouped, Groups, Node, StateMachine};
+use sixbells::{Client, ClientConfig, Grouped, Groups, Node};
 use tokio::{task::JoinHandle, time::sleep};
 
 const GROUPS: u32 = 4;
@@ -27,7 +27,7 @@ const ACCOUNTS: u64 = 40;
 
 /// The state of one shard.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Bank {
+pub(crate) struct Bank {
     accounts: OrdMap<u64, u64>,
     /// Undelivered messages, keyed by destination shard and sequence number.
     outbox: OrdMap<(u32, u64), Message>,
@@ -41,46 +41,66 @@ struct Message {
     number: u64,
     from: u64,
     to: u64,
-    cents: u64,
+    /// Narrower than a balance, so that a huge amount cannot overflow one.
+    cents: u32,
     is_refund: bool,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-enum Command {
-    Open {
-        account: u64,
-        cents: u64,
-    },
-    Pay {
-        from: u64,
-        to: u64,
-        cents: u64,
-    },
-    /// Credits a payment on the destination shard.
-    Receive(Message),
-    /// Removes a delivered message from the source shard's outbox.
-    Delivered(Message),
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-enum Query {
-    /// The oldest undelivered messages for the given shard.
-    Outbox(u32),
-    Books,
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-enum Answer {
-    Outbox(Vec<Message>),
-    Books { cents: u64, under_way: usize },
 }
 
 fn shard_of(account: u64) -> u32 {
     Bank::group_of(&account, GROUPS).expect("a number can be serialized")
 }
 
+#[sixbells::state_machine]
 impl Bank {
-    fn send(&mut self, from: u64, to: u64, cents: u64, is_refund: bool) {
+    pub fn open(&mut self, account: u64, cents: u32) -> bool {
+        let is_new = !self.accounts.contains_key(&account);
+        self.accounts.entry(account).or_insert(cents.into());
+        is_new
+    }
+
+    pub fn pay(&mut self, from: u64, to: u64, cents: u32) -> bool {
+        let Some(balance) = self.accounts.get_mut(&from) else { return false };
+        let Some(remaining) = balance.checked_sub(cents.into()) else { return false };
+        *balance = remaining;
+        self.send(from, to, cents, false);
+        true
+    }
+
+    /// Credits a payment on the destination shard.
+    pub fn receive(&mut self, message: Message) -> bool {
+        let Message { number, from, to, cents, is_refund } = message;
+        let last = self.received.entry(shard_of(from)).or_default();
+        if number != *last + 1 {
+            // Acknowledge a duplicate, but reject a message that arrives out of order.
+            return number <= *last;
+        }
+        *last = number;
+
+        // Never refund a refund, or it could bounce between shards forever.
+        if is_refund || self.accounts.contains_key(&to) {
+            *self.accounts.entry(to).or_default() += u64::from(cents);
+        } else {
+            self.send(to, from, cents, true);
+        }
+        true
+    }
+
+    /// Removes a delivered message from the source shard's outbox.
+    pub fn delivered(&mut self, message: Message) {
+        self.outbox.remove(&(shard_of(message.to), message.number));
+    }
+
+    /// Returns the oldest undelivered messages for shard `to`.
+    pub fn outbox(&self, to: u32) -> Vec<Message> {
+        self.outbox.range((to, 0)..=(to, u64::MAX)).take(500).map(|(_, message)| *message).collect()
+    }
+
+    /// Returns the total balance, and the number of payments under way.
+    pub fn books(&self) -> (u64, usize) {
+        (self.accounts.values().sum(), self.outbox.len())
+    }
+
+    fn send(&mut self, from: u64, to: u64, cents: u32, is_refund: bool) {
         let number = self.sent.entry(shard_of(to)).or_default();
         *number += 1;
         self.outbox.insert(
@@ -90,77 +110,19 @@ impl Bank {
     }
 }
 
-impl StateMachine for Bank {
-    type Command = Command;
-    /// Whether the command succeeded.
-    type Response = bool;
-    type Query = Query;
-    type Answer = Answer;
-
-    fn apply(&mut self, command: Command) -> bool {
-        match command {
-            Command::Open { account, .. } if self.accounts.contains_key(&account) => return false,
-            Command::Open { account, cents } => {
-                self.accounts.insert(account, cents);
-            }
-            Command::Pay { from, to, cents } => {
-                let Some(balance) =
-                    self.accounts.get_mut(&from).filter(|balance| **balance >= cents)
-                else {
-                    return false;
-                };
-                *balance -= cents;
-                self.send(from, to, cents, false);
-            }
-            Command::Receive(Message { number, from, to, cents, is_refund }) => {
-                let last = self.received.entry(shard_of(from)).or_default();
-                if number != *last + 1 {
-                    // Acknowledge a duplicate, but reject a message that arrives out of order.
-                    return number <= *last;
-                }
-                *last = number;
-
-                // Never refund a refund, or it could bounce between shards forever.
-                match is_refund || self.accounts.contains_key(&to) {
-                    true => *self.accounts.entry(to).or_default() += cents,
-                    false => self.send(to, from, cents, true),
-                }
-            }
-            Command::Delivered(message) => {
-                self.outbox.remove(&(shard_of(message.to), message.number));
-            }
-        }
-        true
-    }
-
-    fn query(&self, query: Query) -> Answer {
-        match query {
-            Query::Outbox(to) => Answer::Outbox(
-                self.outbox
-                    .range((to, 0)..=(to, u64::MAX))
-                    .take(500)
-                    .map(|(_, message)| *message)
-                    .collect(),
-            ),
-            Query::Books => {
-                Answer::Books { cents: self.accounts.values().sum(), under_way: self.outbox.len() }
-            }
-        }
-    }
-}
-
 impl Grouped for Bank {
     type Key = u64;
 
-    fn key(command: &Command) -> Option<u64> {
+    fn key(command: &BankCommand) -> Option<u64> {
         Some(match command {
-            Command::Open { account, .. } => *account,
-            Command::Pay { from, .. } | Command::Delivered(Message { from, .. }) => *from,
-            Command::Receive(Message { to, .. }) => *to,
+            BankCommand::Open { account, .. } => *account,
+            BankCommand::Pay { from, .. } => *from,
+            BankCommand::Delivered { message } => message.from,
+            BankCommand::Receive { message } => message.to,
         })
     }
 
-    fn asked(_: &Query) -> Option<u64> {
+    fn asked(_: &BankQuery) -> Option<u64> {
         None
     }
 }
@@ -168,17 +130,18 @@ impl Grouped for Bank {
 /// Delivers this shard's outbox to shard `to`. Delivery is idempotent, because the task can be
 /// cancelled at any point, and an old and a new leader may briefly both run it.
 async fn delivery_loop(node: &Node<Bank>, bank: &Groups<Bank>, to: u32) {
-    loop {
-        let Ok(Answer::Outbox(messages)) = node.handle().read_local(Query::Outbox(to)).await else {
-            return;
-        };
-
-        let received = bank.write_many(messages.iter().copied().map(Command::Receive)).await;
+    let shard = BankHandle::from(node.handle());
+    while let Ok(messages) = shard.outbox(to).local().await {
+        let received =
+            bank.write_many(messages.iter().map(|&message| BankCommand::Receive { message })).await;
+        let accepted = Ok(BankResponse::Receive(true));
         let delivered =
-            messages.into_iter().zip(received).filter(|(_, result)| *result == Ok(true));
+            messages.into_iter().zip(received).filter(|(_, result)| *result == accepted);
 
         // If this write fails, the messages stay in the outbox and are redelivered.
-        node.handle().write_many(delivered.map(|(message, _)| Command::Delivered(message))).await;
+        node.handle()
+            .write_many(delivered.map(|(message, _)| BankCommand::Delivered { message }))
+            .await;
         sleep(Duration::from_millis(20)).await;
     }
 }
@@ -220,10 +183,10 @@ async fn start_machine(
 }
 
 /// Reads the totals of all shards, retrying until each shard has a leader.
-async fn read_totals(bank: &Groups<Bank>) -> Vec<Answer> {
+async fn read_totals(bank: &Groups<Bank>) -> Vec<BankAnswer> {
     loop {
         sleep(Duration::from_millis(100)).await;
-        if let Ok(books) = bank.read_all(Query::Books).await {
+        if let Ok(books) = bank.read_all(BankQuery::Books {}).await {
             return books;
         }
     }
@@ -279,7 +242,7 @@ async fn settled_total(bank: &Groups<Bank>) -> u64 {
     loop {
         let books = read_totals(bank).await;
         let settled = books.iter().map(|books| match books {
-            Answer::Books { cents, under_way: 0 } => Some(*cents),
+            BankAnswer::Books((cents, 0)) => Some(*cents),
             _ => None,
         });
         if let Some(cents) = settled.sum::<Option<u64>>()
@@ -301,9 +264,9 @@ async fn run(kills: usize) -> anyhow::Result<(u64, u64)> {
             .await?;
 
     let opened = bank
-        .write_many((0..ACCOUNTS).map(|account| Command::Open { account, cents: 10_000 }))
+        .write_many((0..ACCOUNTS).map(|account| BankCommand::Open { account, cents: 10_000 }))
         .await;
-    ensure!(opened.iter().all(|result| *result == Ok(true)), "{opened:?}");
+    ensure!(opened.iter().all(|result| *result == Ok(BankResponse::Open(true))), "{opened:?}");
     println!("opened {ACCOUNTS} accounts across {GROUPS} shards");
 
     for _ in 0..kills {
@@ -311,9 +274,9 @@ async fn run(kills: usize) -> anyhow::Result<(u64, u64)> {
         read_totals(&bank).await;
 
         // Some recipients do not exist, which exercises refunds.
-        let payments = (0..400).map(|n| Command::Pay {
-            from: n % ACCOUNTS,
-            to: n * 7 % (ACCOUNTS + 3),
+        let payments = (0..400_u32).map(|n| BankCommand::Pay {
+            from: u64::from(n) % ACCOUNTS,
+            to: u64::from(n) * 7 % (ACCOUNTS + 3),
             cents: 1 + n % 50,
         });
         let kill = async {
@@ -322,7 +285,7 @@ async fn run(kills: usize) -> anyhow::Result<(u64, u64)> {
         };
         let (paid, victim) =
             join(join_all(payments.map(|payment| bank.write(payment))), kill).await;
-        let accepted = paid.iter().filter(|result| **result == Ok(true)).count();
+        let accepted = paid.iter().filter(|result| **result == Ok(BankResponse::Pay(true))).count();
         println!("{accepted} payments were accepted");
 
         machines[victim] = start_machine(victim as u64 + 1, &addrs, dir.path(), &bank).await?;
@@ -349,9 +312,8 @@ async fn total_balance_is_conserved_when_leaders_are_killed() {
 #[test]
 fn messages_are_applied_once_and_in_order() {
     let mut bank = Bank::default();
-    bank.apply(Command::Open { account: 2, cents: 0 });
-    let message =
-        |number| Command::Receive(Message { number, from: 1, to: 2, cents: 5, is_refund: false });
-    assert_eq!([2, 1, 1, 2].map(|number| bank.apply(message(number))), [false, true, true, true]);
-    assert_eq!(bank.query(Query::Books), Answer::Books { cents: 10, under_way: 0 });
+    bank.open(2, 0);
+    let message = |number| Message { number, from: 1, to: 2, cents: 5, is_refund: false };
+    assert_eq!([2, 1, 1, 2].map(|number| bank.receive(message(number))), [false, true, true, true]);
+    assert_eq!(bank.books(), (10, 0));
 }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use sixbells::{At, Node, Time};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Locks {
+pub(crate) struct Locks {
     held: BTreeMap<String, Grant>,
 }
 

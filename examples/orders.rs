@@ -25,7 +25,7 @@ use std::{
 use anyhow::Context;
 use clap::Parser;
 use serde::{Deserialize, Serialize};
-use sixbells::{Handle, Node, StateMachine, Table};
+use sixbells::{Node, Table};
 use tokio::task::JoinSet;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -37,46 +37,32 @@ struct Order {
 
 /// `Table` fields are stored on disk. All other fields stay in memory.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Shop {
+pub(crate) struct Shop {
     orders: Table<u64, Order>,
     shipped: u64,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-enum Change {
+#[sixbells::state_machine]
+impl Shop {
     /// Inserts orders under the given IDs.
-    Take(Vec<(u64, Order)>),
+    pub fn take(&mut self, orders: Vec<(u64, Order)>) {
+        self.orders.extend(orders);
+    }
+
     /// Marks an order as shipped. Returns false if it does not exist or was already shipped.
-    Ship(u64),
-}
-
-/// The order count, the shipped count and a sample of orders.
-type Summary = (u64, u64, Vec<Order>);
-
-impl StateMachine for Shop {
-    type Command = Change;
-    type Response = bool;
-    type Query = u64;
-    type Answer = Summary;
-
-    fn apply(&mut self, change: Change) -> bool {
-        match change {
-            Change::Take(orders) => {
-                self.orders.extend(orders);
+    pub fn ship(&mut self, id: u64) -> bool {
+        match self.orders.get_mut(&id) {
+            Some(mut order) if !order.shipped => {
+                order.shipped = true; // Written back when `order` is dropped.
+                self.shipped += 1;
                 true
             }
-            Change::Ship(id) => match self.orders.get_mut(&id) {
-                Some(mut order) if !order.shipped => {
-                    order.shipped = true; // Written back when `order` is dropped.
-                    self.shipped += 1;
-                    true
-                }
-                _ => false,
-            },
+            _ => false,
         }
     }
 
-    fn query(&self, from: u64) -> Summary {
+    /// Returns the order count, the shipped count and a sample of orders.
+    pub fn summary(&self, from: u64) -> (u64, u64, Vec<Order>) {
         let sample = self.orders.range(from..).take(3).map(|(_, order)| order);
         (self.orders.len() as u64, self.shipped, sample.collect())
     }
@@ -128,18 +114,18 @@ async fn main() -> anyhow::Result<()> {
 async fn run_node(dir: &Path, rows: u64) -> anyhow::Result<()> {
     let started = Instant::now();
     let node = Node::<Shop>::builder(1).peers([(1, "127.0.0.1:0")]).data_dir(dir).start().await?;
-    let shop = node.handle();
-    let (count, shipped, _) = shop.read(0).await?;
+    let shop = ShopHandle::from(node.handle());
+    let (count, shipped, _) = shop.summary(0).await?;
     println!("started with {count} orders ({shipped} shipped) in {:.0?}", started.elapsed());
 
     if count < rows {
         insert_orders(&shop, count, rows).await?;
     }
     for id in 0..1_000 {
-        shop.write(Change::Ship((shipped + id) % rows)).await?;
+        shop.ship((shipped + id) % rows).await?;
     }
 
-    let (count, shipped, sample) = shop.read(rows / 2).await?;
+    let (count, shipped, sample) = shop.summary(rows / 2).await?;
     println!("{count} orders ({shipped} shipped); sample: {:?}", sample.first());
     println!("{} MB of memory, {} MB on disk", memory_mb()?, disk_mb(dir)?);
 
@@ -147,7 +133,7 @@ async fn run_node(dir: &Path, rows: u64) -> anyhow::Result<()> {
     std::future::pending().await
 }
 
-async fn insert_orders(shop: &Handle<Shop>, from: u64, rows: u64) -> anyhow::Result<()> {
+async fn insert_orders(shop: &ShopHandle, from: u64, rows: u64) -> anyhow::Result<()> {
     let started = Instant::now();
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
@@ -161,7 +147,7 @@ async fn insert_orders(shop: &Handle<Shop>, from: u64, rows: u64) -> anyhow::Res
                     items: format!("{id:0100}"),
                     shipped: false,
                 };
-                shop.write(Change::Take(ids.map(|id| (id, order(id))).collect())).await?;
+                shop.take(ids.map(|id| (id, order(id))).collect()).await?;
                 first += WRITERS * BATCH;
             }
             anyhow::Ok(())

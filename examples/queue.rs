@@ -186,6 +186,11 @@ mod tests {
     }
 
     #[test]
+    fn no_call_panics() {
+        Test::<Queue>::random().quick_calls(10_000).quick_run(0);
+    }
+
+    #[test]
     #[ignore = "slow: run by .ci/run"]
     fn no_job_is_lost_or_done_twice() {
         Test::<Queue>::of(Worker::default)

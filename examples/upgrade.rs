@@ -14,137 +14,81 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 use serde::{Deserialize, Serialize};
 use sixbells::{Node, StateMachine};
 
-mod release_1 {
-    use super::{BTreeMap, Deserialize, Serialize, StateMachine};
-
-    #[derive(Clone, Default, Serialize, Deserialize)]
-    pub(super) struct Bank {
-        accounts: BTreeMap<String, u64>,
-    }
-
-    #[derive(Clone, Debug, Serialize, Deserialize)]
-    pub(super) enum Command {
-        Deposit { to: String, amount: u64 },
-    }
-
-    impl StateMachine for Bank {
-        const RELEASE: u32 = 1;
-        type Command = Command;
-        type Response = u64;
-        type Query = String;
-        type Answer = Option<u64>;
-
-        fn apply(&mut self, Command::Deposit { to, amount }: Command) -> u64 {
-            let balance = self.accounts.entry(to).or_default();
-            *balance += amount;
-            *balance
-        }
-
-        fn query(&self, account: String) -> Option<u64> {
-            self.accounts.get(&account).copied()
-        }
-    }
-}
-
-mod release_2 {
-    use super::{BTreeMap, Deserialize, Serialize, StateMachine};
-    use sixbells::At;
-
-    #[derive(Clone, Default, Serialize, Deserialize)]
-    pub(super) struct Bank {
-        accounts: BTreeMap<String, u64>,
-        #[serde(default)]
-        notes: Vec<String>,
-    }
-
-    #[derive(Clone, Debug, Serialize, Deserialize)]
-    pub(super) enum Command {
-        Deposit {
-            to: String,
-            amount: u64,
-            #[serde(default)]
-            note: Option<String>,
-        },
-    }
-
-    impl StateMachine for Bank {
-        const RELEASE: u32 = 2;
-        type Command = Command;
-        type Response = u64;
-        type Query = String;
-        type Answer = Option<u64>;
-
-        fn apply(&mut self, command: Command) -> u64 {
-            self.apply_at(command, &At::default())
-        }
-
-        fn apply_at(&mut self, Command::Deposit { to, amount, note }: Command, at: &At) -> u64 {
-            // This needs no check, because no command has a note until every node is upgraded.
-            self.notes.extend(note);
-            // Anything that old nodes would do differently must wait for the new release.
-            let fee = u64::from(at.release() >= 2);
-            let balance = self.accounts.entry(to).or_default();
-            *balance += amount.saturating_sub(fee);
-            *balance
-        }
-
-        fn query(&self, account: String) -> Option<u64> {
-            self.accounts.get(&account).copied()
-        }
-    }
-}
-
-/// Defines a variant of release 1 that changes `Command` without incrementing `RELEASE`.
-macro_rules! variant {
-    ($name:ident { $($fields:tt)* }) => {
-        mod $name {
-            use super::{BTreeMap, Deserialize, Serialize, StateMachine};
+/// Defines release 1, or a variant of it with other commands and the same `RELEASE`.
+macro_rules! release_1 {
+    ($name:ident { $($commands:tt)* }) => {
+        pub(crate) mod $name {
+            use super::{BTreeMap, Deserialize, Serialize};
 
             #[derive(Clone, Default, Serialize, Deserialize)]
-            pub(super) struct Bank {
+            pub(crate) struct Bank {
                 accounts: BTreeMap<String, u64>,
             }
 
-            #[derive(Clone, Debug, Serialize, Deserialize)]
-            pub(super) enum Command { $($fields)* }
-
-            impl StateMachine for Bank {
+            #[sixbells::state_machine]
+            impl Bank {
                 const RELEASE: u32 = 1;
-                type Command = Command;
-                type Response = u64;
-                type Query = String;
-                type Answer = Option<u64>;
 
-                fn apply(&mut self, command: Command) -> u64 {
-                    let (to, amount) = command.credit();
-                    let balance = self.accounts.entry(to).or_default();
-                    *balance += amount;
-                    *balance
+                $($commands)*
+
+                pub fn balance(&self, account: &str) -> Option<u64> {
+                    self.accounts.get(account).copied()
                 }
 
-                fn query(&self, account: String) -> Option<u64> {
-                    self.accounts.get(&account).copied()
+                fn credit(&mut self, to: &str, amount: u64) -> u64 {
+                    let balance = self.accounts.entry(to.to_owned()).or_default();
+                    *balance = balance.saturating_add(amount);
+                    *balance
                 }
             }
         }
     };
 }
 
-variant!(renamed { Deposit { to: String, #[serde(default)] cents: u64 } });
-variant!(extended { Deposit { to: String, amount: u64 }, Bonus { to: String } });
+release_1!(release_1 {
+    pub fn deposit(&mut self, to: &str, amount: u64) -> u64 { self.credit(to, amount) }
+});
+release_1!(renamed {
+    pub fn deposit(&mut self, to: &str, #[serde(default)] cents: u64) -> u64 { self.credit(to, cents) }
+});
+release_1!(extended {
+    pub fn deposit(&mut self, to: &str, amount: u64) -> u64 { self.credit(to, amount) }
+    pub fn bonus(&mut self, to: &str) -> u64 { self.credit(to, 10) }
+});
 
-impl renamed::Command {
-    fn credit(self) -> (String, u64) {
-        let Self::Deposit { to, cents } = self;
-        (to, cents)
+pub(crate) mod release_2 {
+    use super::{BTreeMap, Deserialize, Serialize};
+    use sixbells::At;
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    pub(crate) struct Bank {
+        accounts: BTreeMap<String, u64>,
+        #[serde(default)]
+        notes: Vec<String>,
     }
-}
 
-impl extended::Command {
-    fn credit(self) -> (String, u64) {
-        match self {
-            Self::Deposit { to, amount } => (to, amount),
-            Self::Bonus { to } => (to, 10),
+    #[sixbells::state_machine]
+    impl Bank {
+        const RELEASE: u32 = 2;
+
+        pub fn deposit(
+            &mut self,
+            to: &str,
+            amount: u64,
+            #[serde(default)] note: Option<String>,
+            at: &At,
+        ) -> u64 {
+            // This needs no check, because no command has a note until every node is upgraded.
+            self.notes.extend(note);
+            // Anything that old nodes would do differently must wait for the new release.
+            let fee = u64::from(at.release() >= 2);
+            let balance = self.accounts.entry(to.to_owned()).or_default();
+            *balance = balance.saturating_add(amount.saturating_sub(fee));
+            *balance
+        }
+
+        pub fn balance(&self, account: &str) -> Option<u64> {
+            self.accounts.get(account).copied()
         }
     }
 }
@@ -157,8 +101,8 @@ async fn start<S: StateMachine>(dir: &Path, id: u64) -> anyhow::Result<Node<S>> 
     Ok(node.start().await?)
 }
 
-fn deposit(note: Option<&str>) -> release_2::Command {
-    release_2::Command::Deposit { to: "ada".into(), amount: 100, note: note.map(Into::into) }
+async fn deposit(node: &Node<release_2::Bank>, note: Option<&str>) -> Result<u64, sixbells::Error> {
+    release_2::BankHandle::from(node.handle()).deposit("ada", 100, note.map(Into::into)).await
 }
 
 #[tokio::main]
@@ -168,8 +112,8 @@ async fn main() -> anyhow::Result<()> {
     for (id, _) in PEERS {
         old.push(start::<release_1::Bank>(dir.path(), id).await?);
     }
-    let command = release_1::Command::Deposit { to: "ada".into(), amount: 100 };
-    println!("release 1: ada has {}", old[0].handle().write(command).await?);
+    let balance = release_1::BankHandle::from(old[0].handle()).deposit("ada", 100).await?;
+    println!("release 1: ada has {balance}");
 
     old.remove(0).shutdown().await;
     let error = start::<renamed::Bank>(dir.path(), 1).await.err();
@@ -182,7 +126,7 @@ async fn main() -> anyhow::Result<()> {
     while node.transfer_leadership(1).await.is_err() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let error = node.handle().write(extended::Command::Bonus { to: "ada".into() }).await.err();
+    let error = extended::BankHandle::from(node.handle()).bonus("ada").await.err();
     println!(
         "a new command is rejected until every node knows it: {}",
         error.ok_or_else(|| anyhow::anyhow!("the new command was not detected"))?
@@ -190,7 +134,8 @@ async fn main() -> anyhow::Result<()> {
 
     node.shutdown().await;
     old.insert(0, start::<release_1::Bank>(dir.path(), 1).await?);
-    println!("rolled back to release 1: ada has {:?}", old[0].handle().read("ada".into()).await?);
+    let balance = release_1::BankHandle::from(old[0].handle()).balance("ada").await?;
+    println!("rolled back to release 1: ada has {balance:?}");
 
     let mut new = Vec::new();
     for (id, _) in PEERS {
@@ -198,9 +143,9 @@ async fn main() -> anyhow::Result<()> {
         let node = start::<release_2::Bank>(dir.path(), id).await?;
         println!("upgraded node {id} to release 2");
         if id == 1 {
-            let balance = node.handle().write(deposit(None)).await?;
+            let balance = deposit(&node, None).await?;
             println!("  a deposit that both releases understand: ada has {balance}");
-            if let Err(error) = node.handle().write(deposit(Some("for lunch"))).await {
+            if let Err(error) = deposit(&node, Some("for lunch")).await {
                 println!("  a deposit that uses the new field: {error}");
             }
         }
@@ -210,7 +155,7 @@ async fn main() -> anyhow::Result<()> {
     while new[0].status().release < 2 {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let balance = new[0].handle().write(deposit(Some("for lunch"))).await?;
+    let balance = deposit(&new[0], Some("for lunch")).await?;
     println!("release 2 is active: after a deposit with a note and a fee of 1, ada has {balance}");
 
     for node in new {

@@ -3,6 +3,7 @@
 //! - `closed_pipe`: exit codes when nobody reads the output.
 //! - `contrast`: the comparison of strong and eventual mode.
 //! - `deleted_guard`: a simulated operator deletes a guard, and then replaces the members.
+//! - `legacy_schema`: schema files in the earliest format.
 //! - `nemesis`: fault schedules, against a fake cluster.
 //! - `processes`: complete runs on real processes.
 //! - `random`: tests without a generator.
@@ -14,6 +15,8 @@ mod closed_pipe;
 mod contrast;
 #[cfg(test)]
 mod deleted_guard;
+#[cfg(test)]
+mod legacy_schema;
 #[cfg(test)]
 mod nemesis;
 #[cfg(test)]
