@@ -221,6 +221,8 @@ impl Default for At {
 ///   and responses on every node and in every later application version. Do not read the clock,
 ///   generate random numbers, perform I/O or depend on the iteration order of a `HashMap` or
 ///   `HashSet`. Use [`At::time`] for the time, and pass random values in the command.
+/// - **Validate first, then change the state.** A command is not a transaction: returning `Err`,
+///   for example with `?`, does not undo the changes that it has made.
 /// - **Equal states must serialize identically.** Members [compare state
 ///   hashes](crate::Config::state_hash_entries), and a member that diverges stops. The order of
 ///   maps and hash sets is ignored, so the state may contain a `HashMap` or a `HashSet`.
