@@ -3,7 +3,8 @@
 //! At most `Config::in_flight_max` writes and `Config::in_flight_bytes_max` bytes (rounded up to
 //! whole KiB) are in flight. Excess requests are rejected immediately, with a
 //! [definite](Error::is_definite) error. Reads have the same limits, but their own permits, so that
-//! waiting writes cannot crowd them out.
+//! waiting writes cannot crowd them out. So do the writes of leader tasks, with the session
+//! openings that they may depend on.
 //!
 //! These limits bound memory. In strong mode, the leader's proposal queue also bounds the time that
 //! a write waits.
@@ -17,10 +18,7 @@ pub(crate) mod limiter;
 pub(crate) mod pending;
 pub(crate) mod schema_registry;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering::Relaxed},
-};
+use std::sync::Arc;
 
 use self::{
     limiter::{ConcurrencyLimit, LimitPermit},
@@ -36,12 +34,14 @@ use crate::{
     error::{Error, overloaded},
     error_code::ErrorCode,
     machine::{erased::ValidateCommand, shard::Shard},
+    runtime::sync::Mutex,
 };
 
 /// A node's limits on incoming commands and queries.
 #[derive(Debug)]
 pub(crate) struct Admission {
     writes: Limits,
+    priority_writes: Limits,
     reads: Limits,
     command_bytes_max: usize,
     /// The limit on client sessions. It is copied into proposals, so that all members evict the
@@ -49,11 +49,17 @@ pub(crate) struct Admission {
     sessions_max: u64,
     /// The limit on idempotency keys, which is also copied into proposals.
     keys_max: u64,
-    /// The number of requests rejected because of overload.
-    rejected_count: AtomicU64,
+    rejections: Arc<Mutex<Rejections>>,
     schemas: Option<Arc<SchemaRegistry>>,
     /// The shard that this cluster stores, if the state is sharded.
     shard: Option<Shard>,
+}
+
+/// The requests that were rejected because of overload.
+#[derive(Debug, Default)]
+struct Rejections {
+    count: u64,
+    last_limit: Option<&'static str>,
 }
 
 /// The limits on one class of requests.
@@ -85,14 +91,20 @@ impl Admission {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             writes: Limits::new(config),
+            priority_writes: Limits::new(config),
             reads: Limits::new(config),
             command_bytes_max: config.command_bytes_max,
             sessions_max: config.sessions_max,
             keys_max: config.keys_max,
-            rejected_count: AtomicU64::new(0),
+            rejections: Arc::default(),
             schemas: None,
             shard: None,
         }
+    }
+
+    /// Adds its rejections to those of `other`.
+    pub(crate) fn reporting_to(self, other: &Self) -> Self {
+        Self { rejections: other.rejections.clone(), ..self }
     }
 
     /// Also rejects commands and queries with fields that this node would ignore.
@@ -141,6 +153,19 @@ impl Admission {
         validate: ValidateCommand,
         version: ClusterVersion,
     ) -> Result<(Proposal, AdmissionPermit<'_>), Error> {
+        let proposal = self.validate_proposal(proposal, validate, version)?;
+        let permit = self.admit(proposal.command().len())?;
+        Ok((proposal, permit))
+    }
+
+    /// Like [`admit_proposal`](Self::admit_proposal), but takes no permit.
+    #[inline]
+    pub(crate) fn validate_proposal(
+        &self,
+        proposal: Proposal,
+        validate: ValidateCommand,
+        version: ClusterVersion,
+    ) -> Result<Proposal, Error> {
         self.check_size("command", proposal.command())?;
         let proposal = proposal.with_limits(self.sessions_max, self.keys_max);
 
@@ -159,9 +184,7 @@ impl Admission {
                 self.check_command(proposal.command(), validate, version)?;
             }
         }
-
-        let permit = self.admit(proposal.command().len())?;
-        Ok((proposal, permit))
+        Ok(proposal)
     }
 
     /// Checks that every member can apply `command`, and that it belongs to this shard.
@@ -206,22 +229,37 @@ impl Admission {
 
     /// The number of requests in flight.
     pub(crate) fn in_flight(&self) -> usize {
-        self.writes.requests.in_use() + self.reads.requests.in_use()
+        self.writes.requests.in_use()
+            + self.priority_writes.requests.in_use()
+            + self.reads.requests.in_use()
     }
 
     /// The total number of requests rejected because of overload.
     pub(crate) fn rejected_count(&self) -> u64 {
-        self.rejected_count.load(Relaxed)
+        self.rejections.lock().count
     }
 
-    /// Counts a request that was admitted, and then rejected because of overload.
-    pub(crate) fn count_rejection(&self) {
-        self.rejected_count.fetch_add(1, Relaxed);
+    /// The limit that caused the latest rejection.
+    pub(crate) fn last_limit_reached(&self) -> Option<&'static str> {
+        self.rejections.lock().last_limit
+    }
+
+    /// Counts a request that was rejected because of overload. Operators are shown the `limit`.
+    #[cold]
+    pub(crate) fn count_rejection(&self, limit: &'static str) {
+        let mut rejections = self.rejections.lock();
+        rejections.count += 1;
+        rejections.last_limit = Some(limit);
     }
 
     /// Reserves capacity for one write with a payload of `bytes`, or fails with `Overloaded`.
     pub(crate) fn admit(&self, bytes: usize) -> Result<AdmissionPermit<'_>, Error> {
         self.acquire(&self.writes, bytes)
+    }
+
+    /// Like [`admit`](Self::admit), for a write that other writes must not crowd out.
+    pub(crate) fn admit_priority(&self, bytes: usize) -> Result<AdmissionPermit<'_>, Error> {
+        self.acquire(&self.priority_writes, bytes)
     }
 
     /// Like [`admit`](Self::admit), for a read.
@@ -230,12 +268,18 @@ impl Admission {
     }
 
     fn acquire<'a>(&self, limits: &'a Limits, bytes: usize) -> Result<AdmissionPermit<'a>, Error> {
-        let reject = |resource: &'static str| {
-            self.count_rejection();
+        let reject = |resource: &'static str, limit| {
+            self.count_rejection(limit);
             overloaded(resource, format!("too many {resource} in flight"))
         };
-        let request = limits.requests.try_acquire(1).ok_or_else(|| reject("requests"))?;
-        let kib = limits.kib.try_acquire(kib(bytes)).ok_or_else(|| reject("bytes"))?;
+        let request = limits
+            .requests
+            .try_acquire(1)
+            .ok_or_else(|| reject("requests", "`Config::in_flight_max`"))?;
+        let kib = limits
+            .kib
+            .try_acquire(kib(bytes))
+            .ok_or_else(|| reject("bytes", "`Config::in_flight_bytes_max`"))?;
         Ok(AdmissionPermit { _request: request, _kib: kib })
     }
 }

@@ -89,6 +89,9 @@ pub struct Report {
     /// The limit on requests in flight.
     #[serde(default)]
     pub in_flight_max: u64,
+    /// A description of the limit that caused the member's latest rejection, however long ago.
+    #[serde(default)]
+    pub last_limit_reached: Option<String>,
     /// The longest round trip to a majority that a leader can tolerate, in microseconds.
     #[serde(default)]
     pub round_trip_max_us: u64,
@@ -288,6 +291,7 @@ impl Report {
             disk_free_bytes: None,
             in_flight: 0,
             in_flight_max: 0,
+            last_limit_reached: None,
             round_trip_max_us: 0,
             troubles: Vec::new(),
             fault_fact: None,

@@ -20,7 +20,7 @@ use crate::{
 const SLOW_WRITE_US: u64 = 2_000_000;
 
 /// How many of the latest one-second samples are checked for slow or failed writes.
-const RECENT_SECONDS: usize = 3;
+pub(super) const RECENT_SECONDS: usize = 3;
 
 /// Finds members whose `apply` is blocked, or is seconds behind the committed log.
 pub(super) fn slow_apply(view: &ClusterView<'_>) -> Vec<Finding> {

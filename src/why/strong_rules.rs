@@ -680,8 +680,8 @@ fn unpromoted_learners<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = Fi
     })
 }
 
-/// Finds members that warn of overload, that are at 90% of their in-flight limit, or whose recent
-/// rejections number at least 20 and at least 2% of the applied commands.
+/// Finds members that warn of overload, that are at 90% of their in-flight limit, or that still
+/// reject requests, after rejecting at least 20 and at least 2% of the applied commands.
 fn overload(view: &ClusterView<'_>) -> Vec<Finding> {
     let findings = view.reports.iter().filter_map(|report| {
         let recent_sum = |count: fn(&StatsSample) -> u64| {
@@ -691,29 +691,34 @@ fn overload(view: &ClusterView<'_>) -> Vec<Finding> {
         let applied = recent_sum(|sample| sample.commands);
         let is_nearly_full =
             report.in_flight_max > 0 && report.in_flight * 10 >= report.in_flight_max * 9;
-        let has_many_rejections = rejected >= 20 && rejected * 50 >= applied;
+        let is_rejecting =
+            report.recent_samples(progress::RECENT_SECONDS).any(|sample| sample.refused > 0);
+        let has_many_rejections = is_rejecting && rejected >= 20 && rejected * 50 >= applied;
         let warning = report.troubles.iter().find(|warning| warning.cause == Cause::Overload);
+        if warning.is_none() && !is_nearly_full && !has_many_rejections {
+            return None;
+        }
 
-        (warning.is_some() || is_nearly_full || has_many_rejections).then(|| {
-            let Report { in_flight, in_flight_max, .. } = report;
-            let cause = match warning {
-                Some(warning) => warning.text.clone(),
-                None => format!("{in_flight} requests are in flight; the limit is {in_flight_max}"),
-            };
-            finding(
-                Cause::Overload,
-                format!("Node {} is receiving more requests than it can handle.", report.status.id),
-                vec![
-                    format!(
-                        "in the last {RECENT_SECONDS} s, the node rejected {rejected} commands \
-                         and applied {applied}"
-                    ),
-                    cause,
-                ],
-                "Reduce the client load, and make sure that clients do not add their own retries \
-                 on top of the library's. Also check for a slow `apply`.",
-            )
-        })
+        let Report { in_flight, in_flight_max, last_limit_reached, .. } = report;
+        let mut evidence = Vec::from_iter(warning.map(|warning| warning.text.clone()));
+        if is_rejecting {
+            evidence.push(format!(
+                "in the last {RECENT_SECONDS} s, the node rejected {rejected} requests and applied \
+                 {applied} commands"
+            ));
+            evidence.extend(last_limit_reached.iter().map(|it| format!("limit reached: {it}")));
+        }
+        if is_nearly_full {
+            evidence
+                .push(format!("{in_flight} requests are in flight; the limit is {in_flight_max}"));
+        }
+        Some(finding(
+            Cause::Overload,
+            format!("Node {} is receiving more requests than it can handle.", report.status.id),
+            evidence,
+            "Reduce the client load, and make sure that callers back off before they retry. Also \
+             check for a slow `apply`.",
+        ))
     });
     findings.collect()
 }

@@ -17,8 +17,11 @@ use crate::{
     why,
 };
 
-/// Lifetime of a warning about overload, slow watches, a bootstrap mismatch or a copied disk,
-/// unless it is raised again.
+/// Lifetime of a warning about overload. It outlasts the slow writes that `why` still sees.
+const OVERLOAD_TTL: Duration = Duration::from_secs(4);
+
+/// Lifetime of a warning about slow watches, a bootstrap mismatch or a copied disk, unless it is
+/// raised again.
 const SHORT_TTL: Duration = Duration::from_secs(10);
 
 /// Lifetime of a warning about slow application code or repaired corruption, unless it is raised
@@ -102,7 +105,7 @@ pub(crate) enum WarningKind {
     UnsupportedTimer,
     /// Evaluating all watched queries takes seconds.
     SlowWatches,
-    /// The leader is rejecting writes, because they arrive faster than it can complete them.
+    /// Writes queue up or are rejected, because they arrive faster than the leader completes them.
     Overload,
 }
 
@@ -326,8 +329,8 @@ impl<R: Runtime> Warnings<R> {
                 WarningKind::PeerMismatch(_)
                 | WarningKind::BootstrapForbidden
                 | WarningKind::CopiedDisk(_)
-                | WarningKind::Overload
                 | WarningKind::SlowWatches => SHORT_TTL,
+                WarningKind::Overload => OVERLOAD_TTL,
                 WarningKind::SlowCode | WarningKind::Corruption => LONG_TTL,
                 _ => return true,
             };

@@ -4,8 +4,8 @@
 //! results are the same on every machine. Add `--nocapture` to see them.
 //!
 //! `reads` measures linearizable reads, `link_graphs` and `remedies` the downtime that lasting faults
-//! cost, `overload` the goodput beyond the capacity, and `eventual_merge` the work that follows a
-//! partition in eventual mode.
+//! cost, `overload` the goodput beyond the capacity, `within_capacity` the rejections below it, and
+//! `eventual_merge` the work that follows a partition in eventual mode.
 
 #![cfg(test)]
 
@@ -15,6 +15,7 @@ mod overload;
 mod reads;
 mod remedies;
 mod testbed;
+mod within_capacity;
 
 use std::time::Duration;
 

@@ -3,10 +3,10 @@
 //!
 //! Most of the load is open-loop: writes start on schedule, however slowly the cluster responds.
 
-use std::{cell::Cell, collections::BTreeMap, ops::Range, time::Duration};
+use std::{cell::Cell, collections::BTreeMap, ops::Range, pin::pin, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, select};
 use sixbells::{Config, Error, plant::set_apply_cost_hook, runtime::AsyncRuntime, why::Cause};
 use sixbells_jepsen::{
     nemesis::Link,
@@ -18,51 +18,53 @@ use crate::{
     testbed::{Caller, Request, Testbed, run_on, simulate},
 };
 
-/// How long the cluster has to adapt to a change of load.
-const SETTLE: Duration = ms(5_000);
-const OVERLOAD: Duration = ms(8_000);
+/// How long the cluster has to adapt to an overload, and to its end.
+const SETTLE: Duration = ms(10_000);
+const RECOVERY: Duration = ms(5_000);
 
 thread_local! {
     /// The duration of one `apply` call, on nodes 1 to 3.
     static COSTS: Cell<[Duration; 3]> = Cell::default();
 }
 
-fn set_costs(costs: [Duration; 3]) {
+pub(crate) fn set_costs(costs: [Duration; 3]) {
     COSTS.set(costs);
     set_apply_cost_hook(Some(|node| COSTS.get()[usize::try_from(node).unwrap() - 1]));
 }
 
 /// Makes every node apply `capacity` commands per second.
-fn set_capacity(capacity: u32) {
+pub(crate) fn set_capacity(capacity: u32) {
     set_costs([ms(1_000) / capacity; 3]);
 }
 
 /// What each call writes.
 #[derive(Clone, Copy)]
-struct Writes {
+pub(crate) struct Writes {
     /// More than one command makes it a `write_many`.
-    commands: u32,
-    bytes: usize,
+    pub(crate) commands: u32,
+    pub(crate) bytes: usize,
     /// When the caller cancels the call.
-    patience: Option<Duration>,
+    pub(crate) patience: Option<Duration>,
 }
 
-const SINGLE: Writes = Writes { commands: 1, bytes: 16, patience: None };
+pub(crate) const SINGLE: Writes = Writes { commands: 1, bytes: 16, patience: None };
+pub(crate) const IMPATIENT: Writes = Writes { patience: Some(ms(500)), ..SINGLE };
 
 /// One command's time span and result, which is `None` if it was cancelled.
-struct Sample {
+#[derive(Debug)]
+pub(crate) struct Sample {
     span: Range<Duration>,
     result: Option<Result<u64, Error>>,
 }
 
 impl Sample {
-    fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         matches!(self.result, Some(Err(_)))
     }
 }
 
 impl Writes {
-    fn send(self, caller: &Caller) -> impl Future<Output = Vec<Sample>> + use<> {
+    pub(crate) fn send(self, caller: &Caller) -> impl Future<Output = Vec<Sample>> + use<> {
         let handle = caller.handle.clone();
         run_on(caller.host, async move {
             let started = world::now();
@@ -76,7 +78,7 @@ impl Writes {
     }
 
     /// Starts `rate` commands per second, on each caller in turn. The inner future is their results.
-    async fn offer(
+    pub(crate) async fn offer(
         self,
         callers: &[Caller],
         rate: u32,
@@ -117,7 +119,7 @@ async fn closed_loop(
 }
 
 /// Returns a caller on each node, and a client.
-async fn all_callers(testbed: &Testbed) -> Vec<Caller> {
+pub(crate) async fn all_callers(testbed: &Testbed) -> Vec<Caller> {
     let mut callers = Vec::from(testbed.roles().map(|node| testbed.at(node)));
     callers.push(testbed.client().await);
     callers
@@ -144,24 +146,26 @@ async fn assert_survives(
     capacity: u32,
     factor: u32,
 ) {
+    // Where that is cheap, include a trial in which the leader stops shedding.
+    let duration = SETTLE + if factor * capacity < 100 { ms(8_000) } else { ms(1_000) };
     let term = testbed.term();
     let applied_before = testbed.at(1).handle.read(());
     let applied_before = run_on(1, applied_before).await.unwrap();
     let started = world::now();
 
     let load = async {
-        let overload = writes.offer(callers, factor * capacity, OVERLOAD).await;
-        let settling = writes.offer(callers, capacity / 2, SETTLE).await;
+        let overload = writes.offer(callers, factor * capacity, duration).await;
+        let settling = writes.offer(callers, capacity / 2, RECOVERY).await;
         let recovered = Writes { commands: 1, ..writes }.offer(callers, capacity / 2, ms(500));
         let recovered = recovered.await.await;
         ([overload.await, settling.await], recovered)
     };
-    let ((samples, recovered), ()) = join(load, assert_nodes_serve(testbed, OVERLOAD)).await;
+    let ((samples, recovered), ()) = join(load, assert_nodes_serve(testbed, duration)).await;
 
     let mut counts = BTreeMap::<&str, u32>::new();
     for Sample { span, result } in samples.iter().flatten().chain(&recovered) {
         let outcome = match result {
-            Some(Ok(_)) if (SETTLE..OVERLOAD).contains(&(span.end - started)) => "goodput",
+            Some(Ok(_)) if (SETTLE..duration).contains(&(span.end - started)) => "goodput",
             Some(Ok(_)) => "other successes",
             Some(Err(Error::Overloaded(_))) => "rejected",
             Some(Err(error)) => {
@@ -174,7 +178,7 @@ async fn assert_survives(
     }
     println!("{factor} times {capacity} writes/s: {counts:?}");
     let count = |outcome| counts.get(outcome).copied().unwrap_or(0);
-    let goodput = f64::from(count("goodput")) / (OVERLOAD - SETTLE).as_secs_f64();
+    let goodput = f64::from(count("goodput")) / (duration - SETTLE).as_secs_f64();
     assert!(goodput >= 0.8 * f64::from(capacity), "goodput: {goodput:.0} writes/s");
     assert!(99 * count("unknown") <= count("rejected"), "{counts:?}");
 
@@ -225,7 +229,18 @@ fn overload_by_write_many() {
 
 #[test]
 fn overload_by_callers_that_cancel() {
-    assert_survives_slow_apply(Writes { patience: Some(ms(1_000)), ..SINGLE }, 40, 10);
+    assert_survives_slow_apply(IMPATIENT, 40, 10);
+}
+
+/// The leader learns only of the cancellations in its own process.
+#[test]
+fn overload_by_only_local_or_only_remote_callers_that_cancel() {
+    for role in [0, 1] {
+        simulate(1, LAN, Config::default(), async |testbed| {
+            set_capacity(40);
+            assert_survives(testbed, &[testbed.at(testbed.roles()[role])], IMPATIENT, 40, 2).await;
+        });
+    }
 }
 
 #[test]
@@ -263,7 +278,7 @@ async fn assert_shedding_ends(testbed: &Testbed, writes: Writes, stall: impl Fut
         stall.await;
         started..world::now() + ms(8_000)
     };
-    let (samples, disturbed) = join(closed_loop(writes, &caller, 60, ms(18_000)), stall).await;
+    let (samples, disturbed) = join(closed_loop(writes, &caller, 60, ms(20_000)), stall).await;
 
     let failures = Vec::from_iter(samples.iter().filter(|sample| sample.has_failed()));
     assert!(failures.len() > 60, "the stall caused no shedding");
@@ -278,7 +293,7 @@ fn shedding_ends_after_a_stall_of_apply() {
         set_capacity(40);
         let stall = async {
             set_capacity(5);
-            SimRuntime::sleep(ms(2_000)).await;
+            SimRuntime::sleep(ms(4_000)).await;
             set_capacity(40);
         };
         assert_shedding_ends(testbed, SINGLE, stall).await;
@@ -298,8 +313,8 @@ fn shedding_ends_after_a_stall_of_a_thin_link() {
 
         set_capacity(40);
         let stall = async {
-            set_capacity(10);
-            SimRuntime::sleep(ms(2_000)).await;
+            set_capacity(8);
+            SimRuntime::sleep(ms(5_000)).await;
             set_capacity(40);
         };
         assert_shedding_ends(testbed, Writes { bytes: BYTES as usize, ..SINGLE }, stall).await;
@@ -309,15 +324,15 @@ fn shedding_ends_after_a_stall_of_a_thin_link() {
 /// The leader now and then checks whether it can stop shedding. That must not take so long that it
 /// works for callers who have left.
 #[test]
-fn lasting_overload_keeps_accepted_writes_fast() {
+fn lasting_overload_accepts_and_rejects_writes_fast() {
     simulate(1, LAN, Config::default(), async |testbed| {
         let caller = testbed.at(testbed.roles()[0]);
         set_capacity(40);
-        let settled = world::now() + SETTLE;
+        let settled = world::now() + ms(5_000);
 
         let samples = SINGLE.offer(&[caller], 400, ms(12_000)).await.await;
 
-        for Sample { span, .. } in samples.iter().filter(|sample| !sample.has_failed()) {
+        for Sample { span, .. } in samples {
             assert!(span.start < settled || span.end - span.start < ms(1_500), "{span:?}");
         }
     });
@@ -395,20 +410,86 @@ fn waiting_writes_leave_room_for_reads() {
 }
 
 #[test]
-fn why_reports_rejections_beside_their_cause() {
+fn leader_task_starts_and_writes_promptly_during_an_overload() {
+    // The flood fills either the queue or the permits.
+    for in_flight_max in [4_096, 20] {
+        simulate(1, LAN, Config { in_flight_max, ..Config::default() }, async |testbed| {
+            let [leader, follower, _] = testbed.roles();
+            set_capacity(10);
+            let node = testbed.node(leader);
+            let task = run_on(leader, async move {
+                SimRuntime::sleep(ms(1_000)).await;
+                let renewals = &Cell::new(0);
+                let task = node.while_leading(|lead| async move {
+                    loop {
+                        lead.write(Bytes::new()).await.unwrap();
+                        renewals.set(renewals.get() + 1);
+                        SimRuntime::sleep(ms(570)).await;
+                    }
+                });
+                select(pin!(task), pin!(SimRuntime::sleep(ms(7_000)))).await;
+                renewals.get()
+            });
+
+            let flood = SINGLE.offer(&[testbed.at(follower)], 50, ms(8_000)).await.await;
+
+            assert!(task.await >= 7);
+            assert!(flood.iter().any(Sample::has_failed));
+        });
+    }
+}
+
+/// Returns the evidence of `why`, which may find nothing but an overload.
+async fn overload_evidence(testbed: &Testbed) -> String {
+    let node = testbed.node(1);
+    let why = run_on(1, async move { node.why().await }).await;
+    assert!(why.findings.iter().all(|finding| finding.cause == Cause::Overload), "{why}");
+    Vec::from_iter(why.findings.into_iter().flat_map(|finding| finding.evidence)).join("\n")
+}
+
+#[test]
+fn why_reports_rejections_beside_their_cause_until_they_end() {
     simulate(1, LAN, Config::default(), async |testbed| {
         let [_, follower, _] = testbed.roles();
         set_capacity(40);
-        drop(SINGLE.offer(&[testbed.at(follower)], 200, SETTLE).await);
+        drop(SINGLE.offer(&[testbed.at(follower)], 200, ms(7_000)).await);
 
-        let node = testbed.node(follower);
-        let why = run_on(follower, async move { node.why().await }).await;
+        let evidence = overload_evidence(testbed).await;
+        assert!(evidence.contains("rejected") && !evidence.contains("rejected 0"), "{evidence}");
+        assert!(evidence.contains("`apply` takes about 25ms per command"), "{evidence}");
 
-        let [finding] = &why.findings[..] else { panic!("{why}") };
-        let evidence = finding.evidence.join("\n");
-        assert_eq!(finding.cause, Cause::Overload, "{why}");
-        assert!(evidence.contains("rejected") && !evidence.contains("rejected 0"), "{why}");
-        assert!(evidence.contains("`apply` takes about 25ms per command"), "{why}");
+        SimRuntime::sleep(RECOVERY).await;
+        assert_eq!(overload_evidence(testbed).await, "");
+    });
+}
+
+#[test]
+fn why_explains_a_queue_that_rejects_nothing() {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        set_capacity(40);
+        drop(SINGLE.offer(&[testbed.at(1)], 80, ms(3_000)).await);
+        SimRuntime::sleep(ms(2_500)).await;
+
+        let evidence = overload_evidence(testbed).await;
+        assert!(evidence.contains("`apply` takes about 25ms per command"), "{evidence}");
+        assert!(!evidence.contains("reject"), "{evidence}");
+    });
+}
+
+#[test]
+fn why_names_the_limit_that_was_reached() {
+    let config =
+        Config { command_bytes_max: 8_192, in_flight_bytes_max: 8_192, ..Config::default() };
+    simulate(1, LAN, config, async |testbed| {
+        set_capacity(40);
+        for caller in [testbed.at(1), testbed.client().await] {
+            drop(SINGLE.offer(&[caller], 100, ms(2_000)).await);
+
+            let evidence = overload_evidence(testbed).await;
+            assert!(evidence.contains("in_flight_bytes_max"), "{evidence}");
+            assert!(!evidence.contains("4096"), "{evidence}");
+            SimRuntime::sleep(RECOVERY).await;
+        }
     });
 }
 

@@ -123,6 +123,7 @@ impl<R: Runtime> HealthMonitor<R> {
             disk_free_bytes: self.ctx.stats.disk_free_bytes(),
             in_flight: self.admission.in_flight() as u64,
             in_flight_max: self.ctx.config.in_flight_max as u64,
+            last_limit_reached: self.admission.last_limit_reached().map(str::to_owned),
             round_trip_max_us: micros(round_trip_max(&self.ctx.config)),
             troubles: warnings.map(|(cause, text)| MemberWarning { cause, text }).collect(),
             apply_delay_us: micros(apply_lag.delay),

@@ -222,7 +222,7 @@ impl<R: Runtime> Proposer<R> {
         // because admission clears it.
         let rejects_key_reuse = proposal.rejects_reuse();
         let version = self.version_gate.check_fence_and_ensure_version(deadline).await?;
-        let (proposal, _permit) = self.admit_proposal(proposal, version)?;
+        let (proposal, _permit) = self.admit_proposal(proposal, term_guard, version)?;
         let request = proposal.request_id();
 
         if self.schema_checker.has_mixed_versions() && !proposal.command().is_empty() {
@@ -360,7 +360,7 @@ impl<R: Runtime> Proposer<R> {
         version: ClusterVersion,
     ) -> Result<(Proposal, AdmissionPermit<'_>), Error> {
         let proposal = Proposal::from_bytes(encoded).map_err(|error| decode_error(&error))?;
-        self.admit_proposal(proposal, version)
+        self.admit_proposal(proposal, None, version)
     }
 
     /// Validates and admits a proposal, and attaches this leader's retention limits for idempotency
@@ -368,12 +368,24 @@ impl<R: Runtime> Proposer<R> {
     fn admit_proposal(
         &self,
         proposal: Proposal,
+        term_guard: Option<&TermGuard>,
         version: ClusterVersion,
     ) -> Result<(Proposal, AdmissionPermit<'_>), Error> {
         // This flag only affects the response to the caller, so it stays out of the log.
         let proposal = proposal.with_reject_reuse(false);
-        let (proposal, permit) =
-            self.admission.admit_proposal(proposal, self.ctx.machine.validate_command, version)?;
+        let proposal = self.admission.validate_proposal(
+            proposal,
+            self.ctx.machine.validate_command,
+            version,
+        )?;
+
+        let bytes = proposal.command().len();
+        // A leader task's write may have to open a session first, which has no command.
+        let permit = if term_guard.is_some() || bytes == 0 {
+            self.admission.admit_priority(bytes)?
+        } else {
+            self.admission.admit(bytes)?
+        };
         Ok((self.with_key_retention(proposal)?, permit))
     }
 
@@ -430,7 +442,7 @@ impl<R: Runtime> Proposer<R> {
         if !error.is_definite() {
             self.ctx.stats.record_unknown_outcome();
         } else if matches!(error, Error::Overloaded(_)) {
-            self.admission.count_rejection();
+            self.admission.count_rejection("the waiting time in the leader's queue");
         }
     }
 

@@ -7,13 +7,16 @@ use crate::{
     runtime::{Instant, Runtime},
     strong::{
         context::{NodeContext, cluster_view::Leader},
-        shared::proposal_queue::{ProposalQueue, window::Limit},
+        shared::proposal_queue::{Pressure, ProposalQueue, window::Limit},
     },
     why::warnings::WarningKind,
 };
 
 /// The time between sweeps, each of which visits every waiting submission.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The wait that raises a warning. With the time in the window, `why` may find such writes slow.
+const LONG_WAIT: Duration = Duration::from_secs(1);
 
 /// Removes the submissions that should wait no longer.
 pub(super) struct Shedder<'a, R: Runtime> {
@@ -40,22 +43,27 @@ impl<'a, R: Runtime> Shedder<'a, R> {
                 Leader::Local | Leader::Unknown => None,
             };
             self.proposals.reject_all(&Error::NotLeader { leader });
-        } else if self.proposals.shed(self.ctx.uptime.now_us()) {
-            self.warn(&match (limit, self.ctx.stats.apply_window.limiting_cost()) {
-                (Limit::Commands, Some(cost)) => {
-                    format!("`apply` takes about {cost:.0?} per command")
-                }
-                (Limit::Commands, None) => "earlier writes are slow to commit or apply".into(),
-                (Limit::Bytes, _) => "their size exceeds the network or disk bandwidth".into(),
-            });
+        } else if let Some(symptom) = self.sweep() {
+            self.warn(
+                symptom,
+                &match (limit, self.ctx.stats.apply_window.limiting_cost()) {
+                    (Limit::Commands, Some(cost)) => {
+                        format!("`apply` takes about {cost:.0?} per command")
+                    }
+                    (Limit::Commands, None) => "earlier writes are slow to commit or apply".into(),
+                    (Limit::Bytes, _) => "the writes exceed the network or disk bandwidth".into(),
+                },
+            );
         }
         self.next_sweep_at
     }
 
     /// Sweeps a queue that has waited for a table checkpoint, if that is due.
     pub(super) fn on_throttled(&mut self) {
-        if self.try_start_sweep() && self.proposals.shed(self.ctx.uptime.now_us()) {
-            self.warn("they change tables faster than checkpoints can save them");
+        if self.try_start_sweep()
+            && let Some(symptom) = self.sweep()
+        {
+            self.warn(symptom, "tables change faster than checkpoints can save them");
         }
     }
 
@@ -68,8 +76,20 @@ impl<'a, R: Runtime> Shedder<'a, R> {
         is_due
     }
 
-    fn warn(&self, cause: &str) {
-        let text = format!("the leader is rejecting excess writes, because {cause}");
+    /// Sweeps the queue, and returns what to warn of.
+    fn sweep(&self) -> Option<&'static str> {
+        match self.proposals.sweep(self.ctx.uptime.now_us()) {
+            Pressure::Shedding => Some("the leader is rejecting excess writes"),
+            Pressure::Cancelling => Some("callers cancel writes that wait in the leader's queue"),
+            Pressure::Queueing(wait) if wait >= LONG_WAIT => {
+                Some("writes wait for over a second in the leader's queue")
+            }
+            Pressure::Queueing(_) | Pressure::Stalled => None,
+        }
+    }
+
+    fn warn(&self, symptom: &str, cause: &str) {
+        let text = format!("{symptom}, because {cause}");
         self.ctx.warnings.raise(WarningKind::Overload, text);
     }
 }

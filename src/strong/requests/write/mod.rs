@@ -79,7 +79,7 @@ impl<R: Runtime> WriteService<R> {
             proposer: proposer.clone(),
             admission: admission.clone(),
             fence: fence.clone(),
-            local_admission: Admission::new(&ctx.config),
+            local_admission: Admission::new(&ctx.config).reporting_to(admission),
             session: ClientSession::default(),
         })
     }

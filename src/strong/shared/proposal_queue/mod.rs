@@ -13,19 +13,24 @@
 //!
 //! # Invariants
 //!
-//! - Proposals are logged in submission order, and a submission is never split.
+//! - A submission is never split.
+//! - Fenced and internal proposals are logged in submission order. So are all others, unless the
+//!   queue holds some back; see [`Order`].
 //! - A submission is proposed once, or it fails. If it may have been logged, the error is
 //!   indefinite.
 //! - A submission without a command of the application is never rejected because of overload.
 
+mod lanes;
 pub(crate) mod window;
 
-use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, oneshot};
 
-use self::window::{Backlog, Limit, Window, Work, entry_commands_max};
-use super::stats::apply_window::WORK_MAX;
+use self::{
+    lanes::{Lanes, Order},
+    window::{Backlog, Limit, Window, Work, entry_commands_max, is_long_ago},
+};
 use crate::{
     command::{
         applier::Outcome,
@@ -55,11 +60,13 @@ pub(crate) struct ProposalQueue {
 
 #[derive(Debug, Default)]
 struct ProposalQueueInner {
-    waiting: VecDeque<Submission>,
-    waiting_work: Work,
+    waiting: Lanes,
     window: Window,
-    /// The total number of submissions so far.
-    submission_count: u64,
+    /// The number of the latest submission.
+    last_number: u64,
+    /// The cancelled work that has been dropped since the last sweep.
+    cancelled: Work,
+    swept_us: u64,
     /// Whether the last batch ended only because the next submission requires a different term. The
     /// next batch then does not wait.
     split_by_term: bool,
@@ -69,27 +76,58 @@ struct ProposalQueueInner {
 }
 
 impl ProposalQueueInner {
-    fn push_back(&mut self, submission: Submission) {
-        self.waiting_work += submission.work;
-        self.waiting.push_back(submission);
-    }
-
-    fn pop_front(&mut self) -> Option<Submission> {
-        let first = self.waiting.pop_front()?;
-        self.waiting_work -= first.work;
-        Some(first)
-    }
-
     /// Returns `None` if no waiting submission can expire.
-    fn backlog(&self) -> Option<Backlog> {
-        let first = self.waiting.front()?;
+    fn backlog(&self, now_us: u64) -> Option<Backlog> {
+        let first_arrived_us = self.waiting.iter().map(|waiting| waiting.arrived_us).min()?;
+        let last_expires_us = self.waiting.iter().filter_map(|waiting| waiting.expires_us).max()?;
         Some(Backlog {
-            len: self.waiting.len() as u64,
-            first_number: first.number,
-            first_arrived_us: first.arrived_us,
-            last_expires_us: self.waiting.iter().filter_map(|waiting| waiting.expires_us).max()?,
+            commands: self.waiting.work.commands,
+            longest_wait: Duration::from_micros(now_us.saturating_sub(first_arrived_us)),
+            hold_time_left: Duration::from_micros(last_expires_us.saturating_sub(now_us)),
         })
     }
+
+    /// Rejects the submissions that have expired or must be shed, and drops the cancelled ones.
+    fn remove_lost(&mut self, now_us: u64) {
+        let mut younger = self.waiting.ordinary_work();
+        for next in self.waiting.take_all() {
+            if !next.has_priority() {
+                younger -= next.work;
+            }
+            if next.responder.is_closed() {
+                self.cancelled += next.work;
+                continue;
+            }
+
+            let has_expired = next.expires_us.is_some_and(|at| at <= now_us);
+            // A write that expires after a short wait is no sign of overload.
+            let is_overdue = is_long_ago(next.arrived_us, now_us);
+            if has_expired && is_overdue {
+                self.window.record_expiry(next.work, now_us);
+            }
+            // Prefer the youngest writes, because remote callers cancel without telling the leader.
+            let was_overtaken = self.waiting.order == Order::NewestFirst;
+            let may_shed = (is_overdue || was_overtaken) && !next.has_priority();
+            if has_expired || (may_shed && self.window.sheds(younger, now_us)) {
+                drop(next.responder.send(Err(backlog_error())));
+            } else {
+                self.waiting.push(next);
+            }
+        }
+        self.window.record_cancellations(mem::take(&mut self.cancelled), now_us);
+    }
+}
+
+/// What a sweep has found.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Pressure {
+    /// No entry has completed lately, which says nothing about the load.
+    Stalled,
+    /// The oldest submission has waited for this long.
+    Queueing(Duration),
+    /// Many callers give up while they wait.
+    Cancelling,
+    Shedding,
 }
 
 /// When the entry of a submission gets a timestamp.
@@ -105,7 +143,7 @@ pub(crate) enum Timestamp {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum QueueState {
     Waiting,
-    /// The first submission must wait for room in the window.
+    /// The next submission must wait for room in the window.
     Held(Limit),
     Empty,
     Closed,
@@ -114,7 +152,7 @@ pub(crate) enum QueueState {
 /// Proposals that were submitted together and go into the same entry.
 #[derive(Debug)]
 struct Submission {
-    /// The position among all submissions, from 1.
+    /// The total [turns](Work::turns) of this submission and all earlier ones.
     number: u64,
     proposals: Vec<Proposal>,
     work: Work,
@@ -126,6 +164,13 @@ struct Submission {
     /// The arrival time, in microseconds of uptime.
     arrived_us: u64,
     responder: oneshot::Sender<WriteResult>,
+}
+
+impl Submission {
+    /// Whether this is an internal proposal, or a leader task's.
+    fn has_priority(&self) -> bool {
+        self.expires_us.is_none() || self.required_term.is_some()
+    }
 }
 
 /// A batch that is waiting for its result. If it is dropped without one, openraft has stopped and
@@ -203,18 +248,19 @@ impl ProposalQueue {
             return (0, receiver);
         }
 
-        let waiting_work = queue.waiting_work;
-        if expires_us.is_some() && queue.window.sheds(waiting_work, arrived_us) {
+        let ProposalQueueInner { waiting, window, .. } = &mut *queue;
+        let may_shed = expires_us.is_some() && term_guard.is_none();
+        if may_shed && window.sheds(waiting.ordinary_work(), arrived_us) {
             drop(queue);
             drop(responder.send(Err(backlog_error())));
             return (0, receiver);
         }
 
-        queue.submission_count += 1;
-        let submission_number = queue.submission_count;
+        queue.last_number += work.turns();
+        let submission_number = queue.last_number;
         // If the queue is closed, the sender is dropped, which the caller sees as a shutdown.
         if !queue.closed {
-            queue.push_back(Submission {
+            queue.waiting.push(Submission {
                 number: submission_number,
                 proposals,
                 work,
@@ -232,7 +278,7 @@ impl ProposalQueue {
 
     /// Whether a submission has left the queue.
     pub(crate) fn was_dequeued(&self, submission: u64) -> bool {
-        self.lock().waiting.binary_search_by_key(&submission, |waiting| waiting.number).is_err()
+        !self.lock().waiting.contains(submission)
     }
 
     /// Dequeues the next batch if it is ready, and fits in a window of `commands_max` commands. With
@@ -246,8 +292,8 @@ impl ProposalQueue {
         queue.window.size.commands = commands_max;
         let full = Work { commands: entry_commands_max(commands_max), bytes: BATCH_BYTES };
         if queue.batches_in_flight > 0
-            && queue.waiting_work.bytes < full.bytes
-            && queue.waiting_work.commands < full.commands
+            && queue.waiting.work.bytes < full.bytes
+            && queue.waiting.work.commands < full.commands
             && !flush
             && !queue.split_by_term
         {
@@ -257,7 +303,7 @@ impl ProposalQueue {
         queue.split_by_term = false;
         let mut submissions: Vec<Submission> = Vec::new();
         let mut work = Work::default();
-        while let Some(next) = queue.waiting.front()
+        while let Some((slot, next)) = queue.waiting.peek()
             && queue.window.limit_for(next.work).is_none()
         {
             if let Some(first) = submissions.first() {
@@ -269,10 +315,13 @@ impl ProposalQueue {
                 }
             }
 
-            let next = queue.pop_front().expect("invariant: the queue is non-empty");
+            let next = queue.waiting.pop(slot).expect("invariant: the queue is non-empty");
             // A caller that timed out was told that the outcome is unknown, so it is safe to drop
             // its proposals.
-            if !next.responder.is_closed() {
+            if next.responder.is_closed() {
+                queue.cancelled += next.work;
+            } else {
+                queue.waiting.turn += next.work.turns();
                 work += next.work;
                 queue.window.in_flight += next.work;
                 submissions.push(next);
@@ -280,11 +329,10 @@ impl ProposalQueue {
         }
         if queue.waiting.is_empty() {
             queue.window.on_queue_drained();
+            queue.waiting.order = Order::Arrival;
         }
 
-        if submissions.is_empty() {
-            return None;
-        }
+        queue.waiting.priority_started_last_batch = submissions.first()?.has_priority();
         queue.batches_in_flight += 1;
         Some(InflightBatch {
             queue: self.clone(),
@@ -296,41 +344,34 @@ impl ProposalQueue {
         })
     }
 
-    /// Rejects the submissions that have expired, and drops those whose callers have left. Returns
-    /// whether the queue is shedding load. This visits every submission, because deadlines differ.
-    pub(crate) fn shed(&self, now_us: u64) -> bool {
+    /// Removes the held submissions that should wait no longer, and chooses the order of the rest.
+    /// This visits every submission, because deadlines differ.
+    pub(crate) fn sweep(&self, now_us: u64) -> Pressure {
         let mut queue = self.lock();
-        if let Some(backlog) = queue.backlog() {
-            queue.window.check_trial(&backlog, now_us);
-        }
+        let backlog = queue.backlog(now_us).unwrap_or_default();
+        queue.window.observe(&backlog, now_us);
+        queue.remove_lost(now_us);
 
-        let mut younger = queue.waiting_work;
-        for _ in 0..queue.waiting.len() {
-            let next = queue.pop_front().expect("invariant: the queue is non-empty");
-            younger -= next.work;
-            let is_lost =
-                next.responder.is_closed() || next.expires_us.is_some_and(|at| at <= now_us);
-            // A caller that leaves after a short wait is no sign of overload.
-            let is_overdue = next.expires_us.is_some()
-                && Duration::from_micros(now_us.saturating_sub(next.arrived_us)) >= WORK_MAX;
-
-            if is_lost && is_overdue {
-                queue.window.record_loss(next.work, now_us);
-            }
-            // Prefer the youngest writes, because remote callers cancel without telling the leader.
-            if is_lost || (is_overdue && queue.window.sheds(younger, now_us)) {
-                drop(next.responder.send(Err(backlog_error())));
-            } else {
-                queue.push_back(next);
-            }
+        let order = queue.window.order(now_us);
+        queue.waiting.order = order;
+        // While nothing was held, a first-come queue would have caught up.
+        if order != Order::ReplaceCancelled || is_long_ago(queue.swept_us, now_us) {
+            queue.waiting.reset_turn();
         }
-        queue.window.is_shedding(now_us)
+        queue.swept_us = now_us;
+
+        match order {
+            Order::Shedding => Pressure::Shedding,
+            Order::ReplaceCancelled => Pressure::Cancelling,
+            _ if queue.window.is_stalled(now_us) => Pressure::Stalled,
+            _ => Pressure::Queueing(backlog.longest_wait),
+        }
     }
 
     /// Fails all waiting submissions with `error`, which must be definite.
     pub(crate) fn reject_all(&self, error: &Error) {
         let mut queue = self.lock();
-        while let Some(waiting) = queue.pop_front() {
+        for waiting in queue.waiting.take_all() {
             drop(waiting.responder.send(Err(error.clone())));
         }
     }
@@ -339,8 +380,7 @@ impl ProposalQueue {
     pub(crate) fn close(&self) {
         let mut queue = self.lock();
         queue.closed = true;
-        let waiting = mem::take(&mut queue.waiting);
-        queue.waiting_work = Work::default();
+        let waiting = queue.waiting.take_all();
         drop(queue);
         drop(waiting);
         self.changed.notify_one();
@@ -351,8 +391,8 @@ impl ProposalQueue {
         if queue.closed {
             return QueueState::Closed;
         }
-        let Some(first) = queue.waiting.front() else { return QueueState::Empty };
-        queue.window.limit_for(first.work).map_or(QueueState::Waiting, QueueState::Held)
+        let Some((_, next)) = queue.waiting.peek() else { return QueueState::Empty };
+        queue.window.limit_for(next.work).map_or(QueueState::Waiting, QueueState::Held)
     }
 
     fn lock(&self) -> MutexGuard<'_, ProposalQueueInner> {
@@ -424,6 +464,7 @@ impl Drop for InflightBatch {
         let mut queue = self.queue.lock();
         queue.batches_in_flight -= 1;
         queue.window.in_flight -= self.work;
+        queue.window.completed += self.work.commands as u64;
         if let Some(latency) = self.latency {
             queue.window.record_commit(self.pipeline_bytes, latency);
         }

@@ -123,7 +123,8 @@ fn full_window_delays_writes_without_rejecting_them() {
 
     assert!(queue.next_batch(true, 2).is_none());
     assert_eq!(queue.state(), QueueState::Held(Limit::Commands));
-    assert!(!queue.shed(SECOND) && !writes.iter_mut().any(is_rejected));
+    assert_eq!(queue.sweep(SECOND), Pressure::Stalled);
+    assert!(!writes.iter_mut().any(is_rejected));
 
     drop(batch);
     assert_eq!(request_ids(&queue.next_batch(false, 2).unwrap()), [3]);
@@ -138,27 +139,54 @@ fn write_expires_behind_one_that_has_more_time() {
     let (patient, _receiver) = enqueue(3, 9 * SECOND);
     let (hasty, mut receiver) = enqueue(4, SECOND);
 
-    assert!(!queue.shed(SECOND), "one expiry proves no overload");
+    queue.sweep(SECOND);
 
     assert!(is_rejected(&mut receiver));
     assert!(queue.was_dequeued(hasty) && !queue.was_dequeued(patient));
 }
 
+/// Sweeps just after a command has completed.
+fn sweep_after_progress(queue: &ProposalQueue, now_us: u64) -> Pressure {
+    queue.lock().window.completed += 1;
+    queue.sweep(now_us)
+}
+
 #[test]
-fn shedding_keeps_one_window_of_writes_and_all_internal_proposals() {
+fn shedding_keeps_half_a_window_of_writes_and_all_internal_proposals() {
     let (queue, _batch) = full_queue();
     let open = || {
         let open = Proposal::new(9, ProposalKind::OpenSession { sessions_max: 1 }, &[]);
         queue.enqueue(vec![open], Timestamp::IfEnabled, None, 0, Some(0)).1
     };
     let mut internal = vec![open(), queue.submit_timestamped(Vec::new(), 0)];
-    let mut writes = [0, 0, SECOND, SECOND, SECOND].map(|now_us| write(&queue, 3, now_us));
+    let mut writes = [0, 1, 2, 3, 4, 4].map(|second| write(&queue, 3, second * SECOND));
 
-    assert!(queue.shed(2 * SECOND));
+    assert_eq!(queue.sweep(2 * SECOND), Pressure::Stalled);
+    assert_eq!(queue.sweep(3 * SECOND), Pressure::Stalled, "expiries in a stall prove nothing");
+    assert_ne!(sweep_after_progress(&queue, 4 * SECOND), Pressure::Shedding);
+    assert_eq!(sweep_after_progress(&queue, 5 * SECOND), Pressure::Shedding);
     internal.push(open());
 
-    assert_eq!(writes.each_mut().map(is_rejected), [true, true, true, false, false]);
-    assert!(is_rejected(&mut write(&queue, 4, 2 * SECOND)));
+    assert_eq!(writes.each_mut().map(is_rejected), [true, true, true, true, true, false]);
+    assert!(is_rejected(&mut write(&queue, 4, 5 * SECOND)));
     assert!(!internal.iter_mut().any(is_rejected));
-    assert!(!is_rejected(&mut write(&queue, 5, 3 * SECOND)), "shedding has ended");
+    assert!(!is_rejected(&mut write(&queue, 5, 6 * SECOND)), "shedding has ended");
+}
+
+#[test]
+fn fenced_and_internal_proposals_keep_their_order_and_start_every_other_batch() {
+    let (queue, batch) = full_queue();
+    let _writes = [3, 4, 5, 6].map(|n| write(&queue, n, 0));
+    let run = LeaderTaskRun::new(3);
+    let guard = run.term_guard();
+    let _fenced =
+        queue.enqueue(vec![proposal(10, 8)], Timestamp::IfEnabled, Some(&guard), 0, Some(SECOND));
+    let _internal = submit(&queue, &[11]);
+    let _next_start = queue.submit_leader_task_start(proposal(12, 0), &guard, 0);
+
+    queue.sweep(0);
+    drop(batch);
+
+    let batches = std::iter::from_fn(|| queue.next_batch(true, 2));
+    assert_eq!(Vec::from_iter(batches.flat_map(|it| request_ids(&it))), [3, 10, 4, 11, 5, 12, 6]);
 }

@@ -5,9 +5,12 @@
 //! follows the rate at which entries commit, which a thin link or a slow disk limits.
 //!
 //! Both are estimates, so a full window only delays writes. An overload is proven once a window's
-//! worth of delayed writes has expired or been cancelled in a short time, without the queue
-//! draining. The leader then *sheds* load: it keeps one window waiting, and rejects the rest at
-//! once. A stall or a burst that clears in time therefore causes no rejection.
+//! worth of delayed writes has expired in a short time, while entries completed and the queue did
+//! not drain. The leader then *sheds* load: it keeps half a window waiting, and rejects the rest at
+//! once. A stall, or a burst that clears in time, therefore starts no shedding.
+//!
+//! Cancellations prove nothing, because the other callers may still be served in time. They only
+//! change the [`Order`].
 //!
 //! Rejections do not show whether the overload lasts, because a fixed number of callers who could
 //! all be served in time keep coming back too. So the leader regularly stops shedding for a
@@ -18,6 +21,7 @@ use std::{
     time::Duration,
 };
 
+use super::lanes::Order;
 use crate::{command::proposal::Proposal, strong::shared::stats::apply_window::WORK_MAX};
 
 /// How long the bytes in the window take to commit. This includes the fsync and the round trip, so
@@ -36,8 +40,14 @@ const SHEDDING_US: u64 = 1_000_000;
 /// The period within which losses add up to a proof of overload, in microseconds.
 const LOSS_PERIOD_US: u64 = 2_000_000;
 
-/// How long shedding continues before a [`Trial`], and how long that lasts, in microseconds.
+/// How long shedding continues before a [`Trial`], and its minimum length, in microseconds.
 const TRIAL_US: u64 = 5_000_000;
+
+/// How long a queue counts as growing after its latest peak, in microseconds.
+const GROWTH_US: u64 = 500_000;
+
+/// How long before its deadline a held write expires. The rest is for the window and the reply.
+const DEADLINE_MARGIN: Duration = Duration::from_secs(1);
 
 /// An amount of proposals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,6 +63,17 @@ impl Work {
             commands: proposals.iter().filter(|proposal| !proposal.command().is_empty()).count(),
             bytes: proposals.iter().map(|proposal| proposal.bytes().len()).sum(),
         }
+    }
+
+    /// How many places this takes in the queue.
+    pub(super) fn turns(self) -> u64 {
+        self.commands.max(1) as u64
+    }
+
+    /// Whether this keeps the cluster busy for [`WORK_MAX`], given the size of the `window`.
+    fn fills(self, window: Work) -> bool {
+        const SHARE: usize = (COMMIT_TIME_MAX.as_millis() / WORK_MAX.as_millis()) as usize;
+        self.commands >= window.commands || self.bytes >= window.bytes / SHARE
     }
 }
 
@@ -85,38 +106,66 @@ pub(crate) enum Limit {
 }
 
 /// A pause in the shedding, in which the queue may grow. Shedding resumes as soon as the queue is
-/// too long to clear in time, because waiting for expiries would delay the accepted writes.
-#[derive(Debug)]
+/// too long to clear in half a deadline, because waiting for expiries would delay the rejections.
+#[derive(Debug, Default)]
 struct Trial {
     starts_us: u64,
-    /// Since when the queue has been behind, and which submission was first then.
+    /// Since when the queue has been behind, and how many commands had completed then.
     behind_since: Option<(u64, u64)>,
+    /// The most commands that have been waiting or in flight.
+    peak: usize,
+    /// Until then the newest writes go first. A fixed number of callers soon stops the growth.
+    growing_until_us: u64,
 }
 
 /// The submissions that are waiting.
+#[derive(Default)]
 pub(super) struct Backlog {
-    pub(super) len: u64,
-    pub(super) first_number: u64,
-    pub(super) first_arrived_us: u64,
-    pub(super) last_expires_us: u64,
+    pub(super) commands: usize,
+    pub(super) longest_wait: Duration,
+    /// The time until the last one expires.
+    pub(super) hold_time_left: Duration,
 }
 
 impl Trial {
-    /// Whether `backlog` would expire at the pace that the queue has had. The window is no measure
+    /// Whether `backlog` is too long for the pace that the queue has had. The window is no measure
     /// of that, because one slow command shrinks it.
-    fn fails(&mut self, backlog: &Backlog, in_flight: Work, now_us: u64) -> bool {
-        let is_long_ago = |at_us| Duration::from_micros(now_us.saturating_sub(at_us)) >= WORK_MAX;
-        if !is_long_ago(backlog.first_arrived_us) {
+    fn fails(&mut self, backlog: &Backlog, in_flight: Work, completed: u64, now_us: u64) -> bool {
+        if backlog.commands + in_flight.commands > self.peak {
+            self.peak = backlog.commands + in_flight.commands;
+            self.growing_until_us = now_us + GROWTH_US;
+        }
+        if backlog.longest_wait < WORK_MAX {
             self.behind_since = None;
             return false;
         }
 
-        let (since_us, first_then) =
-            *self.behind_since.get_or_insert((now_us, backlog.first_number));
+        let (since_us, completed_then) = *self.behind_since.get_or_insert((now_us, completed));
         // Entries commit in bursts, so those in flight may all be about to finish.
-        let served = backlog.first_number - first_then + in_flight.commands.max(1) as u64;
-        let cleared_us = now_us + (now_us - since_us) * backlog.len / served;
-        is_long_ago(since_us) && cleared_us > backlog.last_expires_us
+        let served = completed - completed_then + in_flight.turns();
+        let time_to_clear =
+            Duration::from_micros((now_us - since_us) * backlog.commands as u64 / served);
+        let half_deadline = (backlog.hold_time_left + DEADLINE_MARGIN) / 2;
+        is_long_ago(since_us, now_us) && time_to_clear > half_deadline.min(backlog.hold_time_left)
+    }
+}
+
+/// The work that has recently waited in vain.
+#[derive(Debug, Default)]
+struct Losses {
+    work: Work,
+    since_us: u64,
+}
+
+impl Losses {
+    /// Adds `work`, and returns whether the losses fill the `window`. They must also have lasted,
+    /// because the window needs a moment to grow again after a slow command.
+    fn record(&mut self, work: Work, window: Work, now_us: u64) -> bool {
+        if self.work == Work::default() || now_us > self.since_us + LOSS_PERIOD_US {
+            *self = Self { work: Work::default(), since_us: now_us };
+        }
+        self.work += work;
+        self.work.fills(window) && is_long_ago(self.since_us, now_us)
     }
 }
 
@@ -125,10 +174,15 @@ impl Trial {
 pub(super) struct Window {
     pub(super) size: Work,
     pub(super) in_flight: Work,
-    /// The work that has waited in vain since `lost_since_us`, unless the queue has been empty or
-    /// shedding has started since.
-    lost: Work,
-    lost_since_us: u64,
+    /// The total number of commands that have a result.
+    pub(super) completed: u64,
+    /// When a sweep last saw `completed` change, and its value then.
+    progress_us: u64,
+    completed_at_progress: u64,
+    /// Reset when the queue drains, and when shedding starts.
+    expired: Losses,
+    cancelled: Losses,
+    cancelling_until_us: u64,
     shedding_until_us: u64,
     trial: Option<Trial>,
 }
@@ -138,8 +192,12 @@ impl Default for Window {
         Self {
             size: Work { commands: usize::MAX, bytes: INITIAL_BYTES },
             in_flight: Work::default(),
-            lost: Work::default(),
-            lost_since_us: 0,
+            completed: 0,
+            progress_us: 0,
+            completed_at_progress: 0,
+            expired: Losses::default(),
+            cancelled: Losses::default(),
+            cancelling_until_us: 0,
             shedding_until_us: 0,
             trial: None,
         }
@@ -174,60 +232,85 @@ impl Window {
         self.size.bytes = usize::try_from(fits).unwrap_or(usize::MAX).clamp(BYTES_MIN, ceiling);
     }
 
-    /// Records that `work` has expired or was cancelled after it was held for long.
-    pub(super) fn record_loss(&mut self, work: Work, now_us: u64) {
-        if self.lost == Work::default() || now_us > self.lost_since_us + LOSS_PERIOD_US {
-            self.lost = Work::default();
-            self.lost_since_us = now_us;
-        }
-
-        self.lost += work;
-        if self.is_filled_by(self.lost) {
+    /// Records that `work` has expired after it was held for long.
+    pub(super) fn record_expiry(&mut self, work: Work, now_us: u64) {
+        if !self.is_stalled(now_us) && self.expired.record(work, self.size, now_us) {
             self.start_shedding(now_us);
         }
     }
 
-    /// Resumes shedding if a trial is under way, and fails on the `backlog`.
-    pub(super) fn check_trial(&mut self, backlog: &Backlog, now_us: u64) {
+    pub(super) fn record_cancellations(&mut self, work: Work, now_us: u64) {
+        if work.commands > 0
+            && !self.is_stalled(now_us)
+            && self.cancelled.record(work, self.size, now_us)
+        {
+            self.cancelling_until_us = now_us + LOSS_PERIOD_US;
+        }
+    }
+
+    pub(super) fn is_stalled(&self, now_us: u64) -> bool {
+        is_long_ago(self.progress_us, now_us)
+    }
+
+    /// The order in which held writes should be proposed.
+    pub(super) fn order(&self, now_us: u64) -> Order {
+        if self.is_shedding(now_us) {
+            Order::Shedding
+        } else if self.trial.as_ref().is_some_and(|trial| now_us < trial.growing_until_us) {
+            Order::NewestFirst
+        } else if now_us < self.cancelling_until_us {
+            Order::ReplaceCancelled
+        } else {
+            Order::OldestFirst
+        }
+    }
+
+    /// Notes whether entries complete, and resumes shedding if a trial fails on the `backlog`.
+    pub(super) fn observe(&mut self, backlog: &Backlog, now_us: u64) {
+        if self.completed > self.completed_at_progress {
+            self.completed_at_progress = self.completed;
+            self.progress_us = now_us;
+        }
+
         // If the shedding had ended by itself, a new overload needs a new proof.
         if let Some(trial) = &mut self.trial
             && self.shedding_until_us == trial.starts_us
-            && (trial.starts_us..trial.starts_us + TRIAL_US).contains(&now_us)
-            && trial.fails(backlog, self.in_flight, now_us)
+            && (trial.starts_us..trial.growing_until_us.max(trial.starts_us + TRIAL_US))
+                .contains(&now_us)
+            && trial.fails(backlog, self.in_flight, self.completed, now_us)
         {
             self.start_shedding(now_us);
         }
     }
 
     fn start_shedding(&mut self, now_us: u64) {
-        self.lost = Work::default();
+        self.expired = Losses::default();
         self.shedding_until_us = now_us + SHEDDING_US;
-        self.trial = Some(Trial { starts_us: now_us + TRIAL_US, behind_since: None });
+        self.trial = Some(Trial { starts_us: now_us + TRIAL_US, ..Trial::default() });
     }
 
     pub(super) fn on_queue_drained(&mut self) {
-        self.lost = Work::default();
+        self.expired = Losses::default();
     }
 
-    pub(super) fn is_shedding(&self, now_us: u64) -> bool {
+    fn is_shedding(&self, now_us: u64) -> bool {
         now_us < self.shedding_until_us
     }
 
     /// Decides whether to reject a submission because `others` are waiting too. Each rejection
     /// prolongs the shedding, until the next trial.
     pub(super) fn sheds(&mut self, others: Work, now_us: u64) -> bool {
-        let sheds = self.is_shedding(now_us) && self.is_filled_by(others);
+        let sheds = self.is_shedding(now_us) && (others + others).fills(self.size);
         if sheds && let Some(trial) = &self.trial {
             self.shedding_until_us = trial.starts_us.min(now_us + SHEDDING_US);
         }
         sheds
     }
+}
 
-    /// Whether `work` keeps the cluster busy for [`WORK_MAX`].
-    fn is_filled_by(&self, work: Work) -> bool {
-        const SHARE: usize = (COMMIT_TIME_MAX.as_millis() / WORK_MAX.as_millis()) as usize;
-        work.commands >= self.size.commands || work.bytes >= self.size.bytes / SHARE
-    }
+/// Whether a window's worth of time has passed since `at_us`.
+pub(super) fn is_long_ago(at_us: u64, now_us: u64) -> bool {
+    Duration::from_micros(now_us.saturating_sub(at_us)) >= WORK_MAX
 }
 
 /// The most commands that should share an entry, given a window of `commands`.
@@ -235,9 +318,12 @@ pub(crate) fn entry_commands_max(commands: usize) -> usize {
     commands.div_ceil(ENTRIES_PER_WINDOW)
 }
 
-/// How long a write that has `time` left may be held: for half of it, or less if the rest would be
-/// too short to get through a full window.
+/// How long a write that has `time` left may be held. If that is too short for the full margin, it
+/// is half of it, or less if the rest would not get the write through a full window.
 pub(crate) fn hold_time_max(time: Duration) -> Duration {
+    if time >= 2 * DEADLINE_MARGIN {
+        return time.saturating_sub(DEADLINE_MARGIN);
+    }
     time.saturating_sub(2 * WORK_MAX).clamp(time / 8, time / 2)
 }
 
@@ -268,7 +354,8 @@ mod tests {
             let mut window = Window::default();
             window.size.commands = 10;
             (1..=100).any(|n| {
-                window.record_loss(Work { commands: 1, bytes: 50 }, n * interval_us);
+                window.progress_us = n * interval_us;
+                window.record_expiry(Work { commands: 1, bytes: 50 }, n * interval_us);
                 window.is_shedding(n * interval_us)
             })
         };
@@ -280,6 +367,6 @@ mod tests {
     #[test]
     fn write_keeps_time_to_get_through_the_window() {
         let hold_ms = |millis| hold_time_max(Duration::from_millis(millis)).as_millis();
-        assert_eq!([5_000, 1_000, 700, 400, 0].map(hold_ms), [2_500, 500, 200, 50, 0]);
+        assert_eq!([5_000, 1_000, 700, 400, 0].map(hold_ms), [4_000, 500, 200, 50, 0]);
     }
 }
