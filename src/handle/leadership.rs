@@ -238,6 +238,8 @@ impl<S: StateMachine> Lead<S> {
     /// Submits a command that is fenced to this run of the leader task. The command is either
     /// applied before the task next starts on any node, or never applied.
     ///
+    /// Under overload, it overtakes other callers' writes, and has in-flight limits of its own.
+    ///
     /// # Errors
     /// Returns [`Error::NotLeader`] if this run has ended; the command was not executed. After
     /// `Unknown`, the command may have been applied, but cannot be applied once the next run has

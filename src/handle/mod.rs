@@ -142,6 +142,8 @@ impl<S: StateMachine> Handle<S> {
     /// rejected or too large is skipped. After any other error, the remaining commands are not sent
     /// and fail with `Unavailable`. As with `write`, each error indicates whether its command may
     /// have been executed.
+    ///
+    /// To resume after `Overloaded`, back off, and resend from the first command with that error.
     #[doc(alias = "batch")]
     pub fn write_many<I: IntoIterator<Item = S::Command>>(
         &self,
