@@ -29,27 +29,23 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use sixbells::{Client, ClientConfig, Config, Node, StateMachine};
+use sixbells::{Client, ClientConfig, Config, Node};
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// A deliberately slow counter.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Till(u64);
+pub(crate) struct Till(u64);
 
-impl StateMachine for Till {
-    /// How long the payment takes.
-    type Command = Duration;
-    type Response = u64;
-    type Query = ();
-    type Answer = u64;
-
-    fn apply(&mut self, cost: Duration) -> u64 {
+#[sixbells::state_machine]
+impl Till {
+    /// Takes a payment, which lasts for `cost`.
+    pub fn pay(&mut self, cost: Duration) -> u64 {
         std::thread::sleep(cost);
         self.0 += 1;
         self.0
     }
 
-    fn query(&self, (): ()) -> u64 {
+    pub fn payments(&self) -> u64 {
         self.0
     }
 }
@@ -151,11 +147,11 @@ async fn run_experiment(experiment: Experiment) -> anyhow::Result<f64> {
 
     let addrs: Vec<String> = peers.into_iter().map(|(_, addr)| addr).collect();
     let client = Client::connect(addrs.clone(), ClientConfig::default()).await?;
-    let peak = measure_peak(&client, apply_cost).await;
+    let peak = measure_peak(&client.into(), apply_cost).await;
     println!("  peak throughput: {peak:.0} writes/s");
 
-    let client = Client::<Till>::connect(addrs, client_config).await?;
-    client.write(apply_cost).await?;
+    let client = TillHandle::from(Client::<Till>::connect(addrs, client_config).await?);
+    client.pay(apply_cost).await?;
     let term = nodes[0].status().term;
 
     // The load is open-loop: requests arrive on schedule, however slowly the cluster responds.
@@ -200,17 +196,17 @@ async fn run_experiment(experiment: Experiment) -> anyhow::Result<f64> {
 }
 
 /// Measures peak throughput with closed-loop clients.
-async fn measure_peak(client: &Client<Till>, apply_cost: Duration) -> f64 {
+async fn measure_peak(client: &TillHandle, apply_cost: Duration) -> f64 {
     let done = Arc::new(AtomicU64::new(0));
     // Wait for a leader before measuring.
-    while client.write(apply_cost).await.is_err() {}
+    while client.pay(apply_cost).await.is_err() {}
 
     // Enough callers to keep `apply` busy, but too few to overload it.
     let callers: Vec<_> = (0..100_000 / apply_cost.as_micros())
         .map(|_| {
             let (client, done) = (client.clone(), done.clone());
             tokio::spawn(async move {
-                while client.write(apply_cost).await.is_ok() {
+                while client.pay(apply_cost).await.is_ok() {
                     done.fetch_add(1, Relaxed);
                 }
             })
@@ -229,7 +225,7 @@ async fn measure_peak(client: &Client<Till>, apply_cost: Duration) -> f64 {
 
 /// Sends one payment. With `retry_storm`, retries aggressively behind a circuit breaker.
 async fn send_payment(
-    client: Client<Till>,
+    client: TillHandle,
     apply_cost: Duration,
     shared: Arc<SharedState>,
     started: Instant,
@@ -239,7 +235,7 @@ async fn send_payment(
     loop {
         let now = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         if now >= shared.open_until_ms.load(Relaxed) {
-            let Err(error) = client.write(apply_cost).await else {
+            let Err(error) = client.pay(apply_cost).await else {
                 shared.failures.store(0, Relaxed);
                 let mut responses = shared.responses.lock().unwrap_or_else(PoisonError::into_inner);
                 return responses.push((started.elapsed(), arrived.elapsed()));

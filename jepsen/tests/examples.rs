@@ -14,12 +14,14 @@ mod groups;
 mod lock;
 #[path = "../../examples/orders.rs"]
 mod orders;
+#[path = "../../examples/overload.rs"]
+mod overload;
 #[path = "../../examples/upgrade.rs"]
 mod upgrade;
 
 use serde::{Deserialize, Serialize};
 use sixbells::StateMachine;
-use sixbells_jepsen::sim::Test;
+use sixbells_jepsen::sim::{Op, Test};
 
 fn test<S: StateMachine>() -> Test<S> {
     let is_long = std::env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1");
@@ -44,6 +46,13 @@ quick_runs! {
     orders_passes: orders::Shop,
     upgrade_release_1_passes: upgrade::release_1::Bank,
     upgrade_release_2_passes: upgrade::release_2::Bank,
+}
+
+#[test]
+fn overload_passes() {
+    // A payment sleeps for as long as it costs.
+    let free = overload::TillCommand::Pay { cost: std::time::Duration::ZERO };
+    test::<overload::Till>().arguments("pay", move |_| Op::Write(free.clone())).quick_run(0);
 }
 
 /// The state of `embed` is private, as in the README, so this file has a copy.
