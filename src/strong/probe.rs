@@ -17,6 +17,7 @@ use crate::{
         Lane, Peer, Transport, cluster_ids_compatible,
         rpc::{self, NodeInfo, ProbeRequest, Rpc},
     },
+    why::warnings::WarningKind,
 };
 
 /// Sends probes, and records what each response reveals about the peer.
@@ -107,6 +108,10 @@ impl<R: Runtime> Prober<R> {
             self.ctx.forget_occupant(node_id);
             let applied = probe.applied.map_or(0, |id| id.index);
             progress.record_peer(node_id, applied, committed, self.ctx.uptime.now_us());
+            if probe.is_ready && applied >= committed {
+                // The member is back on its own volume, which nobody must be told to discard.
+                self.ctx.warnings.clear(WarningKind::LostEntries(node_id));
+            }
 
             // A new connection takes up to three round trips, and a leader change would open three
             // in a row: for the votes, for the entries and for forwarded requests.

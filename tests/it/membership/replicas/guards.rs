@@ -249,3 +249,17 @@ fn replica_with_a_backup_does_not_join() {
         );
     });
 }
+
+#[test]
+fn advice_to_discard_a_rolled_back_volume_ends_when_the_right_one_returns() {
+    with_fleet(3, async |fleet| {
+        let snapshot = fleet.volumes[&2].copy();
+        fleet.assert_serves(&[1, 2, 3]).await;
+        let current = fleet.mount(2, snapshot).await;
+        fleet.wait_for_warning(1, "lost entries").await;
+
+        fleet.mount(2, current).await;
+
+        fleet.wait_for_diagnosis(1, "No problems found").await;
+    });
+}
