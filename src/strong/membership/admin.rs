@@ -25,6 +25,7 @@ use super::{
 };
 use crate::{
     compat::legacy_messages::NOT_A_MEMBER,
+    config::replicas::position_of,
     error::Error,
     error_code::ErrorCode,
     runtime::{Instant, Runtime},
@@ -304,6 +305,16 @@ impl<R: Runtime> MembershipService<R> {
         node: NodeId,
         membership: &openraft::Membership<u64, Member>,
     ) -> Result<(), Error> {
+        let is_successor = |id: &NodeId| *id > node && position_of(*id) == position_of(node);
+        if self.ctx.replica.is_some()
+            && let Some(successor) = membership.voter_ids().find(is_successor)
+        {
+            return Err(Error::invalid(format!(
+                "node {node} is not a member, but its position is now held by node {successor}. To \
+                 shrink the cluster, remove that node"
+            )));
+        }
+
         // The removal may be in the log but not applied yet.
         let was_member = self.ctx.state.with_cached_summary(|summary| {
             summary.is_removed(node) || summary.membership().get_node(&node).is_some()

@@ -263,3 +263,15 @@ fn advice_to_discard_a_rolled_back_volume_ends_when_the_right_one_returns() {
         fleet.wait_for_diagnosis(1, "No problems found").await;
     });
 }
+
+#[test]
+fn removal_by_an_earlier_id_names_the_current_one() {
+    with_fleet(3, async |fleet| {
+        fleet.wipe(3).await;
+        fleet.assert_serves(&[1, 2, 103]).await;
+
+        let error = fleet.node(1).remove(3).await.unwrap_err();
+
+        assert!(error.to_string().contains("now held by node 103"), "{error}");
+    });
+}
