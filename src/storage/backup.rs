@@ -71,7 +71,11 @@ impl Backup {
         create_private_dir(dir).map_err(write_error)?;
 
         for (name, reason) in [
-            (IDENTITY_FILE, "the data directory already belongs to a node; choose an empty one"),
+            (
+                IDENTITY_FILE,
+                "the data directory already belongs to a node; choose an empty one, or stop that \
+                 node and move its files aside",
+            ),
             (
                 STAGED_BACKUP,
                 "the data directory already holds a backup; start the node to restore it, or move \

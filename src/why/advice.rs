@@ -20,7 +20,8 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
         }
         Cause::BootstrapForbidden => {
             "Check the data path, and that the volumes are mounted. If all disks are lost, restore \
-             a backup. For a first start, unset SIXBELLS_BOOTSTRAP until the cluster has formed."
+             a backup into new directories. For a first start, unset SIXBELLS_BOOTSTRAP until the \
+             cluster has formed."
         }
         Cause::PeersDiffer => "Give all initial members the same `peers`, then restart them.",
         Cause::LoopbackAddress => {

@@ -32,7 +32,11 @@ fn are_different(one: Option<u64>, other: Option<u64>) -> bool {
 /// Whether two processes are running under the same node ID.
 fn are_duplicates(one: &Report, other: &Report) -> bool {
     let incarnations = [one.incarnation, other.incarnation];
+    // An empty replica uses its position until the leader assigns an ID.
+    let has_id = |report: &Report| report.position.is_none() || cluster_id(report).is_some();
     one.status.id == other.status.id
+        && has_id(one)
+        && has_id(other)
         && one.incarnation != other.incarnation
         && !incarnations.contains(&0)
         && (one.addr() != other.addr() || one.up_ms.min(other.up_ms) >= COLLECTION_MS_MAX)

@@ -8,14 +8,14 @@ use super::{
     view::{ClusterView, capitalize, finding},
 };
 use crate::{
-    config::replicas::HEAL_ADVICE,
+    config::{address::are_equivalent, replicas::HEAL_ADVICE},
     status::{cause::Cause, healing::Occupant, report::Report},
     types::ids::NodeId,
 };
 
 /// Whether `node` is a voter in a cluster of replicas.
 pub(super) fn is_replica(view: &ClusterView<'_>, node: NodeId) -> bool {
-    view.voters.contains(&node) && view.reports.iter().any(|report| report.position.is_some())
+    view.voters.contains(&node) && view.has_replicas()
 }
 
 /// Whether the voters other than `node` are a majority with one state on intact disks.
@@ -53,18 +53,18 @@ pub(super) fn lost_disk(view: &ClusterView<'_>, node: NodeId, evidence: &str) ->
     let occupant = occupants.min_by_key(|it| matches!(it, Occupant::OldVolume { .. }));
 
     let next_step = match occupant {
-        Some(Occupant::OldVolume { .. }) => {
+        Some(Occupant::OldVolume { .. }) if can_heal(view, node) => {
             format!("Mount the volume of node {node}. If that is lost, {}.", remedy(view, node))
         }
         _ if view.live_voter_count() < view.quorum_size() => {
-            "Mount its volume, and restart it. A replica cannot heal without a majority. If a \
-             majority of the disks are permanently lost, see docs/recovery.md."
+            "Restart the replicas on their latest volumes, and keep all others. A replica cannot \
+             heal without a majority. If most disks are permanently lost, see docs/recovery.md."
                 .into()
         }
         Some(Occupant::Healing { .. }) => {
             "Wait for it to catch up, and keep the other voters running.".into()
         }
-        Some(Occupant::Waiting { .. }) | None => {
+        Some(Occupant::Waiting { .. } | Occupant::OldVolume { .. }) | None => {
             "If its volume still exists, mount that and restart the replica. Otherwise, the \
              replica keeps trying to heal, and its log says what it is waiting for."
                 .into()
@@ -75,4 +75,35 @@ pub(super) fn lost_disk(view: &ClusterView<'_>, node: NodeId, evidence: &str) ->
         None => format!("Node {node} restarted without its data."),
     };
     finding(Cause::LostDisk, summary, vec![evidence.to_owned()], &next_step)
+}
+
+/// Finds replicas whose lists keep them from forming a cluster, or from healing later.
+pub(super) fn lists_differ(view: &ClusterView<'_>) -> Vec<Finding> {
+    let replicas = || view.reports.iter().filter(|report| report.position.is_some());
+    let conflict = |one: &Report, other: &Report| {
+        let mut entries = one.peers.values().zip(other.peers.values());
+        // A list may be longer while the cluster grows or shrinks.
+        entries.any(|(one, other)| !are_equivalent(one, other))
+            || (!view.is_formed() && one.peers.len() != other.peers.len())
+    };
+    if !replicas().any(|one| replicas().any(|other| conflict(one, other))) {
+        return Vec::new();
+    }
+
+    let evidence = replicas().map(|report| {
+        let list = Vec::from_iter(report.peers.values().cloned());
+        format!("node {} lists {}", report.status.id, list.join(","))
+    });
+    vec![finding(
+        Cause::PeersDiffer,
+        "The replicas have different lists, so an empty one may be unable to join.".into(),
+        evidence.collect(),
+        "Give all replicas the same list (SIXBELLS_REPLICAS), and restart them one at a time.",
+    )]
+}
+
+/// Whether the leader has reported why a replica cannot heal yet.
+pub(super) fn has_waiting_claim(view: &ClusterView<'_>) -> bool {
+    let mut occupants = view.reports.iter().flat_map(|report| report.occupants.values());
+    occupants.any(|occupant| matches!(occupant, Occupant::Waiting { .. }))
 }

@@ -60,6 +60,7 @@ const RULES: &[Rule] = &[
     no_state_has_a_majority,
     node_stopped,
     lost_disk,
+    healing::lists_differ,
     full_disk,
     connectivity::loopback_member,
     connectivity::tls_mismatch,
@@ -931,6 +932,7 @@ fn is_warning_explained(view: &ClusterView<'_>, existing: &[Finding], cause: Cau
         Cause::SlowReplication => existing
             .iter()
             .any(|finding| matches!(finding.cause, Cause::SlowDisk | Cause::SlowReplication)),
+        Cause::ChangeWaiting if healing::has_waiting_claim(view) => true,
         // A join is expected to wait while the node catches up.
         Cause::ChangeWaiting => existing
             .iter()

@@ -129,6 +129,10 @@ impl<'a> ClusterView<'a> {
         !self.members.is_empty()
     }
 
+    pub(super) fn has_replicas(&self) -> bool {
+        self.reports.iter().any(|report| report.position.is_some())
+    }
+
     pub(super) fn is_member(&self, node_id: NodeId) -> bool {
         self.members.contains(&node_id)
     }
@@ -139,6 +143,10 @@ impl<'a> ClusterView<'a> {
 
     /// Returns the error code of the failed request for a member's report.
     pub(super) fn unreachable_code(&self, node_id: NodeId) -> ErrorCode {
+        // An empty replica has another node ID, which only the members' reports explain.
+        if self.lost_disks.contains_key(&node_id) && self.has_replicas() {
+            return ErrorCode::OtherDisk;
+        }
         self.unreachable.get(&node_id).map_or(ErrorCode::Unknown, UnreachableMember::code)
     }
 

@@ -116,8 +116,8 @@ impl<R: Runtime> NodeContext<R> {
     pub(crate) fn removal_reason(&self) -> CodedError {
         let remedy = match self.replica {
             Some(_) => {
-                "If this replica has a newer volume, mount that. To rejoin without one, move \
-                 this data directory aside, and restart the replica"
+                "If this replica has a newer volume, mount that. To rejoin without one, wait until \
+                 the others have a leader, then move this data directory aside and restart"
             }
             None => "Move its data directory aside",
         };

@@ -142,9 +142,9 @@ impl<R: Runtime> SplitBrainGuard<R> {
                 format!(
                     "{evidence}. Unless that cluster is unrelated and is calling a reused address, \
                      the cluster of node {node_id} has formed on empty disks, and node {from} has \
-                     the data. Stop that cluster (nodes {members}), and recover from node {from} \
-                     as described in docs/recovery.md. To keep the empty cluster instead, stop \
-                     node {from}"
+                     the data. Stop that cluster (nodes {members}), and mount its old volumes. If \
+                     they are lost, recover from node {from} as described in docs/recovery.md. To \
+                     keep the empty cluster instead, stop node {from}"
                 )
             }
             (false, _) => {

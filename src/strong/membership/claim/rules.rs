@@ -39,7 +39,8 @@ pub(super) fn claimed_position(claim: &PositionClaim, own_list: &[String]) -> Re
             ErrorCode::Misconfigured,
             format!(
                 "the leader's replicas are {}, but this replica lists {}. Check that the addresses \
-                 lead to the right cluster, and change the list only at its end",
+                 lead to the right cluster. If this replica has a new address, see \
+                 docs/members.md#change-a-nodes-address",
                 own_list.join(","),
                 claim.list.join(",")
             ),
@@ -129,7 +130,7 @@ pub(super) fn check_admission(
     if incumbents.voter.is_none() && voters.len() >= list.len() {
         return Err(not_now(format!(
             "no voter has the address {addr}, and the cluster already has a voter for each replica. \
-             To replace one, run `sixbells members replace ID {node} {addr}`"
+             To replace one, run `sixbells members replace LOST_ID {node} {addr}`"
         )));
     }
 

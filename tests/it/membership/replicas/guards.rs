@@ -29,6 +29,7 @@ fn two_empty_replicas_wait_until_a_volume_returns() {
         let why = fleet.wait_for_diagnosis(3, "SIXBELLS_RECOVER=2,101@").await.to_string();
         assert!(why.contains("Node 101 restarted without its data"), "{why}");
         assert!(why.contains("cannot heal without a majority") && !why.contains("aside"), "{why}");
+        assert!(!why.contains("members replace"), "{why}");
         assert!(!fleet.has_started(1) && !fleet.has_started(2));
 
         fleet.mount(2, volume).await;
@@ -273,5 +274,18 @@ fn removal_by_an_earlier_id_names_the_current_one() {
         let error = fleet.node(1).remove(3).await.unwrap_err();
 
         assert!(error.to_string().contains("now held by node 103"), "{error}");
+    });
+}
+
+#[test]
+fn diagnosis_names_a_list_that_would_prevent_a_healing() {
+    with_fleet(3, async |fleet| {
+        let volume = fleet.detach(3).await;
+        fleet.volumes.insert(9, volume);
+
+        fleet.start_with(9, Node::replica(["n1", "n2", "n9"]).advertise("n9"));
+
+        let why = fleet.wait_for_diagnosis(1, "node 3 lists n1,n2,n9").await;
+        assert_eq!(why.findings[0].cause, Cause::PeersDiffer, "{why}");
     });
 }
