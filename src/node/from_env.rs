@@ -61,6 +61,11 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// [`docs/configuration.md`]: https://docs.rs/crate/sixbells/latest/source/docs/configuration.md
     pub fn from_env() -> Result<Self, StartError> {
+        for (name, _) in std::env::vars_os() {
+            if let Some(known) = name.to_str().and_then(intended_variable) {
+                tracing::warn!("ignoring the unknown variable {name:?}. Did you mean {known}?");
+            }
+        }
         Self::from_variables(&Variables(&|name| std::env::var_os(name)))
     }
 
@@ -165,6 +170,19 @@ impl<S: StateMachine> Builder<S> {
             SECRET.name
         )))
     }
+}
+
+/// Returns the optional variable that `name` probably misspells. Other unknown names are common,
+/// because the CLI and Kubernetes use the same prefix.
+fn intended_variable(name: &str) -> Option<&'static str> {
+    let optional =
+        [BOOTSTRAP, HEAL_INTERVAL, SECRET, CLUSTER, LISTEN, ADVERTISE, ADMIN, ADMIN_NAME];
+    let known = optional.map(|variable| variable.name);
+    if known.contains(&name) {
+        return None;
+    }
+    let start = name.get(.."SIXBELLS_ABC".len())?;
+    known.into_iter().find(|known| known.starts_with(start))
 }
 
 impl Variable {
@@ -330,6 +348,14 @@ mod tests {
         assert_eq!(setup.admin_addr.unwrap(), "127.0.0.1:9001");
         assert_eq!(setup.admin_host_names, ["d.example.com", "d"]);
         assert_eq!(setup.cluster, "bank");
+    }
+
+    #[test]
+    fn misspelled_variable_is_recognized() {
+        assert_eq!(intended_variable("SIXBELLS_BOOSTRAP"), Some(BOOTSTRAP.name));
+        for name in ["SIXBELLS_ADMIN_NAME", "SIXBELLS_SERVICE_HOST", "SIXBELLS_AT", "PATH"] {
+            assert_eq!(intended_variable(name), None);
+        }
     }
 
     #[test]
