@@ -31,8 +31,12 @@ pub(crate) struct Args {
     #[arg(long)]
     dir: Option<PathBuf>,
     /// After a verified backup, delete all but the newest N backups of the same cluster ID in DIR.
-    #[arg(long, value_name = "N", requires = "dir")]
+    #[arg(long, value_name = "N", requires = "dir", value_parser = parse_count)]
     keep: Option<NonZeroUsize>,
+}
+
+fn parse_count(text: &str) -> Result<NonZeroUsize, &'static str> {
+    text.parse().map_err(|_invalid| "expected a number of at least 1")
 }
 
 /// A verified backup, and its path.
@@ -110,7 +114,18 @@ fn prune(dir: &Path, newest: &str, keep: NonZeroUsize) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         names.extend(entry?.file_name().into_string());
     }
-    expired(names, newest, keep).iter().try_for_each(|name| fs::remove_file(dir.join(name)))
+
+    // Continue after a failure, or one bad entry would let the disk fill up.
+    let mut result = Ok(());
+    for name in expired(names, newest, keep) {
+        match fs::remove_file(dir.join(&name)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                result = Err(io::Error::new(error.kind(), format!("{name}: {error}")));
+            }
+            _ => {}
+        }
+    }
+    result
 }
 
 /// Selects the cluster's files that precede its last `keep` backups, including the partial files

@@ -46,6 +46,20 @@ async fn only_a_verified_backup_of_the_same_cluster_prunes() {
 }
 
 #[tokio::test]
+async fn entry_that_cannot_be_deleted_does_not_stop_the_rotation() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start(1).await;
+    let oldest = saved_file(back_up(&cluster, dir.path(), "9"));
+    let second = saved_file(back_up(&cluster, dir.path(), "9"));
+    std::fs::remove_file(&oldest).unwrap();
+    std::fs::create_dir(&oldest).unwrap();
+
+    assert_exit(back_up(&cluster, dir.path(), "1"), 3);
+
+    assert!(!second.exists());
+}
+
+#[tokio::test]
 async fn rotates_in_eventual_mode() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::new(1);
