@@ -60,7 +60,7 @@ impl<R: Runtime> MembershipService<R> {
                      node being added. The existing member's address is {}. Check that the node has \
                      the right ID, and that its volume is mounted. If that member's data directory \
                      was lost, replace it with a node that has a new ID; see \
-                     docs/members.md#replace-a-node",
+                     docs/members.md#choose-the-ids-yourself",
                     existing.addr
                 )));
             }
