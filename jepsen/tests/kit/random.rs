@@ -53,7 +53,7 @@ impl Shop {
         assert!(self.holds.remove(&id).is_none_or(|it| it != owner), "no refunds");
     }
     pub fn initial(&self, name: &str) -> String {
-        name[..name.len().min(1)].into()
+        name[..name.len().min(30)].into()
     }
     #[expect(deprecated, reason = "the result is ambiguous on purpose")]
     pub fn find(&mut self) -> Result<Option<()>, ()> {
@@ -133,6 +133,13 @@ fn long_sequence_is_shrunk_to_the_calls_that_matter() {
 }
 
 #[test]
+fn panic_in_an_invariant_is_not_blamed_on_the_last_call() {
+    let test = shop_with("").invariant("first", |shop| shop.holds[&0].is_empty());
+    let message = panic_message(|| test.quick_run(0));
+    assert!(message.contains(r#"in the invariant "first""#), "{message}");
+}
+
+#[test]
 fn arguments_can_be_supplied() {
     let test = shop_with("owner").arguments("owner", |_| Op::Read(ShopQuery::Owner { id: 77 }));
     assert_finds(test, 0, "state.owner(77);", &["owner"]);
@@ -144,6 +151,9 @@ fn rejects_unknown_and_missing_methods() {
     assert!(unknown.contains(r#"no method "sell""#), "{unknown}");
     let none = panic_message(|| shop_with("").exclude("hold").exclude("clear").quick_run(0));
     assert!(none.contains("nothing was tested"), "{none}");
+    let wrong = shop_with("").arguments("hold", |_| Op::Write(ShopCommand::Clear {}));
+    let wrong = panic_message(|| wrong.quick_run(0));
+    assert!(wrong.contains(r#"for "hold" returned"#), "{wrong}");
 }
 
 #[test]
@@ -227,7 +237,7 @@ fn upgrade_passes_with_nan_and_the_summary_names_the_gaps() {
         "RELEASE: 3\n",
         "never called: forbidden, tagged\n",
         "(use `Test::arguments`): tagged\n",
-        "only some arguments: tagged_list\n",
+        "only some arguments: put, tagged_list\n",
         "no timer was ever set\n",
     ] {
         assert!(summary.contains(line), "{summary}");

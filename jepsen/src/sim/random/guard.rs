@@ -30,6 +30,13 @@ pub(super) struct Failure {
     pub(super) detail: String,
 }
 
+impl Failure {
+    /// Names the culprit, if that is not the last call of the reported sequence.
+    pub(super) fn within(self, culprit: &str) -> Self {
+        Self { what: format!("{}, in {culprit}", self.what), ..self }
+    }
+}
+
 /// Catches a panic without printing it, because shrinking repeats it hundreds of times.
 pub(super) fn catch<T>(work: impl FnOnce() -> T) -> Result<T, Failure> {
     static HOOK: Once = Once::new();

@@ -146,6 +146,8 @@ impl<S: StateMachine> Random<S> {
                 .unwrap_or_else(|| fallback.clone()),
             Arguments::Supplied(supply) => {
                 let op = supply(rng);
+                let name = &self.methods[index].0;
+                assert!(method_of(&op) == *name, "`arguments` for {name:?} returned {op:?}");
                 if let Op::Write(command) = &op {
                     self.values.recent.remember(command);
                 }

@@ -173,7 +173,8 @@ impl<S: StateMachine> QuickRun<S> {
         self.write_journal(|mut file| file.set_len(0).and_then(|()| file.rewind()));
 
         let state = catch(S::default)?;
-        let mut episode = Episode { due: catch(|| state.due())?, state };
+        let mut episode =
+            Episode { due: catch(|| state.due()).map_err(|it| it.within("`due`"))?, state };
         for (order, command) in (FIRST_ORDER..).step_by(2).zip(&self.suite.setup) {
             let at = At::with_time(START).and_order(order).and_release(self.first_release);
             self.step(&mut episode, at, Some(Op::Write(command.clone())))?;
@@ -225,9 +226,12 @@ impl<S: StateMachine> QuickRun<S> {
             return Ok(());
         }
 
-        *due = catch(|| state.due())?;
+        *due = catch(|| state.due()).map_err(|it| it.within("`due`"))?;
         for (name, invariant) in &self.suite.invariants {
-            if let Err(detail) = catch(|| invariant(state))? {
+            let checked = catch(|| invariant(state));
+            if let Err(detail) =
+                checked.map_err(|it| it.within(&format!("the invariant {name:?}")))?
+            {
                 return Err(Failure { what: format!("a violation of {name:?}"), detail });
             }
         }

@@ -214,8 +214,15 @@ impl Source<'_> {
     fn string(&mut self) -> String {
         let state = self.values.sites.get(&self.site).copied().unwrap_or_default();
         if state.has_accepted {
+            if state.format != 0 {
+                // The type validates its string, and a few samples say little about what it accepts.
+                self.mark_opaque();
+            }
             if self.is_extreme() {
-                return self.pick(&["", " ", "é", "a/b", "日本語日本語日本語日本語"]).into();
+                // Each byte offset up to 256 is inside a character of one of the long strings.
+                let (start, count) =
+                    self.pick(&[("", 0), (" ", 0), ("a/b", 0), ("", 1), ("", 128), ("a", 128)]);
+                return start.to_owned() + &"é".repeat(count);
             }
             if let Some(text) = self.reused(|pool| &pool.strings) {
                 return text;

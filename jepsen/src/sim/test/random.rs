@@ -20,9 +20,9 @@ impl<S: StateMachine> Test<S> {
     ///
     /// The values come from the types' own `Deserialize`. Most are small numbers, short strings,
     /// or parts of recent results and of the [`setup`](Self::setup) commands. Some are extremes:
-    /// the smallest and largest numbers, and empty or non-ASCII text. A [`Time`](sixbells::Time) is
-    /// mostly near the present, and a `Duration` mostly a few seconds. Calls that the encoding
-    /// rejects are skipped.
+    /// the smallest and largest numbers, and empty, long or non-ASCII text. A
+    /// [`Time`](sixbells::Time) is mostly near the present, and a `Duration` mostly a few seconds.
+    /// Calls that the encoding rejects are skipped.
     ///
     /// The summary names the methods whose arguments cannot be invented, or only in part, as with
     /// serde's `tag` and `flatten` or a validated string. Supply their
@@ -71,7 +71,8 @@ impl<S: StateMachine> Test<S> {
     }
 
     /// Runs only the first part of [`simulate`](Self::simulate): calls and timer ticks on a plain
-    /// copy of the state. It does not evaluate [`sometimes`](Self::sometimes) conditions.
+    /// copy of the state. It does not evaluate [`sometimes`](Self::sometimes) conditions, and
+    /// takes the old branch of an `at.release()` guard only with [`upgrade_from`](Self::upgrade_from).
     ///
     /// Each call is first written to a file, whose path is printed. If a stack overflow or a failed
     /// allocation aborts the process, that file ends with the call.
