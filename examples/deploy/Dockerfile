@@ -36,7 +36,7 @@ RUN install -d -o 10001 -g 10001 -m 700 /data
 COPY --from=build /bank /sixbells /usr/local/bin/
 # Kubernetes needs a numeric user ID to verify `runAsNonRoot`.
 USER 10001:10001
-ENV DATA_DIR=/data
+ENV SIXBELLS_DATA_DIR=/data
 # A single malloc arena uses less memory than one per thread.
 ENV MALLOC_ARENA_MAX=1
 # Use the exec form. With the shell form, SIGTERM would not reach the node.

@@ -2,6 +2,10 @@
 //!
 //! One command records both a payment and its receipt, so neither can exist without the other. The
 //! leader sends each receipt and then removes it from the outbox: see `send_receipts` in `main.rs`.
+//!
+//! In a new service, prefer `#[sixbells::state_machine]`, as in `docs/tutorial.md`. The bank
+//! implements the trait itself, because its stored logs and its clients depend on types that the
+//! attribute does not generate: the tuple variant `Sent`, and one response type for all commands.
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};

@@ -51,18 +51,24 @@ class Cluster:
             file.write(secrets.token_hex(32))
         self.nodes: dict[int, subprocess.Popen[bytes]] = {}
 
-    def start(self, at: int) -> None:
+    def start(self, at: int, old_variables: bool = False) -> None:
         settings = {
-            "NODE": str(at + 1),
-            "PEERS": ",".join(f"{id}={addr}" for id, addr in enumerate(self.listen, 1)),
             "DATA_DIR": os.path.join(self.dir, str(at + 1)),
+            "CLUSTER": "bank-test",
             "LISTEN": self.listen[at],
             "ADMIN": self.admin[at],
-            "HTTP": self.http[at],
             "SECRET": self.secret,
-            "SIXBELLS_LOG": "warn,openraft=off",
         }
+        if old_variables:
+            settings |= {"NODE": str(at + 1), "PEERS": ",".join(f"{id}={addr}" for id, addr in enumerate(self.listen, 1))}
+        else:
+            settings |= {"REPLICAS": ",".join(self.listen), "ADVERTISE": self.listen[at]}
+            settings = {f"SIXBELLS_{name}": value for name, value in settings.items()}
+        settings |= {"HTTP": self.http[at], "SIXBELLS_LOG": "warn,openraft=off"}
         self.nodes[at] = subprocess.Popen([self.program], env=os.environ | settings, stdout=sys.stderr)
+
+    def wait_until_ready(self) -> None:
+        until("all nodes are ready", lambda: all(get(f"http://{each}/readyz") for each in self.admin))
 
     def stop(self, at: int) -> None:
         node = self.nodes.pop(at)
@@ -71,12 +77,12 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def running(program: str, dir: str) -> Iterator[Cluster]:
+def running(program: str, dir: str, old_variables: bool = False) -> Iterator[Cluster]:
     cluster = Cluster(program, dir)
     try:
         for at in range(3):
-            cluster.start(at)
-        until("all nodes are ready", lambda: all(get(f"http://{each}/readyz") for each in cluster.admin))
+            cluster.start(at, old_variables)
+        cluster.wait_until_ready()
         yield cluster
     finally:
         for node in cluster.nodes.values():

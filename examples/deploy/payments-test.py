@@ -28,6 +28,16 @@ def pay(http: str, account: str, amount: int, key: str | None = None, customer: 
         return error.code, error.read().decode().strip()
 
 
+def check_switch_from_old_variables(cluster: Cluster) -> None:
+    """A node rejoins only if both sets of names give it the same data, cluster name and secret."""
+    for at in range(3):
+        assert pay(cluster.http[at], "switch", 1) == (200, str(at + 1))
+        cluster.stop(at)
+        cluster.start(at)
+        cluster.wait_until_ready()
+        assert json.loads(get(f"http://{cluster.admin[at]}/status"))["id"] == at + 1
+
+
 def check_key_scoping(cluster: Cluster) -> None:
     one, two, three = cluster.http
     assert pay(one, "ada", 500, key="1") == (200, "500")
@@ -86,7 +96,8 @@ def check_payments_during_flood(cluster: Cluster) -> None:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as dir, running(os.path.abspath(sys.argv[1]), dir) as cluster:
+    with tempfile.TemporaryDirectory() as dir, running(os.path.abspath(sys.argv[1]), dir, old_variables=True) as cluster:
+        check_switch_from_old_variables(cluster)
         check_key_scoping(cluster)
         check_balance_overflow(cluster)
         check_payments_during_flood(cluster)

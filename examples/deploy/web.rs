@@ -14,7 +14,7 @@
 //! Keys are scoped to the customer named in the `X-Customer` header, which your authenticating
 //! proxy should set. Without that header, keys are scoped to the account.
 //!
-//! Health checks are served on the separate `ADMIN` port.
+//! Health checks are served on the separate `SIXBELLS_ADMIN` port.
 
 use std::{convert::Infallible, time::Duration};
 
