@@ -129,6 +129,7 @@ def main() -> None:
     with open(rules) as file:
         text = file.read()
     alerts, asked = re.findall(r"- alert: (\w+)", text), set(re.findall(r"\b(?:sixbells_\w+|up)\b", text))
+    alerts.remove("SixbellsBackupTooOld")  # It uses no metric of a node; see backup-alert-test.yaml.
     assert set(alerts) == set(FAULTS), f"alerts.yaml and FAULTS list different alerts: {set(alerts) ^ set(FAULTS)}"
     with tempfile.TemporaryDirectory() as dir:
         both = scrapes(os.path.abspath(sys.argv[1]), dir)

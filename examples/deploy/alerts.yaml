@@ -285,3 +285,21 @@ groups:
           summary: A certificate expires within six hours.
           description: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. Renew it, or peers and clients will reject the node.
           runbook: docs/runbook.md#certificates
+
+      # Backups. Only the scheduler knows whether a file was stored, so this alert needs kube-state-metrics,
+      # or node_exporter with `--collector.systemd`. Without them, it never fires.
+
+      - alert: SixbellsBackupTooOld
+        # The schedule is hourly. A CronJob that has never succeeded counts from its creation.
+        expr: |
+          time() - max by (namespace, cronjob) (
+            kube_cronjob_status_last_successful_time{cronjob="bank-backup"} or kube_cronjob_created{cronjob="bank-backup"}
+          ) > 60 * 60
+            or max by (instance) (time() - node_systemd_timer_last_trigger_seconds{name="sixbells-backup.timer"}) > 60 * 60
+            or max by (instance) (node_systemd_unit_state{name="sixbells-backup.service", state=~"failed|activating"}) == 1
+        for: 2h
+        labels: { severity: warning }
+        annotations:
+          summary: No backup has succeeded for three hours.
+          description: Check the schedule and the log of the backup job in {{ or $labels.namespace $labels.instance }}.
+          runbook: docs/recovery.md#schedule-backups

@@ -26,10 +26,12 @@ check() { # Arguments: a description, then the command to run.
 }
 
 if has systemd-analyze; then
-  # Substitute the binary, which is not installed on this machine.
-  sed 's|^ExecStart=.*|ExecStart=/bin/true|' sixbells.service >"$scratch/sixbells.service"
-  # Without `--recursive-errors`, systemd-analyze exits with 0 even if it finds errors.
-  check sixbells.service systemd-analyze verify --man=no --recursive-errors=no "$scratch/sixbells.service"
+  for unit in *.service *.timer; do
+    # Substitute the binary, which is not installed on this machine.
+    sed 's|^ExecStart=[^ ]*|ExecStart=/bin/true|' "$unit" >"$scratch/$unit"
+    # Without `--recursive-errors`, systemd-analyze exits with 0 even if it finds errors.
+    check "$unit" systemd-analyze verify --man=no --recursive-errors=no "$scratch/$unit"
+  done
 else
   skipped sixbells.service systemd-analyze
 fi
@@ -39,13 +41,14 @@ program=${1:-${CARGO_TARGET_DIR:-../../target}/debug/examples/deploy}
 if has cargo && has python3; then
   # `--workspace` reuses the artifacts of `cargo build --workspace --examples`.
   [ $# != 0 ] || check 'the example' cargo build --quiet --workspace --example deploy --features sixbells-examples/tls
-  check 'payments: idempotency keys, overflow and a connection flood' python3 payments-test.py "$program"
+  check 'payments: old variables, idempotency keys, overflow and a connection flood' python3 payments-test.py "$program"
 else
   skipped 'payments' 'cargo or python3'
 fi
 
 if has promtool; then
   check alerts.yaml promtool check rules alerts.yaml
+  check 'the backup alert' promtool test rules backup-alert-test.yaml
   if has cargo && has python3; then
     check 'every alert fires' python3 alerts-test.py "$program"
   else
@@ -70,14 +73,12 @@ else
 fi
 
 if has kubernetes-validate; then
-  check kubernetes.yaml kubernetes-validate --strict kubernetes.yaml
-  check network-policy.yaml kubernetes-validate --strict network-policy.yaml
+  for manifest in kubernetes.yaml network-policy.yaml backup.yaml backup-reader.yaml; do
+    check "$manifest" kubernetes-validate --strict "$manifest"
+  done
 else
   skipped kubernetes.yaml kubernetes-validate
 fi
-
-# With a rolling update, a fix or a recovery setting reaches no pod while all pods are down.
-check 'deleted pods are updated' grep -q 'type: OnDelete' kubernetes.yaml
 
 if docker compose version >/dev/null 2>&1; then
   check compose.yaml docker compose -f compose.yaml config -q

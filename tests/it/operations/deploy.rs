@@ -53,10 +53,16 @@ fn parse_alerts(text: &str) -> Vec<(&str, Vec<&str>)> {
     alerts.collect()
 }
 
-/// Returns the runbook section that an alert links to.
-fn runbook_section<'a>(alert: &str, lines: &[&'a str]) -> &'a str {
-    let section = lines.iter().find_map(|line| line.strip_prefix("runbook: docs/runbook.md#"));
-    section.unwrap_or_else(|| panic!("{alert} names no section of docs/runbook.md"))
+/// Returns the page and the section that an alert links to.
+fn runbook_link<'a>(alert: &str, lines: &[&'a str]) -> (&'a str, &'a str) {
+    let link = lines.iter().find_map(|line| line.strip_prefix("runbook: ")?.split_once('#'));
+    link.unwrap_or_else(|| panic!("{alert} names no section of the manual"))
+}
+
+fn anchors(page: &str) -> BTreeSet<String> {
+    let text = read_repo_file(page);
+    let headings = text.lines().filter(|line| line.starts_with('#'));
+    headings.map(|line| anchor(line.trim_start_matches('#'))).collect()
 }
 
 /// Returns the Markdown anchor of a heading.
@@ -130,23 +136,22 @@ fn every_alert_has_summary_description_and_runbook_link() {
         for part in ["summary: ", "description: "] {
             assert!(lines.iter().any(|line| line.starts_with(part)), "{alert} has no {part}");
         }
-        let section = runbook_section(alert, &lines);
+        let (page, section) = runbook_link(alert, &lines);
         let is_cause = Cause::ALL.iter().any(|cause| cause.to_string() == section);
-        assert!(is_cause, "{alert}: {section} is not a `Cause`");
+        // Nodes know nothing about scheduled backups, so `why` has no cause for them.
+        assert!(is_cause || page == "docs/recovery.md", "{alert}: {section} is not a `Cause`");
     }
 }
 
 #[test]
 fn runbook_covers_every_cause_and_alert() {
-    let runbook = read_repo_file("docs/runbook.md");
-    let headings = runbook.lines().filter(|line| line.starts_with('#'));
-    let anchors: BTreeSet<_> = headings.map(|line| anchor(line.trim_start_matches('#'))).collect();
+    let runbook = anchors("docs/runbook.md");
     for cause in Cause::ALL {
-        assert!(anchors.contains(&cause.to_string()), "there is no section {cause}");
+        assert!(runbook.contains(&cause.to_string()), "there is no section {cause}");
     }
     let alerts_text = read_repo_file("examples/deploy/alerts.yaml");
     for (alert, lines) in parse_alerts(&alerts_text) {
-        let section = runbook_section(alert, &lines);
-        assert!(anchors.contains(section), "{alert} links to the missing heading {section}");
+        let (page, section) = runbook_link(alert, &lines);
+        assert!(anchors(page).contains(section), "{alert} links to the missing heading {section}");
     }
 }
