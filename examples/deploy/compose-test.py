@@ -340,10 +340,10 @@ def restart_while_a_name_does_not_resolve(load: Load) -> None:
     sh("docker compose up -d --wait")
 
 
-def replace_a_node(load: Load) -> None:
-    (commands,) = procedure("Replace a node").blocks
+def replace_a_volume(load: Load) -> None:
+    (commands,) = procedure("Replace a volume").blocks
     sh(commands)
-    assert_voters(1, 3, 4)
+    assert_voters(1, 3, 102)
 
 
 def back_up_and_restore(load: Load) -> None:
@@ -353,7 +353,6 @@ def back_up_and_restore(load: Load) -> None:
     (backup,) = Path().glob("*.backup")
     load.verify()
 
-    Path(".env").unlink()
     sh(f"backup={backup}\n{restore}")
     assert_voters(1, 2, 3)
     load.write_off(since=before_backup)
@@ -405,12 +404,12 @@ def force_a_recovery(load: Load) -> None:
     until("`sixbells why` shows a recovery setting", shows_a_value, DEADLINE)
     sh(commands.replace("VALUE", values[0]))
     assert sh("tar tf survivor.tar").count("\n") > 1, "the copy of the survivor's data is empty"
-    assert_voters(1, 4, 5)
+    assert_voters(1, 102, 103)
     load.write_off(since=on_survivor)
 
 
 def form_while_a_name_does_not_resolve(load: Load) -> None:
-    sh("docker compose down --volumes && rm .env")
+    sh("docker compose down --volumes")
     start_without_bank_2()
     load.written_off.update(load.acknowledged[:])
     sh("docker compose up -d --wait")
@@ -426,7 +425,7 @@ SCENARIOS = [
     swap_all_addresses,
     swap_the_addresses_of_the_followers,
     restart_while_a_name_does_not_resolve,
-    replace_a_node,
+    replace_a_volume,
     back_up_and_restore,
     skip_a_command,
     force_a_recovery,
@@ -559,7 +558,7 @@ def main() -> None:
 
     # These could redirect the manual's commands to another project, or change the nodes' settings.
     for name in list(os.environ):
-        if re.fullmatch(r"COMPOSE_(PROJECT_NAME|FILE|ENV_FILES|DISABLE_ENV_FILE)|BANK_\d_ID|SIXBELLS_.*", name):
+        if re.fullmatch(r"COMPOSE_(PROJECT_NAME|FILE|ENV_FILES|DISABLE_ENV_FILE)|SIXBELLS_.*", name):
             del os.environ[name]
     os.environ["no_proxy"] = f"127.0.0.1,{os.environ.get('no_proxy', '')}"
 

@@ -4,15 +4,17 @@ name: bank
 
 x-environment: &environment
   # The cluster name. Set it in `.env` before the first start, because it cannot change.
-  CLUSTER: ${BANK_CLUSTER:-}
-  PEERS: 1=bank-0:7001,2=bank-1:7001,3=bank-2:7001
+  SIXBELLS_CLUSTER: ${BANK_CLUSTER:-}
+  # Each node finds its entry by its host name.
+  SIXBELLS_REPLICAS: &replicas bank-0:7001,bank-1:7001,bank-2:7001
+  # Set this to `false` in `.env` once the cluster has formed.
+  SIXBELLS_BOOTSTRAP: ${SIXBELLS_BOOTSTRAP:-}
   # Listen on all interfaces, because published ports do not reach the container's loopback.
-  ADMIN: 0.0.0.0:9001
+  SIXBELLS_ADMIN: 0.0.0.0:9001
   HTTP: 0.0.0.0:8080
-  SECRET: /run/secrets/cluster
-  # For the CLI: `docker compose exec bank-0 sixbells why`.
-  SIXBELLS_AT: bank-0:7001,bank-1:7001,bank-2:7001
   SIXBELLS_SECRET: /run/secrets/cluster
+  # For the CLI: `docker compose exec bank-0 sixbells why`.
+  SIXBELLS_AT: *replicas
   # For the recovery procedures in docs/containers.md. Empty values have no effect.
   SIXBELLS_SKIP: ${SIXBELLS_SKIP:-}
   SIXBELLS_ACCEPT_REPLAY: ${SIXBELLS_ACCEPT_REPLAY:-}
@@ -26,6 +28,7 @@ x-node: &node
     dockerfile: examples/deploy/Dockerfile
     # Set these in the environment or in `.env` to use other base images, such as a mirror's.
     args: [BUILD_IMAGE, RUNTIME_IMAGE]
+  environment: *environment
   secrets: [cluster]
   # Restart a node that exits after a fatal error.
   restart: unless-stopped
@@ -57,9 +60,6 @@ services:
   bank-0:
     <<: *node
     hostname: bank-0
-    environment:
-      <<: *environment
-      NODE: ${BANK_0_ID:-1} # A node that has lost its volume needs a new ID.
     # Each node needs its own volume, because it locks its data directory.
     volumes: ["bank-0:/data"]
     # Publish on loopback only: these ports have no authentication, and Docker's published ports bypass
@@ -68,17 +68,11 @@ services:
   bank-1:
     <<: *node
     hostname: bank-1
-    environment:
-      <<: *environment
-      NODE: ${BANK_1_ID:-2}
     volumes: ["bank-1:/data"]
     ports: ["127.0.0.1:9002:9001", "127.0.0.1:8082:8080"]
   bank-2:
     <<: *node
     hostname: bank-2
-    environment:
-      <<: *environment
-      NODE: ${BANK_2_ID:-3}
     volumes: ["bank-2:/data"]
     ports: ["127.0.0.1:9003:9001", "127.0.0.1:8083:8080"]
 

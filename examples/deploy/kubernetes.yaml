@@ -7,7 +7,7 @@ metadata:
   name: bank
   labels: { app: bank }
 spec:
-  clusterIP: None # Gives each pod the DNS name that PEERS uses, such as bank-0.bank.
+  clusterIP: None # Gives each pod its DNS name in SIXBELLS_REPLICAS, such as bank-0.bank.
   # Nodes become ready only after electing a leader, so they must find each other before that.
   publishNotReadyAddresses: true
   selector: { app: bank }
@@ -37,9 +37,14 @@ spec:
     matchLabels: { app: bank }
 ---
 apiVersion: v1
-# Holds the IDs of replaced nodes, so keep it as long as the volumes. It has no `data` here, so that
-# `kubectl apply` preserves the keys that the procedures in docs/containers.md add.
+# Variables that a pod reads whenever it starts, such as SIXBELLS_BOOTSTRAP. Unlike `kubectl set env`,
+# a change here starts no rollout. `kubectl apply` preserves the keys that you patch in.
 kind: ConfigMap
+metadata:
+  name: bank-env
+---
+apiVersion: v1
+kind: ConfigMap # Its `hold` key names the pods that wait in their `hold` container.
 metadata:
   name: bank-ids
 ---
@@ -53,9 +58,12 @@ spec:
   # The default policy waits for each pod to be ready before starting the next. That would deadlock,
   # because the first node cannot become ready alone.
   podManagementPolicy: Parallel
-  # An automatic rollout could stop a second pod while one is down, and lose quorum. It would also
-  # stall during an outage, when no pod is ready. Delete pods to update them; see docs/containers.md.
-  updateStrategy: { type: OnDelete }
+  updateStrategy:
+    type: RollingUpdate
+    # With an explicit partition, every deleted pod returns with the latest template. Without it, a
+    # fix might not reach the pods while a rollout is stalled.
+    rollingUpdate: { partition: 0 }
+  minReadySeconds: 10 # Stalls the rollout of a build that fails soon after it starts.
   selector:
     matchLabels: { app: bank }
   template:
@@ -63,7 +71,7 @@ spec:
       labels: { app: bank }
       annotations: { kubectl.kubernetes.io/default-container: bank }
     spec:
-      terminationGracePeriodSeconds: 30 # Allows time for a leadership transfer.
+      terminationGracePeriodSeconds: 150 # 125 s for the preStop hook, and the rest to shut down.
       automountServiceAccountToken: false # The nodes do not use the Kubernetes API.
       affinity:
         podAntiAffinity:
@@ -107,32 +115,34 @@ spec:
       containers:
         - name: bank
           image: *image
-          # The node ID is the pod ordinal plus one, unless the `bank-ids` ConfigMap overrides it. Use
-          # the override to give a new ID to a node that has lost its volume. `exec` ensures that
-          # SIGTERM reaches the node rather than the shell.
-          command: [sh, -c, 'export NODE="`cat /ids/$HOSTNAME 2>/dev/null`"; exec bank']
+          envFrom:
+            - configMapRef: { name: bank-env }
           env:
             # The cluster name, which cannot change. Without this ConfigMap, it is `sixbells`.
-            - name: CLUSTER
+            - name: SIXBELLS_CLUSTER
               valueFrom:
                 configMapKeyRef: { name: bank-cluster, key: name, optional: true }
-            # The initial members only. Add later nodes with `sixbells members add` or `Node::add`.
-            - name: PEERS
-              value: 1=bank-0.bank:7001,2=bank-1.bank:7001,3=bank-2.bank:7001
+            # One entry per pod. Change the list only at its end.
+            - name: SIXBELLS_REPLICAS
+              value: bank-0.bank:7001,bank-1.bank:7001,bank-2.bank:7001
             # Probes and Prometheus cannot reach the pod's loopback. This port has no authentication, so
             # restrict access with network-policy.yaml.
-            - name: ADMIN
+            - name: SIXBELLS_ADMIN
               value: 0.0.0.0:9001
             # This port has no authentication either. Put an authenticating proxy in front of it.
             - name: HTTP
               value: 0.0.0.0:8080
-            - name: SECRET
+            - name: SIXBELLS_SECRET
               value: /secrets/cluster
             # For the CLI: `kubectl exec bank-0 -- sixbells why`.
             - name: SIXBELLS_AT
-              value: bank-0.bank:7001,bank-1.bank:7001,bank-2.bank:7001
-            - name: SIXBELLS_SECRET
-              value: /secrets/cluster
+              value: $(SIXBELLS_REPLICAS)
+          lifecycle:
+            # A rollout may stop this pod while another is down, despite the disruption budget. The
+            # sleep gives bank-clients time to stop routing to this pod.
+            preStop:
+              exec:
+                command: [sh, -c, 'sleep 5; exec sixbells wait-to-stop 127.0.0.1:7001']
           ports:
             - { name: node, containerPort: 7001 }
             - { name: http, containerPort: 8080 }
@@ -146,7 +156,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          readinessProbe: # An upgrade waits for this probe.
+          readinessProbe: # A rollout waits for this probe.
             httpGet: { path: /readyz, port: admin }
             periodSeconds: 5
             timeoutSeconds: 5
@@ -159,7 +169,6 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: secret, mountPath: /secrets, readOnly: true } # `subPath` would block secret rotation.
-            - { name: ids, mountPath: /ids, readOnly: true }
             - { name: tmp, mountPath: /tmp }
       volumes:
         - name: tmp # Holds a backup on its way in or out.
