@@ -18,14 +18,17 @@ spec:
       image: bank # Replace `bank` with your image.
       command: [sh, -c, 'trap exit TERM; while sleep 1; do :; done']
       resources:
-        requests: { cpu: 100m, memory: 64Mi }
-        limits: { memory: 64Mi }
+        requests: { cpu: 100m, memory: 256Mi }
+        limits: { memory: 256Mi }
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
         capabilities: { drop: [ALL] }
       volumeMounts:
         - { name: backups, mountPath: /backups, readOnly: true }
+        - { name: tmp, mountPath: /tmp }
   volumes:
+    - name: tmp # Holds a backup while it is verified.
+      emptyDir: {}
     - name: backups
       persistentVolumeClaim: { claimName: bank-backups }

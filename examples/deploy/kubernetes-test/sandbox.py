@@ -70,6 +70,8 @@ class Sandbox:
         if group := self.spec["securityContext"].get("fsGroup"):
             os.chown(path, 0, group)
             path.chmod(0o2775)
+        if "emptyDir" in volume:
+            path.chmod(0o777)
         return path
 
     def refresh_volumes(self) -> None:

@@ -244,6 +244,13 @@ def backup_and_restore(bank: Bank) -> None:
 
     list_backups, restore = Section("Restore a backup").blocks
     assert backup in run(list_backups)
+
+    (file,) = Path("volumes").glob(f"*/{backup}")
+    file.with_name("truncated").write_bytes(file.read_bytes()[:-1])
+    running = bank.pod("bank-0")
+    assert run(f"backup=truncated\n{restore}echo $?") == "3\n", "`sixbells restore` must reject the file"
+    assert not running.is_deleted()
+
     run(f"backup={backup}\n{restore}")
     bank.assert_rolled_back(kept, next_account="restored")
     assert bank.voters() == {1, 2, 3}
