@@ -150,6 +150,8 @@ mod tests {
             has_custom_environment: false,
             seeds: None,
             advertise: None,
+            replica: None,
+            may_bootstrap: true,
         }
     }
 
