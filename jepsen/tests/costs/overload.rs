@@ -97,7 +97,7 @@ impl Writes {
 }
 
 /// Runs `writers` callers that each wait for one write before they start the next.
-async fn closed_loop(
+pub(crate) async fn closed_loop(
     writes: Writes,
     caller: &Caller,
     writers: u32,

@@ -244,16 +244,19 @@ impl Testbed {
 
     /// Returns a caller that is one round trip away from every node, and has found the leader.
     pub(crate) async fn client(&self) -> Caller {
-        self.connect(1, Request::Write { bytes: 0 }).await
+        self.client_with(ClientConfig::default()).await
+    }
+
+    pub(crate) async fn client_with(&self, config: ClientConfig) -> Caller {
+        self.connect(1, Request::Write { bytes: 0 }, config).await
     }
 
     /// Returns a client that has never written, and whose first address is that of node `first`.
     pub(crate) async fn reading_client(&self, first: Host) -> Caller {
-        self.connect(first, Request::Read).await
+        self.connect(first, Request::Read, ClientConfig::default()).await
     }
 
-    async fn connect(&self, first: Host, first_request: Request) -> Caller {
-        let config = ClientConfig::default();
+    async fn connect(&self, first: Host, first_request: Request, config: ClientConfig) -> Caller {
         let transport = self.network.client(HARNESS, "client:1", &config.cluster);
         let others = self.ids().filter(|id| *id != first);
         let addrs = [first].into_iter().chain(others).map(address);

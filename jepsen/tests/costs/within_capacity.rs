@@ -4,12 +4,14 @@ use std::{ops::Range, time::Duration};
 
 use futures_util::future::{join, join_all};
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
-use sixbells::{Config, runtime::AsyncRuntime};
+use sixbells::{ClientConfig, Config, runtime::AsyncRuntime};
 use sixbells_jepsen::sim::{SimRuntime, world};
 
 use crate::{
     LAN, ms,
-    overload::{IMPATIENT, SINGLE, Sample, Writes, all_callers, set_capacity, set_costs},
+    overload::{
+        IMPATIENT, SINGLE, Sample, Writes, all_callers, closed_loop, set_capacity, set_costs,
+    },
     testbed::{Testbed, simulate},
 };
 
@@ -133,5 +135,22 @@ fn parallel_imports_all_finish() {
         set_capacity(40);
         let import = Writes { commands: 48, ..SINGLE };
         assert_no_failure(join_all((0..8).map(|_| import.send(&testbed.at(1)))).await);
+    });
+}
+
+#[test]
+fn client_with_a_short_deadline_fails_no_other_write() {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let config = ClientConfig { deadline: ms(1_000), ..ClientConfig::default() };
+        let hasty = [testbed.client_with(config).await];
+        let leader = testbed.at(testbed.roles()[0]);
+        set_capacity(5);
+
+        let (patient, hasty) =
+            join(closed_loop(SINGLE, &leader, 10, ms(6_000)), SINGLE.offer(&hasty, 1, ms(6_000)))
+                .await;
+
+        assert!(hasty.await.iter().any(Sample::has_failed));
+        assert_no_failure([patient]);
     });
 }

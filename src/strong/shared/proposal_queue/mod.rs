@@ -29,7 +29,7 @@ use tokio::sync::{Notify, oneshot};
 
 use self::{
     lanes::{Lanes, Order},
-    window::{Backlog, Limit, Window, Work, entry_commands_max, is_long_ago},
+    window::{Backlog, Limit, Window, Work, entry_commands_max, is_long_ago, is_patient},
 };
 use crate::{
     command::{
@@ -90,6 +90,7 @@ impl ProposalQueueInner {
     /// Rejects the submissions that have expired or must be shed, and drops the cancelled ones.
     fn remove_lost(&mut self, now_us: u64) {
         let mut younger = self.waiting.ordinary_work();
+        let longest_hold = self.waiting.iter().map(Submission::hold_time).max().unwrap_or_default();
         for next in self.waiting.take_all() {
             if !next.has_priority() {
                 younger -= next.work;
@@ -102,7 +103,7 @@ impl ProposalQueueInner {
             let has_expired = next.expires_us.is_some_and(|at| at <= now_us);
             // A write that expires after a short wait is no sign of overload.
             let is_overdue = is_long_ago(next.arrived_us, now_us);
-            if has_expired && is_overdue {
+            if has_expired && is_overdue && is_patient(next.hold_time(), longest_hold) {
                 self.window.record_expiry(next.work, now_us);
             }
             // Prefer the youngest writes, because remote callers cancel without telling the leader.
@@ -167,6 +168,11 @@ struct Submission {
 }
 
 impl Submission {
+    /// The time from arrival to expiry, or zero if the submission never expires.
+    fn hold_time(&self) -> Duration {
+        Duration::from_micros(self.expires_us.unwrap_or(0).saturating_sub(self.arrived_us))
+    }
+
     /// Whether this is an internal proposal, or a leader task's.
     fn has_priority(&self) -> bool {
         self.expires_us.is_none() || self.required_term.is_some()

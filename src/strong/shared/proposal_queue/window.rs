@@ -49,6 +49,9 @@ const GROWTH_US: u64 = 500_000;
 /// How long before its deadline a held write expires. The rest is for the window and the reply.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(1);
 
+/// A hold time whose expiry is a sign of overload, even if other writes can wait for longer.
+const PATIENT_HOLD_TIME: Duration = Duration::from_millis(3_500);
+
 /// An amount of proposals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Work {
@@ -311,6 +314,12 @@ impl Window {
 /// Whether a window's worth of time has passed since `at_us`.
 pub(super) fn is_long_ago(at_us: u64, now_us: u64) -> bool {
     Duration::from_micros(now_us.saturating_sub(at_us)) >= WORK_MAX
+}
+
+/// Whether an expiry after `hold_time` is a sign of overload, given the `longest` hold time in the
+/// queue. Otherwise one short deadline would start shedding for writes that can be served in time.
+pub(super) fn is_patient(hold_time: Duration, longest: Duration) -> bool {
+    hold_time >= PATIENT_HOLD_TIME.min(longest * 7 / 8)
 }
 
 /// The most commands that should share an entry, given a window of `commands`.
