@@ -517,3 +517,28 @@ fn retry_of_a_large_write_joins_the_original_unless_that_is_cancelled() {
         }
     });
 }
+
+#[test]
+fn leader_task_keeps_up_between_large_batches() {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let [leader, ..] = testbed.roles();
+        set_capacity(10);
+        let node = testbed.node(leader);
+        let task = run_on(leader, async move {
+            let written = &Cell::new(0);
+            let task = node.while_leading(|lead| async move {
+                SimRuntime::sleep(ms(1_000)).await;
+                let results = join_all((0..5).map(|_| lead.write(Bytes::new()))).await;
+                written.set(results.iter().flatten().count());
+                std::future::pending::<()>().await;
+            });
+            select(pin!(task), pin!(SimRuntime::sleep(ms(7_000)))).await;
+            written.get()
+        });
+
+        SimRuntime::sleep(ms(500)).await;
+        join_all((0..4).map(|_| Writes { commands: 16, ..SINGLE }.send(&testbed.at(leader)))).await;
+
+        assert_eq!(task.await, 5);
+    });
+}

@@ -39,7 +39,9 @@ pub(super) struct Lanes {
     pub(super) work: Work,
     priority_work: Work,
     pub(super) order: Order,
-    pub(super) priority_started_last_batch: bool,
+    /// How many batches the priority lane may start ahead of older writes. An oversized ordinary
+    /// batch counts as several, or imports would leave the lane next to no time.
+    pub(super) priority_credit: usize,
     /// The [number](Submission::number) up to which a first-come queue would have served, if it
     /// also served the writes that were cancelled since [`reset_turn`](Self::reset_turn).
     pub(super) turn: u64,
@@ -63,7 +65,7 @@ impl Lanes {
         };
         if let Some(priority) = self.priority.front() {
             let came_first = priority.number < oldest.number && self.order != Order::Shedding;
-            let may_overtake = !self.priority_started_last_batch && self.order != Order::Arrival;
+            let may_overtake = self.priority_credit > 0 && self.order != Order::Arrival;
             if came_first || may_overtake {
                 return Some((Slot::Priority, priority));
             }

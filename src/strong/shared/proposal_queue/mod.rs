@@ -338,7 +338,11 @@ impl ProposalQueue {
             queue.waiting.order = Order::Arrival;
         }
 
-        queue.waiting.priority_started_last_batch = submissions.first()?.has_priority();
+        queue.waiting.priority_credit = if submissions.first()?.has_priority() {
+            queue.waiting.priority_credit.saturating_sub(1)
+        } else {
+            work.commands.div_ceil(full.commands)
+        };
         queue.batches_in_flight += 1;
         Some(InflightBatch {
             queue: self.clone(),
