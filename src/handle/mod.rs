@@ -144,6 +144,8 @@ impl<S: StateMachine> Handle<S> {
     /// have been executed.
     ///
     /// To resume after `Overloaded`, back off, and resend from the first command with that error.
+    /// Commands that failed with `Unknown` may still be applied, so resend them only if they are
+    /// idempotent.
     #[doc(alias = "batch")]
     pub fn write_many<I: IntoIterator<Item = S::Command>>(
         &self,

@@ -542,3 +542,60 @@ fn leader_task_keeps_up_between_large_batches() {
         assert_eq!(task.await, 5);
     });
 }
+
+fn assert_failures_are_definite(samples: &[Sample]) {
+    assert!(samples.iter().any(Sample::has_failed));
+    for Sample { span, result } in samples {
+        if let Some(Err(error)) = result {
+            assert!(error.is_definite(), "{span:?}: {error}");
+        }
+    }
+}
+
+#[test]
+fn batch_that_cannot_finish_in_time_fails_definitely() {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let leader = testbed.at(testbed.roles()[0]);
+        set_costs([ms(115); 3]);
+
+        // The third batch would start after 3.7 s, and take 1.8 s.
+        leader.send(WRITE).await.unwrap();
+        let batches = join_all((0..3).map(|_| Writes { commands: 16, ..SINGLE }.send(&leader)));
+
+        assert_failures_are_definite(&Vec::from_iter(batches.await.into_iter().flatten()));
+    });
+}
+
+/// Offers `rate` writes per second for 12 s. `apply` allows 10, and the disks sync once a second.
+fn offer_to_slow_disks(rate: u32) -> Vec<Sample> {
+    simulate(1, LAN, Config::default(), async |testbed| {
+        let leader = [testbed.at(testbed.roles()[0])];
+        set_capacity(10);
+        leader[0].send(WRITE).await.unwrap();
+
+        let disks = async {
+            for _ in 0..15 {
+                (1..=3).for_each(|node| world::stall_disk(node, ms(1_000)));
+                SimRuntime::sleep(ms(1_010)).await;
+            }
+        };
+        let (samples, ()) = join(SINGLE.offer(&leader, rate, ms(12_000)), disks).await;
+        samples.await
+    })
+}
+
+#[test]
+fn slow_disks_below_capacity_fail_no_write() {
+    for sample in offer_to_slow_disks(4) {
+        assert!(!sample.has_failed(), "{sample:?}");
+    }
+}
+
+#[test]
+fn overload_of_slow_disks_keeps_its_goodput() {
+    let samples = offer_to_slow_disks(30);
+
+    assert_failures_are_definite(&samples);
+    let successes = samples.iter().filter(|sample| !sample.has_failed()).count();
+    assert!(successes >= 72, "{successes} writes succeeded");
+}

@@ -116,11 +116,8 @@ impl<R: Runtime> Proposer<R> {
     pub(crate) async fn propose_loop(&self) {
         let mut flush_at = R::Instant::now();
         let mut shedder = Shedder::new(&self.ctx, &self.proposals);
-        let window = &self.ctx.stats.apply_window;
         loop {
-            while let Some(inflight) =
-                self.proposals.next_batch(R::Instant::now() >= flush_at, window.commands())
-            {
+            while let Some(inflight) = self.next_batch(flush_at) {
                 // Stamp the entry with the replicated cluster time. The slow path may first
                 // have to poll the members' clocks.
                 let time = match self.clock_sync.try_next_timestamp() {
@@ -148,6 +145,12 @@ impl<R: Runtime> Proposer<R> {
                 QueueState::Closed => return,
             }
         }
+    }
+
+    fn next_batch(&self, flush_at: R::Instant) -> Option<InflightBatch> {
+        let window = &self.ctx.stats.apply_window;
+        self.proposals.set_pace(window.pace());
+        self.proposals.next_batch(R::Instant::now() >= flush_at, window.commands())
     }
 
     /// Hands a batch to openraft as one entry, without waiting for it to commit.

@@ -41,6 +41,7 @@ use crate::{
     error::{Error, overloaded},
     handle::leadership::TermGuard,
     runtime::sync::{Mutex, MutexGuard},
+    strong::shared::stats::apply_window::Pace,
     types::{ids::LogId, time::Time},
 };
 
@@ -100,7 +101,9 @@ impl ProposalQueueInner {
                 continue;
             }
 
-            let has_expired = next.expires_us.is_some_and(|at| at <= now_us);
+            let waited = Duration::from_micros(now_us.saturating_sub(next.arrived_us));
+            let has_expired = next.expires_us.is_some()
+                && waited >= self.window.shorten_hold(next.hold_time(), next.work);
             // A write that expires after a short wait is no sign of overload.
             let is_overdue = is_long_ago(next.arrived_us, now_us);
             if has_expired && is_overdue && is_patient(next.hold_time(), longest_hold) {
@@ -157,7 +160,7 @@ struct Submission {
     number: u64,
     proposals: Vec<Proposal>,
     work: Work,
-    /// When to reject the submission if it is still held. `None` if it is never rejected.
+    /// The latest time to reject a held submission. `None` if it is never rejected.
     expires_us: Option<u64>,
     timestamp: Timestamp,
     /// If set, the proposals are appended only if this node is the leader in this term.
@@ -285,6 +288,10 @@ impl ProposalQueue {
     /// Whether a submission has left the queue.
     pub(crate) fn was_dequeued(&self, submission: u64) -> bool {
         !self.lock().waiting.contains(submission)
+    }
+
+    pub(crate) fn set_pace(&self, pace: Pace) {
+        self.lock().window.pace = pace;
     }
 
     /// Dequeues the next batch if it is ready, and fits in a window of `commands_max` commands. With

@@ -22,7 +22,10 @@ use std::{
 };
 
 use super::lanes::Order;
-use crate::{command::proposal::Proposal, strong::shared::stats::apply_window::WORK_MAX};
+use crate::{
+    command::proposal::Proposal,
+    strong::shared::stats::apply_window::{Pace, WORK_MAX},
+};
 
 /// How long the bytes in the window take to commit. This includes the fsync and the round trip, so
 /// it is far above both, or they would close the window.
@@ -176,6 +179,7 @@ impl Losses {
 #[derive(Debug)]
 pub(super) struct Window {
     pub(super) size: Work,
+    pub(super) pace: Pace,
     pub(super) in_flight: Work,
     /// The total number of commands that have a result.
     pub(super) completed: u64,
@@ -194,6 +198,7 @@ impl Default for Window {
     fn default() -> Self {
         Self {
             size: Work { commands: usize::MAX, bytes: INITIAL_BYTES },
+            pace: Pace::default(),
             in_flight: Work::default(),
             completed: 0,
             progress_us: 0,
@@ -213,13 +218,26 @@ impl Window {
         let total = self.in_flight + next;
         if self.in_flight.commands == 0 || next.commands == 0 {
             None
-        } else if total.commands > self.size.commands {
+        } else if total.commands > self.size.commands.saturating_add(self.pace.extra_commands) {
             Some(Limit::Commands)
         } else if total.bytes > self.size.bytes {
             Some(Limit::Bytes)
         } else {
             None
         }
+    }
+
+    /// Shortens `hold_time` if `work` needs more than [`DEADLINE_MARGIN`] to complete. The cost of
+    /// its commands is only a guess, so it may still wait for half of its deadline.
+    pub(super) fn shorten_hold(&self, hold_time: Duration, work: Work) -> Duration {
+        let Pace { command_cost, log_delay, .. } = self.pace;
+        // Allow for a full window ahead, and as much again for the entry and its first command.
+        let first = 2 * (WORK_MAX + log_delay);
+        let others = u32::try_from(work.commands.saturating_sub(1)).unwrap_or(u32::MAX);
+        let needed = first.saturating_add(command_cost.saturating_mul(others));
+
+        let time = hold_time + DEADLINE_MARGIN;
+        time.saturating_sub(needed).max(time / 2).min(hold_time)
     }
 
     /// Records that an entry took `latency` to commit and apply. `bytes` were in flight when it was
@@ -252,7 +270,9 @@ impl Window {
     }
 
     pub(super) fn is_stalled(&self, now_us: u64) -> bool {
-        is_long_ago(self.progress_us, now_us)
+        // On a slow disk, entries complete only once per fsync.
+        let idle = Duration::from_micros(now_us.saturating_sub(self.progress_us));
+        idle >= WORK_MAX + self.pace.log_delay
     }
 
     /// The order in which held writes should be proposed.

@@ -5,7 +5,7 @@
 //!
 //! The estimate uses the time to apply an entry, and not the latency of writes, so that a slow
 //! fsync or a distant quorum does not shrink it. Followers measure too, so a new leader starts with
-//! an estimate.
+//! an estimate. On a slow disk, the [`Pace`] adds room for the commands that wait for an fsync.
 
 use std::{
     sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
@@ -24,17 +24,60 @@ const WINDOW_MIN: usize = 2;
 /// By how much each applied command may widen the window, which so quadruples per round trip.
 const GROWTH_PER_COMMAND: usize = 3;
 
+/// The longest log write that the window allows for.
+const LOG_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// How fast entries get through Raft. One slow command or one stalled fsync does not slow it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Pace {
+    /// The time to apply a command.
+    pub(crate) command_cost: Duration,
+    /// The time until an entry is durable on this node.
+    pub(crate) log_delay: Duration,
+    /// How many commands beyond the window keep `apply` busy during the `log_delay`.
+    pub(crate) extra_commands: usize,
+}
+
+/// The last two samples of a duration, in nanoseconds.
+#[derive(Debug, Default)]
+struct LastTwo {
+    latest: AtomicU64,
+    previous: AtomicU64,
+}
+
+impl LastTwo {
+    fn record(&self, sample: u64) {
+        self.previous.store(self.latest.swap(sample, Relaxed), Relaxed);
+    }
+
+    fn shorter(&self) -> u64 {
+        self.latest.load(Relaxed).min(self.previous.load(Relaxed))
+    }
+
+    fn longer(&self) -> u64 {
+        self.latest.load(Relaxed).max(self.previous.load(Relaxed))
+    }
+}
+
 /// The number of commands that this node applies in [`WORK_MAX`].
 #[derive(Debug)]
 pub(crate) struct ApplyWindow {
     commands: AtomicUsize,
-    /// The mean time per command in the last entry, in nanoseconds.
-    command_ns: AtomicU64,
+    /// The mean time per command in an entry.
+    command_ns: LastTwo,
+    log_write_ns: LastTwo,
+    /// When the latest write in `log_write_ns` ended, in microseconds of uptime.
+    log_sampled_us: AtomicU64,
 }
 
 impl Default for ApplyWindow {
     fn default() -> Self {
-        Self { commands: AtomicUsize::new(INITIAL_WINDOW), command_ns: AtomicU64::new(0) }
+        Self {
+            commands: AtomicUsize::new(INITIAL_WINDOW),
+            command_ns: LastTwo::default(),
+            log_write_ns: LastTwo::default(),
+            log_sampled_us: AtomicU64::new(0),
+        }
     }
 }
 
@@ -50,12 +93,33 @@ impl ApplyWindow {
         let fits = usize::try_from(nanos(WORK_MAX) / command_ns.max(1)).unwrap_or(usize::MAX);
         let grown = self.commands() + GROWTH_PER_COMMAND * commands;
         self.commands.store(grown.min(fits).max(WINDOW_MIN), Relaxed);
-        self.command_ns.store(command_ns, Relaxed);
+        self.command_ns.record(command_ns);
+    }
+
+    /// Records a log write, unless it overlaps the last sample: one stall delays many writes.
+    pub(super) fn record_log_write(&self, start_us: u64, end_us: u64) {
+        if start_us >= self.log_sampled_us.load(Relaxed) {
+            self.log_sampled_us.store(end_us, Relaxed);
+            let elapsed = Duration::from_micros(end_us.saturating_sub(start_us));
+            self.log_write_ns.record(nanos(elapsed.min(LOG_DELAY_MAX)));
+        }
+    }
+
+    pub(crate) fn pace(&self) -> Pace {
+        let delay_ns = self.log_write_ns.shorter();
+        // While the window grows, assume that commands are slow enough to fill it.
+        let assumed_ns = nanos(WORK_MAX) / (self.commands() as u64 + 1);
+        let extra_commands = delay_ns / self.command_ns.longer().max(assumed_ns).max(1);
+        Pace {
+            command_cost: Duration::from_nanos(self.command_ns.shorter()),
+            log_delay: Duration::from_nanos(delay_ns),
+            extra_commands: usize::try_from(extra_commands).unwrap_or(usize::MAX),
+        }
     }
 
     /// The time per command, if that is what limits the window. It is not while the window grows.
     pub(crate) fn limiting_cost(&self) -> Option<Duration> {
-        let command_ns = self.command_ns.load(Relaxed);
+        let command_ns = self.command_ns.latest.load(Relaxed);
         let window_ns = command_ns.saturating_mul(self.commands() as u64);
         (window_ns >= nanos(WORK_MAX) / 2).then(|| Duration::from_nanos(command_ns))
     }

@@ -209,6 +209,7 @@ impl<R: Runtime> NodeStats<R> {
         self.pending_log_writes.fetch_sub(1, Relaxed);
         self.log_progress_us.store(now, Relaxed);
         self.fsync_latency.record(now.saturating_sub(start_us));
+        self.apply_window.record_log_write(start_us, now);
         now
     }
 
