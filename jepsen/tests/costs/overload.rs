@@ -536,6 +536,8 @@ fn leader_task_keeps_up_between_large_batches() {
             written.get()
         });
 
+        // Let the window adapt, so that each batch goes alone.
+        testbed.at(leader).send(WRITE).await.unwrap();
         SimRuntime::sleep(ms(500)).await;
         join_all((0..4).map(|_| Writes { commands: 16, ..SINGLE }.send(&testbed.at(leader)))).await;
 
