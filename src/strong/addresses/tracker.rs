@@ -400,7 +400,9 @@ impl<R: Runtime> AddressTracker<R> {
             // Raise no warning: this may be a delayed message from a process that has exited.
             let text = format!(
                 "rejects the connection, because it comes from a stale process. Node {node} has \
-                 been started again since that process was launched. Stop the stale process"
+                 been started again since that process was launched. Stop the stale process. If it \
+                 is the only one and has the right volume, restart it instead, once for each \
+                 start on the wrong volume"
             );
             return Err(ErrorCode::Replaced.with_message(text));
         }
