@@ -109,7 +109,7 @@ fn random_costs_sizes_stalls_and_cancellations_fail_no_write() {
             .find(|mix| (ms(2_500)..=ms(3_500)).contains(&mix.ideal_latency()))
             .unwrap();
         simulate(seed, LAN, Config::default(), async |testbed| {
-            mix.assert_no_write_fails(testbed).await
+            mix.assert_no_write_fails(testbed).await;
         });
     }
 }
