@@ -260,6 +260,7 @@ fn advice_to_discard_a_rolled_back_volume_ends_when_the_right_one_returns() {
         fleet.wait_for_warning(1, "lost entries").await;
 
         fleet.mount(2, current).await;
+        fleet.started(2).await.unwrap();
         // Both volumes have counted the same number of starts, so either may look like the older.
         fleet.restart(2).await;
 
