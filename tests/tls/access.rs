@@ -158,8 +158,11 @@ async fn a_read_only_client_does_not_acknowledge_revocations() {
     };
     let one = start(1).await;
     let two = start(2).await;
-    add(&one, "first").await;
-    eventually("both have it", || two.status().have == one.status().have).await;
+    // A node may receive writes before it has joined, but it accepts one only afterwards. Until
+    // then, it could not serve alone after a restart.
+    add(&one, "one has joined").await;
+    add(&two, "two has joined").await;
+    eventually("both have them", || two.status().have == one.status().have).await;
 
     // Each node accepts a write that the other does not see, so one response is revoked.
     two.shutdown().await;
