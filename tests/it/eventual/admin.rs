@@ -300,7 +300,8 @@ async fn unreplicated_writes_of_removed_node_are_listed() {
     let (node1, node2, node3) = (start(1).await, start(2).await, start(3).await);
     node3.handle().write(1).await.unwrap().unwrap();
     eventually("the write is final everywhere", || {
-        [&node1, &node2].iter().all(|n| n.status().stable >= 2)
+        let statuses = [&node1, &node2, &node3].map(|node| node.status());
+        statuses.iter().all(|status| status.have == statuses[2].have && status.tentative == 0)
     })
     .await;
 

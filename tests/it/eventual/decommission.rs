@@ -295,7 +295,8 @@ async fn all_unreplicated_writes_are_listed_after_forced_recovery() {
     let nodes = [start(1).await, start(2).await, start(3).await];
     nodes[2].handle().write(1).await.unwrap().unwrap();
     eventually("the write is final everywhere", || {
-        nodes.iter().all(|node| node.status().stable >= 2)
+        let statuses = nodes.each_ref().map(|node| node.status());
+        statuses.iter().all(|status| status.have == statuses[2].have && status.tentative == 0)
     })
     .await;
     let [node1, node2, node3] = nodes;

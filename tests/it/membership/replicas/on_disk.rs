@@ -25,6 +25,8 @@ async fn corrupt_replica_heals_by_following_its_error() {
     nodes[0].handle().write(Command::Add(0, 7)).await.unwrap();
 
     nodes[1].shutdown().await;
+    // The advice below is given only while the others are a healthy majority.
+    assert_eq!(with_retries(async || nodes[2].handle().read(0).await).await, 7);
     fs::remove_dir_all(dir.path().join("1/wal")).unwrap();
     let error = start(1).await.unwrap_err().to_string();
     assert!(error.contains("move its data directory aside, and restart it"), "{error}");
