@@ -64,7 +64,9 @@ pub use self::{
     outage::{Durations, failover, first_write, transfer},
     plain_writers::plain_writers,
     plot::{Line, svg},
-    process::{Memory, Processes, ResourceUsage, free_addrs, temp_data_dir, until_signal},
+    process::{
+        Memory, Processes, ResourceUsage, allocation_count, free_addrs, temp_data_dir, until_signal,
+    },
     raw_io::{bare, quorum},
     resources::{Resources, open_files_max},
     sixbells::{ClientFactory, PausedNode, RecoveryTimes, Setup, Sixbells},

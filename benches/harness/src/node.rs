@@ -4,6 +4,7 @@
 //! executes one command per line of stdin, in order, and shuts down when stdin closes:
 //!
 //! - `syncs` prints the number of log fsyncs.
+//! - `allocations` prints the [`allocation_count`].
 //! - `load ...` runs a load through the node's `Handle`, and prints the result.
 //! - `transfer ID`, `snapshot` and `add ID ADDR` print `done` or an error.
 
@@ -20,6 +21,7 @@ use crate::{
     embedded::handle_load_command,
     limits::ConfigOverrides,
     link::Link,
+    process::allocation_count,
     state_machine::Values,
     value::{Blob, Value, ValueType},
 };
@@ -163,6 +165,7 @@ async fn handle_command<V: Value>(
     let words: Vec<&str> = command.split(' ').collect();
     let result = match (words.as_slice(), node) {
         (["syncs"], _) => return parse_sync_count(&metrics.render()),
+        (["allocations"], _) => return allocation_count().to_string(),
         (command, RunningNode::Strong(node)) => handle_admin_command(node, command).await,
         (_, RunningNode::Eventual(_)) => return "this command requires strong mode".into(),
     };

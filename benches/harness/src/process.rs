@@ -213,6 +213,13 @@ pub async fn until_signal(work: impl Future<Output = anyhow::Result<()>>) -> any
     }
 }
 
+/// Returns how often this process has allocated or reallocated memory. The count stays at 0 unless
+/// the program makes [`stats_alloc::INSTRUMENTED_SYSTEM`] its global allocator.
+pub fn allocation_count() -> usize {
+    let stats = stats_alloc::INSTRUMENTED_SYSTEM.stats();
+    stats.allocations + stats.reallocations
+}
+
 /// Clock ticks per second (`USER_HZ`), the unit of CPU times in `/proc`.
 pub(crate) const TICKS_PER_SECOND: f64 = 100.0;
 

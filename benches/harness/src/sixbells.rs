@@ -225,6 +225,14 @@ impl<V: Value> Sixbells<V> {
         self.control(node_index)?.execute("snapshot").await
     }
 
+    /// Returns a node's [`allocation_count`](crate::allocation_count).
+    ///
+    /// # Errors
+    /// Fails if the node is not running.
+    pub async fn allocation_count(&mut self, node_index: usize) -> anyhow::Result<usize> {
+        Ok(self.control(node_index)?.request("allocations").await?.parse()?)
+    }
+
     /// Kills a node with SIGKILL, and closes its control channel.
     ///
     /// # Errors
