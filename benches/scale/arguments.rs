@@ -8,9 +8,19 @@ use std::time::Duration;
 use clap::Parser;
 use sixbells_gauge::StopCondition;
 
-/// Every scenario, in execution order.
-pub(crate) const SCENARIOS: [&str; 9] =
-    ["log", "state", "connections", "sessions", "watchers", "restart", "memory", "table", "behind"];
+/// Every scenario, in execution order. `idle` is first, because it measures this process's memory.
+pub(crate) const SCENARIOS: [&str; 10] = [
+    "idle",
+    "log",
+    "state",
+    "connections",
+    "sessions",
+    "watchers",
+    "restart",
+    "memory",
+    "table",
+    "behind",
+];
 
 /// The duration of a timed phase at full scale.
 const PHASE_SECONDS: f64 = 10.0;

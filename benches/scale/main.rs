@@ -8,6 +8,7 @@
 //!
 //! | Scenario | Size | Measures |
 //! |---|---|---|
+//! | `idle` | 8 shards without requests | CPU time, memory, threads and file descriptors |
 //! | `log` | 10 million writes to 10,000 keys | Write cost over time |
 //! | `state` | 10 million keys | Write latency while taking a snapshot or adding a node |
 //! | `connections` | 9,900 idle connections | Effect on active clients, and memory use |
@@ -36,6 +37,7 @@
 mod arguments;
 mod catch_up;
 mod connections;
+mod idle;
 mod log;
 mod memory;
 mod restart;
@@ -70,6 +72,7 @@ async fn run(arguments: &Arguments) -> anyhow::Result<()> {
         arguments::SCENARIOS.into_iter().filter(|scenario| arguments.is_selected(scenario))
     {
         let result = match scenario {
+            "idle" => idle::run(arguments).await,
             "log" => log::run(arguments).await,
             "state" => state::run(arguments).await,
             "connections" => connections::run(arguments).await,

@@ -65,7 +65,8 @@ pub use self::{
     plain_writers::plain_writers,
     plot::{Line, svg},
     process::{
-        Memory, Processes, ResourceUsage, allocation_count, free_addrs, temp_data_dir, until_signal,
+        Footprint, Memory, Processes, ResourceUsage, allocation_count, free_addrs, temp_data_dir,
+        until_signal,
     },
     raw_io::{bare, quorum},
     resources::{Resources, open_files_max},

@@ -179,7 +179,7 @@ impl Processes {
     /// # Errors
     /// Fails if the node is not running.
     pub fn open_files(&self, node_index: usize) -> anyhow::Result<usize> {
-        Ok(std::fs::read_dir(format!("/proc/{}/fd", self.pid(node_index)?))?.count())
+        Ok(Footprint::of(self.pid(node_index)?)?.open_files)
     }
 
     /// Returns the PIDs of the running nodes, in index order.
@@ -210,6 +210,35 @@ pub async fn until_signal(work: impl Future<Output = anyhow::Result<()>>) -> any
         _ = interrupt.recv() => anyhow::bail!("interrupted"),
         _ = terminate.recv() => anyhow::bail!("received SIGTERM"),
         done = work => done,
+    }
+}
+
+/// What a process has used and holds.
+#[derive(Clone, Copy, Debug)]
+pub struct Footprint {
+    /// The user and system time since the process started.
+    pub cpu_seconds: f64,
+    /// The resident memory.
+    pub resident_bytes: u64,
+    /// The number of threads.
+    pub threads: u64,
+    /// The number of file descriptors, including sockets.
+    pub open_files: usize,
+}
+
+impl Footprint {
+    /// Samples the process `pid`.
+    ///
+    /// # Errors
+    /// Fails if the process is not running.
+    pub fn of(pid: u32) -> anyhow::Result<Self> {
+        let exited = || format!("process {pid} is not running");
+        Ok(Self {
+            cpu_seconds: cpu_seconds(&pid.to_string()).with_context(exited)?,
+            resident_bytes: memory(pid).resident,
+            threads: proc_field(pid, "status", "Threads:").with_context(exited)?,
+            open_files: std::fs::read_dir(format!("/proc/{pid}/fd"))?.count(),
+        })
     }
 }
 
