@@ -1,7 +1,7 @@
 //! A complete custom runtime, implemented with only the library's public API.
 //!
-//! As a deterministic simulation requires, its watch channel wakes waiters in FIFO order and its
-//! random numbers come from a seed. Everything else delegates to tokio.
+//! As a deterministic simulation requires, its random numbers come from a seed. It also shows how
+//! to supply a channel type. Everything else delegates to tokio.
 //!
 //! A new runtime compiles the whole node again, so only `.ci/long` builds this target.
 

@@ -71,7 +71,7 @@ pub trait AsyncRuntime: Debug + 'static {
     type ThreadLocalRng: rand::Rng;
     /// A bounded channel with many senders.
     type Mpsc: Mpsc;
-    /// A channel that keeps only its latest value.
+    /// A channel that keeps only its latest value. A node does not use it, but brings its own.
     type Watch: Watch;
     /// A channel for a single value.
     type Oneshot: Oneshot;

@@ -15,6 +15,7 @@ pub mod mpsc;
 pub(crate) mod openraft_bridge;
 pub(crate) mod supervisor;
 pub(crate) mod sync;
+pub(crate) mod watch_channel;
 
 use std::{
     any::Any,
@@ -61,8 +62,7 @@ pub type TokioRuntime = openraft::impls::TokioRuntime;
 /// - A random number generator that implements `rand`'s `Rng`. A simulation must seed it.
 /// - Channels and a lock that implement the traits in [`mpsc`], [`oneshot`], [`watch`] and
 ///   [`mutex`]. You can reuse those of [`TokioRuntime`], such as
-///   `<TokioRuntime as AsyncRuntime>::Mpsc`, on any executor. However, its `Watch` wakes tasks in
-///   random order, so a deterministic simulation needs its own.
+///   `<TokioRuntime as AsyncRuntime>::Mpsc`, on any executor.
 ///
 /// No runtime value is passed around, so all functions are associated functions. A simulation keeps
 /// its state in a thread-local and runs [`blocking`](Runtime::blocking) work inline. See

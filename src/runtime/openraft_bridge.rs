@@ -10,7 +10,7 @@ use std::{
 
 use openraft::async_runtime::mpsc as raft_mpsc;
 
-use super::{AsyncRuntime, Instant, OptionalSend, mpsc, supervisor};
+use super::{AsyncRuntime, Instant, OptionalSend, mpsc, supervisor, watch_channel::WatchChannel};
 
 impl<I: openraft::Instant> Instant for I {
     fn now() -> Self {
@@ -91,7 +91,7 @@ impl<R: AsyncRuntime> openraft::AsyncRuntime for RaftRuntime<R> {
     type Timeout<T, F: Future<Output = T> + OptionalSend> = R::Timeout<T, F>;
     type ThreadLocalRng = R::ThreadLocalRng;
     type Mpsc = Bridged<R::Mpsc>;
-    type Watch = R::Watch;
+    type Watch = WatchChannel;
     type Oneshot = R::Oneshot;
     type Mutex<T: OptionalSend + 'static> = R::Mutex<T>;
 

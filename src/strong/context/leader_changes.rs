@@ -11,7 +11,7 @@ use openraft::{
 
 use super::NodeContext;
 use crate::{
-    runtime::{Runtime, spawn},
+    runtime::{Runtime, spawn, watch_channel::WatchChannel},
     strong::{Raft, raft::types::TypeConfig},
 };
 
@@ -20,7 +20,7 @@ pub(crate) type LeaderChanges<R> = WatchReceiverOf<TypeConfig<R>, ()>;
 
 /// Spawns the task that watches the metrics. It ends when Raft does.
 pub(crate) fn watch_leader<R: Runtime>(raft: &Raft<R>) -> LeaderChanges<R> {
-    let (sender, changes) = R::Watch::channel(());
+    let (sender, changes) = WatchChannel::channel(());
     let mut metrics = raft.server_metrics();
     spawn::<R>(async move {
         let mut known = None;

@@ -45,7 +45,7 @@ use crate::{
     encoding::codec,
     error::{Error, overloaded},
     error_code::ErrorCode,
-    runtime::{BoxFuture, Runtime, sync::Mutex},
+    runtime::{BoxFuture, Runtime, sync::Mutex, watch_channel::WatchChannel},
     status::strong::Member,
     storage::{ClusterMeta, SnapshotFile},
     transfer::snapshot_sender::{self, SnapshotSendError, SnapshotTransfer},
@@ -75,7 +75,7 @@ impl<R: Runtime> RaftClientFactory<R> {
         store: &StateMachineStore<R>,
     ) -> Self {
         let match_guard = MatchIndexGuard::new(store.shared.warnings.clone());
-        let (sender, raft_running) = R::Watch::channel(());
+        let (sender, raft_running) = WatchChannel::channel(());
         let shared = Arc::new(RaftNetworkContext {
             node_id,
             transport,
