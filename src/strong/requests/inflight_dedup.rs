@@ -199,7 +199,7 @@ mod tests {
     }
 
     fn committed(outcomes: Vec<Outcome>) -> WriteResult {
-        Ok((LogId { term: 1, index: 3 }, outcomes))
+        Ok((LogId { term: 1, index: 3 }, outcomes.into()))
     }
 
     #[test]

@@ -62,7 +62,8 @@ use crate::{
         schemas::SchemaChecker,
         shared::{
             proposal_queue::{
-                InflightBatch, ProposalQueue, QueueState, Timestamp, WriteResult,
+                BatchResult, InflightBatch, PerProposal, ProposalQueue, QueueState, Timestamp,
+                WriteResult,
                 window::{entry_commands_max, hold_time_max},
             },
             stats::flight_recorder::EntryStep,
@@ -253,7 +254,7 @@ impl<R: Runtime> Proposer<R> {
         self.submit_and_wait(
             term_guard,
             &mut [Some(caller)],
-            vec![proposal],
+            [proposal].into(),
             started,
             |_, outcome| {
                 result = Some(outcome);
@@ -270,12 +271,12 @@ impl<R: Runtime> Proposer<R> {
         self: &Arc<Self>,
         term_guard: Option<&TermGuard>,
         callers: &mut [Option<AdmittedRequest<'a, R::Instant, A>>],
-        proposals: Vec<Proposal>,
+        proposals: PerProposal<Proposal>,
         started: R::Instant,
         mut respond: impl FnMut(AdmittedRequest<'a, R::Instant, A>, Result<Outcome, Error>) + Send,
     ) {
         metric::PROPOSALS.add(proposals.len() as u64);
-        let mut retry_keys: Vec<_> = proposals.iter().map(RetryKey::of).collect();
+        let mut retry_keys: PerProposal<_> = proposals.iter().map(RetryKey::of).collect();
         let mut tracked = self.inflight_dedup.new_tracker();
         if let [proposal] = &proposals[..]
             && proposal.bytes().len() >= TRACKED_BYTES_MIN
@@ -322,9 +323,9 @@ impl<R: Runtime> Proposer<R> {
     /// Queues a single caller's proposals as one submission and waits for all their outcomes.
     async fn submit_many_and_wait(
         &self,
-        proposals: Vec<Proposal>,
+        proposals: PerProposal<Proposal>,
         deadline: R::Instant,
-    ) -> Result<Vec<Outcome>, Error> {
+    ) -> Result<PerProposal<Outcome>, Error> {
         let started = R::Instant::now();
         metric::PROPOSALS.add(proposals.len() as u64);
         let (_, receiver) = self.enqueue(proposals, None, started, deadline);
@@ -340,7 +341,7 @@ impl<R: Runtime> Proposer<R> {
     /// Queues a submission that is rejected if it cannot reach Raft well before `deadline`.
     fn enqueue(
         &self,
-        proposals: Vec<Proposal>,
+        proposals: PerProposal<Proposal>,
         term_guard: Option<&TermGuard>,
         started: R::Instant,
         deadline: R::Instant,
@@ -520,7 +521,7 @@ impl<R: Runtime> Proposer<R> {
             });
             join_all(parts.collect::<Vec<_>>()).await;
         } else if !proposals.is_empty() {
-            self.submit_and_wait(None, &mut callers, proposals, started, respond).await;
+            self.submit_and_wait(None, &mut callers, proposals.into(), started, respond).await;
         }
     }
 
@@ -562,7 +563,7 @@ impl<R: Runtime> Proposer<R> {
         ensure_time_left(R::Instant::now(), deadline)?;
 
         let mut outcomes = self
-            .submit_many_and_wait(proposals, deadline)
+            .submit_many_and_wait(proposals.into(), deadline)
             .await?
             .into_iter()
             .map(Outcome::for_batch_caller);
@@ -586,7 +587,7 @@ pub(crate) fn timeout_not_proposed() -> Error {
     expired("the deadline passed before the command was proposed")
 }
 
-fn to_write_result<R: Runtime>(result: ClientWriteResult<TypeConfig<R>>) -> WriteResult {
+fn to_write_result<R: Runtime>(result: ClientWriteResult<TypeConfig<R>>) -> BatchResult {
     match result {
         Ok(response) => Ok((types::log_id_from_raft::<R>(&response.log_id), response.data)),
         Err(error) => Err(write_error::<R>(error)),

@@ -25,6 +25,7 @@ pub(crate) mod window;
 
 use std::{mem, sync::Arc, time::Duration};
 
+use smallvec::SmallVec;
 use tokio::sync::{Notify, oneshot};
 
 use self::{
@@ -48,8 +49,14 @@ use crate::{
 /// The size of a full batch. A single submission may exceed it.
 const BATCH_BYTES: usize = 1 << 16;
 
+/// A value for each proposal of a submission. A write through a node's handle has only one.
+pub(crate) type PerProposal<T> = SmallVec<[T; 1]>;
+
 /// The log ID of a submission's entry, and the outcome of each of its proposals.
-pub(crate) type WriteResult = Result<(LogId, Vec<Outcome>), Error>;
+pub(crate) type WriteResult = Result<(LogId, PerProposal<Outcome>), Error>;
+
+/// Like [`WriteResult`], for all the proposals of an entry.
+pub(crate) type BatchResult = Result<(LogId, Vec<Outcome>), Error>;
 
 /// The proposals that are waiting to be handed to Raft.
 #[derive(Debug, Default)]
@@ -158,7 +165,7 @@ pub(crate) enum QueueState {
 struct Submission {
     /// The total [turns](Work::turns) of this submission and all earlier ones.
     number: u64,
-    proposals: Vec<Proposal>,
+    proposals: PerProposal<Proposal>,
     work: Work,
     /// The latest time to reject a held submission. `None` if it is never rejected.
     expires_us: Option<u64>,
@@ -237,12 +244,13 @@ impl ProposalQueue {
     /// With `expires_us`, the submission may be rejected because of overload.
     pub(crate) fn enqueue(
         &self,
-        proposals: Vec<Proposal>,
+        proposals: impl Into<PerProposal<Proposal>>,
         timestamp: Timestamp,
         term_guard: Option<&TermGuard>,
         arrived_us: u64,
         expires_us: Option<u64>,
     ) -> (u64, oneshot::Receiver<WriteResult>) {
+        let proposals = proposals.into();
         let work = Work::of(&proposals);
         // Opening a session costs next to nothing, and all of a client's writes wait for it.
         let expires_us = if work.commands > 0 { expires_us } else { None };
@@ -462,7 +470,7 @@ impl InflightBatch {
     }
 
     /// Sends each submission its share of the batch's result.
-    pub(crate) fn complete(mut self, result: WriteResult) {
+    pub(crate) fn complete(mut self, result: BatchResult) {
         let no_ops = usize::from(self.no_op.is_some());
         let mut result = result.map(|(id, outcomes)| (id, outcomes.into_iter().skip(no_ops)));
         for Submission { proposals, responder, .. } in mem::take(&mut self.submissions) {

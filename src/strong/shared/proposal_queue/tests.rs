@@ -37,7 +37,7 @@ fn waiting_proposals_are_batched_in_order() {
     let early = queue.next_batch(true, WIDE).unwrap();
     assert_eq!(request_ids(&early), [6], "a flush does not wait");
     rest.complete(Ok((ID, (3..6).map(Outcome::Opened).collect())));
-    let opened = |numbers: &[u64]| numbers.iter().copied().map(Outcome::Opened).collect::<Vec<_>>();
+    let opened = |numbers: &[u64]| numbers.iter().copied().map(Outcome::Opened).collect();
     for (receiver, expected) in [(&mut lone, &[1][..]), (&mut pair, &[3, 4]), (&mut last, &[5])] {
         assert_eq!(receiver.try_recv().unwrap(), Ok((ID, opened(expected))));
     }
