@@ -22,6 +22,7 @@
 use std::io;
 
 use serde::{Serialize, de::DeserializeOwned};
+use smallvec::SmallVec;
 
 use super::error_path::PathTracker;
 use super::{Encoding, NestingLimit};
@@ -47,12 +48,8 @@ pub(super) fn read_with_limit<T: DeserializeOwned>(
     bytes: &[u8],
     nesting: NestingLimit,
 ) -> Result<T, String> {
-    let rest = match nesting {
-        NestingLimit::Message => skip_first_value(bytes),
-        NestingLimit::State => skip_value::<STATE_DEPTH_MAX>(bytes),
-    };
-    if rest.is_none_or(|rest| !rest.is_empty()) {
-        let levels = nesting.depth_max(Encoding::MessagePack);
+    let levels = nesting.depth_max(Encoding::MessagePack);
+    if skip_value(bytes, levels).is_none_or(|rest| !rest.is_empty()) {
         return Err(format!(
             "expected exactly one MessagePack value, nested at most {levels} levels deep"
         ));
@@ -226,23 +223,19 @@ pub(crate) fn next_token(bytes: &[u8]) -> Option<(Token<'_>, &[u8])> {
 
 /// Returns the input after the first value, or `None` if that is malformed or nested too deeply.
 pub(crate) fn skip_first_value(bytes: &[u8]) -> Option<&[u8]> {
-    skip_value::<DEPTH_MAX>(bytes)
+    skip_value(bytes, DEPTH_MAX)
 }
 
-/// Skips one value that is nested at most `LEVELS` deep, without recursing or allocating.
-fn skip_value<const LEVELS: usize>(mut bytes: &[u8]) -> Option<&[u8]> {
+/// Skips one value that is nested at most `levels` deep, without recursing.
+fn skip_value(mut bytes: &[u8], levels: usize) -> Option<&[u8]> {
     // Count the values remaining in the innermost container and in each enclosing one.
     let mut remaining = 1;
-    let mut outer_remaining = [0; LEVELS];
-    let mut level = 0;
+    let mut outer_remaining = SmallVec::<[usize; 16]>::new();
 
     loop {
         while remaining == 0 {
-            if level == 0 {
-                return Some(bytes);
-            }
-            level -= 1;
-            remaining = outer_remaining[level];
+            let Some(outer) = outer_remaining.pop() else { return Some(bytes) };
+            remaining = outer;
         }
         remaining -= 1;
 
@@ -274,8 +267,10 @@ fn skip_value<const LEVELS: usize>(mut bytes: &[u8]) -> Option<&[u8]> {
 
         bytes = rest.get(skip_bytes..)?;
         if child_count > 0 {
-            *outer_remaining.get_mut(level)? = remaining;
-            level += 1;
+            if outer_remaining.len() == levels {
+                return None;
+            }
+            outer_remaining.push(remaining);
             remaining = child_count;
         }
     }
