@@ -35,6 +35,7 @@ use self::{
 use super::erased::catch_panic;
 use crate::{
     encoding::{
+        arena::Lifespan,
         codec::CodecError,
         payload::{
             self, EncodeError, Encoding, Payload, VersionedCommand,
@@ -67,13 +68,14 @@ impl<T: Debug + Serialize + DeserializeOwned + Send + Sync + 'static> Message fo
 
 impl<T: Message> Payload for T {
     fn encode(&self, encoding: Encoding) -> Result<Bytes, EncodeError> {
-        write_request("query", self, encoding)
+        // A watch keeps its query.
+        write_request("query", self, encoding, Lifespan::Indefinite)
     }
 }
 
 impl<T: Message> Payload for VersionedCommand<'_, T> {
     fn encode(&self, encoding: Encoding) -> Result<Bytes, EncodeError> {
-        write_request("command", self.command, encoding)
+        write_request("command", self.command, encoding, Lifespan::Request)
     }
 
     fn app_version(&self) -> u32 {
@@ -91,8 +93,9 @@ pub(super) fn write_request<T: Message>(
     role: &'static str,
     request: &T,
     encoding: Encoding,
+    lifespan: Lifespan,
 ) -> Result<Bytes, EncodeError> {
-    let bytes = payload::write(request, encoding)?;
+    let bytes = payload::write_for(lifespan, request, encoding)?;
 
     let schedule = Schedule::next(request);
     if schedule.is_due(bytes.len()) {

@@ -29,7 +29,10 @@ use crate::{
         proposal::{IdempotencyKey, Proposal, ProposalKind},
         version::ClusterVersion,
     },
-    encoding::payload::{Encoding, Payload},
+    encoding::{
+        arena::Lifespan,
+        payload::{Encoding, Payload},
+    },
     error::Error,
     error_code::ErrorCode,
     executor::require_runtime,
@@ -116,14 +119,16 @@ impl<R: Runtime> WriteService<R> {
         let _permit = self.local_admission.admit(command.len())?;
         let extract = Outcome::into_response;
         if let Some(key) = key {
-            let proposal = key.proposal(request_id, self.ctx.config.keys_max, &command);
+            let proposal =
+                key.proposal(request_id, self.ctx.config.keys_max, &command, Lifespan::Request);
             return self.propose_with_retry(|| proposal.clone(), extract, None, deadline).await;
         }
 
         let command = &command;
         let resend = &ResendPermit::default();
         let send = |sequence: SequenceGuard| {
-            let proposal = move || Proposal::new(request_id, sequence.proposal_kind(), command);
+            let proposal =
+                move || Proposal::transient(request_id, sequence.proposal_kind(), command);
             self.propose_with_retry(proposal, extract, Some(resend), deadline)
         };
         self.session.write(resend, || self.reserve_sequence(deadline), send).await
@@ -270,7 +275,7 @@ impl<R: Runtime> WriteService<R> {
         let resend = &ResendPermit::default();
         let command = &command;
         let send = |sequence: SequenceGuard| async move {
-            let proposal = Proposal::new(request_id, sequence.proposal_kind(), command);
+            let proposal = Proposal::transient(request_id, sequence.proposal_kind(), command);
             self.proposer.propose(term_guard, proposal, deadline).await?.into_response()
         };
         let response = self.session.write(resend, || self.reserve_sequence(deadline), send).await;
