@@ -63,7 +63,7 @@ use crate::{
         pending_poll::SpawnFn,
     },
     runtime::{
-        BoxFuture, Instant, Runtime,
+        BoxFuture, Instant, Runtime, pin_in_place,
         sync::{Mutex, MutexGuard},
     },
     status::{
@@ -483,7 +483,7 @@ impl<R: Runtime> Backend for ClientCore<R> {
         key: Option<IdempotencyKey>,
         command: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<Bytes, Error>> {
-        Box::pin(async move {
+        pin_in_place(|| async move {
             let op = if key.is_some() { "write_once" } else { "write" };
             self.run_request(op, async |id, deadline| {
                 let command = self.encode_command(command, deadline).await?;

@@ -15,13 +15,15 @@
 //! - Only one session is opened at a time, however many commands wait for it or are cancelled.
 //! - A command moves to a new session only if no attempt in the old one can have been applied.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU64, Ordering},
+use std::{
+    slice,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
 };
 
 use bytes::Bytes;
-use futures_util::{FutureExt, TryFutureExt};
 use tracing::Instrument;
 
 use super::{
@@ -104,10 +106,14 @@ impl ClientSession {
         Reserved: Future<Output = Result<SequenceGuard, Error>>,
         Sent: Future<Output = Result<Bytes, Error>>,
     {
-        let reserve = || reserve().map_ok(|sequence| [sequence]);
-        let send = |[sequence]: [SequenceGuard; 1]| send(sequence).map(|response| Ok([response]));
-        let [response] = self.send_and_resend(resend, reserve, send).await?;
-        response
+        loop {
+            let sequence = reserve().await?;
+            let session_id = sequence.session.id;
+            let response = send(sequence).await;
+            if !self.should_resend(Some(session_id), slice::from_ref(&response), resend) {
+                return response;
+            }
+        }
     }
 
     /// Like [`write`](Self::write), for `count` commands that share a log entry. `send` returns
@@ -127,45 +133,32 @@ impl ClientSession {
         Reserved: Future<Output = Result<SequenceGuard, Error>>,
         Sent: Future<Output = Result<(Outcome, Vec<Outcome>), Error>>,
     {
-        let reserve = || async {
+        loop {
             let mut sequences = Vec::with_capacity(count);
             for _ in 0..count {
                 sequences.push(reserve().await?);
             }
-            Ok(sequences)
-        };
-        let send =
-            |sequences| send(sequences).map(|outcomes| batch_results(request_id, count, outcomes));
-        self.send_and_resend(resend, reserve, send).await
-    }
-
-    /// Reserves sequence numbers and sends the commands. If their session has expired, discards it,
-    /// and resends them in a new session if `resend` allows that.
-    async fn send_and_resend<Sequences, Results, Reserved, Sent>(
-        &self,
-        resend: &ResendPermit,
-        reserve: impl Fn() -> Reserved,
-        send: impl Fn(Sequences) -> Sent,
-    ) -> Result<Results, Error>
-    where
-        Sequences: AsRef<[SequenceGuard]>,
-        Results: AsRef<[Result<Bytes, Error>]>,
-        Reserved: Future<Output = Result<Sequences, Error>>,
-        Sent: Future<Output = Result<Results, Error>>,
-    {
-        loop {
-            let sequences = reserve().await?;
             // A batch can span two sessions, but only that of its last command can be current.
-            let session_id = sequences.as_ref().last().map(|guard| guard.session.id);
-            let results = send(sequences).await?;
-
-            if let Some(Err(Error::SessionExpired)) = results.as_ref().last() {
-                self.current.lock().take_if(|session| Some(session.id) == session_id);
-            }
-            if !resend.take_if_expired(results.as_ref()) {
+            let session_id = sequences.last().map(|guard| guard.session.id);
+            let results = batch_results(request_id, count, send(sequences).await)?;
+            if !self.should_resend(session_id, &results, resend) {
                 return Ok(results);
             }
         }
+    }
+
+    /// Discards the session if `results` show that it has expired. Returns whether to resend the
+    /// commands in a new session.
+    fn should_resend(
+        &self,
+        session_id: Option<u64>,
+        results: &[Result<Bytes, Error>],
+        resend: &ResendPermit,
+    ) -> bool {
+        if let Some(Err(Error::SessionExpired)) = results.last() {
+            self.current.lock().take_if(|session| Some(session.id) == session_id);
+        }
+        resend.take_if_expired(results)
     }
 
     /// Reserves a sequence number for a new command.

@@ -207,6 +207,13 @@ thread_local! {
     pub(crate) static YIELD_COUNT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
+/// Like `Box::pin(create())`, but allocates first, so that the compiler can build the future in its
+/// box. Otherwise it copies the whole future, which takes kilobytes for a request.
+#[inline]
+pub(crate) fn pin_in_place<F: Future>(create: impl FnOnce() -> F) -> Pin<Box<F>> {
+    Box::into_pin(Box::write(Box::new_uninit(), create()))
+}
+
 /// A detached task, boxed so that the task machinery is compiled only once.
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 

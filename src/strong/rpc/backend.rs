@@ -3,7 +3,7 @@
 //! This is the entry point for requests from this process. It assigns each request its ID and
 //! tracing span.
 
-use std::{io, time::Duration};
+use std::{io, pin::pin, time::Duration};
 
 use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -19,7 +19,7 @@ use crate::{
         leadership::{LeaderTaskRun, Leadership, LeadershipBackend, TermGuard},
     },
     machine::erased::StateReader,
-    runtime::{BoxFuture, Runtime},
+    runtime::{BoxFuture, Runtime, pin_in_place},
     status::watch::{AppliedCommand, WatchCursor, WatchEvent},
     strong::Strong,
     telemetry::trace_context::new_request_id,
@@ -99,11 +99,10 @@ impl<R: Runtime> Backend for Strong<R> {
         command: &'a dyn Payload,
     ) -> BoxFuture<'a, Result<Bytes, Error>> {
         let request = new_request_id::<R>();
-        Box::pin(
-            self.writes
-                .write_audited(request, key, command)
-                .instrument(self.request_span("write", request)),
-        )
+        let span = self.request_span("write", request);
+        pin_in_place(|| async move {
+            pin!(self.writes.write_audited(request, key, command)).instrument(span).await
+        })
     }
 
     fn write_batch<'a>(&'a self, commands: &'a [&'a dyn Payload]) -> Option<TimedBatch<'a>> {

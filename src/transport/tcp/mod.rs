@@ -73,7 +73,7 @@ use crate::{
     error::StartError,
     error_code::{CodedError, ErrorCode},
     runtime::{
-        AsyncRuntime, BoxFuture, Stopwatch, TokioRuntime,
+        AsyncRuntime, BoxFuture, Stopwatch, TokioRuntime, pin_in_place,
         sync::{Mutex, MutexGuard},
     },
     status::cause::WARNING_REPEAT_INTERVAL,
@@ -304,8 +304,8 @@ impl TcpTransport {
             match queue.enqueue(request, lane, cluster_id, timeout) {
                 Ok(handle) if self.tasks.is_current_runtime() => return handle.reply().await,
                 // The link's timer runs on another runtime, which may be stalled, so enforce the
-                // timeout here as well.
-                Ok(handle) => return handle.reply_with_own_timer().await,
+                // timeout here as well. The timer is boxed to keep the future of other calls small.
+                Ok(handle) => return Box::pin(handle.reply_with_own_timer()).await,
                 Err(EnqueueError::Failed(failure)) => return Err(failure),
                 Err(EnqueueError::Retired(returned)) => request = returned,
             }
@@ -419,7 +419,7 @@ impl Transport for TcpTransport {
         request: Message,
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Message, RpcError>> {
-        Box::pin(self.call_with_metrics(cluster, to, lane, request, timeout))
+        pin_in_place(|| self.call_with_metrics(cluster, to, lane, request, timeout))
     }
 
     fn preconnect(&self, to: &Peer, lane: Lane) {

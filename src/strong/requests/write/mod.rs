@@ -18,7 +18,6 @@ mod many;
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::FutureExt;
 
 use super::propose::Proposer;
 use crate::{
@@ -154,18 +153,18 @@ impl<R: Runtime> WriteService<R> {
     }
 
     /// Proposes on the current leader, and retries if leadership changes.
-    async fn propose_with_retry<T>(
+    fn propose_with_retry<T>(
         &self,
         proposal: impl Fn() -> Proposal + Send + Sync,
         map_outcome: fn(Outcome) -> Result<T, Error>,
         resend: Option<&ResendPermit>,
         deadline: R::Instant,
-    ) -> Result<T, Error> {
-        let attempt = || {
-            self.propose_or_forward(proposal(), deadline)
-                .map(|outcome| outcome.and_then(map_outcome))
+    ) -> impl Future<Output = Result<T, Error>> {
+        let attempt = move || {
+            let proposal = proposal();
+            async move { map_outcome(self.propose_or_forward(proposal, deadline).await?) }
         };
-        self.retry_until_deadline(attempt, resend, deadline).await
+        self.retry_until_deadline(attempt, resend, deadline)
     }
 
     /// Retries `attempt` until it succeeds, fails with a non-retryable error or runs out of time.
