@@ -271,6 +271,7 @@ impl Applier {
     ///
     /// `accepted_at` is when a node accepted the proposal in eventual mode. Without it, a command
     /// runs at the cluster time.
+    #[inline(always)] // Lets the compiler decode the proposal's kind once.
     fn execute(
         &mut self,
         position: u64,

@@ -323,6 +323,7 @@ impl HashingSerializer {
 
     /// Mixes one token into the hash, or passes it to a collector that needs no hash. `bits` is the
     /// token's value, or 0 if it has none.
+    #[inline]
     fn add_token(&mut self, kind: ValueKind, bits: u64) {
         match &mut self.collector {
             HashCollector::HashOnly | HashCollector::Fields(_) => {}
@@ -339,6 +340,7 @@ impl HashingSerializer {
     }
 
     /// Hashes a scalar.
+    #[inline]
     fn add_scalar(&mut self, kind: ValueKind, bits: u64) {
         self.add_token(kind, bits);
         self.estimated_bytes += VALUE_BYTES;
@@ -399,6 +401,7 @@ impl HashingSerializer {
     }
 
     /// Enters a nesting level. Fails if that exceeds the depth limit or the stack budget.
+    #[inline]
     fn descend(&mut self) -> Result<(), DigestError> {
         self.check_stack()?;
         self.depth += 1;
@@ -413,6 +416,7 @@ impl HashingSerializer {
     }
 
     /// Starts a compound value. If it is unordered, its elements are hashed separately and summed.
+    #[inline]
     fn begin_compound(&mut self, kind: ValueKind) -> Result<CompoundHasher<'_>, DigestError> {
         self.descend()?;
         let is_unordered = match kind {
