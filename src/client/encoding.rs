@@ -213,7 +213,11 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<(T, String), Error> {
         match self.call_hedged(request, is_empty, deadline).await {
             Some(found) => Ok(found),
-            None => self.call_with_retry_and_addr(request, None, deadline).await,
+            None => {
+                let (response, peer) =
+                    self.call_with_retry_and_addr(request, None, deadline).await?;
+                Ok((response, peer.addr.clone()))
+            }
         }
     }
 
