@@ -21,7 +21,7 @@
 
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::{Lane, Message};
@@ -196,17 +196,21 @@ pub(crate) fn write_header(frame: &Frame, out: &mut Vec<u8>) {
 /// Appends a frame's length and header, with zeros in place of the checksum.
 fn write_header_with_zero_crc(Frame { call_id, remaining, message }: &Frame, out: &mut Vec<u8>) {
     let length = u32::try_from(HEADER_BYTES + message.body.len()).unwrap_or(u32::MAX);
-    out.extend_from_slice(&length.to_le_bytes());
-    out.extend_from_slice(&[0; CRC_BYTES]);
     #[cfg(feature = "otel")]
     let trace = crate::telemetry::otel::flags(message.request);
     #[cfg(not(feature = "otel"))]
     let trace = 0;
-    out.extend_from_slice(&[VERSION, message.kind as u8, trace, 0]);
-    out.extend_from_slice(&call_id.to_le_bytes());
     let remaining = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX);
-    out.extend_from_slice(&remaining.to_le_bytes());
-    out.extend_from_slice(&message.request.to_le_bytes());
+
+    let mut header = [0; LENGTH_BYTES + HEADER_BYTES];
+    let mut fields = &mut header[..];
+    fields.put_u32_le(length);
+    fields.put_slice(&[0; CRC_BYTES]);
+    fields.put_slice(&[VERSION, message.kind as u8, trace, 0]);
+    fields.put_u64_le(*call_id);
+    fields.put_u32_le(remaining);
+    fields.put_u128_le(message.request);
+    out.extend_from_slice(&header);
 }
 
 /// Returns how many bytes of the first frame in `input` have not arrived yet, or 0 if its length is
@@ -231,8 +235,8 @@ pub(crate) fn read_frame(input: &mut BytesMut, limit: usize) -> Result<Option<Fr
     if input.len() < LENGTH_BYTES + length {
         return Ok(None);
     }
-    input.advance(LENGTH_BYTES);
-    let mut framed = input.split_to(length).freeze();
+    let mut framed = input.split_to(LENGTH_BYTES + length).freeze();
+    framed.advance(LENGTH_BYTES);
     let crc = framed.get_u32_le();
     if crc32fast::hash(&framed) != crc {
         return Err(FrameError::Crc);
@@ -246,10 +250,11 @@ fn parse(mut framed: Bytes) -> Result<Frame, FrameError> {
     let kind = Kind::from_byte(framed[1]).ok_or(FrameError::Kind(framed[1]))?;
     #[cfg(feature = "otel")]
     let trace = framed[2];
-    framed.advance(4);
-    let call_id = framed.get_u64_le();
-    let remaining = Duration::from_millis(u64::from(framed.get_u32_le()));
-    let request = framed.get_u128_le();
+    let mut fields = &framed[4..HEADER_BYTES - CRC_BYTES];
+    let call_id = fields.get_u64_le();
+    let remaining = Duration::from_millis(u64::from(fields.get_u32_le()));
+    let request = fields.get_u128_le();
+    framed.advance(HEADER_BYTES - CRC_BYTES);
     #[cfg(feature = "otel")]
     crate::telemetry::otel::on_frame_received(request, trace);
     Ok(Frame { call_id, remaining, message: Message { kind, request, body: framed } })
