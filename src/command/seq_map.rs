@@ -45,23 +45,29 @@ impl<T> SeqMap<T> {
     }
 
     pub(crate) fn pop_first(&mut self) -> Option<(u64, T)> {
-        let key = self.first_key()?;
-        self.remove(key).map(|value| (key, value))
+        let (key, value) = self.slots.pop_front()?;
+        self.on_removed();
+        Some((key, value?))
     }
 
     pub(crate) fn remove(&mut self, key: u64) -> Option<T> {
-        let index = match self.slots.front()? {
-            (first, _) if *first == key => 0,
-            _ => self.slots.binary_search_by_key(&key, |(key, _)| *key).ok()?,
-        };
+        if self.first_key()? == key {
+            return self.pop_first().map(|(_, value)| value);
+        }
+        let index = self.slots.binary_search_by_key(&key, |(key, _)| *key).ok()?;
         let removed = self.slots[index].1.take()?;
+        self.on_removed();
+        Some(removed)
+    }
+
+    /// Updates the length, and discards tombstones.
+    fn on_removed(&mut self) {
         self.len -= 1;
         while self.slots.pop_front_if(|(_, value)| value.is_none()).is_some() {}
         if self.slots.len() > 2 * self.len + TOMBSTONE_SLACK {
             self.slots.retain(|(_, value)| value.is_some());
         }
         debug_assert_eq!(self.slots.is_empty(), self.len == 0, "the first slot is live");
-        Some(removed)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
