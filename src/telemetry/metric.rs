@@ -105,9 +105,8 @@ impl Series {
     }
 
     fn has_labels(&self, labels: Labels<'_>) -> bool {
-        // The values come first, because the series of one metric have the same label names.
-        let series_labels = self.labels.iter().map(|(label, value)| (value.as_str(), *label));
-        series_labels.eq(labels.iter().map(|(label, value)| (*value, *label)))
+        // The series of one metric have the same label names.
+        self.labels.iter().map(|(_, value)| value).eq(labels.iter().map(|(_, value)| value))
     }
 
     fn add(&self, count: u64) {
@@ -167,7 +166,7 @@ impl Series {
                 let (bounds, sum_scale) = histogram_scale(kind);
                 let mut count = 0;
                 for (bucket, bound) in
-                    self.buckets.iter().zip(bounds.into_iter().chain([f64::INFINITY]))
+                    self.buckets.iter().zip(bounds.iter().copied().chain([f64::INFINITY]))
                 {
                     count += bucket.load(Relaxed);
                     let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".into() };
@@ -202,11 +201,11 @@ fn decode_gauge(value: u64) -> Option<f64> {
 }
 
 /// Returns a histogram's bucket bounds, and the factor that converts a value for its integer sum.
-fn histogram_scale(kind: MetricKind) -> ([f64; BUCKETS], f64) {
+fn histogram_scale(kind: MetricKind) -> (&'static [f64; BUCKETS], f64) {
     if kind == MetricKind::Numbers {
-        (COUNT_BOUNDS, 1.0)
+        (&COUNT_BOUNDS, 1.0)
     } else {
-        (LATENCY_BOUNDS, NANOS_PER_SECOND)
+        (&LATENCY_BOUNDS, NANOS_PER_SECOND)
     }
 }
 
