@@ -213,7 +213,7 @@ async fn kill_under_load(
         "the node did not write its tables to disk"
     );
     let victim = KilledNode { name, directory, earlier, intact, rows, acknowledged };
-    let lost = victim.acknowledged.iter().find(|number| !victim.intact.order.contains(number));
+    let lost = victim.intact.first_lost(&victim.acknowledged);
     ensure!(lost.is_none(), "the killed node lost command {lost:?}, which it had acknowledged");
     Ok(victim)
 }

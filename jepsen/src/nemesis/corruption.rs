@@ -346,6 +346,15 @@ fn is_complete_scan(found: &[i64], from: i64, end: i64) -> bool {
     found.chunks(2).filter(|row| row[0] < end).eq(keys.map(|key| [key, ROW]))
 }
 
+impl RecoveredState {
+    /// Returns the first of the `acknowledged` commands that this state lacks.
+    pub(crate) fn first_lost(&self, acknowledged: &[u64]) -> Option<u64> {
+        let mut present = self.order.clone();
+        present.sort_unstable();
+        acknowledged.iter().copied().find(|number| present.binary_search(number).is_err())
+    }
+}
+
 /// Classifies the result of starting on a corrupt copy, by comparing it with the state from an
 /// intact copy and with the acknowledged commands.
 pub fn judge(
@@ -369,8 +378,7 @@ pub fn judge(
         }
     };
 
-    let lost = acknowledged.iter().find(|number| !found.order.contains(number));
-    if let Some(lost) = lost {
+    if let Some(lost) = found.first_lost(acknowledged) {
         return Outcome::Wrong(format!("acknowledged command {lost} was lost"));
     }
     if !intact.order.starts_with(&found.order) {
