@@ -2,6 +2,7 @@
 //!
 //! Dropping [`NodeRuntime`] never blocks, because an async task may drop its node.
 
+mod spare_worker;
 pub(crate) mod watchdog;
 
 use std::{any::TypeId, io, pin::pin, sync::Arc, thread};

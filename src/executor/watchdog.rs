@@ -25,7 +25,8 @@ use std::{
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::runtime::{AsyncRuntime, Stopwatch, TokioRuntime, sync::Mutex, yield_now};
+use super::spare_worker::vacate_worker;
+use crate::runtime::{AsyncRuntime, Stopwatch, TokioRuntime, sync::Mutex};
 
 /// The interval between watchdog checks. Must be well below the election timeout.
 const CHECK_INTERVAL: Duration = Duration::from_millis(75);
@@ -125,13 +126,9 @@ impl BlockingWatchdog {
     }
 
     /// Runs the watchdog. It parks its worker, so the runtime needs one more than is configured.
+    /// It must be the runtime's first task, so that no other is left behind on that worker.
     pub(crate) async fn watchdog_loop(self: Arc<Self>) {
-        loop {
-            // Let tasks queued on this worker run before it is parked.
-            yield_now().await;
-            if !self.wait_for_stall() {
-                return;
-            }
+        while self.wait_for_stall() {
             tracing::debug!(
                 "`apply` or `query` is blocking all worker threads; activating the spare worker"
             );
@@ -142,6 +139,7 @@ impl BlockingWatchdog {
             while self.saw_slow_call.swap(false, Ordering::Relaxed) || self.has_inline_call() {
                 TokioRuntime::sleep(COOLDOWN).await;
             }
+            vacate_worker().await;
             self.recently_blocked.store(false, Ordering::Relaxed);
         }
     }
