@@ -160,9 +160,14 @@ async fn a_read_only_client_does_not_acknowledge_revocations() {
     let two = start(2).await;
     // A node may receive writes before it has joined, but it accepts one only afterwards. Until
     // then, it could not serve alone after a restart.
-    add(&one, "one has joined").await;
-    add(&two, "two has joined").await;
-    eventually("both have them", || two.status().have == one.status().have).await;
+    for (node, key) in [(&one, "one has joined"), (&two, "two has joined")] {
+        add(node, key).await;
+        eventually("the write is final, so the next one cannot be revoked", || {
+            let (one, two) = (one.status(), two.status());
+            one.have == two.have && one.tentative + two.tentative == 0
+        })
+        .await;
+    }
 
     // Each node accepts a write that the other does not see, so one response is revoked.
     two.shutdown().await;
