@@ -166,6 +166,7 @@ impl SessionTable {
 
     /// Checks whether the command at position `position` is a duplicate. Also marks its session as
     /// used, and raises the session's floor.
+    #[inline]
     pub(crate) fn check(&mut self, position: u64, kind: ProposalKind<'_>) -> DedupResult {
         match kind {
             ProposalKind::OpenSession { .. }
@@ -195,6 +196,7 @@ impl SessionTable {
     /// Caches the response of the command at position `position`, after [`DedupResult::Apply`].
     /// Without `eviction`, no retention period protects the keys, and the oldest are evicted above
     /// `keys_max`.
+    #[inline]
     pub(crate) fn record(
         &mut self,
         position: u64,
@@ -217,30 +219,36 @@ impl SessionTable {
                 }
             }
             ProposalKind::Keyed { key, keys_max } => {
-                let key = Bytes::copy_from_slice(key);
-                self.keys_by_age.insert(position, key.clone());
-                self.keys_bytes += key_entry_bytes(&key, &response);
-                self.keys.insert(
-                    key,
-                    KeyEntry { position, response, fingerprint: command_fingerprint(command) },
-                );
-
-                let KeyEviction { retain_from, bytes_max } =
-                    eviction.unwrap_or(KeyEviction { retain_from: u64::MAX, bytes_max: u64::MAX });
-                while self.keys.len() as u64 > keys_max.max(1) || self.keys_bytes > bytes_max {
-                    let oldest = self.keys_by_age.get_min().cloned();
-                    let Some((inserted_at, key)) =
-                        oldest.filter(|(inserted_at, _)| *inserted_at < retain_from)
-                    else {
-                        break;
-                    };
-
-                    self.keys_by_age.remove(&inserted_at);
-                    let evicted = self.keys.remove(&key);
-                    let bytes = evicted.map_or(0, |entry| key_entry_bytes(&key, &entry.response));
-                    self.keys_bytes = self.keys_bytes.saturating_sub(bytes);
-                }
+                let entry =
+                    KeyEntry { position, response, fingerprint: command_fingerprint(command) };
+                self.insert_key(key, entry);
+                self.evict_keys(keys_max, eviction);
             }
+        }
+    }
+
+    fn insert_key(&mut self, key: &[u8], entry: KeyEntry) {
+        let key = Bytes::copy_from_slice(key);
+        self.keys_by_age.insert(entry.position, key.clone());
+        self.keys_bytes += key_entry_bytes(&key, &entry.response);
+        self.keys.insert(key, entry);
+    }
+
+    fn evict_keys(&mut self, keys_max: u64, eviction: Option<KeyEviction>) {
+        let KeyEviction { retain_from, bytes_max } =
+            eviction.unwrap_or(KeyEviction { retain_from: u64::MAX, bytes_max: u64::MAX });
+        while self.keys.len() as u64 > keys_max.max(1) || self.keys_bytes > bytes_max {
+            let oldest = self.keys_by_age.get_min().cloned();
+            let Some((inserted_at, key)) =
+                oldest.filter(|(inserted_at, _)| *inserted_at < retain_from)
+            else {
+                break;
+            };
+
+            self.keys_by_age.remove(&inserted_at);
+            let evicted = self.keys.remove(&key);
+            let bytes = evicted.map_or(0, |entry| key_entry_bytes(&key, &entry.response));
+            self.keys_bytes = self.keys_bytes.saturating_sub(bytes);
         }
     }
 
