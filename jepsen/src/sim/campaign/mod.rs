@@ -28,6 +28,7 @@ use super::{
     cluster::upgrade::OldVersion,
     plan::{Kind, Plan, PlanConstraints, shrink, slow::SlowKind, variation},
     run::{RunResult, phases::ExtraSteps, run_inspected},
+    scenarios::volumes::suits_replicas,
 };
 use crate::{
     machine::{Workbench, previous_version::Before},
@@ -276,6 +277,12 @@ impl Sweep {
         self.reached.get(point).copied().unwrap_or(0)
     }
 
+    /// Whether `faults` are all kinds of this mode, or all of those that suit replicas.
+    fn are_default(&self, faults: &[Kind]) -> bool {
+        let all = PlanConstraints::of(self.mode).faults;
+        faults == all || faults.iter().eq(all.iter().filter(|kind| suits_replicas(**kind)))
+    }
+
     /// Describes the coverage gaps: `faults` that never fired, required states that were never
     /// reached, and oracles that were never exercised.
     pub fn gaps(&self, faults: &[Kind]) -> Vec<String> {
@@ -285,7 +292,7 @@ impl Sweep {
             match self.planned.get(kind) {
                 // A fault cannot fire if all nodes are down when it is due. In a short sweep over
                 // all fault kinds, some rarely planned kind is likely to be that unlucky.
-                Some(1 | 2) if !thorough && faults == PlanConstraints::of(self.mode).faults => {}
+                Some(1 | 2) if !thorough && self.are_default(faults) => {}
                 Some(plans) => {
                     gaps.push(format!("{kind} never fired, although {plans} plans included it"));
                 }
@@ -359,5 +366,21 @@ impl Sweep {
             let _ = writeln!(table, "{label:<42} {count:>12} {plans:>8}");
         }
         table
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_sweep_tolerates_an_unlucky_fault_unless_it_was_requested() {
+        let sweep = Sweep { seeds: 2, planned: [(Kind::Snapshots, 1)].into(), ..Sweep::default() };
+        let mut faults = PlanConstraints::default().faults;
+        assert_eq!(sweep.gaps(&faults), [""; 0]);
+
+        faults.retain(|kind| suits_replicas(*kind));
+        assert_eq!(sweep.gaps(&faults), [""; 0]);
+        assert_eq!(sweep.gaps(&[Kind::Snapshots]).len(), 1);
     }
 }
