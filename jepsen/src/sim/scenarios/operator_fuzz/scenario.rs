@@ -47,6 +47,9 @@ const HOSTS_MAX: usize = 9;
 /// The wall-clock skew that [`OperatorAction::DatesAhead`] injects.
 const WALL_CLOCK_SKEW: Duration = Duration::from_secs(3 * 3_600);
 
+/// Long enough for the members to poll the wall clocks. Until then, cluster time ignores a skew.
+const CLOCK_POLL_WAIT: Duration = Duration::from_secs(2);
+
 /// The maximum delay before the next action, when the operator does not wait for completion.
 const HURRIED_DELAY_MAX: Duration = Duration::from_millis(300);
 
@@ -330,7 +333,12 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
                     self.check_empty_cluster().await?;
                 }
             }
-            OperatorAction::DatesAhead => self.set_wall_clock_skew(WALL_CLOCK_SKEW),
+            OperatorAction::DatesAhead => {
+                self.set_wall_clock_skew(WALL_CLOCK_SKEW);
+                if pace == Pace::Careful {
+                    SimRuntime::sleep(CLOCK_POLL_WAIT).await;
+                }
+            }
             OperatorAction::GoBack(members) => {
                 self.has_rolled_back = true;
                 let members = self.select_members(members);
