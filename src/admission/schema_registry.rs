@@ -457,7 +457,7 @@ impl SchemaRegistry {
         self.check_unknown_fields("query", &self.local.query, self.machine.reencode_query, query)
     }
 
-    /// Rejects a payload if `schema` would drop a non-empty field that was not deliberately
+    /// Rejects a payload if `schema` would drop a non-nil field that was not deliberately
     /// removed. Accepts the payload anyway while `older_builds` is not empty.
     fn check_unknown_fields(
         &self,
@@ -475,7 +475,7 @@ impl SchemaRegistry {
         let is_removed = |path: &str| self.history().retired.removed_fields.contains(path);
         let mut lost_field = None;
         for field in schema.check_value(bytes).ignored_fields {
-            if field.is_empty || is_removed(&field.path) {
+            if field.is_nil || is_removed(&field.path) {
                 continue;
             }
             if !is_serialize_only(&field.path) {

@@ -35,10 +35,9 @@ pub(crate) struct ValueCheck {
 pub(crate) struct IgnoredField {
     /// The field's path, such as `Command::Pay.note`.
     pub(crate) path: String,
-    /// Whether every occurrence is nil or an empty string or collection. `false` and 0 do not
-    /// count, because they may encode `Some(false)` and `Some(0)`.
-    pub(crate) is_empty: bool,
-    /// Whether every occurrence is empty, `false` or 0.
+    /// Whether every occurrence is nil. Any other value may encode a `Some`, such as `Some("")`.
+    pub(crate) is_nil: bool,
+    /// Whether every occurrence is nil, empty, `false` or 0.
     pub(crate) is_zero: bool,
     /// The byte range of each occurrence of the field's name in the encoded value.
     name_ranges: Vec<Range<usize>>,
@@ -292,6 +291,7 @@ impl<'a> ValueChecker<'a> {
         let path = field_path(&location.type_path(), &sanitize_name(name));
         let name_end = self.input_len - value.len();
         let (token, _) = next_token(value)?;
+        let is_nil = token == Token::Nil;
         let is_empty = matches!(
             token,
             Token::Nil | Token::Text([]) | Token::Bytes([]) | Token::List(0) | Token::Map(0)
@@ -307,14 +307,14 @@ impl<'a> ValueChecker<'a> {
         let is_full = ignored.len() >= IGNORED_FIELDS_MAX;
         match ignored.iter_mut().find(|existing| existing.path == path) {
             Some(existing) => {
-                existing.is_empty &= is_empty;
+                existing.is_nil &= is_nil;
                 existing.is_zero &= is_zero;
                 existing.name_ranges.push(name_range);
             }
             None if is_full => self.record_error(location, "too many unknown fields"),
             None => {
                 let name_ranges = vec![name_range];
-                ignored.push(IgnoredField { path, is_empty, is_zero, name_ranges });
+                ignored.push(IgnoredField { path, is_nil, is_zero, name_ranges });
             }
         }
         payload::skip_first_value(value)

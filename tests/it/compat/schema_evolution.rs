@@ -69,6 +69,7 @@ programs! {
         { Self::Pay { amount, fee } => amount - fee, Self::Tip => 1, Self::Gift(gift) => gift }
     Raised 1 { Pay { amount: u64, #[serde(default)] fee: u64 }, Tip } { Self::Pay { amount, fee } => amount - fee, Self::Tip => 1 }
     Signed 0 { Pay { amount: u64, #[serde(skip_deserializing)] by: u64 }, Tip } { Self::Pay { amount, by } => amount + by, Self::Tip => 1 }
+    Noted 0 { Pay { amount: u64, note: Option<String> } } { Self::Pay { amount, .. } => amount }
     Fewer 0 { Pay { amount: u64 } } { Self::Pay { amount } => amount }
     Bare 0 { Pay {}, Tip } { Self::Pay {} => 100, Self::Tip => 1 }
     Renamed 0 { Pay { #[serde(default)] cents: u64 }, Tip } { Self::Pay { cents } => cents, Self::Tip => 1 }
@@ -241,6 +242,17 @@ async fn unknown_field_is_rejected_unless_it_was_removed() {
     let client = cluster.client::<Till<Old>>();
     assert_eq!(with_retries(async || client.write_once("second", PAY).await).await, 200);
     assert_eq!(client.read(PAY).await.unwrap(), 300);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unknown_field_is_accepted_only_if_it_is_none() {
+    let mut cluster = hosts(3);
+    let _nodes = start_three_old_nodes(&mut cluster).await;
+    let client = cluster.client::<Till<Noted>>();
+
+    let empty = Noted::Pay { amount: 5, note: Some(String::new()) };
+    assert_not_upgraded(client.write(empty).await, "`Command::Pay.note`");
+    assert_eq!(client.write(Noted::Pay { amount: 5, note: None }).await, Ok(105));
 }
 
 #[tokio::test(start_paused = true)]
