@@ -66,7 +66,12 @@ impl StartupSchemaCheck {
     pub(crate) fn read(machine: MachineVtable, disk: &dyn Disk) -> Result<Self, StartError> {
         let stored = markers::read_schema_history(disk)?;
         let mut history = stored.clone();
-        let comparison = history.record_start((machine.app_schema)());
+        let current = (machine.app_schema)();
+        let comparison = history.record_start(current);
+        let [command_defaults, state_defaults] = (machine.field_defaults)();
+        history.record_defaults(current.command_fingerprint(), command_defaults);
+        history.record_defaults(current.state_fingerprint(), state_defaults);
+
         if let Some(previous) = &comparison.previous_state
             && let Ok(Some(reason)) =
                 catch_panic(|| field_defaults::rejection_reason(machine, previous))
@@ -86,7 +91,7 @@ impl StartupSchemaCheck {
     /// drop values.
     pub(crate) fn guard_lost_fields(&self, applier: Applier) -> Applier {
         applier.with_lost_fields(LostFields {
-            paths: self.comparison.lost_fields.clone(),
+            fields: self.comparison.lost_fields.clone(),
             tables: self.comparison.lost_tables.clone(),
         })
     }
@@ -166,7 +171,7 @@ impl StartupSchemaCheck {
                 "field `{field}` was removed from the schema; its stored values are now ignored"
             );
         }
-        for field in &self.comparison.lost_fields {
+        for field in self.comparison.lost_fields.paths() {
             tracing::warn!(
                 "this node was rolled back to an application version without `{field}`. If the \
                  field holds values in a `Table` or on other members, this node may lose them. In \

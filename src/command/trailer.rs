@@ -27,6 +27,7 @@ use crate::{
     schema::{
         Schema,
         app_schema::{StateCompatibility, WriterSchema, from_bytes, to_bytes},
+        defaults::DroppedFields,
         history::rollback_advice,
     },
     storage::markers::data_name_mismatch,
@@ -39,8 +40,8 @@ const FINGERPRINTS_TAG: [u8; 8] = *b"keyed\xff\xff\xff";
 /// The fields that a rollback drops.
 #[derive(Debug)]
 pub(crate) struct LostFields {
-    pub(crate) paths: BTreeSet<String>,
-    /// Those of the `paths` that are tables, for which a checkpoint stores only an ID.
+    pub(crate) fields: DroppedFields,
+    /// Those of the `fields` that are tables, for which a checkpoint stores only an ID.
     pub(crate) tables: BTreeSet<String>,
 }
 
@@ -53,7 +54,7 @@ pub(super) struct StateTrailer {
     /// peer's.
     pub(super) lost: Option<Arc<LostFields>>,
     /// The command fields that only members with a newer schema read, if there are any.
-    pub(super) newer_command_fields: Option<Arc<BTreeSet<String>>>,
+    pub(super) newer_command_fields: Option<Arc<DroppedFields>>,
     /// Whether states are loaded without the check in [`stored_state`].
     pub(super) trusts_values: bool,
     /// Earlier schemas in which table rows may still be stored.
@@ -99,9 +100,9 @@ impl StateTrailer {
             let has_value = if lost.tables.contains(path) && table::is_opening_checkpoint() {
                 field.integers_in(&saved).any(table::has_stored_rows)
             } else {
-                !field.is_zero
+                lost.fields.is_set(&field, &saved)
             };
-            if has_value && lost.paths.contains(path) {
+            if has_value {
                 let reason = format!(
                     "the snapshot has a value in the field `{path}`, which this application \
                      version would drop. {}",

@@ -29,7 +29,7 @@ use crate::{
     },
     error::panic::payload_message,
     runtime::sync::Mutex,
-    schema::{Schema, app_schema::AppSchema},
+    schema::{Schema, app_schema::AppSchema, defaults::FieldDefaults},
     storage::snapshots::ReadBackCheck,
     types::time::Time,
 };
@@ -138,6 +138,8 @@ pub(crate) struct MachineVtable {
     pub(crate) reencode_command: fn(&[u8]) -> Result<Bytes, CodecError>,
     pub(crate) reencode_query: fn(&[u8]) -> Result<Bytes, CodecError>,
     pub(crate) app_schema: fn() -> &'static AppSchema,
+    /// Returns the defaults in the command type and in the state type.
+    pub(crate) field_defaults: fn() -> &'static [FieldDefaults; 2],
     /// Traces the schema of the response type, which is slow.
     pub(crate) response_schema: fn() -> Schema,
     /// Whether two encoded commands decode to the same value.
@@ -162,6 +164,7 @@ impl<S: StateMachine> TypedMachine<S> {
         reencode_command: |command| reencode(&Self::decode_command(command)?, command),
         reencode_query: |query| reencode(&Self::decode_query(query)?, query),
         app_schema: Self::traced_schema,
+        field_defaults: Self::traced_defaults,
         response_schema: Schema::of::<S::Response>,
         commands_equal: payload::decode_equal::<S::Command>,
         check_initial_state: || payload::write(&S::default(), S::ENCODING).map(drop),
@@ -182,9 +185,17 @@ impl<S: StateMachine> TypedMachine<S> {
     /// Returns the schemas of the command, query and state types, as derived from their
     /// `Deserialize` implementations.
     fn traced_schema() -> &'static AppSchema {
-        cached_schema(TypeId::of::<S>(), || {
+        static SCHEMAS: TraceCache<AppSchema> = Mutex::new(BTreeMap::new());
+        trace_once(&SCHEMAS, TypeId::of::<S>(), || {
             let schemas = [Schema::of::<S::Command>(), Schema::of::<S::Query>(), Schema::of::<S>()];
             AppSchema::new(S::RELEASE, S::MAY_LOSE, schemas)
+        })
+    }
+
+    fn traced_defaults() -> &'static [FieldDefaults; 2] {
+        static DEFAULTS: TraceCache<[FieldDefaults; 2]> = Mutex::new(BTreeMap::new());
+        trace_once(&DEFAULTS, TypeId::of::<S>(), || {
+            [FieldDefaults::of::<S::Command>(), FieldDefaults::of::<S>()]
         })
     }
 
@@ -199,16 +210,16 @@ impl<S: StateMachine> TypedMachine<S> {
     }
 }
 
-/// Derives a state machine's schemas with `trace` on first use, and caches them for the life of the
-/// process.
-fn cached_schema(type_id: TypeId, trace: fn() -> AppSchema) -> &'static AppSchema {
-    static SCHEMAS: Mutex<BTreeMap<TypeId, &'static AppSchema>> = Mutex::new(BTreeMap::new());
-    let cache = || SCHEMAS.lock();
-    if let Some(schema) = cache().get(&type_id) {
-        return schema;
+type TraceCache<T> = Mutex<BTreeMap<TypeId, &'static T>>;
+
+/// Inspects a state machine's types with `trace` on first use, and caches the result for the life
+/// of the process.
+fn trace_once<T>(cache: &TraceCache<T>, type_id: TypeId, trace: fn() -> T) -> &'static T {
+    if let Some(traced) = cache.lock().get(&type_id) {
+        return traced;
     }
-    let schema = table::with_tables_as_maps(trace);
-    cache().entry(type_id).or_insert_with(|| Box::leak(Box::new(schema)))
+    let traced = table::with_tables_as_maps(trace);
+    cache.lock().entry(type_id).or_insert_with(|| Box::leak(Box::new(traced)))
 }
 
 /// Encodes `value` in the encoding of the bytes from which it was decoded.

@@ -44,16 +44,36 @@ pub enum Incompatibility {
 impl Schema {
     /// Lists the incompatibilities when this schema reads values written with `writer`.
     pub fn differences(&self, writer: &Schema) -> Vec<Difference> {
+        self.compare_with(writer).differences
+    }
+
+    /// Describes the fields that [`differences`](Self::differences) reports as `Gone`.
+    pub(super) fn missing_fields(&self, writer: &Schema) -> Vec<MissingField> {
+        self.compare_with(writer).missing_fields
+    }
+
+    fn compare_with<'a>(&'a self, writer: &'a Schema) -> SchemaComparison<'a> {
         let mut comparison = SchemaComparison {
             reader: self,
             writer,
             differences: Vec::new(),
+            missing_fields: Vec::new(),
             visited: BTreeSet::new(),
             is_in_row: false,
         };
         comparison.compare("", (&self.root, ""), (&writer.root, ""));
-        comparison.differences
+        comparison
     }
+}
+
+/// A field of the writer that the reader ignores.
+pub(super) struct MissingField {
+    /// The field's path, with the reader's name for its type.
+    pub(super) path: String,
+    /// The writer's name for that type.
+    pub(super) owner: String,
+    pub(super) name: String,
+    pub(super) is_option: bool,
 }
 
 /// A type, and the name under which the schema records its fields or variants.
@@ -64,6 +84,7 @@ struct SchemaComparison<'a> {
     reader: &'a Schema,
     writer: &'a Schema,
     differences: Vec<Difference>,
+    missing_fields: Vec<MissingField>,
     /// The reader's type name, the writer's type name and `is_in_row` for each comparison so far,
     /// so that recursive types terminate.
     visited: BTreeSet<(String, String, bool)>,
@@ -343,6 +364,12 @@ impl SchemaComparison<'_> {
         let denies_unknown_fields =
             self.reader.name_indexes.get(reader_name).is_some_and(|names| !names.accepts_unknown);
         for name in removed {
+            self.missing_fields.push(MissingField {
+                path: field_path(reader_name, name),
+                owner: writer_name.to_owned(),
+                name: name.clone(),
+                is_option: matches!(writer_fields[name].value_type, Type::Maybe(_)),
+            });
             self.record(
                 &field_path(reader_name, name),
                 Incompatibility::Gone(

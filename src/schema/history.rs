@@ -18,7 +18,12 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Incompatibility, Schema, app_schema::AppSchema, value::IgnoredField};
+use super::{
+    Incompatibility, Schema,
+    app_schema::AppSchema,
+    defaults::{DroppedFields, FieldDefaults},
+    value::IgnoredField,
+};
 use crate::types::ids::NodeId;
 
 /// How many application versions the history retains.
@@ -42,6 +47,10 @@ pub(crate) struct SchemaHistory {
     /// Command schemas by fingerprint.
     #[serde(rename = "commands")]
     command_schemas: BTreeMap<u64, Schema>,
+    /// The defaults of the command schemas and of the last state schema, by fingerprint. Older
+    /// builds neither record nor keep them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    defaults: BTreeMap<u64, FieldDefaults>,
 }
 
 /// The fields and schemas that earlier upgrades have retired. Members share this with each other.
@@ -61,7 +70,7 @@ pub(crate) struct StoredSchemaComparison {
     /// Fields that this upgrade removes.
     pub(crate) removed_fields: BTreeSet<String>,
     /// State fields that this rollback drops. None may hold a value in the snapshot.
-    pub(crate) lost_fields: BTreeSet<String>,
+    pub(crate) lost_fields: DroppedFields,
     /// Those of the `lost_fields` that are tables.
     pub(crate) lost_tables: BTreeSet<String>,
     /// State fields that this upgrade adds without increasing the application version.
@@ -73,7 +82,7 @@ pub(crate) struct StoredSchemaComparison {
     rejection: Option<String>,
     /// Command fields that only the previous version read. Replay would drop them, so no command in
     /// the log may set them.
-    unsupported_fields: BTreeSet<String>,
+    unsupported_fields: DroppedFields,
     /// Whether the version has increased, and the command schemas are too opaque to compare.
     pub(crate) checks_command_values: bool,
     /// Whether the saved state's values need no check, because the version has not increased or
@@ -97,10 +106,10 @@ impl StoredSchemaComparison {
         logged_command: Option<&[u8]>,
     ) -> Option<String> {
         self.rejection.clone().or_else(|| {
-            let ignored = current.command.check_value(logged_command?).ignored_fields;
-            let IgnoredField { path: place, .. } = ignored
-                .into_iter()
-                .find(|field| !field.is_zero && self.unsupported_fields.contains(&field.path))?;
+            let command = logged_command?;
+            let ignored = current.command.check_value(command).ignored_fields;
+            let IgnoredField { path: place, .. } =
+                ignored.into_iter().find(|field| self.unsupported_fields.is_set(field, command))?;
             Some(format!(
                 "a command in the log has the field `{place}`, which this application version \
                  would drop during replay. {}",
@@ -193,37 +202,50 @@ impl SchemaHistory {
             }
         }
         removed_fields.extend(comparison.removed_fields.iter().cloned());
-        comparison
-            .unsupported_fields
-            .extend(previous.command.fields_missing_from(&current.command));
-        comparison.unsupported_fields.retain(|path| !removed_fields.contains(path));
+        comparison.unsupported_fields.extend(
+            previous.command.fields_missing_from(&current.command),
+            self.defaults.get(&previous.command_fingerprint()),
+            removed_fields,
+        );
         if is_rollback {
             comparison.lost_fields.extend(
-                previous
-                    .state
-                    .fields_missing_from(&current.state)
-                    .into_iter()
-                    .filter(|path| !removed_fields.contains(path)),
+                previous.state.fields_missing_from(&current.state),
+                self.defaults.get(&previous.state_fingerprint()),
+                removed_fields,
             );
-            let tables = comparison.lost_fields.iter().filter(|path| previous.state.is_table(path));
+            let tables =
+                comparison.lost_fields.paths().filter(|path| previous.state.is_table(path));
             comparison.lost_tables = tables.cloned().collect();
         }
         comparison
     }
 
+    /// Records the defaults of this node's command or state schema, for a later rollback.
+    pub(crate) fn record_defaults(&mut self, fingerprint: u64, defaults: &FieldDefaults) {
+        if !defaults.is_empty() {
+            self.defaults.insert(fingerprint, defaults.clone());
+        }
+    }
+
     /// Returns the command fields that other members read and `current` does not, if an upgrade has
     /// superseded `current`.
-    pub(crate) fn newer_command_fields(&self, current: &AppSchema) -> BTreeSet<String> {
+    pub(crate) fn newer_command_fields(&self, current: &AppSchema) -> DroppedFields {
+        let mut fields = DroppedFields::default();
         if !self.retired.superseded_ids.contains(&current.id()) {
-            return BTreeSet::new();
+            return fields;
         }
-        self.member_fingerprints
-            .values()
-            .filter(|fingerprint| **fingerprint != current.command_fingerprint())
-            .filter_map(|fingerprint| self.command_schemas.get(fingerprint))
-            .flat_map(|schema| schema.fields_missing_from(&current.command))
-            .filter(|path| !self.retired.removed_fields.contains(path))
-            .collect()
+        for fingerprint in self.member_fingerprints.values() {
+            if *fingerprint != current.command_fingerprint()
+                && let Some(schema) = self.command_schemas.get(fingerprint)
+            {
+                fields.extend(
+                    schema.fields_missing_from(&current.command),
+                    self.defaults.get(fingerprint),
+                    &self.retired.removed_fields,
+                );
+            }
+        }
+        fields
     }
 
     fn record_app_version(&mut self, app_version: u32, fingerprint: u64, command: &Schema) {
@@ -244,6 +266,7 @@ impl SchemaHistory {
             retired,
             member_fingerprints,
             command_schemas,
+            defaults,
             ..
         } = peer_history
         else {
@@ -267,6 +290,12 @@ impl SchemaHistory {
             {
                 vacant.insert(fingerprint);
                 self.command_schemas.entry(fingerprint).or_insert_with(|| schema.clone());
+            }
+        }
+
+        for (fingerprint, defaults) in defaults {
+            if self.command_schemas.contains_key(&fingerprint) {
+                self.defaults.entry(fingerprint).or_insert(defaults);
             }
         }
     }
@@ -303,6 +332,9 @@ impl SchemaHistory {
             .chain(local)
             .collect();
         self.command_schemas.retain(|fingerprint, _| used.contains(fingerprint));
+        let state = self.last_started.as_ref().map(AppSchema::state_fingerprint);
+        self.defaults
+            .retain(|fingerprint, _| used.contains(fingerprint) || state == Some(*fingerprint));
         before != (self.member_fingerprints.len(), self.command_schemas.len())
     }
 

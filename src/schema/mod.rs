@@ -17,6 +17,7 @@
 //! | `renamed_command` | Detects a command that was renamed without an alias |
 //! | `stored_values` | Applies those rules to the stored values of opaque types |
 //! | `value` | Finds the parts of one command or query that a schema would ignore |
+//! | `defaults` | Tells whether a field that a rollback drops has only its default value |
 //! | `field_types` | Tells which fields of a state two builds can compare by hash |
 //! | `variant` | Names the enum variant of an encoded value |
 //! | `app_schema`, `history` | The schemas of one application version, and their history |
@@ -26,6 +27,7 @@
 
 pub(crate) mod app_schema;
 mod compare;
+pub(crate) mod defaults;
 pub(crate) mod field_types;
 pub(crate) mod history;
 mod probe;

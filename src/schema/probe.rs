@@ -100,6 +100,9 @@ pub(super) enum TypeProbe {
     Tag(Option<Name>),
     /// Builds a complete sample.
     Sample,
+    /// Builds a complete root value that contains the target, which is a struct. Omits all optional
+    /// fields that are not on the path. Yields [`TypeProbeResult::Required`].
+    Minimal,
 }
 
 /// The kind of value that a `Deserialize` implementation requests.
@@ -128,6 +131,8 @@ pub(super) enum TypeProbeResult {
     Kind(SerdeKind, Name, Name),
     /// The name is accepted. Holds its declaration index if `Deserialize` is derived.
     Index(Option<u64>),
+    /// The fields that the target needed.
+    Required(Vec<Name>),
     Accepted,
     Rejected(TracerError),
 }
@@ -194,6 +199,8 @@ pub(super) struct TracerState {
     pub(super) has_custom_code: bool,
     /// Fields and variants for which no sample can be built.
     excluded: BTreeSet<FieldOrVariantId>,
+    /// The fields that each struct has reported as missing, by Rust type and variant.
+    required: BTreeMap<(Name, Name), Vec<Name>>,
     /// The index into `SAMPLE_STRINGS` to use for each field and visitor.
     string_choices: BTreeMap<(Option<FieldOrVariantId>, Name), usize>,
 }
@@ -207,6 +214,10 @@ impl TracerState {
         {
             self.should_retry = self.excluded.insert(part);
         }
+    }
+
+    fn is_minimal(&self) -> bool {
+        matches!(self.probe, TypeProbe::Minimal)
     }
 
     /// Stores the probe's result, and returns an error to abort the deserialization.
@@ -351,12 +362,45 @@ impl<'a> TracingDeserializer<'a> {
 
     /// Returns the elements to supply to a list, tuple or map. A sample has `count` of them.
     fn elements(self, count: usize) -> ElementSupplier<'a> {
-        let (count, path) = match (self.path, self.probe_at_target()) {
+        let (leading, path) = match (self.path, self.probe_at_target()) {
             (Some([PathStep::Nth(nth), rest @ ..]), _) => (nth + 1, Some(rest)),
             (_, Some(TypeProbe::Elements(count))) => (*count, None),
             _ => (count, None),
         };
-        ElementSupplier { state: self.state, remaining: count, path }
+        let trailing = if self.state.is_minimal() { count.saturating_sub(leading) } else { 0 };
+        ElementSupplier { state: self.state, remaining: leading + trailing, trailing, path }
+    }
+
+    /// Builds a struct for a [`TypeProbe::Minimal`] probe. If that reveals another required field,
+    /// the probe is retried.
+    fn minimal_struct<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TracerError> {
+        let owner = (type_name::<V::Value>(), self.variant);
+        let mut remaining = self.state.required.get(&owner).cloned().unwrap_or_default();
+        let mut path = None;
+        match self.path {
+            Some([]) => self.state.result = Some(TypeProbeResult::Required(remaining.clone())),
+            Some([PathStep::Field(name), rest @ ..]) => {
+                remaining.retain(|required| required != name);
+                remaining.insert(0, name);
+                path = Some(rest);
+            }
+            _ => {}
+        }
+
+        let stack_len = self.state.sample_stack.len();
+        let fields = FieldSupplier { state: self.state, owner, remaining, path, probe: None };
+        let result = visitor.visit_map(fields);
+        self.state.sample_stack.truncate(stack_len);
+
+        let required = self.state.required.entry(owner).or_default();
+        match &result {
+            Err(TracerError::MissingField(name)) if !required.contains(name) => required.push(name),
+            // The path has supplied this field under an alias.
+            Err(TracerError::DuplicateField(name)) => required.retain(|other| other != name),
+            _ => return result,
+        }
+        self.state.should_retry = true;
+        result
     }
 }
 
@@ -496,7 +540,9 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
             if is_table { SerdeKind::Table } else { SerdeKind::Map },
             visitor_type_names::<V>(),
         )?;
-        visitor.visit_map(self.elements(0))
+        // A path leads into one entry, which has a key and a value.
+        let count = if matches!(self.path, Some([_, ..])) { 2 } else { 0 };
+        visitor.visit_map(self.elements(count))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -506,6 +552,10 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
         visitor: V,
     ) -> Result<V::Value, TracerError> {
         self.on_kind(SerdeKind::Struct(name, fields), visitor_type_names::<V>())?;
+        if self.state.is_minimal() {
+            return self.minimal_struct(visitor);
+        }
+
         let owner = (type_name::<V::Value>(), self.variant);
         let probe = self.probe_at_target().cloned();
         let is_included = |name: &&Name| !self.state.excluded.contains(&(owner.0, owner.1, **name));
@@ -609,10 +659,12 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
     }
 }
 
-/// Supplies list or tuple elements, or one map entry. The path continues into the last element.
+/// Supplies list or tuple elements, or one map entry.
 struct ElementSupplier<'a> {
     state: &'a mut TracerState,
     remaining: usize,
+    /// How many elements follow the one into which the path continues.
+    trailing: usize,
     path: Option<&'a [PathStep]>,
 }
 
@@ -625,7 +677,7 @@ impl<'de> SeqAccess<'de> for ElementSupplier<'_> {
     ) -> Result<Option<S::Value>, TracerError> {
         let Some(left) = self.remaining.checked_sub(1) else { return Ok(None) };
         self.remaining = left;
-        self.state.deserialize_part(seed, self.path.filter(|_| left == 0)).map(Some)
+        self.state.deserialize_part(seed, self.path.filter(|_| left == self.trailing)).map(Some)
     }
 }
 
@@ -652,6 +704,11 @@ impl<'de> MapAccess<'de> for ElementSupplier<'_> {
         key: K,
         value: V,
     ) -> Result<Option<(K::Value, V::Value)>, TracerError> {
+        if self.state.is_minimal() {
+            let Some(key) = self.next_key_seed(key)? else { return Ok(None) };
+            return Ok(Some((key, self.next_value_seed(value)?)));
+        }
+
         // `remaining` is 1 if the path leads to the key, and 2 if it leads to the value.
         match self.remaining {
             0 => Ok(None),
@@ -672,6 +729,13 @@ struct FieldSupplier<'a> {
     probe: Option<&'a TypeProbe>,
 }
 
+impl<'a> FieldSupplier<'a> {
+    /// Returns the path into the current field. It continues only into the last one.
+    fn field_path(&self) -> Option<&'a [PathStep]> {
+        if self.remaining.is_empty() { self.path } else { None }
+    }
+}
+
 impl<'de> MapAccess<'de> for FieldSupplier<'_> {
     type Error = TracerError;
 
@@ -680,7 +744,7 @@ impl<'de> MapAccess<'de> for FieldSupplier<'_> {
         seed: S,
     ) -> Result<Option<S::Value>, TracerError> {
         let Some(name) = self.remaining.pop() else { return Ok(None) };
-        if self.path.is_none() {
+        if self.field_path().is_none() {
             self.state.sample_stack.push((self.owner.0, self.owner.1, name));
         }
         self.state
@@ -692,10 +756,11 @@ impl<'de> MapAccess<'de> for FieldSupplier<'_> {
         &mut self,
         seed: S,
     ) -> Result<S::Value, TracerError> {
+        let path = self.field_path();
         // Erase the error, so that a nested missing field is not attributed to this struct.
         let value =
-            self.state.deserialize_part(seed, self.path).map_err(|_nested| TracerError::Other)?;
-        if self.path.is_none() {
+            self.state.deserialize_part(seed, path).map_err(|_nested| TracerError::Other)?;
+        if path.is_none() {
             self.state.sample_stack.pop();
         }
         Ok(value)

@@ -15,7 +15,7 @@
 //!
 //! Every rejection names the type, the field and a remedy.
 
-use super::{Difference, Incompatibility, Schema, Type, field_path};
+use super::{Difference, Incompatibility, Schema, Type, compare::MissingField, field_path};
 
 impl Difference {
     /// Returns why this difference rules out opening stored data. `may_lose` selects the paths
@@ -92,8 +92,8 @@ impl Schema {
         })
     }
 
-    /// Returns the field paths, including aliases, that this schema reads and `other` does not.
-    pub(super) fn fields_missing_from(&self, other: &Schema) -> Vec<String> {
+    /// Returns the fields, including aliases, that this schema reads and `other` does not.
+    pub(super) fn fields_missing_from(&self, other: &Schema) -> Vec<MissingField> {
         // Treat every alias as a field of its own, so that the comparison reports it too.
         let mut expanded = self.clone();
         let mut pending_types: Vec<&mut Type> = expanded.types.values_mut().collect();
@@ -107,10 +107,6 @@ impl Schema {
             }
         }
         expanded.name_indexes.clear();
-        let missing = other
-            .differences(&expanded)
-            .into_iter()
-            .filter(|difference| matches!(difference.harm, Incompatibility::Gone(_)));
-        missing.map(|difference| difference.place).collect()
+        other.missing_fields(&expanded)
     }
 }

@@ -29,6 +29,7 @@ types! {
     first { pub enum C { Pay { to: u8, amount: u64 }, Clear } }
     renamed { pub enum C { Pay { to: u8, #[serde(default)] cents: u64 }, Clear } }
     aliased { pub enum C { Pay { to: u8, #[serde(default, alias = "amount")] cents: u64 }, Clear } }
+    capped { pub enum C { Pay { to: u8, amount: u64, cap: Option<u64> }, Clear } }
     fewer { pub enum C { Pay { to: u8 } } }
     more { pub enum C { Pay { to: u8, amount: u64, #[serde(default)] fee: u64 }, Clear, Refund(u8) } }
 }
@@ -244,6 +245,33 @@ fn rollback_is_rejected_only_if_log_sets_unknown_field() {
         |fee| startup_rejection(&versions, &encode(&more::C::Pay { to: 1, amount: 100, fee }));
     assert_eq!(with_fee(0), None);
     assert!(with_fee(30).unwrap().contains("`C::Pay.fee`"));
+}
+
+#[test]
+fn option_without_a_recorded_default_is_unset_only_if_it_is_none() {
+    let first = app_schema::<first::C>(0, &[]);
+    let versions = [first.clone(), app_schema::<capped::C>(0, &[]), first];
+    let with_cap =
+        |cap| startup_rejection(&versions, &encode(&capped::C::Pay { to: 1, amount: 100, cap }));
+    assert_eq!(with_cap(None), None);
+    assert!(with_cap(Some(0)).unwrap().contains("`C::Pay.cap`"));
+}
+
+#[test]
+fn defaults_are_learned_from_peers() {
+    let [first, more] = [app_schema::<first::C>(0, &[]), app_schema::<more::C>(0, &[])];
+    let mut local = SchemaHistory::default();
+    local.record_start(&first);
+    let mut peer = local.clone();
+    peer.record_start(&more);
+    local.merge_from_peer(1, 2, peer.clone());
+    let assumed = local.newer_command_fields(&first);
+
+    peer.record_defaults(more.command_fingerprint(), &defaults::FieldDefaults::of::<more::C>());
+    local.merge_from_peer(1, 2, peer);
+    local.prune(|_| true);
+
+    assert_ne!(local.newer_command_fields(&first), assumed);
 }
 
 #[test]

@@ -13,10 +13,11 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
 };
 
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     Field, NameIndex, Schema, Type,
+    app_schema::to_bytes,
     probe::{
         PathStep, SerdeKind, TracerError, TracerState, TracingDeserializer, TypeProbe,
         TypeProbeResult,
@@ -47,6 +48,8 @@ struct SchemaTracer<'a> {
     visitors: Vec<Name>,
     /// Maps each Rust type name to its name in the schema.
     schema_names: BTreeMap<Name, String>,
+    /// The name of each struct that has an optional field, and a path to it.
+    structs_with_defaults: Vec<(String, Vec<PathStep>)>,
     schema: Schema,
 }
 
@@ -117,6 +120,44 @@ pub fn samples<T: DeserializeOwned>() -> Vec<T> {
     values.into_inner()
 }
 
+/// An encoded root value, in which the struct `owner` at `path` got only its `required` fields.
+pub(super) struct MinimalSample {
+    pub(super) owner: String,
+    pub(super) path: Vec<PathStep>,
+    pub(super) required: Vec<Name>,
+    /// Empty if the root type rejected the sample.
+    pub(super) encoded: Vec<u8>,
+}
+
+/// Returns the schema of `T`, and a sample for each of its structs that has an optional field.
+pub(super) fn minimal_samples<T: Serialize + DeserializeOwned>() -> (Schema, Vec<MinimalSample>) {
+    // Nothing shows whether a `Serialize` implementation could panic on a synthetic value.
+    if cfg!(not(panic = "unwind")) {
+        return Default::default();
+    }
+
+    let encoded = RefCell::new(Vec::new());
+    let encode_root = |state: &mut TracerState, path: &[PathStep]| {
+        if let Some(value) = deserialize_at::<T>(state, path) {
+            encoded.replace(to_bytes(&value));
+        }
+    };
+    let mut tracer = SchemaTracer::new(&probe_at::<T>);
+    let schema = tracer.trace();
+    tracer.deserialize_root = &encode_root;
+
+    let mut samples = Vec::new();
+    for (owner, path) in std::mem::take(&mut tracer.structs_with_defaults) {
+        tracer.path.clone_from(&path);
+        let result = tracer.run_probe(TypeProbe::Minimal);
+        let encoded = encoded.take();
+        if let Some(TypeProbeResult::Required(required)) = result {
+            samples.push(MinimalSample { owner, path, required, encoded });
+        }
+    }
+    (schema, samples)
+}
+
 impl<'a> SchemaTracer<'a> {
     fn new(deserialize_root: &'a dyn Fn(&mut TracerState, &[PathStep])) -> Self {
         Self {
@@ -125,6 +166,7 @@ impl<'a> SchemaTracer<'a> {
             path: Vec::new(),
             visitors: Vec::new(),
             schema_names: BTreeMap::new(),
+            structs_with_defaults: Vec::new(),
             schema: Schema::default(),
         }
     }
@@ -359,6 +401,10 @@ impl<'a> SchemaTracer<'a> {
                     },
                 );
             }
+        }
+
+        if fields.values().any(|field| field.optional) {
+            self.structs_with_defaults.push((owner.to_owned(), self.path.clone()));
         }
         Type::Fields(fields)
     }

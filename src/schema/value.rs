@@ -5,7 +5,7 @@
 //! lists the fields that the schema would ignore, and the first decoding error. The check runs no
 //! user code, and its cost is linear in the size of the input.
 
-use std::ops::Range;
+use std::{iter, ops::Range};
 
 use super::{
     Schema, Type,
@@ -58,10 +58,22 @@ impl IgnoredField {
         })
     }
 
+    /// Whether each of the field's values in `bytes` equals `expected`, which is raw MessagePack.
+    pub(super) fn always_equals(&self, bytes: &[u8], expected: &[u8]) -> bool {
+        // Compare tokens, because a length or a number has several encodings.
+        let count = tokens(expected).count();
+        let mut values = self.name_ranges.iter().map(|name| &bytes[name.end..]);
+        values.all(|value| tokens(value).take(count).eq(tokens(expected)))
+    }
+
     /// Overwrites the field's name in `bytes`, so that no reader recognizes the field.
     pub(crate) fn mask_in(&self, bytes: &mut [u8]) {
         self.name_ranges.iter().for_each(|name| bytes[name.clone()].fill(MASK_BYTE));
     }
+}
+
+fn tokens(bytes: &[u8]) -> impl Iterator<Item = Token<'_>> {
+    iter::successors(next_token(bytes), |(_, rest)| next_token(rest)).map(|(token, _)| token)
 }
 
 impl Schema {

@@ -44,7 +44,7 @@ use crate::{
         clone_check::{CloneCheck, CloneGuard},
         erased::DynStateMachine,
     },
-    schema::history::rollback_advice,
+    schema::{defaults::DroppedFields, history::rollback_advice},
     telemetry::metric,
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::{ids::NodeId, time::Time},
@@ -144,13 +144,13 @@ impl Applier {
 
     /// Makes the next [`load`](Self::load) fail if one of these fields holds a value.
     pub(crate) fn with_lost_fields(mut self, lost: LostFields) -> Self {
-        self.trailer.lost = (!lost.paths.is_empty()).then(|| Arc::new(lost));
+        self.trailer.lost = (!lost.fields.is_empty()).then(|| Arc::new(lost));
         self
     }
 
     /// Makes [`apply`](Self::apply) fail on a command that has a value in one of these fields.
-    pub(crate) fn with_newer_command_fields(mut self, paths: BTreeSet<String>) -> Self {
-        self.trailer.newer_command_fields = (!paths.is_empty()).then(|| Arc::new(paths));
+    pub(crate) fn with_newer_command_fields(mut self, fields: DroppedFields) -> Self {
+        self.trailer.newer_command_fields = (!fields.is_empty()).then(|| Arc::new(fields));
         self
     }
 
@@ -393,8 +393,8 @@ impl Applier {
         if !self.skipped_positions.is_empty() && self.skipped_positions.contains(&position) {
             return Ok(Bytes::from_static(SKIPPED_RESPONSE));
         }
-        if let Some(paths) = &self.trailer.newer_command_fields {
-            self.check_fields_are_unset(command, paths)?;
+        if let Some(fields) = &self.trailer.newer_command_fields {
+            self.check_fields_are_unset(command, fields)?;
         }
 
         let apply = AssertUnwindSafe(|| self.machine.apply(command, context));
@@ -409,10 +409,10 @@ impl Applier {
     fn check_fields_are_unset(
         &self,
         command: &[u8],
-        paths: &BTreeSet<String>,
+        fields: &DroppedFields,
     ) -> Result<(), CodecError> {
         for field in self.machine.app_schema().command.check_value(command).ignored_fields {
-            if !field.is_zero && paths.contains(&field.path) {
+            if fields.is_set(&field, command) {
                 // With `Malformed`, the node would fetch a snapshot and drop the value from that.
                 return Err(CodecError::Unencodable(format!(
                     "a command has the field `{}`, which this application version would drop. {}",

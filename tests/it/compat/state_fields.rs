@@ -220,6 +220,92 @@ async fn rolled_back_member_stops_at_a_value_that_was_written_while_it_was_down(
     assert_eq!(rows.last().unwrap().tip, 7);
 }
 
+/// A row whose new fields have other defaults than zero. Its type has also been renamed.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Ticket {
+    price: u64,
+    limit: Option<u64>,
+    #[serde(default = "five")]
+    fee: u64,
+    #[serde(default)]
+    class: Class,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+enum Class {
+    First,
+    #[default]
+    Second,
+}
+
+const UNSET: Ticket = Ticket { price: 100, limit: None, fee: 5, class: Class::Second };
+
+/// Where a rolled-back member finds a value.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Source {
+    Log,
+    Snapshot,
+    Leader,
+}
+
+/// Sells `ticket`, and rolls node 3 back. Returns why that node refuses to run, if it does.
+async fn rollback_refusal(ticket: &Ticket, source: Source) -> Option<String> {
+    let mut hosts = Hosts::new(3, Config::default());
+    let mut nodes = Vec::new();
+    for id in IDS {
+        hosts.start::<Till<PlainRow>>(id).await.shutdown().await;
+        nodes.push(hosts.start::<Till<Ticket>>(id).await);
+    }
+    with_retries(async || nodes[2].handle().read(()).await).await;
+
+    if source == Source::Leader {
+        sleep_secs(5).await; // The members exchange their schemas.
+        nodes[2].shutdown().await;
+    }
+    with_retries(async || nodes[0].handle().write_once("sale", ticket.clone()).await).await;
+    if source != Source::Leader {
+        with_retries(async || nodes[2].handle().read(()).await).await;
+        if source == Source::Snapshot {
+            nodes[2].snapshot().await.unwrap();
+        }
+        nodes[2].shutdown().await;
+    }
+
+    with_retries(async || nodes[0].handle().read(()).await).await;
+    let applied = nodes[0].status().applied;
+    let node = match hosts.try_start::<Till<PlainRow>>(3).await {
+        Ok(node) => node,
+        Err(error) => return Some(error.to_string()),
+    };
+    let has_settled = || node.status().applied >= applied || node.status().fault.is_some();
+    eventually("node 3 catches up or stops", has_settled).await;
+    node.status().fault
+}
+
+#[tokio::test(start_paused = true)]
+async fn rollback_that_drops_only_defaults_starts() {
+    for source in [Source::Log, Source::Snapshot, Source::Leader] {
+        assert_eq!(rollback_refusal(&UNSET, source).await, None, "{source:?}");
+    }
+}
+
+async fn assert_rollback_is_refused(ticket: Ticket, field: &str) {
+    for source in [Source::Log, Source::Snapshot, Source::Leader] {
+        let reason = rollback_refusal(&ticket, source).await.unwrap();
+        assert!(reason.contains(field), "{source:?}: {reason}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rollback_that_drops_some_zero_is_refused() {
+    assert_rollback_is_refused(Ticket { limit: Some(0), ..UNSET }, "`Row.limit`").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn rollback_that_drops_a_zero_is_refused_if_that_is_not_the_default() {
+    assert_rollback_is_refused(Ticket { fee: 0, ..UNSET }, "`Row.fee`").await;
+}
+
 /// A checkpoint stores a table's ID, which says nothing about its rows.
 #[tokio::test]
 async fn rollback_that_drops_tables_is_refused_only_if_they_have_rows() {

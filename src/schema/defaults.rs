@@ -1,0 +1,229 @@
+//! The defaults of struct fields, which tell whether dropping a field loses anything.
+//!
+//! A build that is rolled back lacks the newer types, so each build records its own defaults. To
+//! find them, it deserializes a sample that has only the required fields, and serializes the
+//! result. They are kept outside [`Schema`], whose fingerprint must not change.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::{
+    Schema, Type,
+    compare::MissingField,
+    probe::PathStep,
+    trace::{MinimalSample, minimal_samples},
+    value::IgnoredField,
+};
+use crate::encoding::payload::{Token, next_token, skip_first_value, strip_msgpack_prefix};
+
+/// Limits the size of the schema history.
+const DEFAULT_BYTES_MAX: usize = 4_096;
+
+/// Each optional field's default as raw MessagePack, by type name and field name. `None` means
+/// that every stored value counts as set, because the default is too large or is not serialized.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct FieldDefaults(BTreeMap<String, BTreeMap<String, Option<Bytes>>>);
+
+impl FieldDefaults {
+    /// Finds the defaults in `T`, except in structs for which no sample can be built.
+    pub(crate) fn of<T: Serialize + DeserializeOwned>() -> Self {
+        let (schema, samples) = minimal_samples::<T>();
+        Self::from_samples(&schema, samples)
+    }
+
+    fn from_samples(schema: &Schema, samples: Vec<MinimalSample>) -> Self {
+        let mut defaults = Self::default();
+        for sample in samples {
+            let Some((Type::Fields(fields), encoded)) = find_target(schema, &sample) else {
+                continue;
+            };
+            let Some(values) = field_values(encoded) else { continue };
+
+            let of_struct = defaults.0.entry(sample.owner.clone()).or_default();
+            for (name, field) in fields {
+                let canonical = field.alias.as_deref().unwrap_or(name);
+                if !sample.required.contains(&canonical) {
+                    let value = values.get(canonical.as_bytes()).copied();
+                    let value = value.filter(|value| value.len() <= DEFAULT_BYTES_MAX);
+                    of_struct.insert(name.clone(), value.map(Bytes::copy_from_slice));
+                }
+            }
+        }
+        defaults
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// Returns the type at the sample's path, and the input that starts with its value.
+fn find_target<'a>(schema: &'a Schema, sample: &'a MinimalSample) -> Option<(&'a Type, &'a [u8])> {
+    let mut ty = &schema.root;
+    let mut bytes = strip_msgpack_prefix(&sample.encoded)?;
+    for step in &sample.path {
+        (ty, bytes) = match (schema.resolve(ty, "").0, *step) {
+            (Type::Maybe(inner), _) => (&**inner, bytes),
+            (Type::List(inner) | Type::Set(inner), _) => (&**inner, nth_item(bytes, 0)?),
+            (Type::Tuple(parts), PathStep::Nth(nth)) => (parts.get(nth)?, nth_item(bytes, nth)?),
+            (Type::Map(key, value) | Type::Table(key, value, _), PathStep::Nth(nth)) => {
+                (if nth == 0 { &**key } else { &**value }, nth_item(bytes, nth)?)
+            }
+            (Type::Variants(variants), PathStep::Variant(name)) => {
+                (variants.get(name)?, nth_item(bytes, 1)?)
+            }
+            (Type::Fields(fields), PathStep::Field(name)) => {
+                let field = fields.get(name)?;
+                let canonical = field.alias.as_deref().unwrap_or(name);
+                (&field.value_type, *field_values(bytes)?.get(canonical.as_bytes())?)
+            }
+            _ => return None,
+        };
+    }
+    Some((schema.resolve(ty, "").0, bytes))
+}
+
+/// Skips to an item of a list or map. A map's keys and values count separately.
+fn nth_item(collection: &[u8], nth: usize) -> Option<&[u8]> {
+    let (_, items) = next_token(collection).filter(|(header, _)| nth < header.item_count())?;
+    (0..nth).try_fold(items, |rest, _| skip_first_value(rest))
+}
+
+/// Splits an encoded struct into its values, by field name.
+fn field_values(encoded: &[u8]) -> Option<BTreeMap<&[u8], &[u8]>> {
+    let (Token::Map(count), mut rest) = next_token(encoded)? else { return None };
+    let mut values = BTreeMap::new();
+    for _ in 0..count {
+        let (Token::Text(name), value) = next_token(rest)? else { return None };
+        rest = skip_first_value(value)?;
+        values.insert(name, &value[..value.len() - rest.len()]);
+    }
+    Some(values)
+}
+
+/// The value at which a field can be dropped without a loss.
+#[derive(Clone, Debug, PartialEq)]
+enum Unset {
+    /// An entry of [`FieldDefaults`].
+    Recorded(Option<Bytes>),
+    /// Assumed for an `Option` without a recorded default.
+    Nil,
+    /// Assumed for any other field without one.
+    Zero,
+}
+
+/// The fields that another application version reads and this one does not, by path. The instances
+/// of a generic type share a path, so a value must be unset for all of them.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct DroppedFields(BTreeMap<String, Vec<Unset>>);
+
+impl DroppedFields {
+    /// Adds the `missing` fields of a schema that has `defaults`, except the `removed` ones.
+    pub(super) fn extend(
+        &mut self,
+        missing: Vec<MissingField>,
+        defaults: Option<&FieldDefaults>,
+        removed: &BTreeSet<String>,
+    ) {
+        for field in missing.into_iter().filter(|field| !removed.contains(&field.path)) {
+            let unset = match defaults.and_then(|all| all.0.get(&field.owner)?.get(&field.name)) {
+                Some(default) => Unset::Recorded(default.clone()),
+                None if field.is_option => Unset::Nil,
+                None => Unset::Zero,
+            };
+            self.0.entry(field.path).or_default().push(unset);
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &String> {
+        self.0.keys()
+    }
+
+    /// Whether `field` is one of these, and differs from its default anywhere in `bytes`.
+    pub(crate) fn is_set(&self, field: &IgnoredField, bytes: &[u8]) -> bool {
+        self.0.get(&field.path).into_iter().flatten().any(|unset| match unset {
+            Unset::Recorded(Some(default)) => !field.always_equals(bytes, default),
+            Unset::Recorded(None) => true,
+            Unset::Nil => !field.is_nil,
+            Unset::Zero => !field.is_zero,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use super::*;
+
+    fn seven() -> u8 {
+        7
+    }
+
+    #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    struct Leaf {
+        #[serde(alias = "code")]
+        id: u8,
+        #[serde(default = "seven", alias = "charge")]
+        fee: u8,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        note: Option<u8>,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Outer<T> {
+        first: Option<Inner>,
+        #[serde(alias = "an_alias")]
+        part: T,
+        last: IpAddr,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Inner {
+        opaque: Option<serde_json::Value>,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    enum Tree {
+        Fork(Box<Tree>, Box<Tree>),
+        Tip { leaf: Leaf },
+    }
+
+    #[test]
+    fn defaults_are_found_wherever_a_struct_occurs() {
+        let seven = Some(Bytes::from_static(&[7]));
+        let expected = [("charge", seven.clone()), ("fee", seven), ("note", None)];
+        let expected = expected.map(|(name, value)| (name.to_owned(), value)).into();
+        for defaults in [
+            FieldDefaults::of::<Leaf>(),
+            FieldDefaults::of::<Outer<Leaf>>(),
+            FieldDefaults::of::<(Inner, Option<Vec<Leaf>>, u8)>(),
+            FieldDefaults::of::<BTreeMap<IpAddr, [Leaf; 2]>>(),
+            FieldDefaults::of::<BTreeMap<Leaf, Tree>>(),
+            FieldDefaults::of::<crate::Table<u8, Leaf>>(),
+            FieldDefaults::of::<Tree>(),
+        ] {
+            assert_eq!(defaults.0.get("Leaf"), Some(&expected), "{defaults:?}");
+        }
+    }
+
+    #[test]
+    fn type_that_rejects_its_sample_has_no_defaults() {
+        #[derive(Deserialize)]
+        struct Panics;
+        impl Serialize for Panics {
+            fn serialize<S: serde::Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
+                panic!("not a real value")
+            }
+        }
+
+        assert!(FieldDefaults::of::<Outer<serde_json::Value>>().is_empty());
+        assert!(FieldDefaults::of::<Outer<Panics>>().is_empty());
+    }
+}
