@@ -1,6 +1,6 @@
 //! Tests deployments that add a field to the state, and rollbacks that drop one.
 
-use std::{collections::BTreeMap, fmt::Debug};
+use std::{collections::BTreeMap, fmt::Debug, path::Path, process::Command};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sixbells::{Config, Node, StartError, StateMachine, Table};
@@ -304,6 +304,43 @@ async fn rollback_that_drops_some_zero_is_refused() {
 #[tokio::test(start_paused = true)]
 async fn rollback_that_drops_a_zero_is_refused_if_that_is_not_the_default() {
     assert_rollback_is_refused(Ticket { fee: 0, ..UNSET }, "`Row.fee`").await;
+}
+
+/// With `SIXBELLS_KEEP`, also saves this build's fixture in that directory.
+#[tokio::test]
+async fn defaults_of_every_release_allow_a_rollback() {
+    const FIXTURE: &str = "defaults.tar.gz";
+    let tar = |flags: &str, file: &Path, dir: &Path| {
+        let mut tar = Command::new("tar");
+        tar.arg(flags).arg(file).arg("-C").arg(dir).arg("defaults");
+        assert!(tar.status().unwrap().success());
+    };
+    if let Ok(kept) = std::env::var("SIXBELLS_KEEP") {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("defaults");
+        real_time::single_node::<Till<PlainRow>>(&data).start().await.unwrap().shutdown().await;
+        let node = real_time::single_node::<Till<Ticket>>(&data).start().await.unwrap();
+        with_retries(async || node.handle().write_once("snapshot", UNSET).await).await;
+        node.snapshot().await.unwrap();
+        with_retries(async || node.handle().write_once("log", UNSET).await).await;
+        node.shutdown().await;
+        tar("czf", &Path::new(&kept).join(FIXTURE), dir.path());
+    }
+
+    let releases = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data"));
+    let files = releases.unwrap().map(|release| release.unwrap().path().join(FIXTURE));
+    let files: Vec<_> = files.filter(|file| file.is_file()).collect();
+    assert!(!files.is_empty());
+
+    for file in files {
+        let dir = tempfile::tempdir().unwrap();
+        tar("xzf", &file, dir.path());
+
+        let builder = real_time::single_node::<Till<PlainRow>>(dir.path().join("defaults"));
+        let node = builder.start().await.unwrap();
+        assert_eq!(with_retries(async || node.handle().read(()).await).await.len(), 2);
+        node.shutdown().await;
+    }
 }
 
 /// A checkpoint stores a table's ID, which says nothing about its rows.
