@@ -4,8 +4,8 @@ use std::{fs, path::Path, time::Duration};
 
 use futures_util::future::try_join_all;
 use sixbells::{
-    Client, ClientConfig, Config, EventualNode, Mode, Node, Refusal, Rights, Secret, StartError,
-    Tls, Token,
+    Client, ClientConfig, Config, Error, EventualNode, Mode, Node, Refusal, Rights, Secret,
+    StartError, Tls, Token,
     runtime::{AsyncRuntime, TokioRuntime},
 };
 use tempfile::TempDir;
@@ -127,17 +127,49 @@ async fn replica_heals_with_the_secret() {
 }
 
 #[tokio::test]
-async fn replica_heals_with_the_certificate_of_its_position_and_admin_rights() {
+async fn replica_heals_with_the_certificate_of_its_position() {
     let dir = TempDir::new().unwrap();
     let credentials = ["node-1.sixbells", "node-2.sixbells", "node-3.sixbells", "shop.example"]
         .map(|name| certificate(dir.path(), name));
+    heal_third_replica(credentials.clone()).await.unwrap();
 
-    let error = heal_third_replica(credentials.clone()).await.unwrap_err();
-    let StartError::Join(error) = error else { panic!("{error}") };
-    assert_eq!(error.refusal(), Some(Refusal::Forbidden), "{error}");
+    let strict = credentials.map(|tls| tls.grant("shop.example", Rights::Write).only_granted());
+    heal_third_replica(strict).await.unwrap();
+}
 
-    let granted = credentials.map(|tls| tls.grant("node-3.sixbells", Rights::Administer));
-    heal_third_replica(granted).await.unwrap();
+#[tokio::test]
+async fn new_position_needs_a_grant_or_an_operator() {
+    for restrict in [|tls| tls, Tls::only_granted] {
+        let dir = TempDir::new().unwrap();
+        let addrs = free_ports(3);
+        let operator = certificate(dir.path(), "ops.example");
+        let credentials = [1, 2, 3].map(|id| {
+            restrict(certificate(dir.path(), &format!("node-{id}.sixbells")))
+                .grant("ops.example", Rights::Read)
+                .grant("node-2.sixbells", Rights::Administer)
+        });
+        let start = async |index: usize| {
+            let builder = Node::<Ledger>::replica(&addrs[..=index]).advertise(&addrs[index]);
+            let builder = builder.config(real_time::stable_leader_config());
+            let builder = builder.data_dir(dir.path().join(index.to_string()));
+            builder.tls(credentials[index].clone()).start().await.unwrap()
+        };
+        let founder = start(0).await;
+        let _granted = start(1).await;
+
+        let client = Client::<Ledger>::connect_tls(&addrs, real_time::client_config(), operator);
+        let client = client.await.unwrap();
+        let advice = format!("`sixbells members add 3 {}`", addrs[2]);
+        tokio::join!(start(2), async {
+            with_retries(async || match client.status_of(&addrs[2]).await? {
+                status if status.warnings.iter().any(|text| text.contains(&advice)) => Ok(()),
+                status => Err(Error::Unavailable(status.to_string())),
+            })
+            .await;
+            assert_eq!(founder.status().voters.len(), 2);
+            with_retries(async || founder.add(3, &addrs[2]).await).await;
+        });
+    }
 }
 
 /// Connects a client with read rights to a cluster in eventual mode.

@@ -5,7 +5,7 @@ use std::{future::pending, pin::pin, time::Duration};
 use super::rules::{Incumbents, format_wait, not_now};
 use crate::{
     config::address::are_equivalent,
-    error::{Error, StartError},
+    error::{Error, Refusal, StartError},
     error_code::{CodedError, ErrorCode},
     runtime::{Instant, Runtime, Select2},
     status::healing::{Assignment, PositionClaim},
@@ -28,8 +28,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 const WARN_AFTER: Duration = Duration::from_secs(3);
 
 impl<R: Runtime> MembershipService<R> {
-    /// Makes a node without a log a voter, or returns the ID under which it must restart. Connects
-    /// through `client` if there is one, so that the leader checks for admin rights.
+    /// Makes a node without a log a voter, or returns the ID under which it must restart. Unless it
+    /// heals, it asks through `client` if there is one, so that the leader checks for admin rights.
     pub(crate) async fn join_or_claim(
         &self,
         client: Option<&dyn Transport>,
@@ -67,7 +67,7 @@ impl<R: Runtime> MembershipService<R> {
                 Ok(Some(assignment)) => return Ok(assignment),
                 Ok(None) => {}
                 Err(error) => match error.code() {
-                    ErrorCode::Forbidden | ErrorCode::Misconfigured => return Err(error),
+                    ErrorCode::Misconfigured => return Err(error),
                     _ if started.elapsed() >= WARN_AFTER => self.warn_of_delay(replica, &error),
                     _ => {}
                 },
@@ -110,7 +110,8 @@ impl<R: Runtime> MembershipService<R> {
         transport: &dyn Transport,
         cluster_id: ClusterId,
     ) -> Result<Option<Assignment>, Error> {
-        let survey = Survey::run(transport, cluster_id, self.addresses.seeds_and_members()).await;
+        let as_member = &*self.ctx.transport;
+        let survey = Survey::run(as_member, cluster_id, self.addresses.seeds_and_members()).await;
         *replica.reported_voters.lock() = survey.voters();
         // Only a leader's rejection is final. Any other replica may itself be misconfigured.
         let (leader, status) = survey.into_leader().map_err(|it| not_now(it.to_coded().text))?;
@@ -123,7 +124,19 @@ impl<R: Runtime> MembershipService<R> {
             return Ok(None);
         }
 
+        // A voter's position is already approved, and its certificate admits it as a member.
+        let is_healing = status.voters.values().any(|it| are_equivalent(&it.addr, &claim.addr));
+        let transport = if is_healing { as_member } else { transport };
         match self.ask_leader(transport, &leader, rpc::Claim { claim }).await {
+            Err(error) if !is_healing && error.refusal() == Some(Refusal::Forbidden) => {
+                Err(not_now(format!(
+                    "{}. A new position needs approval: run `sixbells members add {} {}`, or grant \
+                     admin rights to its certificate on every member",
+                    error.to_coded().text,
+                    self.ctx.identity.node,
+                    replica.settings.addr
+                )))
+            }
             Err(error) if error.code() == ErrorCode::OlderBuild => {
                 Err(not_now("the leader runs a sixbells build without replicas. Upgrade it first"))
             }
