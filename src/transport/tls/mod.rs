@@ -120,6 +120,10 @@ struct TlsState {
 }
 
 impl TlsState {
+    fn time_until_reload(&self) -> Duration {
+        self.last_reload.map_or(Duration::ZERO, |at| RELOAD_INTERVAL.saturating_sub(at.elapsed()))
+    }
+
     /// Updates the expiry metric and the host warning for a newly activated certificate.
     fn on_certificate_loaded(&mut self, source: &CredentialSource) {
         let is_node = self.member_name.is_some();
@@ -238,53 +242,54 @@ impl Tls {
 
     /// Returns the active configuration, after reloading the files if a reload is due.
     async fn reload_if_due(&self) -> Result<Arc<TlsConfigs>, String> {
-        let (configs, contents, member_name) = {
+        let is_due = {
             let mut state = self.state();
-            let is_due = state.last_reload.is_none_or(|reload| reload.elapsed() >= RELOAD_INTERVAL);
-            let configs = state.configs.clone().ok_or("TLS is not initialized")?;
-            if !is_due {
-                return Ok(configs);
+            let is_due = state.time_until_reload().is_zero();
+            if is_due {
+                state.last_reload = Some(Instant::now());
             }
-            state.last_reload = Some(Instant::now());
-            (configs, state.contents.clone(), state.member_name.clone())
+            is_due
         };
 
-        let source = self.source.clone();
-        let reload = TokioRuntime::blocking(move || {
-            let new_contents = source.read()?;
-            if new_contents == contents {
-                return Ok(None);
-            }
-            let new_configs = source.build_configs(&new_contents, member_name.as_deref())?;
-            Ok(Some((new_configs.validity(), new_configs, new_contents)))
-        });
-
-        match reload.await.unwrap_or_else(|error| Err(error.to_string())) {
-            Ok(None) => {
-                self.state().reload_error = None;
-                Ok(configs)
-            }
-            Ok(Some((validity, new_configs, contents))) => {
-                tracing::info!("reloaded {}", self.source);
-                let new_configs = Arc::new(new_configs);
-                let mut state = self.state();
-                state.configs = Some(new_configs.clone());
-                state.contents = contents;
-                state.reload_error = None;
-                state.validity = validity;
-                state.on_certificate_loaded(&self.source);
-                Ok(new_configs)
-            }
-            Err(reason) => {
-                let warning = format!(
-                    "{reason}. The previous TLS configuration stays in use until this is fixed, \
-                     so any CA or secret that you removed is still trusted"
-                );
-                tracing::warn!("{warning}");
-                self.state().reload_error = Some(warning);
-                Ok(configs)
+        if is_due {
+            // The blocking task stores the result itself, because this future belongs to a
+            // connection, and is dropped with it.
+            let tls = self.clone();
+            let reload = TokioRuntime::blocking(move || tls.record_reload(tls.reload()));
+            if let Err(error) = reload.await {
+                self.record_reload(Err(error.to_string()));
             }
         }
+        self.state().configs.clone().ok_or_else(|| "TLS is not initialized".into())
+    }
+
+    /// Reads the files, and activates them if they have changed.
+    fn reload(&self) -> Result<(), String> {
+        let contents = self.source.read()?;
+        if contents == self.state().contents {
+            return Ok(());
+        }
+        let member_name = self.state().member_name.clone();
+        let configs = self.source.build_configs(&contents, member_name.as_deref())?;
+        let validity = configs.validity();
+
+        tracing::info!("reloaded {}", self.source);
+        let mut state = self.state();
+        state.configs = Some(Arc::new(configs));
+        state.contents = contents;
+        state.validity = validity;
+        state.on_certificate_loaded(&self.source);
+        Ok(())
+    }
+
+    fn record_reload(&self, result: Result<(), String>) {
+        let warning = result.err().map(|reason| {
+            format!(
+                "{reason}. The previous TLS configuration stays in use until this is fixed, so any \
+                 CA or secret that you removed is still trusted"
+            )
+        });
+        self.state().reload_error = warning.inspect(|warning| tracing::warn!("{warning}"));
     }
 
     /// Completes once the peer is no longer trusted: its CA was removed, or its certificate
@@ -293,7 +298,14 @@ impl Tls {
         let mut verified_at = Instant::now();
         let mut verified_configs = None;
         loop {
-            TokioRuntime::sleep(RELOAD_INTERVAL).await;
+            // Reload on time, but verify on this connection's own schedule, so that the connections
+            // do not all verify at once.
+            let verify_at = Instant::now() + RELOAD_INTERVAL;
+            let until_reload = self.state().time_until_reload();
+            TokioRuntime::sleep(until_reload).await;
+            drop(self.reload_if_due().await);
+            TokioRuntime::sleep_until(verify_at).await;
+
             let Ok(configs) = self.reload_if_due().await else { return };
             let changed = verified_configs
                 .as_ref()

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fs, future::ready, os::unix::fs::PermissionsExt, path::Path};
 
+use futures_util::FutureExt;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, PKCS_ED25519,
     date_time_ymd,
@@ -525,6 +526,40 @@ async fn invalid_certificates_are_rejected_with_reason() {
         start_server(Some(ours.sign("else", &["else.example", "node-1.bells"], 2999))).await;
     let app = client(Some(ours.sign("app", &["app.example"], 2999)));
     assert_rejected(write(&app, &elsewhere).await, "does not have the host that was called");
+}
+
+/// Returns a node's settings, whose files have changed since it loaded the returned configuration.
+fn with_changed_files(ca: &TestCa) -> (Tls, Arc<TlsConfigs>) {
+    let tls = ca.sign("one", &["node-1.bells"], 2999);
+    tls.load_credentials(Some(member_name("bells", 1))).unwrap();
+    ca.sign("one", &["node-1.bells"], 2998);
+    let configs = tls.state().configs.clone().unwrap();
+    (tls, configs)
+}
+
+#[tokio::test(start_paused = true)]
+async fn reload_outlives_the_connection_that_started_it() {
+    let ours = TestCa::new("ours");
+    let (tls, stale) = with_changed_files(&ours);
+
+    TokioRuntime::sleep(RELOAD_INTERVAL).await;
+    drop(tls.reload_if_due().now_or_never());
+
+    // The paused clock advances only once all blocking work has finished.
+    TokioRuntime::sleep(RELOAD_INTERVAL / 10).await;
+    assert!(!Arc::ptr_eq(&stale, &tls.reload_if_due().await.unwrap()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn reload_is_on_time_whenever_the_connection_was_opened() {
+    let ours = TestCa::new("ours");
+    let (tls, stale) = with_changed_files(&ours);
+
+    TokioRuntime::sleep(RELOAD_INTERVAL * 3 / 4).await;
+    let connection = tls.clone().wait_until_untrusted(|_| true);
+    TokioRuntime::timeout(RELOAD_INTERVAL / 2, connection).await.unwrap_err();
+
+    assert!(!Arc::ptr_eq(&stale, tls.state().configs.as_ref().unwrap()));
 }
 
 /// A renewal replaces one file at a time, so the certificate and key briefly do not match.
