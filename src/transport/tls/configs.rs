@@ -9,7 +9,7 @@
 //! - Session resumption is off: connections are long-lived, and a session must not outlive a
 //!   secret.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use tokio_rustls::rustls::{
     ClientConfig, RootCertStore, ServerConfig,
@@ -27,6 +27,7 @@ use tokio_rustls::rustls::{
 use super::{
     access::AccessList,
     errors::{self, TlsConfigError, TrustModel},
+    validity::Validity,
 };
 use crate::{
     runtime::{Runtime, TokioRuntime},
@@ -35,9 +36,6 @@ use crate::{
         encryption::{MemberScope, PeerIdentity},
     },
 };
-
-/// The start of the year 10000 as a Unix time. No certificate is valid beyond it.
-const VALIDITY_END_MAX: Duration = Duration::from_secs(253_402_300_800);
 
 /// A leaf certificate, followed by its intermediates.
 pub(super) type CertChain = Vec<CertificateDer<'static>>;
@@ -168,11 +166,11 @@ impl TlsConfigs {
         name.is_some_and(|name| self.verify_server(&self.local_chain, &name).is_err())
     }
 
-    /// Returns the validity period of this endpoint's chain, as Unix times. `None` if the chain is
-    /// not valid now, or is derived from a secret and so never expires.
-    pub(super) fn validity(&self) -> Option<Range<Duration>> {
+    /// Returns the validity periods in this endpoint's chain, earliest end first. A chain that is
+    /// derived from a secret has none, because it never expires.
+    pub(super) fn validity(&self) -> Vec<Validity> {
         let (None, [leaf, intermediates @ ..]) = (self.server_name, &self.local_chain[..]) else {
-            return None;
+            return Vec::new();
         };
         let is_valid_at = |at: Duration| {
             let at = UnixTime::since_unix_epoch(at);
@@ -180,20 +178,15 @@ impl TlsConfigs {
                 .iter()
                 .any(|(_, verifier)| verifier.verify_client_cert(leaf, intermediates, at).is_ok())
         };
-        // rustls does not expose a certificate's dates, so find them by binary search.
-        let bisect = |mut valid_at: Duration, mut invalid_at: Duration| {
-            while valid_at.abs_diff(invalid_at) > Duration::from_secs(1) {
-                let middle = (valid_at + invalid_at) / 2;
-                if is_valid_at(middle) {
-                    valid_at = middle;
-                } else {
-                    invalid_at = middle;
-                }
-            }
-            valid_at
-        };
-        let now = TokioRuntime::wall();
-        is_valid_at(now).then(|| bisect(now, Duration::ZERO)..bisect(now, VALIDITY_END_MAX))
+
+        let mut periods = Vec::from_iter(Validity::of_leaf(leaf));
+        periods.extend(intermediates.iter().filter_map(Validity::of_intermediate));
+        periods.sort_by_key(|period| period.end);
+
+        // The chain does not need a certificate that it outlives, such as a superseded intermediate.
+        let chain_end = periods.iter().map(|period| period.end).rfind(|end| is_valid_at(*end));
+        periods.retain(|period| period.end >= chain_end.unwrap_or_default());
+        periods
     }
 
     /// Returns "has expired" or "is not valid yet" if that applies to this endpoint's certificate.

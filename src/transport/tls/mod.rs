@@ -24,8 +24,9 @@ pub(crate) mod fuzz;
 mod secret;
 #[cfg(test)]
 mod tests;
+mod validity;
 
-use std::{fmt, io, ops::Range, path::PathBuf, sync::Arc, time::Duration};
+use std::{fmt, io, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::{io::split, net::TcpStream};
 use tokio_rustls::{
@@ -37,6 +38,7 @@ use self::{
     access::AccessList,
     configs::{CertChain, TlsConfigs},
     errors::TrustModel,
+    validity::Validity,
 };
 use super::{
     Rights,
@@ -59,12 +61,6 @@ const RELOAD_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 50 } els
 
 /// How often an open connection is verified if no file has changed, to detect expiry.
 const REVERIFY_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Warn in the last eighth of a certificate's lifetime. Most tools renew in the last third.
-const EXPIRY_WARNING_DIVISOR: u32 = 8;
-
-/// The expiry warning appears at most this long before the certificate expires.
-const EXPIRY_WARNING_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 type Instant = <TokioRuntime as AsyncRuntime>::Instant;
 
@@ -106,8 +102,8 @@ struct TlsState {
     last_reload: Option<Instant>,
     /// Why the last reload failed, if it did.
     reload_error: Option<String>,
-    /// The validity period of the active certificate, as Unix times.
-    validity: Option<Range<Duration>>,
+    /// The validity periods of the active certificate and its intermediates, earliest end first.
+    validity: Vec<Validity>,
     /// The name that a node needs in its certificate; `None` for a client.
     member_name: Option<String>,
     /// The host at which peers reach this node, if known.
@@ -127,7 +123,7 @@ impl TlsState {
     /// Updates the expiry metric and the host warning for a newly activated certificate.
     fn on_certificate_loaded(&mut self, source: &CredentialSource) {
         let is_node = self.member_name.is_some();
-        if is_node && let Some(validity) = &self.validity {
+        if is_node && let Some(validity) = self.validity.first() {
             metric::CERTIFICATE_EXPIRY.set(validity.end.as_secs_f64());
         }
         // Only a warning, because peers may reach the node under another name.
@@ -486,17 +482,8 @@ impl Encryption for Tls {
 
     fn warnings(&self) -> Vec<String> {
         let state = self.state();
-        let expiry = state.validity.as_ref().and_then(|Range { start, end }| {
-            let remaining = end.saturating_sub(TokioRuntime::wall());
-            (remaining < ((*end - *start) / EXPIRY_WARNING_DIVISOR).min(EXPIRY_WARNING_MAX))
-                .then_some(remaining)
-        });
-        let expiry = expiry.map(|remaining| match remaining.as_secs() / 60 {
-            0 if remaining.is_zero() => format!("{} has expired; renew it", self.source),
-            minutes => {
-                format!("{} expires in {minutes} minutes; renew it", self.source)
-            }
-        });
+        let now = TokioRuntime::wall();
+        let expiry = state.validity.iter().find_map(|validity| validity.warning(&self.source, now));
         let plaintext_warning = self.allow_plaintext.then(|| PLAINTEXT_WARNING.to_owned());
         let has_deny_list = self.access.has_deny_list();
         let ineffective_refusal = (has_deny_list

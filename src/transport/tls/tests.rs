@@ -1,6 +1,8 @@
 //! Tests authentication, authorization and TLS error messages with real transports over loopback.
 
-use std::{collections::BTreeMap, fs, future::ready, os::unix::fs::PermissionsExt, path::Path};
+use std::{
+    collections::BTreeMap, fs, future::ready, ops::Range, os::unix::fs::PermissionsExt, path::Path,
+};
 
 use futures_util::FutureExt;
 use rcgen::{
@@ -397,7 +399,7 @@ async fn chain_order_is_ignored_and_errors_are_explained() {
     let first = fuzz::to_pem("CERTIFICATE", intermediate.issuer.der());
     fs::write(&file, first + &fs::read_to_string(&file).unwrap()).unwrap();
     let (_node, _service, to) = start_server(Some(tls.clone())).await;
-    let end = tls.state().validity.clone().unwrap().end.as_secs();
+    let end = tls.state().validity[0].end.as_secs();
     assert!(end.abs_diff(date_time_ymd(2999, 1, 1).unix_timestamp().unsigned_abs()) <= 1, "{end}");
     tls.set_advertised_addr(&to.addr);
     assert!(log.text().contains("does not cover this node's host 127.0.0.1"), "{}", log.text());
@@ -560,6 +562,50 @@ async fn reload_is_on_time_whenever_the_connection_was_opened() {
     TokioRuntime::timeout(RELOAD_INTERVAL / 2, connection).await.unwrap_err();
 
     assert!(!Arc::ptr_eq(&stale, tls.state().configs.as_ref().unwrap()));
+}
+
+#[test]
+fn each_certificate_of_a_chain_is_judged_by_its_own_lifetime() {
+    let now = date_time_ymd(1970, 1, 1) + TokioRuntime::wall();
+    let with_lifetime = |(hours_past, hours_left)| {
+        let mut params = CertificateParams::new(["node-1.bells".to_owned()]).unwrap();
+        params.not_before = now - Duration::from_hours(hours_past);
+        params.not_after = now + Duration::from_hours(hours_left);
+        params
+    };
+    let ours = TestCa::new("ours");
+    let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+    let issuer_key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+    ours.write_pem("one.key", "PRIVATE KEY", &key.serialize_der());
+
+    let fresh = (1, 9_000);
+    let expiring = (9_000, 2);
+    for (leaf, intermediates, expected) in [
+        (fresh, vec![expiring], Some("the intermediate \"middle\" of")),
+        ((1, 1), vec![expiring], Some("the intermediate \"middle\" of")),
+        (expiring, vec![fresh], Some("the certificate")),
+        (fresh, vec![expiring, fresh], None),
+    ] {
+        let mut chain = String::new();
+        for lifetime in intermediates {
+            let mut params = with_lifetime(lifetime);
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.distinguished_name.push(DnType::CommonName, "middle");
+            let issuer = CertifiedIssuer::signed_by(params, &issuer_key, &ours.issuer).unwrap();
+            if chain.is_empty() {
+                let leaf = with_lifetime(leaf).signed_by(&key, &issuer).unwrap();
+                chain += &fuzz::to_pem("CERTIFICATE", leaf.der());
+            }
+            chain += &fuzz::to_pem("CERTIFICATE", issuer.der());
+        }
+        fs::write(ours.dir.path().join("one.crt"), chain).unwrap();
+        let tls = ours.files("one");
+        tls.load_credentials(Some(member_name("bells", 1))).unwrap();
+
+        let warnings = tls.warnings();
+        assert_eq!(warnings.len(), usize::from(expected.is_some()), "{leaf:?}: {warnings:?}");
+        assert!(expected.is_none_or(|name| warnings[0].starts_with(name)), "{warnings:?}");
+    }
 }
 
 /// A renewal replaces one file at a time, so the certificate and key briefly do not match.
