@@ -6,8 +6,9 @@
 //!
 //! # Invariants
 //!
-//! - The client stays with its cluster as long as that cluster has a leader, unless the configured
-//!   addresses lead back to a cluster that it has left.
+//! - The client re-enters a cluster that it has left only if that cluster has a leader, and
+//!   responds at every address that led to the current one. Silence and empty nodes are no evidence.
+//! - Apart from that, the client stays with its cluster as long as that cluster has a leader.
 //! - Otherwise, if several clusters have a leader, none is chosen, because the user has mixed up
 //!   their addresses.
 //! - A member's advertised IP address never leads to another cluster, unless that member has
@@ -21,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use super::detector::Verdict;
 use crate::{
     config::address::are_equivalent,
     error::Error,
@@ -32,7 +34,7 @@ use crate::{
 /// The maximum number of discovered members to store.
 const MEMBERS_MAX: usize = 64;
 
-/// The maximum number of clusters that the client can return to.
+/// The maximum number of clusters that the client remembers having left.
 const FORMER_CLUSTERS_MAX: usize = 8;
 
 /// Bounds of an active client's membership refresh interval. The interval resets after a change,
@@ -50,6 +52,9 @@ pub(super) struct ClusterTracker {
     cluster_id: ClusterId,
     /// The clusters that the client has left, oldest first.
     former_ids: Vec<ClusterId>,
+    /// The configured addresses that have led to this cluster. If the client switched to it without
+    /// one, also the advertised addresses through which it did.
+    entry_addrs: BTreeSet<String>,
     /// The members' disk IDs.
     member_disks: BTreeSet<DiskId>,
     /// The members' advertised addresses by node ID, excluding configured ones.
@@ -72,6 +77,10 @@ pub(super) struct ReportedCluster {
     pub(super) cluster_id: ClusterId,
     /// Whether the cluster has a leader.
     pub(super) has_leader: bool,
+    /// Whether the node has no data. It may report a cluster ID all the same.
+    is_empty: bool,
+    /// Whether the user has configured `addr`.
+    pub(super) is_configured: bool,
 }
 
 impl ReportedCluster {
@@ -80,7 +89,12 @@ impl ReportedCluster {
             Role::Leader => status.leads_a_quorum(QUORUM_ACK_TIMEOUT),
             _ => status.leader.is_some(),
         };
-        Self { addr: addr.to_owned(), cluster_id, has_leader }
+        let is_empty = Verdict::from_status(status) == Verdict::Empty;
+        Self { addr: addr.to_owned(), cluster_id, has_leader, is_empty, is_configured: true }
+    }
+
+    fn is_member_of(&self, cluster_id: ClusterId) -> bool {
+        self.cluster_id == cluster_id && !self.is_empty
     }
 }
 
@@ -89,6 +103,7 @@ impl Default for ClusterTracker {
         Self {
             cluster_id: 0,
             former_ids: Vec::new(),
+            entry_addrs: BTreeSet::new(),
             member_disks: BTreeSet::new(),
             discovered_addrs: BTreeMap::new(),
             leader_seen_at: Duration::ZERO,
@@ -175,9 +190,11 @@ impl ClusterTracker {
         reported: &[ReportedCluster],
         now: Duration,
     ) -> Result<bool, Error> {
+        self.record_entry_addrs(reported);
         let with_id = || reported.iter().filter(|reported| reported.cluster_id != 0);
         let with_leader: BTreeMap<u64, &str> = with_id()
             .filter(|reported| reported.has_leader)
+            .filter(|node| self.may_enter(node.cluster_id, reported))
             .map(|reported| (reported.cluster_id, &*reported.addr))
             .collect();
 
@@ -212,32 +229,70 @@ impl ClusterTracker {
 
         self.is_cluster_chosen = true;
         let Some(chosen_id) = chosen_id else { return Ok(false) };
-        let previous_id = std::mem::replace(&mut self.cluster_id, chosen_id);
+        Ok(self.enter(chosen_id, reported, now))
+    }
+
+    /// Whether the cluster is new to the client, or has taken over all entry addresses.
+    fn may_enter(&self, cluster_id: ClusterId, reported: &[ReportedCluster]) -> bool {
+        !self.former_ids.contains(&cluster_id)
+            || self.entry_addrs.iter().all(|addr| {
+                reported.iter().any(|node| node.addr == *addr && node.is_member_of(cluster_id))
+            })
+    }
+
+    /// Makes `cluster_id` the current cluster. Returns whether the client has left another.
+    fn enter(
+        &mut self,
+        cluster_id: ClusterId,
+        reported: &[ReportedCluster],
+        now: Duration,
+    ) -> bool {
+        let previous_id = std::mem::replace(&mut self.cluster_id, cluster_id);
         self.leader_seen_at = now;
-        if previous_id == 0 || previous_id == chosen_id {
-            return Ok(false);
+        if previous_id == 0 || previous_id == cluster_id {
+            return false;
         }
 
-        self.former_ids.retain(|id| *id != chosen_id);
+        self.former_ids.retain(|id| *id != cluster_id);
         if self.former_ids.len() == FORMER_CLUSTERS_MAX {
             self.former_ids.remove(0);
         }
         self.former_ids.push(previous_id);
-        Ok(true)
+
+        self.entry_addrs.clear();
+        self.record_entry_addrs(reported);
+        // Without an entry address, a former cluster would need nothing but a leader.
+        if self.entry_addrs.is_empty() {
+            let members = reported.iter().filter(|node| node.is_member_of(cluster_id));
+            self.entry_addrs.extend(members.map(|node| node.addr.clone()));
+        }
+        true
+    }
+
+    fn record_entry_addrs(&mut self, reported: &[ReportedCluster]) {
+        for node in reported {
+            if node.is_configured && node.is_member_of(self.cluster_id) {
+                self.entry_addrs.insert(node.addr.clone());
+            }
+        }
+    }
+
+    /// Adds the addresses that must respond before the client can return to a former cluster.
+    pub(super) fn add_entry_addrs(&self, addrs: &mut Vec<String>) {
+        for addr in &self.entry_addrs {
+            if !addrs.contains(addr) {
+                addrs.push(addr.clone());
+            }
+        }
     }
 
     /// Whether `status` comes from an unrelated node, which has been given a member's IP address.
-    pub(super) fn is_at_reused_ip(
-        &self,
-        reported: &ReportedCluster,
-        status: &Status,
-        configured: &[String],
-    ) -> bool {
+    pub(super) fn is_at_reused_ip(&self, reported: &ReportedCluster, status: &Status) -> bool {
         self.cluster_id != 0
             && reported.cluster_id != 0
             && reported.cluster_id != self.cluster_id
             && reported.addr.parse::<SocketAddr>().is_ok()
-            && !contains_addr(configured, &reported.addr)
+            && !reported.is_configured
             && !status.voters.values().any(|voter| self.member_disks.contains(&voter.disk))
     }
 
@@ -245,25 +300,17 @@ impl ClusterTracker {
         !self.former_ids.is_empty()
     }
 
-    /// Returns to a former cluster with a leader, if the `configured` addresses lead there and not
-    /// to the current cluster. Returns whether the client switched clusters.
-    pub(super) fn return_to_former(
-        &mut self,
-        configured: &[ReportedCluster],
-        now: Duration,
-    ) -> bool {
-        if configured.iter().any(|reported| reported.cluster_id == self.cluster_id) {
-            return false;
-        }
-        let is_serving = |id: &ClusterId| {
-            configured.iter().any(|reported| reported.cluster_id == *id && reported.has_leader)
-        };
-        let Some(position) = self.former_ids.iter().rposition(is_serving) else { return false };
-
-        self.cluster_id = self.former_ids[position];
-        self.former_ids.truncate(position);
-        self.leader_seen_at = now;
-        true
+    /// Returns to a former cluster that has a leader and all entry addresses, even if the current
+    /// one has a leader too. Returns whether the client switched clusters.
+    pub(super) fn return_to_former(&mut self, reported: &[ReportedCluster], now: Duration) -> bool {
+        self.record_entry_addrs(reported);
+        let former = reported.iter().find(|node| {
+            node.has_leader
+                && self.former_ids.contains(&node.cluster_id)
+                && self.may_enter(node.cluster_id, reported)
+        });
+        let Some(former) = former else { return false };
+        self.enter(former.cluster_id, reported, now)
     }
 }
 
@@ -303,12 +350,20 @@ impl ClusterTracker {
 
 #[cfg(test)]
 mod tests {
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
+
     use super::*;
 
     const NOW: Duration = Duration::from_secs(60);
 
     fn reported(addr: &str, cluster: u64, has_leader: bool) -> ReportedCluster {
-        ReportedCluster { addr: addr.into(), cluster_id: cluster, has_leader }
+        ReportedCluster {
+            addr: addr.into(),
+            cluster_id: cluster,
+            has_leader,
+            is_empty: false,
+            is_configured: true,
+        }
     }
 
     /// Returns the view of a client whose cluster last had a leader `leaderless_for` before `NOW`.
@@ -346,7 +401,83 @@ mod tests {
         assert!(!tracker.return_to_former(&[reported("a", 9, true)], NOW));
 
         assert!(tracker.return_to_former(&[reported("a", 7, true)], NOW));
-        assert_eq!((tracker.cluster_id(), tracker.has_former_cluster()), (7, false));
+        assert_eq!(tracker.cluster_id(), 7);
+    }
+
+    #[test]
+    fn switch_through_an_advertised_address_is_undone_only_through_it() {
+        let advertised = |id| ReportedCluster { is_configured: false, ..reported("b", id, true) };
+        let mut tracker = tracking(7, NOW);
+        assert!(tracker.choose_cluster(&[advertised(8)], NOW).unwrap());
+
+        let mut addrs = vec!["a".into()];
+        tracker.add_entry_addrs(&mut addrs);
+        assert_eq!(addrs, ["a", "b"]);
+        assert!(!tracker.return_to_former(&[reported("a", 7, true)], NOW));
+        assert!(tracker.return_to_former(&[reported("a", 7, true), advertised(7)], NOW));
+    }
+
+    /// Changes some of the `hosts`, and returns the responses of those that are running.
+    fn random_step(hosts: &mut [ReportedCluster], rng: &mut StdRng) -> Vec<ReportedCluster> {
+        // An unused ID is a restore, and any other an old volume or a reused address.
+        let cluster_id = rng.random_range(1..=5);
+        let mut responses = Vec::new();
+        for host in hosts {
+            if rng.random_bool(0.3) {
+                host.cluster_id = cluster_id;
+                host.is_empty = rng.random_bool(0.2);
+            }
+            host.has_leader = !host.is_empty && rng.random_bool(0.8);
+            if rng.random_bool(0.7) {
+                responses.push(host.clone());
+            }
+        }
+        responses
+    }
+
+    #[test]
+    fn random_restores_restarts_and_reused_addresses_lead_back_only_with_evidence() {
+        let mut returns = 0;
+        for seed in 0..200 {
+            println!("seed {seed}");
+            let mut rng = StdRng::seed_from_u64(seed);
+            let mut hosts = ["a", "b", "c"].map(|addr| reported(addr, 1, true));
+            let mut tracker = tracking(1, NOW);
+            let mut visited = BTreeSet::from([1]);
+            let mut led_here = BTreeSet::new();
+
+            for step in 0..50 {
+                let now = NOW + step * LEADERLESS_TIMEOUT / 3;
+                let responses = random_step(&mut hosts, &mut rng);
+                let addrs_of = |id| -> BTreeSet<String> {
+                    let nodes = responses.iter().filter(|it| it.cluster_id == id && !it.is_empty);
+                    nodes.map(|node| node.addr.clone()).collect()
+                };
+                let before = tracker.cluster_id();
+                led_here.extend(addrs_of(before));
+                let justified = visited.iter().copied().find(|&id| {
+                    id != before
+                        && addrs_of(id).is_superset(&led_here)
+                        && responses.iter().any(|node| node.cluster_id == id && node.has_leader)
+                });
+
+                if rng.random_bool(0.5) {
+                    assert_eq!(tracker.return_to_former(&responses, now), justified.is_some());
+                } else {
+                    drop(tracker.choose_cluster(&responses, now));
+                }
+
+                let after = tracker.cluster_id();
+                if after != before {
+                    led_here = addrs_of(after);
+                    if !visited.insert(after) {
+                        assert_eq!(Some(after), justified);
+                        returns += 1;
+                    }
+                }
+            }
+        }
+        assert!(returns > 0);
     }
 
     #[test]

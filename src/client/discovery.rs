@@ -18,7 +18,7 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 
 use super::{
     backend::ClientCore,
-    cluster_tracker::{ClusterTracker, ReportedCluster},
+    cluster_tracker::{ReportedCluster, contains_addr},
     detector::Verdict,
     request::{ClientRequest, any_node_at, status_request},
 };
@@ -27,6 +27,7 @@ use crate::{
     runtime::{Instant, Runtime, spawn},
     status::strong::Status,
     transport::{ANY_CLUSTER_ID, cluster_ids_compatible, host_count},
+    types::ids::ClusterId,
 };
 
 /// How long initial discovery waits for a node before it also tries the next one.
@@ -183,7 +184,8 @@ impl<R: Runtime> ClientCore<R> {
     /// # Errors
     /// Fails like [`discover`](Self::discover).
     pub(super) async fn rediscover(&self, deadline: R::Instant) -> Result<bool, Error> {
-        let addrs = self.selector().all_addrs();
+        let mut addrs = self.selector().all_addrs();
+        self.selector().tracker.add_entry_addrs(&mut addrs);
         let statuses = self.discover_nodes(&addrs, deadline).await;
         let now = self.uptime(R::Instant::now());
         // Do not switch yet: our leader may be among the nodes that did not respond.
@@ -220,7 +222,8 @@ impl<R: Runtime> ClientCore<R> {
     /// Undoes a switch of clusters that a stale DNS record or a reused IP address has caused.
     /// Otherwise the client would keep using the members that it has discovered since.
     async fn look_for_former_cluster(&self) {
-        let addrs = self.selector().configured_addrs().to_vec();
+        let mut addrs = self.selector().configured_addrs().to_vec();
+        self.selector().tracker.add_entry_addrs(&mut addrs);
         let statuses = addrs.iter().map(|addr| async move {
             if !self.transport.follow_name(&any_node_at(addr)).await {
                 return None;
@@ -229,17 +232,17 @@ impl<R: Runtime> ClientCore<R> {
         });
         let statuses: Vec<_> = join_all(statuses).await.into_iter().flatten().collect();
 
-        // A status of the current cluster adds nothing to the refresh that has just run.
-        if statuses.iter().all(|(reported, _)| reported.cluster_id != self.current_cluster_id()) {
-            drop(self.apply_choice(&statuses, |tracker, reported, now| {
-                Ok(tracker.return_to_former(reported, now))
-            }));
+        let now = self.uptime(R::Instant::now());
+        let mut selector = self.selector();
+        let previous_id = selector.tracker.cluster_id();
+        if selector.tracker.return_to_former(&reported_clusters(&statuses), now) {
+            self.on_switch(previous_id, selector.tracker.cluster_id());
+            selector.update_members(&statuses, now);
         }
     }
 
     fn is_at_reused_ip(&self, (reported, status): &(ReportedCluster, Status)) -> bool {
-        let selector = self.selector();
-        selector.tracker.is_at_reused_ip(reported, status, selector.configured_addrs())
+        self.selector().tracker.is_at_reused_ip(reported, status)
     }
 
     /// Fetches the statuses at `addrs` concurrently, omitting the nodes that fail to respond, and
@@ -264,44 +267,40 @@ impl<R: Runtime> ClientCore<R> {
 
     /// Combines a node's status with the cluster ID from its handshake.
     fn reported_cluster(&self, addr: &str, status: &Status) -> ReportedCluster {
-        ReportedCluster::new(addr, self.transport.cluster_of(&any_node_at(addr)), status)
+        let cluster_id = self.transport.cluster_of(&any_node_at(addr));
+        let mut reported = ReportedCluster::new(addr, cluster_id, status);
+        reported.is_configured = contains_addr(self.selector().configured_addrs(), addr);
+        reported
     }
 
     /// Chooses the cluster and updates its membership. Returns whether the client switched
     /// clusters, in which case the session is discarded.
     fn apply_discovery(&self, statuses: &[(ReportedCluster, Status)]) -> Result<bool, Error> {
-        self.apply_choice(statuses, ClusterTracker::choose_cluster)
-    }
-
-    /// Like [`apply_discovery`](Self::apply_discovery), with the rule `choose`.
-    fn apply_choice(
-        &self,
-        statuses: &[(ReportedCluster, Status)],
-        choose: impl FnOnce(&mut ClusterTracker, &[ReportedCluster], Duration) -> Result<bool, Error>,
-    ) -> Result<bool, Error> {
         let now = self.uptime(R::Instant::now());
-        let reported: Vec<ReportedCluster> =
-            statuses.iter().map(|(reported, _)| reported.clone()).collect();
         let mut selector = self.selector();
         let previous_id = selector.tracker.cluster_id();
-        let switched = choose(&mut selector.tracker, &reported, now)?;
+        let switched = selector.tracker.choose_cluster(&reported_clusters(statuses), now)?;
         if switched {
-            // The new cluster may have assigned our session ID to another client.
-            self.session.reset();
+            self.on_switch(previous_id, selector.tracker.cluster_id());
         }
         selector.update_members(statuses, now);
-        let current_id = selector.tracker.cluster_id();
-        drop(selector);
-
-        if switched {
-            tracing::warn!(
-                from = format_args!("{previous_id:016x}"),
-                to = format_args!("{current_id:016x}"),
-                "the client has switched to another cluster with the same name. This is expected \
-                 after a restore or a forced recovery. Otherwise, check where its addresses lead, \
-                 and give each cluster a unique name"
-            );
-        }
         Ok(switched)
     }
+
+    /// Discards the session, whose ID the new cluster may have assigned to another client. The
+    /// caller holds the selector's lock, so that no request can combine the two.
+    fn on_switch(&self, from: ClusterId, to: ClusterId) {
+        self.session.reset();
+        tracing::warn!(
+            from = format_args!("{from:016x}"),
+            to = format_args!("{to:016x}"),
+            "the client has switched to another cluster with the same name. This is expected \
+             after a restore or a forced recovery. Otherwise, check where its addresses lead, \
+             and give each cluster a unique name"
+        );
+    }
+}
+
+fn reported_clusters(statuses: &[(ReportedCluster, Status)]) -> Vec<ReportedCluster> {
+    statuses.iter().map(|(reported, _)| reported.clone()).collect()
 }

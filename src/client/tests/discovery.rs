@@ -144,6 +144,39 @@ async fn restored_cluster_gets_new_session() {
     assert!(sessions.len() == 2 && sessions[0] != sessions[1], "{sessions:?}");
 }
 
+/// Restores the cluster of `a`, `b` and `c` on `a`, `d` and `e`. Then `b` and `c` come back, and
+/// the `restarted` nodes are down for half a minute.
+async fn assert_client_stays_with_restored_cluster(restarted: &'static str) {
+    let net = MockNetwork::new(move |sent| match sent.at.as_secs() {
+        1..30 if "bc".contains(&sent.to) => MockAction::NotSent,
+        45..75 if restarted.contains(&sent.to) => MockAction::NotSent,
+        _ => MockAction::Serve,
+    });
+    net.form_cluster(7, &["b", "a", "c"]);
+    let client = net.fresh_client();
+    assert_eq!(client.write(1).await, Ok(1));
+
+    net.form_cluster(8, &["d", "a", "e"]);
+    while net.elapsed() < ms(100_000) {
+        TokioRuntime::sleep(ms(1_000)).await;
+        drop(client.write(1).await);
+    }
+
+    client.write(1).await.unwrap();
+    let mut proposals = net.proposals().into_iter();
+    assert_eq!(proposals.find(|sent| sent.at > ms(30_000) && "bc".contains(&sent.to)), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_of_a_restored_node_does_not_lead_back_to_the_abandoned_cluster() {
+    assert_client_stays_with_restored_cluster("a").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_of_the_restored_cluster_does_not_lead_back_to_the_abandoned_one() {
+    assert_client_stays_with_restored_cluster("ade").await;
+}
+
 /// A restored cluster takes over while a command is in flight. It cannot tell whether the old
 /// cluster executed that command.
 #[tokio::test(start_paused = true)]
