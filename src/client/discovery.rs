@@ -27,7 +27,7 @@ use crate::{
     runtime::{Instant, Runtime, spawn},
     status::strong::Status,
     transport::{ANY_CLUSTER_ID, cluster_ids_compatible, host_count},
-    types::ids::ClusterId,
+    types::ids::{ClusterId, NodeId},
 };
 
 /// How long initial discovery waits for a node before it also tries the next one.
@@ -55,11 +55,22 @@ impl<R: Runtime> ClientCore<R> {
                 deadline,
             )
             .await?;
-        self.selector().record_node_id(addr, status.id);
+        self.record_node_id(addr, status.id);
         if is_empty_node(&status) && !self.try_next_ip(addr) {
             self.on_empty_node(addr);
         }
         Ok(status)
+    }
+
+    /// Records the node at `addr`, unless it belongs to another cluster. Its address would then
+    /// replace that of the member with the same ID.
+    pub(super) fn record_node_id(&self, addr: &str, node_id: NodeId) {
+        let cluster_id = self.transport.cluster_of(&any_node_at(addr));
+        if cluster_ids_compatible(cluster_id, self.current_cluster_id()) {
+            self.selector().record_node_id(addr, node_id);
+        } else {
+            self.selector().forget_node_at(addr);
+        }
     }
 
     /// Moves on to another host of the name `addr`. Returns `false` if there is none.
@@ -160,11 +171,8 @@ impl<R: Runtime> ClientCore<R> {
         status: Status,
         deadline: R::Instant,
     ) -> Result<Status, Error> {
-        let non_members = {
-            let mut selector = self.selector();
-            selector.record_node_id(&addr, status.id);
-            selector.non_member_addrs(&addr, &status)
-        };
+        self.record_node_id(&addr, status.id);
+        let non_members = self.selector().non_member_addrs(&addr, &status);
         let mut statuses = vec![(self.reported_cluster(&addr, &status), status)];
         statuses.retain(|found| !self.is_at_reused_ip(found));
         statuses.extend(self.discover_nodes(&non_members, deadline).await);

@@ -294,7 +294,7 @@ impl<R: Runtime> ClientCore<R> {
 
         // A node in eventual mode rejects this request, which also shows that it is alive.
         let status = rpc::BareStatus::read_reply(&reply).or(Err(Verdict::Serving))?;
-        self.selector().record_node_id(addr, status.id);
+        self.record_node_id(addr, status.id);
         // Only a success triggers a refresh. If this is the last node that the client can reach,
         // the probe is its only way to learn of the members that can serve.
         if Verdict::from_status(&status) == Verdict::NoQuorum {

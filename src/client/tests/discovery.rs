@@ -177,6 +177,33 @@ async fn outage_of_the_restored_cluster_does_not_lead_back_to_the_abandoned_one(
     assert_client_stays_with_restored_cluster("ade").await;
 }
 
+/// The abandoned nodes `b` and `c` have the same IDs as the restored nodes `d` and `e`.
+#[tokio::test(start_paused = true)]
+async fn abandoned_nodes_do_not_hide_the_members_with_their_ids() {
+    let net = MockNetwork::new(|sent| match (sent.to.as_str(), sent.at.as_secs()) {
+        ("b" | "c", 1..30) | ("a", 45..) => MockAction::NotSent,
+        ("d", _) if sent.kind == Kind::Propose => redirect_to(3, "e"),
+        _ => MockAction::Serve,
+    });
+    net.form_cluster(7, &["b", "a", "c"]);
+    let client = net.fresh_client();
+    assert_eq!(client.write(1).await, Ok(1));
+
+    let restored = [(1, "a"), (2, "d"), (3, "e")];
+    let voters = restored.map(|(id, addr)| (id, Member { addr: addr.into(), disk: 0 }));
+    for (id, addr) in restored {
+        let status = Status { id, voters: voters.clone().into(), leader: Some(3), ..status(addr) };
+        net.inner.lock().nodes.insert(addr.into(), (8, status));
+    }
+
+    TokioRuntime::sleep(ms(15_000)).await;
+    while net.elapsed() < ms(60_000) {
+        client.write(1).await.unwrap();
+        TokioRuntime::sleep(ms(1_000)).await;
+    }
+    assert_eq!(net.proposals().last().unwrap().to, "e");
+}
+
 /// A restored cluster takes over while a command is in flight. It cannot tell whether the old
 /// cluster executed that command.
 #[tokio::test(start_paused = true)]
