@@ -24,7 +24,7 @@ pub(crate) fn position_of(node: NodeId) -> u64 {
 
 /// The settings of one replica.
 #[derive(Clone, Debug)]
-pub(crate) struct Replica {
+pub(crate) struct ReplicaSettings {
     /// The addresses of all replicas.
     pub(crate) list: Vec<String>,
     pub(crate) position: u64,
@@ -33,7 +33,7 @@ pub(crate) struct Replica {
     pub(crate) heal_interval: Duration,
 }
 
-impl Replica {
+impl ReplicaSettings {
     /// The list as the initial members of a cluster.
     pub(crate) fn peers(&self) -> BTreeMap<NodeId, String> {
         (1..).zip(self.list.iter().cloned()).collect()

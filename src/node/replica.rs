@@ -12,7 +12,7 @@ use crate::{
     config::{
         address,
         mode::Mode,
-        replicas::{self, DEFAULT_HEAL_INTERVAL, HEAL_ADVICE, Replica},
+        replicas::{self, DEFAULT_HEAL_INTERVAL, HEAL_ADVICE, ReplicaSettings},
     },
     error::{Corruption, StartError},
     machine::erased::MachineVtable,
@@ -71,7 +71,7 @@ impl NodeSetup {
         replicas::check_list(&list)?;
         let (position, addr) = self.find_own_entry(&list)?;
 
-        let replica = Replica { list, position, addr, heal_interval };
+        let replica = ReplicaSettings { list, position, addr, heal_interval };
         self.peers = replica.peers();
         let mut positions = self.routes.keys().chain(&self.preferred_leader);
         if let Some(unlisted) = positions.find(|position| !self.peers.contains_key(position)) {

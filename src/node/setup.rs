@@ -17,7 +17,7 @@ use crate::{
     admin::{self, AdminListener, AllowedHosts},
     config::{
         Config, address,
-        replicas::{Replica, position_of},
+        replicas::{ReplicaSettings, position_of},
     },
     error::{Corruption, StartError},
     eventual::{self, Eventual},
@@ -87,7 +87,7 @@ pub(crate) struct NodeSetup {
     /// The members through which this node joins a cluster, if it should.
     pub(crate) seeds: Option<Vec<String>>,
     /// Set for a replica, whose `peers`, `routes` and `preferred_leader` refer to positions.
-    pub(crate) replica: Option<Replica>,
+    pub(crate) replica: Option<ReplicaSettings>,
     pub(crate) may_bootstrap: bool,
     /// Addresses to connect to instead of the peers' advertised ones.
     pub(crate) routes: BTreeMap<NodeId, String>,
@@ -181,7 +181,7 @@ impl NodeSetup {
 
     /// Returns a replica's routes by the address that they override, because the IDs there change.
     fn address_routes(&self) -> BTreeMap<String, String> {
-        let entries = self.replica.iter().flat_map(Replica::peers);
+        let entries = self.replica.iter().flat_map(ReplicaSettings::peers);
         entries
             .filter_map(|(position, addr)| Some((addr, self.routes.get(&position)?.clone())))
             .collect()

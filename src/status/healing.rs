@@ -25,7 +25,7 @@ pub(crate) struct Assignment {
 
 /// A member's reasons to delay a claim.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HealingStance {
+pub(crate) struct HealingStatus {
     /// The time since this member replaced a lost disk, if it did.
     pub(crate) healed_ago: Option<Duration>,
     /// Whether its state hash differs from another member's, and no majority has settled that.

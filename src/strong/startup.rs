@@ -44,7 +44,7 @@ use super::{
 use crate::{
     admission::schema_registry::{SchemaRegistry, StartupSchemaCheck},
     command::applier::Applier,
-    config::{Config, mode::Mode, replicas::Replica},
+    config::{Config, mode::Mode, replicas::ReplicaSettings},
     error::{Corruption, StartError},
     error_code::ErrorCode,
     machine::erased::MachineVtable,
@@ -77,7 +77,7 @@ pub(crate) struct Startup {
     /// The address at which peers can reach this node, if known.
     pub(crate) addr: Option<String>,
     pub(crate) seeds: Vec<Peer>,
-    pub(crate) replica: Option<Replica>,
+    pub(crate) replica: Option<ReplicaSettings>,
     pub(crate) may_bootstrap: bool,
     pub(crate) restore_from: Option<PathBuf>,
     pub(crate) force_recovery: ForceRecovery,

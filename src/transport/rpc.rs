@@ -47,7 +47,7 @@ use crate::{
     error_code::ErrorCode,
     status::{
         eventual,
-        healing::{Assignment, HealingStance, PositionClaim},
+        healing::{Assignment, HealingStatus, PositionClaim},
         report,
         skip::Stance,
         strong::{self, Member},
@@ -119,7 +119,7 @@ rpc_table! {
     /// Returns whether a quorum can call the receiver back.
     HasTwoWayQuorum -> bool, MEMBER, PLAIN, 0;
     /// Returns what the leader must know about the receiver before it accepts a replica's claim.
-    PollHealing -> HealingStance, MEMBER, PLAIN, 0;
+    PollHealing -> HealingStatus, MEMBER, PLAIN, 0;
 }
 
 rpc_table! {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::NodeContext;
 use crate::{
-    config::{address, replicas::Replica},
+    config::{address, replicas::ReplicaSettings},
     runtime::{Runtime, sync::Mutex},
     status::healing::Occupant,
     storage::{Peers, heal_marker::HealMarker},
@@ -15,7 +15,7 @@ use crate::{
 const CLAIM_TTL_US: u64 = 20_000_000;
 
 pub(crate) struct ReplicaState {
-    pub(crate) settings: Replica,
+    pub(crate) settings: ReplicaSettings,
     pub(crate) heal_marker: Mutex<Option<HealMarker>>,
     /// The voters that the other replicas last reported. Empty if none of them is in a cluster.
     pub(crate) reported_voters: Mutex<Peers>,
@@ -24,7 +24,7 @@ pub(crate) struct ReplicaState {
 }
 
 impl ReplicaState {
-    pub(crate) fn new(settings: Replica, heal_marker: Option<HealMarker>) -> Self {
+    pub(crate) fn new(settings: ReplicaSettings, heal_marker: Option<HealMarker>) -> Self {
         Self {
             settings,
             heal_marker: Mutex::new(heal_marker),

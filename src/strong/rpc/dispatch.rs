@@ -247,7 +247,7 @@ impl<R: Runtime> Strong<R> {
                 rpc::HasTwoWayQuorum::reply(id, &Ok(self.leadership.has_two_way_quorum().await))
             }
             StatusRequest::PollHealing => {
-                rpc::PollHealing::reply(id, &self.membership.healing_stance())
+                rpc::PollHealing::reply(id, &self.membership.healing_status())
             }
             StatusRequest::Replaying { node, entries_left } => {
                 if self.ctx.membership().get_node(&node).is_some() {

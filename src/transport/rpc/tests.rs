@@ -92,7 +92,7 @@ fn replies() {
     pin(ChangeBackfill { after: 4, commands: vec![applied] }, "04_ 01_ 02_ 03_ 01_61 01_62");
     pin(Assignment { node: 2, is_healing: true }, "02_ 01");
     pin(
-        HealingStance { healed_ago: Some(Duration::new(2, 3)), state_differs: true },
+        HealingStatus { healed_ago: Some(Duration::new(2, 3)), state_differs: true },
         "01 02_ 03. 01",
     );
     pin(WatchEvent { cursor: CURSOR, query_result: A }, "01_ 02_ 01_61");

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 
-use super::rules::{self, Incumbents, Stances, not_now};
+use super::rules::{self, Incumbents, Statuses, not_now};
 use crate::{
-    config::replicas::Replica,
+    config::replicas::ReplicaSettings,
     error::Error,
     error_code::ErrorCode,
     runtime::Runtime,
-    status::healing::{Assignment, HealingStance, Occupant, PositionClaim},
+    status::healing::{Assignment, HealingStatus, Occupant, PositionClaim},
     strong::{context::cluster_view::Leader, membership::MembershipService, raft::types::to_peer},
     transport::{
         Lane,
@@ -61,15 +61,15 @@ impl<R: Runtime> MembershipService<R> {
             }
         }
 
-        let stances = self.poll_members().await;
-        incumbents.check_gone(&stances)?;
+        let statuses = self.poll_members().await;
+        incumbents.check_gone(&statuses)?;
         for &node in &incumbents.learners {
             self.execute_if(&members, AdminRequest::Remove { node }, deadline).await?;
             members.remove(&node);
         }
 
         if !voters.contains(&claim.node) && !read_replicas.contains(&claim.node) {
-            let op = self.admit(claim, &replica.settings, &incumbents, voters, &stances)?;
+            let op = self.admit(claim, &replica.settings, &incumbents, voters, &statuses)?;
             self.execute_if(&members, op, deadline).await?;
         }
         Ok(None)
@@ -107,13 +107,13 @@ impl<R: Runtime> MembershipService<R> {
     fn admit(
         &self,
         claim: PositionClaim,
-        settings: &Replica,
+        settings: &ReplicaSettings,
         incumbents: &Incumbents,
         voters: &BTreeSet<NodeId>,
-        stances: &Stances,
+        statuses: &Statuses,
     ) -> Result<AdminRequest, Error> {
         let admitted =
-            rules::check_admission(&claim, incumbents, voters, stances, settings.heal_interval);
+            rules::check_admission(&claim, incumbents, voters, statuses, settings.heal_interval);
         let PositionClaim { node, addr, .. } = claim;
         let Some(lost) = incumbents.voter else {
             return admitted.map(|()| AdminRequest::Add { node, addr });
@@ -139,11 +139,11 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Polls the members over the connections of the heartbeats, which may outlast a DNS change.
-    async fn poll_members(&self) -> Stances {
+    async fn poll_members(&self) -> Statuses {
         let membership = self.ctx.membership();
         let polls = membership.nodes().map(async |(&node, member)| {
             if node == self.ctx.identity.node {
-                return Some((node, self.healing_stance()));
+                return Some((node, self.healing_status()));
             }
             let peer = to_peer(node, member);
             let timeout = self.ctx.config.append_timeout;
@@ -154,10 +154,10 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Returns this member's response to the leader's poll.
-    pub(crate) fn healing_stance(&self) -> Result<HealingStance, Error> {
+    pub(crate) fn healing_status(&self) -> Result<HealingStatus, Error> {
         self.ctx.ensure_running()?;
         let marker = self.ctx.replica.as_ref().and_then(|replica| *replica.heal_marker.lock());
-        Ok(HealingStance {
+        Ok(HealingStatus {
             healed_ago: marker.map(|marker| marker.age(R::wall())),
             state_differs: self.ctx.warnings.message(WarningKind::StateDiffers).is_some(),
         })

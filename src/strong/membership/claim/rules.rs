@@ -15,14 +15,14 @@ use crate::{
     error::Error,
     error_code::ErrorCode,
     status::{
-        healing::{Assignment, HealingStance, PositionClaim},
+        healing::{Assignment, HealingStatus, PositionClaim},
         strong::Member,
     },
     types::ids::NodeId,
 };
 
 /// The members' responses to a poll. Unreachable members are left out.
-pub(super) type Stances = BTreeMap<NodeId, Result<HealingStance, Error>>;
+pub(super) type Statuses = BTreeMap<NodeId, Result<HealingStatus, Error>>;
 
 /// The error for a claim that the replica should repeat.
 pub(super) fn not_now(reason: impl Into<String>) -> Error {
@@ -102,8 +102,8 @@ impl Incumbents {
     }
 
     /// Checks that none of these members has responded, as over an old connection.
-    pub(super) fn check_gone(&self, stances: &Stances) -> Result<(), Error> {
-        match self.voter.iter().chain(&self.learners).find(|node| stances.contains_key(node)) {
+    pub(super) fn check_gone(&self, statuses: &Statuses) -> Result<(), Error> {
+        match self.voter.iter().chain(&self.learners).find(|node| statuses.contains_key(node)) {
             Some(node) => Err(not_now(format!(
                 "node {node} has the same address, and still responds. Stop one of the two"
             ))),
@@ -117,7 +117,7 @@ pub(super) fn check_admission(
     claim: &PositionClaim,
     incumbents: &Incumbents,
     voters: &BTreeSet<NodeId>,
-    stances: &Stances,
+    statuses: &Statuses,
     heal_interval: Duration,
 ) -> Result<(), Error> {
     let PositionClaim { node, addr, list, .. } = claim;
@@ -135,23 +135,23 @@ pub(super) fn check_admission(
     }
 
     let mut healthy_voters = 0;
-    for (member, stance) in stances {
-        let stance = match stance {
+    for (member, status) in statuses {
+        let status = match status {
             Err(error) if error.code() == ErrorCode::OlderBuild => {
                 return Err(not_now(format!(
                     "node {member} runs a sixbells build without replicas. Upgrade it first"
                 )));
             }
-            Ok(stance) if voters.contains(member) => stance,
+            Ok(status) if voters.contains(member) => status,
             _ => continue,
         };
-        if stance.state_differs {
+        if status.state_differs {
             return Err(not_now(format!(
                 "the state of node {member} differs from another member's; see \
                  docs/runbook.md#state-differs"
             )));
         }
-        if let (Some(lost), Some(age)) = (incumbents.voter, stance.healed_ago)
+        if let (Some(lost), Some(age)) = (incumbents.voter, status.healed_ago)
             && age < heal_interval
         {
             return Err(not_now(format!(
@@ -187,19 +187,19 @@ mod tests {
         let list = ["a", "b", "c"].map(String::from).into();
         let claim = PositionClaim { node: 103, disk: 1, addr: "c".into(), list };
         let check = |incumbents: &Incumbents, second| {
-            let stances = [(1, Ok(HealingStance::default())), (2, second)].into();
-            check_admission(&claim, incumbents, &[1, 2, 3].into(), &stances, Duration::MAX)
+            let statuses = [(1, Ok(HealingStatus::default())), (2, second)].into();
+            check_admission(&claim, incumbents, &[1, 2, 3].into(), &statuses, Duration::MAX)
                 .map_err(|error| error.to_string())
         };
         let lost = Incumbents { voter: Some(3), ..Incumbents::default() };
         let learner = Incumbents { read_replica: Some(9), ..Incumbents::default() };
 
-        assert_eq!(check(&lost, Ok(HealingStance::default())), Ok(()));
+        assert_eq!(check(&lost, Ok(HealingStatus::default())), Ok(()));
         for (incumbents, second, expected) in [
             (&lost, Err(Error::shut_down()), "no healthy majority"),
             (&lost, Err(Error::refused(ErrorCode::OlderBuild, "")), "Upgrade it first"),
-            (&learner, Ok(HealingStance::default()), "never replaced"),
-            (&Incumbents::default(), Ok(HealingStance::default()), "a voter for each replica"),
+            (&learner, Ok(HealingStatus::default()), "never replaced"),
+            (&Incumbents::default(), Ok(HealingStatus::default()), "a voter for each replica"),
         ] {
             let error = check(incumbents, second).unwrap_err();
             assert!(error.contains(expected), "{error}");
