@@ -80,9 +80,10 @@ impl<R: Runtime> Strong<R> {
         let _timed_checks = self.spawn_scoped(async move { consistency.timed_check_loop().await });
 
         let node = self.clone();
-        let _claims = self.ctx.replica.is_some().then(|| {
+        let joins_by_itself = self.ctx.replica.is_some() || !self.ctx.seeds().is_empty();
+        let _joins = joins_by_itself.then(|| {
             self.spawn_scoped(async move {
-                let removal = node.membership.claim_loop().await;
+                let removal = node.membership.join_loop().await;
                 node.lifecycle.fail_stop(removal);
             })
         });
@@ -130,12 +131,11 @@ impl<R: Runtime> Strong<R> {
             self.split_brain_detector.split_brain_loop(),
             self.change_feed.backfill_loop(),
         );
-        let loops = join5(
+        let loops = join4(
             loops,
             self.health.leader_link_loop(),
             self.snapshots.scrub_loop(),
             self.reads.staleness_bound_loop(),
-            self.membership.resume_join_loop(),
         );
         let loops = join4(
             loops,

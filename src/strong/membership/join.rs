@@ -20,27 +20,19 @@ use super::{
 use crate::{
     error::Error,
     error_code::ErrorCode,
-    runtime::{Instant, Runtime},
+    runtime::Runtime,
     status::strong::{Member, Status},
     strong::addresses::{seeds::Survey, tracker::AddressCheck},
     transport::{
-        ANY_CLUSTER_ID, Lane, Peer, Transport,
+        Lane, Peer, Transport,
         rpc::{self, Rpc},
     },
     types::{ids::NodeId, text::format_list},
     why::warnings::WarningKind,
 };
 
-/// How long a new node retries after retryable errors. An unknown outcome restarts the timeout.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// How long to wait for the leader's response. The node keeps catching up between attempts.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
-
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// The additional delay after a rejection that needs an operator's attention.
-const REJECTED_DELAY: Duration = Duration::from_secs(10);
 
 /// Whether a join has nothing left to do for `node`. During joint consensus, the first voter set is
 /// the old one, so it lacks a node that is being promoted, and has one that is being removed.
@@ -62,69 +54,8 @@ fn may_add(node: NodeId, status: &Status) -> bool {
 }
 
 impl<R: Runtime> MembershipService<R> {
-    /// Joins the cluster as a node without a log. Connects through `client` if there is one, so
-    /// that the leader checks for admin rights.
-    pub(super) async fn join(&self, client: Option<&dyn Transport>) -> Result<(), Error> {
-        let _joining = self.join_lock.lock().await;
-        let transport = client.unwrap_or(&*self.ctx.transport);
-        let mut deadline = R::Instant::now() + JOIN_TIMEOUT;
-        while !self.has_applied_join()? {
-            let Err(error) = self.request_join(transport, ANY_CLUSTER_ID).await else { break };
-            if !error.is_definite() {
-                // The node may still be catching up, which can take arbitrarily long.
-                deadline = R::Instant::now() + JOIN_TIMEOUT;
-            } else if !error.is_retryable() {
-                return Err(error);
-            } else if R::Instant::now() >= deadline {
-                let reason = format!(
-                    "no leader accepted this node within {JOIN_TIMEOUT:?} {}",
-                    self.explain_failure(&error)
-                );
-                return Err(Error::from_coded(
-                    Error::Unavailable,
-                    error.code().with_message(reason),
-                ));
-            }
-
-            self.warn_not_joined(&error);
-            R::sleep(RETRY_DELAY).await;
-        }
-        self.ctx.warnings.clear(WarningKind::Joining);
-        Ok(())
-    }
-
-    /// Finishes an interrupted join, if this node has seeds.
-    pub(crate) async fn resume_join_loop(&self) {
-        if self.ctx.seeds().is_empty() || self.ctx.replica.is_some() {
-            return;
-        }
-        loop {
-            // Sleep first, so that a member that has restarted can learn what is committed.
-            R::sleep(RETRY_DELAY).await;
-            drop(self.join_lock.lock().await);
-            if self.has_applied_join() != Ok(false) {
-                return self.ctx.warnings.clear(WarningKind::Joining);
-            }
-            // The node may connect as a member only if a log shows that a leader has approved it.
-            if self.ctx.log.upgrade().is_none_or(|log| log.state().last.is_none()) {
-                continue;
-            }
-
-            let cluster_id = self.ctx.cluster_meta.cluster_id();
-            match self.request_join(&*self.ctx.transport, cluster_id).await {
-                Ok(()) => self.ctx.warnings.clear(WarningKind::Joining),
-                Err(error) => {
-                    self.warn_not_joined(&error);
-                    if error.is_definite() && !error.is_retryable() {
-                        R::sleep(REJECTED_DELAY).await;
-                    }
-                }
-            }
-        }
-    }
-
     /// Whether this node has applied the end of its join, which no later leader can undo.
-    fn has_applied_join(&self) -> Result<bool, Error> {
+    pub(super) fn has_applied_join(&self) -> Result<bool, Error> {
         self.ctx.ensure_running()?;
         self.ctx.state.with_cached_summary(|state| {
             has_joined(self.ctx.identity.node, state.membership(), &state.read_replicas)
@@ -132,7 +63,11 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Finds the leader through the seeds and the members in the log, and sends it one request.
-    async fn request_join(&self, transport: &dyn Transport, cluster_id: u64) -> Result<(), Error> {
+    pub(super) async fn request_join(
+        &self,
+        transport: &dyn Transport,
+        cluster_id: u64,
+    ) -> Result<(), Error> {
         let peers = self.addresses.seeds_and_members();
         let (leader, _) = Survey::run(transport, cluster_id, peers).await.into_leader()?;
 
@@ -166,14 +101,14 @@ impl<R: Runtime> MembershipService<R> {
         }
     }
 
-    fn warn_not_joined(&self, error: &Error) {
+    pub(super) fn warn_not_joined(&self, error: &Error) {
         let node = self.ctx.identity.node;
         let text =
             format!("node {node} has not finished joining yet {}", self.explain_failure(error));
         self.ctx.warnings.raise(WarningKind::Joining, text);
     }
 
-    fn explain_failure(&self, error: &Error) -> String {
+    pub(super) fn explain_failure(&self, error: &Error) -> String {
         // These errors come from a node that has responded, and give their own cause.
         if matches!(error, Error::Refused(_)) || error.code() == ErrorCode::Deadline {
             return format!("({})", error.message_without_outcome());

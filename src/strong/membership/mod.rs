@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 mod claim;
 mod join;
+mod join_loop;
 mod joint;
 pub(super) mod learner;
 mod precondition;

@@ -1,110 +1,26 @@
 //! The replica's side of a claim.
 
-use std::{future::pending, pin::pin, time::Duration};
-
 use super::rules::{Incumbents, format_wait, not_now};
 use crate::{
     config::address::are_equivalent,
     error::{Error, Refusal, StartError},
-    error_code::{CodedError, ErrorCode},
-    runtime::{Instant, Runtime, Select2},
+    error_code::ErrorCode,
+    runtime::Runtime,
     status::healing::{Assignment, PositionClaim},
     storage::{Identity, heal_marker::HealMarker},
     strong::{
         addresses::seeds::Survey,
         context::replica::ReplicaState,
         membership::{MembershipService, join::has_joined},
-        shared::POLL_INTERVAL,
     },
-    transport::{ANY_CLUSTER_ID, Transport, rpc},
+    transport::{Transport, rpc},
     types::ids::ClusterId,
     why::warnings::WarningKind,
 };
 
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
-
-/// How long a new replica's claims may fail before it warns. An election takes less.
-const WARN_AFTER: Duration = Duration::from_secs(3);
-
 impl<R: Runtime> MembershipService<R> {
-    /// Makes a node without a log a voter, or returns the ID under which it must restart. Unless it
-    /// heals, it asks through `client` if there is one, so that the leader checks for admin rights.
-    pub(crate) async fn join_or_claim(
-        &self,
-        client: Option<&dyn Transport>,
-    ) -> Result<Option<Assignment>, Error> {
-        let Some(replica) = &self.ctx.replica else {
-            return self.join(client).await.map(|()| None);
-        };
-        let _joining = self.join_lock.lock().await;
-
-        // A bootstrap or an operator can also make this node a voter.
-        let settled = pin!(async {
-            while !self.holds_position(replica)? {
-                R::sleep(POLL_INTERVAL).await;
-            }
-            Ok::<_, Error>(())
-        });
-        let claims = pin!(self.repeat_claim(replica, client.unwrap_or(&*self.ctx.transport)));
-        match R::select2(settled, claims).await {
-            Select2::First(settled) => settled?,
-            Select2::Second(assignment) => return assignment.map(Some),
-        }
-        self.on_position_held(replica).await;
-        Ok(None)
-    }
-
-    /// Claims until the leader assigns another ID, or rejects this replica's settings.
-    async fn repeat_claim(
-        &self,
-        replica: &ReplicaState,
-        transport: &dyn Transport,
-    ) -> Result<Assignment, Error> {
-        let started = R::Instant::now();
-        loop {
-            match self.send_claim(replica, transport, ANY_CLUSTER_ID).await {
-                Ok(Some(assignment)) => return Ok(assignment),
-                Ok(None) => {}
-                Err(error) => match error.code() {
-                    ErrorCode::Misconfigured => return Err(error),
-                    _ if started.elapsed() >= WARN_AFTER => self.warn_of_delay(replica, &error),
-                    _ => {}
-                },
-            }
-            R::sleep((started.elapsed() / 4).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)).await;
-        }
-    }
-
-    /// Keeps a replica that has a log the only member at its address. Returns only if the cluster
-    /// has no place for its data directory.
-    pub(crate) async fn claim_loop(&self) -> CodedError {
-        let Some(replica) = &self.ctx.replica else { return pending().await };
-        loop {
-            // Sleep first, so that a member that has restarted can learn what is committed.
-            R::sleep(RETRY_DELAY_MAX).await;
-            drop(self.join_lock.lock().await);
-            let Ok(holds_position) = self.holds_position(replica) else { continue };
-            if holds_position {
-                self.on_position_held(replica).await;
-            }
-            // A voter without a leader asks too. It may have been replaced so long ago that none of
-            // the members in its log can tell it.
-            if !self.has_log() || (holds_position && self.ctx.live_leader().is_some()) {
-                continue;
-            }
-
-            let cluster_id = self.ctx.cluster_meta.cluster_id();
-            match self.send_claim(replica, &*self.ctx.transport, cluster_id).await {
-                Ok(Some(_)) => return self.ctx.removal_reason(),
-                Err(error) if !holds_position => self.warn_of_delay(replica, &error),
-                Ok(None) | Err(_) => {}
-            }
-        }
-    }
-
     /// Finds the leader, and sends it one claim unless nothing remains to be done.
-    async fn send_claim(
+    pub(crate) async fn send_claim(
         &self,
         replica: &ReplicaState,
         transport: &dyn Transport,
@@ -150,7 +66,7 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Whether this node has applied its promotion, and no abandoned learner has its address.
-    fn holds_position(&self, replica: &ReplicaState) -> Result<bool, Error> {
+    pub(crate) fn holds_position(&self, replica: &ReplicaState) -> Result<bool, Error> {
         self.ctx.ensure_running()?;
         let claim = self.own_claim(replica);
         self.ctx.state.with_cached_summary(|state| {
@@ -160,14 +76,13 @@ impl<R: Runtime> MembershipService<R> {
         })
     }
 
-    fn has_log(&self) -> bool {
+    pub(crate) fn has_log(&self) -> bool {
         self.ctx.log.upgrade().is_none_or(|log| log.state().last.is_some())
             || self.ctx.log_indexes().applied > 0
     }
 
     /// Records the end of a healing, and warns for as long as it delays other healings.
-    async fn on_position_held(&self, replica: &ReplicaState) {
-        self.ctx.warnings.clear(WarningKind::Joining);
+    pub(crate) async fn on_position_held(&self, replica: &ReplicaState) {
         let Some(marker) = *replica.heal_marker.lock() else { return };
 
         if marker == HealMarker::Started
@@ -194,7 +109,7 @@ impl<R: Runtime> MembershipService<R> {
         self.ctx.warnings.set(WarningKind::Healed, text);
     }
 
-    fn warn_of_delay(&self, replica: &ReplicaState, error: &Error) {
+    pub(crate) fn warn_of_delay(&self, replica: &ReplicaState, error: &Error) {
         let position = replica.settings.position;
         // Until a cluster exists, the bootstrap explains the delay.
         let is_bootstrapping =
