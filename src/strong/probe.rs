@@ -13,6 +13,7 @@ use super::{
 use crate::{
     error::Error,
     runtime::Runtime,
+    status::strong::Member,
     transport::{
         Lane, Peer, Transport, cluster_ids_compatible,
         rpc::{self, NodeInfo, ProbeRequest, Rpc},
@@ -40,7 +41,29 @@ impl<R: Runtime> Prober<R> {
         })
     }
 
-    /// Asks a node to describe itself.
+    /// Asks a member to describe itself. Fails if another node with its ID responds at its address.
+    pub(super) async fn probe_member(
+        &self,
+        node_id: u64,
+        member: &Member,
+    ) -> Result<NodeInfo, Error> {
+        let probe = self.probe_node(node_id, &member.addr).await?;
+        if !self.is_from(member, &probe) {
+            return Err(Error::Unavailable(format!(
+                "node {node_id} at {} has another data directory, or belongs to another cluster",
+                member.addr
+            )));
+        }
+        Ok(probe)
+    }
+
+    fn is_from(&self, member: &Member, probe: &NodeInfo) -> bool {
+        member.disk == probe.disk_id
+            && cluster_ids_compatible(probe.cluster_id, self.ctx.cluster_meta.cluster_id())
+    }
+
+    /// Asks whichever node has `node_id` at `addr` to describe itself. It may be empty, or belong to
+    /// another cluster, so use [`probe_member`](Self::probe_member) to trust the response.
     pub(super) async fn probe_node(&self, node_id: u64, addr: &str) -> Result<NodeInfo, Error> {
         self.send_probe(node_id, addr, rpc::Probe(None)).await
     }
@@ -83,13 +106,19 @@ impl<R: Runtime> Prober<R> {
         let sent_us = self.ctx.uptime.now_us();
         let reply = request.call(&*self.ctx.transport, &peer, Lane::Control, timeout).await;
         let probe = reply.map_err(|e| Error::Unavailable(e.to_string()))??;
-        if let Some(wall_ms) = probe.wall_time_ms {
+
+        // A node that only shares a member's ID must not speak for that member.
+        let is_impostor =
+            self.ctx.membership().get_node(&node_id).is_some_and(|it| !self.is_from(it, &probe));
+        if !is_impostor && let Some(wall_ms) = probe.wall_time_ms {
             self.ctx.clock.record_sample(node_id, wall_ms, sent_us, self.ctx.uptime.now_us());
         }
         self.on_member_response(node_id, &probe, committed);
         self.split_brain_guard.update_split_brain_evidence(node_id, &probe).await;
-        self.schema_checker.record_peer_app_version(node_id, probe.app_version);
-        self.schema_checker.update_peer_schema(node_id, addr, &probe).await;
+        if !is_impostor {
+            self.schema_checker.record_peer_app_version(node_id, probe.app_version);
+            self.schema_checker.update_peer_schema(node_id, addr, &probe).await;
+        }
         Ok(probe)
     }
 
@@ -101,9 +130,8 @@ impl<R: Runtime> Prober<R> {
         let progress = &self.ctx.stats.apply_progress;
         progress.retain_peers(|node| membership.get_node(&node).is_some());
         if node_id != self.ctx.identity.node
-            && cluster_ids_compatible(probe.cluster_id, self.ctx.cluster_meta.cluster_id())
             && let Some(member) = membership.get_node(&node_id)
-            && member.disk == probe.disk_id
+            && self.is_from(member, probe)
         {
             self.ctx.forget_occupant(node_id);
             let applied = probe.applied.map_or(0, |id| id.index);

@@ -36,10 +36,11 @@ use super::{
     snapshots::{
         forced_recovery::{
             Survivor, finish_forced_recovery, force_new_cluster, replay_state_hash,
-            stored_membership, stored_voters,
+            stored_membership,
         },
         recovery_request::ForceRecovery,
     },
+    split_brain::identify::find_impostors,
 };
 use crate::{
     admission::schema_registry::{SchemaRegistry, StartupSchemaCheck},
@@ -377,10 +378,14 @@ impl Startup {
         let stored = R::blocking({
             let state = state.clone();
             let log = self.log.clone();
-            move || stored_voters(&state, &*log)
+            move || stored_membership(&state, &*log)
         });
-        let sets = stored.await.flatten().map_err(|e| StartError::io("read the log", e))?;
-        let voters = divergence::Voters { local_id: self.new_identity.node, sets };
+        let membership = stored.await.flatten().map_err(|e| StartError::io("read the log", e))?;
+        let with_addr = |node: &u64| Some((*node, membership.get_node(node)?.addr.clone()));
+        let sets = membership.get_joint_config().iter();
+        let sets = sets.map(|voters| voters.iter().filter_map(with_addr).collect()).collect();
+        let impostors = find_impostors(transport, &membership).await;
+        let voters = divergence::Voters { local_id: self.new_identity.node, sets, impostors };
 
         let state = state.clone();
         let log = self.log.clone();

@@ -6,7 +6,7 @@
 //! A match with just any member is not enough, because a wrong member would readmit its twin.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     sync::{Arc, Weak},
     time::Duration,
@@ -122,6 +122,8 @@ pub(crate) struct Voters {
     pub(crate) local_id: NodeId,
     /// The voters' addresses by node ID. There are two sets during joint consensus.
     pub(crate) sets: Vec<BTreeMap<NodeId, String>>,
+    /// The members whose ID and address another node has taken. Its hashes prove nothing.
+    pub(crate) impostors: BTreeSet<NodeId>,
 }
 
 impl Voters {
@@ -147,7 +149,7 @@ pub(crate) async fn ensure_resolved<R: Runtime>(
     if hash != Some(marker.expected_hash) {
         let mut peers = marker.peers.clone();
         peers.extend(voters.sets.iter().flat_map(Clone::clone));
-        peers.remove(&voters.local_id);
+        peers.retain(|node, _| *node != voters.local_id && !voters.impostors.contains(node));
         let responses = fetch_peer_hashes(transport, &peers, index).await;
         check_agreement(&marker, &voters, hash, &responses).map_err(|error| {
             StartError::io("restart a node whose state has diverged", io::Error::other(error))

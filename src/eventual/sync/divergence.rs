@@ -6,7 +6,7 @@
 //! repaired.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     sync::{Arc, Weak},
     time::Duration,
@@ -26,13 +26,13 @@ use crate::{
     transfer::divergence::{
         Divergence, Voters, ensure_resolved, fetch_peer_hashes, fetch_state_hash,
     },
-    transport::{Peer, rpc},
+    transport::{Peer, cluster_ids_compatible, rpc},
     types::ids::NodeId,
     why::warnings::{WarningKind, Warnings},
 };
 
-/// Timeout for fetching a peer's schema.
-const SCHEMA_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for fetching a peer's schema or status.
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How a peer's software compares with ours, as far as it affects state hashes.
 enum PeerVersion {
@@ -72,7 +72,13 @@ impl<R: Runtime> DivergenceDetector<R> {
             state.map_err(io::Error::other)?.map(|state| state.applier.hash()).transpose()
         };
         let members = self.ctx.membership().members.nodes.clone();
-        let voters = Voters { local_id: self.ctx.identity.node, sets: vec![members] };
+        let mut impostors = BTreeSet::new();
+        for &node in members.keys().filter(|node| **node != self.ctx.identity.node) {
+            if self.is_in_this_cluster(node).await == Some(false) {
+                impostors.insert(node);
+            }
+        }
+        let voters = Voters { local_id: self.ctx.identity.node, sets: vec![members], impostors };
         ensure_resolved::<R>(marker, voters, replay, &self.ctx.transport, disk).await
     }
 
@@ -170,6 +176,9 @@ impl<R: Runtime> DivergenceDetector<R> {
         let mut hashes = BTreeMap::from([(self.ctx.identity.node, local_hash)]);
         for (node, hash) in fetch_peer_hashes(&self.ctx.transport, &members, count).await {
             let Some(StateHash { value, .. }) = hash else { continue };
+            if self.is_in_this_cluster(node).await != Some(true) {
+                continue;
+            }
             if value == local_hash
                 || matches!(self.compare_app(node).await, Some(PeerVersion::Same))
             {
@@ -177,6 +186,16 @@ impl<R: Runtime> DivergenceDetector<R> {
             }
         }
         hashes
+    }
+
+    /// Returns whether the node at a member's address has our cluster ID, or `None` if it does not
+    /// respond. In this mode, the transport's handshake does not check that.
+    async fn is_in_this_cluster(&self, node: NodeId) -> Option<bool> {
+        let addr = self.ctx.membership().members.nodes.get(&node)?.clone();
+        let peer = Peer { addr, node: Some(node), disk: None };
+        let status =
+            self.ctx.call(&peer, rpc::EventualStatus, PEER_TIMEOUT).await.flatten().ok()?;
+        Some(cluster_ids_compatible(status.number, self.store.cluster_id()))
     }
 
     /// Records that this node has lost to `winner`, a node ID and its hash, and stops.
@@ -221,12 +240,12 @@ impl<R: Runtime> DivergenceDetector<R> {
         let peer = Peer { addr, node: Some(node), disk: None };
 
         // An older build rejects this request.
-        let schema = self.ctx.call(&peer, rpc::Schemas, SCHEMA_TIMEOUT).await.ok()?;
+        let schema = self.ctx.call(&peer, rpc::Schemas, PEER_TIMEOUT).await.ok()?;
         if schema.is_ok_and(|schema| self.ctx.schemas.state_schema_differs(&schema)) {
             return Some(PeerVersion::Different);
         }
 
-        match self.ctx.call(&peer, rpc::SchemaSummary, SCHEMA_TIMEOUT).await.ok()? {
+        match self.ctx.call(&peer, rpc::SchemaSummary, PEER_TIMEOUT).await.ok()? {
             Ok(theirs) => match first_conflict(&self.schema_summary().await.ok()?, &theirs) {
                 None => Some(PeerVersion::Same),
                 Some(_) => Some(PeerVersion::Different),

@@ -11,6 +11,7 @@
 //!
 //! - Only [`StateHashes`](crate::command::state_hash::StateHashes) taken at the same log index are
 //!   compared.
+//! - A hash counts only if it comes from the member's recorded disk, in this cluster.
 //! - If two members have different application versions or state schemas, a mismatch is logged and
 //!   stops neither.
 //! - A node that has diverged rejects all requests, including local reads. It stays stopped after a
@@ -32,10 +33,11 @@ use crate::{
     encoding::payload::observed_schema::{SchemaSummary, first_conflict},
     error::Error,
     runtime::{Instant, Runtime, low_priority},
-    strong::{context::NodeContext, probe::Prober},
+    status::strong::Member,
+    strong::{context::NodeContext, probe::Prober, raft::types::to_peer},
     transfer::divergence::Divergence,
     transport::{
-        Lane, Peer,
+        Lane,
         rpc::{self, Rpc},
     },
     types::ids::NodeId,
@@ -193,7 +195,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
             let missing: Vec<_> =
                 membership.nodes().filter(|(node, _)| vote.ballots[*node].is_missing()).collect();
             let polls = missing.iter().map(|(node, member)| {
-                self.fetch_ballot(**node, &member.addr, index, local, expected_mismatches)
+                self.fetch_ballot(**node, member, index, local, expected_mismatches)
             });
             let responses = join_all(polls).await;
             for ((&node, _), response) in missing.into_iter().zip(responses) {
@@ -227,12 +229,12 @@ impl<R: Runtime> ConsistencyChecker<R> {
     async fn fetch_ballot(
         &self,
         node: NodeId,
-        addr: &str,
+        member: &Member,
         index: u64,
         local: &StateHash,
         expected_mismatches: &ExpectedMismatches,
     ) -> Option<(Ballot, VersionAndIncarnation)> {
-        let probe = self.prober.probe_node(node, addr).await.ok()?;
+        let probe = self.prober.probe_member(node, member).await.ok()?;
         // A build that reports no application version counts as version 0.
         let app_version = probe.app_version.unwrap_or(0);
         let run = (app_version, probe.incarnation);
@@ -245,7 +247,7 @@ impl<R: Runtime> ConsistencyChecker<R> {
         let counts = hash == local.value
             || (app_version == self.ctx.machine.app_version
                 && probe.schemas.is_none_or(|fingerprints| fingerprints.state == local_schema)
-                && self.has_same_state_schema(node, addr, run, expected_mismatches).await?);
+                && self.has_same_state_schema(node, member, run, expected_mismatches).await?);
         Some((if counts { Ballot::Hash(hash) } else { Ballot::OtherVersion(hash) }, run))
     }
 
@@ -254,14 +256,14 @@ impl<R: Runtime> ConsistencyChecker<R> {
     async fn has_same_state_schema(
         &self,
         node_id: NodeId,
-        addr: &str,
+        member: &Member,
         version_and_incarnation: VersionAndIncarnation,
         expected_mismatches: &ExpectedMismatches,
     ) -> Option<bool> {
         if expected_mismatches.get(&node_id) == Some(&version_and_incarnation) {
             return Some(false);
         }
-        let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
+        let peer = to_peer(node_id, member);
         let timeout = self.ctx.config.request_timeout;
         let call = rpc::SchemaSummary.call(&*self.ctx.transport, &peer, Lane::Client, timeout);
         match call.await.ok()? {

@@ -106,7 +106,7 @@ impl<R: Runtime> ClockSync<R> {
         let read_replicas = self.ctx.read_replica_ids();
         let mut probes: FuturesUnordered<_> = peers
             .map(async |(node, member)| {
-                let probe = R::timeout(timeout, self.prober.probe_node(*node, &member.addr)).await;
+                let probe = R::timeout(timeout, self.prober.probe_member(*node, member)).await;
                 let supports_time = matches!(probe, Ok(Ok(probe)) if probe.wall_time_ms.is_some());
                 if !supports_time {
                     self.ctx.clock.mark_unreachable(*node);

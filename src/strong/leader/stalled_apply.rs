@@ -132,9 +132,8 @@ impl<R: Runtime> LeaderService<R> {
     async fn probe_voters(&self) {
         let membership = self.ctx.membership();
         let voters = membership.voter_ids().filter(|node| *node != self.ctx.identity.node);
-        let probes = voters.filter_map(|node| {
-            Some(self.prober.probe_node(node, &membership.get_node(&node)?.addr))
-        });
+        let probes = voters
+            .filter_map(|node| Some(self.prober.probe_member(node, membership.get_node(&node)?)));
         let probes = join_all(probes);
         drop(R::timeout(self.ctx.config.election_timeout.end, probes).await);
     }

@@ -45,7 +45,7 @@ impl<R: Runtime> LeaderService<R> {
         let probe = match self.ctx.voter(node) {
             Some(member) => R::timeout(
                 self.ctx.config.election_timeout.start,
-                self.prober.probe_node(node, &member.addr),
+                self.prober.probe_member(node, &member),
             )
             .await
             .ok(),

@@ -47,7 +47,7 @@ impl<R: Runtime> LeaderService<R> {
         let required = self.ctx.log_indexes().applied;
         let deadline = R::Instant::now() + leader_timeout(&self.ctx.config);
         loop {
-            let reason = match self.prober.probe_node(node, &member.addr).await {
+            let reason = match self.prober.probe_member(node, &member).await {
                 Ok(info) => match required.saturating_sub(info.applied.map_or(0, |id| id.index)) {
                     0 => return Ok(()),
                     lag => format!(

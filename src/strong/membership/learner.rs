@@ -91,7 +91,7 @@ impl<R: Runtime> MembershipService<R> {
                     self.mark_read_replica(node, deadline).await?;
                 }
 
-                let learner = ChangeMembers::AddNodes([(node, member)].into());
+                let learner = ChangeMembers::AddNodes([(node, member.clone())].into());
                 let is_needed = |latest: &Membership<u64, Member>| {
                     self.check_not_removed(node, latest).map(|()| true)
                 };
@@ -120,7 +120,7 @@ impl<R: Runtime> MembershipService<R> {
             }
         }
 
-        self.wait_for_catch_up(node, addr, deadline).await?;
+        self.wait_for_catch_up(node, &member, deadline).await?;
         Ok(LearnerOutcome::CaughtUp)
     }
 
@@ -224,7 +224,7 @@ impl<R: Runtime> MembershipService<R> {
     async fn wait_for_catch_up(
         &self,
         node: u64,
-        addr: &str,
+        member: &Member,
         deadline: R::Instant,
     ) -> Result<(), Error> {
         let applied = || self.ctx.state.with_cached_summary(|summary| summary.applied());
@@ -242,7 +242,7 @@ impl<R: Runtime> MembershipService<R> {
         let mut is_first_probe = true;
 
         let reason = loop {
-            match self.prober.probe_node(node, addr).await {
+            match self.prober.probe_member(node, member).await {
                 Ok(probe) if probe.applied >= target_log_id => {
                     // Success on the first probe of a round always counts: on a slow network, the
                     // probe alone can exceed the election timeout.

@@ -62,8 +62,8 @@ impl<R: Runtime> MembershipService<R> {
     async fn check_read_replica_support(&self) -> Result<(), Error> {
         let members = self.ctx.membership();
         let peers = members.nodes().filter(|(node, _)| **node != self.ctx.identity.node);
-        let checks = peers.map(async |(node, member)| {
-            match self.prober.probe_node(*node, &member.addr).await {
+        let checks =
+            peers.map(async |(node, member)| match self.prober.probe_member(*node, member).await {
                 Ok(probe) if probe.protocol_version >= READ_REPLICA_PROTOCOL => Ok(()),
                 Ok(_) => Err(Error::refused(
                     ErrorCode::OlderBuild,
@@ -79,8 +79,7 @@ impl<R: Runtime> MembershipService<R> {
                          requires every member to be reachable. Start or remove that node"
                     ),
                 )),
-            }
-        });
+            });
         join_all(checks).await.into_iter().collect()
     }
 }

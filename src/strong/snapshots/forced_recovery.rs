@@ -26,9 +26,7 @@ use crate::{
     error::{Error, StartError},
     runtime::Runtime,
     status::strong::Member,
-    storage::{
-        ClusterMeta, Identity, LogStore, Peers, PreviousCluster, SnapshotFile, SnapshotStore,
-    },
+    storage::{ClusterMeta, Identity, LogStore, PreviousCluster, SnapshotFile, SnapshotStore},
     strong::{
         raft::{
             log::wait_durable,
@@ -252,17 +250,6 @@ pub(crate) fn replay_state_hash<R: Runtime>(
     let replayed = apply_log(copy, log, index + 1)?;
     let is_at_index = replayed.applied().is_some_and(|last| last.index == index);
     is_at_index.then(|| replayed.state_hash()).transpose()
-}
-
-/// Returns the voter sets of the latest membership in `state` or `log`, with the voters' addresses.
-pub(crate) fn stored_voters<R: Runtime>(
-    state: &SharedState<R>,
-    log: &dyn LogStore,
-) -> std::io::Result<Vec<Peers>> {
-    let membership = stored_membership(state, log)?;
-    let with_addr = |node: &NodeId| Some((*node, membership.get_node(node)?.addr.clone()));
-    let sets = membership.get_joint_config().iter();
-    Ok(sets.map(|voters| voters.iter().filter_map(with_addr).collect()).collect())
 }
 
 /// Returns the latest membership in `state` or `log`.

@@ -3,16 +3,21 @@
 //! The request names no disk ID, so a node of another cluster responds too. Unlike `Prober`, this
 //! records nothing about the node, and works before Raft has started.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
+
+use futures_util::future::join_all;
+use openraft::Membership;
 
 use super::rules::LostMemberProbe;
 use crate::{
     error_code::ErrorCode,
     runtime::{Instant, Runtime},
+    status::strong::Member,
     transport::{
         Lane, Peer, Transport,
         rpc::{self, NodeInfo, Rpc},
     },
+    types::ids::NodeId,
 };
 
 /// The timeout and number of attempts for probing a lost member, which may only be slow.
@@ -29,6 +34,18 @@ pub(crate) async fn identify(
     let peer = Peer { addr: addr.to_owned(), node, disk: None };
     let reply = rpc::Probe(None).call(transport, &peer, Lane::Control, timeout).await;
     reply.map_err(|error| error.code())?.map_err(|_rejection| ErrorCode::Refused)
+}
+
+/// Returns the members whose ID responds at their address from another data directory.
+pub(crate) async fn find_impostors(
+    transport: &dyn Transport,
+    membership: &Membership<NodeId, Member>,
+) -> BTreeSet<NodeId> {
+    let probes = membership.nodes().map(async |(node, member)| {
+        let info = identify(transport, Some(*node), &member.addr, PROBE_TIMEOUT).await.ok()?;
+        (info.disk_id != member.disk).then_some(*node)
+    });
+    join_all(probes).await.into_iter().flatten().collect()
 }
 
 /// Finds out what runs at the address of a member that appears to be lost.

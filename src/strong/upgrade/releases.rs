@@ -77,7 +77,7 @@ impl<R: Runtime> VersionGate<R> {
             if *node == self.ctx.identity.node {
                 return (*node, Some(self.ctx.machine.app_version));
             }
-            let probe = R::timeout(timeout, self.prober.probe_node(*node, &member.addr)).await;
+            let probe = R::timeout(timeout, self.prober.probe_member(*node, member)).await;
             (*node, probe.ok().and_then(Result::ok).and_then(|probe| probe.app_version))
         });
         let app_versions = join_all(probes).await;

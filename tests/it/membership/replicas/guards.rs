@@ -2,7 +2,7 @@
 
 use std::{io::Write, time::Duration};
 
-use sixbells::{Node, storage::Disk, why::Cause};
+use sixbells::{Config, Node, storage::Disk, why::Cause};
 
 use super::fleet::{Fleet, with_empty_fleet, with_fleet};
 use crate::support::{
@@ -290,5 +290,37 @@ fn diagnosis_names_a_list_that_would_prevent_a_healing() {
 
         let why = fleet.wait_for_diagnosis(1, "node 3 lists n1,n2,n9").await;
         assert_eq!(why.findings[0].cause, Cause::PeersDiffer, "{why}");
+    });
+}
+
+/// All replicas once started on a wrong path, and the first returns to its real volume.
+#[test]
+fn state_hashes_of_another_cluster_do_not_stop_a_member() {
+    with_empty_fleet(3, async |fleet| {
+        let config = Config { state_hash_entries: 4, ..Config::default() };
+        let mut run_cluster = async |amount| {
+            let mut volumes = Vec::new();
+            for position in 1..=3 {
+                volumes.push(fleet.detach(position).await);
+            }
+            for position in 1..=3 {
+                fleet.start_with(position, fleet.builder(position).config(config.clone()));
+            }
+            let node = fleet.started(3).await.unwrap();
+            while node.status().applied.unwrap().index < 10 {
+                node.handle().write(Command::Add(0, amount)).await.unwrap();
+            }
+            sleep_secs(2).await;
+            volumes
+        };
+        run_cluster(1).await;
+        let real_volume = run_cluster(7).await.pop().unwrap();
+
+        fleet.detach(3).await;
+        fleet.volumes.insert(3, real_volume);
+        fleet.start_with(3, fleet.builder(3).config(config));
+        sleep_secs(12).await;
+
+        assert_eq!(fleet.status(3).fault, None);
     });
 }
