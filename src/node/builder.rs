@@ -112,7 +112,7 @@ impl<S: StateMachine> Node<S> {
     ///
     /// - the other voters are no healthy majority, or their states differ;
     /// - that member still responds;
-    /// - another position has healed within the [`heal_interval`](Builder::heal_interval);
+    /// - another voter's disk is recent; see [`heal_interval`](Builder::heal_interval);
     /// - the leader is no replica, or a member runs a sixbells build without replicas.
     ///
     /// [`start`](Builder::start) returns once the replica is a voter, so start the replicas of one
@@ -265,11 +265,12 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// Sets how long the other [replicas](Node::replica) must wait to heal after one has. Default:
-    /// 24 hours. The leader's setting decides, and the healed replica warns for that long.
+    /// Sets how long the disk of a [replica](Node::replica) that has healed or was added counts as
+    /// recent. Default: 24 hours. After that, it stays recent until every voter responds.
     ///
-    /// Without the limit, a rollout with a wrong data path would move every replica to scratch
-    /// space. Zero suits local disks that are replaced in turn. [`Node::replace`] is never limited.
+    /// While a disk is recent, no other replica heals. Otherwise, a rollout with a wrong data path
+    /// would move every replica to scratch space. Zero on the leader lifts the limit, which suits
+    /// local disks that are replaced in turn. [`Node::replace`] is never limited.
     pub fn heal_interval(mut self, interval: Duration) -> Self {
         self.replica.heal_interval = Some(interval);
         self

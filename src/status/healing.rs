@@ -19,14 +19,16 @@ pub(crate) struct PositionClaim {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Assignment {
     pub(crate) node: NodeId,
-    /// Whether the replica will replace a voter, as opposed to growing the cluster.
+    /// Whether the replica will replace a voter, as opposed to growing the cluster. Only older
+    /// builds read this.
     pub(crate) is_healing: bool,
 }
 
 /// A member's reasons to delay a claim.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HealingStatus {
-    /// The time since this member replaced a lost disk, if it did.
+    /// Zero while this member's disk is recent, so that a leader of any build delays a healing,
+    /// unless its heal interval is zero. Older builds send the time since their healing.
     pub(crate) healed_ago: Option<Duration>,
     /// Whether its state hash differs from another member's, and no majority has settled that.
     pub(crate) state_differs: bool,

@@ -1,7 +1,7 @@
-//! The "healed" file, which records that a replica's data directory replaces a lost one.
+//! The "healed" file, which marks a replica's disk as recent: it may still turn out to be scratch
+//! space, so no other voter is replaced automatically.
 //!
-//! The leader limits how often positions heal, and learns of earlier healings from these files. The
-//! file is written before the replica claims its position, so no crash can hide a healing.
+//! The file is written before the replica claims its position, so no crash can hide a new disk.
 
 use std::{io, time::Duration};
 
@@ -25,6 +25,11 @@ impl HealMarker {
 
     pub(crate) fn write(self, disk: &dyn Disk) -> io::Result<()> {
         atomic_file::write(disk, FILE, &self)
+    }
+
+    pub(crate) fn remove(disk: &dyn Disk) -> io::Result<()> {
+        disk.remove(FILE)?;
+        disk.sync_names()
     }
 
     /// The time since the healing. A time in the future counts by its distance too, so that a clock

@@ -142,7 +142,7 @@ impl<R: Runtime> MembershipService<R> {
     async fn on_joined(&self) {
         self.ctx.warnings.clear(WarningKind::Joining);
         if let Some(replica) = &self.ctx.replica {
-            self.on_position_held(replica).await;
+            self.update_recent_disk(replica).await;
         }
     }
 

@@ -101,7 +101,7 @@ async fn released_data_starts_as_a_replica_and_heals() {
     let start = async |index: usize, volume: &str| {
         let builder = Node::<Shop>::replica(&addrs).advertise(&addrs[index]);
         let builder = builder.config(real_time::cluster_config()).data_dir(dir.path().join(volume));
-        builder.start().await.unwrap()
+        builder.heal_interval(std::time::Duration::ZERO).start().await.unwrap()
     };
 
     let founder = start(0, "strong-wal").await;

@@ -1,13 +1,13 @@
 //! The replica's side of a claim.
 
-use super::rules::{Incumbents, format_wait, not_now};
+use super::rules::{Incumbents, not_now};
 use crate::{
     config::address::are_equivalent,
     error::{Error, Refusal, StartError},
     error_code::ErrorCode,
     runtime::Runtime,
     status::healing::{Assignment, PositionClaim},
-    storage::{Identity, heal_marker::HealMarker},
+    storage::Identity,
     strong::{
         addresses::seeds::Survey,
         context::replica::ReplicaState,
@@ -38,6 +38,10 @@ impl<R: Runtime> MembershipService<R> {
             && !status.learners.values().any(|it| are_equivalent(&it.addr, &claim.addr))
         {
             return Ok(None);
+        }
+
+        if !self.has_log() {
+            self.mark_disk_as_recent(replica).await?;
         }
 
         // A voter's position is already approved, and its certificate admits it as a member.
@@ -81,34 +85,6 @@ impl<R: Runtime> MembershipService<R> {
             || self.ctx.log_indexes().applied > 0
     }
 
-    /// Records the end of a healing, and warns for as long as it delays other healings.
-    pub(crate) async fn on_position_held(&self, replica: &ReplicaState) {
-        let Some(marker) = *replica.heal_marker.lock() else { return };
-
-        if marker == HealMarker::Started
-            && let Some(disk) = self.ctx.disk.upgrade()
-        {
-            let finished = HealMarker::Finished { wall_time: R::wall() };
-            *replica.heal_marker.lock() = Some(finished);
-            // After a failure, the interval only starts again at the next restart.
-            if let Err(error) = R::blocking(move || finished.write(&*disk)).await.flatten() {
-                tracing::warn!(%error, "failed to record the time of the healing");
-            }
-        }
-
-        let wait = replica.settings.heal_interval.saturating_sub(marker.age(R::wall()));
-        let text = (!wait.is_zero()).then(|| {
-            format!(
-                "replica {} started without its data, and has healed as node {}. Check that its \
-                 data directory is on a persistent volume. No other replica heals for {}",
-                replica.settings.position,
-                self.ctx.identity.node,
-                format_wait(wait)
-            )
-        });
-        self.ctx.warnings.set(WarningKind::Healed, text);
-    }
-
     pub(crate) fn warn_of_delay(&self, replica: &ReplicaState, error: &Error) {
         let position = replica.settings.position;
         // Until a cluster exists, the bootstrap explains the delay.
@@ -129,13 +105,7 @@ impl<R: Runtime> MembershipService<R> {
         tracing::info!(node = assignment.node, "this replica is empty, and restarts with a new ID");
 
         let identity = Identity { node: assignment.node, ..self.ctx.identity.clone() };
-        let stored = R::blocking(move || {
-            if assignment.is_healing {
-                let written = HealMarker::Started.write(&*disk);
-                written.map_err(|e| StartError::io("record the healing", e))?;
-            }
-            identity.write(&*disk)
-        });
+        let stored = R::blocking(move || identity.write(&*disk));
         stored.await.map_err(|e| StartError::io("write the identity file", e))?
     }
 }

@@ -1,6 +1,6 @@
 //! The leader's side of a claim.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
 
@@ -158,7 +158,7 @@ impl<R: Runtime> MembershipService<R> {
         self.ctx.ensure_running()?;
         let marker = self.ctx.replica.as_ref().and_then(|replica| *replica.heal_marker.lock());
         Ok(HealingStatus {
-            healed_ago: marker.map(|marker| marker.age(R::wall())),
+            healed_ago: marker.map(|_| Duration::ZERO),
             state_differs: self.ctx.warnings.message(WarningKind::StateDiffers).is_some(),
         })
     }

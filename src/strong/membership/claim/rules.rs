@@ -82,8 +82,8 @@ impl Incumbents {
 
     /// Returns another ID for a claimant that is no member, unless it can join as `node`.
     ///
-    /// A healing replica never keeps its first ID, even if that is unused. It records the healing
-    /// together with its new ID.
+    /// A healing replica never keeps its first ID, even if that is unused, so that its ID shows
+    /// the healing.
     pub(super) fn assign_id(
         &self,
         node: NodeId,
@@ -155,10 +155,10 @@ pub(super) fn check_admission(
             && age < heal_interval
         {
             return Err(not_now(format!(
-                "node {member} has healed recently, so other replicas must wait for {}. Check the \
-                 data path and the volumes. If this disk is really lost, run `sixbells members \
-                 replace {lost} {node} {addr}`",
-                format_wait(heal_interval.saturating_sub(age))
+                "node {member} is on a new disk too, so a rollout may have a wrong data path. Check \
+                 the data path and the volumes of both. If the disk of node {lost} is really lost, \
+                 run `sixbells members replace {lost} {node} {addr}`; see \
+                 docs/runbook.md#replica-waiting"
             )));
         }
         healthy_voters += 1;
@@ -168,14 +168,6 @@ pub(super) fn check_admission(
         return Err(not_now("the other voters are no healthy majority"));
     }
     Ok(())
-}
-
-pub(super) fn format_wait(wait: Duration) -> String {
-    match wait.as_secs() {
-        seconds @ 0..120 => format!("{} s", seconds.max(1)),
-        seconds @ 120..7_200 => format!("{} min", seconds.div_ceil(60)),
-        seconds => format!("{} h", seconds.div_ceil(3_600)),
-    }
 }
 
 #[cfg(test)]

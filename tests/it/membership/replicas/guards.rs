@@ -1,8 +1,6 @@
 //! Tests the cases in which replicas must not act by themselves.
 
-use std::{io::Write, time::Duration};
-
-use sixbells::{Config, Node, storage::Disk, why::Cause};
+use sixbells::{Config, Node, why::Cause};
 
 use super::fleet::{Fleet, with_empty_fleet, with_fleet};
 use crate::support::{
@@ -103,71 +101,6 @@ fn learner_fences_an_empty_cluster_although_all_ids_have_changed() {
 
         let error = fleet.node(1).handle().write(Command::Add(0, 1)).await.unwrap_err();
         assert!(error.to_string().contains("node 9 has the data"), "{error}");
-    });
-}
-
-#[test]
-fn rollout_with_a_wrong_data_path_stalls_at_the_second_replica() {
-    with_empty_fleet(3, async |fleet| {
-        fleet.heal_interval = Duration::from_secs(24 * 3_600);
-        fleet.start_all();
-        fleet.assert_serves(&[1, 2, 3]).await;
-
-        fleet.wipe(3).await;
-        fleet.assert_serves(&[1, 2, 103]).await;
-        assert!(fleet.status(3).to_string().contains("No other replica heals for 24 h"));
-        // The limit does not depend on any process's memory.
-        fleet.restart(3).await;
-        fleet.restart(1).await;
-        let real_volume = fleet.wipe(2).await;
-        fleet.wait_for_warning(2, "members replace 2 102 n2").await;
-        fleet.wait_for_diagnosis(1, "members replace 2 102 n2").await;
-
-        // The real volumes are a majority, and the same position may heal again.
-        fleet.wipe(3).await;
-        fleet.mount(2, real_volume).await;
-        fleet.assert_serves(&[1, 2, 203]).await;
-
-        // An operator is not limited.
-        fleet.wipe(2).await;
-        fleet.wait_for_diagnosis(1, "node 203 has healed recently").await;
-        fleet.node(1).replace(2, 102, addr(2)).await.unwrap();
-        fleet.assert_serves(&[1, 102, 203]).await;
-    });
-}
-
-#[test]
-fn released_heal_marker_delays_a_healing_until_the_interval_has_passed() {
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/b86122e/healed.tar.gz");
-    let marker = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap().stdout;
-    with_fleet(3, async |fleet| {
-        fleet.volumes[&3].disk.create("healed").unwrap().write_all(&marker).unwrap();
-        fleet.heal_interval = Duration::MAX;
-        fleet.restart(1).await;
-        fleet.restart(3).await;
-        fleet.wipe(2).await;
-        fleet.wait_for_warning(2, "node 3 has healed recently").await;
-
-        fleet.heal_interval = Duration::from_secs(1);
-        fleet.restart(1).await;
-        fleet.restart(3).await;
-        fleet.assert_serves(&[1, 102, 3]).await;
-    });
-}
-
-#[test]
-fn only_one_of_two_simultaneous_claims_heals() {
-    with_empty_fleet(5, async |fleet| {
-        fleet.heal_interval = Duration::from_secs(3_600);
-        fleet.start_all();
-        fleet.assert_serves(&[1, 2, 3, 4, 5]).await;
-        fleet.network.delay(Duration::from_millis(20));
-
-        fleet.wipe(4).await;
-        fleet.wipe(5).await;
-
-        fleet.wait_for_diagnosis(1, "has healed recently").await;
-        assert_eq!(fleet.status(1).voters.keys().filter(|id| **id > 100).count(), 1);
     });
 }
 

@@ -115,7 +115,6 @@ fn crash_loop_that_loses_each_disk_leaves_one_learner() {
 #[test]
 fn longer_list_grows_the_cluster_and_a_wiped_founder_heals() {
     with_fleet(1, async |fleet| {
-        fleet.heal_interval = Duration::MAX;
         for size in [3, 5] {
             fleet.size = size;
             fleet.start(size - 1);

@@ -4,3 +4,4 @@ mod fleet;
 mod guards;
 mod healing;
 mod on_disk;
+mod recent_disks;
