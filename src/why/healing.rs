@@ -64,7 +64,12 @@ pub(super) fn lost_disk(view: &ClusterView<'_>, node: NodeId, evidence: &str) ->
         Some(Occupant::Healing { .. }) => {
             "Wait for it to catch up, and keep the other voters running.".into()
         }
-        Some(Occupant::Waiting { .. } | Occupant::OldVolume { .. }) | None => {
+        Some(Occupant::Waiting { .. }) => {
+            "If its volume still exists, mount that and restart the replica. Otherwise, resolve the \
+             cause above."
+                .into()
+        }
+        Some(Occupant::OldVolume { .. }) | None => {
             "If its volume still exists, mount that and restart the replica. Otherwise, the \
              replica keeps trying to heal, and its log says what it is waiting for."
                 .into()

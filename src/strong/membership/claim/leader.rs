@@ -6,7 +6,6 @@ use futures_util::future::join_all;
 
 use super::rules::{self, Incumbents, Statuses, not_now};
 use crate::{
-    config::replicas::ReplicaSettings,
     error::Error,
     error_code::ErrorCode,
     runtime::Runtime,
@@ -68,10 +67,27 @@ impl<R: Runtime> MembershipService<R> {
             members.remove(&node);
         }
 
-        if !voters.contains(&claim.node) && !read_replicas.contains(&claim.node) {
-            let op = self.admit(claim, &replica.settings, &incumbents, voters, &statuses)?;
-            self.execute_if(&members, op, deadline).await?;
+        if voters.contains(&claim.node) || read_replicas.contains(&claim.node) {
+            return Ok(None);
         }
+
+        let interval = replica.settings.heal_interval;
+        let admission = rules::check_admission(&claim, &incumbents, voters, &statuses, interval);
+        let PositionClaim { node, addr, .. } = claim;
+        let Some(lost) = incumbents.voter else {
+            admission?;
+            self.execute_if(&members, AdminRequest::Add { node, addr }, deadline).await?;
+            return Ok(None);
+        };
+        admission.inspect_err(|error| self.record_unfinished(lost, node, error))?;
+
+        // Keep the cause of the last failure visible, because this attempt may fail alike.
+        if !matches!(self.ctx.occupants().get(&lost), Some(Occupant::Waiting { .. })) {
+            self.ctx.record_occupant(lost, Occupant::Healing { node });
+        }
+        let replace =
+            self.execute_if(&members, AdminRequest::Replace { lost, node, addr }, deadline);
+        replace.await.inspect_err(|error| self.record_unfinished(lost, node, error))?;
         Ok(None)
     }
 
@@ -103,28 +119,15 @@ impl<R: Runtime> MembershipService<R> {
         Ok(())
     }
 
-    /// Returns the operation that makes the claimant a voter, and records the decision for `why`.
-    fn admit(
-        &self,
-        claim: PositionClaim,
-        settings: &ReplicaSettings,
-        incumbents: &Incumbents,
-        voters: &BTreeSet<NodeId>,
-        statuses: &Statuses,
-    ) -> Result<AdminRequest, Error> {
-        let admitted =
-            rules::check_admission(&claim, incumbents, voters, statuses, settings.heal_interval);
-        let PositionClaim { node, addr, .. } = claim;
-        let Some(lost) = incumbents.voter else {
-            return admitted.map(|()| AdminRequest::Add { node, addr });
-        };
-
-        let occupant = match &admitted {
-            Ok(()) => Occupant::Healing { node },
-            Err(error) => Occupant::Waiting { node, reason: error.to_coded().text },
+    /// Records for `why` that `node` has not replaced `lost`. An unknown outcome means that the
+    /// attempt ended while the node was catching up.
+    fn record_unfinished(&self, lost: NodeId, node: NodeId, error: &Error) {
+        let occupant = if error.is_definite() {
+            Occupant::Waiting { node, reason: error.to_coded().text }
+        } else {
+            Occupant::Healing { node }
         };
         self.ctx.record_occupant(lost, occupant);
-        admitted.map(|()| AdminRequest::Replace { lost, node, addr })
     }
 
     /// Executes `op`, unless an operator has changed the `members` on which the decision was based.

@@ -4,7 +4,8 @@ use sixbells::{Config, Node, why::Cause};
 
 use super::fleet::{Fleet, with_empty_fleet, with_fleet};
 use crate::support::{
-    Command, Ledger, NodeStorage, PEERS, addr, eventually, intercept, sleep_secs,
+    Command, Ledger, NodeStorage, PEERS, addr, eventually, fixture_machine::Shop, intercept,
+    sleep_secs,
 };
 
 async fn detach_all(fleet: &mut Fleet) {
@@ -255,5 +256,22 @@ fn state_hashes_of_another_cluster_do_not_stop_a_member() {
         sleep_secs(12).await;
 
         assert_eq!(fleet.status(3).fault, None);
+    });
+}
+
+#[test]
+fn diagnosis_names_the_cause_of_a_healing_that_keeps_failing() {
+    with_fleet(3, async |fleet| {
+        fleet.detach(3).await;
+        let volume = NodeStorage::default();
+        let builder = Node::<Shop>::replica((1..=3).map(addr)).advertise("n3");
+
+        // The first start only obtains the new ID.
+        for _ in 0..2 {
+            builder.clone().start_on(volume.environment(&fleet.network, "n3")).await.unwrap_err();
+        }
+
+        let why = fleet.node(1).why().await.to_string();
+        assert!(why.contains("incompatible application") && !why.contains("catch up"), "{why}");
     });
 }
