@@ -319,7 +319,7 @@ impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let members = roster::Roster::new(&self.reports, &self.silent);
         let responded = members.responding_count() + self.replicas.len();
-        let total = responded + members.unreachable.len();
+        let total = responded + members.missing_count();
         if let Some((index, count)) = shard_name::parse(self.cluster_name()) {
             write!(f, "Group {index} of {count}: ")?;
         }

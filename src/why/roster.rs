@@ -48,14 +48,27 @@ impl Roster {
         roster
     }
 
-    /// Counts the members that reported. A node that waits to be added keeps its report, for the
-    /// sake of its warnings, but is no member.
+    /// Counts the members that reported. An empty node keeps its report, for the sake of its
+    /// warnings, but does not count, even if it has a member's ID.
     pub(super) fn responding_count(&self) -> usize {
         let view = ClusterView::new(&self.reports, &self.unreachable);
-        let is_waiting = |status: &Status| {
-            view.is_formed() && status.voters.is_empty() && !view.is_member(status.id)
+        let is_empty = |status: &Status| {
+            view.is_formed()
+                && status.voters.is_empty()
+                && (!view.is_member(status.id) || view.lost_disks.contains_key(&status.id))
         };
-        self.reports.iter().filter(|report| !is_waiting(&report.status)).count()
+        self.reports.iter().filter(|report| !is_empty(&report.status)).count()
+    }
+
+    /// Counts the members that are unreachable, or in whose place an empty node has reported.
+    pub(super) fn missing_count(&self) -> usize {
+        let view = ClusterView::new(&self.reports, &self.unreachable);
+        let emptied = view.lost_disks.keys().filter(|node| {
+            view.is_member(**node)
+                && !self.unreachable.contains_key(node)
+                && view.report(**node).is_some_and(|report| report.status.voters.is_empty())
+        });
+        self.unreachable.len() + emptied.count()
     }
 }
 

@@ -275,3 +275,18 @@ fn diagnosis_names_the_cause_of_a_healing_that_keeps_failing() {
         assert!(why.contains("incompatible application") && !why.contains("catch up"), "{why}");
     });
 }
+
+#[test]
+fn empty_nodes_do_not_count_as_responding_members() {
+    with_fleet(3, async |fleet| {
+        for id in [2, 3] {
+            fleet.detach(id).await;
+            // Unlike a replica, such a node returns from `start`, and so can be asked.
+            fleet.start_with(id, Node::builder(id).peers(PEERS));
+        }
+
+        let why = fleet.wait_for_diagnosis(2, "without its data").await;
+
+        assert!(why.to_string().contains("Members responding: 1 of 3"), "{why}");
+    });
+}
