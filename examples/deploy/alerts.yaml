@@ -84,6 +84,15 @@ groups:
 
       # Unhealthy nodes. One more failure may cause quorum loss.
 
+      - alert: SixbellsReplicaWaiting
+        expr: max by (job) (sixbells_replica_waiting) == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: An empty replica cannot heal without an operator.
+          description: A replica of {{ $labels.job }} started without its data, and is waiting. A rollout may have a wrong data path. Run `sixbells why`.
+          runbook: docs/runbook.md#replica-waiting
+
       - alert: SixbellsMemberDown
         expr: up{job=~".*sixbells.*"} == 0
         for: 10m

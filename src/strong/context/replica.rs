@@ -9,6 +9,7 @@ use crate::{
     status::healing::Occupant,
     storage::{Peers, heal_marker::HealMarker},
     types::ids::NodeId,
+    why::warnings::WarningKind,
 };
 
 /// How long a claim counts as current. A running replica repeats it sooner.
@@ -51,6 +52,16 @@ impl<R: Runtime> NodeContext<R> {
         membership.voter_ids().find(|voter| {
             membership.get_node(voter).is_some_and(|it| address::are_equivalent(&it.addr, addr))
         })
+    }
+
+    /// Whether this replica cannot take its predecessor's place, or has told another one to wait.
+    pub(crate) fn knows_of_waiting_replica(&self) -> bool {
+        let Some(replica) = &self.replica else { return false };
+        let voters = self.reported_voters().unwrap_or_default();
+        let has_predecessor =
+            voters.values().any(|addr| address::are_equivalent(addr, &replica.settings.addr));
+        (has_predecessor && self.warnings.message(WarningKind::Joining).is_some())
+            || self.occupants().values().any(|it| matches!(it, Occupant::Waiting { .. }))
     }
 
     pub(crate) fn record_occupant(&self, voter: NodeId, occupant: Occupant) {

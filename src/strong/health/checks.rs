@@ -112,6 +112,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let flag = |is_ok: bool| f64::from(u8::from(is_ok));
         metric::ALIVE.set(flag(self.alive().is_ok()));
         metric::READY.set(flag(self.ready().is_ok()));
+        metric::REPLICA_WAITING.set(flag(self.ctx.knows_of_waiting_replica()));
         metric::LOG_SYNC_WAITING.set(self.ctx.log_stall_time().as_secs_f64());
         let lag = self.ctx.apply_lag();
         metric::APPLY_LAG.set(lag.entries as f64);

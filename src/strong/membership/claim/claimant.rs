@@ -90,7 +90,8 @@ impl<R: Runtime> MembershipService<R> {
         // Until a cluster exists, the bootstrap explains the delay.
         let is_bootstrapping =
             self.ctx.identity.node == position && self.ctx.reported_voters().is_none();
-        let text = (!is_bootstrapping).then(|| {
+        // After an unknown outcome, the replica is catching up.
+        let text = (!is_bootstrapping && error.is_definite()).then(|| {
             format!("replica {position} is waiting to join the cluster: {}", error.to_coded().text)
         });
         self.ctx.warnings.set(WarningKind::Joining, text);
