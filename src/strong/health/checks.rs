@@ -15,7 +15,10 @@ use crate::{
         Health, disk_stall_message,
     },
     storage::{Identity, Peers},
-    strong::shared::stats::{SAMPLE_POLL_INTERVAL, SampleInputs},
+    strong::{
+        membership::join::has_joined,
+        shared::stats::{SAMPLE_POLL_INTERVAL, SampleInputs},
+    },
     telemetry::{metric, process},
     transport::loopback::LoopbackCheck,
     why::warnings::WarningKind,
@@ -67,7 +70,12 @@ impl<R: Runtime> HealthMonitor<R> {
         // `readers` are the read replicas. A learner that awaits promotion is not ready.
         let is_member =
             status.voters.contains_key(&status.id) || status.readers.contains(&status.id);
-        let member_problem = if is_member {
+        // During joint consensus, the cluster still needs a majority of the old voters. A platform
+        // that saw the newcomer ready would stop one of them, or replace its disk.
+        let has_joined = self.ctx.state.with_cached_summary(|state| {
+            has_joined(status.id, state.membership(), &state.read_replicas)
+        });
+        let member_problem = if is_member && has_joined != Ok(false) {
             self.fence.reason()
         } else {
             Some("this node is not a voter yet".into())

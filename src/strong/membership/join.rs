@@ -36,7 +36,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Whether a join has nothing left to do for `node`. During joint consensus, the first voter set is
 /// the old one, so it lacks a node that is being promoted, and has one that is being removed.
-pub(super) fn has_joined(
+pub(crate) fn has_joined(
     node: NodeId,
     membership: &Membership<u64, Member>,
     read_replicas: &BTreeSet<NodeId>,

@@ -2,7 +2,7 @@
 
 pub(crate) mod admin;
 mod claim;
-mod join;
+pub(super) mod join;
 mod join_loop;
 mod joint;
 pub(super) mod learner;

@@ -195,3 +195,24 @@ fn preferred_leader_is_a_position() {
         eventually("node 102 leads", || fleet.status(1).leader == Some(102)).await;
     });
 }
+
+/// A platform replaces the next disk once the probe passes. The joint configuration still needs a
+/// majority of the old voters, so that would lose the quorum for good.
+#[test]
+fn next_disk_can_be_lost_as_soon_as_the_newcomer_is_ready() {
+    with_fleet(3, async |fleet| {
+        fleet.begin_healing(2, 102).await;
+        // With a log, `start` returns before the promotion, and so exposes the readiness.
+        eventually("the learner has a log", || fleet.status(1).lag.get(&102) == Some(&0)).await;
+        fleet.restart(2).await;
+        let newcomer = fleet.started(2).await.unwrap();
+
+        eventually("joint consensus", || fleet.status(3).voters.len() == 4).await;
+        assert!(fleet.node(1).ready().is_ok() && fleet.node(3).ready().is_ok());
+        eventually("the newcomer is ready", || newcomer.ready().is_ok()).await;
+        assert!(newcomer.status().voters.keys().eq(&[1, 3, 102]), "{}", newcomer.status());
+
+        fleet.wipe(1).await;
+        fleet.assert_serves(&[101, 102, 3]).await;
+    });
+}
