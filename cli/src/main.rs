@@ -113,10 +113,11 @@ enum Command {
     Snapshot,
     /// Back up the cluster's state to a local file.
     Backup(backup::Args),
-    /// Wait while the cluster has a majority only with this member. Run it before stopping a node.
+    /// Wait while the cluster needs this member for a majority. Run it before stopping a node.
     ///
-    /// It returns at once if waiting cannot help: without a leader, with fewer than three voters, or
-    /// in eventual mode. It is not a lock, so stop one member at a time.
+    /// It also waits during an election or a membership change. It returns at once if waiting cannot
+    /// help: without a majority, with fewer than three voters, or in eventual mode. It is not a
+    /// lock, so stop one member at a time.
     WaitToStop {
         /// The address of the member that is about to stop. `--at` is ignored.
         #[arg(value_name = "HOST:PORT")]

@@ -28,7 +28,7 @@ impl StateMachine for Empty {
 
 pub(crate) struct Cluster {
     pub(crate) addrs: BTreeMap<u64, String>,
-    nodes: BTreeMap<u64, Node<Empty>>,
+    pub(crate) nodes: BTreeMap<u64, Node<Empty>>,
     dir: TempDir,
 }
 

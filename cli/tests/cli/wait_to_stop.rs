@@ -5,7 +5,7 @@ use std::{
     process::Child,
 };
 
-use crate::cluster::{Cluster, assert_exit, sixbells};
+use crate::cluster::{Cluster, assert_exit, eventually, sixbells};
 
 fn hook(cluster: &Cluster, id: u64) -> Child {
     sixbells(&["wait-to-stop", &cluster.addrs[&id]])
@@ -44,4 +44,16 @@ async fn does_not_wait_in_a_healthy_cluster_or_without_a_quorum() {
 async fn does_not_wait_with_two_voters() {
     let cluster = Cluster::start(2).await;
     assert!(assert_exit(hook(&cluster, 1), 0).contains("fewer than three voters"));
+}
+
+#[tokio::test]
+async fn waits_during_the_election_that_follows_a_crash() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.nodes[&1].status().leader.unwrap();
+    let follower = leader % 3 + 1;
+
+    drop(cluster.nodes.remove(&leader));
+    eventually(async || cluster.nodes[&follower].why().await.reports.len() == 2).await;
+
+    assert_exit(sixbells(&["wait-to-stop", &cluster.addrs[&follower], "--timeout", "2"]), 1);
 }
