@@ -42,7 +42,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         let to = self.ctx.identity.node;
         let contact = ForeignContact { from, to, at_us: self.ctx.uptime.now_us() };
         self.fence.record_direct_contact(contact);
-        self.fence.set_read_write_fence(Some(sole_founder_reason(to, contact)));
+        self.fence.set_read_write_fence(Some(self.sole_founder_reason(contact)));
     }
 
     /// Records on disk whether this node is a fenced sole founder, if that has changed.
@@ -65,15 +65,26 @@ impl<R: Runtime> SplitBrainGuard<R> {
         self.ctx.cluster_meta.is_sole_founder() && self.ctx.membership().nodes().count() == 1
     }
 
+    /// Whether this replica listed only itself when it formed its cluster, and is still alone. It
+    /// then has the ID 1, whichever position it had before it lost its disk.
+    fn is_lone_replica(&self) -> bool {
+        self.ctx.replica.is_some()
+            && self.ctx.cluster_meta.is_sole_founder()
+            && self.ctx.membership().nodes().count() <= 1
+    }
+
     /// Handles a handshake from a peer that expected the member `expected` at this address.
     ///
     /// An earlier ID of this replica's position is as much evidence as an earlier disk. Only a
     /// replica with its first ID can have bootstrapped a cluster. The others are healing, so the
     /// caller belongs to the cluster that they will join.
+    ///
+    /// Any other ID counts only against a lone replica, or a reused address would fence an ordinary
+    /// first start.
     pub(crate) fn on_node_id_mismatch(&self, caller: Caller, expected: u64) {
         if self.ctx.replica.is_some()
             && caller.knows_disk
-            && position_of(expected) == self.ctx.identity.node
+            && (position_of(expected) == self.ctx.identity.node || self.is_lone_replica())
         {
             self.on_disk_id_mismatch(caller);
         }
@@ -87,11 +98,10 @@ impl<R: Runtime> SplitBrainGuard<R> {
     pub(crate) fn on_disk_id_mismatch(&self, caller: Caller) {
         let node_id = self.ctx.identity.node;
         let cluster_id = self.ctx.cluster_meta.cluster_id();
-        let handshake_info = caller.handshake_info();
-        let from =
-            caller.node.filter(|node| *node != node_id && handshake_info.cluster != cluster_id);
         // Injected bug `DataForgotten`: ignore the evidence that this node has lost its data.
-        if let Some(from) = from
+        if let Some(from) = caller.node
+            && caller.handshake_info().cluster != cluster_id
+            && (from != node_id || self.is_lone_replica())
             && !bug_injected(Bug::DataForgotten)
         {
             self.fence.record_direct_contact(ForeignContact {
@@ -136,7 +146,7 @@ impl<R: Runtime> SplitBrainGuard<R> {
         let from = contact.from;
         let evidence = describe_contact(contact);
         let text = match (bootstrap.must_fence(), bootstrap.is_single_node) {
-            (true, true) => sole_founder_reason(node_id, contact),
+            (true, true) => self.sole_founder_reason(contact),
             (true, false) => {
                 let members = format_list(membership.nodes().map(|(node, _)| node));
                 format!(
@@ -263,28 +273,34 @@ impl<R: Runtime> SplitBrainGuard<R> {
             self.fence.forked_members().remove(&node)
         };
     }
+
+    /// Explains why `contact` has fenced this single-node cluster, and what to do.
+    fn sole_founder_reason(&self, contact: ForeignContact) -> String {
+        let node_id = self.ctx.identity.node;
+        // A lone replica has the ID 1, which a healthy member of the other cluster may have too.
+        let node = match &self.ctx.replica {
+            Some(replica) => format!("node {node_id} at {}", replica.settings.addr),
+            None => format!("node {node_id}"),
+        };
+        format!(
+            "either an unrelated cluster is calling a reused address, or {node} has lost its data \
+             and formed a cluster of its own: {}. If the address was reused, keep this node's data, \
+             and start the other cluster's missing member or block its calls. Otherwise, stop \
+             {node}, move its directory aside, and replace it with a node that has an empty data \
+             directory, a new ID and no `peers`, or with a replica that has the whole list. To keep \
+             the new cluster of {node} instead, as after a deliberate restore, stop node {} and the \
+             rest of the other cluster. Node {node_id} serves again once it has run for {} s \
+             without contact from them",
+            describe_contact(contact),
+            contact.from,
+            CONTACT_TTL_US / 1_000_000
+        )
+    }
 }
 
 fn describe_contact(ForeignContact { from, to, .. }: ForeignContact) -> String {
     format!(
-        "node {from} belongs to a second cluster with the same name, in which node {to} has a \
-         different data directory"
-    )
-}
-
-/// Explains why `contact` has fenced the single-node cluster of `node_id`, and what to do.
-fn sole_founder_reason(node_id: u64, contact: ForeignContact) -> String {
-    format!(
-        "either an unrelated cluster is calling a reused address, or node {node_id} has lost its \
-         data and formed a cluster of its own: {}. If the address was reused, keep this node's \
-         data, and start the other cluster's missing member or block its calls. Otherwise, stop \
-         node {node_id}, move its directory aside, and replace it with a node that has an empty \
-         data directory, a new ID and no `peers`, or with a replica that has the whole list. To keep \
-         the new cluster of node {node_id} instead, as after a deliberate restore, stop node {} and \
-         the rest of its cluster. Node {node_id} serves again once it has run for {} s without \
-         contact from them",
-        describe_contact(contact),
-        contact.from,
-        CONTACT_TTL_US / 1_000_000
+        "node {from} belongs to a second cluster with the same name, and expects a different data \
+         directory at the address of this cluster's node {to}"
     )
 }

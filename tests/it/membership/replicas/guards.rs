@@ -290,3 +290,33 @@ fn empty_nodes_do_not_count_as_responding_members() {
         assert!(why.to_string().contains("Members responding: 1 of 3"), "{why}");
     });
 }
+
+#[test]
+fn empty_replica_that_lists_only_itself_is_fenced() {
+    with_fleet(3, async |fleet| {
+        fleet.detach(3).await;
+
+        fleet.start_with(3, Node::replica(["n3"]).advertise("n3"));
+        fleet.wait_for_warning(3, "formed a cluster of its own").await;
+        fleet.restart(3).await;
+
+        let lone = fleet.started(3).await.unwrap();
+        let error = lone.handle().write(Command::Add(0, 1)).await.unwrap_err();
+        assert!(error.to_string().contains("formed a cluster of its own"), "{error}");
+    });
+}
+
+#[test]
+fn reused_address_does_not_fence_a_first_start_of_several_replicas() {
+    with_fleet(3, async |fleet| {
+        fleet.detach(3).await;
+
+        for host in [3, 8] {
+            fleet.start_with(host, Node::replica(["n3", "n8"]).advertise(addr(host)));
+        }
+        let founder = fleet.started(3).await.unwrap();
+        sleep_secs(3).await;
+
+        assert_eq!(founder.handle().write(Command::Add(0, 1)).await, Ok(1));
+    });
+}
