@@ -60,9 +60,11 @@ pub(crate) enum WarningKind {
     HighLatency,
     /// Bootstrap with the given node is failing, or the cluster formed without it or without us.
     PeerMismatch(u64),
+    /// The bootstrap is waiting for the given initial member to respond.
+    AwaitedFounder(u64),
     /// This node's last attempt to join the cluster failed.
     Joining,
-    /// This replica has recently replaced a lost disk.
+    /// This replica has recently replaced a lost disk. Logged only once.
     Healed,
     /// All initial members are empty, and this node may not bootstrap a cluster.
     BootstrapForbidden,
@@ -121,7 +123,7 @@ impl From<WarningKind> for why::Cause {
             WarningKind::DataDirDeleted => Self::LostDisk,
             WarningKind::StateDiffers => Self::StateDiffers,
             WarningKind::Undecodable => Self::ReleasesDiffer,
-            WarningKind::NoLeader => Self::NoMajority,
+            WarningKind::NoLeader | WarningKind::AwaitedFounder(_) => Self::NoMajority,
             WarningKind::SharedState
             | WarningKind::UnstableOrder
             | WarningKind::StateHashFailed
@@ -244,7 +246,11 @@ impl<R: Runtime> Warnings<R> {
         let is_advised = was_advised || advice.is_some();
         // Log the warning again at once if it has advice for the first time.
         let logged_at = last.map(|last| last.logged_at).filter(|_| is_advised == was_advised);
-        let logged_at = logged_at.filter(|logged_at| now - *logged_at < WARNING_REPEAT_INTERVAL);
+        let logged_at = logged_at.filter(|logged_at| {
+            kind == WarningKind::Healed || now - *logged_at < WARNING_REPEAT_INTERVAL
+        });
+        // Initial members rarely start together, so a wait for one deserves a warning only if it lasts.
+        let is_routine = last.is_none() && matches!(kind, WarningKind::AwaitedFounder(_));
 
         let warning = ActiveWarning {
             cause,
@@ -259,8 +265,10 @@ impl<R: Runtime> Warnings<R> {
 
         // The application's log writer may block, and health checks need the lock.
         drop(warnings);
-        if let Some(message) = message {
-            run_user_code(|| tracing::warn!("{message}"));
+        match message {
+            Some(message) if is_routine => run_user_code(|| tracing::info!("{message}")),
+            Some(message) => run_user_code(|| tracing::warn!("{message}")),
+            None => {}
         }
     }
 
@@ -327,6 +335,7 @@ impl<R: Runtime> Warnings<R> {
         warnings.retain(|kind, warning| {
             let ttl = match kind {
                 WarningKind::PeerMismatch(_)
+                | WarningKind::AwaitedFounder(_)
                 | WarningKind::BootstrapForbidden
                 | WarningKind::CopiedDisk(_)
                 | WarningKind::SlowWatches => SHORT_TTL,

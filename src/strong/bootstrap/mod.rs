@@ -120,7 +120,10 @@ impl<R: Runtime> Bootstrap<R> {
             // A replica that has found a cluster claims its position instead.
             progress.cluster_exists = self.ctx.reported_voters().is_some();
             if progress.cluster_exists {
-                peers.keys().for_each(|it| self.ctx.warnings.clear(WarningKind::PeerMismatch(*it)));
+                for node in peers.keys() {
+                    self.ctx.warnings.clear(WarningKind::PeerMismatch(*node));
+                    self.ctx.warnings.clear(WarningKind::AwaitedFounder(*node));
+                }
             } else {
                 self.poll_initial_members(&mut progress).await;
             }
@@ -186,6 +189,7 @@ impl<R: Runtime> Bootstrap<R> {
 
         if !self.ctx.is_closed() {
             // Another member has formed the cluster.
+            peers.keys().for_each(|it| self.ctx.warnings.clear(WarningKind::AwaitedFounder(*it)));
             self.ctx.warnings.clear(WarningKind::BootstrapForbidden);
             self.warn_if_backup_unused();
             self.finish_restore().await;
@@ -201,7 +205,11 @@ impl<R: Runtime> Bootstrap<R> {
                 continue;
             }
             // Cluster ID 0 only exchanges lists, without asking the peer to commit to a cluster.
-            match self.prober.probe_with_identity(*node, addr, 0).await {
+            let response = self.prober.probe_with_identity(*node, addr, 0).await;
+            if response.is_ok() {
+                self.ctx.warnings.clear(WarningKind::AwaitedFounder(*node));
+            }
+            match response {
                 // This is the cluster that this node committed to. Its log will arrive shortly.
                 Ok(NodeInfo { initialized: true, cluster_id: cluster, .. })
                     if cluster != 0 && cluster == self.ctx.cluster_meta.cluster_id() =>
@@ -259,11 +267,8 @@ impl<R: Runtime> Bootstrap<R> {
                          that node, or correct {}. Cause: {reason}",
                         if self.ctx.replica.is_some() { "the list of replicas" } else { "`peers`" }
                     );
-                    self.ctx.warnings.raise_with_cause(
-                        WarningKind::PeerMismatch(*node),
-                        why::Cause::NoMajority,
-                        text,
-                    );
+                    self.ctx.warnings.clear(WarningKind::PeerMismatch(*node));
+                    self.ctx.warnings.raise(WarningKind::AwaitedFounder(*node), text);
                 }
             }
         }

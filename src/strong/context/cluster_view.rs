@@ -50,7 +50,9 @@ impl<R: Runtime> NodeContext<R> {
 
     /// Explains why an operation that needs a majority cannot proceed.
     pub(crate) fn no_leader_reason(&self) -> String {
-        let peers = self.cluster_meta.peers.keys().map(|node| WarningKind::PeerMismatch(*node));
+        let peers = self.cluster_meta.peers.keys().flat_map(|node| {
+            [WarningKind::PeerMismatch(*node), WarningKind::AwaitedFounder(*node)]
+        });
         let mut causes =
             [WarningKind::NoLeader, WarningKind::HighLatency, WarningKind::LeaderUnreachable]
                 .into_iter()

@@ -141,7 +141,10 @@ impl<R: Runtime> HealthMonitor<R> {
             self.report_cache.set_suggested_recovery(None);
             return self.ctx.warnings.raise(WarningKind::NoLeader, text);
         }
-        if quorum_rtts.iter().all(Option::is_some) {
+        // A cluster that has not formed has no quorum to lose. The bootstrap explains the wait.
+        let is_forming =
+            self.ctx.membership().nodes().next().is_none() && self.ctx.reported_voters().is_none();
+        if is_forming || quorum_rtts.iter().all(Option::is_some) {
             return self.ctx.warnings.clear(WarningKind::NoLeader);
         }
 

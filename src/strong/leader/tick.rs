@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     runtime::{Instant, Runtime},
+    status::healing::Occupant,
     strong::context::liveness::leader_timeout,
     transport::rpc::NodeInfo,
     types::ids::NodeId,
@@ -116,9 +117,11 @@ impl<R: Runtime> LeaderService<R> {
             self.ctx.track_membership_change().is_some_and(|ms| ms >= STALLED_MEMBERSHIP_CHANGE_MS);
         let unpromoted = if change_is_stuck { self.ctx.unpromoted_learners() } else { Vec::new() };
 
+        let occupants = self.ctx.occupants();
         for (node, age) in ack_ages {
+            let is_healing = matches!(occupants.get(&node), Some(Occupant::Healing { .. }));
             match self.ctx.membership().get_node(&node) {
-                Some(member) if age > threshold => {
+                Some(member) if age > threshold && !is_healing => {
                     let text = format!(
                         "node {node} at {} has not responded for {} s",
                         member.addr,

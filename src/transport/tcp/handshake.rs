@@ -71,7 +71,7 @@ pub(super) enum HandshakeError {
     /// Authentication failed.
     Unauthenticated(String),
     /// The peer was sent a rejection, for example because it expected another node.
-    Refused(String),
+    Refused(CodedError),
     /// The connection limit for members or clients was reached.
     Full { is_member: bool },
     /// Newer connections evicted this one before it completed the handshake.
@@ -199,7 +199,7 @@ where
                 // A plaintext reply shows the caller that this node has no TLS. Just closing the
                 // connection would not.
                 send_rejection(writer, &reason).await;
-                return Err(HandshakeError::Refused(reason.text));
+                return Err(HandshakeError::Refused(reason));
             }
             return Err(HandshakeError::Protocol(error));
         }
@@ -235,7 +235,7 @@ where
         }
         Err(rejection) => {
             send_rejection(writer, &rejection).await;
-            Err(HandshakeError::Refused(rejection.text))
+            Err(HandshakeError::Refused(rejection))
         }
     }
 }

@@ -205,13 +205,29 @@ async fn reconnect_loop(
 
         if logged_codes.insert(reason.code()) {
             // `reword` replaces legacy phrases, which older builds parse, with clearer ones.
-            tracing::warn!(%target, reason = reword(&reason.text), "failed to connect");
+            let text = reword(&reason.text);
+            if is_routine(target, reason.code()) {
+                tracing::info!(%target, reason = text, "failed to connect");
+            } else {
+                tracing::warn!(%target, reason = text, "failed to connect");
+            }
         }
 
         pending.mark_down(&reason);
         failures += 1;
         TokioRuntime::sleep(backoff(failures)).await;
         pending.mark_up();
+    }
+}
+
+/// Whether a first start, a restart or a healing of the peer causes this error. If the peer stays
+/// away, the leader warns of it, or the requests fail.
+fn is_routine(target: &LinkTarget, code: ErrorCode) -> bool {
+    use ErrorCode::{HungUp, NameNotFound, NotListening, OtherDisk, OtherNode, Unknown};
+    match code {
+        NotListening | NameNotFound | OtherDisk | OtherNode => true,
+        HungUp | Unknown => target.from.is_some(),
+        _ => false,
     }
 }
 

@@ -334,7 +334,7 @@ impl TcpServer {
     /// Records a failed handshake in the metrics, the warnings and the audit log.
     fn record_rejection(&self, error: &HandshakeError, peer: SocketAddr) {
         let (label, reason) = match error {
-            HandshakeError::Refused(reason) => ("identity", reason.clone()),
+            HandshakeError::Refused(reason) => ("identity", reason.text.clone()),
             HandshakeError::Unauthenticated(reason) => ("unproven", reason.clone()),
             HandshakeError::Full { is_member } => {
                 let limit = if *is_member { ConnectionLimit::Members } else { self.client_limit };
@@ -365,7 +365,12 @@ impl TcpServer {
 
         count_rejected_connection(label);
         tracing::debug!(%peer, reason, "connection refused");
-        if matches!(error, HandshakeError::Refused(_) | HandshakeError::Unauthenticated(_)) {
+        if let HandshakeError::Refused(rejection) = error
+            && matches!(rejection.code(), ErrorCode::OtherDisk | ErrorCode::OtherNode)
+        {
+            // The caller wanted this node's predecessor, and was denied no access.
+            self.rate_limiter.record_failure(peer.ip());
+        } else if matches!(error, HandshakeError::Refused(_) | HandshakeError::Unauthenticated(_)) {
             self.rate_limiter.record_failure(peer.ip());
             self.rate_limiter.record_rejection(peer.ip(), reason);
         } else if self.encryption.is_some()

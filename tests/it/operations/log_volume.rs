@@ -1,9 +1,15 @@
 //! Tests how much nodes and clients log while a fault lasts.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use sixbells::{Client, ClientConfig, Config};
+use sixbells::{
+    Client, ClientConfig, Config, Node, StartError,
+    transport::{
+        memory::MemoryNetwork,
+        tcp::{NodeOptions, TcpTransport},
+    },
+};
 use tempfile::NamedTempFile;
 use tokio::{io::AsyncReadExt, net::TcpListener};
 use tracing::{
@@ -11,7 +17,10 @@ use tracing::{
     dispatcher::{self, DefaultGuard},
 };
 
-use crate::support::{Cluster, Command, Deployment, Ledger, Wait, logging, real_time, sleep_secs};
+use crate::support::{
+    Cluster, Command, Deployment, Ledger, NodeStorage, PEERS, Wait, eventually, free_ports,
+    logging, real_time, sleep_secs,
+};
 
 /// Captures this thread's log until it is dropped.
 struct CapturedLog {
@@ -22,14 +31,15 @@ struct CapturedLog {
 impl CapturedLog {
     fn new(level: Level) -> Self {
         let file = NamedTempFile::new().unwrap();
-        let log = tracing_subscriber::fmt().with_max_level(level);
+        let log = tracing_subscriber::fmt().with_max_level(level).with_ansi(false);
         let log = logging::isolated(log.with_writer(file.reopen().unwrap()));
         Self { file, _guard: dispatcher::set_default(&log) }
     }
 
     fn count_lines(&self, pattern: &str) -> usize {
         let log = std::fs::read_to_string(self.file.path()).unwrap();
-        log.lines().filter(|line| line.contains(pattern)).count()
+        let lines = log.lines().filter(|line| line.contains(pattern));
+        lines.inspect(|line| println!("{line}")).count()
     }
 }
 
@@ -123,4 +133,56 @@ async fn member_whose_backup_is_not_restored_warns_once() {
         wait.tick().await;
     }
     assert_eq!((log.count_lines("older.backup"), log.count_lines("newer.backup")), (0, 1));
+}
+
+/// Starts an empty replica with real sockets on this thread, whose log is captured.
+async fn start_replica(addrs: &[String], index: usize) -> Node<Ledger> {
+    let storage = NodeStorage::default();
+    loop {
+        let listen = addrs[index].clone();
+        eventually("the port is free", || std::net::TcpListener::bind(&listen).is_ok()).await;
+        let builder = Node::replica(addrs).advertise(&listen);
+
+        let mut environment = storage.environment(&MemoryNetwork::default(), &listen);
+        environment.transport = Box::new(|identity| {
+            Arc::new(TcpTransport::node(NodeOptions {
+                cluster: identity.cluster.clone(),
+                node: identity.node,
+                disk: identity.disk,
+                listen,
+                connections_max: 16,
+                client_frame_bytes_max: 1 << 20,
+                routes: BTreeMap::new(),
+            }))
+        });
+        match builder.config(real_time::stable_leader_config()).start_on(environment).await {
+            Err(StartError::Reassigned(_)) => {}
+            started => return started.unwrap(),
+        }
+    }
+}
+
+#[tokio::test]
+async fn first_start_and_healing_warn_only_of_the_replaced_disk() {
+    let log = CapturedLog::new(Level::WARN);
+    let addrs = free_ports(3);
+    let mut nodes = join_all([0, 1, 2].map(|index| start_replica(&addrs, index))).await;
+
+    nodes.pop().unwrap().shutdown().await;
+    let _healed = start_replica(&addrs, 2).await;
+
+    assert_eq!((log.count_lines("WARN sixbells::"), log.count_lines("has healed")), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn staggered_first_start_logs_no_warning() {
+    let log = CapturedLog::new(Level::WARN);
+    let mut deployment = Deployment::default();
+
+    for (id, addr) in PEERS {
+        deployment.start(id, addr, &PEERS).await;
+        sleep_secs(5).await;
+    }
+
+    assert_eq!(log.count_lines("WARN sixbells::"), 0);
 }
