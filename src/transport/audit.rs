@@ -11,6 +11,7 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
+    sync::Arc,
     time::Duration,
 };
 
@@ -25,6 +26,7 @@ use crate::{
     command::applier::Outcome,
     encoding::codec,
     error::Error,
+    error_code::ErrorCode,
     runtime::{
         AsyncRuntime, Instant as _, TokioRuntime,
         sync::{Mutex, MutexGuard},
@@ -52,6 +54,15 @@ pub(crate) struct Principal {
     /// The certificate name, a node name such as `node 3`, or `unnamed`.
     client: String,
     address: SocketAddr,
+    /// The last admin operation, if the node has deferred it. A waiting replica repeats its claim
+    /// for days, so a repetition is logged only if its outcome differs.
+    deferred: Arc<Mutex<Option<DeferredOp>>>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct DeferredOp {
+    order: String,
+    outcome: String,
 }
 
 /// A request whose outcome must be logged.
@@ -94,18 +105,21 @@ impl Principal {
             (None, Some(name)) => name.clone(),
             (None, None) => "unnamed".to_owned(),
         };
-        Self { client, address }
+        Self { client, address, deferred: Arc::default() }
     }
 
     /// Logs the arrival of an admin operation. `order` is its description, such as "remove node 3".
     pub(crate) fn log_request(&self, order: &str) {
-        let Self { client, address } = self;
+        if self.deferred.lock().as_ref().is_some_and(|last| last.order == order) {
+            return;
+        }
+        let Self { client, address, .. } = self;
         tracing::info!(target: "sixbells::audit", client, %address, order, outcome = "asked", "order");
     }
 
     /// Logs denied requests, given as `(operation, count)` pairs.
     fn log_denied(&self, counts: impl IntoIterator<Item = (String, u64)>) {
-        let Self { client, address } = self;
+        let Self { client, address, .. } = self;
         let outcome = "refused: this client lacks the right";
         for (order, refused) in counts {
             tracing::warn!(target: "sixbells::audit", client, %address, order, outcome, refused, "order");
@@ -114,10 +128,19 @@ impl Principal {
 
     /// Logs the outcome of a request, decoded from its reply.
     pub(crate) fn log_outcome(&self, audited: &AuditedRequest, reply: &Message) {
-        let Self { client, address } = self;
+        let Self { client, address, .. } = self;
         if let AuditedRequest::AdminOp(order) = audited {
-            let outcome = outcome(rpc::reply_error(reply).as_ref());
-            tracing::info!(target: "sixbells::audit", client, %address, order, outcome, "order");
+            let error = rpc::reply_error(reply);
+            let outcome = outcome(error.as_ref());
+            let is_deferred = error.is_some_and(|error| error.code() == ErrorCode::NotNow);
+            let deferred =
+                is_deferred.then(|| DeferredOp { order: order.clone(), outcome: outcome.clone() });
+
+            let is_repetition = is_deferred && *self.deferred.lock() == deferred;
+            *self.deferred.lock() = deferred;
+            if !is_repetition {
+                tracing::info!(target: "sixbells::audit", client, %address, order, outcome, "order");
+            }
             return;
         }
         // Each reply to a proposal begins with its outcome. `Opened` means that the proposal only
@@ -293,16 +316,33 @@ pub(crate) mod log {
 mod tests {
     use super::*;
 
+    fn principal(port: u16) -> Principal {
+        let address = ([10, 0, 0, 9], port).into();
+        Principal { client: "report".into(), address, deferred: Arc::default() }
+    }
+
+    #[test]
+    fn deferred_operation_is_logged_again_only_if_its_outcome_changes() {
+        let (log, _guard) = log::capture();
+        let principal = principal(1);
+        let deferred = |reason| Err(Error::refused(ErrorCode::NotNow, reason));
+
+        for (result, lines) in
+            [(deferred("a"), 2), (deferred("a"), 2), (deferred("b"), 3), (Ok(()), 4), (Ok(()), 6)]
+        {
+            principal.log_request("claim");
+            principal
+                .log_outcome(&AuditedRequest::AdminOp("claim".into()), &rpc::reply(0, &result));
+            assert_eq!(log.text().lines().count(), lines, "{}", log.text());
+        }
+    }
+
     /// A read-only client must not be able to flood the log, yet every denial must be counted.
     #[tokio::test(start_paused = true)]
     async fn denials_are_rate_limited_and_counted() {
         let (log, _guard) = log::capture();
         let denials = DenialLog::default();
-        let deny = |port, op: &str| {
-            let principal =
-                Principal { client: "report".into(), address: ([10, 0, 0, 9], port).into() };
-            denials.record(&principal, op.to_owned());
-        };
+        let deny = |port, op: &str| denials.record(&principal(port), op.to_owned());
         (0..1_000).for_each(|port| deny(port, "write"));
         (0..3).for_each(|port| deny(port, "remove node 3"));
         (0..1_000).for_each(|port| deny(port, &format!("let node {port} lead")));
