@@ -61,6 +61,19 @@ pub(crate) enum AddressCheck {
     Unverified,
 }
 
+impl AddressCheck {
+    /// Judges a new address by the incarnations that respond from the member's disk there, and at
+    /// the old address. `is_newest` is whether the former is neither stale nor a known clone.
+    fn from_incarnations(at_new: u64, at_old: Option<u64>, is_newest: bool) -> Self {
+        match at_old {
+            Some(at_old) if at_old == at_new => Self::Alias,
+            Some(_) => Self::Clone,
+            None if is_newest => Self::Current,
+            None => Self::Unverified,
+        }
+    }
+}
+
 /// Whether the operator wants the `alias` that a member announces to replace its `recorded` address,
 /// which still works. `theirs` and `ours` are its entries in its own `peers` and in this node's.
 ///
@@ -344,37 +357,33 @@ impl<R: Runtime> AddressTracker<R> {
             return AddressCheck::Unverified;
         };
 
-        match self.prober.probe_node(node, &old_addr).await.ok().filter(same_disk) {
-            // One process is reachable at both addresses.
-            Some(old_addr_info) if old_addr_info.incarnation == new_addr_info.incarnation => {
-                self.ctx.transport.confirm_address(node, old_addr_info.incarnation);
-                AddressCheck::Alias
-            }
-            // Two processes run with the same disk ID, so the one at the new address is a clone.
-            Some(_) => {
-                self.ctx.transport.record_clone(node, new_addr_info.incarnation);
+        let at_new = new_addr_info.incarnation;
+        let old_addr_info = self.prober.probe_node(node, &old_addr).await.ok().filter(same_disk);
+        let at_old = old_addr_info.map(|info| info.incarnation);
+        let is_newest = self.ctx.transport.can_redirect(node, at_new);
+
+        let check = AddressCheck::from_incarnations(at_new, at_old, is_newest);
+        match check {
+            AddressCheck::Alias => self.ctx.transport.confirm_address(node, at_new),
+            AddressCheck::Clone => {
+                self.ctx.transport.record_clone(node, at_new);
                 drop(
                     self.warn_of_clone(node, &format!("is running at both {old_addr} and {addr}")),
                 );
-                AddressCheck::Clone
             }
-            // The member has left the old address, and the new one has a newer incarnation.
-            None if self.ctx.transport.can_redirect(node, new_addr_info.incarnation) => {
+            AddressCheck::Current => {
                 tracing::info!(node, from = old_addr, to = addr, "member address changed");
                 self.ctx.transport.record_move(node, &old_addr, addr);
-                self.ctx.transport.confirm_address(node, new_addr_info.incarnation);
-                AddressCheck::Current
+                self.ctx.transport.confirm_address(node, at_new);
             }
-            None => {
-                tracing::warn!(
-                    node,
-                    addr,
-                    "ignoring a member's new address. The process at that address is either \
-                     stale or running on a copied data directory"
-                );
-                AddressCheck::Unverified
-            }
+            AddressCheck::Unverified => tracing::warn!(
+                node,
+                addr,
+                "ignoring a member's new address. The process at that address is either stale or \
+                 running on a copied data directory"
+            ),
         }
+        check
     }
 
     /// Rejects a caller that is a clone or an earlier incarnation of a member.
@@ -478,6 +487,19 @@ impl<R: Runtime> AddressTracker<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn member_moves_only_if_it_has_left_and_its_newest_process_responds() {
+        for is_newest in [false, true] {
+            assert_eq!(AddressCheck::from_incarnations(7, Some(7), is_newest), AddressCheck::Alias);
+            for other in [6, 8] {
+                let check = AddressCheck::from_incarnations(7, Some(other), is_newest);
+                assert_eq!(check, AddressCheck::Clone);
+            }
+        }
+        assert_eq!(AddressCheck::from_incarnations(7, None, true), AddressCheck::Current);
+        assert_eq!(AddressCheck::from_incarnations(7, None, false), AddressCheck::Unverified);
+    }
 
     #[test]
     fn alias_replaces_a_working_address_only_if_peers_ask_for_it() {

@@ -28,6 +28,38 @@ use crate::{
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// What a node knows once another process responds at its recorded address, with its disk ID.
+#[derive(Clone, Copy, Debug)]
+struct Evidence {
+    /// An earlier run changed the log after the move.
+    has_moved_earlier: bool,
+    /// An earlier probe of this run found no such process.
+    was_original_absent: bool,
+    has_replicated: bool,
+    original_has_data_dir: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    /// This directory may have writes that the other lacks, so the node keeps running.
+    Moved,
+    Copy,
+    /// This may be the only directory, so the node stops without marking it.
+    DetachedVolume,
+}
+
+impl Evidence {
+    fn verdict(self) -> Verdict {
+        if self.has_moved_earlier || (self.was_original_absent && self.has_replicated) {
+            Verdict::Moved
+        } else if self.original_has_data_dir {
+            Verdict::Copy
+        } else {
+            Verdict::DetachedVolume
+        }
+    }
+}
+
 impl<R: Runtime> HealthMonitor<R> {
     /// Probes this node's recorded address until that address is known to be its own. One probe is
     /// not enough, because the original may be restarting or unreachable.
@@ -57,20 +89,18 @@ impl<R: Runtime> HealthMonitor<R> {
                     if info.incarnation == self.ctx.cluster_meta.incarnation() {
                         return self.forget_move(recorded.addr).await;
                     }
-                    if has_moved_earlier
-                        || (was_original_absent && self.has_replicated(last_at_start))
-                    {
-                        tracing::warn!(
-                            "node {node} has moved here, but also runs at its old address {}. Stop \
-                             that process, and keep this data directory, which may have newer writes",
-                            recorded.addr
-                        );
-                    } else if info.is_ready || self.has_data_dir(&recorded.addr).await {
-                        self.stop_as_copy(recorded.addr).await;
-                    } else {
-                        self.stop_without_marker(&recorded.addr);
-                    }
-                    return;
+                    let evidence = Evidence {
+                        has_moved_earlier,
+                        was_original_absent,
+                        has_replicated: self.has_replicated(last_at_start),
+                        original_has_data_dir: info.is_ready
+                            || self.has_data_dir(&recorded.addr).await,
+                    };
+                    return match evidence.verdict() {
+                        Verdict::Moved => self.warn_of_old_process(&recorded.addr),
+                        Verdict::Copy => self.stop_as_copy(recorded.addr).await,
+                        Verdict::DetachedVolume => self.stop_without_marker(&recorded.addr),
+                    };
                 }
                 _ => was_original_absent = true,
             }
@@ -115,6 +145,14 @@ impl<R: Runtime> HealthMonitor<R> {
         }
     }
 
+    fn warn_of_old_process(&self, old_addr: &str) {
+        tracing::warn!(
+            "node {} has moved here, but also runs at its old address {old_addr}. Stop that process, \
+             and keep this data directory, which may have newer writes",
+            self.ctx.identity.node
+        );
+    }
+
     fn stop_without_marker(&self, other_addr: &str) {
         self.lifecycle.fail_stop(ErrorCode::Replaced.with_message(format!(
             "node {} is still running at {other_addr}, but may have lost its data directory, as \
@@ -133,5 +171,28 @@ impl<R: Runtime> HealthMonitor<R> {
             tracing::warn!(%error, "failed to mark the data directory as a copy");
         }
         self.lifecycle.fail_stop(ErrorCode::Replaced.with_message(reason));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_directory_that_holds_nothing_unique_is_a_copy() {
+        for bits in 0..16 {
+            let evidence = Evidence {
+                has_moved_earlier: bits & 0b1000 != 0,
+                was_original_absent: bits & 0b0100 != 0,
+                has_replicated: bits & 0b0010 != 0,
+                original_has_data_dir: bits & 0b0001 != 0,
+            };
+            let expected = match bits {
+                0b0001 | 0b0011 | 0b0101 => Verdict::Copy,
+                0b0000 | 0b0010 | 0b0100 => Verdict::DetachedVolume,
+                _ => Verdict::Moved,
+            };
+            assert_eq!(evidence.verdict(), expected, "{evidence:?}");
+        }
     }
 }
