@@ -10,6 +10,7 @@ use super::{Campaign, Case};
 use crate::{
     machine::Workbench,
     sim::{
+        Replica,
         bug::BugSpec,
         client::Clients,
         cluster::Cluster,
@@ -21,7 +22,10 @@ use crate::{
             slow::{SlowKind, SlowPlan},
             trigger::TriggeredFault,
         },
-        run::{RunResult, phases::ExtraSteps},
+        run::{
+            RunResult,
+            phases::{ExtraSteps, wait_for_replicas},
+        },
         scenarios::{
             join::JoinPlan,
             large_values::{self, LargeValues},
@@ -29,6 +33,7 @@ use crate::{
             partial_network::{self, PartialNetwork},
             slow_member,
             volumes::{self, VolumePlan},
+            wrong_data_path,
         },
         workload::callers,
     },
@@ -188,8 +193,8 @@ impl ExtendedCase {
 
 impl ExtraSteps<Workbench> for ExtendedCase {
     fn configure(&self, cluster: &Cluster<Workbench>) {
-        if self.volumes.is_some() {
-            cluster.use_replicas();
+        if let Some(volumes) = &self.volumes {
+            cluster.use_replicas(volumes.heal_interval);
         }
     }
 
@@ -238,6 +243,23 @@ impl ExtraSteps<Workbench> for ExtendedCase {
                 nemesis::trigger::spawn(cluster, &self.base.plan, triggered);
             }
             nemesis::slow::spawn(cluster, &self.slow.slow_steps, self.base.plan.active);
+            Ok(())
+        })
+    }
+
+    fn after_healing<'a>(
+        &'a self,
+        cluster: &'a Arc<Cluster<Workbench>>,
+        clients: &'a mut Clients<Workbench>,
+        replicas: &'a mut Vec<Replica>,
+    ) -> LocalBoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            if self.volumes.as_ref().is_some_and(|volumes| volumes.rolls_out_wrong_path) {
+                let suite = self.base.workload.suite();
+                let result = wrong_data_path::run_scenario(cluster, &suite, clients).await;
+                result.map_err(|error| format!("with a wrong data path: {error}"))?;
+                *replicas = wait_for_replicas(cluster).await?;
+            }
             Ok(())
         })
     }

@@ -64,6 +64,11 @@ impl<S: StateMachine> Cluster<S> {
         self.inspect(node, RunningNode::status)
     }
 
+    /// Whether a strong-mode node is running, and passes its readiness probe.
+    pub(crate) fn is_ready(&self, node: Host) -> bool {
+        self.inspect(node, |running| Some(running.clone().strong()?.ready().is_ok())) == Some(true)
+    }
+
     /// Returns the status of a running eventual-mode node.
     pub fn eventual_status(&self, node: Host) -> Option<EventualStatus> {
         self.inspect(node, RunningNode::eventual_status)

@@ -69,8 +69,8 @@ impl StartOptions {
             replica,
         } = self;
         let builder = match replica {
-            Some(ReplicaSettings { list, may_bootstrap }) => {
-                Node::replica(list).bootstrap(may_bootstrap).heal_interval(Duration::ZERO)
+            Some(ReplicaSettings { list, may_bootstrap, heal_interval }) => {
+                Node::replica(list).bootstrap(may_bootstrap).heal_interval(heal_interval)
             }
             None => Node::builder(node).peers(peers),
         };

@@ -17,12 +17,13 @@ use crate::sim::{Host, Observation, world};
 const ID_STEP: u64 = 100;
 
 /// A position's staging host is this plus the position. No run assigns IDs this high.
-const STAGING_HOSTS: Host = 900;
+pub(crate) const STAGING_HOSTS: Host = 900;
 
 #[derive(Clone)]
 pub(crate) struct ReplicaSettings {
     pub(crate) list: Vec<String>,
     pub(crate) may_bootstrap: bool,
+    pub(crate) heal_interval: Duration,
 }
 
 pub(crate) fn position_of(host: Host) -> u64 {
@@ -31,9 +32,10 @@ pub(crate) fn position_of(host: Host) -> u64 {
 
 impl<S: StateMachine> Cluster<S> {
     /// Makes the nodes start as replicas from now on.
-    pub(crate) fn use_replicas(&self) {
+    pub(crate) fn use_replicas(&self, heal_interval: Duration) {
         let list = (1..=self.plan.nodes).map(address).collect();
-        *self.replica_settings() = Some(ReplicaSettings { list, may_bootstrap: true });
+        *self.replica_settings() =
+            Some(ReplicaSettings { list, may_bootstrap: true, heal_interval });
     }
 
     pub(crate) fn forbid_bootstrap(&self) {
@@ -44,6 +46,20 @@ impl<S: StateMachine> Cluster<S> {
 
     pub(crate) fn has_replicas(&self) -> bool {
         self.replica_settings().is_some()
+    }
+
+    /// Whether the volume of `host` delays the healing of other replicas.
+    pub(crate) fn has_recent_disk(&self, host: Host) -> bool {
+        self.replica_settings().as_ref().is_some_and(|it| !it.heal_interval.is_zero())
+            && self.disk(host).is_some_and(|disk| disk.has_file("healed"))
+    }
+
+    /// Whether the replica at `position` passes its readiness probe on a volume that was never
+    /// detached. A remounted volume can be ready just before the leader replaces it.
+    pub(crate) fn is_ready_on_own_volume(&self, position: u64) -> bool {
+        let host = self.host_at(position);
+        let was_detached = self.lock().get(&host).is_none_or(|server| server.was_detached);
+        !was_detached && self.is_ready(host)
     }
 
     pub(super) fn replica_settings(&self) -> MutexGuard<'_, Option<ReplicaSettings>> {
@@ -62,6 +78,7 @@ impl<S: StateMachine> Cluster<S> {
         hosts.retain(|host| {
             position_of(*host) == position
                 && *host != self.host_at(position)
+                && !self.is_corrupt(*host)
                 && self.stored_id(*host) == Some(*host)
         });
         hosts
@@ -70,6 +87,21 @@ impl<S: StateMachine> Cluster<S> {
     /// Restarts the replica at `position` on an empty volume.
     pub(crate) fn mount_empty(&self, position: u64) {
         self.switch_host(STAGING_HOSTS + position, |host| self.clear_host(host));
+    }
+
+    /// Flips a bit on the volume of a running replica, and restarts it. Returns whether it did.
+    pub(crate) fn corrupt_volume(&self, host: Host) -> bool {
+        if !self.is_up(host) {
+            return false;
+        }
+        self.kill(host, Duration::ZERO);
+        let Some(file) = self.disk(host).and_then(|disk| disk.rot()) else { return false };
+        self.mark_corrupt(host, file);
+        true
+    }
+
+    fn is_corrupt(&self, host: Host) -> bool {
+        self.lock().get(&host).is_some_and(|server| server.corrupt_file.is_some())
     }
 
     /// Restarts a replica on the detached volume of `host`.
@@ -137,6 +169,10 @@ impl<S: StateMachine> Cluster<S> {
         let was_detached = self.lock().get(&host).is_some_and(|server| server.was_detached);
         match exit {
             NodeExit::StartFailed(StartError::Reassigned(_)) => self.kill(host, Duration::ZERO),
+            NodeExit::StartFailed(_) if self.is_corrupt(host) => {
+                world::reach("replicas: a corrupt volume was refused, and was emptied");
+                self.mount_empty(position_of(host));
+            }
             _ if was_detached && exit.fault_code() == Some(ErrorCode::Removed) => {
                 world::reach("replicas: an old volume stopped, and was emptied");
                 self.mount_empty(position_of(host));

@@ -11,12 +11,13 @@ use std::{cell::Cell, rc::Rc, sync::Arc};
 
 use sixbells::StateMachine;
 
+use super::volumes::wait_for_full_tolerance;
 use crate::{
     generator::Suite,
     sim::{
         Host, Observation, Replica,
         client::Clients,
-        cluster::Cluster,
+        cluster::{Cluster, replicas::position_of},
         invariants::{
             convergence::strong_replicas,
             liveness::{eventually, wait_for_write},
@@ -70,7 +71,19 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     })
     .await?;
 
-    eventually("no node could join the surviving node", async || cluster.add().await?.ok()).await?;
+    if cluster.has_replicas() {
+        for &host in lost {
+            // The platform may already have emptied the volume that returned.
+            if cluster.active_nodes().iter().all(|it| position_of(*it) != position_of(host)) {
+                cluster.reinstate(host);
+                cluster.mount_empty(position_of(host));
+            }
+        }
+        wait_for_full_tolerance(cluster).await?;
+    } else {
+        eventually("no node could join the surviving node", async || cluster.add().await?.ok())
+            .await?;
+    }
     eventually("a new member has not converged with the surviving node", async || {
         // More than one node may have joined, if a lost response caused a retry.
         let after = strong_replicas(cluster).await?;

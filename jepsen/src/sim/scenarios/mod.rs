@@ -20,3 +20,4 @@ pub(crate) mod rolling_upgrade;
 pub(crate) mod slow_member;
 pub(crate) mod split_brain;
 pub(crate) mod volumes;
+pub(crate) mod wrong_data_path;

@@ -1,9 +1,10 @@
-//! Strong-mode scenario: a platform wipes and remounts the volumes of replicas during the safety
-//! phase.
+//! Strong-mode scenario: a platform wipes, corrupts and remounts the volumes of replicas during the
+//! safety phase.
 //!
-//! A majority of the voters always keep their volumes, or get them back. Once all faults are
-//! healed, each position must have a voter again. The only help from an operator is to empty a
-//! replica that has stopped on a replaced volume.
+//! The platform counts a volume as replaced as soon as the readiness probe passes. By that measure,
+//! a majority of the voters always keep their volumes, or get them back. Once all faults are healed,
+//! each position must have a voter again. An operator helps only as the manual says: by emptying a
+//! replica that has stopped on its volume, and by confirming a loss while another disk is recent.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -15,15 +16,22 @@ use crate::{
     machine::instrumented::Question,
     sim::{
         SimRuntime,
-        cluster::{Cluster, replicas::position_of},
+        cluster::{
+            Cluster,
+            replicas::{STAGING_HOSTS, position_of},
+        },
         invariants::liveness::eventually,
         plan::{Kind, Plan, variation},
         world,
     },
 };
 
-/// Each step uses up to two IDs, and the simulator has eight for a position.
-const STEPS_MAX: usize = 4;
+/// Each step uses up to two IDs, and the simulator has eight for a position. A rollout or a
+/// forced recovery needs the last two.
+const STEPS_MAX: usize = 3;
+
+/// Long enough for a platform to reach the next replica of a rollout.
+pub(crate) const HEAL_INTERVAL: Duration = Duration::from_secs(8);
 
 /// How long an interruption waits for its stage, and how often it checks.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,16 +40,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(3);
 const DOWNTIME: Duration = Duration::from_millis(300);
 
 /// Whether replicas can run under this fault. The others are an operator's procedures with explicit
-/// IDs, or change an address in the list.
+/// IDs, or change an address in the list. [`VolumePlan`] has its own lost and corrupt disks.
 pub(crate) fn suits_replicas(kind: Kind) -> bool {
-    use Kind::{Add, LostDisk, Move, Order, Recover, Remove, Rot};
-    !matches!(kind, Add | Remove | LostDisk | Rot | Move | Recover | Order)
-        && !Kind::ENDINGS.contains(&kind)
+    use Kind::{Add, LostDisk, Move, Order, Remove, Rot};
+    !matches!(kind, Add | Remove | LostDisk | Rot | Move | Order) && !Kind::ENDINGS.contains(&kind)
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VolumePlan {
     pub(crate) steps: Vec<VolumeStep>,
+    #[serde(default)]
+    pub(crate) heal_interval: Duration,
+    /// Whether the healed cluster goes through a [rollout](super::wrong_data_path).
+    #[serde(default)]
+    pub(crate) rolls_out_wrong_path: bool,
 }
 
 /// Wipes the replica at `position` after `pause`. Interrupts its healing `delay` after `stage`.
@@ -49,6 +61,12 @@ pub(crate) struct VolumePlan {
 pub(crate) struct VolumeStep {
     pause: Duration,
     position: u64,
+    /// If set, the step hits the leader instead, as soon as the earlier replicas are ready.
+    #[serde(default)]
+    is_hurried: bool,
+    /// If set, the volume is corrupted, and wiped only once the replica has refused it.
+    #[serde(default)]
+    corrupts: bool,
     /// If set, this many replicas first run on empty volumes for a while. They are a majority.
     outage: Option<u64>,
     /// If set, the power fails after this many operations on the empty volume.
@@ -84,6 +102,8 @@ impl VolumePlan {
         let steps = (0..rng.random_range(2..=STEPS_MAX)).map(|_| VolumeStep {
             pause: plan.active * rng.random_range(1..20) / 100,
             position: rng.random_range(1..=plan.nodes),
+            is_hurried: rng.random_bool(0.4),
+            corrupts: rng.random_bool(0.2),
             outage: rng
                 .random_bool(0.15)
                 .then(|| rng.random_range(plan.nodes / 2 + 1..=plan.nodes)),
@@ -94,7 +114,15 @@ impl VolumePlan {
             interruption: [CrashReplica, CrashLeader, WipeAgain, RemountNewest, RemountOldest]
                 [rng.random_range(0..5)],
         });
-        Self { steps: steps.collect() }
+        let steps = steps.collect();
+
+        let has_interval = rng.random_bool(0.5);
+        let is_recovered = plan.kinds().any(|kind| kind == Kind::Recover);
+        Self {
+            steps,
+            heal_interval: if has_interval { HEAL_INTERVAL } else { Duration::ZERO },
+            rolls_out_wrong_path: has_interval && !is_recovered && rng.random_bool(0.5),
+        }
     }
 
     /// Runs the plan in the background, during a safety phase that starts now and lasts `active`.
@@ -126,10 +154,16 @@ struct Platform<S: StateMachine> {
 impl<S: StateMachine> Platform<S> {
     async fn run_step(&mut self, step: VolumeStep) {
         let cluster = self.cluster.clone();
-        SimRuntime::sleep(step.pause).await;
-        if let Ok(Some(settled)) = SimRuntime::timeout(DOWNTIME, settled_positions(&cluster)).await
-        {
-            self.at_risk.retain(|position| !settled.contains(position));
+        let mut target = step.position;
+        if step.is_hurried && self.wait_until_ready().await {
+            world::reach("replicas: the next disk was lost as soon as the probes passed");
+            target = cluster.leader().map_or(target, position_of);
+        } else {
+            SimRuntime::sleep(step.pause).await;
+            let settled = SimRuntime::timeout(DOWNTIME, settled_positions(&cluster)).await;
+            if let Ok(Some(settled)) = settled {
+                self.at_risk.retain(|position| !settled.contains(position));
+            }
         }
         if let Some(count) = step.outage {
             self.lose_majority(count).await;
@@ -139,11 +173,18 @@ impl<S: StateMachine> Platform<S> {
             Some(position) if self.at_risk.len() as u64 >= (cluster.initial_size() - 1) / 2 => {
                 *position
             }
-            _ => step.position,
+            _ => target,
         };
         self.at_risk.insert(position);
         world::trace("fault", position, || format!("replica {position} is wiped: {step:?}"));
-        cluster.mount_empty(position);
+        let host = cluster.host_at(position);
+        if step.corrupts && cluster.corrupt_volume(host) {
+            while cluster.host_at(position) == host {
+                SimRuntime::sleep(POLL_INTERVAL).await;
+            }
+        } else {
+            cluster.mount_empty(position);
+        }
         if let (Some(count), Some(disk)) =
             (step.power_fails_after, cluster.disk(cluster.host_at(position)))
         {
@@ -156,6 +197,19 @@ impl<S: StateMachine> Platform<S> {
         }
         SimRuntime::sleep(step.delay).await;
         self.interrupt(position, step.interruption);
+    }
+
+    /// Returns whether any replicas were at risk, and have all become ready in time.
+    async fn wait_until_ready(&mut self) -> bool {
+        let deadline = world::now() + STAGE_TIMEOUT;
+        while !self.at_risk.is_empty() && world::now() < deadline {
+            if self.at_risk.iter().all(|position| self.cluster.is_ready_on_own_volume(*position)) {
+                self.at_risk.clear();
+                return true;
+            }
+            SimRuntime::sleep(POLL_INTERVAL).await;
+        }
+        false
     }
 
     /// Runs the first `count` replicas on empty volumes, and then mounts their own again.
@@ -226,11 +280,35 @@ async fn settled_positions<S: StateMachine>(cluster: &Cluster<S>) -> Option<BTre
     Some((1..=cluster.initial_size()).filter(is_settled).collect())
 }
 
+/// Runs `members replace` for each empty replica that another replica's recent disk holds back.
+async fn confirm_lost_disks<S: StateMachine>(cluster: &Cluster<S>) {
+    let Some(status) = cluster.leader().and_then(|leader| cluster.status(leader)) else { return };
+    let mounted = cluster.active_nodes();
+    if !status.voters.keys().any(|voter| mounted.contains(voter) && cluster.has_recent_disk(*voter))
+    {
+        return;
+    }
+
+    for (&lost, voter) in &status.voters {
+        let host = cluster.host_at(position_of(lost));
+        if host <= lost || host > STAGING_HOSTS || status.voters.contains_key(&host) {
+            continue;
+        }
+        let addr = voter.addr.clone();
+        let replaced =
+            cluster.ask(status.id, async move |node| node.replace(lost, host, addr).await);
+        if replaced.await == Some(Ok(())) {
+            world::reach("replicas: an operator confirmed a second lost disk");
+        }
+    }
+}
+
 /// Waits until each replica is running, and is the voter and the only member at its position.
 pub(crate) async fn wait_for_full_tolerance<S: StateMachine>(
     cluster: &Cluster<S>,
 ) -> Result<(), String> {
     eventually("not every replica is a voter", async || {
+        confirm_lost_disks(cluster).await;
         let is_full = settled_positions(cluster).await?.len() as u64 == cluster.initial_size()
             && cluster.active_nodes().into_iter().all(|host| cluster.is_up(host));
         is_full.then_some(())

@@ -227,6 +227,11 @@ impl SimDisk {
         world::observe(&Observation::Wiped { node: self.node });
     }
 
+    /// Looks for a file without counting as a disk operation, which could trigger a fault.
+    pub(crate) fn has_file(&self, file: &str) -> bool {
+        self.lock().fs.names().any(|name| name == file)
+    }
+
     /// Flips one bit in a file that is read at startup, and returns the file's name. Returns `None`
     /// if no such file has durable data.
     pub fn rot(&self) -> Option<String> {
@@ -242,10 +247,10 @@ impl SimDisk {
             // Skip the log's spare files, which are reused without being read.
             true => name.ends_with(".wal") || name.ends_with("/format"),
             // Table rows and their checksums are read on demand rather than at startup, and a
-            // damaged state hash record is ignored by design.
+            // damaged state hash record or heal marker is ignored by design.
             false => {
                 !name.starts_with(TABLES_FILE)
-                    && name != "state-hash"
+                    && !["state-hash", "healed"].contains(&name)
                     && !name.starts_with("temporary")
                     && (parse_snapshot_name(name).is_none() || newest.as_deref() == Some(name))
             }
