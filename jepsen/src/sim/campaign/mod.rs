@@ -68,18 +68,38 @@ const REQUIRED_COVERAGE: &[&str] = &[
 const REQUIRED_STRONG_COVERAGE: &[&str] = &[
     "a leader was elected",
     "a log was truncated",
-    "a lost node was replaced",
     "a joint configuration was appended",
-    "a node joined",
-    "a node left",
     "a snapshot was built",
     "a snapshot was received",
-    "decommissioned nodes were restarted",
     "commands were batched in one entry",
+    "leadership was transferred",
+];
+
+/// Further points in strong mode, if an operator chooses the node IDs.
+const REQUIRED_OPERATOR_COVERAGE: &[&str] = &[
+    "a lost node was replaced",
+    "a node joined",
+    "a node left",
+    "decommissioned nodes were restarted",
     "the operator followed advice from `why`",
     "the operator restored a backup",
     "the operator forced a recovery",
-    "leadership was transferred",
+];
+
+/// Further points in strong mode, if the nodes are replicas.
+const REQUIRED_REPLICA_COVERAGE: &[&str] = &[
+    "a forced recovery completed",
+    "replicas: a corrupt volume was refused, and was emptied",
+    "replicas: a majority ran on empty volumes",
+    "replicas: a wrong data path stalled a rollout",
+    "replicas: an empty replica got a new ID",
+    "replicas: an old volume stopped, and was emptied",
+    "replicas: an operator confirmed a second lost disk",
+    "replicas: interrupted after the promotion",
+    "replicas: interrupted before the addition",
+    "replicas: interrupted during the catch-up",
+    "replicas: interrupted in the joint step",
+    "replicas: the next disk was lost as soon as the probes passed",
 ];
 
 /// The settings shared by all runs of a sweep.
@@ -301,9 +321,9 @@ impl Sweep {
             }
         }
 
-        let expects_full_coverage = thorough && faults == PlanConstraints::of(self.mode).faults;
+        let expects_full_coverage = thorough && self.are_default(faults);
         let states = self
-            .required_coverage()
+            .required_coverage(faults != PlanConstraints::of(self.mode).faults)
             .filter(|state| expects_full_coverage && self.hit_count(state) == 0);
         gaps.extend(states.map(|state| format!("never reached: {state}")));
 
@@ -335,10 +355,17 @@ impl Sweep {
     }
 
     /// Returns the coverage points that a thorough sweep must hit in this mode.
-    fn required_coverage(&self) -> impl Iterator<Item = &'static str> {
-        let strong = self.mode == Mode::Strong;
-        let mode_specific = if strong { REQUIRED_STRONG_COVERAGE } else { &[] };
-        REQUIRED_COVERAGE.iter().chain(mode_specific).copied()
+    fn required_coverage(&self, has_replicas: bool) -> impl Iterator<Item = &'static str> {
+        let mut points = REQUIRED_COVERAGE.to_vec();
+        if self.mode == Mode::Strong {
+            points.extend(REQUIRED_STRONG_COVERAGE);
+            points.extend(if has_replicas {
+                REQUIRED_REPLICA_COVERAGE
+            } else {
+                REQUIRED_OPERATOR_COVERAGE
+            });
+        }
+        points.into_iter()
     }
 
     /// Formats the coverage counters as a table.
@@ -350,7 +377,9 @@ impl Sweep {
         }
         let other = self.reached.iter().filter(|(label, _)| !label.starts_with("fault: "));
         rows.extend(other.map(|(label, count)| ((*label).to_owned(), *count, 0)));
-        let missing = self.required_coverage().filter(|state| self.hit_count(state) == 0);
+        let missing = self
+            .required_coverage(self.reached.keys().any(|point| point.starts_with("replicas:")))
+            .filter(|state| self.hit_count(state) == 0);
         rows.extend(missing.map(|state| (state.to_owned(), 0, 0)));
         let oracle_counts = self.looked.iter();
         rows.extend(oracle_counts.map(|(oracle, count)| (format!("oracle: {oracle}"), *count, 0)));
@@ -372,6 +401,17 @@ impl Sweep {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sweep_of_replicas_in_which_nothing_heals_has_a_gap() {
+        let sweep = Sweep { seeds: THOROUGH_SEEDS_MIN, ..Sweep::default() };
+        let mut faults = PlanConstraints::default().faults;
+        let gap = "never reached: replicas: interrupted after the promotion".to_owned();
+        assert!(!sweep.gaps(&faults).contains(&gap));
+
+        faults.retain(|kind| suits_replicas(*kind));
+        assert!(sweep.gaps(&faults).contains(&gap));
+    }
 
     #[test]
     fn short_sweep_tolerates_an_unlucky_fault_unless_it_was_requested() {
