@@ -199,6 +199,8 @@ pub enum Bug {
     JoinByRequestId,
     /// A follower's request for a read index confirms the leader, even if the two are no majority.
     MinorityConfirms,
+    /// A new disk is trusted after the heal interval, even while another voter's disk is missing.
+    DiskTrustedByAge,
 }
 
 #[cfg(any(test, feature = "plant"))]

@@ -389,6 +389,14 @@ bugs! { STRONG Strong:
         "a leader whose `apply` is blocked keeps the leadership";
 }
 
+// The nodes are replicas, and meet the same volume faults as in `sim --replicas`.
+bugs! { REPLICAS Strong:
+    "replica-keeps-id" Bug::Library(Lib::WipedVotes), 60, &[3], &[Kind::Kill], unchanged,
+        "an empty replica votes under its old ID";
+    "disk-trusted-by-age" Bug::Library(Lib::DiskTrustedByAge), 60, &[3], &[], short_safety_phase,
+        "a rollout with a wrong data path resumes after the heal interval";
+}
+
 bugs! { EVENTUAL Eventual:
     "ack-before-sync" Bug::Library(Lib::AckBeforeSync), 40, &[3],
         &[Kind::Power, Kind::Blackout], slow_fsyncs,

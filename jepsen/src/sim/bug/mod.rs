@@ -120,6 +120,15 @@ impl BugSpec {
         false
     }
 
+    /// Returns whether the nodes must be replicas.
+    pub(crate) fn needs_replicas(&self) -> bool {
+        #[cfg(feature = "plant")]
+        if library::REPLICAS.iter().any(|entry| entry.name == self.name) {
+            return true;
+        }
+        false
+    }
+
     /// Looks up a bug by its command-line name.
     pub fn named(name: &str) -> Option<&'static BugSpec> {
         #[cfg(feature = "plant")]
@@ -176,7 +185,7 @@ bugs! { SIMULATOR_BUGS Strong:
 /// Returns all bugs that can be injected in this build.
 pub fn catalogue() -> impl Iterator<Item = &'static BugSpec> {
     #[cfg(feature = "plant")]
-    let library = library::STRONG.iter().chain(library::EVENTUAL);
+    let library = library::STRONG.iter().chain(library::REPLICAS).chain(library::EVENTUAL);
     #[cfg(not(feature = "plant"))]
     let library: &[BugSpec] = &[];
     SIMULATOR_BUGS.iter().chain(library)

@@ -101,16 +101,9 @@ impl Campaign {
         let has_habits = is_default_mix || self.planted.is_some_and(BugSpec::needs_habits);
         let habits = has_habits.then(|| Habits::draw(&mut base.plan));
         let triggered = self.planted.and_then(BugSpec::triggered_fault);
-        ExtendedCase {
-            base,
-            slow,
-            large_values,
-            partial_network,
-            join,
-            habits,
-            triggered,
-            volumes: None,
-        }
+        let volumes =
+            self.planted.is_some_and(BugSpec::needs_replicas).then(|| VolumePlan::draw(&base.plan));
+        ExtendedCase { base, slow, large_values, partial_network, join, habits, triggered, volumes }
     }
 }
 

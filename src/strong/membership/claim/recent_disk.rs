@@ -10,6 +10,7 @@ use crate::{
     runtime::Runtime,
     storage::heal_marker::HealMarker,
     strong::{context::replica::ReplicaState, membership::MembershipService},
+    test_hooks::injected_bugs::{Bug, bug_injected},
     why::warnings::WarningKind,
 };
 
@@ -32,7 +33,9 @@ impl<R: Runtime> MembershipService<R> {
 
         if marker == HealMarker::Started {
             self.set_marker(replica, Some(HealMarker::Finished { wall_time: R::wall() })).await;
-        } else if wait.is_zero() && self.all_voters_respond().await {
+        } else if wait.is_zero()
+            && (self.all_voters_respond().await || bug_injected(Bug::DiskTrustedByAge))
+        {
             self.set_marker(replica, None).await;
             return self.ctx.warnings.clear(WarningKind::Healed);
         }
