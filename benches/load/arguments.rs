@@ -42,7 +42,7 @@ pub(crate) struct Arguments {
     pub(crate) groups: Vec<u32>,
     /// Pin the nodes and clients to separate cores, and report the bottleneck. Can only be combined
     /// with `--quick` and `--seconds`.
-    #[arg(long, conflicts_with_all = ["full", "only", "log", "mode", "tls", "nodes", "groups", "value", "value_type", "write_many", "clients", "rate", "kills", "svg"])]
+    #[arg(long, conflicts_with_all = ["full", "only", "log", "mode", "tls", "nodes", "groups", "value", "value_type", "write_many", "embedded", "clients", "rate", "kills", "svg"])]
     pub(crate) cores: bool,
     /// Value sizes, in bytes. Also compares the write throughput with that of plain writers.
     #[arg(long, value_delimiter = ',')]
@@ -54,6 +54,9 @@ pub(crate) struct Arguments {
     /// that row has clients.
     #[arg(long, conflicts_with = "rate")]
     pub(crate) write_many: bool,
+    /// Run the callers inside the nodes' processes, spread evenly, instead of using remote clients.
+    #[arg(long, conflicts_with_all = ["groups", "write_many"])]
+    pub(crate) embedded: bool,
     /// Numbers of concurrent requests. With `--rate`, these are upper limits.
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=4_096))]
     clients: Vec<u16>,

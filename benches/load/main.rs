@@ -14,6 +14,7 @@
 //! | `--mode eventual --svg load.svg` | Measures eventual mode, and draws a chart |
 //! | `--value 128,16384 --value-type string,vec,bytes` | Varies the value's size and Rust type |
 //! | `--write-many` | Also measures one caller of `write_many` |
+//! | `--embedded` | Runs the callers inside the nodes' processes |
 //! | `--tls` | Encrypts connections |
 //! | `--groups 1,4,8` | Measures only the overhead of sharding |
 //! | `--cores` | Only finds the bottleneck on a multi-core machine |
@@ -64,8 +65,8 @@ use clap::Parser;
 use sixbells::Mode;
 use sixbells_gauge::{
     Blob, CpuLayout, Keys, Line, OpKind, Plan, Row, Setup, Sixbells, StopCondition, System, Value,
-    ValueType, bare, failover, first_write, measure, pin, plain_writers, preload, quorum, serve,
-    svg, transfer, until_signal,
+    ValueType, bare, failover, first_write, measure, measure_embedded, pin, plain_writers, preload,
+    quorum, serve, svg, transfer, until_signal,
 };
 
 use crate::{
@@ -193,7 +194,11 @@ async fn measure_workloads<V: Value>(
         let mut points = Vec::new();
         for clients in arguments.matrix().clients {
             plan = Plan { verb, clients, ..plan };
-            let row = measure(cluster, &plan).await?;
+            let row = if arguments.embedded {
+                measure_embedded(cluster, &plan).await?
+            } else {
+                measure(cluster, &plan).await?
+            };
             println!("{row}");
             points.push((clients as f64, row.ops_per_second));
             if verb != OpKind::Write {
