@@ -20,7 +20,7 @@ use sixbells::{
         tcp::{NodeOptions, TcpTransport},
     },
 };
-use sixbells_gauge::Values;
+use sixbells_gauge::{Values, ValuesHandle};
 use tokio::runtime::Builder;
 
 use crate::{
@@ -29,6 +29,9 @@ use crate::{
 };
 
 pub(crate) const CALLS: u64 = 6_400;
+
+/// The reply to a successful write: two variant indexes, a length, and the response `Put(true)`.
+const PUT_REPLY: &[u8] = b"\0\0\0\0\0\0\0\0\x0e\0\0\0\0\0\0\0\xff6BMP\xff\xff\xff\x81\xa3Put\xc3";
 
 /// A stub leader that replies immediately: first with a new session, then with successful writes.
 #[derive(Debug, Default)]
@@ -51,7 +54,7 @@ impl Transport for StubLeader {
         }
         let body: &'static [u8] = match self.0.swap(true, Ordering::Relaxed) {
             false => &[0, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0],
-            true => &[0; 16],
+            true => PUT_REPLY,
         };
         let reply = Message { kind: Kind::Reply, body: Bytes::from_static(body), ..request };
         Box::pin(std::future::ready(Ok(reply)))
@@ -69,12 +72,13 @@ pub(crate) fn client() -> anyhow::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let (leader, config) = (Arc::new(StubLeader::default()), ClientConfig::default());
     let client = Client::<Values>::with_transport::<TokioRuntime>(leader, ["leader"], config)?;
-    runtime.block_on(client.write((0, value())))?;
+    let client = ValuesHandle::from(client);
+    runtime.block_on(client.put(0, value()).into_future())?;
     let mut result = Ok(());
     measured(&mut || {
         result = runtime.block_on(async {
             for n in 0..WRITES {
-                client.write((n % KEYS, value())).await?;
+                client.put(n % KEYS, value()).await?;
             }
             Ok::<_, Error>(())
         });

@@ -8,12 +8,12 @@ use std::{io, ops::Range, sync::Arc, time::Duration};
 use anyhow::{Context, ensure};
 use futures_util::future::{BoxFuture, try_join_all};
 use sixbells::{
-    Config, Environment, Error, Handle, Node, Role, StartError,
+    Config, Environment, Error, Node, Role, StartError,
     runtime::{AsyncRuntime, Instant, TokioRuntime},
     storage::{MemoryDisk, MemoryLog},
     transport::memory::MemoryNetwork,
 };
-use sixbells_gauge::{Blob, Values};
+use sixbells_gauge::{Blob, Values, ValuesHandle};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::measured;
@@ -89,15 +89,15 @@ impl Cluster {
     }
 
     /// Returns the leader's handle, after a warm-up write has opened its session.
-    fn leader_handle(&self) -> anyhow::Result<Handle<Values>> {
+    fn leader_handle(&self) -> anyhow::Result<ValuesHandle> {
         self.runtime.block_on(async {
-            self.nodes[0].handle().write((0, value())).await?;
+            write(&self.nodes[0].handle().into(), 0).await?;
             let deadline = <TokioRuntime as AsyncRuntime>::Instant::now() + Duration::from_secs(60);
             loop {
                 let is_leader = |node: &&Node<Values>| node.status().role == Role::Leader;
                 if let Some(leader) = self.nodes.iter().find(is_leader) {
-                    let handle = leader.handle();
-                    handle.write((0, value())).await?;
+                    let handle = leader.handle().into();
+                    write(&handle, 0).await?;
                     return Ok(handle);
                 }
                 let now = <TokioRuntime as AsyncRuntime>::Instant::now();
@@ -139,9 +139,9 @@ pub(crate) fn value() -> Blob {
     vec![7; VALUE_BYTES].into()
 }
 
-pub(crate) fn write(handle: &Handle<Values>, n: u64) -> BoxFuture<'static, Result<(), Error>> {
-    let handle = handle.clone();
-    Box::pin(async move { handle.write((n % KEYS, value())).await })
+pub(crate) fn write(handle: &ValuesHandle, n: u64) -> BoxFuture<'static, Result<(), Error>> {
+    let put = handle.put(n % KEYS, value());
+    Box::pin(async move { put.await.map(drop) })
 }
 
 /// Measures the full write path: encoding, sessions, proposal, consensus, append and apply. With
@@ -166,16 +166,14 @@ pub(crate) fn idempotent_writes() -> anyhow::Result<()> {
     let cluster = Cluster::start(1)?;
     let handle = cluster.leader_handle()?;
     measure_requests(&cluster.runtime, batches(), |n| {
-        let handle = handle.clone();
-        Box::pin(async move { handle.write_once(n.to_le_bytes(), (n % KEYS, value())).await })
+        let put = handle.put(n % KEYS, value());
+        Box::pin(async move { put.once(n.to_le_bytes()).await.map(drop) })
     })
 }
 
-pub(crate) fn read(handle: &Handle<Values>) -> BoxFuture<'static, Result<(), Error>> {
-    let handle = handle.clone();
-    Box::pin(async move {
-        handle.read(0).await?.map(drop).ok_or_else(|| Error::Unknown("no value".into()))
-    })
+pub(crate) fn read(handle: &ValuesHandle) -> BoxFuture<'static, Result<(), Error>> {
+    let get = handle.get(0);
+    Box::pin(async move { get.await?.map(drop).ok_or_else(|| Error::Unknown("no value".into())) })
 }
 
 /// Measures linearizable reads of an existing key.
@@ -190,7 +188,7 @@ pub(crate) fn follower_reads() -> anyhow::Result<()> {
     let cluster = Cluster::start(3)?;
     cluster.leader_handle()?;
     let follower = cluster.nodes.iter().find(|node| node.status().role == Role::Follower);
-    let handle = follower.context("there is no follower")?.handle();
+    let handle = follower.context("there is no follower")?.handle().into();
     measure_requests(&cluster.runtime, batches(), |_| read(&handle))
 }
 

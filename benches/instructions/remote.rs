@@ -7,12 +7,12 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use anyhow::Context;
 use futures_util::future::try_join_all;
 use sixbells::{
-    Client, ClientConfig, Config, Environment, Handle, Node, Role, StartError,
+    Client, ClientConfig, Config, Environment, Node, Role, StartError,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::{Identity, MemoryDisk, MemoryLog},
     transport::tcp::{NodeOptions, TcpTransport},
 };
-use sixbells_gauge::{Values, free_addrs};
+use sixbells_gauge::{Values, ValuesHandle, free_addrs};
 use tokio::runtime::Runtime;
 
 use crate::nodes::{batches, measure_requests, paused_runtime, read, write};
@@ -22,7 +22,7 @@ const TICK: Duration = Duration::from_micros(20);
 
 /// A cluster, and a client that has found its leader.
 struct RemoteCluster {
-    client: Handle<Values>,
+    client: ValuesHandle,
     nodes: Vec<Node<Values>>,
     addrs: Vec<String>,
     runtime: Runtime,
@@ -74,7 +74,7 @@ async fn start(id: u64, listen: &str, addrs: &[String]) -> Result<Node<Values>, 
     Node::builder(id).peers(peers).config(config).start_on(environment).await
 }
 
-async fn connect(addrs: Vec<String>) -> anyhow::Result<Handle<Values>> {
+async fn connect(addrs: Vec<String>) -> anyhow::Result<ValuesHandle> {
     Ok(Client::<Values>::connect(addrs, ClientConfig::default()).await?.into())
 }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use sixbells::{Groups, LogEngine, Mode};
 use sixbells_gauge::{
-    ConfigOverrides, Keys, OpKind, Plan, Setup, Sixbells, StopCondition, System, Values,
+    ConfigOverrides, Keys, OpKind, Plan, Setup, Sixbells, StopCondition, Store, System, Values,
     first_write, measure_on,
 };
 
@@ -50,13 +50,10 @@ pub(crate) async fn run(counts: &[u32], duration: Duration) -> anyhow::Result<()
             .ops_per_second;
         let (started, mut written) = (Instant::now(), 0);
         while started.elapsed() < duration {
-            let commands = (0..KEYS).map(|key| (key, vec![0; VALUE_BYTES].into()));
-            written += groups
-                .write_many(commands)
-                .await
-                .into_iter()
-                .collect::<Result<Vec<()>, _>>()?
-                .len();
+            let commands =
+                (0..KEYS).map(|key| Values::put_command(key, vec![0; VALUE_BYTES].into()));
+            written +=
+                groups.write_many(commands).await.into_iter().collect::<Result<Vec<_>, _>>()?.len();
         }
         let batched_rate = written as f64 / started.elapsed().as_secs_f64();
         println!(

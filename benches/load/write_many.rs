@@ -2,10 +2,10 @@
 //! `write` that have the same number of commands in flight.
 
 use sixbells::Client;
-use sixbells_gauge::{Connection, Plan, Row, Sixbells, Value, Values, measure_on};
+use sixbells_gauge::{Connection, Plan, Row, Sixbells, Store, Value, measure_on};
 
 /// The encoded size of a command, apart from its value.
-const COMMAND_OVERHEAD_BYTES: usize = 15;
+const COMMAND_OVERHEAD_BYTES: usize = 30;
 
 /// The approximate size of one call. `write_many` starts each call with small batches, so a call of
 /// only one full batch would mostly measure that ramp-up.
@@ -14,7 +14,7 @@ const CALL_BYTES: usize = 4 << 20;
 /// A client that turns each write into one `write_many` call with `size` commands.
 #[derive(Clone)]
 struct BatchingClient<V: Value> {
-    client: Client<Values<V>>,
+    client: Client<V::Store>,
     size: u64,
     keys: u64,
 }
@@ -22,9 +22,13 @@ struct BatchingClient<V: Value> {
 impl<V: Value> Connection for BatchingClient<V> {
     async fn write(&self, batch: u64, value: Vec<u8>) -> anyhow::Result<()> {
         let keys = (0..self.size).map(|offset| (batch * self.size + offset) % self.keys);
-        let commands = keys.map(|key| Ok((key, V::from_bytes(value.clone())?)));
+        let commands =
+            keys.map(|key| Ok(V::Store::put_command(key, V::from_bytes(value.clone())?)));
         let commands = commands.collect::<anyhow::Result<Vec<_>>>()?;
-        Ok(self.client.write_many(commands).await.into_iter().collect::<Result<(), _>>()?)
+        for result in self.client.write_many(commands).await {
+            result?;
+        }
+        Ok(())
     }
 
     async fn read(&self, key: u64) -> anyhow::Result<()> {
@@ -45,7 +49,7 @@ pub(crate) async fn measure<V: Value>(
     let command_bytes = plan.value_bytes + COMMAND_OVERHEAD_BYTES;
     let client = cluster.connect_with_batch_limit(plan.clients * command_bytes).await?;
     let size = (CALL_BYTES / command_bytes).clamp(plan.clients, 100 * plan.clients);
-    let client = BatchingClient { client, size: size as u64, keys: plan.keys.count() };
+    let client = BatchingClient::<V> { client, size: size as u64, keys: plan.keys.count() };
     let calls = measure_on(cluster, &[client], &Plan { clients: 1, ..*plan }).await?;
     let size = size as f64;
     Ok(Row {

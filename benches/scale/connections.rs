@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use sixbells::Client;
 use sixbells_gauge::{
-    ConfigOverrides, Keys, OpKind, Plan, Row, System, Values, open_files_max, preload,
+    ConfigOverrides, Keys, OpKind, Plan, Row, Store, System, Values, open_files_max, preload,
 };
 use tokio::time::Instant;
 
@@ -99,7 +99,7 @@ async fn open_connections(
 ) -> (Vec<Client<Values>>, Option<anyhow::Error>) {
     let opening = stream::iter(0..count).map(|number| async move {
         let client = testbed.cluster.connect(testbed.leader).await?;
-        client.write((number % KEYS, vec![7; VALUE_BYTES].into())).await?;
+        client.write(Values::put_command(number % KEYS, vec![7; VALUE_BYTES].into())).await?;
         anyhow::Ok(client)
     });
     let (mut open, mut first_error) = (Vec::new(), None);

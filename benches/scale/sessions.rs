@@ -19,7 +19,7 @@ use std::{
 use futures_util::{StreamExt, stream};
 use sixbells::Client;
 use sixbells_gauge::{
-    ConfigOverrides, Connection, Keys, Plan, Row, System, Values, measure_on, preload,
+    ConfigOverrides, Connection, Keys, Plan, Row, Store, System, Values, measure_on, preload,
 };
 use tokio::{task::JoinSet, time::Instant};
 
@@ -153,7 +153,9 @@ async fn open_sessions(
                 let client = factory.client();
                 async move {
                     let client = client?;
-                    client.write((number % KEYS, vec![7; VALUE_BYTES].into())).await?;
+                    client
+                        .write(Values::put_command(number % KEYS, vec![7; VALUE_BYTES].into()))
+                        .await?;
                     anyhow::Ok(number.is_multiple_of(keep_every).then_some(client))
                 }
             });

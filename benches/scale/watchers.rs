@@ -12,7 +12,7 @@ use std::{
 use anyhow::Context;
 use futures_util::future::join_all;
 use sixbells::{Handle, Node};
-use sixbells_gauge::Values;
+use sixbells_gauge::{Store, Values};
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
@@ -71,11 +71,12 @@ async fn start_watches(
 ) -> anyhow::Result<JoinSet<()>> {
     let mut watching = JoinSet::new();
     for number in 0..count {
-        let mut watch = values.watch(match mode {
+        let key = match mode {
             WatchMode::Disabled => break,
             WatchMode::SharedKey(key) => key,
             WatchMode::DistinctKeys => FIRST_WATCHED_KEY + number,
-        });
+        };
+        let mut watch = values.watch(Values::get_query(key));
         watch.next().await.context("a watch returned no initial result")?;
         watching.spawn(async move { while watch.next().await.is_ok() {} });
     }
@@ -87,7 +88,7 @@ async fn measure_write_rate(values: &Handle<Values>, phase: Duration) -> anyhow:
     let done = AtomicU64::new(0);
     let writers = (0..BULK_CLIENTS).map(async |writer| {
         loop {
-            values.write((writer as u64, vec![7; VALUE_BYTES].into())).await?;
+            values.write(Values::put_command(writer as u64, vec![7; VALUE_BYTES].into())).await?;
             done.fetch_add(1, Ordering::Relaxed);
         }
     });

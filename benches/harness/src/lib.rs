@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`System`], [`Connection`] | The interfaces to a system under test |
 //! | [`Sixbells`], [`serve`], [`Values`] | A sixbells cluster, its nodes and its state machine |
-//! | [`Value`] | The Rust types of values |
+//! | [`Value`], [`Store`] | The Rust types of values, and their state machines |
 //! | [`ConfigOverrides`] | Overrides of the default node configuration |
 //! | [`Processes`], [`Resources`] | Process control, resource usage and free resources |
 //! | [`Link`], [`DelayQueue`] | Added latency |
@@ -71,7 +71,7 @@ pub use self::{
     raw_io::{bare, quorum},
     resources::{Resources, open_files_max},
     sixbells::{ClientFactory, PausedNode, RecoveryTimes, Setup, Sixbells},
-    state_machine::Values,
+    state_machine::{Store, Values, ValuesHandle},
     system::{Connection, System, connections},
     value::{Blob, Shared, Value, ValueType},
 };

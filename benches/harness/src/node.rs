@@ -22,7 +22,6 @@ use crate::{
     limits::ConfigOverrides,
     link::Link,
     process::allocation_count,
-    state_machine::Values,
     value::{Blob, Value, ValueType},
 };
 
@@ -89,8 +88,8 @@ fn with_timeouts_for(link: Link, config: Config) -> Config {
 }
 
 enum RunningNode<V: Value> {
-    Strong(Node<Values<V>>),
-    Eventual(EventualNode<Values<V>>),
+    Strong(Node<V::Store>),
+    Eventual(EventualNode<V::Store>),
 }
 
 /// Runs the node that `line` specifies, until stdin closes.
@@ -120,7 +119,7 @@ async fn run<V: Value>(spec: NodeSpec) -> anyhow::Result<()> {
             samples.run_upkeep();
         }
     });
-    let builder = Node::<Values<V>>::builder(spec.id).data_dir(spec.dir).listen(spec.listen);
+    let builder = Node::<V::Store>::builder(spec.id).data_dir(spec.dir).listen(spec.listen);
     let builder = builder.log_engine(spec.engine).peers((1..).zip(spec.peers.clone()));
     let mut builder = builder.config(with_timeouts_for(spec.link, spec.limits.config()));
     if !spec.link.rtt.is_zero() {
@@ -135,7 +134,7 @@ async fn run<V: Value>(spec: NodeSpec) -> anyhow::Result<()> {
     if let Some(secret) = spec.secret {
         builder = builder.secret(secret.parse()?);
     }
-    let node = match spec.mode {
+    let node: RunningNode<V> = match spec.mode {
         Mode::Strong => RunningNode::Strong(builder.start().await?),
         Mode::Eventual => RunningNode::Eventual(builder.start_eventual().await?),
     };
@@ -166,14 +165,14 @@ async fn handle_command<V: Value>(
     let result = match (words.as_slice(), node) {
         (["syncs"], _) => return parse_sync_count(&metrics.render()),
         (["allocations"], _) => return allocation_count().to_string(),
-        (command, RunningNode::Strong(node)) => handle_admin_command(node, command).await,
+        (command, RunningNode::Strong(node)) => handle_admin_command::<V>(node, command).await,
         (_, RunningNode::Eventual(_)) => return "this command requires strong mode".into(),
     };
     result.map_or_else(|error| error.to_string(), |()| "done".into())
 }
 
 async fn handle_admin_command<V: Value>(
-    node: &Node<Values<V>>,
+    node: &Node<V::Store>,
     command: &[&str],
 ) -> Result<(), Error> {
     let id = |text: &str| {

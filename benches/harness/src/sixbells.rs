@@ -25,7 +25,7 @@ use crate::{
     link::Link,
     node::NodeSpec,
     process::{Processes, free_addrs, temp_data_dir},
-    state_machine::Values,
+    state_machine::{Store, Values},
     system::{Connection, System},
     value::{Blob, Value},
 };
@@ -394,16 +394,13 @@ impl<V: Value> Sixbells<V> {
     ///
     /// # Errors
     /// Fails if no node can be reached.
-    pub async fn connect_with_batch_limit(
-        &self,
-        bytes: usize,
-    ) -> anyhow::Result<Client<Values<V>>> {
+    pub async fn connect_with_batch_limit(&self, bytes: usize) -> anyhow::Result<Client<V::Store>> {
         let (addrs, mut config) = self.client_settings(0);
         config.command_bytes_max = config.command_bytes_max.min(bytes);
         self.client_with(addrs, config).await
     }
 
-    async fn client(&self, first: usize) -> anyhow::Result<Client<Values<V>>> {
+    async fn client(&self, first: usize) -> anyhow::Result<Client<V::Store>> {
         let (addrs, config) = self.client_settings(first);
         self.client_with(addrs, config).await
     }
@@ -412,7 +409,7 @@ impl<V: Value> Sixbells<V> {
         &self,
         addrs: Vec<String>,
         config: ClientConfig,
-    ) -> anyhow::Result<Client<Values<V>>> {
+    ) -> anyhow::Result<Client<V::Store>> {
         Ok(match &self.secret {
             Some(secret) => Client::connect_tls(addrs, config, secret.clone()).await?,
             None => Client::connect(addrs, config).await?,
@@ -440,8 +437,8 @@ impl<V: Value> Sixbells<V> {
     }
 
     /// Performs a write, then returns whether the leader reports all followers as caught up.
-    async fn probe_caught_up(&self, client: &Client<Values<V>>) -> anyhow::Result<bool> {
-        client.write((0, V::from_bytes(Vec::new())?)).await?;
+    async fn probe_caught_up(&self, client: &Client<V::Store>) -> anyhow::Result<bool> {
+        client.write(V::Store::put_command(0, V::from_bytes(Vec::new())?)).await?;
         let status = client.status().await?;
         let has_all_followers = status.lag.len() + 1 == self.addrs.len();
         Ok(status.role == Role::Leader
@@ -470,7 +467,7 @@ impl ClientFactory {
 }
 
 impl<V: Value> System for Sixbells<V> {
-    type Connection = Client<Values<V>>;
+    type Connection = Client<V::Store>;
 
     fn name(&self) -> String {
         format!("sixbells {}", self.setup)
@@ -482,11 +479,11 @@ impl<V: Value> System for Sixbells<V> {
 
     /// `number` selects the client's first node. It stays there, except that a write in strong mode
     /// takes it to the leader.
-    async fn connect(&self, number: usize) -> anyhow::Result<Client<Values<V>>> {
+    async fn connect(&self, number: usize) -> anyhow::Result<Client<V::Store>> {
         self.client(number).await
     }
 
-    async fn connect_any(&self) -> anyhow::Result<Client<Values<V>>> {
+    async fn connect_any(&self) -> anyhow::Result<Client<V::Store>> {
         self.client(0).await
     }
 
@@ -568,48 +565,50 @@ impl<V: Value> Embedded for Sixbells<V> {
     }
 }
 
-impl<V: Value> Connection for Handle<Values<V>> {
+impl<S: Store> Connection for Handle<S> {
     async fn write(&self, key: u64, value: Vec<u8>) -> anyhow::Result<()> {
-        Ok(Handle::write(self, (key, V::from_bytes(value)?)).await?)
+        Handle::write(self, S::put_command(key, S::Value::from_bytes(value)?)).await?;
+        Ok(())
     }
 
     async fn read(&self, key: u64) -> anyhow::Result<()> {
-        Handle::read(self, key).await?;
+        Handle::read(self, S::get_query(key)).await?;
         Ok(())
     }
 
     async fn read_local(&self, key: u64) -> anyhow::Result<()> {
-        Handle::read_local(self, key).await?;
+        Handle::read_local(self, S::get_query(key)).await?;
         Ok(())
     }
 }
 
-impl<V: Value> Connection for Client<Values<V>> {
+impl<S: Store> Connection for Client<S> {
     async fn write(&self, key: u64, value: Vec<u8>) -> anyhow::Result<()> {
-        Ok(Client::write(self, (key, V::from_bytes(value)?)).await?)
+        Client::write(self, S::put_command(key, S::Value::from_bytes(value)?)).await?;
+        Ok(())
     }
 
     async fn read(&self, key: u64) -> anyhow::Result<()> {
-        Client::read(self, key).await?;
+        Client::read(self, S::get_query(key)).await?;
         Ok(())
     }
 
     async fn read_local(&self, key: u64) -> anyhow::Result<()> {
-        Client::read_local(self, key).await?;
+        Client::read_local(self, S::get_query(key)).await?;
         Ok(())
     }
 }
 
 impl Connection for sixbells::Groups<Values> {
     async fn write(&self, key: u64, value: Vec<u8>) -> anyhow::Result<()> {
-        Ok(Self::write(self, (key, value.into())).await?)
+        Ok(Self::write(self, Values::put_command(key, value.into())).await.map(drop)?)
     }
 
     async fn read(&self, key: u64) -> anyhow::Result<()> {
-        Ok(Self::read(self, key).await.map(drop)?)
+        Ok(Self::read(self, Values::get_query(key)).await.map(drop)?)
     }
 
     async fn read_local(&self, key: u64) -> anyhow::Result<()> {
-        Ok(Self::read_local(self, key).await.map(drop)?)
+        Ok(Self::read_local(self, Values::get_query(key)).await.map(drop)?)
     }
 }

@@ -10,6 +10,8 @@ use serde::{
     de::{DeserializeOwned, Error, Visitor},
 };
 
+use crate::state_machine::{BytesValues, Store, StringValues, Values, VecValues};
+
 /// The name of a type that implements [`Value`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueType {
@@ -53,16 +55,8 @@ pub trait Value: Clone + fmt::Debug + Serialize + DeserializeOwned + Send + Sync
     /// The type's name.
     const TYPE: ValueType;
 
-    /// The form in which the state machine keeps the value. Its clones share the contents.
-    type Stored: From<Self>
-        + Clone
-        + fmt::Debug
-        + PartialEq
-        + Serialize
-        + DeserializeOwned
-        + Send
-        + Sync
-        + 'static;
+    /// The state machine that stores values of this type.
+    type Store: Store<Value = Self>;
 
     /// Converts the bytes that the load generator produced.
     ///
@@ -73,7 +67,7 @@ pub trait Value: Clone + fmt::Debug + Serialize + DeserializeOwned + Send + Sync
 
 impl Value for Blob {
     const TYPE: ValueType = ValueType::Blob;
-    type Stored = Self;
+    type Store = Values;
 
     fn from_bytes(bytes: Vec<u8>) -> anyhow::Result<Self> {
         Ok(bytes.into())
@@ -82,7 +76,7 @@ impl Value for Blob {
 
 impl Value for String {
     const TYPE: ValueType = ValueType::String;
-    type Stored = Shared<Self>;
+    type Store = StringValues;
 
     fn from_bytes(bytes: Vec<u8>) -> anyhow::Result<Self> {
         Ok(Self::from_utf8(bytes)?)
@@ -91,7 +85,7 @@ impl Value for String {
 
 impl Value for Vec<u8> {
     const TYPE: ValueType = ValueType::Vec;
-    type Stored = Shared<Self>;
+    type Store = VecValues;
 
     fn from_bytes(bytes: Vec<u8>) -> anyhow::Result<Self> {
         Ok(bytes)
@@ -100,7 +94,7 @@ impl Value for Vec<u8> {
 
 impl Value for Bytes {
     const TYPE: ValueType = ValueType::Bytes;
-    type Stored = Self;
+    type Store = BytesValues;
 
     fn from_bytes(bytes: Vec<u8>) -> anyhow::Result<Self> {
         Ok(bytes.into())
