@@ -544,9 +544,6 @@ impl TcpServer {
             }
 
             let permit = self.acquire_lane_permit(connection, &mut batch).await?;
-            if is_batchable && batch.requests.is_empty() {
-                batch.requests.reserve(BATCH_REQUESTS_MAX.min(1 + reader.estimate_buffered()));
-            }
             batch.add(frame, audited, connection, slots, permit);
         }
     }

@@ -112,11 +112,6 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Ok(frame)
     }
 
-    /// Estimates how many frames have arrived already, from the size of recent ones.
-    pub(super) fn estimate_buffered(&self) -> usize {
-        self.buffer.len() / (wire::HEADER_BYTES + self.recent_body_bytes)
-    }
-
     /// Discards the body of the next frame, which is oversized, and returns its header.
     pub(super) async fn skip_frame(&mut self) -> Result<Frame, StreamError> {
         let mut skipped = loop {
