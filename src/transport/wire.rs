@@ -19,7 +19,7 @@
 //! rest of the stream cannot be trusted. Lengths are checked against a limit. Message bodies are
 //! opaque, and share the read buffer without copying.
 
-use std::{sync::LazyLock, time::Duration};
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -173,21 +173,13 @@ pub(crate) enum FrameError {
     Crc,
 }
 
-fn checksum(bytes: &[u8]) -> u32 {
-    // A new hasher checks the CPU's features, which is a large part of a short frame's cost.
-    static EMPTY: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);
-    let mut hasher = EMPTY.clone();
-    hasher.update(bytes);
-    hasher.finalize()
-}
-
 /// Appends a frame to `out`.
 pub(crate) fn write_frame(frame: &Frame, out: &mut Vec<u8>) {
     let start = out.len();
     write_header_with_zero_crc(frame, out);
     out.extend_from_slice(&frame.message.body);
     let (crc, covered) = out[start + LENGTH_BYTES..].split_at_mut(CRC_BYTES);
-    crc.copy_from_slice(&checksum(covered).to_le_bytes());
+    crc.copy_from_slice(&crc32fast::hash(covered).to_le_bytes());
 }
 
 /// Appends a frame without its body to `out`. The caller must send the body right after it.
@@ -246,7 +238,7 @@ pub(crate) fn read_frame(input: &mut BytesMut, limit: usize) -> Result<Option<Fr
     let mut framed = input.split_to(LENGTH_BYTES + length).freeze();
     framed.advance(LENGTH_BYTES);
     let crc = framed.get_u32_le();
-    if checksum(&framed) != crc {
+    if crc32fast::hash(&framed) != crc {
         return Err(FrameError::Crc);
     }
     parse(framed).map(Some)
