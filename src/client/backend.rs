@@ -357,7 +357,7 @@ impl<R: Runtime> ClientCore<R> {
         }
 
         let body = &|| proposal().into_bytes();
-        let decode = &|reply: &Message| extract(rpc::read_outcome(reply)?);
+        let decode = &|reply: &Message| extract(rpc::read_reply(reply)?);
         let request = ClientRequest::new(Kind::Propose, request_id, target, body, decode)
             .with_timeout(TimeoutPolicy::WhileLeader);
         let (response, _) = self.call_with_retry_and_addr(&request, resend, deadline).await?;

@@ -18,7 +18,7 @@ use std::{
 use bincode::{BincodeRead, Options};
 use bytes::{BufMut, Bytes};
 use serde::{
-    Deserialize, Serialize,
+    Serialize,
     de::{DeserializeOwned, Visitor},
 };
 
@@ -119,12 +119,6 @@ pub(crate) fn decode_with_stack_limit<T: DeserializeOwned>(
     options().deserialize_seed(bounded_de::bounded_seed(stack_bytes), bytes).map_err(|e| {
         CodecError::Malformed { expected: std::any::type_name::<T>(), reason: e.to_string() }
     })
-}
-
-/// Decodes a value that borrows from `bytes`. No limits apply, so the type must not be recursive or
-/// contain a collection.
-pub(crate) fn decode_borrowed<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
-    options().deserialize(bytes).ok()
 }
 
 /// Decodes a value written by [`encode_tagged`].

@@ -429,20 +429,6 @@ pub(crate) fn read_reply<T: DeserializeOwned>(reply: &Message) -> Result<T, Erro
     }
 }
 
-/// Like [`read_reply`], but a command's response shares the reply's buffer, so it must not be kept.
-pub(crate) fn read_outcome(reply: &Message) -> Result<Outcome, Error> {
-    /// The first variant of [`Outcome`].
-    #[derive(Deserialize)]
-    enum Borrowed<'a> {
-        Response(&'a [u8]),
-    }
-
-    match codec::decode_borrowed::<Result<Borrowed<'_>, ()>>(&reply.body) {
-        Some(Ok(Borrowed::Response(bytes))) => Ok(Outcome::Response(reply.body.slice_ref(bytes))),
-        _ => read_reply(reply),
-    }
-}
-
 /// Extracts the error from a reply without knowing its success type.
 pub(crate) fn reply_error(reply: &Message) -> Option<Error> {
     codec::decode::<Result<(), Error>>(&reply.body).ok()?.err()

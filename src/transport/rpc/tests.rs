@@ -103,24 +103,3 @@ fn replies() {
     let chunk = BackupChunk { meta, bytes: A };
     pin(chunk, "01_62 08_ 09_ 01. 02_ 01_61");
 }
-
-#[test]
-fn outcome_is_read_without_copying_the_response() {
-    let bytes = Bytes::from_static(b"response");
-    for result in [
-        Ok(Outcome::Response(bytes.clone())),
-        Ok(Outcome::Response(Bytes::new())),
-        Ok(Outcome::KeyReused(bytes.clone())),
-        Ok(Outcome::Opened(0)),
-        Err(Error::SessionExpired),
-    ] {
-        let mut message = reply(1, &result);
-        assert_eq!(read_outcome(&message), result);
-        message.body.truncate(message.body.len() - 1);
-        assert!(matches!(read_outcome(&message), Err(Error::Unknown(_))), "{result:?}");
-    }
-
-    let message = reply(1, &Ok(Outcome::Response(bytes)));
-    let response = read_outcome(&message).unwrap().into_response().unwrap();
-    assert!(message.body.as_ptr_range().contains(&response.as_ptr()));
-}
