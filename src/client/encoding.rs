@@ -213,11 +213,7 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<(T, String), Error> {
         match self.call_hedged(request, is_empty, deadline).await {
             Some(found) => Ok(found),
-            None => {
-                let (response, peer) =
-                    self.call_with_retry_and_addr(request, None, deadline).await?;
-                Ok((response, peer.addr.clone()))
-            }
+            None => self.call_with_retry_and_addr(request, None, deadline).await,
         }
     }
 

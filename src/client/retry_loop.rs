@@ -19,7 +19,7 @@
 //!   failover, and this retry is not charged either. Nor is the one retry of a request that has
 //!   waited out an [election](super::election).
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures_util::TryFutureExt;
 
@@ -27,7 +27,7 @@ use super::{
     backend::ClientCore,
     backoff::Backoff,
     election::WithoutBudget,
-    request::{AttemptFailure, ClientRequest, Delivery, RouteTarget, TimeoutPolicy},
+    request::{AttemptFailure, ClientRequest, Delivery, RouteTarget, TimeoutPolicy, any_node_at},
     selector::{RetryAction, RouteState},
 };
 use crate::{
@@ -155,7 +155,7 @@ impl<R: Runtime> ClientCore<R> {
         request: &ClientRequest<'_, T>,
         resend: Option<&ResendPermit>,
         deadline: R::Instant,
-    ) -> Result<(T, Arc<Peer>), Error> {
+    ) -> Result<(T, String), Error> {
         let mut route = RouteState::new(request.target);
         let mut retry_state: Option<Box<RetryState>> = None;
         loop {
@@ -168,7 +168,8 @@ impl<R: Runtime> ClientCore<R> {
             let (to, cluster_id, due_probes) = {
                 let mut selector = self.selector();
                 let uptime = self.uptime(now);
-                let (to, due_probes) = selector.start_attempt(&mut route, uptime);
+                let to = any_node_at(selector.pick(&mut route, uptime));
+                let due_probes = selector.due_probes(&route, &to.addr, uptime);
                 let should_forward =
                     request.kind == Kind::Propose && selector.is_forwarding(uptime);
                 route.delivery =
@@ -179,7 +180,7 @@ impl<R: Runtime> ClientCore<R> {
 
             let attempt = self.send(&to, cluster_id, request, route.delivery, now, deadline);
             let failure = match attempt.await {
-                Ok(response) => return Ok((response, to)),
+                Ok(response) => return Ok((response, to.addr)),
                 Err(failure) => failure,
             };
 
@@ -473,7 +474,6 @@ mod tests {
     use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     use super::*;
-    use crate::client::request::any_node_at;
 
     fn failure(kind: u32) -> AttemptFailure {
         let (to, reason) = (any_node_at("a"), String::new());

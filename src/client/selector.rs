@@ -28,7 +28,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
@@ -37,14 +36,14 @@ use super::{
     cluster_tracker::{ClusterTracker, ReportedCluster, contains_addr},
     detector::{FailureDetector, TRACKED_ADDRS_MAX, VERDICT_TTL},
     election::ElectionTracker,
-    request::{AttemptFailure, Delivery, RouteTarget, any_node_at},
+    request::{AttemptFailure, Delivery, RouteTarget},
 };
 use crate::{
     error::Error,
     error_code::ErrorCode,
     status::strong::Status,
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::{Peer, RpcError, cluster_ids_compatible},
+    transport::{RpcError, cluster_ids_compatible},
     types::ids::{ClusterId, NodeId},
 };
 
@@ -66,8 +65,6 @@ pub(super) struct EndpointSelector {
     /// The address to try first: the leader's or, while the leader is unknown, that of a node that
     /// responded. In eventual mode, that of the last node to respond.
     preferred_addr: Option<String>,
-    /// The last result of [`pick_healthy`](Self::pick_healthy), which requests share.
-    healthy_peer: Option<Arc<Peer>>,
     /// Circuit breakers for addresses to which requests could not be sent.
     unreachable: CircuitBreakers,
     /// Circuit breakers for addresses that accepted a request but did not respond.
@@ -165,7 +162,6 @@ impl EndpointSelector {
             configured_addrs: addrs,
             addr_by_node: BTreeMap::new(),
             preferred_addr: None,
-            healthy_peer: None,
             unreachable: CircuitBreakers::default(),
             unresponsive: CircuitBreakers::default(),
             last_response_at: BTreeMap::new(),
@@ -248,42 +244,6 @@ impl EndpointSelector {
         } else {
             self.detector.is_silent(addr) || self.detector.is_empty(addr)
         }
-    }
-
-    /// Chooses the node for a request's next attempt, and the addresses to probe meanwhile.
-    pub(super) fn start_attempt(
-        &mut self,
-        route: &mut RouteState,
-        now: Duration,
-    ) -> (Arc<Peer>, Vec<String>) {
-        if let Some(peer) = self.pick_healthy(route, now) {
-            return (peer, Vec::new());
-        }
-        let addr = self.pick(route, now);
-        let due_probes = self.due_probes(route, &addr, now);
-        (Arc::new(any_node_at(addr)), due_probes)
-    }
-
-    /// A shortcut for [`pick`](Self::pick), if nothing speaks against the first choice and no
-    /// probe is due.
-    fn pick_healthy(&mut self, route: &mut RouteState, now: Duration) -> Option<Arc<Peer>> {
-        let addr = self.preference_order(route).next()?;
-        let is_healthy = route.tried.is_empty()
-            && route.suspected_balancer.is_none()
-            && self.bypassed_leader.is_none()
-            && self.has_no_failures(addr)
-            && !self.avoids(route, addr)
-            && !self.detector.is_probe_due(addr, now);
-        if !is_healthy {
-            return None;
-        }
-
-        route.is_retrying_balancer = false;
-        route.attempt_started = now;
-        if self.healthy_peer.as_ref().is_none_or(|peer| peer.addr != addr) {
-            self.healthy_peer = Some(Arc::new(any_node_at(addr)));
-        }
-        self.healthy_peer.clone()
     }
 
     /// Chooses the address for a request's next attempt, starting a new round if necessary.
@@ -785,7 +745,7 @@ mod tests {
     use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     use super::*;
-    use crate::client::detector::Verdict;
+    use crate::client::request::any_node_at;
 
     fn ms(n: u64) -> Duration {
         Duration::from_millis(n)
@@ -811,39 +771,6 @@ mod tests {
 
     fn redirect(node: u64, addr: &str) -> AttemptFailure {
         AttemptFailure::Response(Error::NotLeader { leader: Some((node, addr.to_owned())) })
-    }
-
-    #[test]
-    fn shortcut_agrees_with_the_full_choice() {
-        let mut shortcuts = 0;
-        for seed in 0..300 {
-            let mut rng = StdRng::seed_from_u64(seed);
-            let mut selector = three_nodes();
-            let mut route = RouteState::new(RouteTarget::Leader);
-            for now in (0..40).map(|step| ms(300 * step)) {
-                let addr = ["a", "b", "c"][rng.random_range(0..3)];
-                match rng.random_range(0..11) {
-                    0 => drop(selector.on_failure(&mut route, addr, &not_sent(), now)),
-                    1 => drop(selector.on_failure(&mut route, addr, &redirect(2, "b"), now)),
-                    2 => selector.detector.on_verdict(addr, &Verdict::Silent, now),
-                    3 => selector.detector.on_verdict(addr, &Verdict::Empty, now),
-                    4 => selector.detector.on_verdict(addr, &Verdict::NoQuorum, now),
-                    5 => selector.detector.on_verdict(addr, &Verdict::Serving, now),
-                    6 => selector.detector.schedule_probe(addr, now + ms(500)),
-                    7 => selector.on_response(addr, now),
-                    8 => selector.set_preferred(addr, now),
-                    9 => route = RouteState::new(RouteTarget::Nearest),
-                    _ => route = RouteState::new(RouteTarget::Leader),
-                }
-                route.needs_quorum = rng.random();
-
-                let Some(peer) = selector.pick_healthy(&mut route, now) else { continue };
-                shortcuts += 1;
-                assert_eq!(selector.pick(&mut route, now), peer.addr, "seed {seed}");
-                assert!(selector.due_probes(&route, &peer.addr, now).is_empty(), "seed {seed}");
-            }
-        }
-        assert!(shortcuts > 1_000, "{shortcuts}");
     }
 
     /// Returns a selector whose only address is a follower's, after it failed to reach the leader.
