@@ -154,14 +154,6 @@ impl ProposalBatch {
 
     /// Iterates over the proposals in order, without copying them.
     pub(crate) fn proposals(&self) -> impl Iterator<Item = Proposal> {
-        self.proposal_ranges().map(|range| Proposal::from_validated(self.0.slice(range)))
-    }
-
-    pub(crate) fn proposal_count(&self) -> usize {
-        self.proposal_ranges().count()
-    }
-
-    fn proposal_ranges(&self) -> impl Iterator<Item = Range<usize>> {
         let mut offset = self.header_len().unwrap_or(0);
         std::iter::from_fn(move || {
             if offset >= self.0.len() {
@@ -173,7 +165,8 @@ impl ProposalBatch {
                 offset => self.proposal_range(offset).expect("invariant: a batch was checked"),
             };
             offset = range.end;
-            Some(range)
+            let proposal = Proposal::from_bytes(self.0.slice(range));
+            Some(proposal.expect("invariant: a batch was checked"))
         })
     }
 
@@ -188,7 +181,6 @@ impl ProposalBatch {
 
     /// Returns the range of the proposal whose length prefix is at `offset`, or `None` if it is
     /// truncated.
-    #[inline]
     fn proposal_range(&self, offset: usize) -> Option<Range<usize>> {
         let start = offset + LENGTH_BYTES;
         let length = self.0.get(offset..start)?.try_into().ok().map(u32::from_le_bytes)?;

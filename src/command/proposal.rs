@@ -29,7 +29,7 @@
 //!
 //! # Invariants
 //!
-//! - All external input goes through [`Proposal::validate`], so a `Proposal` is always well
+//! - All external input goes through [`Proposal::from_bytes`], so a `Proposal` is always well
 //!   formed. The state machine may still be unable to decode the command.
 //! - The session table's limits are part of the log, so nodes with different configurations still
 //!   compute the same table.
@@ -178,24 +178,8 @@ impl Proposal {
         Ok(Self(bytes))
     }
 
-    /// Wraps bytes that have passed [`validate`](Self::validate).
-    #[inline]
-    pub(super) fn from_validated(bytes: Bytes) -> Self {
-        debug_assert!(Self::validate(&bytes).is_ok(), "a proposal is well formed");
-        Self(bytes)
-    }
-
     /// Checks that `bytes` are a well-formed proposal.
-    #[inline]
     pub(crate) fn validate(bytes: &[u8]) -> Result<(), CodecError> {
-        match bytes {
-            // The usual proposal has no flags, and no field of variable length before its command.
-            [FORMAT_VERSION, KIND_SESSION, ..] if bytes.len() >= HEADER_BYTES => Ok(()),
-            _ => Self::validate_any_kind(bytes),
-        }
-    }
-
-    fn validate_any_kind(bytes: &[u8]) -> Result<(), CodecError> {
         let malformed = |reason: &str| CodecError::Malformed {
             expected: "proposal",
             reason: reason.to_owned(),
@@ -315,7 +299,6 @@ impl Proposal {
         RequestId::from_le_bytes(bytes)
     }
 
-    #[inline(always)] // Most callers need one variant, so little of this remains.
     pub(crate) fn kind(&self) -> ProposalKind<'_> {
         match kind_byte(&self.0) {
             KIND_OPEN_SESSION => {
@@ -371,7 +354,6 @@ impl Proposal {
 }
 
 /// Returns the kind byte without its flags.
-#[inline]
 fn kind_byte(proposal: &[u8]) -> u8 {
     proposal[1] & !(FLAG_CLIENT_NAME | FLAG_REJECT_REUSE)
 }
@@ -395,7 +377,6 @@ fn client_name(proposal: &[u8]) -> ClientName<'_> {
 
 /// Returns header word `a`, `b` or `c` for `n` = 0, 1 or 2. The words follow the 18 bytes of
 /// format, kind and request ID.
-#[inline]
 fn header_word(proposal: &[u8], n: usize) -> u64 {
     let offset = 18 + 8 * n;
     let bytes = proposal[offset..offset + 8].try_into().expect("invariant: the header is complete");
@@ -407,7 +388,6 @@ fn decode_version(proposal: &[u8]) -> Option<ClusterVersion> {
 }
 
 /// Returns the length of the idempotency key, or 0 if the proposal has none.
-#[inline]
 fn key_len(proposal: &[u8]) -> usize {
     if kind_byte(proposal) == KIND_KEYED {
         usize::try_from(header_word(proposal, 1)).unwrap_or(usize::MAX)

@@ -411,7 +411,6 @@ impl Responses {
         }
         match self.search(sequence) {
             Ok(index) => self.0[index].1 = response,
-            Err(index) if index == self.0.len() => self.0.push_back((sequence, response)),
             Err(index) => self.0.insert(index, (sequence, response)),
         }
     }

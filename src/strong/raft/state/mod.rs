@@ -776,21 +776,17 @@ impl<R: Runtime> ReplicatedState<R> {
         let advance = |time| self.applier.advance_time(position(id.index, 0), time);
         let has_ticked = batch.time().map(entry_time).is_some_and(advance);
         let tick_ended = if has_ticked { R::Instant::now() } else { started };
-
-        let mut outcomes = Vec::with_capacity(batch.proposal_count());
-        let result: io::Result<()> =
-            batch.proposals().enumerate().try_for_each(|(nth, proposal)| {
-                running_call.begin(position(id.index, nth));
-                let request = proposal.request_id();
-                tracing::trace!(request = format_args!("{request:032x}"), %id, nth, "apply");
-                outcomes.push(self.applier.apply(position(id.index, nth), &proposal)?);
-                Ok(())
-            });
-
+        let results = batch.proposals().enumerate().map(|(nth, proposal)| {
+            running_call.begin(position(id.index, nth));
+            let request = proposal.request_id();
+            tracing::trace!(request = format_args!("{request:032x}"), %id, nth, "apply");
+            Ok(self.applier.apply(position(id.index, nth), &proposal)?)
+        });
+        let outcomes = results.collect();
         running_call.end();
         self.timing =
             ApplyTiming { tick: tick_ended - started, apply: R::Instant::now() - tick_ended };
-        result.map(|()| outcomes)
+        outcomes
     }
 
     /// Clones the replicated parts of the state.
