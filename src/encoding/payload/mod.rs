@@ -247,7 +247,7 @@ thread_local! {
 const SCRATCH_BYTES_MAX: usize = 1 << 16;
 
 /// The encoding of `()`, a response that is common enough to avoid allocating for.
-pub(crate) const ENCODED_UNIT: [u8; 9] = *b"\xff6BMP\xff\xff\xff\xc0";
+const ENCODED_UNIT: [u8; 9] = *b"\xff6BMP\xff\xff\xff\xc0";
 
 /// Returns a nonzero hash of a command, which tells a retry from a different command with the same
 /// idempotency key. With MessagePack, most schema changes do not affect the hash.

@@ -23,10 +23,7 @@ mod schedule;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    any::{TypeId, type_name},
-    fmt::Debug,
-};
+use std::{any::type_name, fmt::Debug};
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
@@ -114,10 +111,6 @@ pub(super) fn write_result<T: Message>(
     result: &T,
     encoding: Encoding,
 ) -> Result<Bytes, EncodeError> {
-    // Every node encodes every response, and this common one has nothing to check.
-    if TypeId::of::<T>() == TypeId::of::<()>() && encoding == Encoding::MessagePack {
-        return Ok(Bytes::from_static(&payload::ENCODED_UNIT));
-    }
     let bytes = payload::write(result, encoding)?;
 
     // This runs under the state's lock, so large results get only spot checks.
