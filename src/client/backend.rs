@@ -50,7 +50,7 @@ use crate::{
         proposal::{IdempotencyKey, Proposal, ProposalKind},
     },
     config::mode::Mode,
-    encoding::{arena::Lifespan, payload::Payload},
+    encoding::payload::Payload,
     error::{Error, overloaded},
     error_code::ErrorCode,
     eventual::Token,
@@ -219,8 +219,7 @@ impl<R: Runtime> ClientCore<R> {
         let write = |cluster_id| {
             let send = move |sequence: SequenceGuard| async move {
                 let target = self.session_target(cluster_id)?;
-                let proposal =
-                    || Proposal::transient(request_id, sequence.proposal_kind(), command);
+                let proposal = || Proposal::new(request_id, sequence.proposal_kind(), command);
                 let extract = Outcome::into_response;
                 self.propose(request_id, target, &proposal, extract, Some(resend), deadline).await
             };
@@ -331,7 +330,7 @@ impl<R: Runtime> ClientCore<R> {
         command: &[u8],
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
-        let proposal = key.proposal(request_id, USE_LEADER_LIMIT, command, Lifespan::Request);
+        let proposal = key.proposal(request_id, USE_LEADER_LIMIT, command);
         let extract = Outcome::into_response;
         self.propose(request_id, RouteTarget::Leader, &|| proposal.clone(), extract, None, deadline)
             .await

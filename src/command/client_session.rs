@@ -306,7 +306,7 @@ impl SequenceGuard {
         let pairs = guards.iter().zip(commands);
         pairs
             .map(|(guard, command)| {
-                Proposal::transient(request_id, guard.proposal_kind(), command).into_bytes()
+                Proposal::new(request_id, guard.proposal_kind(), command).into_bytes()
             })
             .collect()
     }

@@ -42,10 +42,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use super::{key_expiry::KeyRetention, version::ClusterVersion};
 use crate::{
     config::Config,
-    encoding::{
-        arena::Lifespan,
-        codec::{CodecError, FORMAT_VERSION},
-    },
+    encoding::codec::{CodecError, FORMAT_VERSION},
     types::ids::RequestId,
 };
 
@@ -82,11 +79,9 @@ impl IdempotencyKey {
         request_id: RequestId,
         keys_max: u64,
         command: &[u8],
-        lifespan: Lifespan,
     ) -> Proposal {
         let kind = ProposalKind::Keyed { key: &self.bytes, keys_max };
-        Proposal::encode(None, request_id, kind, command, lifespan)
-            .with_reject_reuse(self.rejects_reuse)
+        Proposal::new(request_id, kind, command).with_reject_reuse(self.rejects_reuse)
     }
 }
 
@@ -115,13 +110,7 @@ pub(crate) struct Proposal(Bytes);
 
 impl Proposal {
     pub(crate) fn new(request_id: RequestId, kind: ProposalKind<'_>, command: &[u8]) -> Self {
-        Self::encode(None, request_id, kind, command, Lifespan::Indefinite)
-    }
-
-    /// Like [`new`](Self::new), for a proposal that is dropped when its request ends. That suits
-    /// strong mode, where a small proposal is copied into its log entry.
-    pub(crate) fn transient(request_id: RequestId, kind: ProposalKind<'_>, command: &[u8]) -> Self {
-        Self::encode(None, request_id, kind, command, Lifespan::Request)
+        Self::encode(None, request_id, kind, command)
     }
 
     fn encode(
@@ -129,7 +118,6 @@ impl Proposal {
         request_id: RequestId,
         kind: ProposalKind<'_>,
         command: &[u8],
-        lifespan: Lifespan,
     ) -> Self {
         let (kind_code, a, b, c, key): (u8, u64, u64, u64, &[u8]) = match kind {
             ProposalKind::OpenSession { sessions_max } => {
@@ -154,7 +142,7 @@ impl Proposal {
         let client_field = client.and_then(|name| Some((u8::try_from(name.len()).ok()?, name)));
         let prefix_len = HEADER_BYTES + key.len() + client.map_or(0, |name| 1 + name.len());
 
-        let mut bytes = lifespan.buffer(prefix_len + command.len());
+        let mut bytes = Vec::with_capacity(prefix_len + command.len());
         bytes.extend_from_slice(&[
             FORMAT_VERSION,
             if client_field.is_some() { kind_code | FLAG_CLIENT_NAME } else { kind_code },
@@ -165,7 +153,7 @@ impl Proposal {
         }
         bytes.extend_from_slice(key);
         if let Some((length, name)) = client_field {
-            bytes.extend_from_slice(&[length]);
+            bytes.push(length);
             bytes.extend_from_slice(name.as_bytes());
         }
         bytes.extend_from_slice(command);
@@ -248,14 +236,8 @@ impl Proposal {
         if client == self.client() {
             self
         } else {
-            Self::encode(
-                client,
-                self.request_id(),
-                self.kind(),
-                self.command(),
-                Lifespan::Indefinite,
-            )
-            .with_reject_reuse(self.rejects_reuse())
+            Self::encode(client, self.request_id(), self.kind(), self.command())
+                .with_reject_reuse(self.rejects_reuse())
         }
     }
 
@@ -281,7 +263,7 @@ impl Proposal {
         if kind == self.kind() && self.key_retention().is_none() {
             return self;
         }
-        Self::encode(self.client(), self.request_id(), kind, self.command(), Lifespan::Indefinite)
+        Self::encode(self.client(), self.request_id(), kind, self.command())
             .with_reject_reuse(self.rejects_reuse())
     }
 
@@ -333,11 +315,9 @@ impl Proposal {
         }
     }
 
-    /// Sets the key retention policy. Valid only for keyed commands. The result is
-    /// [transient](Self::transient).
+    /// Sets the key retention policy. Valid only for keyed commands.
     pub(crate) fn with_key_retention(self, retention: KeyRetention) -> Self {
-        let mut bytes = Lifespan::Request.buffer(self.0.len());
-        bytes.extend_from_slice(&self.0);
+        let mut bytes = self.0.to_vec();
         // Overwrite `c`, the last header word.
         bytes[34..HEADER_BYTES].copy_from_slice(&retention.to_word().to_le_bytes());
         Self(bytes.into())
@@ -471,12 +451,7 @@ mod tests {
     #[test]
     fn reject_reuse_flag_survives_header_rewrites() {
         let key = |rejects_reuse| {
-            IdempotencyKey { bytes: "k".into(), rejects_reuse }.proposal(
-                7,
-                1,
-                b"c",
-                Lifespan::Request,
-            )
+            IdempotencyKey { bytes: "k".into(), rejects_reuse }.proposal(7, 1, b"c")
         };
         let sent = Proposal::from_bytes(key(true).into_bytes()).unwrap();
         let admitted = sent.with_client(Some("shop.example")).with_limits(9, 5);

@@ -16,16 +16,12 @@ use std::{
 };
 
 use bincode::{BincodeRead, Options};
-use bytes::{BufMut, Bytes};
 use serde::{
     Serialize,
     de::{DeserializeOwned, Visitor},
 };
 
-use super::{
-    arena::Lifespan,
-    bounded_de::{self, STACK_BYTES},
-};
+use super::bounded_de::{self, STACK_BYTES};
 use crate::compat::legacy_messages::NOT_DECODABLE;
 
 /// The format version of everything that this build writes. Other versions are rejected.
@@ -64,7 +60,7 @@ fn options() -> impl Options {
 ///
 /// # Panics
 /// Panics if the type's `Serialize` implementation fails, which is a programming error.
-pub(crate) fn encode_into<T: Serialize + ?Sized>(value: &T, out: &mut impl io::Write) {
+pub(crate) fn encode_into<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
     options()
         .serialize_into(out, value)
         .expect("invariant: Serialize of commands, queries and states does not fail in memory");
@@ -73,14 +69,6 @@ pub(crate) fn encode_into<T: Serialize + ?Sized>(value: &T, out: &mut impl io::W
 /// Encodes `value` without a format tag.
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
     encode_with_prefix(value, &[])
-}
-
-/// Like [`encode`], for bytes that are dropped when their request ends.
-pub(crate) fn encode_transient<T: Serialize + ?Sized>(value: &T) -> Bytes {
-    let size = options().serialized_size(value).unwrap_or(0);
-    let mut out = Lifespan::Request.buffer(usize::try_from(size).unwrap_or(0)).writer();
-    encode_into(value, &mut out);
-    out.into_inner().freeze()
 }
 
 /// Encodes an application value, whose type bincode may not support.

@@ -5,13 +5,10 @@ use std::{fmt::Debug, io};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{StateMachine, value_check};
-use crate::encoding::{
-    arena::Lifespan,
-    payload::{
-        self, Encoding,
-        field_hashes::{FieldHashes, in_field},
-        hasher::{ListOrder, state_field_hashes},
-    },
+use crate::encoding::payload::{
+    self, Encoding,
+    field_hashes::{FieldHashes, in_field},
+    hasher::{ListOrder, state_field_hashes},
 };
 
 /// A hash of a value's serialized content that ignores the order of maps and hash sets. Not part
@@ -57,7 +54,7 @@ impl ContentHash {
         message: &T,
         encoding: Encoding,
     ) -> io::Result<()> {
-        value_check::write_request(role, message, encoding, Lifespan::Request)?;
+        value_check::write_request(role, message, encoding)?;
         Ok(())
     }
 

@@ -398,7 +398,7 @@ pub(crate) fn decode_status_request(body: &[u8]) -> Result<StatusRequest, Error>
 
 /// Encodes the reply to the request with ID `request_id`.
 pub(crate) fn reply<T: Serialize>(request_id: u128, result: &Result<T, Error>) -> Message {
-    Message { kind: Kind::Reply, request: request_id, body: codec::encode_transient(result) }
+    Message { kind: Kind::Reply, request: request_id, body: codec::encode(result).into() }
 }
 
 /// Encodes the reply to a request that is malformed or unsupported.

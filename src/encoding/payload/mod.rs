@@ -30,7 +30,6 @@ use self::{
 };
 pub(crate) use super::bounded_de::take_unknown_field_flag;
 use super::{
-    arena::Lifespan,
     bounded_de::STACK_BYTES,
     codec::{self, CodecError},
 };
@@ -166,16 +165,7 @@ pub(crate) fn write<T: Serialize + DeserializeOwned>(
     value: &T,
     encoding: Encoding,
 ) -> Result<Bytes, EncodeError> {
-    write_for(Lifespan::Indefinite, value, encoding)
-}
-
-/// Like [`write()`], for bytes with the given lifespan.
-pub(crate) fn write_for<T: Serialize + DeserializeOwned>(
-    lifespan: Lifespan,
-    value: &T,
-    encoding: Encoding,
-) -> Result<Bytes, EncodeError> {
-    write_with_limit(value, encoding, NestingLimit::Message, lifespan)
+    write_with_limit(value, encoding, NestingLimit::Message)
 }
 
 /// Encodes a value with the given nesting limit. If it contains a construct that the encoding may
@@ -184,7 +174,6 @@ fn write_with_limit<T: Serialize + DeserializeOwned>(
     value: &T,
     encoding: Encoding,
     nesting: NestingLimit,
-    lifespan: Lifespan,
 ) -> Result<Bytes, EncodeError> {
     let to_error = |reason| EncodeError::new(std::any::type_name::<T>(), encoding, reason);
 
@@ -194,7 +183,7 @@ fn write_with_limit<T: Serialize + DeserializeOwned>(
     let (bytes, needs_check) = match encoding {
         Encoding::Bincode => (codec::try_encode(value).map(Bytes::from), risks.has_skipped_field),
         Encoding::MessagePack => (
-            to_msgpack(value, lifespan),
+            to_msgpack(value),
             risks.has_ambiguous_some || risks.has_int128 || risks.has_skipped_field,
         ),
     };
@@ -227,7 +216,7 @@ pub(crate) fn check_row<T: Serialize + DeserializeOwned>(
         Ok(risks) if !(risks.has_ambiguous_some || risks.has_int128 || risks.has_skipped_field) => {
             Ok(())
         }
-        _ => write_with_limit(value, encoding, NestingLimit::State, Lifespan::Request).map(drop),
+        _ => write_with_limit(value, encoding, NestingLimit::State).map(drop),
     }
 }
 
@@ -270,7 +259,7 @@ pub(crate) fn stable_hash<T: Serialize>(value: &T) -> Result<u64, String> {
     Ok(hash ^ hash >> 31)
 }
 
-fn to_msgpack<T: Serialize>(value: &T, lifespan: Lifespan) -> Result<Bytes, String> {
+fn to_msgpack<T: Serialize>(value: &T) -> Result<Bytes, String> {
     SCRATCH.with(|scratch| {
         // Take the buffer instead of borrowing it, because user code may re-enter this function.
         let mut out = scratch.take();
@@ -280,9 +269,7 @@ fn to_msgpack<T: Serialize>(value: &T, lifespan: Lifespan) -> Result<Bytes, Stri
         let bytes = if out[..] == ENCODED_UNIT {
             Bytes::from_static(&ENCODED_UNIT)
         } else {
-            let mut bytes = lifespan.buffer(out.len());
-            bytes.extend_from_slice(&out);
-            bytes.freeze()
+            Bytes::copy_from_slice(&out)
         };
         if out.capacity() <= SCRATCH_BYTES_MAX {
             scratch.replace(out);
@@ -354,7 +341,7 @@ pub(crate) fn write_row<T: Serialize + DeserializeOwned>(
     encoding: Encoding,
     nesting: NestingLimit,
 ) -> Result<Vec<u8>, EncodeError> {
-    let bytes = write_with_limit(value, encoding, nesting, Lifespan::Request)?;
+    let bytes = write_with_limit(value, encoding, nesting)?;
     Ok(match encoding {
         Encoding::Bincode => [&[ROW_TAG_BINCODE], &bytes[..]].concat(),
         Encoding::MessagePack => [&[ROW_TAG_MSGPACK], &bytes[MSGPACK_PREFIX.len()..]].concat(),
@@ -382,7 +369,7 @@ pub(crate) fn strip_row_tag(row: &[u8]) -> Option<&[u8]> {
 /// Decodes the raw MessagePack of a row, and encodes the result again.
 pub(crate) fn reencode_row<T: Serialize + DeserializeOwned>(row: &[u8]) -> Result<Vec<u8>, String> {
     let value: T = msgpack::read_with_limit(row, NestingLimit::State)?;
-    Ok(to_msgpack(&value, Lifespan::Request)?[MSGPACK_PREFIX.len()..].to_vec())
+    Ok(to_msgpack(&value)?[MSGPACK_PREFIX.len()..].to_vec())
 }
 
 /// The first byte of a table row that is encoded with bincode.

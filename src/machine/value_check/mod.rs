@@ -35,7 +35,6 @@ use self::{
 use super::erased::catch_panic;
 use crate::{
     encoding::{
-        arena::Lifespan,
         codec::CodecError,
         payload::{
             self, EncodeError, Encoding, Payload, VersionedCommand,
@@ -68,14 +67,13 @@ impl<T: Debug + Serialize + DeserializeOwned + Send + Sync + 'static> Message fo
 
 impl<T: Message> Payload for T {
     fn encode(&self, encoding: Encoding) -> Result<Bytes, EncodeError> {
-        // A watch keeps its query.
-        write_request("query", self, encoding, Lifespan::Indefinite)
+        write_request("query", self, encoding)
     }
 }
 
 impl<T: Message> Payload for VersionedCommand<'_, T> {
     fn encode(&self, encoding: Encoding) -> Result<Bytes, EncodeError> {
-        write_request("command", self.command, encoding, Lifespan::Request)
+        write_request("command", self.command, encoding)
     }
 
     fn app_version(&self) -> u32 {
@@ -93,9 +91,8 @@ pub(super) fn write_request<T: Message>(
     role: &'static str,
     request: &T,
     encoding: Encoding,
-    lifespan: Lifespan,
 ) -> Result<Bytes, EncodeError> {
-    let bytes = payload::write_for(lifespan, request, encoding)?;
+    let bytes = payload::write(request, encoding)?;
 
     let schedule = Schedule::next(request);
     if schedule.is_due(bytes.len()) {

@@ -14,7 +14,7 @@ use crate::{
         client_session::{ClientSession, ResendPermit, SequenceGuard},
         proposal::{IdempotencyKey, Proposal, ProposalKind},
     },
-    encoding::{arena::Lifespan, payload::Payload},
+    encoding::payload::Payload,
     error::Error,
     eventual::{
         context::{EventualContext, halfway_to},
@@ -66,8 +66,7 @@ impl<R: Runtime> WriteService<R> {
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let command = self.versions.encode_command(command, deadline).await?;
         if let Some(key) = key {
-            let proposal =
-                key.proposal(request_id, self.ctx.config.keys_max, &command, Lifespan::Indefinite);
+            let proposal = key.proposal(request_id, self.ctx.config.keys_max, &command);
             let written = self.propose(proposal, &mut Token::default(), deadline).await;
             let response = written.and_then(|(outcome, _)| outcome.into_response());
             audit::log_local_write(request_id, &response);

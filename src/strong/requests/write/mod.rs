@@ -28,10 +28,7 @@ use crate::{
         proposal::{IdempotencyKey, Proposal, ProposalKind},
         version::ClusterVersion,
     },
-    encoding::{
-        arena::Lifespan,
-        payload::{Encoding, Payload},
-    },
+    encoding::payload::{Encoding, Payload},
     error::Error,
     error_code::ErrorCode,
     executor::require_runtime,
@@ -118,16 +115,14 @@ impl<R: Runtime> WriteService<R> {
         let _permit = self.local_admission.admit(command.len())?;
         let extract = Outcome::into_response;
         if let Some(key) = key {
-            let proposal =
-                key.proposal(request_id, self.ctx.config.keys_max, &command, Lifespan::Request);
+            let proposal = key.proposal(request_id, self.ctx.config.keys_max, &command);
             return self.propose_with_retry(|| proposal.clone(), extract, None, deadline).await;
         }
 
         let command = &command;
         let resend = &ResendPermit::default();
         let send = |sequence: SequenceGuard| {
-            let proposal =
-                move || Proposal::transient(request_id, sequence.proposal_kind(), command);
+            let proposal = move || Proposal::new(request_id, sequence.proposal_kind(), command);
             self.propose_with_retry(proposal, extract, Some(resend), deadline)
         };
         self.session.write(resend, || self.reserve_sequence(deadline), send).await
@@ -274,7 +269,7 @@ impl<R: Runtime> WriteService<R> {
         let resend = &ResendPermit::default();
         let command = &command;
         let send = |sequence: SequenceGuard| async move {
-            let proposal = Proposal::transient(request_id, sequence.proposal_kind(), command);
+            let proposal = Proposal::new(request_id, sequence.proposal_kind(), command);
             self.proposer.propose(term_guard, proposal, deadline).await?.into_response()
         };
         let response = self.session.write(resend, || self.reserve_sequence(deadline), send).await;
