@@ -57,7 +57,6 @@ mod tests {
 
     use super::*;
 
-    /// Such a task once served a follower's reads, which then all timed out.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn yielding_tasks_finish_while_the_worker_is_blocked() {
         for _ in 0..10 {
