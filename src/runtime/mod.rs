@@ -36,6 +36,9 @@ pub use openraft::async_runtime::{Select2, Select3, Select4, mutex, oneshot, wat
 pub use openraft::{OptionalSend, OptionalSync};
 
 pub use self::async_runtime::{AsyncRuntime, Instant};
+// For the simulator, because tokio's watch channel wakes its waiters in random order.
+#[doc(hidden)]
+pub use self::watch_channel::WatchChannel;
 
 /// A boxed future, used to keep the transport traits object-safe.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

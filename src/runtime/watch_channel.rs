@@ -28,15 +28,15 @@ use super::{
 
 /// The watch channel that a node uses on every runtime.
 #[derive(Debug)]
-pub(crate) struct WatchChannel;
+pub struct WatchChannel;
 
 /// The sending half of the channel.
 #[derive(Debug)]
-pub(crate) struct Sender<T>(Arc<Shared<T>>);
+pub struct Sender<T>(Arc<Shared<T>>);
 
 /// The receiving half of the channel.
 #[derive(Debug)]
-pub(crate) struct Receiver<T> {
+pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
     seen_version: u64,
 }

@@ -26,7 +26,6 @@ pub mod observation;
 pub mod pair_coverage;
 pub mod runtime;
 mod settings;
-mod watch_channel;
 
 use std::{
     cell::RefCell,

@@ -23,10 +23,10 @@ use futures_util::FutureExt;
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use sixbells::{
     Time,
-    runtime::{AsyncRuntime, Instant, OptionalSend, Runtime, TokioRuntime},
+    runtime::{AsyncRuntime, Instant, OptionalSend, Runtime, TokioRuntime, WatchChannel},
 };
 
-use super::{Stream, watch_channel::Watch};
+use super::Stream;
 use crate::sim::world;
 
 /// A deterministic runtime backed by the current thread's simulation.
@@ -252,7 +252,7 @@ impl AsyncRuntime for SimRuntime {
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
-    type Watch = Watch;
+    type Watch = WatchChannel;
 
     fn spawn<T>(future: T) -> JoinHandle<T::Output>
     where
