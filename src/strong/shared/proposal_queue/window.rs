@@ -111,11 +111,22 @@ pub(crate) enum Limit {
     Bytes,
 }
 
+/// How the leader currently responds to overload.
+#[derive(Debug)]
+enum Overload {
+    /// Writes wait until they expire. Enough expiries start the shedding.
+    Normal,
+    /// Excess writes are rejected. Each rejection postpones `until_us`, up to `trial_at_us`.
+    Shedding { until_us: u64, trial_at_us: u64 },
+    /// Writes wait again, to show whether the overload lasts.
+    Trial(Trial),
+}
+
 /// A pause in the shedding, in which the queue may grow. Shedding resumes as soon as the queue is
 /// too long to clear in half a deadline, because waiting for expiries would delay the rejections.
 #[derive(Debug, Default)]
 struct Trial {
-    starts_us: u64,
+    started_us: u64,
     /// Since when the queue has been behind, and how many commands had completed then.
     behind_since: Option<(u64, u64)>,
     /// The most commands that have been waiting or in flight.
@@ -134,6 +145,14 @@ pub(super) struct Backlog {
 }
 
 impl Trial {
+    fn is_growing(&self, now_us: u64) -> bool {
+        now_us < self.growing_until_us
+    }
+
+    fn has_passed(&self, now_us: u64) -> bool {
+        now_us >= self.started_us + TRIAL_US && !self.is_growing(now_us)
+    }
+
     /// Whether `backlog` is too long for the pace that the queue has had. The window is no measure
     /// of that, because one slow command shrinks it.
     fn fails(&mut self, backlog: &Backlog, in_flight: Work, completed: u64, now_us: u64) -> bool {
@@ -189,9 +208,9 @@ pub(super) struct Window {
     /// Reset when the queue drains, and when shedding starts.
     expired: Losses,
     cancelled: Losses,
+    /// Until then, callers count as giving up early. This is independent of `overload`.
     cancelling_until_us: u64,
-    shedding_until_us: u64,
-    trial: Option<Trial>,
+    overload: Overload,
 }
 
 impl Default for Window {
@@ -206,8 +225,7 @@ impl Default for Window {
             expired: Losses::default(),
             cancelled: Losses::default(),
             cancelling_until_us: 0,
-            shedding_until_us: 0,
-            trial: None,
+            overload: Overload::Normal,
         }
     }
 }
@@ -279,7 +297,9 @@ impl Window {
     pub(super) fn order(&self, now_us: u64) -> Order {
         if self.is_shedding(now_us) {
             Order::Shedding
-        } else if self.trial.as_ref().is_some_and(|trial| now_us < trial.growing_until_us) {
+        } else if let Overload::Trial(trial) = &self.overload
+            && trial.is_growing(now_us)
+        {
             Order::NewestFirst
         } else if now_us < self.cancelling_until_us {
             Order::ReplaceCancelled
@@ -288,28 +308,37 @@ impl Window {
         }
     }
 
-    /// Notes whether entries complete, and resumes shedding if a trial fails on the `backlog`.
+    /// Notes whether entries complete, and advances the [`Overload`] state, given the `backlog`.
     pub(super) fn observe(&mut self, backlog: &Backlog, now_us: u64) {
         if self.completed > self.completed_at_progress {
             self.completed_at_progress = self.completed;
             self.progress_us = now_us;
         }
 
-        // If the shedding had ended by itself, a new overload needs a new proof.
-        if let Some(trial) = &mut self.trial
-            && self.shedding_until_us == trial.starts_us
-            && (trial.starts_us..trial.growing_until_us.max(trial.starts_us + TRIAL_US))
-                .contains(&now_us)
-            && trial.fails(backlog, self.in_flight, self.completed, now_us)
+        if let Overload::Shedding { until_us, trial_at_us } = self.overload
+            && now_us >= until_us
         {
-            self.start_shedding(now_us);
+            self.overload = if until_us < trial_at_us {
+                // The rejections have stopped by themselves, so a new overload needs a new proof.
+                Overload::Normal
+            } else {
+                Overload::Trial(Trial { started_us: trial_at_us, ..Trial::default() })
+            };
+        }
+
+        if let Overload::Trial(trial) = &mut self.overload {
+            if trial.has_passed(now_us) {
+                self.overload = Overload::Normal;
+            } else if trial.fails(backlog, self.in_flight, self.completed, now_us) {
+                self.start_shedding(now_us);
+            }
         }
     }
 
     fn start_shedding(&mut self, now_us: u64) {
         self.expired = Losses::default();
-        self.shedding_until_us = now_us + SHEDDING_US;
-        self.trial = Some(Trial { starts_us: now_us + TRIAL_US, ..Trial::default() });
+        self.overload =
+            Overload::Shedding { until_us: now_us + SHEDDING_US, trial_at_us: now_us + TRIAL_US };
     }
 
     pub(super) fn on_queue_drained(&mut self) {
@@ -317,15 +346,15 @@ impl Window {
     }
 
     fn is_shedding(&self, now_us: u64) -> bool {
-        now_us < self.shedding_until_us
+        matches!(self.overload, Overload::Shedding { until_us, .. } if now_us < until_us)
     }
 
     /// Decides whether to reject a submission because `others` are waiting too. Each rejection
     /// prolongs the shedding, until the next trial.
     pub(super) fn sheds(&mut self, others: Work, now_us: u64) -> bool {
         let sheds = self.is_shedding(now_us) && (others + others).fills(self.size);
-        if sheds && let Some(trial) = &self.trial {
-            self.shedding_until_us = trial.starts_us.min(now_us + SHEDDING_US);
+        if sheds && let Overload::Shedding { until_us, trial_at_us } = &mut self.overload {
+            *until_us = (now_us + SHEDDING_US).min(*trial_at_us);
         }
         sheds
     }
@@ -391,6 +420,25 @@ mod tests {
 
         assert!(!sheds_at_interval(1_000_000));
         assert!(sheds_at_interval(100_000));
+    }
+
+    #[test]
+    fn trial_follows_only_shedding_that_lasts() {
+        let overload_at = |end_us: u64, waiting: Work| {
+            let mut window = Window::default();
+            window.start_shedding(0);
+            for now_us in (0..=end_us).step_by(100_000) {
+                window.observe(&Backlog::default(), now_us);
+                window.sheds(waiting, now_us);
+            }
+            window.overload
+        };
+        let excess = Work { commands: 1, bytes: MIB };
+
+        assert!(matches!(overload_at(TRIAL_US, Work::default()), Overload::Normal));
+        assert!(matches!(overload_at(TRIAL_US - 1, excess), Overload::Shedding { .. }));
+        assert!(matches!(overload_at(TRIAL_US, excess), Overload::Trial(_)));
+        assert!(matches!(overload_at(2 * TRIAL_US, excess), Overload::Normal));
     }
 
     #[test]
