@@ -8,6 +8,11 @@ use std::{ffi::OsString, fmt::Display, path::PathBuf, time::Duration};
 use super::{Node, builder::Builder};
 use crate::{config::address, error::StartError, machine::StateMachine, types::ids::NodeId};
 
+const PREFIX: &str = "SIXBELLS_";
+
+/// The Jaro-Winkler similarity at which an unknown name counts as a misspelling.
+const SIMILARITY_MIN: f64 = 0.85;
+
 /// An environment variable, and the format of its value.
 #[derive(Clone, Copy)]
 struct Variable {
@@ -181,8 +186,12 @@ fn intended_variable(name: &str) -> Option<&'static str> {
     if known.contains(&name) {
         return None;
     }
-    let start = name.get(.."SIXBELLS_ABC".len())?;
-    known.into_iter().find(|known| known.starts_with(start))
+
+    // The common prefix would make all names look alike.
+    let suffix = name.strip_prefix(PREFIX)?;
+    let scores = known.map(|known| (strsim::jaro_winkler(suffix, &known[PREFIX.len()..]), known));
+    let (similarity, closest) = scores.into_iter().max_by(|a, b| a.0.total_cmp(&b.0))?;
+    (similarity >= SIMILARITY_MIN).then_some(closest)
 }
 
 impl Variable {
@@ -352,10 +361,20 @@ mod tests {
 
     #[test]
     fn misspelled_variable_is_recognized() {
-        assert_eq!(intended_variable("SIXBELLS_BOOSTRAP"), Some(BOOTSTRAP.name));
-        for name in ["SIXBELLS_ADMIN_NAME", "SIXBELLS_SERVICE_HOST", "SIXBELLS_AT", "PATH"] {
-            assert_eq!(intended_variable(name), None);
+        for (name, intended) in [
+            ("SIXBELLS_BOOSTRAP", BOOTSTRAP),
+            ("SIXBELLS_BOTSTRAP", BOOTSTRAP),
+            ("SIXBELLS_ADMIN_NAMES", ADMIN_NAME),
+            ("SIXBELLS_SECRET_FILE", SECRET),
+            ("SIXBELLS_HEAL", HEAL_INTERVAL),
+        ] {
+            assert_eq!(intended_variable(name), Some(intended.name), "{name}");
         }
+
+        for suffix in ["ADMIN_NAME", "SERVICE_HOST", "AT", "LOG", "RECOVER", "SEED", ""] {
+            assert_eq!(intended_variable(&format!("SIXBELLS_{suffix}")), None, "{suffix}");
+        }
+        assert_eq!(intended_variable("SECRET"), None);
     }
 
     #[test]
