@@ -17,7 +17,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use serde::Serialize;
 use sixbells::{AdminClient, Time, storage::Backup};
 
-use crate::{Cluster, diagnose, render::Progress};
+use crate::{Cluster, render::Progress};
 
 /// The time in a file name, in UTC. Each `0` stands for a digit.
 const TIME_PATTERN: &str = "00000000T000000.000Z";
@@ -85,28 +85,17 @@ async fn download(cluster: &AdminClient, file: &Path) -> anyhow::Result<Backup> 
 
 /// Adds a backup to `dir`, and returns its file name.
 async fn download_into(member: &AdminClient, dir: &Path) -> anyhow::Result<(String, Backup)> {
-    let id = cluster_id(member).await?;
+    let id = member.cluster_id().await?.context("the node does not belong to a cluster yet")?;
     let time = Time::from(SystemTime::now()).to_string().replace(['-', ':'], "");
     let name = format!("{id:016x}-{time}.backup");
 
     // A backup does not contain its cluster ID, so confirm the ID before the file gets its name.
     let partial = dir.join(format!("{name}.partial"));
     let backup = download(member, &partial).await?;
-    ensure!(cluster_id(member).await? == id, "the cluster ID changed during the backup");
+    ensure!(member.cluster_id().await? == Some(id), "the cluster ID changed during the backup");
     fs::rename(partial, dir.join(&name))?;
     File::open(dir)?.sync_all()?;
     Ok((name, backup))
-}
-
-/// Returns the cluster ID of the node that `member` connects to.
-async fn cluster_id(member: &AdminClient) -> anyhow::Result<u64> {
-    let why = diagnose(member).await?;
-    let strong = why.reports.iter().map(|report| (report.status.id, report.cluster_id));
-    let eventual = why.replicas.iter().map(|replica| (replica.id, replica.number));
-    match strong.chain(eventual).find(|(node, _)| *node == why.from) {
-        Some((_, id)) if id != 0 => Ok(id),
-        _ => bail!("the node does not belong to a cluster yet"),
-    }
 }
 
 fn prune(dir: &Path, newest: &str, keep: NonZeroUsize) -> io::Result<()> {

@@ -45,7 +45,7 @@ use crate::{
         rpc::{self, AdminRequest, Rpc},
         tcp::{TcpTransport, handshake::ANY_CLUSTER},
     },
-    types::ids::NodeId,
+    types::ids::{ClusterId, NodeId},
     why::{UnreachableMember, Why, select_main_cluster, unreachable_from_here},
 };
 
@@ -244,6 +244,43 @@ impl AdminClient {
             diagnosis => diagnosis?,
         };
         Ok(diagnosis.with_cluster_id(self.transport.cluster_of(&any_node_at(addr))))
+    }
+
+    /// Returns the cluster ID of the node at the client's first address, or `None` if that node does
+    /// not belong to a cluster yet. The ID is random, and distinguishes clusters with the same name.
+    /// This works in both modes, and needs no quorum.
+    ///
+    /// # Errors
+    /// Returns [`Error::Unavailable`] if the node is unreachable.
+    pub async fn cluster_id(&self) -> Result<Option<u64>, Error> {
+        let addr = &self.addrs[0];
+        let mut id = self.fetch_cluster_id(addr).await?;
+
+        // If the name has several hosts, prefer a member to an empty node.
+        for _ in 1..host_count(&self.transport.known_ips(addr)) {
+            if id != 0 || !self.transport.try_next_ip(&any_node_at(addr)) {
+                break;
+            }
+            id = self.fetch_cluster_id(addr).await.unwrap_or(id);
+        }
+        Ok((id != 0).then_some(id))
+    }
+
+    /// Returns 0 if the node has no cluster ID.
+    async fn fetch_cluster_id(&self, addr: &str) -> Result<ClusterId, Error> {
+        match self.query_node(addr, rpc::EventualStatus, STATUS_TIMEOUT).await? {
+            // The node is in strong mode.
+            Err(Error::Refused(_)) => {}
+            status => return Ok(status?.number),
+        }
+
+        match self.query_node(addr, rpc::Report, DIAGNOSIS_TIMEOUT).await? {
+            // An older build sends its cluster ID only in the handshake.
+            Ok(Report { cluster_id: 0, .. }) | Err(Error::Refused(_)) => {
+                Ok(self.transport.cluster_of(&any_node_at(addr)))
+            }
+            report => Ok(report?.cluster_id),
+        }
     }
 
     /// Traces a request through the cluster. `request` is a request ID from an error or log line,

@@ -149,6 +149,34 @@ async fn trace_of_rejected_write_has_no_log_entry() {
     node.shutdown().await;
 }
 
+#[tokio::test]
+async fn admin_client_reports_the_cluster_id_once_the_cluster_has_formed() {
+    let mut cluster = TcpCluster::<Ledger>::new(2);
+    let admin = AdminClient::connect(&cluster.addrs, "").unwrap();
+    assert!(admin.cluster_id().await.is_err());
+
+    cluster.start_with(1, cluster.builder(1)).await;
+    assert_eq!(with_retries(async || admin.cluster_id().await).await, None);
+
+    cluster.start_with(2, cluster.builder(2)).await;
+    eventually("node 1 is ready", || cluster.node(1).ready().is_ok()).await;
+    let why = with_retries(async || admin.why().await).await;
+    let id = with_retries(async || admin.cluster_id().await).await;
+    assert_eq!(id, Some(why.reports[0].cluster_id));
+}
+
+#[tokio::test]
+async fn admin_client_reports_the_cluster_id_in_eventual_mode() {
+    let cluster = TcpCluster::<Ledger>::new(1);
+    let node = cluster.builder(1).start_eventual().await.unwrap();
+    eventually("the cluster has an ID", || node.status().number != 0).await;
+
+    let admin = AdminClient::connect(&cluster.addrs, "").unwrap();
+    let id = with_retries(async || admin.cluster_id().await).await;
+    assert_eq!(id, Some(node.status().number));
+    node.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_client_needs_only_one_address_and_no_application_types() {
     let dir = TempDir::new().unwrap();
