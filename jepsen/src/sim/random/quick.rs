@@ -30,6 +30,9 @@ pub(super) const START: Time = Time::from_millis(1_800_000_000_000);
 /// tick. It is large, so that an ID does not match a small number by chance.
 const FIRST_ORDER: u64 = 1_001;
 
+/// A step is a tick, if one is due, and then a command or query.
+const ORDERS_PER_STEP: u64 = 2;
+
 /// How many calls may be spent on shrinking a failure.
 const SHRINK_CALLS_MAX: u64 = 200_000;
 
@@ -156,7 +159,7 @@ impl<S: StateMachine> QuickRun<S> {
                 continue;
             }
 
-            let order = self.order_after_setup() + 2 * number;
+            let order = self.order_after_setup() + ORDERS_PER_STEP * number;
             let at = At::with_time(now).and_order(order).and_release(release);
             self.step(&mut episode, at, Some(op))?;
             *coverage.calls.entry(random.methods[method].0.clone()).or_default() += 1;
@@ -175,7 +178,8 @@ impl<S: StateMachine> QuickRun<S> {
         let state = catch(S::default)?;
         let mut episode =
             Episode { due: catch(|| state.due()).map_err(|it| it.within("`due`"))?, state };
-        for (order, command) in (FIRST_ORDER..).step_by(2).zip(&self.suite.setup) {
+        for (number, command) in (0..).zip(&self.suite.setup) {
+            let order = FIRST_ORDER + ORDERS_PER_STEP * number;
             let at = At::with_time(START).and_order(order).and_release(self.first_release);
             self.step(&mut episode, at, Some(Op::Write(command.clone())))?;
         }
@@ -186,7 +190,7 @@ impl<S: StateMachine> QuickRun<S> {
     fn step(&self, episode: &mut Episode<S>, at: At, op: Option<Op<S>>) -> Result<(), Failure> {
         if episode.due.is_some_and(|due| due <= at.time()) {
             // In a replay, the tick may have been a step of its own.
-            let at = at.and_order(at.order() & !1);
+            let at = at.and_order(tick_order(at.order()));
             if self.trace().last().is_none_or(|last| last.at != at) {
                 self.call(episode, at, None)?;
             }
@@ -242,7 +246,7 @@ impl<S: StateMachine> QuickRun<S> {
         let mut episode = self.start()?;
         // `start` has repeated the setup.
         let mut calls =
-            calls.into_iter().filter(|it| (it.at.order() | 1) >= self.order_after_setup());
+            calls.into_iter().filter(|it| op_order(it.at.order()) >= self.order_after_setup());
         calls.try_for_each(|call| self.step(&mut episode, call.at, call.op.clone()))
     }
 
@@ -324,12 +328,22 @@ impl<S: StateMachine> QuickRun<S> {
     }
 
     fn order_after_setup(&self) -> u64 {
-        FIRST_ORDER + 2 * self.suite.setup.len() as u64
+        FIRST_ORDER + ORDERS_PER_STEP * self.suite.setup.len() as u64
     }
 
     fn trace(&self) -> MutexGuard<'_, Vec<Call<S>>> {
         self.trace.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the order of the tick in the step that contains `order`. See [`FIRST_ORDER`].
+fn tick_order(order: u64) -> u64 {
+    order - order % ORDERS_PER_STEP
+}
+
+/// Returns the order of the command or query in the step that contains `order`.
+fn op_order(order: u64) -> u64 {
+    tick_order(order) + 1
 }
 
 /// Returns the time of the next call. It never goes far beyond `due`, because a correct periodic
