@@ -37,11 +37,12 @@ else
 fi
 
 export PYTHONDONTWRITEBYTECODE=1
+tests=../../tests/deploy
 program=${1:-${CARGO_TARGET_DIR:-../../target}/debug/examples/deploy}
 if has cargo && has python3; then
   # `--workspace` reuses the artifacts of `cargo build --workspace --examples`.
   [ $# != 0 ] || check 'the example' cargo build --quiet --workspace --example deploy --features sixbells-examples/tls
-  check 'payments: old variables, idempotency keys, overflow and a connection flood' python3 payments-test.py "$program"
+  check 'payments: old variables, idempotency keys, overflow and a connection flood' python3 "$tests/payments_test.py" "$program"
 else
   skipped 'payments' 'cargo or python3'
 fi
@@ -50,7 +51,7 @@ if has promtool; then
   check alerts.yaml promtool check rules alerts.yaml
   check 'the backup alert' promtool test rules backup-alert-test.yaml
   if has cargo && has python3; then
-    check 'every alert fires' python3 alerts-test.py "$program"
+    check 'every alert fires' python3 "$tests/alerts_test.py" "$program"
   else
     skipped 'every alert fires' 'cargo or python3'
   fi

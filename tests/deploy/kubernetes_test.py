@@ -16,9 +16,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from control_plane import ControlPlane
-from sandbox import BRIDGE_ADDRESS, create_network
-from scenarios import SCENARIOS, Bank
+from k8s.control_plane import ControlPlane
+from k8s.sandbox import BRIDGE_ADDRESS, create_network
+from k8s.scenarios import SCENARIOS, Bank
 from support import EXAMPLE
 
 
@@ -56,7 +56,7 @@ def run_in_namespaces(build: Path, names: list[str]) -> None:
 
     # The priority stands in for the pods' CPU requests. Without it, builds can starve the nodes until writes time out.
     unshare = ["nice", "-n", "-10", "unshare", "--net", "--mount-proc", "--pid", "--fork", "--kill-child"]
-    inner = [sys.executable, "-B", "-c", f"import main; main.run_scenarios({names})"]
+    inner = [sys.executable, "-B", "-c", f"import kubernetes_test; kubernetes_test.run_scenarios({names})"]
     env = {"PATH": os.environ["PATH"], "HOME": str(work), "PYTHONPATH": str(Path(__file__).resolve().parent)}
     if subprocess.run(unshare + inner, cwd=work, env=env, stdin=subprocess.DEVNULL, check=False).returncode:
         sys.exit(f"FAILED   the logs, volumes and histories are in {work}")

@@ -12,8 +12,8 @@ from http.client import HTTPException
 from pathlib import Path
 from urllib.error import HTTPError
 
-from control_plane import CORE, ControlPlane, Object
-from sandbox import ENTRYPOINT, Sandbox
+from k8s.control_plane import CORE, ControlPlane, Object
+from k8s.sandbox import ENTRYPOINT, Sandbox
 from support import background, replace_file
 
 TICK = 0.2

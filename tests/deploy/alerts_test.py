@@ -1,6 +1,6 @@
 """Tests every alert against the metrics of a real cluster.
 
-Usage: alerts-test.py PROGRAM, where PROGRAM is the binary of the `deploy` example.
+Usage: alerts_test.py PROGRAM, where PROGRAM is the binary of the `deploy` example.
 
 The test starts three local nodes, makes payments, and scrapes both the admin endpoint and the
 service's own recorder. For each alert, it alters the series to simulate a fault, and uses promtool
@@ -17,6 +17,7 @@ import tempfile
 import urllib.request
 
 from nodes import get, running, until
+from support import EXAMPLE
 
 GROWS = "0+600x60"
 LATENCY = r'(_bucket\{.*le="(10|\+Inf)"|\{.*quantile="0.99")'
@@ -126,7 +127,7 @@ def with_fault(served: dict[str, str], known: dict[str, str], fault: dict[str, s
 
 
 def main() -> None:
-    rules = os.path.abspath("alerts.yaml")
+    rules = str(EXAMPLE / "alerts.yaml")
     with open(rules) as file:
         text = file.read()
     alerts, asked = re.findall(r"- alert: (\w+)", text), set(re.findall(r"\b(?:sixbells_\w+|up)\b", text))

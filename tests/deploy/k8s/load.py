@@ -12,7 +12,7 @@ from http.client import HTTPException
 from pathlib import Path
 from urllib.error import HTTPError, URLError
 
-from control_plane import ControlPlane
+from k8s.control_plane import ControlPlane
 from support import background, sh, until
 
 CLIENTS = 2

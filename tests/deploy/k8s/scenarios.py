@@ -11,9 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.error import HTTPError
 
-from control_plane import CORE, ControlPlane, Object
-from kubelet import Kubelet, PodWorker
-from load import Load
+from k8s.control_plane import CORE, ControlPlane, Object
+from k8s.kubelet import Kubelet, PodWorker
+from k8s.load import Load
 from manual import Section, run
 from support import until
 

@@ -1,6 +1,6 @@
 """Tests the bank's payments end to end, on a local three-node cluster.
 
-Usage: payments-test.py PROGRAM, where PROGRAM is the binary of the `deploy` example.
+Usage: payments_test.py PROGRAM, where PROGRAM is the binary of the `deploy` example.
 """
 
 import collections

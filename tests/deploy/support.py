@@ -7,7 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-EXAMPLE = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
+EXAMPLE = ROOT / "examples/deploy"
 # Seconds to wait for any condition. Generous, because the machine may be busy.
 DEADLINE = 300
 

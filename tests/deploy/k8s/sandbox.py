@@ -12,7 +12,7 @@ import re
 import shlex
 from pathlib import Path
 
-from control_plane import ControlPlane, Object
+from k8s.control_plane import ControlPlane, Object
 from support import EXAMPLE, replace_file, sh
 
 SUBNET = "192.0.2"

@@ -1,0 +1,1 @@
+"""The cluster, the load and the scenarios of kubernetes_test.py."""
