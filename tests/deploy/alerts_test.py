@@ -16,8 +16,8 @@ import sys
 import tempfile
 import urllib.request
 
-from nodes import get, running, until
-from support import EXAMPLE
+from nodes import get, running
+from support import EXAMPLE, until
 
 GROWS = "0+600x60"
 LATENCY = r'(_bucket\{.*le="(10|\+Inf)"|\{.*quantile="0.99")'

@@ -31,61 +31,31 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
 
-from nodes import get, until
+import support
+from manual import Section
+from nodes import get
+from support import ROOT, until
 
-ROOT = Path(__file__).resolve().parents[2]
 NODES = ["bank-0", "bank-1", "bank-2"]
 ADMIN_PORT = dict(zip(NODES, [9001, 9002, 9003]))
 HTTP_PORT = dict(zip(NODES, [8081, 8082, 8083]))
 IMAGES = [f"bank-{node}" for node in NODES]
 PROJECT_LABEL = "label=com.docker.compose.project=bank"
-# Seconds to wait for any condition. Generous, because the machine may be busy.
-DEADLINE = 180
 
 
 def sh(script: str, seconds: int = 600) -> str:
-    """Runs a script that must succeed, and returns its output."""
+    """Runs a script whose last command must succeed, and returns its output."""
     # Root may have no sudo, and does not need it.
     prelude = 'sudo() { "$@"; }\n' if os.geteuid() == 0 else ""
-    with subprocess.Popen(
-        ["bash", "-c", prelude + script],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        process_group=0,
-    ) as shell:
-        try:
-            output, errors = shell.communicate(timeout=seconds)
-        except BaseException:
-            # A command that outlived the shell could recreate containers after the cleanup.
-            os.killpg(shell.pid, signal.SIGKILL)
-            raise
-    assert shell.returncode == 0, f"exit status {shell.returncode} from:\n{script}\n{output}{errors}"
-    return output
+    return support.sh(f"set +e\n{prelude}{script}", seconds)
 
 
 def succeeds(script: str) -> bool:
     return subprocess.run(script, shell=True, stdin=subprocess.DEVNULL, capture_output=True, check=False).returncode == 0
 
 
-class Section:
-    """The commands under one heading of the manual, up to the next heading."""
-
-    def __init__(self, page: str, heading: str) -> None:
-        _, found, rest = (ROOT / "docs" / page).read_text().partition(f"# {heading}\n")
-        assert found, f"{page} has no heading {heading!r}"
-        self.text = rest.partition("\n##")[0]
-        self.blocks: list[str] = re.findall(r"```sh\n(.*?)```", self.text, re.DOTALL)
-
-    def inline(self, start: str) -> str:
-        """The command in the prose that begins with `start`."""
-        (command,) = re.findall(f"`({re.escape(start)}[^`]*)`", self.text)
-        return str(command)
-
-
 def procedure(name: str) -> Section:
-    return Section("containers.md", f"{name} with Compose")
+    return Section(f"{name} with Compose")
 
 
 def container(node: str) -> str:
@@ -107,7 +77,7 @@ def status(node: str) -> Any:
 def wait_until_ready(nodes: Sequence[str] = NODES) -> None:
     for node in nodes:
         url = f"http://127.0.0.1:{ADMIN_PORT[node]}/readyz"
-        until(f"{node} is ready", lambda: get(url), DEADLINE)  # noqa: B023
+        until(f"{node} is ready", lambda: get(url))  # noqa: B023
 
 
 def leader() -> str:
@@ -117,7 +87,7 @@ def leader() -> str:
         found[:] = [node for node in NODES if status(node)["role"] == "leader"]
         return len(found) == 1
 
-    until("there is one leader", has_one_leader, DEADLINE)
+    until("there is one leader", has_one_leader)
     return found[0]
 
 
@@ -125,7 +95,7 @@ def assert_voters(*ids: int) -> None:
     def agree() -> bool:
         return all(sorted(map(int, status(node)["voters"])) == list(ids) for node in NODES)
 
-    until(f"every node has the voters {ids}", agree, DEADLINE)
+    until(f"every node has the voters {ids}", agree)
 
 
 def balances(node: str) -> dict[str, int]:
@@ -147,7 +117,7 @@ def balances(node: str) -> dict[str, int]:
                     return True
         return False
 
-    until(f"{node} lists its balances", read, DEADLINE)
+    until(f"{node} lists its balances", read)
     return found
 
 
@@ -206,7 +176,7 @@ class Load:
     def wait_for_progress(self) -> None:
         """Waits for more payments than can be in flight, so some were both sent and acknowledged."""
         target = self.mark() + 5 * len(self.threads)
-        until("payments are acknowledged", lambda: self.mark() >= target, DEADLINE)
+        until("payments are acknowledged", lambda: self.mark() >= target)
 
     def lost(self, nodes: Sequence[str] = NODES) -> set[str]:
         """The acknowledged payments that are missing. Fails if one was applied twice, or the nodes differ."""
@@ -251,8 +221,8 @@ def paying(clients: int, per_second: int) -> Iterator[Load]:
 
 
 def start() -> None:
-    (generate_secret,) = Section("deploy.md", "Start a cluster").blocks
-    (up,) = Section("deploy.md", "Docker Compose").blocks
+    (generate_secret,) = Section("Start a cluster", "deploy.md").blocks
+    (up,) = Section("Docker Compose", "deploy.md").blocks
     sh(generate_secret)
     sh(up, seconds=3600)
     wait_until_ready()
@@ -373,8 +343,8 @@ def skip_a_command(load: Load) -> None:
     # The node may stop before it responds.
     with contextlib.suppress(OSError):
         get(f"http://127.0.0.1:{HTTP_PORT[leader()]}/pay/poison/1", data=b"")
-    until("a node has panicked", lambda: setting.search(sh(logs)), DEADLINE)
-    until("no member has a backlog", lambda: all(map(has_no_backlog, NODES)), DEADLINE)
+    until("a node has panicked", lambda: setting.search(sh(logs)))
+    until("no member has a backlog", lambda: all(map(has_no_backlog, NODES)))
 
     (value,) = set(setting.findall(sh(logs)))
     sh(commands.replace("VALUE", value))
@@ -401,7 +371,7 @@ def force_a_recovery(load: Load) -> None:
         values[:] = re.findall(r"SIXBELLS_RECOVER=([\d,]+@\d+\.\d+)", diagnosis)
         return bool(values)
 
-    until("`sixbells why` shows a recovery setting", shows_a_value, DEADLINE)
+    until("`sixbells why` shows a recovery setting", shows_a_value)
     sh(commands.replace("VALUE", values[0]))
     assert sh("tar tf survivor.tar").count("\n") > 1, "the copy of the survivor's data is empty"
     assert_voters(1, 102, 103)

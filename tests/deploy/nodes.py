@@ -6,9 +6,10 @@ import secrets
 import socket
 import subprocess
 import sys
-import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+
+from support import until
 
 # The nodes are on loopback, so no script that imports this module may use the environment's proxy.
 urllib.request.install_opener(urllib.request.build_opener(urllib.request.ProxyHandler({})))
@@ -17,18 +18,6 @@ urllib.request.install_opener(urllib.request.build_opener(urllib.request.ProxyHa
 def get(url: str, data: bytes | None = None) -> str:
     with urllib.request.urlopen(url, data=data, timeout=10) as answer:
         return str(answer.read().decode())
-
-
-def until(what: str, holds: Callable[[], object], seconds: int = 60) -> None:
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
-        try:
-            if holds():
-                return
-        except OSError:
-            pass
-        time.sleep(0.1)
-    sys.exit(f"timed out after {seconds} s waiting until {what}")
 
 
 def ports(count: int) -> list[str]:

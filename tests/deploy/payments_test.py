@@ -15,7 +15,8 @@ import time
 import urllib.error
 import urllib.request
 
-from nodes import Cluster, get, running, until
+from nodes import Cluster, get, running
+from support import until
 
 
 def pay(http: str, account: str, amount: int, key: str | None = None, customer: str | None = None) -> tuple[int, str]:

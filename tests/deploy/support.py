@@ -1,5 +1,7 @@
 """Commands, waits and background threads, whose failures all end the test."""
 
+import os
+import signal
 import subprocess
 import threading
 import time
@@ -16,12 +18,24 @@ T = TypeVar("T")
 failed_threads: list[BaseException] = []
 
 
-def sh(script: str) -> str:
+def sh(script: str, seconds: int = DEADLINE) -> str:
     """Runs a script that must succeed, and returns its output."""
-    command = ["bash", "-ec", script]
-    done = subprocess.run(command, input="", capture_output=True, text=True, timeout=DEADLINE, check=False)
-    assert done.returncode == 0, f"exit status {done.returncode} from:\n{script}\n{done.stdout}{done.stderr}"
-    return done.stdout
+    with subprocess.Popen(
+        ["bash", "-ec", script],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        process_group=0,
+    ) as shell:
+        try:
+            output, errors = shell.communicate(timeout=seconds)
+        except BaseException:
+            # A command that outlived the shell could recreate containers after the cleanup.
+            os.killpg(shell.pid, signal.SIGKILL)
+            raise
+    assert shell.returncode == 0, f"exit status {shell.returncode} from:\n{script}\n{output}{errors}"
+    return output
 
 
 def until(what: str, find: Callable[[], T | None]) -> T:

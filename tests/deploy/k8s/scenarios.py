@@ -12,9 +12,10 @@ from pathlib import Path
 from urllib.error import HTTPError
 
 from k8s.control_plane import CORE, ControlPlane, Object
+from k8s.kubectl import run
 from k8s.kubelet import Kubelet, PodWorker
 from k8s.load import Load
-from manual import Section, run
+from manual import Section
 from support import until
 
 MANIFEST = Path("kubernetes.yaml")
