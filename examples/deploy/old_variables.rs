@@ -1,4 +1,6 @@
-//! Accepts the variable names of this example's earlier versions. A new service does not need this.
+//! Accepts the variable names of this example's earlier versions.
+//!
+//! Omit this file from a new service, in which a name such as `ADMIN` may mean something else.
 
 use std::{env, fs, os::unix::process::CommandExt, process::Command};
 
@@ -16,17 +18,23 @@ pub(crate) fn translate() -> anyhow::Result<()> {
     if let Some(peers) = env_var("PEERS")? {
         let id = node_id()?;
         program.env_remove("PEERS").env("SIXBELLS_NODE", id.to_string());
+        eprintln!("PEERS is deprecated: because it is set, SIXBELLS_NODE becomes {id}");
         if !omits(&peers, id) {
+            print_translation("PEERS");
             program.env("SIXBELLS_PEERS", peers);
         }
         for (name, default) in
             [("SIXBELLS_LISTEN", "0.0.0.0:7001"), ("SIXBELLS_ADMIN", "127.0.0.1:9001")]
         {
-            program.env(name, env_var(name)?.unwrap_or_else(|| default.into()));
+            if env_var(name)?.is_none() {
+                eprintln!("PEERS is deprecated: because it is set, {name} defaults to {default}");
+                program.env(name, default);
+            }
         }
     }
     for name in RENAMED {
         if let Some(value) = env_var(name)? {
+            print_translation(name);
             program.env_remove(name).env(format!("SIXBELLS_{name}"), value);
         }
     }
@@ -35,6 +43,11 @@ pub(crate) fn translate() -> anyhow::Result<()> {
         return Ok(());
     }
     Err(program.exec()).context("cannot restart with the SIXBELLS_* variables; set them instead")
+}
+
+/// Bypasses the log, whose queue would be lost in `exec`. Omits the value, which may be a secret.
+fn print_translation(name: &str) {
+    eprintln!("{name} is deprecated: its value overrides SIXBELLS_{name}. Rename or unset {name}");
 }
 
 /// Whether `peers` is a valid list without `id`. Such a node waits for `sixbells members add`.

@@ -8,6 +8,7 @@ import json
 import os
 import resource
 import socket
+import subprocess
 import sys
 import tempfile
 import threading
@@ -27,6 +28,20 @@ def pay(http: str, account: str, amount: int, key: str | None = None, customer: 
             return answer.status, answer.read().decode().strip()
     except urllib.error.HTTPError as error:
         return error.code, error.read().decode().strip()
+
+
+def check_translations_are_printed(program: str) -> None:
+    """The node fails to start, and the output must lead to the variable at fault."""
+    with tempfile.TemporaryDirectory() as dir:
+        old = {"PEERS": "1=127.0.0.1:0", "LISTEN": "127.0.0.1:0", "DATA_DIR": dir, "ADMIN": "alice", "SECRET": "hunter2"}
+        env = old | {"NODE": "1", "SIXBELLS_ADMIN": "127.0.0.1:0"}
+        done = subprocess.run([program], env=env, cwd=dir, capture_output=True, text=True, timeout=60, check=False)
+
+    assert done.returncode == 1, done
+    for name in old:
+        assert done.stderr.count(f"{name} is deprecated: its value overrides SIXBELLS_{name}.") == 1, done.stderr
+    assert "SIXBELLS_NODE becomes 1" in done.stderr, done.stderr
+    assert "hunter2" not in done.stdout + done.stderr
 
 
 def check_switch_from_old_variables(cluster: Cluster) -> None:
@@ -97,7 +112,9 @@ def check_payments_during_flood(cluster: Cluster) -> None:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as dir, running(os.path.abspath(sys.argv[1]), dir, old_variables=True) as cluster:
+    program = os.path.abspath(sys.argv[1])
+    check_translations_are_printed(program)
+    with tempfile.TemporaryDirectory() as dir, running(program, dir, old_variables=True) as cluster:
         check_switch_from_old_variables(cluster)
         check_key_scoping(cluster)
         check_balance_overflow(cluster)
