@@ -76,6 +76,12 @@ impl fmt::Debug for Supervisor {
     }
 }
 
+/// Runs `log` on the way to a stop. A subscriber whose pipe is closed panics on every line, and must
+/// not keep the node from stopping.
+pub(crate) fn log_without_panic(log: impl FnOnce()) {
+    drop(std::panic::catch_unwind(AssertUnwindSafe(log)));
+}
+
 /// Puts `task` under the supervisor of the current [`scope`](Supervisor::scope), if there is one.
 pub(super) fn inherit<T: 'static>(task: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
     match INHERITED.try_with(Supervisor::clone) {

@@ -27,7 +27,7 @@ use crate::{
     machine::erased::MachineVtable,
     runtime::{
         Instant, Runtime,
-        supervisor::Supervisor,
+        supervisor::{Supervisor, log_without_panic},
         sync::{Mutex, MutexGuard},
     },
     storage::Identity,
@@ -109,7 +109,9 @@ impl<R: Runtime> EventualContext<R> {
         drop(lock);
 
         if is_first {
-            tracing::warn!(node = self.identity.node, reason = text, "stopped");
+            log_without_panic(|| {
+                tracing::warn!(node = self.identity.node, reason = text, "stopped");
+            });
         }
         self.wake_for_stop();
     }
@@ -128,7 +130,7 @@ impl<R: Runtime> EventualContext<R> {
     pub(super) fn close(&self) {
         let reason = ErrorCode::ShutDown.with_message("it was shut down or dropped");
         if self.stop_reason.set(reason).is_ok() {
-            tracing::info!(node = self.identity.node, "shut down");
+            log_without_panic(|| tracing::info!(node = self.identity.node, "shut down"));
         }
         self.wake_for_stop();
     }

@@ -23,7 +23,7 @@ use crate::{
     command::state_hash::StateHashes,
     error::{Error, panic::task_panicked},
     error_code::{CodedError, ErrorCode},
-    runtime::{self, Runtime},
+    runtime::{self, Runtime, supervisor::log_without_panic},
     strong::{
         context::{NodeContext, liveness::leader_timeout},
         probe::Prober,
@@ -125,13 +125,15 @@ impl<R: Runtime> Lifecycle<R> {
 
     /// Records the fault, then stops Raft and closes the node in the background.
     fn begin_fail_stop(self: &Arc<Self>, reason: CodedError) {
-        tracing::error!(node = self.ctx.identity.node, reason = reason.text, "stopped");
+        log_without_panic(|| {
+            tracing::error!(node = self.ctx.identity.node, reason = reason.text, "stopped");
+        });
         self.ctx.state.fail(reason);
         let lifecycle = self.clone();
         runtime::spawn::<R>(async move {
             // Stop Raft first, so that it sends no more RPCs while the transport keeps responding.
             if let Err(error) = lifecycle.ctx.raft.shutdown().await {
-                tracing::warn!(%error, "Raft did not shut down cleanly");
+                log_without_panic(|| tracing::warn!(%error, "Raft did not shut down cleanly"));
             }
             lifecycle.linger_for_peers().await;
             lifecycle.close();

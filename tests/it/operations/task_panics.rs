@@ -17,8 +17,12 @@ use sixbells::{
     storage::{FlushCallback, LogId, LogState, LogStore, MemoryLog, Record, Vote},
     transport::{Kind, Lane},
 };
+use tracing::{
+    Level,
+    dispatcher::{self, DefaultGuard},
+};
 
-use crate::support::{Call, Cluster, EventualCluster, Hosts, intercept, with_retries};
+use crate::support::{Call, Cluster, EventualCluster, Hosts, intercept, logging, with_retries};
 
 /// Holds the ID of the node that panics next, or 0.
 #[derive(Clone, Debug, Default)]
@@ -161,4 +165,36 @@ async fn panic_in_eventual_replication_stops_the_node() {
     trigger.arm(1);
     assert_panicked(cluster.nodes[&1].run_until(pending::<()>())).await;
     cluster.pay(2, 1).await.unwrap();
+}
+
+/// Makes every warning on this thread panic, as a subscriber does whose pipe is closed.
+fn close_log() -> DefaultGuard {
+    let log = tracing_subscriber::fmt().with_max_level(Level::WARN);
+    let log = log.with_writer(|| -> io::Sink { panic!("the log's pipe is closed") });
+    dispatcher::set_default(&logging::isolated(log))
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_stops_although_logging_panics() {
+    let mut cluster = Cluster::new(3, Config::default());
+    let trigger = Trigger::on_call(&mut cluster, |call| call.request.kind == Kind::Probe);
+    cluster.start_all().await;
+    let leader = cluster.leader().await;
+
+    let _closed = close_log();
+    trigger.arm(leader);
+
+    assert_panicked(cluster.node(leader).run_until(pending::<()>())).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn eventual_node_stops_although_logging_panics() {
+    let mut cluster = EventualCluster::new(Config::default());
+    let trigger = Trigger::on_call(&mut cluster, |call| call.request.kind == Kind::Sync);
+    cluster.start_all().await;
+
+    let _closed = close_log();
+    trigger.arm(1);
+
+    assert_panicked(cluster.nodes[&1].run_until(pending::<()>())).await;
 }
