@@ -30,6 +30,7 @@ mod handshake_info;
 mod header;
 pub(crate) mod loopback;
 pub mod memory;
+pub(crate) mod reply_budget;
 mod rights;
 pub(crate) mod rpc;
 #[cfg(feature = "otel")]

@@ -19,6 +19,7 @@ use crate::{
     handle::backend::{encode_query, query_error},
     machine::erased::{StateReader, catch_panic},
     runtime::{Instant, Runtime, yield_now},
+    transport::reply_budget,
 };
 
 /// Runs queries, and holds requests back until this node has caught up with their tokens.
@@ -51,6 +52,18 @@ impl<R: Runtime> ReadService<R> {
     pub(crate) fn validate_query(&self, query: &[u8]) -> Result<(), Error> {
         let version = self.store.inspect(|replica| replica.cluster_version())?;
         self.admission.validate_query(query, version)
+    }
+
+    /// Runs a client's query with `read`, once there is room for its result.
+    pub(crate) async fn handle_read(
+        &self,
+        query: &[u8],
+        read: fn(&Self, &[u8]) -> Result<Bytes, Error>,
+        deadline: R::Instant,
+    ) -> Result<Bytes, Error> {
+        self.validate_query(query)?;
+        let _charge = reply_budget::reserve::<R>(deadline).await?;
+        read(self, query)
     }
 
     /// Runs a query against the current state, including tentative operations.
@@ -219,5 +232,5 @@ impl<R: Runtime> ReadService<R> {
 fn run_query(state: &ReplicaState, query: &[u8]) -> Result<Bytes, Error> {
     // A query changes nothing, so its panic need not stop the node.
     let result = catch_panic(|| state.applier.query(query)).map_err(Error::query_panicked)?;
-    result.map_err(query_error)
+    result.map_err(query_error).inspect(|result| reply_budget::record_result(result))
 }

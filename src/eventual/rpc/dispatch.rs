@@ -17,6 +17,7 @@ use crate::{
         context::halfway_to,
         membership::{change::nodes_removed_by, handshake::HandshakeRequest},
         propose::Token,
+        requests::read::ReadService,
         requests::receipt::{AwaitOutcome, ReceiptRequest, WriteWithReceipt},
         types::paxos::PaxosRequest,
     },
@@ -24,6 +25,7 @@ use crate::{
     transport::{
         Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess,
         handler::Handler,
+        reply_budget,
         rpc::{self, AdminRequest, Rpc, StatusRequest, stopped_as_unavailable},
     },
     types::ids::RequestId,
@@ -118,11 +120,11 @@ impl<R: Runtime> Eventual<R> {
             }
             EventualRequest::ReadLocal { query } => rpc::reply(
                 id,
-                &self.reads.validate_query(query).and_then(|()| self.reads.read_local(query)),
+                &self.reads.handle_read(query, ReadService::read_local, deadline).await,
             ),
             EventualRequest::ReadFinal { query } => rpc::reply(
                 id,
-                &self.reads.validate_query(query).and_then(|()| self.reads.read_stable(query)),
+                &self.reads.handle_read(query, ReadService::read_stable, deadline).await,
             ),
             // A read-only client must not acknowledge notices. If this node is removed, the member
             // that takes over delivers only the unacknowledged ones.
@@ -210,7 +212,8 @@ impl<R: Runtime> Eventual<R> {
                 self.reads.wait_for_operations(&token, wait_deadline).await?;
             }
         }
-        self.reads.read_causal(token, query, wait_deadline).await
+        let _charge = reply_budget::reserve::<R>(deadline).await?;
+        self.reads.read_causal(token, query, halfway_to::<R>(deadline)).await
     }
 
     async fn handle_admin_op(&self, op: AdminRequest) -> Result<(), Error> {

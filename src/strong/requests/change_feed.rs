@@ -29,7 +29,10 @@ use crate::{
         shared::change_buffer::{ChangeBuffer, end_position},
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::rpc::{self, Rpc},
+    transport::{
+        reply_budget,
+        rpc::{self, Rpc},
+    },
     types::ids::RequestId,
 };
 
@@ -126,6 +129,7 @@ impl<R: Runtime> ChangeFeedService<R> {
         deadline: R::Instant,
     ) -> Result<Option<Vec<AppliedCommand>>, Error> {
         let _permit = self.watches.acquire_permit()?;
+        let _charge = reply_budget::reserve::<R>(deadline).await?;
         let now = R::Instant::now();
         let members = self.ctx.state.with_cached_summary(|state| state.membership().clone())?;
         // Use half of the time, so that the client gets a response even if a peer hangs.

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     admission::{
-        Admission,
+        Admission, AdmissionPermit,
         pending::{self, AdmittedRequest},
     },
     encoding::payload::Payload,
@@ -36,7 +36,7 @@ use crate::{
         shared::slow_code, split_brain::fence::SplitBrainFence,
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::{Message, Request, rpc},
+    transport::{Message, Request, reply_budget, rpc},
     types::ids::RequestId,
     why::warnings::WarningKind,
 };
@@ -111,7 +111,7 @@ impl<R: Runtime> ReadService<R> {
         let deadline = R::Instant::now() + self.ctx.config.request_timeout;
         let _permit = self.admission.admit_read(bytes)?;
         loop {
-            match self.read_after_barrier(request_id, deadline, &run_query).await {
+            match self.read_after_barrier(request_id, deadline, None, &run_query).await {
                 Ok(result) => return result,
                 Err(Error::NotLeader { .. } | Error::Unknown(_))
                     if self.ctx.back_off(deadline).await => {}
@@ -157,7 +157,6 @@ impl<R: Runtime> ReadService<R> {
         {
             return Ok(result);
         }
-        let _permit = self.admission.admit_read(query.len())?;
         let started = self.read_clocks();
         let result = self.query_after_barrier(request_id, query, deadline).await?;
         self.staleness.mark_fresh(started);
@@ -179,7 +178,7 @@ impl<R: Runtime> ReadService<R> {
             self.fence.check_read()?;
             self.run_query_timed(lock, client_request, query).0
         };
-        let result = self.lock_before(deadline, run).await.ok_or_else(query_expired)??;
+        let result = self.lock_before(deadline, None, run).await?.ok_or_else(query_expired)??;
         // Check again, because the process may have been paused since the first check.
         Ok(self.staleness.is_within(max_age, self.read_clocks()).then_some(result))
     }
@@ -209,8 +208,8 @@ impl<R: Runtime> ReadService<R> {
         deadline: R::Instant,
     ) -> Result<(Bytes, Option<Duration>), Error> {
         self.admission.validate_query(query, self.ctx.state.version())?;
-        let read = self.lock_before(deadline, |lock| self.local_read_with_age(lock, query));
-        let Aged { answer, age } = read.await.ok_or_else(query_expired)??;
+        let read = self.lock_before(deadline, None, |lock| self.local_read_with_age(lock, query));
+        let Aged { answer, age } = read.await?.ok_or_else(query_expired)??;
         Ok((answer, age))
     }
 
@@ -259,19 +258,21 @@ impl<R: Runtime> ReadService<R> {
         Ok(())
     }
 
-    /// Runs a query after a read barrier, without retrying.
+    /// Admits a query and runs it after a read barrier, without retrying.
     async fn query_after_barrier(
         &self,
         request_id: RequestId,
         query: &[u8],
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
+        let permit = self.admission.admit_read(query.len())?;
         self.read_barrier(request_id, deadline).await?;
         #[cfg(any(test, feature = "plant"))]
         self.simulate_query_cost(request_id).await;
-        let read = self
-            .lock_before(deadline, |lock| self.run_query_timed(lock, Some(request_id), query).0);
-        read.await.ok_or(Error::NotLeader { leader: None })?
+        let read = self.lock_before(deadline, Some(permit), |lock| {
+            self.run_query_timed(lock, Some(request_id), query).0
+        });
+        read.await?.ok_or(Error::NotLeader { leader: None })?
     }
 
     /// Waits for a read barrier, and then calls `read` under the state's lock.
@@ -279,11 +280,12 @@ impl<R: Runtime> ReadService<R> {
         &self,
         request_id: RequestId,
         deadline: R::Instant,
-        read: impl FnOnce(QueryLock<'_, R>) -> T + Send,
+        permit: Option<AdmissionPermit<'_>>,
+        read: impl Fn(QueryLock<'_, R>) -> T + Send + Sync,
     ) -> Result<T, Error> {
         self.read_barrier(request_id, deadline).await?;
         // Report a timeout as `NotLeader`, which callers treat as safe to retry.
-        self.lock_before(deadline, read).await.ok_or(Error::NotLeader { leader: None })
+        self.lock_before(deadline, permit, read).await?.ok_or(Error::NotLeader { leader: None })
     }
 
     /// Waits until the state includes every write that was acknowledged before this call.
@@ -299,17 +301,33 @@ impl<R: Runtime> ReadService<R> {
         Ok(())
     }
 
-    /// Calls `read` under the state's lock. Returns `None` if the deadline passes first.
+    /// Calls `read` under the state's lock, once the [`reply_budget`] has room for its result. Returns
+    /// `None` if the deadline passes while it waits for the lock.
     async fn lock_before<T: Send>(
         &self,
         deadline: R::Instant,
-        read: impl FnOnce(QueryLock<'_, R>) -> T + Send,
-    ) -> Option<T> {
+        mut permit: Option<AdmissionPermit<'_>>,
+        read: impl Fn(QueryLock<'_, R>) -> T + Send + Sync,
+    ) -> Result<Option<T>, Error> {
+        let read_if_room = |lock: QueryLock<'_, R>| {
+            let _charge = reply_budget::try_reserve()?;
+            Some(read(lock))
+        };
         // The lock is usually free, which saves the timer.
-        if let Some(lock) = self.ctx.state.try_query_lock() {
-            return Some(read(lock));
+        if let Some(result) = self.ctx.state.try_query_lock().and_then(read_if_room) {
+            return Ok(Some(result));
         }
-        R::timeout_at(deadline, self.ctx.state.with_query_lock(read)).await.ok()
+
+        loop {
+            match R::timeout_at(deadline, self.ctx.state.with_query_lock(read_if_room)).await {
+                Ok(Some(result)) => return Ok(Some(result)),
+                Ok(None) => {}
+                Err(_elapsed) => return Ok(None),
+            }
+            // A frozen client must not use up the permits of the others.
+            drop(permit.take());
+            drop(reply_budget::reserve::<R>(deadline).await?);
+        }
     }
 
     /// Performs a local read, which queries the state without a barrier. It promises nothing about
@@ -381,7 +399,6 @@ impl<R: Runtime> ReadService<R> {
         deadline: R::Instant,
     ) -> Result<Bytes, Error> {
         self.admission.validate_query(query, self.ctx.state.version())?;
-        let _permit = self.admission.admit_read(query.len())?;
         self.query_after_barrier(request_id, query, deadline).await
     }
 
@@ -394,8 +411,8 @@ impl<R: Runtime> ReadService<R> {
     ) -> Message {
         let result = async {
             self.admission.validate_query(query, self.ctx.state.version())?;
-            let read = self.lock_before(deadline, |lock| self.local_read(lock, query));
-            read.await.ok_or_else(query_expired)?
+            let read = self.lock_before(deadline, None, |lock| self.local_read(lock, query));
+            read.await?.ok_or_else(query_expired)?
         };
         rpc::reply(id, &result.await)
     }
@@ -446,10 +463,11 @@ impl<R: Runtime> ReadService<R> {
             #[cfg(any(test, feature = "plant"))]
             self.simulate_query_cost(caller.request_id).await;
             let run = |lock: QueryLock<'_, R>| {
-                self.run_query_timed(lock, Some(caller.request_id), &query)
+                let _charge = reply_budget::try_reserve()?;
+                Some(self.run_query_timed(lock, Some(caller.request_id), &query))
             };
             // A query that has to wait gets its own task too, which enforces its deadline.
-            let Some((result, ended)) = self.ctx.state.try_query_lock().map(run) else {
+            let Some((result, ended)) = self.ctx.state.try_query_lock().and_then(run) else {
                 self.spawn_query(caller, query);
                 continue;
             };
@@ -480,18 +498,19 @@ impl<R: Runtime> ReadService<R> {
         query: Bytes,
     ) {
         let reads = self.clone();
-        spawn::<R>(async move {
+        spawn::<R>(reply_budget::on_behalf_of(reply_budget::current_account(), async move {
             let result = async {
                 // The caller's admission permit cannot move into this task, so take a new one.
-                let _permit = reads.admission.admit_read(query.len())?;
+                let permit = reads.admission.admit_read(query.len())?;
                 #[cfg(any(test, feature = "plant"))]
                 reads.simulate_query_cost(id).await;
-                let read = reads
-                    .lock_before(deadline, |lock| reads.run_query_timed(lock, Some(id), &query).0);
-                read.await.ok_or_else(query_expired)?
+                let read = reads.lock_before(deadline, Some(permit), |lock| {
+                    reads.run_query_timed(lock, Some(id), &query).0
+                });
+                read.await?.ok_or_else(query_expired)?
             };
             respond(rpc::reply(id, &result.await));
-        });
+        }));
     }
 }
 

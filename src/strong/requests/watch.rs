@@ -40,7 +40,7 @@ use crate::{
         shared::change_buffer::end_position,
     },
     test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::rpc,
+    transport::{reply_budget, rpc},
     types::ids::RequestId,
     why::warnings::WarningKind,
 };
@@ -177,10 +177,12 @@ impl<R: Runtime> WatchService<R> {
     ) -> Result<Option<WatchEvent>, Error> {
         self.admission.validate_query(&query, self.ctx.state.version())?;
         let Some(cursor) = cursor else {
-            let _permit = self.admission.admit_read(query.len())?;
+            let permit = self.admission.admit_read(query.len())?;
             let evaluate = |lock: QueryLock<'_, R>| lock.query_for_watch(&query, &|_| true);
-            let (cursor, query_result) =
-                self.reads.read_after_barrier(request_id, deadline, evaluate).await??;
+            let (cursor, query_result) = self
+                .reads
+                .read_after_barrier(request_id, deadline, Some(permit), evaluate)
+                .await??;
             return Ok(query_result.map(|query_result| WatchEvent { cursor, query_result }));
         };
         // Injected bug `WatchGoesBack`: allow a result from an older state than the watcher has
@@ -208,7 +210,11 @@ impl<R: Runtime> WatchService<R> {
         // Reserve the last fifth of the time for the freshness check.
         let poll_time = deadline.saturating_duration_since(R::Instant::now());
         match R::timeout(poll_time * 4 / 5, event).await {
-            Ok(event) => event.map(Some),
+            Ok(event) => {
+                // Watchers share an event until it is encoded, which copies it for each of them.
+                drop(reply_budget::reserve::<R>(deadline).await?);
+                event.map(Some)
+            }
             Err(_elapsed) => self.confirm_fresh(request_id, poll_time).await.map(|()| None),
         }
     }

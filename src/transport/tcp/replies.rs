@@ -1,8 +1,9 @@
 //! Queues a connection's replies and writes them in batches.
 //!
-//! A reply holds its request's slots until it is written, which bounds the queue.
+//! A reply holds its request's slots until it is written, which bounds the queue's length. A
+//! client's [`Account`] bounds its bytes.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use tokio::{
     io::AsyncWrite,
@@ -13,7 +14,11 @@ use tokio::{
 use super::{frame_batch::FrameBatch, slots::SLOTS_PER_CONNECTION, stream::StreamError};
 use crate::{
     runtime::sync::{Mutex, MutexGuard},
-    transport::{Message, wire::Frame},
+    transport::{
+        Message,
+        reply_budget::{Account, Charge},
+        wire::Frame,
+    },
 };
 
 /// A reply waiting to be written.
@@ -26,23 +31,43 @@ pub(super) struct QueuedReply {
 }
 
 /// The unwritten replies of one connection.
-#[derive(Default)]
 pub(super) struct ReplyQueue {
-    queue: Mutex<VecDeque<QueuedReply>>,
+    queue: Mutex<VecDeque<(QueuedReply, Charge)>>,
     added: Notify,
+    /// `None` for a member.
+    pub(super) account: Option<Arc<Account>>,
 }
 
 impl ReplyQueue {
+    pub(super) fn new(account: Option<Arc<Account>>) -> Self {
+        Self { queue: Mutex::default(), added: Notify::new(), account }
+    }
+
     pub(super) fn push(&self, reply: QueuedReply) {
-        self.lock().push_back(reply);
+        let mut queue = self.lock();
+        let charge = match &self.account {
+            Some(account) if account.is_closed() => return,
+            Some(account) => account.clone().charge(reply.message.body.len()),
+            None => Charge::default(),
+        };
+        queue.push_back((reply, charge));
+        drop(queue);
         self.added.notify_one();
     }
 
-    fn pop(&self) -> Option<QueuedReply> {
+    /// Frees the replies of a connection that has ended. Its unfinished requests keep the queue alive.
+    pub(super) fn close(&self) {
+        if let Some(account) = &self.account {
+            account.close();
+        }
+        self.lock().clear();
+    }
+
+    fn pop(&self) -> Option<(QueuedReply, Charge)> {
         self.lock().pop_front()
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<QueuedReply>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<(QueuedReply, Charge)>> {
         self.queue.lock()
     }
 }
@@ -58,8 +83,9 @@ where
 {
     let mut batch = FrameBatch::default();
     let mut held_slots = None::<OwnedSemaphorePermit>;
+    let mut charges = Vec::new();
     loop {
-        let Some(first) = replies.pop() else {
+        let Some((first, charge)) = replies.pop() else {
             replies.added.notified().await;
             continue;
         };
@@ -71,8 +97,9 @@ where
             yield_now().await;
         }
 
-        let mut next = Some(first);
-        while let Some(QueuedReply { call_id, message, slots }) = next {
+        let mut next = Some((first, charge));
+        while let Some((QueuedReply { call_id, message, slots }, charge)) = next {
+            charges.push(charge);
             batch.push(Frame { call_id, remaining: Duration::ZERO, message });
             match &mut held_slots {
                 Some(held_slots) => held_slots.merge(slots),
@@ -86,5 +113,6 @@ where
         }
         // Release the slots of the replies just written.
         held_slots = None;
+        charges.clear();
     }
 }

@@ -50,6 +50,7 @@ use crate::{
         Lane, Message, Request, RequiredAccess, Rights, Service, Turn,
         audit::{self, AuditClass, AuditedRequest, DenialLog, Principal},
         encryption::{Encryption, MemberScope, PeerStream, ReadHalf, WriteHalf},
+        reply_budget::{Account, Balance, on_behalf_of},
         rpc,
         wire::{FRAME_BYTES_MAX, Frame, FrameError, HEADER_BYTES, HELLO_BYTES_MAX},
     },
@@ -94,6 +95,8 @@ pub(super) struct TcpServer {
     client_request_permits: Arc<Semaphore>,
     /// Limits concurrent client-lane requests from members, such as forwarded commands.
     member_request_permits: Arc<Semaphore>,
+    /// The bytes of all clients' unsent replies.
+    reply_balance: Arc<Balance>,
     handshakes: Arc<PendingHandshakes>,
     rate_limiter: HandshakeRateLimiter,
     denials: DenialLog,
@@ -176,6 +179,7 @@ impl TcpServer {
             permits: connection_permits,
             client_request_permits: semaphore(REQUESTS_MAX),
             member_request_permits: semaphore(REQUESTS_MAX),
+            reply_balance: Arc::default(),
             handshakes: PendingHandshakes::new(budget.handshakes),
             rate_limiter: HandshakeRateLimiter::default(),
             denials: DenialLog::default(),
@@ -405,7 +409,8 @@ impl TcpServer {
             Lane::Client => self.client_frame_bytes_max,
             Lane::Control | Lane::Log | Lane::Snapshot => FRAME_BYTES_MAX,
         };
-        let replies = Arc::new(ReplyQueue::default());
+        let account = client.is_some().then(|| Account::new(&self.reply_balance));
+        let replies = Arc::new(ReplyQueue::new(account));
         let slots = Arc::new(Semaphore::new(SLOTS_PER_CONNECTION as usize));
         let ticket = self.sequencer.register(from, lane);
         let connection = InboundConnection {
@@ -417,13 +422,15 @@ impl TcpServer {
             replies: Arc::clone(&replies),
             long_polls: LongPolls::new(),
         };
-        tokio::select! {
+        let reason = tokio::select! {
             biased;
             Err(error) = self.read_requests(&connection, &mut reader) => error,
             error = write_replies(&replies, &connection.slots, &mut writer) => error,
             () = revoked => StreamError::Other("the peer's credentials are no longer valid"),
             else => StreamError::Closed,
-        }
+        };
+        replies.close();
+        reason
     }
 
     /// Reads and dispatches requests. Returns only on an error or an idle timeout.
@@ -592,8 +599,10 @@ impl TcpServer {
         }
 
         let service = Arc::clone(&self.service);
+        let account = || connection.replies.account.clone();
         if requests.len() > 1 {
-            self.tasks.spawn(async move { service.serve_together(requests).await });
+            let served = async move { service.serve_together(requests).await };
+            self.tasks.spawn(on_behalf_of(account(), served));
         } else if let Some(Request { message, remaining, answer: respond }) = requests.pop() {
             let serve = if batch.read_only { Service::serve_read_only } else { Service::serve };
             // For a long poll, `interrupt_long_poll` only prepares an early reply. It is sent if
@@ -603,22 +612,22 @@ impl TcpServer {
             {
                 let reply =
                     connection.long_polls.run(serve(&*service, message, remaining), early_reply);
-                self.tasks.spawn(async move {
+                self.tasks.spawn(on_behalf_of(account(), async move {
                     let _turn = turn;
                     respond(reply.await);
-                });
+                }));
                 return;
             }
 
             let read_only = batch.read_only;
-            self.tasks.spawn(async move {
+            self.tasks.spawn(on_behalf_of(account(), async move {
                 respond(match turn {
                     Some(turn) if !read_only => {
                         service.serve_in_turn(message, remaining, turn).await
                     }
                     _turn => serve(&*service, message, remaining).await,
                 });
-            });
+            }));
         }
     }
 }

@@ -6,3 +6,4 @@ mod disks;
 mod fairness;
 mod members;
 mod network;
+mod readers;

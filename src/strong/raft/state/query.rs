@@ -26,6 +26,7 @@ use crate::{
     runtime::Runtime,
     status::watch::WatchCursor,
     strong::shared::change_buffer::end_position,
+    transport::reply_budget,
     types::ids::LogId,
 };
 
@@ -77,7 +78,9 @@ impl<R: Runtime> SharedState<R> {
 impl<R: Runtime> QueryLock<'_, R> {
     /// Runs an encoded query, and returns the encoded result.
     pub(crate) fn query(self, query: &[u8]) -> Result<Bytes, Error> {
-        self.run(|_, applier| applier.query(query))?.map_err(query_error)
+        let result = self.run(|_, applier| applier.query(query))?.map_err(query_error)?;
+        reply_budget::record_result(&result);
+        Ok(result)
     }
 
     /// Runs the application's closure, under the same rules as a query.
@@ -98,7 +101,11 @@ impl<R: Runtime> QueryLock<'_, R> {
             let result = applier.poll_watch(query, &|digest| needs_result(cursor(digest)));
             result.map(|(digest, query_result)| (cursor(digest), query_result))
         };
-        self.run(evaluate)?.map_err(query_error)
+        let (cursor, result) = self.run(evaluate)?.map_err(query_error)?;
+        if let Some(result) = &result {
+            reply_budget::record_result(result);
+        }
+        Ok((cursor, result))
     }
 
     /// Like [`with_applier`](Self::with_applier), but turns a panic into an error, so that it does
