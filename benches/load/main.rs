@@ -23,12 +23,13 @@
 //! request. With `--rate`, requests follow a fixed schedule, and `--clients` limits how many are in
 //! flight. Latency is then measured from the scheduled time, which avoids coordinated omission.
 //!
-//! Clients run in this process and share cores with the nodes, so the results describe the whole
-//! machine. Quote ratios and medians, and state the hardware and whether it was otherwise busy.
+//! Clients share cores with the nodes, so the results describe the whole machine.
+//! Quote ratios and medians, and state the hardware and whether it was otherwise busy.
 //!
 //! # Output
 //!
-//! - `CPU us` (per request), `syncs/s` and `syncs/op` are summed over all nodes.
+//! - `CPU us` (per request), `syncs/s` and `syncs/op` are summed over all nodes. With
+//!   `--embedded`, `CPU us` includes the callers.
 //! - `disk/B` is the number of bytes that all nodes wrote to disk per acknowledged command byte.
 //! - `MiB` is the resident memory of the largest node.
 //! - The `bare` row is a lower bound: one 4 KiB `fdatasync` and one loopback round trip.
