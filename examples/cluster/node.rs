@@ -57,7 +57,7 @@ impl RunningNode {
                 let own = options.peers.iter().find(|(id, _)| *id == options.id);
                 let (_, addr) = own.context("--id is not among the peers")?;
                 let addrs = options.peers.iter().map(|(_, addr)| addr);
-                // By default, only one replica heals per day.
+                // By default, no replica heals while another's disk is recent.
                 Node::<Kv>::replica(addrs).advertise(addr).heal_interval(Duration::ZERO)
             }
             Mode::Eventual => Node::builder(options.id).peers(options.peers.clone()),
