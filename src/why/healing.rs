@@ -57,8 +57,9 @@ pub(super) fn lost_disk(view: &ClusterView<'_>, node: NodeId, evidence: &str) ->
             format!("Mount the volume of node {node}. If that is lost, {}.", remedy(view, node))
         }
         _ if view.live_voter_count() < view.quorum_size() => {
-            "Restart the replicas on their latest volumes, and keep all others. A replica cannot \
-             heal without a majority. If most disks are permanently lost, see docs/recovery.md."
+            "Restart each replica on the volume with which it last voted, and keep all others. A \
+             replica cannot heal without a majority. If most disks are permanently lost, see \
+             docs/recovery.md."
                 .into()
         }
         Some(Occupant::Healing { .. }) => {

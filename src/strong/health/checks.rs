@@ -82,7 +82,10 @@ impl<R: Runtime> HealthMonitor<R> {
         };
         let leader_problem = match self.ctx.live_leader() {
             None if status.voters.is_empty() && self.ctx.reported_voters().is_some() => {
-                Some("this replica has not been admitted to the cluster yet".into())
+                let cause = self.ctx.warnings.message(WarningKind::Joining);
+                cause.or_else(|| {
+                    Some("this replica has not been admitted to the cluster yet".into())
+                })
             }
             None if status.voters.is_empty() && !self.ctx.is_waiting_to_join() => {
                 Some("the cluster has not formed yet".into())

@@ -151,6 +151,7 @@ pub(super) fn check_admission(
                  docs/runbook.md#state-differs"
             )));
         }
+        // A member reports an age of zero for as long as its disk is recent.
         if let (Some(lost), Some(age)) = (incumbents.voter, status.healed_ago)
             && age < heal_interval
         {
