@@ -22,6 +22,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
+/// How long a new replica's claims may fail without a warning, however slow elections are.
+const QUIET_PERIOD_MAX: Duration = Duration::from_secs(10);
+
 /// The additional delay after a rejection that needs an operator's attention.
 const REJECTED_DELAY: Duration = Duration::from_secs(10);
 
@@ -54,6 +57,7 @@ impl<R: Runtime> MembershipService<R> {
     /// Repeats the request until the leader assigns another ID, or it fails for good.
     async fn repeat_request(&self, transport: &dyn Transport) -> Result<Assignment, Error> {
         let is_replica = self.ctx.replica.is_some();
+        let quiet_period = (3 * leader_timeout(&self.ctx.config)).min(QUIET_PERIOD_MAX);
         let started = R::Instant::now();
         let mut deadline = started + JOIN_TIMEOUT;
         loop {
@@ -62,8 +66,7 @@ impl<R: Runtime> MembershipService<R> {
                 Ok(None) => deadline = R::Instant::now() + JOIN_TIMEOUT,
                 Err(error) if self.needs_operator(&error) => return Err(error),
                 // A replica that has led must wait for an election, which deserves no warning.
-                Err(_)
-                    if is_replica && started.elapsed() < 3 * leader_timeout(&self.ctx.config) => {}
+                Err(_) if is_replica && started.elapsed() < quiet_period => {}
                 Err(error) => {
                     if is_replica || !error.is_definite() {
                         deadline = R::Instant::now() + JOIN_TIMEOUT;
