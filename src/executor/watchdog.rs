@@ -26,7 +26,7 @@ use std::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::spare_worker::vacate_worker;
-use crate::runtime::{AsyncRuntime, Stopwatch, TokioRuntime, sync::Mutex};
+use crate::runtime::{AsyncRuntime, Stopwatch, TokioRuntime, stealable, sync::Mutex};
 
 /// The interval between watchdog checks. Must be well below the election timeout.
 const CHECK_INTERVAL: Duration = Duration::from_millis(75);
@@ -96,6 +96,16 @@ pub(crate) fn run_user_code<T>(work: impl FnOnce() -> T) -> T {
     })
 }
 
+/// Starts or extends the cooldown. With several workers, one slow call does not stall the ticker, but
+/// it still holds up the task that its worker woke last.
+pub(crate) fn on_slow_call() {
+    WATCHDOG.with(|watchdog| {
+        if let Some(watchdog) = watchdog.get() {
+            watchdog.saw_slow_call.store(true, Ordering::Relaxed);
+        }
+    });
+}
+
 /// Whether user code has recently blocked this node's runtime.
 pub(crate) fn recently_blocked() -> bool {
     WATCHDOG.with(|watchdog| {
@@ -121,6 +131,7 @@ impl Drop for UserCallGuard<'_> {
 impl BlockingWatchdog {
     /// Installs this watchdog on the current thread. Called on each of the node's threads.
     pub(crate) fn install_on_thread(self: &Arc<Self>) {
+        stealable::enable_on_thread();
         // A thread belongs to only one node, so the cell is set once.
         WATCHDOG.with(|cell| drop(cell.set(self.clone())));
     }
@@ -157,7 +168,7 @@ impl BlockingWatchdog {
         }
     }
 
-    /// Blocks this thread until user code stalls the other workers. Returns `false` on shutdown.
+    /// Blocks this thread until user code is slow or stalls the workers. Returns `false` on shutdown.
     fn wait_for_stall(&self) -> bool {
         let counters =
             || (self.calls_started.load(Ordering::Relaxed), self.ticks.load(Ordering::Relaxed));
@@ -170,7 +181,9 @@ impl BlockingWatchdog {
             // It is a stall if user code ran during this interval and the ticker did not.
             let user_code_ran =
                 started != started_before || self.calls_finished.load(Ordering::Relaxed) != started;
-            if user_code_ran && ticks == ticks_before {
+            if (user_code_ran && ticks == ticks_before)
+                || self.saw_slow_call.load(Ordering::Relaxed)
+            {
                 return !*closing;
             }
             started_before = started;

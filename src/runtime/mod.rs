@@ -13,6 +13,7 @@ mod async_runtime;
 pub(crate) mod clock_skew;
 pub mod mpsc;
 pub(crate) mod openraft_bridge;
+pub(crate) mod stealable;
 pub(crate) mod supervisor;
 pub(crate) mod sync;
 pub(crate) mod watch_channel;
@@ -162,9 +163,8 @@ impl Runtime for TokioRuntime {
         run_low_priority(erase_work(work)).await.map(downcast_result)
     }
 
-    /// A task that woke itself would run before the tasks that other threads have woken.
     async fn yield_now() {
-        tokio::task::yield_now().await;
+        stealable::yield_now().await;
     }
 
     #[expect(clippy::disallowed_methods, reason = "this module is the runtime")]
@@ -223,7 +223,7 @@ type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// Spawns a detached task, which runs until it completes or the runtime shuts down.
 pub(crate) fn spawn<R: Runtime>(task: impl Future<Output = ()> + Send + 'static) {
     let task: Task = Box::pin(task);
-    drop(R::spawn(task));
+    drop(R::spawn(stealable::run(task)));
 }
 
 /// Spawns detached tasks on whichever tokio runtime was current at the first spawn.

@@ -108,7 +108,7 @@ impl<R: AsyncRuntime> openraft::AsyncRuntime for RaftRuntime<R> {
         F: Future + OptionalSend + 'static,
         F::Output: OptionalSend + 'static,
     {
-        R::spawn(supervisor::inherit(Box::pin(future)))
+        R::spawn(super::stealable::run(supervisor::inherit(Box::pin(future))))
     }
 
     fn is_panic(error: &Self::JoinError) -> bool {

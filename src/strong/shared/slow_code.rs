@@ -8,6 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 use crate::{
     command::batch::ProposalBatch,
     encoding::payload::variant_name,
+    executor::watchdog,
     runtime::Runtime,
     telemetry::metric,
     why::warnings::{WarningKind, Warnings},
@@ -66,6 +67,7 @@ fn report_slow_call<R: Runtime>(
     calls: usize,
     elapsed: Duration,
 ) {
+    watchdog::on_slow_call();
     metric::SLOW_CODE.add_labelled(&[("op", method)], 1);
     let subject = if name.is_empty() { String::new() } else { format!(" for `{name}`") };
     let total = if calls > 1 { format!(" (total for {calls} commands)") } else { String::new() };

@@ -19,10 +19,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    task::yield_now,
-};
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
     dial::{Connection, dial},
@@ -303,7 +300,7 @@ where
     loop {
         if pending.is_worth_batching() {
             // Let concurrent callers enqueue their requests, so that one write covers them all.
-            yield_now().await;
+            TokioRuntime::yield_now().await;
         }
         pending.drain(&mut batch);
         if !batch.is_empty() {

@@ -8,12 +8,14 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::{
     io::AsyncWrite,
     sync::{Notify, OwnedSemaphorePermit, Semaphore},
-    task::yield_now,
 };
 
 use super::{frame_batch::FrameBatch, slots::SLOTS_PER_CONNECTION, stream::StreamError};
 use crate::{
-    runtime::sync::{Mutex, MutexGuard},
+    runtime::{
+        Runtime, TokioRuntime,
+        sync::{Mutex, MutexGuard},
+    },
     transport::{
         Message,
         reply_budget::{Account, Charge},
@@ -94,7 +96,7 @@ where
             slots.available_permits() + first.slots.num_permits() < SLOTS_PER_CONNECTION as usize;
         if others_in_flight {
             // Let other in-flight requests finish, so that one write covers their replies too.
-            yield_now().await;
+            TokioRuntime::yield_now().await;
         }
 
         let mut next = Some((first, charge));

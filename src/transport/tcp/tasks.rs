@@ -14,7 +14,7 @@ use std::{
 
 use tokio::sync::Notify;
 
-use crate::runtime::{BoxFuture, Spawner};
+use crate::runtime::{BoxFuture, Spawner, stealable};
 
 #[derive(Debug, Default)]
 pub(super) struct TaskGroup {
@@ -43,7 +43,7 @@ impl TaskGroup {
             tokio::select! {
                 biased;
                 () = guard.0.stopped() => {}
-                () = task => {}
+                () = stealable::run(task) => {}
             }
             // `select!` has dropped the task, so its resources are released before the count drops.
             drop(guard);

@@ -1,6 +1,7 @@
 //! Tests clusters in which something is slow but has not failed.
 
 mod apply;
+mod blocked_worker;
 mod code;
 mod disks;
 mod fairness;
