@@ -18,6 +18,8 @@
 //!   spaced out to avoid delaying the log's fsyncs.
 //! - One obsolete segment is kept as a spare and recycled, which saves discarding its blocks and
 //!   allocating new ones.
+//! - On a nearly full disk, segments are smaller and there is no spare, so that the space goes to the
+//!   snapshot that will shorten the log.
 //! - A failed preallocation fails the log only if it fails again when the segment is needed. A
 //!   failed removal is retried before any later segment is removed.
 
@@ -34,10 +36,12 @@ use std::{
 };
 
 use super::{
+    LOG_FILE_BYTES,
     aligned_buf::{AlignedBuf, BLOCK_BYTES},
     file_system::{FileSystem, OpenMode, RandomAccessFile, exists},
 };
 use crate::{
+    error::is_disk_full,
     runtime::{Stopwatch, sync::Mutex},
     test_hooks::injected_bugs::{Bug, bug_injected},
 };
@@ -56,6 +60,9 @@ const REMOVAL_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) const ZERO_CHUNK_BYTES: usize = 128 << 10;
 /// How many bytes of zeros are written between fsyncs.
 const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
+/// A new segment takes at most one part in this many of the free space, down to a minimum size.
+const FREE_SPACE_PARTS: u64 = 16;
+const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// A zero-filled segment that is ready for use.
 #[derive(Debug)]
@@ -74,6 +81,14 @@ pub(crate) struct SegmentDir {
     /// The file system that contains `dir`.
     pub(crate) files: Arc<dyn FileSystem>,
     pub(crate) dir: PathBuf,
+}
+
+impl SegmentDir {
+    /// The largest segment that the free space allows.
+    fn segment_bytes_max(&self) -> u64 {
+        let free_bytes = self.files.free_bytes(&self.dir).unwrap_or(u64::MAX);
+        (free_bytes / FREE_SPACE_PARTS).max(SMALL_SEGMENT_BYTES)
+    }
 }
 
 /// What drives the allocator.
@@ -226,6 +241,7 @@ impl AllocatorWorker {
         match job {
             SegmentJob::Allocate { number, bytes } => {
                 debug_assert!(self.pending.is_none(), "one segment is preallocated at a time");
+                let bytes = bytes.min(self.removals.segment_dir.segment_bytes_max());
                 match PendingSegment::create(&self.removals.segment_dir, number, bytes) {
                     Ok(file) => self.pending = Some(file),
                     Err(error) => self.report_allocation(Err(error)),
@@ -261,6 +277,10 @@ impl AllocatorWorker {
     fn report_allocation(&mut self, result: io::Result<AllocatedSegment>) {
         let pending_path = self.removals.segment_dir.dir.join(PENDING_FILE);
         let result = result.map_err(|error| {
+            if is_disk_full(&error) {
+                // The unfinished file has taken the last free block. A retry creates it again.
+                let _ = self.removals.segment_dir.files.remove(&pending_path);
+            }
             io::Error::new(
                 error.kind(),
                 format!("failed to create {}: {error}", pending_path.display()),
@@ -449,12 +469,11 @@ impl RemovalQueue {
 ///
 /// A file with other hard links is always deleted, because recycling would overwrite the linked
 /// copy. After an error, the file may still exist or may reappear after a crash.
-pub(crate) fn recycle_or_remove(
-    SegmentDir { files: fs, dir }: &SegmentDir,
-    path: &Path,
-) -> io::Result<()> {
+pub(crate) fn recycle_or_remove(segment_dir: &SegmentDir, path: &Path) -> io::Result<()> {
+    let SegmentDir { files: fs, dir } = segment_dir;
+    let is_nearly_full = segment_dir.segment_bytes_max() < LOG_FILE_BYTES;
     let spare = dir.join(SPARE_FILE);
-    let removed = match fs.is_shared(path) || exists(&**fs, &spare)? {
+    let removed = match is_nearly_full || fs.is_shared(path) || exists(&**fs, &spare)? {
         true => fs.remove(path),
         false => fs.rename(path, &spare),
     };
