@@ -13,6 +13,7 @@
 //! once it is in the log. It is checked against the [`ClusterVersion`]: the encoding and the
 //! application version (`StateMachine::RELEASE`) that the members have agreed on.
 
+pub(crate) mod disk_quota;
 mod field_defaults;
 pub(crate) mod limiter;
 pub(crate) mod pending;

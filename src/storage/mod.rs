@@ -36,6 +36,7 @@ pub(crate) mod move_marker;
 pub(crate) mod skip_files;
 mod snapshot_gc;
 pub(crate) mod snapshots;
+pub(crate) mod space;
 pub(crate) mod state_record;
 
 pub use crate::types::ids::LogId;

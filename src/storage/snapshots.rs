@@ -41,6 +41,7 @@ use super::{
     checksum_writer::ChecksumWriter,
     cooperative_io::CooperativeIo,
     snapshot_gc::{self, OpenFileGuard, OpenFiles},
+    space::create_above_floor,
 };
 use crate::{
     encoding::codec,
@@ -374,7 +375,8 @@ impl SnapshotStore {
         meta: &SnapshotMeta,
         state: &impl SnapshotState,
     ) -> io::Result<u64> {
-        let mut out = ChecksumWriter::buffered(IncrementalSyncWriter::new(self.disk.create(name)?));
+        let file = create_above_floor(&self.disk, name)?;
+        let mut out = ChecksumWriter::buffered(IncrementalSyncWriter::new(file));
         let encoded = codec::encode(meta);
         let length = u32::try_from(encoded.len()).map_err(io::Error::other)?;
         out.write_all(MAGIC)?;
@@ -407,7 +409,7 @@ impl SnapshotStore {
     /// Starts receiving a snapshot. Each `file_id` gets its own temporary file.
     pub(crate) fn receive(&self, file_id: u64) -> io::Result<PartialSnapshot> {
         let name = format!("{TEMP_PREFIX}from-{file_id}");
-        let file = self.disk.create(&name)?;
+        let file = create_above_floor(&self.disk, &name)?;
         Ok(PartialSnapshot { snapshots: self.clone(), name, file, received_bytes: 0 })
     }
 
@@ -439,6 +441,12 @@ impl SnapshotStore {
             }
         });
     }
+}
+
+/// Returns the size of the snapshot that is being built. It will be abandoned, or replace another.
+pub(super) fn unfinished_bytes(disk: &dyn Disk) -> u64 {
+    let file = disk.open(&format!("{TEMP_PREFIX}built"));
+    file.and_then(|mut file| file.seek(io::SeekFrom::End(0))).unwrap_or(0)
 }
 
 /// A writer that fsyncs periodically, because one large fsync at the end would stall log writes.

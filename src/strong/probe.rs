@@ -134,6 +134,8 @@ impl<R: Runtime> Prober<R> {
             && self.is_from(member, probe)
         {
             self.ctx.forget_occupant(node_id);
+            let voter_sets = membership.get_joint_config();
+            self.ctx.compaction.disk_quota.record(node_id, probe.disk_room, voter_sets);
             let applied = probe.applied.map_or(0, |id| id.index);
             progress.record_peer(node_id, applied, committed, self.ctx.uptime.now_us());
             if probe.is_ready && applied >= committed {

@@ -72,6 +72,7 @@ added_fields! {
         11 protocol_version = 0;
         11 preferred_leader = None;
         11 is_ready = false;
+        17 disk_room = None;
     }
     EventualStatus {
         3 encoding = Some(Encoding::Bincode);

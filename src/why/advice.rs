@@ -51,7 +51,7 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              Fix the nondeterminism in `apply`, or the upgrade that changed what it does."
         }
         Cause::ChangeWaiting => "Fix the reported cause. The node retries by itself.",
-        Cause::FullDisk => "Free disk space on that node.",
+        Cause::FullDisk => "Free disk space on that node, or stop the writers and delete data.",
         Cause::ReleasesDiffer => {
             "Run the same application version on all members; see docs/upgrades.md."
         }

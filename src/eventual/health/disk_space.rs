@@ -1,15 +1,16 @@
 //! Monitors free disk space, so that operators are warned before a full disk stops the node, and
 //! whether the data directory still exists.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use super::HealthReporter;
 use crate::{
-    runtime::Runtime, status::health::LOW_DISK_BYTES, storage::Identity, telemetry::metric,
+    runtime::Runtime,
+    status::health::LOW_DISK_BYTES,
+    storage::space::{self, DiskSample, SavedState},
+    telemetry::metric,
     why::warnings::WarningKind,
 };
-
-const DISK_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl<R: Runtime> HealthReporter<R> {
     /// Updates the gauge and the warnings until the node stops. Returns immediately if the first
@@ -19,30 +20,35 @@ impl<R: Runtime> HealthReporter<R> {
         while self.ctx.ensure_running().is_ok()
             && let Some(disk) = self.store.snapshots().map(|snapshots| snapshots.disk())
         {
-            let polled = R::blocking(move || {
-                let disk = disk.upgrade()?;
-                Some((disk.free(), Identity::is_missing(&*disk)))
-            });
-            let (free_bytes, is_deleted) = polled.await.ok().flatten().unwrap_or((None, false));
+            let polled = R::blocking(move || Some(DiskSample::from_disk(&*disk.upgrade()?)));
+            let sample = polled.await.ok().flatten().unwrap_or_default();
 
             let node = self.ctx.identity.node;
-            self.health.warnings.set_data_dir_deleted(node, is_deleted);
-            match free_bytes {
+            let saved =
+                SavedState::Snapshot { bytes: self.store.snapshot().map_or(0, |file| file.bytes) };
+            let unsaved_bytes = self.store.log().map_or(0, |log| log.bytes_since_purge());
+            let room = sample.usable_bytes.map(|free| space::room(free, saved, unsaved_bytes));
+            *self.ctx.disk_room.lock() = room;
+            self.ctx.disk_quota.record(node, room, &[[node].into()]);
+
+            self.health.warnings.set_data_dir_deleted(node, sample.is_deleted);
+            match sample.free_bytes {
                 Some(free_bytes) => {
                     has_measured = true;
                     metric::DISK_FREE.set(free_bytes as f64);
-                    let warning = (free_bytes < LOW_DISK_BYTES).then(|| {
-                        format!(
-                            "the disk of node {node} is nearly full: {} MiB are free",
-                            free_bytes >> 20
-                        )
-                    });
+                    let warning =
+                        (free_bytes < LOW_DISK_BYTES || space::is_short(room)).then(|| {
+                            format!(
+                                "the disk of node {node} is nearly full: {} MiB are free",
+                                free_bytes >> 20
+                            )
+                        });
                     self.health.warnings.set(WarningKind::LowDiskSpace, warning);
                 }
-                None if !is_deleted && !has_measured => return,
+                None if !sample.is_deleted && !has_measured => return,
                 None => {}
             }
-            let _ = R::timeout(DISK_SPACE_POLL_INTERVAL, self.ctx.stopped()).await;
+            let _ = R::timeout(space::poll_interval(room), self.ctx.stopped()).await;
         }
     }
 }

@@ -38,7 +38,10 @@ use crate::{
         },
     },
     runtime::{Instant, Runtime, low_priority, yield_now},
-    storage::{ReadPacing, SnapshotFile, SnapshotStore},
+    storage::{
+        ReadPacing, SnapshotFile, SnapshotStore,
+        space::{self, ReclaimBackoff},
+    },
     transfer::{
         snapshot_receiver::{ChunkOutcome, SnapshotReceiver, reject_snapshot},
         snapshot_sender::{SnapshotReply, SnapshotSendError, SnapshotSenderInfo, SnapshotTransfer},
@@ -103,11 +106,19 @@ impl<R: Runtime> SnapshotService<R> {
     pub(crate) async fn compaction_loop(self: Arc<Self>) {
         let mut history = SnapshotHistory::default();
         let mut retry_at = R::Instant::now() + RETRY_INTERVAL;
+        let mut backoff = ReclaimBackoff::default();
         while self.ctx.ensure_running().is_ok() {
+            let started = self.ctx.uptime();
+            let reclaimed =
+                self.final_count_to_reclaim().filter(|count| backoff.is_due(*count, started));
+            if reclaimed.is_some() {
+                self.health.request_snapshot();
+            }
             if R::Instant::now() >= retry_at {
                 // Forget the last attempt, so that a failed snapshot is due again.
                 history.last_attempt = history.last_success;
             }
+
             let previous_attempt = history.last_attempt;
             if let Err(error) = self.compact_once(&mut history).await {
                 return self.ctx.halt(ErrorCode::Unknown.with_message(format!(
@@ -115,11 +126,25 @@ impl<R: Runtime> SnapshotService<R> {
                     error.message_without_outcome()
                 )));
             }
+
+            if let Some(count) = reclaimed {
+                backoff = ReclaimBackoff::after_attempt(count, started, self.ctx.uptime());
+            }
             if history.last_attempt != previous_attempt {
                 retry_at = R::Instant::now() + RETRY_INTERVAL;
             }
             R::sleep(self.ctx.config.heartbeat).await;
         }
+    }
+
+    /// Returns the number of final operations, if space is short and the snapshot lacks some of them.
+    fn final_count_to_reclaim(&self) -> Option<u64> {
+        if !space::is_short(*self.ctx.disk_room.lock()) {
+            return None;
+        }
+        let count = self.store.inspect(|replica| replica.tentative().final_volume().count).ok()?;
+        let last = self.store.snapshot().and_then(|file| file.meta.last);
+        (count > last.map_or(0, |last| last.index)).then_some(count)
     }
 
     /// Takes a snapshot if the log has grown enough since the last attempt.

@@ -14,7 +14,7 @@ use crate::{
         APPLY_BACKLOG_AFTER, APPLY_BLOCKED_AFTER, DISK_LIVENESS_TIMEOUT, DISK_STALL_TIMEOUT,
         Health, disk_stall_message,
     },
-    storage::{Identity, Peers},
+    storage::Peers,
     strong::{
         membership::join::has_joined,
         shared::stats::{SAMPLE_POLL_INTERVAL, SampleInputs},
@@ -23,9 +23,6 @@ use crate::{
     transport::loopback::LoopbackCheck,
     why::warnings::WarningKind,
 };
-
-/// How often to measure free disk space, and to check that the data directory exists.
-const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often to check for a loopback address, which a new member can turn into a problem.
 const LOOPBACK_INTERVAL: Duration = Duration::from_secs(3);
@@ -178,27 +175,6 @@ impl<R: Runtime> HealthMonitor<R> {
                 callers,
             };
             self.ctx.warnings.set(WarningKind::Loopback, check.warning().await);
-        }
-    }
-
-    /// Polls free disk space, and whether the data directory still exists. This has its own loop,
-    /// so that a hung file system blocks nothing else.
-    #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
-    pub(crate) async fn disk_space_loop(&self) {
-        while let Some(disk) = self.ctx.disk.upgrade() {
-            let polled = R::blocking(move || (disk.free(), Identity::is_missing(&*disk))).await;
-            let (free_bytes, is_deleted) = polled.unwrap_or((None, false));
-            self.ctx.warnings.set_data_dir_deleted(self.ctx.identity.node, is_deleted);
-            match free_bytes {
-                Some(free_bytes) => {
-                    self.ctx.stats.set_disk_free(free_bytes);
-                    metric::DISK_FREE.set(free_bytes as f64);
-                }
-                // An in-memory disk has no capacity to report.
-                None if !is_deleted && self.ctx.stats.disk_free_bytes().is_none() => return,
-                None => {}
-            }
-            R::sleep(DISK_SPACE_INTERVAL).await;
         }
     }
 }

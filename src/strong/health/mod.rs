@@ -7,6 +7,7 @@ mod checks;
 pub(super) mod connectivity;
 pub(super) mod consistency_check;
 mod copy_check;
+mod disk_space;
 pub(super) mod fail_stop;
 mod hash_vote;
 pub(crate) mod metrics;

@@ -5,6 +5,7 @@ pub(crate) mod forced_recovery;
 mod history;
 pub(super) mod index_bump;
 pub(super) mod install;
+mod reclaim;
 pub(super) mod recovery_request;
 mod scrub;
 mod trigger;

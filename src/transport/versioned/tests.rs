@@ -160,6 +160,7 @@ fn node_info_is_compatible_with_all_versions() {
         protocol_version: 30,
         preferred_leader: Some(31),
         is_ready: true,
+        disk_room: Some(32),
     };
     let first = (1_u64, true, Some((2_u64, 3_u64)), vec![(4_u64, 5_u64)]);
     assert_compatible(
@@ -178,6 +179,7 @@ fn node_info_is_compatible_with_all_versions() {
             row(9, true, false),
             row(10, Some((17_u64, 18_u64, 19_u64)), None),
             row(11, (30_u16, Some(31_u64), true), (0, None, false)),
+            row(17, Some(32_u64), None),
         ],
     );
 }

@@ -82,6 +82,7 @@ impl<R: Runtime> WriteService<R> {
         let (token, proposal) = decode_request(body)?;
         let (proposal, permit) =
             self.admission.admit_proposal(proposal, self.ctx.machine.validate_command, version)?;
+        self.ctx.disk_quota.admit(&[proposal.command().len()], || self.ctx.uptime())?;
         Ok(((token, proposal), permit))
     }
 

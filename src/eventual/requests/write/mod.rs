@@ -168,6 +168,7 @@ impl<R: Runtime> WriteService<R> {
         let version = self.versions.ensure_cluster_version(deadline).await?;
         let (proposal, _permit) =
             self.admission.admit_proposal(proposal, self.ctx.machine.validate_command, version)?;
+        self.ctx.disk_quota.admit(&[proposal.command().len()], || self.ctx.uptime())?;
         self.proposer.accept_local(proposal, token, deadline).await
     }
 }

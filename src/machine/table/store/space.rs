@@ -16,13 +16,17 @@
 use std::io;
 
 use super::{TableStore, catch_redb_panic};
-use crate::machine::table::{
-    memtable::{EncodedKey, Memtable},
-    store::DiskTable,
+use crate::{
+    machine::table::{
+        memtable::{EncodedKey, Memtable},
+        store::DiskTable,
+    },
+    storage::space::LOG_FLOOR_BYTES,
 };
 
-/// The disk space that must remain free after a checkpoint.
-const RESERVE_BYTES: u64 = 16 << 20;
+/// The disk space that must remain free after a checkpoint. Admission control keeps more than this
+/// free, so that the checkpoint after a delete fits.
+const RESERVE_BYTES: u64 = LOG_FLOOR_BYTES;
 
 /// The space that rewriting a leaf page takes: the page plus its share of the branch pages.
 const BYTES_PER_DIRTY_PAGE: u64 = 6 << 10;
@@ -152,11 +156,7 @@ impl TableStore {
         {
             free_pages.checks_until_recount = free_pages.checks_until_recount.saturating_sub(1);
             if free_pages.checks_until_recount == 0 {
-                let used = catch_redb_panic(|| self.count_used_bytes())
-                    .map_err(|error| self.mark_failed(error))?;
-                let bytes = self.file.usage().allocated_bytes.saturating_sub(used);
-                *free_pages =
-                    FreePages { bytes, pending_bytes: 0, checks_until_recount: RECOUNT_INTERVAL };
+                *free_pages = self.count_free_pages()?;
             }
         }
 
@@ -171,6 +171,24 @@ impl TableStore {
                 Err(io::Error::new(io::ErrorKind::StorageFull, text))
             }
         }
+    }
+
+    /// The free pages within the file, including those that the last checkpoint has freed.
+    pub(crate) fn reusable_bytes(&self) -> u64 {
+        self.free_pages().bytes
+    }
+
+    pub(crate) fn recount_free_pages(&self) {
+        if let Ok(free_pages) = self.count_free_pages() {
+            *self.free_pages() = free_pages;
+        }
+    }
+
+    fn count_free_pages(&self) -> io::Result<FreePages> {
+        let used = catch_redb_panic(|| self.count_used_bytes())
+            .map_err(|error| self.mark_failed(error))?;
+        let bytes = self.file.usage().allocated_bytes.saturating_sub(used);
+        Ok(FreePages { bytes, pending_bytes: 0, checks_until_recount: RECOUNT_INTERVAL })
     }
 
     /// Counts the bytes of the pages that are in use. It reads the whole file.

@@ -78,13 +78,13 @@ fn checkpoints_resume_when_space_is_available() {
     assert!(try_checkpoint(&shop, 1_000));
     for _ in 0..10 {
         write(&mut shop, 0..500);
-        assert!(!try_checkpoint(&shop, 17), "500 orders need 2 MiB on top of the 16 MiB reserve");
+        assert!(!try_checkpoint(&shop, 5), "500 orders need 2 MiB on top of the 4 MiB reserve");
     }
-    assert!(try_checkpoint(&shop, 19));
+    assert!(try_checkpoint(&shop, 7));
     shop.orders.retain(|id, _| *id < 1_000);
-    assert!(try_checkpoint(&shop, 17), "a removal needs next to nothing");
+    assert!(try_checkpoint(&shop, 5), "a removal needs next to nothing");
     write(&mut shop, 0..1_000);
-    assert!(try_checkpoint(&shop, 17), "the file has free pages");
+    assert!(try_checkpoint(&shop, 5), "the file has free pages");
 }
 
 /// Flips a bit of `bytes` in every selected page that contains them, then reopens the file.

@@ -26,6 +26,8 @@ pub(super) struct FsState {
     pub(super) fail_next_sync: bool,
     /// The free space in bytes, or `None` if it is unlimited.
     pub(super) free_bytes: Option<u64>,
+    /// The size of the volume. Unlike with `free_bytes`, a removed file frees its space.
+    pub(super) capacity: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -73,6 +75,18 @@ fn chance(probability: f64) -> bool {
 }
 
 impl FsState {
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.names
+            .values()
+            .filter_map(|file| self.files.get(file))
+            .map(|it| it.allocated as u64)
+            .sum()
+    }
+
+    pub(super) fn unused_capacity(&self) -> Option<u64> {
+        Some(self.capacity?.saturating_sub(self.used_bytes()))
+    }
+
     /// Erases all files, but keeps the power state. Inode numbers are not reused, so handles to
     /// erased files stay invalid.
     pub(super) fn wipe(&mut self) {
@@ -146,7 +160,8 @@ impl FsState {
         bytes: &[u8],
         offset: Option<usize>,
     ) -> io::Result<()> {
-        let free_bytes = usize::try_from(self.free_bytes.unwrap_or(u64::MAX)).unwrap_or(usize::MAX);
+        let free_bytes = self.free_bytes.or(self.unused_capacity()).unwrap_or(u64::MAX);
+        let free_bytes = usize::try_from(free_bytes).unwrap_or(usize::MAX);
         let content = self.file_by_inode(file)?;
         let offset = offset.unwrap_or(content.bytes.len());
         // Overwriting allocated bytes needs no additional space.

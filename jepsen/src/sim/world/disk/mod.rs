@@ -191,7 +191,17 @@ impl SimDisk {
         self.lock().fs.free_bytes = Some(bytes);
     }
 
-    /// Removes the limit on disk space.
+    /// Sets the size of the volume. The node can then measure its free space, and regain some.
+    pub fn set_capacity(&self, bytes: u64) {
+        self.lock().fs.capacity = Some(bytes);
+    }
+
+    /// Returns the space that the files take.
+    pub fn used_bytes(&self) -> u64 {
+        self.lock().fs.used_bytes()
+    }
+
+    /// Removes the limit that [`fill`](Self::fill) has set.
     pub fn free(&self) {
         self.lock().fs.free_bytes = None;
     }
@@ -352,6 +362,10 @@ impl Seek for SimReader {
 impl DiskReader for SimReader {}
 
 impl Disk for SimDisk {
+    fn free(&self) -> Option<u64> {
+        self.lock().fs.unused_capacity()
+    }
+
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let file = self.run_op(|_| {}, |fs| Ok(fs.create(name)))?;
         Ok(Box::new(SimFile { disk: self.clone(), file }))
