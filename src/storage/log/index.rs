@@ -73,6 +73,12 @@ impl WalIndex {
         usize::try_from(count).unwrap_or(usize::MAX).min(self.locations.len())
     }
 
+    pub(crate) fn payload_bytes(&self, range: &Range<u64>) -> u64 {
+        let from = self.count_below(range.start);
+        let to = self.count_below(range.end).max(from);
+        self.locations.range(from..to).map(|location| location.payload_bytes()).sum()
+    }
+
     /// Removes obsolete segments from the index, and returns their paths.
     pub(crate) fn take_obsolete_segments(&mut self) -> Vec<PathBuf> {
         let mut obsolete = Vec::new();

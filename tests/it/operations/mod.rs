@@ -8,5 +8,6 @@ mod deploy_logging;
 mod diagnostics;
 mod log_volume;
 mod loopback;
+mod restarts;
 mod slow_admin_ops;
 mod task_panics;
