@@ -34,6 +34,7 @@ pub(crate) struct DiskSample {
     pub(crate) free_bytes: Option<u64>,
     /// Like `free_bytes`, but an unfinished snapshot counts as free.
     pub(crate) usable_bytes: Option<u64>,
+    pub(crate) free_inodes: Option<u64>,
     pub(crate) is_deleted: bool,
 }
 
@@ -44,6 +45,7 @@ impl DiskSample {
             free_bytes,
             usable_bytes: free_bytes
                 .map(|free| free.saturating_add(snapshots::unfinished_bytes(disk))),
+            free_inodes: disk.free_inodes(),
             is_deleted: Identity::is_missing(disk),
         }
     }

@@ -26,6 +26,7 @@ impl<R: Runtime> HealthMonitor<R> {
             let (sample, tables) = polled.await.unwrap_or_default();
 
             self.ctx.warnings.set_data_dir_deleted(node, sample.is_deleted);
+            self.ctx.warnings.set_free_inodes(node, sample.free_inodes);
             match sample.free_bytes {
                 Some(free_bytes) => {
                     self.ctx.stats.set_disk_free(free_bytes);
