@@ -5,6 +5,8 @@ mod aging;
 mod config_docs;
 mod deploy;
 mod deploy_logging;
+#[cfg(unix)]
+mod descriptors;
 mod diagnostics;
 mod log_volume;
 mod loopback;
