@@ -102,6 +102,15 @@ groups:
           description: Prometheus has been unable to scrape {{ $labels.instance }} for 10 minutes.
           runbook: docs/runbook.md#member-down
 
+      - alert: SixbellsLowMemory
+        expr: sixbells_memory_low == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The state is outgrowing the memory limit.
+          description: A snapshot may exceed the memory limit of {{ $labels.instance }}. All members hold the same state, so they would fail together.
+          runbook: docs/runbook.md#low-memory
+
       - alert: SixbellsNodeStopped
         expr: sixbells_alive == 0
         for: 1m

@@ -1,14 +1,15 @@
-//! Periodically checks the application's state for two mistakes, and warns about them.
+//! Periodically checks the application's state for three problems, and warns about them.
 //!
 //! - Its clones share mutable data. See [`clone_check`](crate::machine::clone_check).
 //! - It has a sequence with an arbitrary order, so the members' state hashes will differ.
+//! - It is outgrowing the [memory limit](super::memory_monitor).
 //!
 //! A small state is checked in place, and a large one in the background. The checks take about one
 //! percent of the time at most, and an unchanged state is not checked again.
 
 use std::{sync::Arc, time::Duration};
 
-use super::applier::Applier;
+use super::{applier::Applier, memory_monitor::MemoryMonitor};
 use crate::{
     encoding::payload::field_hashes::in_field,
     machine::clone_check::{clone_for_canary, find_unstable_order},
@@ -28,6 +29,7 @@ pub(crate) struct StateMonitor<R: Runtime> {
     schedule: Arc<Mutex<CheckSchedule<R>>>,
     /// The caller's progress counter at the last check.
     checked_progress: Option<u64>,
+    memory: MemoryMonitor<R>,
 }
 
 struct CheckSchedule<R: Runtime> {
@@ -41,12 +43,17 @@ struct CheckSchedule<R: Runtime> {
 impl<R: Runtime> StateMonitor<R> {
     pub(crate) fn new() -> Self {
         let schedule = CheckSchedule { next_at: Some(R::Instant::now()), resume_at_bytes: 0 };
-        Self { schedule: Arc::new(Mutex::new(schedule)), checked_progress: None }
+        Self {
+            schedule: Arc::new(Mutex::new(schedule)),
+            checked_progress: None,
+            memory: MemoryMonitor::new(),
+        }
     }
 
     /// Runs or starts a check if one is due, and raises the warnings. `progress` must change
     /// whenever a command is applied. No command may be applied during the call.
     pub(crate) fn poll(&mut self, live: &Applier, progress: u64, warnings: &Warnings<R>) {
+        self.memory.poll(live.clone_check().state_bytes(), warnings);
         if self.checked_progress != Some(progress) && self.is_due(live) {
             self.checked_progress = Some(progress);
             self.check(live, warnings);

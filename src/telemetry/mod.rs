@@ -1,5 +1,6 @@
 //! Prometheus metrics and distributed trace context.
 
+pub(crate) mod cgroup;
 pub(crate) mod metric;
 #[cfg(feature = "otel")]
 pub(crate) mod otel;

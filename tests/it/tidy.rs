@@ -360,7 +360,7 @@ fn uses_path(text: &str, name: &str) -> bool {
 const ERROR_PARSERS: [&str; 2] = ["src/compat/legacy_messages.rs", "src/error_code/suffix.rs"];
 
 /// The files that parse text other than errors, each with what it parses.
-const TEXT_PARSERS: [(&str, &str); 17] = [
+const TEXT_PARSERS: &[(&str, &str)] = &[
     ("src/config/shard_name.rs", "names of clusters"),
     ("src/storage/identity.rs", "names of log engines"),
     ("src/schema/probe.rs", "names of types"),
@@ -368,6 +368,7 @@ const TEXT_PARSERS: [(&str, &str); 17] = [
     ("src/node/from_env.rs", "names of variables"),
     ("src/admin/http.rs", "headers"),
     ("src/telemetry/process.rs", "/proc"),
+    ("src/telemetry/cgroup.rs", "/proc"),
     ("src/client/backend.rs", "labels of metrics"),
     ("src/config/address.rs", "addresses"),
     ("src/storage/data_dir.rs", "names of files"),
