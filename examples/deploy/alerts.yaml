@@ -102,6 +102,15 @@ groups:
           description: Prometheus has been unable to scrape {{ $labels.instance }} for 10 minutes.
           runbook: docs/runbook.md#member-down
 
+      - alert: SixbellsCommandPanicked
+        expr: increase(sixbells_command_panics_total[15m]) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: A command has panicked.
+          description: The log of {{ $labels.instance }} has the panic message. The command was refused, and has not changed the state.
+          runbook: docs/runbook.md#apply-panicked
+
       - alert: SixbellsLowMemory
         expr: sixbells_memory_low == 1
         for: 5m

@@ -63,6 +63,11 @@ pub(crate) fn position(index: u64, nth: usize) -> u64 {
     index << POSITION_BITS | nth as u64
 }
 
+/// Returns the `nth` of a [`position`].
+pub(crate) fn offset_in_entry(position: u64) -> usize {
+    usize::try_from(position % PROPOSALS_MAX as u64).unwrap_or(0)
+}
+
 impl ProposalBatch {
     /// Stands for a batch that has yet to be read from the log. No encoded batch is empty.
     pub(crate) fn placeholder() -> Self {

@@ -67,7 +67,7 @@ impl Error {
     /// | Status | Meaning |
     /// |---|---|
     /// | 400, 403, 409, 410, 413, 422 | The request was rejected, and must be changed. |
-    /// | 500 | The service is misconfigured, its query panicked, or it cannot deliver the result. |
+    /// | 500 | The service is misconfigured, its code panicked, or it cannot deliver the result. |
     /// | 503 | The request was not executed. Retry it later. |
     /// | 504 | The outcome is unknown. Retry a write only with the same idempotency key. |
     pub fn http_status(&self) -> u16 {

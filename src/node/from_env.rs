@@ -25,6 +25,7 @@ const REPLICAS: Variable = Variable::new(
     "the addresses of all replicas, such as a:7001,b:7001,c:7001",
 );
 const BOOTSTRAP: Variable = Variable::new("SIXBELLS_BOOTSTRAP", "true or false");
+const CATCH_PANICS: Variable = Variable::new("SIXBELLS_CATCH_PANICS", "true or false");
 const HEAL_INTERVAL: Variable = Variable::new(
     "SIXBELLS_HEAL_INTERVAL",
     "0, or a number with the unit s, m, h or d, such as 24h",
@@ -57,9 +58,9 @@ impl<S: StateMachine> Builder<S> {
     /// That configures a [replica](Node::replica). To choose the ID yourself, set `SIXBELLS_NODE`
     /// and either `SIXBELLS_PEERS` or `SIXBELLS_JOIN` instead of the list.
     ///
-    /// `SIXBELLS_BOOTSTRAP`, `_HEAL_INTERVAL`, `_LISTEN`, `_ADVERTISE`, `_ADMIN`, `_ADMIN_NAME`,
-    /// `_CLUSTER` and `_SECRET` set the options of those names. `SIXBELLS_SECRET` is the path of a
-    /// file. An empty variable counts as unset. [`docs/configuration.md`] has the formats.
+    /// `SIXBELLS_BOOTSTRAP`, `_CATCH_PANICS`, `_HEAL_INTERVAL`, `_LISTEN`, `_ADVERTISE`, `_ADMIN`,
+    /// `_ADMIN_NAME`, `_CLUSTER` and `_SECRET` set the options of those names. `SIXBELLS_SECRET` is the
+    /// path of a file. An empty variable counts as unset. [`docs/configuration.md`] has the formats.
     ///
     /// # Errors
     /// [`StartError::Config`] names the variable that is missing or invalid, and its format.
@@ -84,6 +85,9 @@ impl<S: StateMachine> Builder<S> {
 
         if let Some(flag) = variables.string(BOOTSTRAP)? {
             builder = builder.bootstrap(BOOTSTRAP.parse_flag(&flag)?);
+        }
+        if let Some(flag) = variables.string(CATCH_PANICS)? {
+            builder = builder.catch_panics(CATCH_PANICS.parse_flag(&flag)?);
         }
         if let Some(interval) = variables.string(HEAL_INTERVAL)? {
             builder = builder.heal_interval(HEAL_INTERVAL.parse_duration(&interval)?);
@@ -180,8 +184,17 @@ impl<S: StateMachine> Builder<S> {
 /// Returns the optional variable that `name` probably misspells. Other unknown names are common,
 /// because the CLI and Kubernetes use the same prefix.
 fn intended_variable(name: &str) -> Option<&'static str> {
-    let optional =
-        [BOOTSTRAP, HEAL_INTERVAL, SECRET, CLUSTER, LISTEN, ADVERTISE, ADMIN, ADMIN_NAME];
+    let optional = [
+        BOOTSTRAP,
+        CATCH_PANICS,
+        HEAL_INTERVAL,
+        SECRET,
+        CLUSTER,
+        LISTEN,
+        ADVERTISE,
+        ADMIN,
+        ADMIN_NAME,
+    ];
     let known = optional.map(|variable| variable.name);
     if known.contains(&name) {
         return None;
@@ -386,8 +399,10 @@ mod tests {
             ("ADVERTISE", "B.:7002"),
             ("BOOTSTRAP", "False"),
             ("HEAL_INTERVAL", "2h"),
+            ("CATCH_PANICS", "1"),
         ]);
 
+        assert!(setup.catches_panics);
         assert_eq!((setup.id, setup.may_bootstrap), (2, false));
         assert_eq!(setup.advertised_addr().unwrap(), "b:7002");
         assert_eq!(setup.listen.unwrap(), "0.0.0.0:7002");

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use super::{Node, setup::Environment};
+use super::{Node, builder::Builder, setup::Environment};
 use crate::{
     client::{Client, ClientConfig},
     error::{Error, StartError},
@@ -57,6 +57,7 @@ pub struct MemoryCluster<S> {
     storage: BTreeMap<NodeId, (MemoryLog, MemoryDisk)>,
     running: BTreeMap<NodeId, Node<S>>,
     client: Client<S>,
+    configure: fn(Builder<S>) -> Builder<S>,
 }
 
 impl<S: StateMachine> MemoryCluster<S> {
@@ -67,13 +68,22 @@ impl<S: StateMachine> MemoryCluster<S> {
     /// # Errors
     /// Returns [`StartError::Config`] if the initial state cannot be serialized and read back.
     pub async fn start() -> Result<Self, StartError> {
+        Self::start_with(|node| node).await
+    }
+
+    /// Like [`start`](Self::start), with your service's settings, such as
+    /// `|node| node.catch_panics(true)`.
+    ///
+    /// # Errors
+    /// Fails like [`Builder::start_on`].
+    pub async fn start_with(configure: fn(Builder<S>) -> Builder<S>) -> Result<Self, StartError> {
         let network = MemoryNetwork::default();
         let config = ClientConfig::default();
         let transport = network.client::<TokioRuntime>(CLIENT_ADDR, &config.cluster);
         let client = Client::with_transport::<TokioRuntime>(transport, IDS.map(addr), config)?;
         let storage = IDS.map(|id| (id, Default::default())).into();
 
-        let mut cluster = Self { network, storage, running: BTreeMap::new(), client };
+        let mut cluster = Self { network, storage, running: BTreeMap::new(), client, configure };
         for id in IDS {
             cluster.restart(id).await?;
         }
@@ -148,7 +158,7 @@ impl<S: StateMachine> MemoryCluster<S> {
     /// has caught up.
     ///
     /// # Errors
-    /// Fails like [`Builder::start`](crate::Builder::start).
+    /// Fails like [`Builder::start`].
     pub async fn restart(&mut self, id: u64) -> Result<(), StartError> {
         self.stop(id);
         let (log, disk) = self.storage[&id].clone();
@@ -159,7 +169,7 @@ impl<S: StateMachine> MemoryCluster<S> {
             transport: Box::new(move |identity| network.node::<TokioRuntime>(addr(id), identity)),
         };
         let builder = Node::builder(id).peers(IDS.map(|id| (id, addr(id))));
-        self.running.insert(id, builder.start_on(environment).await?);
+        self.running.insert(id, (self.configure)(builder).start_on(environment).await?);
         Ok(())
     }
 

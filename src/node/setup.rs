@@ -89,6 +89,7 @@ pub(crate) struct NodeSetup {
     /// Set for a replica, whose `peers`, `routes` and `preferred_leader` refer to positions.
     pub(crate) replica: Option<ReplicaSettings>,
     pub(crate) may_bootstrap: bool,
+    pub(crate) catches_panics: bool,
     /// Addresses to connect to instead of the peers' advertised ones.
     pub(crate) routes: BTreeMap<NodeId, String>,
     pub(crate) config: Config,
@@ -278,6 +279,7 @@ impl NodeSetup {
             seeds,
             replica: self.replica,
             may_bootstrap: self.may_bootstrap,
+            catches_panics: self.catches_panics,
             restore_from: self.restore_from,
             force_recovery: self.force_recovery,
             replay: self.replay,

@@ -29,7 +29,7 @@ pub(super) fn replay_on_copy<R: Runtime>(
         return None;
     }
 
-    let copy = state.capture().ok()?.into_deep_copy()?;
+    let copy = state.capture().ok()?.deep_copy()?;
     let replayed = apply_log(copy, &**log, end).ok()?;
     (replayed.applied() == Some(position)).then(|| replayed.into_applier())
 }

@@ -377,6 +377,7 @@ table! {
     ALIVE Gauge "sixbells_alive" "Whether the node passes its liveness check (1 or 0)";
     READY Gauge "sixbells_ready" "Whether the node is ready to serve requests (1 or 0)";
     REPLICA_WAITING Gauge "sixbells_replica_waiting" "Whether this node is, or knows of, an empty replica that cannot heal (1 or 0)";
+    COMMAND_PANICS Counter "sixbells_command_panics_total" "Commands that the leader refused because they panicked";
     MEMORY_LOW Gauge "sixbells_memory_low" "Whether a snapshot could exceed the memory limit (1 or 0)";
     STARTED Gauge "sixbells_start_time_seconds" "Start time of the node, as Unix time";
     BUILD_INFO Gauge "sixbells_build_info" "Always 1, labelled with the sixbells version";

@@ -201,6 +201,8 @@ pub enum Bug {
     MinorityConfirms,
     /// A new disk is trusted after the heal interval, even while another voter's disk is missing.
     DiskTrustedByAge,
+    /// A `write_many` batch is refused because one command panics, but its other commands are logged.
+    RefusedBatchLogged,
 }
 
 #[cfg(any(test, feature = "plant"))]

@@ -50,6 +50,10 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              comparison can decide: the voter may copy the leader's state, even if that is wrong. \
              Fix the nondeterminism in `apply`, or the upgrade that changed what it does."
         }
+        Cause::ApplyPanicked => {
+            "Find the panic message in that node's log, and deploy a fix that is guarded by \
+             `at.release()`. The command has not changed the state."
+        }
         Cause::LowMemory => "Raise the memory limit of all members, one at a time.",
         Cause::ChangeWaiting => "Fix the reported cause. The node retries by itself.",
         Cause::FullDisk => "Free disk space on that node, or stop the writers and delete data.",

@@ -39,6 +39,7 @@ FAULTS = {
     "SixbellsRetryStorm": {"sixbells_client_requests_total": GROWS, "sixbells_client_retries_total": "0+300x60"},
     "SixbellsMemberDown": {r'up\{.*instance="2"': "0x60"},
     "SixbellsReplicaWaiting": {"sixbells_replica_waiting": "1x60"},
+    "SixbellsCommandPanicked": {"sixbells_command_panics_total": GROWS},
     "SixbellsLowMemory": {"sixbells_memory_low": "1x60"},
     "SixbellsNodeStopped": {"sixbells_alive": "0x60"},
     "SixbellsRestartsAgainAndAgain": {"sixbells_start_time_seconds": "1+60x60"},

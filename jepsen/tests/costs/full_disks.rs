@@ -79,6 +79,7 @@ impl<S: Store> Server<S> {
         disk.set_capacity(capacity);
         let builder = Node::<S>::builder(id)
             .peers(members.iter().map(|id| (*id, address(*id))))
+            .catch_panics(true)
             .config(Config { snapshot_bytes: 4 * MIB, ..Config::default() });
 
         world::boot(id);

@@ -43,6 +43,25 @@ impl<R: Runtime> NodeContext<R> {
         self.liveness.live_leader(&self.raft.metrics().borrow_watched())
     }
 
+    /// The error that sends a caller to the next leader.
+    pub(crate) fn not_leader_error(&self) -> Error {
+        let leader = match self.leader() {
+            Leader::Remote(id, member) => Some((id, member.addr)),
+            Leader::Local | Leader::Unknown => None,
+        };
+        Error::NotLeader { leader }
+    }
+
+    /// Returns the current term if this node has applied its whole log, which ends in that term.
+    pub(crate) fn fully_applied_term(&self) -> Option<u64> {
+        let applied = self.state.with_cached_summary(|state| state.applied()).ok()??;
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let is_caught_up =
+            metrics.current_term == applied.term && metrics.last_log_index <= Some(applied.index);
+        is_caught_up.then_some(applied.term)
+    }
+
     /// The error for an operation that was not executed because it found no leader in time.
     pub(crate) fn no_leader_error(&self) -> Error {
         Error::Unavailable(self.no_leader_reason()).or_code(ErrorCode::NoLeader)

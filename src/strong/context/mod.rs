@@ -68,6 +68,8 @@ pub(crate) struct NodeContext<R: Runtime> {
     pub(super) replica: Option<ReplicaState>,
     /// Whether this node may help to form an empty cluster.
     pub(super) may_bootstrap: bool,
+    /// Whether this node, as the leader, tries each entry on a copy of the state.
+    pub(super) catches_panics: bool,
     pub(crate) config: Arc<Config>,
     pub(crate) raft: Raft<R>,
     pub(crate) state: Arc<SharedState<R>>,

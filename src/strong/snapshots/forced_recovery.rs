@@ -76,7 +76,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
 
     // Replay the log on a deep copy, because the node runs on `state` if the recovery is skipped,
     // and a clone may share mutable data with it. Use a clone only if no deep copy can be made.
-    let captured = match state.capture().map_err(io_error)?.into_deep_copy() {
+    let captured = match state.capture().map_err(io_error)?.deep_copy() {
         Some(copy) => copy,
         None => state.capture().map_err(io_error)?,
     };
@@ -246,7 +246,7 @@ pub(crate) fn replay_state_hash<R: Runtime>(
     log: &dyn LogStore,
     index: u64,
 ) -> std::io::Result<Option<u64>> {
-    let Some(copy) = state.capture()?.into_deep_copy() else { return Ok(None) };
+    let Some(copy) = state.capture()?.deep_copy() else { return Ok(None) };
     let replayed = apply_log(copy, log, index + 1)?;
     let is_at_index = replayed.applied().is_some_and(|last| last.index == index);
     is_at_index.then(|| replayed.state_hash()).transpose()

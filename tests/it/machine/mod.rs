@@ -1,5 +1,6 @@
 //! Tests how nodes run the application's state machine, and how they catch its mistakes.
 
+mod catch_panics;
 mod divergence;
 mod encodings;
 mod skip;

@@ -41,7 +41,7 @@ fn describe<S: StateMachine>(
     lines.extend(earlier.iter().rev().take(CONTEXT_STEPS).map(|step| format!("    after {step}")));
     lines.push(
         "This panic would stop every node. Reject invalid input in the response instead; see \
-         docs/service.md#do-not-panic-in-apply"
+         docs/service.md#panics"
             .into(),
     );
     lines.join("\n")
