@@ -62,8 +62,11 @@ impl RunningNode {
             }
             Mode::Eventual => Node::builder(options.id).peers(options.peers.clone()),
         };
-        let mut builder =
-            builder.cluster(&options.cluster).data_dir(&options.dir).admin(&options.admin);
+        let mut builder = builder
+            .catch_panics(true)
+            .cluster(&options.cluster)
+            .data_dir(&options.dir)
+            .admin(&options.admin);
         for (peer, addr) in &options.routes {
             builder = builder.route(*peer, addr);
         }

@@ -73,7 +73,7 @@ impl StateMachine for Bank {
         match command {
             Command::Pay { account, amount } => {
                 let balance = self.balances.entry(account.clone()).or_default();
-                // Avoid `+`: an overflow panic would stop every node, even after a restart.
+                // Avoid `+`: an overflow panics in a debug build, but wraps in a release build.
                 *balance = match at.release() {
                     // Payments logged under version 0 must replay with their original behavior.
                     0 => balance.saturating_add(amount),

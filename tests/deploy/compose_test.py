@@ -241,6 +241,10 @@ def upgrade(load: Load) -> None:
     # As in a release archive, the new source is older than the cached build.
     os.utime(source, (1e9, 1e9))
 
+    # A panic that the leader catches needs no skip.
+    template = source.with_name("compose.yaml")
+    template.write_text(template.read_text().replace('CATCH_PANICS: "true"', 'CATCH_PANICS: "false"'))
+
     def programs() -> set[str]:
         return {sh(f"docker compose exec {node} sha256sum /usr/local/bin/bank") for node in NODES}
 
