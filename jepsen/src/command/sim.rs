@@ -63,6 +63,9 @@ pub(crate) struct SimArgs {
     /// that need an operator or change an address.
     #[arg(long, conflicts_with_all = ["plant", "case"])]
     replicas: bool,
+    /// Enable `catch_panics`, and let some commands panic, on all nodes or on some.
+    #[arg(long, conflicts_with_all = ["plant", "case"])]
+    panics: bool,
     /// How long to inject faults, in simulated seconds.
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=600))]
     time_limit: u64,
@@ -120,15 +123,17 @@ impl SimArgs {
         let mut kinds = SlowKind::supported(self.mode).to_vec();
         kinds
             .retain(|kind| self.nemesis.is_empty() || self.nemesis.contains(&AnyKind::Slow(*kind)));
-        // These scenarios end before any volume is lost.
+        // These scenarios end before any volume is lost, or any command panics.
         kinds.retain(|kind| {
-            !self.replicas || !matches!(kind, SlowKind::Member | SlowKind::Overload)
+            !(self.replicas || self.panics)
+                || !matches!(kind, SlowKind::Member | SlowKind::Overload)
         });
         kinds
     }
 
     fn draw_case(&self, campaign: &Campaign, seed: u64) -> ExtendedCase {
         let case = campaign.extended_case(seed, &self.slow_kinds());
+        let case = if self.panics { case.with_panics() } else { case };
         if self.replicas { case.with_replicas() } else { case }
     }
 }
@@ -172,6 +177,9 @@ fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
     let mut constraints = PlanConstraints { active, ..PlanConstraints::of(args.mode) };
     if !args.nodes.is_empty() {
         constraints.nodes.clone_from(&args.nodes);
+    }
+    if args.panics && args.mode == Mode::Eventual {
+        return Err(BadArguments("--panics needs strong mode".into()).into());
     }
     if args.replicas {
         if args.mode == Mode::Eventual || args.nodes.iter().any(|nodes| *nodes < 3) {
@@ -430,6 +438,9 @@ fn replay_command(case: &Case, args: &SimArgs) -> String {
     }
     if args.replicas {
         command += " --replicas";
+    }
+    if args.panics {
+        command += " --panics";
     }
     command + &format!(" --time-limit {}", args.time_limit)
 }

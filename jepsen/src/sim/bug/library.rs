@@ -381,6 +381,8 @@ bugs! { STRONG Strong:
         "a rolling restart loses the latest change feed entries";
     "join-by-request-id" Bug::Library(Lib::JoinByRequestId), 20, &[3], &[Kind::SlowDisk, Kind::SlowLinks], unchanged,
         "a write receives the response of a timed-out write in the same trace";
+    "refused-batch-logged" Bug::Library(Lib::RefusedBatchLogged), 60, &[3], &[], short_safety_phase,
+        "a batch is refused because one command panics, but its other commands take effect";
     "fixed-append-size" Bug::Library(Lib::FixedAppendSize), 10, &[3], &[], short_safety_phase,
         "replication batches and their timeouts do not adapt to a slow link";
     "ignore-apply-backlog" Bug::Library(Lib::IgnoreApplyBacklog), 10, &[3], &[], short_safety_phase,

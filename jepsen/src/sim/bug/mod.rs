@@ -117,6 +117,15 @@ impl BugSpec {
         if let Bug::Library(sixbells::plant::Bug::JoinByRequestId) = self.bug {
             return true;
         }
+        self.needs_panics()
+    }
+
+    /// Returns whether only commands that panic expose this bug.
+    pub(crate) fn needs_panics(&self) -> bool {
+        #[cfg(feature = "plant")]
+        if let Bug::Library(sixbells::plant::Bug::RefusedBatchLogged) = self.bug {
+            return true;
+        }
         false
     }
 

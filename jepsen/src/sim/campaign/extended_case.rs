@@ -36,6 +36,7 @@ use crate::{
             wrong_data_path,
         },
         workload::callers,
+        world::panics::{self, PanicPlan},
     },
 };
 
@@ -64,6 +65,9 @@ pub struct ExtendedCase {
     /// If set, the nodes are replicas, and lose their volumes during the safety phase.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) volumes: Option<VolumePlan>,
+    /// If set, the nodes catch panics, and commands panic during the safety phase.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) panics: Option<PanicPlan>,
 }
 
 /// The part of a saved case that describes its scenarios.
@@ -75,6 +79,7 @@ struct SavedScenarios {
     partial_network: Option<PartialNetwork>,
     triggered: Option<TriggeredFault>,
     volumes: Option<VolumePlan>,
+    panics: Option<PanicPlan>,
 }
 
 impl Campaign {
@@ -103,7 +108,19 @@ impl Campaign {
         let triggered = self.planted.and_then(BugSpec::triggered_fault);
         let volumes =
             self.planted.is_some_and(BugSpec::needs_replicas).then(|| VolumePlan::draw(&base.plan));
-        ExtendedCase { base, slow, large_values, partial_network, join, habits, triggered, volumes }
+        let panics =
+            self.planted.is_some_and(BugSpec::needs_panics).then(|| PanicPlan::for_seed(seed));
+        ExtendedCase {
+            base,
+            slow,
+            large_values,
+            partial_network,
+            join,
+            habits,
+            triggered,
+            volumes,
+            panics,
+        }
     }
 }
 
@@ -114,8 +131,15 @@ impl ExtendedCase {
     /// Fails if `json` does not describe a case.
     pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
         // Parse each part, because serde cannot read integer map keys inside a flattened field.
-        let SavedScenarios { habits, join, large_values, partial_network, triggered, volumes } =
-            serde_json::from_slice(json)?;
+        let SavedScenarios {
+            habits,
+            join,
+            large_values,
+            partial_network,
+            triggered,
+            volumes,
+            panics,
+        } = serde_json::from_slice(json)?;
         Ok(Self {
             base: serde_json::from_slice(json)?,
             slow: serde_json::from_slice(json)?,
@@ -125,6 +149,7 @@ impl ExtendedCase {
             habits,
             triggered,
             volumes,
+            panics,
         })
     }
 
@@ -136,6 +161,10 @@ impl ExtendedCase {
     /// Runs the nodes as replicas. The plan's faults must [suit](volumes::suits_replicas) them.
     pub(crate) fn with_replicas(self) -> Self {
         Self { volumes: Some(VolumePlan::draw(&self.base.plan)), join: None, ..self }
+    }
+
+    pub(crate) fn with_panics(self) -> Self {
+        Self { panics: Some(PanicPlan::for_seed(self.base.plan.seed)), ..self }
     }
 
     pub(crate) fn without_bug(self) -> Self {
@@ -159,6 +188,7 @@ impl ExtendedCase {
 
         try_change(&|case| case.habits = None);
         try_change(&|case| case.join = None);
+        try_change(&|case| case.panics = None);
         try_change(&|case| case.large_values = None);
         try_change(&|case| case.partial_network = None);
         try_change(&|case| case.triggered = None);
@@ -188,6 +218,9 @@ impl ExtraSteps<Workbench> for ExtendedCase {
     fn configure(&self, cluster: &Cluster<Workbench>) {
         if let Some(volumes) = &self.volumes {
             cluster.use_replicas(volumes.heal_interval);
+        }
+        if let Some(plan) = self.panics {
+            panics::enable(plan);
         }
     }
 
@@ -235,6 +268,7 @@ impl ExtraSteps<Workbench> for ExtendedCase {
             if let Some(triggered) = &self.triggered {
                 nemesis::trigger::spawn(cluster, &self.base.plan, triggered);
             }
+            panics::inject_for(self.base.plan.active);
             nemesis::slow::spawn(cluster, &self.slow.slow_steps, self.base.plan.active);
             Ok(())
         })

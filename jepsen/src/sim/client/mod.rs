@@ -12,7 +12,9 @@ pub mod history;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
-use sixbells::{Client, ClientConfig, Error, Mode, StateMachine, Token, runtime::AsyncRuntime};
+use sixbells::{
+    Client, ClientConfig, Error, ErrorCode, Mode, StateMachine, Token, runtime::AsyncRuntime,
+};
 
 use self::history::{CLIENT_ID_BASE, Record};
 use super::{
@@ -96,7 +98,9 @@ impl<S: StateMachine> SimClient<S> {
             old_version.and_then(|o| o.write(client.clone(), &command, key.clone()))
         {
             let result = result.await;
-            if let Err(Error::Refused(reason)) = &result {
+            if let Err(error @ Error::Refused(reason)) = &result
+                && error.code() != ErrorCode::Panicked
+            {
                 // The rejection protects the cluster, but it locks old clients out, so the run
                 // fails.
                 let reason =

@@ -578,7 +578,9 @@ impl<S: StateMachine> Cluster<S> {
             && !self.voters().contains(&node);
         let is_exit_expected =
             |server: &HostState<S>| server.expected_exit == Some(server.incarnation);
-        let expected = removed || self.lock().get(&node).is_some_and(is_exit_expected);
+        let expected = world::panics::explain_exit(node)
+            || removed
+            || self.lock().get(&node).is_some_and(is_exit_expected);
 
         let reason = exit.to_string();
         world::trace("failed", digest(reason.as_str()), || format!("node {node}: {reason}"));

@@ -36,7 +36,10 @@ const DIVERGING_NODE: Host = 2;
 impl Witness for SimObserver {
     fn applied(number: u64, position: u64, chain: u64) {
         if is_trial_replay() {
-            return world::reach("a redeployed node checked its replay");
+            if !world::panics::are_enabled() {
+                world::reach("a redeployed node checked its replay");
+            }
+            return;
         }
         world::trace("apply", chain, || format!("operation {number} at position {position}"));
         let node = world::current_host();
@@ -79,6 +82,10 @@ impl Witness for SimObserver {
 
     fn compares_content<S: StateMachine>() -> bool {
         is_user_machine::<S>()
+    }
+
+    fn panics(number: u64) -> bool {
+        world::panics::strikes(number)
     }
 
     fn boasts() -> bool {

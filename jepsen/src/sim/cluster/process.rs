@@ -76,6 +76,7 @@ impl StartOptions {
         };
         let builder = builder.cluster(CLUSTER).listen(listen).config(config);
         let builder = builder.recover(lost).simulate_executable(executable);
+        let builder = builder.catch_panics(crate::sim::world::panics::are_enabled());
         let builder = seeds.into_iter().fold(builder, Builder::join);
         let builder = preferred_leader.into_iter().fold(builder, Builder::prefer_leader);
         match backup {

@@ -24,6 +24,7 @@ pub mod log;
 pub mod network;
 pub mod observation;
 pub mod pair_coverage;
+pub(crate) mod panics;
 pub mod runtime;
 mod settings;
 
@@ -89,6 +90,7 @@ pub struct World {
     settings: Settings,
     halted: bool,
     mixed_versions: bool,
+    command_panics: Option<panics::Panics>,
     hasher: DefaultHasher,
     coverage: BTreeMap<&'static str, u64>,
     panics: Vec<(Host, String)>,
@@ -156,6 +158,7 @@ impl World {
             settings,
             halted: false,
             mixed_versions: false,
+            command_panics: None,
             hasher: DefaultHasher::new(),
             coverage: BTreeMap::new(),
             panics: Vec::new(),
