@@ -31,12 +31,23 @@ impl Error {
     /// Returns whether the command was applied, or `None` if that is not known.
     ///
     /// `Some(true)` means that only the response is missing, for example because it could not be
-    /// decoded. `Some(false)` means that the error [is definite](Self::is_definite).
+    /// decoded. `Some(false)` means that the error [is definite](Self::is_definite). It says
+    /// nothing about an earlier call with the same idempotency key.
     pub fn was_applied(&self) -> Option<bool> {
         if self.is_definite() {
             return Some(false);
         }
         self.is_applied_without_response().then_some(true)
+    }
+
+    /// Marks the error of a write with an idempotency key, which may itself be a retry.
+    pub(crate) fn of_keyed_write(mut self) -> Self {
+        if let Error::Overloaded(coded) | Error::Unavailable(coded) = &mut self {
+            let note = " (an earlier attempt with this idempotency key may still take effect, so keep \
+                        the key)";
+            suffix::insert_note(coded, note);
+        }
+        self
     }
 
     /// Returns the ID to pass to `sixbells trace` or

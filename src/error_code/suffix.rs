@@ -35,6 +35,12 @@ pub(crate) fn request_id(coded: &str) -> Option<&str> {
     (id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
 }
 
+/// Appends `note` to the text of a message, before its request ID and its code.
+pub(crate) fn insert_note(coded: &mut String, note: &str) {
+    let id_len = request_id(coded).map_or(0, |id| "; request ".len() + id.len());
+    coded.insert_str(split(coded).0.len() - id_len, note);
+}
+
 /// Appends the notice number from which to resume to a message that has no code yet.
 pub(crate) fn join_resume_position(text: &str, number: u64) -> String {
     format!("{text}; resume from {number}")
@@ -66,6 +72,14 @@ pub(crate) fn text(coded: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_note_keeps_the_request_id_and_the_code_readable() {
+        let coded = |text| join(&join_request_id(text, 7), ErrorCode::Deadline);
+        let mut noted = coded("late");
+        insert_note(&mut noted, " (note)");
+        assert_eq!(noted, coded("late (note)"));
+    }
 
     #[test]
     fn only_known_suffix_is_parsed_as_code() {

@@ -166,3 +166,19 @@ async fn every_operation_reports_the_code_of_its_cause() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_definite_error_of_a_keyed_write_warns_of_earlier_attempts() {
+    let cluster = Cluster::start(3, Config::default()).await;
+    let follower = cluster.others(cluster.leader().await)[0];
+    cluster.isolate(follower);
+    crate::support::sleep_secs(5).await;
+
+    let handle = cluster.node(follower).handle();
+    let plain = handle.write(Command::Add(1, 1)).await.unwrap_err();
+    let keyed = handle.write_once("key", Command::Add(1, 1)).await.unwrap_err();
+
+    assert!(keyed.is_definite() && keyed.to_string().contains("earlier attempt"), "{keyed}");
+    assert!(!plain.to_string().contains("earlier attempt"), "{plain}");
+    assert_eq!(keyed.code(), plain.code());
+}
