@@ -34,6 +34,7 @@ mod detector;
 mod discovery;
 mod election;
 mod encoding;
+mod json;
 mod liveness;
 mod receipts;
 mod request;
@@ -73,7 +74,11 @@ use crate::{
     transport::{Transport, encryption::Encryption, tcp::TcpTransport},
 };
 
-pub use self::{admin::AdminClient, config::ClientConfig};
+pub use self::{
+    admin::AdminClient,
+    config::ClientConfig,
+    json::{JsonCall, JsonClient},
+};
 
 /// The backend of a [`Client`], with the runtime type erased.
 trait ClientBackend: Backend + CausalSessionBackend + ReceiptBackend {

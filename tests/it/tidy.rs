@@ -379,6 +379,7 @@ const TEXT_PARSERS: &[(&str, &str)] = &[
     ("src/storage/snapshots.rs", "names of files"),
     ("src/strong/context/cluster_view.rs", "addresses"),
     ("src/transport/tls/files.rs", "PEM"),
+    ("src/schema/json/mod.rs", "JSON"),
 ];
 
 /// The `str` methods that inspect a string's content.

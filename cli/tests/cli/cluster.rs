@@ -51,6 +51,10 @@ impl Cluster {
     }
 
     pub(crate) fn builder(&self, id: u64) -> Builder<Empty> {
+        self.builder_of(id)
+    }
+
+    pub(crate) fn builder_of<S: StateMachine>(&self, id: u64) -> Builder<S> {
         // A busy machine must not cause an election.
         let election_timeout = Duration::from_millis(1_500)..Duration::from_millis(2_000);
         let heartbeat = Duration::from_millis(400);

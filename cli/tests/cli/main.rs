@@ -3,6 +3,7 @@
 #![cfg(test)]
 
 mod backup;
+mod call;
 mod closed_pipe;
 mod cluster;
 mod interrupted;

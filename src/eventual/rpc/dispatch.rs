@@ -176,6 +176,9 @@ impl<R: Runtime> Eventual<R> {
             StatusRequest::Diagnose => {
                 rpc::Diagnose::reply(id, &Ok(self.reporter.diagnose().await))
             }
+            StatusRequest::Signatures => {
+                rpc::Signatures::reply(id, &Ok(self.ctx.schemas.encode_signatures()))
+            }
             StatusRequest::Schemas => {
                 rpc::Schemas::reply(id, &Ok(self.ctx.schemas.encode_history()))
             }

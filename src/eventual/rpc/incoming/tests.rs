@@ -57,6 +57,7 @@ fn required_access_of_well_formed_requests() {
         (READ, status(StatusRequest::EventualStatus)),
         (READ, status(StatusRequest::Diagnose)),
         (MEMBER, status(StatusRequest::Schemas)),
+        (READ, status(StatusRequest::Signatures)),
         (MEMBER, status(StatusRequest::SchemaSummary)),
         (MEMBER, status(StatusRequest::StateHash { index: 1 })),
         (WRITE, message(Kind::ProposeAfter, &(Token::default(), proposal(None)))),

@@ -75,6 +75,7 @@ fn required_access_of_requests_sent_as_status() {
         (MEMBER, StatusRequest::CallBack { node: 1 }),
         (MEMBER, StatusRequest::HasTwoWayQuorum),
         (MEMBER, StatusRequest::PollHealing),
+        (READ, StatusRequest::Signatures),
         (MEMBER, StatusRequest::Schemas),
         (MEMBER, StatusRequest::SchemaSummary),
         (READ, StatusRequest::RunningQueries),
