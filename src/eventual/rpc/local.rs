@@ -38,6 +38,11 @@ impl<R: Runtime> Backend for Eventual<R> {
         Box::pin(async move { R::sleep(time).await })
     }
 
+    #[cfg(feature = "http")]
+    fn is_eventual(&self) -> bool {
+        true
+    }
+
     fn cluster_name(&self) -> &str {
         &self.ctx.identity.cluster
     }

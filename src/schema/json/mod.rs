@@ -5,6 +5,8 @@
 //! opaque type is converted as it is.
 
 mod arguments;
+#[cfg(feature = "http")]
+mod http;
 mod results;
 
 use std::collections::BTreeMap;

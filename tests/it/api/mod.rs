@@ -3,6 +3,7 @@
 mod clients;
 mod embedding;
 mod failover;
+mod http;
 mod leader_tasks;
 mod load_balancer;
 mod memory_cluster;

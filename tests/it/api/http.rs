@@ -1,0 +1,338 @@
+//! Tests the JSON API, row by row of the tables in its documentation.
+
+use std::collections::BTreeMap;
+
+use axum::body::{Body, to_bytes};
+use futures_util::StreamExt;
+use http::{Request, Response};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use sixbells::{
+    Config, EventualNode, Grouped, MemoryCluster, Node, StateMachine,
+    http::{Api, Caller},
+};
+use tower_service::Service;
+
+use crate::support::{Hosts, sleep_secs};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Notes(Vec<String>);
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Id(u64);
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type")]
+enum Opaque {
+    Job { id: u64 },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Numbers {
+    small: u32,
+    id: Id,
+    by_id: BTreeMap<i64, u128>,
+    opaque: Option<Opaque>,
+}
+
+#[sixbells::state_machine]
+impl Notes {
+    pub(crate) fn add(&mut self, text: String) -> Result<usize, String> {
+        assert_ne!(text, "secret");
+        if text.is_empty() {
+            return Err("empty".into());
+        }
+        self.0.push(text);
+        Ok(self.0.len())
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    pub(crate) fn invert(&mut self, x: f32) -> Option<f32> {
+        Some(1.0 / x)
+    }
+
+    #[serde(rename = "NoteCount")]
+    pub(crate) fn count(&self, prefix: Option<String>) -> usize {
+        let prefix = prefix.unwrap_or_default();
+        assert_ne!(prefix, "secret");
+        self.0.iter().filter(|note| note.starts_with(&prefix)).count()
+    }
+
+    pub(crate) fn echo(&self, numbers: Numbers) -> Numbers {
+        numbers
+    }
+
+    pub(crate) fn by_pair(&self) -> BTreeMap<(u8, u8), u8> {
+        BTreeMap::new()
+    }
+}
+
+const METHODS: [&str; 4] = ["add", "invert", "note_count", "echo"];
+const NOTE: &str = r#"{"text":"7 up"}"#;
+
+async fn start() -> (MemoryCluster<Notes>, Api<Notes>) {
+    let cluster = MemoryCluster::start_with(|node| node.catch_panics(true)).await.unwrap();
+    let api = Api::new(cluster.node(cluster.leader().await.unwrap()).handle(), METHODS).unwrap();
+    (cluster, api)
+}
+
+/// Sends a request whose `head` is a verb and a path, followed by a line for each header.
+async fn open<S: StateMachine>(api: &Api<S>, head: &str, body: &str) -> Response<Body> {
+    let mut lines = head.lines();
+    let (verb, path) = lines.next().unwrap().split_once(' ').unwrap();
+    let mut request = Request::builder().method(verb).uri(path).header("host", "api:80");
+    for line in lines {
+        request = match line.split_once(": ").unwrap() {
+            ("caller", name) => request.extension(Caller(name.into())),
+            (name, value) => request.header(name, value),
+        };
+    }
+    api.clone().call(request.body(body.to_owned()).unwrap()).await.unwrap().map(Body::new)
+}
+
+async fn send<S: StateMachine>(api: &Api<S>, head: &str, body: &str) -> (u16, String) {
+    let (head, body) = open(api, head, body).await.into_parts();
+    assert_eq!(head.headers["cache-control"], "no-store");
+    let body = to_bytes(body, usize::MAX).await.unwrap();
+    (head.status.as_u16(), str::from_utf8(&body).unwrap().trim().to_owned())
+}
+
+fn ok(json: &str) -> (u16, String) {
+    (200, json.to_owned())
+}
+
+#[track_caller]
+fn assert_fails(response: &(u16, String), status: u16, applied: Option<bool>, cause: &str) {
+    let failure: Value = serde_json::from_str(&response.1).unwrap();
+    assert_eq!((response.0, failure.get("applied")), (status, Some(&json!(applied))), "{failure}");
+    assert!(failure["code"].is_string() && response.1.contains(cause), "{failure}");
+    assert!(!response.1.contains("secret"), "{failure}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn serves_commands_and_queries_through_a_node_or_a_client() {
+    let (cluster, api) = start().await;
+    let gateway = Api::new(cluster.client(), METHODS).unwrap();
+
+    let like_curl = "POST /add\ncontent-type: application/x-www-form-urlencoded";
+    assert_eq!(send(&api, like_curl, NOTE).await, ok("1"));
+    assert_eq!(send(&gateway, "POST /Add/", &format!("\u{feff}{NOTE}\r\n")).await, ok("2"));
+
+    assert_eq!(send(&api, "GET /note_count?prefix=7", "").await, ok("2"));
+    assert_eq!(send(&api, "GET /NoteCount?prefix=7+d", "").await, ok("0"));
+    assert_eq!(send(&gateway, "POST /note_count", "").await, ok("2"));
+    assert_fails(
+        &send(&api, "POST /add", r#"{"text":""}"#).await,
+        422,
+        Some(true),
+        r#""error":"empty""#,
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn bad_input_gets_its_cause_and_changes_nothing() {
+    let (_cluster, api) = start().await;
+    let deep = format!(r#"{{"text":{}{}}}"#, "[".repeat(2_000), "]".repeat(2_000));
+    let large = format!(r#"{{"text":"{}"}}"#, "x".repeat(Config::default().command_bytes_max));
+
+    for (head, body, status, cause) in [
+        ("POST /clear", "", 404, "`add`, `echo`"),
+        ("GET /add/watch", "", 404, "only a query"),
+        ("GET /add?text=a", "", 405, "POST"),
+        ("DELETE /note_count", "", 405, "GET"),
+        ("POST /add", "text=a", 400, "not valid JSON"),
+        ("POST /add?text=a", "", 400, "in the body"),
+        ("POST /add", "{}", 400, "missing field `text`"),
+        ("POST /add", r#"["a"]"#, 400, "named fields `text`"),
+        ("POST /add", r#"{"text":1}"#, 400, "Add.text"),
+        ("POST /add", r#"{"text":"a","txet":1}"#, 400, "unknown field `txet`"),
+        ("POST /add\nidempotency-key: ", NOTE, 400, "empty"),
+        ("POST /invert", r#"{"x":1e99}"#, 400, "not a valid f32"),
+        ("GET /note_count?prefx=a", "", 400, "expected `prefix`"),
+        ("GET /note_count?prefix=a&prefix=b", "", 400, "twice"),
+        ("POST /add", r#"{"text":"a","text":"b"}"#, 400, "twice"),
+        ("GET /note_count?prefix=%FF", "", 400, "UTF-8"),
+        ("GET /note_count", NOTE, 400, "query string"),
+        ("POST /add", &deep, 400, "nested"),
+        ("POST /add", &large, 413, "command"),
+        ("POST /add", &" ".repeat(5 << 20), 413, "body"),
+    ] {
+        assert_fails(&send(&api, head, body).await, status, Some(false), cause);
+    }
+    assert_eq!(send(&api, "GET /note_count", "").await, ok("0"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_caller_has_its_own_idempotency_keys() {
+    let (_cluster, api) = start().await;
+    for _ in 0..2 {
+        assert_eq!(send(&api, "POST /add\nidempotency-key: ab", NOTE).await, ok("1"));
+        assert_eq!(send(&api, "POST /add\nidempotency-key: ab\ncaller: a", NOTE).await, ok("2"));
+        assert_eq!(send(&api, "POST /add\nidempotency-key: b\ncaller: aa", NOTE).await, ok("3"));
+    }
+    let other = send(&api, "POST /add\nidempotency-key: ab", r#"{"text":"b"}"#).await;
+    assert_fails(&other, 422, Some(false), "key-reused");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_of_the_cluster_says_whether_the_attempt_ran() {
+    let (cluster, api) = start().await;
+    send(&api, "POST /add", NOTE).await;
+    cluster.isolate(cluster.leader().await.unwrap());
+
+    assert_fails(&send(&api, "POST /add\nidempotency-key: k", NOTE).await, 504, None, "unknown");
+    let next = send(&api, "POST /add\nidempotency-key: other", NOTE).await;
+    assert_fails(&next, 503, Some(false), "no-leader");
+
+    cluster.heal();
+    sleep_secs(5).await;
+    assert_eq!(send(&api, "POST /add\nidempotency-key: k", NOTE).await, ok("2"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_or_a_lossy_result_is_a_server_error() {
+    let (_cluster, api) = start().await;
+    let secret = r#"{"text":"secret"}"#;
+    assert_fails(&send(&api, "POST /add", secret).await, 500, Some(false), "panicked");
+    assert_fails(
+        &send(&api, "GET /note_count?prefix=secret", "").await,
+        500,
+        Some(false),
+        "panicked",
+    );
+    assert_fails(&send(&api, "POST /invert", r#"{"x":0}"#).await, 500, Some(true), "infinity");
+
+    let unprotected = Node::<Notes>::in_memory().await.unwrap();
+    let api = Api::new(unprotected.handle(), METHODS).unwrap();
+    assert_fails(&send(&api, "POST /add", secret).await, 504, None, "stopped");
+    assert_fails(&send(&api, "GET /note_count", "").await, 503, Some(false), "stopped");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_sends_results_and_keep_alives_and_ends_at_an_error() {
+    let (cluster, api) = start().await;
+    let response = open(&api, "GET /note_count/watch", "").await;
+    assert_eq!(response.headers()["content-type"], "text/event-stream");
+    let mut events = response.into_body().into_data_stream().map(Result::unwrap);
+
+    assert_eq!(events.next().await.unwrap(), "data: 0\n\n");
+    assert_eq!(events.next().await.unwrap(), ":\n\n");
+    send(&api, "POST /add", NOTE).await;
+    assert_eq!(events.next().await.unwrap(), "data: 1\n\n");
+
+    cluster.isolate(cluster.leader().await.unwrap());
+    let rest: Vec<_> = events.take(10).collect().await;
+    assert!(rest.len() < 10 && rest.last().unwrap().starts_with(b"event: failure"), "{rest:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_foreign_page_cannot_write() {
+    let (_cluster, api) = start().await;
+    for (headers, status) in [
+        ("sec-fetch-site: cross-site", 403),
+        ("sec-fetch-site: same-site", 403),
+        ("sec-fetch-site: cross-site\ncontent-type: text/plain; application/json", 403),
+        ("origin: http://api:81", 403),
+        ("origin: null", 403),
+        ("origin: http://api:80", 200),
+        ("sec-fetch-site: same-origin\norigin: https://proxy", 200),
+        ("sec-fetch-site: cross-site\ncontent-type: application/json; charset=utf-8", 200),
+    ] {
+        assert_eq!(send(&api, &format!("POST /add\n{headers}"), NOTE).await.0, status, "{headers}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_integers_are_exact_in_both_forms() {
+    let (_cluster, api) = start().await;
+    let quoting = api.clone().quote_large_integers();
+    let echo = async |api, numbers: &str| {
+        send(api, "POST /echo", &format!(r#"{{"numbers":{numbers}}}"#)).await
+    };
+    let plain = format!(r#"{{"small":1,"id":2,"by_id":{{"-3":{}}},"opaque":null}}"#, u128::MAX);
+    let quoted =
+        format!(r#"{{"small":1,"id":"2","by_id":{{"-3":"{}"}},"opaque":null}}"#, u128::MAX);
+
+    assert_eq!(echo(&api, &quoted).await, ok(&plain));
+    assert_eq!(echo(&quoting, &plain).await, ok(&quoted));
+
+    let opaque = quoted.replace("null", r#"{"type":"Job","id":"4"}"#);
+    assert_eq!(echo(&quoting, &opaque.replace(r#""4""#, "4")).await, ok(&opaque));
+    assert_fails(&echo(&quoting, &opaque).await, 400, Some(false), "expected u64");
+}
+
+#[tokio::test(start_paused = true)]
+async fn mistakes_in_the_setup_fail_at_startup() {
+    let node = Node::<Notes>::in_memory().await.unwrap();
+    let eventual = EventualNode::<Notes>::in_memory().await.unwrap();
+    for (handle, method, cause) in [
+        (node.handle(), "count", "`echo`, `note_count`"),
+        (node.handle(), "by_pair", "list of pairs"),
+        (eventual.handle(), "add", "strong mode"),
+    ] {
+        let error = Api::new(handle, [method]).unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct ByHand(BTreeMap<u64, i64>);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Command {
+    SetValue(u64, i64),
+    Clear,
+}
+
+impl StateMachine for ByHand {
+    type Command = Command;
+    type Response = ();
+    type Query = Opaque;
+    type Answer = Option<i64>;
+
+    fn apply(&mut self, command: Command) {
+        match command {
+            Command::SetValue(id, value) => drop(self.0.insert(id, value)),
+            Command::Clear => self.0.clear(),
+        }
+    }
+
+    fn query(&self, Opaque::Job { id }: Opaque) -> Option<i64> {
+        self.0.get(&id).copied()
+    }
+}
+
+impl Grouped for ByHand {
+    type Key = u64;
+
+    fn key(command: &Command) -> Option<u64> {
+        if let Command::SetValue(id, _) = command { Some(*id) } else { None }
+    }
+
+    fn asked(Opaque::Job { id }: &Opaque) -> Option<u64> {
+        Some(*id)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_shard_of_a_hand_written_machine_serves_its_own_keys() {
+    let mut owners = 0;
+    for shard in 0..2 {
+        let mut hosts = Hosts::new(1, Config::default());
+        let builder = hosts.builder::<ByHand>(1).group(shard, 2);
+        let node = builder.start_on(hosts.environment(1)).await.unwrap();
+        let api = Api::new(node.handle(), ["SetValue", "clear", "job"]).unwrap();
+
+        assert_eq!(send(&api, "POST /clear", "").await, ok("null"));
+        if send(&api, "POST /set_value", "[7,-1]").await == ok("null") {
+            assert_eq!(send(&api, "GET /job?id=7", "").await, ok("-1"));
+            assert_fails(&send(&api, "GET /job?type=Other", "").await, 400, Some(false), "`type`");
+            owners += 1;
+        }
+    }
+    assert_eq!(owners, 1);
+}
