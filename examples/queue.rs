@@ -3,7 +3,10 @@
 //! Workers lease jobs. If a worker does not finish in time, its lease expires and another worker
 //! can take the job. Idle workers watch the queue instead of polling it.
 //!
-//! The example runs one node, two workers and an HTTP API for external workers, until Ctrl-C.
+//! The example runs one node, two workers and an HTTP API for external workers, until Ctrl-C. With
+//! `SIXBELLS_DATA_DIR`, it instead runs one member of a cluster, configured by the environment, for
+//! workers such as `queue_worker.py`.
+//!
 //! `cargo test --example queue -- --ignored` tests the queue in a deterministic simulation with fault injection.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -15,7 +18,8 @@ use axum::{
     routing::post,
 };
 use serde::{Deserialize, Serialize};
-use sixbells::{At, Error, Node, Time};
+use sixbells::{At, Builder, Error, Node, Time, http::Api};
+use tokio::net::TcpListener;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Queue {
@@ -105,7 +109,10 @@ async fn worker_loop(name: &str, queue: QueueHandle, abandons_jobs: bool) -> Res
 type Reply<T> = Result<Json<T>, (StatusCode, String)>;
 
 fn reply<T>(result: Result<T, Error>) -> Reply<T> {
-    result.map(Json).map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
+    result.map(Json).map_err(|error| {
+        let status = StatusCode::from_u16(error.http_status());
+        (status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), error.to_string())
+    })
 }
 
 async fn handle_put(State(queue): State<QueueHandle>, Path(work): Path<String>) -> Reply<u64> {
@@ -124,25 +131,35 @@ async fn handle_finish(
     reply(queue.finish(id, attempt).await)
 }
 
+/// Serves the methods under `/api`, and the handlers above.
+async fn serve_http(node: &Node<Queue>, addr: &str) -> anyhow::Result<()> {
+    let routes = Router::new()
+        .nest_service("/api", Api::new(node.handle(), ["put", "take", "finish", "peek"])?)
+        .route("/put/{work}", post(handle_put))
+        .route("/take/{seconds}", post(handle_take))
+        .route("/finish/{id}/{attempt}", post(handle_finish))
+        .with_state(QueueHandle::from(node.handle()));
+    Ok(axum::serve(TcpListener::bind(addr).await?, routes).await?)
+}
+
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    let addr = std::env::var("HTTP").unwrap_or_else(|_| "127.0.0.1:8031".into());
+    if std::env::var_os("SIXBELLS_DATA_DIR").is_some() {
+        let node = Builder::from_env()?.catch_panics(true);
+        return node.serve(async |node| serve_http(&node, &addr).await).await;
+    }
+
     let node = Node::<Queue>::in_memory().await?;
     let queue = QueueHandle::from(node.handle());
     queue.put("paint the fence".into()).await?;
 
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:8031").await?;
-    println!("Take a job:   curl -X POST 127.0.0.1:8031/take/60    # blocks until there is one");
-    println!("Add a job:    curl -X POST 127.0.0.1:8031/put/mow-the-lawn");
-    println!("Finish a job: curl -X POST 127.0.0.1:8031/finish/ID/ATTEMPT");
-
-    let routes = Router::new()
-        .route("/put/{work}", post(handle_put))
-        .route("/take/{seconds}", post(handle_take))
-        .route("/finish/{id}/{attempt}", post(handle_finish))
-        .with_state(queue.clone());
+    println!(r#"Add a job:    curl {addr}/api/put -d '{{"work":"mow the lawn"}}'"#);
+    println!("Watch:        curl -N {addr}/api/peek/watch");
+    println!("Run a worker: python3 examples/queue_worker.py {addr}");
 
     tokio::select! {
-        served = axum::serve(listener, routes).into_future() => served?,
+        served = serve_http(&node, &addr) => served?,
         result = worker_loop("ada", queue.clone(), true) => result?,
         result = worker_loop("bob", queue, false) => result?,
         stop = tokio::signal::ctrl_c() => stop?,
@@ -183,6 +200,12 @@ mod tests {
                 self.0.push(job.clone());
             }
         }
+    }
+
+    #[test]
+    fn an_unknown_outcome_is_not_reported_as_not_executed() {
+        let (status, _) = reply::<()>(Err(Error::Unknown("timed out".into()))).unwrap_err();
+        assert_eq!(status, StatusCode::GATEWAY_TIMEOUT);
     }
 
     #[test]

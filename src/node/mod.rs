@@ -17,6 +17,8 @@ mod join;
 pub(crate) mod memory_cluster;
 mod replica;
 pub(crate) mod running;
+#[cfg(feature = "http")]
+mod serve;
 mod settings_warning;
 pub(crate) mod setup;
 mod strong;
