@@ -257,3 +257,21 @@ async fn reply_of_another_method_is_an_error() {
     assert_eq!((error.code(), error.is_definite()), (ErrorCode::CarriedOut, false));
     assert_eq!(leases.is_held("a").await.unwrap_err().code(), ErrorCode::Unreadable);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_optional_reference_is_sent_as_its_owned_form() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Echo;
+
+    #[sixbells::state_machine]
+    impl Echo {
+        pub(super) fn echo(&self, name: Option<&str>, tags: Option<&[u8]>) -> String {
+            format!("{name:?} {tags:?}")
+        }
+    }
+
+    let node = Node::<Echo>::in_memory().await.unwrap();
+    let echo = EchoHandle::from(node.handle());
+    assert_eq!(echo.echo(Some("a"), None).await.unwrap(), r#"Some("a") None"#);
+    assert_eq!(echo.echo(None, Some(&[1])).await.unwrap(), "None Some([1])");
+}
