@@ -11,7 +11,11 @@ use super::{
     BYTES_PER_STEP,
     steps::{Output, OutputOf, Step},
 };
-use crate::{generator::Op, sim::client::history::Entry};
+use crate::{
+    generator::Op,
+    machine::encodable::{check_message, reload},
+    sim::client::history::Entry,
+};
 
 const SKIPPED_FIELD: &str = "Look for a `#[serde(skip)]` field that is not rebuilt, `untagged` \
     variants with the same shape, or a result that depends on the order of a `HashMap`. See \
@@ -21,8 +25,8 @@ const SKIPPED_FIELD: &str = "Look for a `#[serde(skip)]` field that is not rebui
 pub(super) fn check_requests<S: StateMachine>(entries: &[Entry<S>]) -> Result<(), String> {
     entries.iter().try_for_each(|Entry { number, op, .. }| {
         let checked = match op {
-            Op::Write(command) => ContentHash::check_message("command", command, S::ENCODING),
-            Op::Read(query) => ContentHash::check_message("query", query, S::ENCODING),
+            Op::Write(command) => check_message("command", command, S::ENCODING),
+            Op::Read(query) => check_message("query", query, S::ENCODING),
         };
         checked.map_err(|error| format!("operation {number}, {op:?}, cannot be sent: {error}"))
     })
@@ -79,7 +83,7 @@ fn restart<S: StateMachine>(
         ));
     }
 
-    ContentHash::decoded_copy(state).map_err(|error| {
+    reload(state).map_err(|error| {
         format!(
             "nodes cannot take snapshots after {step}, because the state does not survive \
              serialization: {error}. See docs/service.md#serialize-the-whole-state"
@@ -89,8 +93,8 @@ fn restart<S: StateMachine>(
 
 fn check_output<S: StateMachine>(step: &Step<'_, S>, output: &OutputOf<S>) -> Result<(), String> {
     let checked = match output {
-        Output::Response(response) => ContentHash::check_message("response", response, S::ENCODING),
-        Output::Answer(answer) => ContentHash::check_message("query result", answer, S::ENCODING),
+        Output::Response(response) => check_message("response", response, S::ENCODING),
+        Output::Answer(answer) => check_message("query result", answer, S::ENCODING),
         Output::Ticked | Output::Panic(_) => Ok(()),
     };
     checked.map_err(|error| format!("{step}, returns {output:?}, which cannot be sent: {error}"))
