@@ -33,6 +33,7 @@ pub(super) struct Summary {
     /// The methods whose arguments a random test cannot invent, or can invent only in part.
     impossible: Vec<String>,
     partial: Vec<String>,
+    rejections: String,
     quick_run: Option<Coverage>,
     /// How often each fault fired, by name.
     faults: BTreeMap<&'static str, u64>,
@@ -49,6 +50,7 @@ impl Summary {
             summary.has_set_timer = coverage.has_set_timer;
             summary.impossible.clone_from(&random.impossible);
             summary.partial.clone_from(&random.partial);
+            summary.rejections.clone_from(&random.rejections);
         }
         Self { quick_run, ..summary }
     }
@@ -147,6 +149,7 @@ impl fmt::Display for Summary {
                 writeln!(f, "  {label}: {}", methods.join(", "))?;
             }
         }
+        f.write_str(&self.rejections)?;
         if !self.has_set_timer {
             writeln!(f, "  no timer was ever set")?;
         }

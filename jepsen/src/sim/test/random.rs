@@ -19,7 +19,8 @@ impl<S: StateMachine> Test<S> {
     /// Creates a test that calls every command and query with invented arguments.
     ///
     /// The values come from the types' own `Deserialize`. Most are small numbers, short strings,
-    /// or parts of recent results and of the [`setup`](Self::setup) commands. Some are extremes:
+    /// or parts of recent calls, of their results and of the [`setup`](Self::setup) commands. Some look
+    /// like real data, such as an email address, a path or a currency. Some are extremes:
     /// the smallest and largest numbers, and empty, long or non-ASCII text. A
     /// [`Time`](sixbells::Time) is mostly near the present, and a `Duration` mostly a few seconds.
     /// Calls that the encoding rejects are skipped.
