@@ -150,8 +150,15 @@ impl fmt::Display for Summary {
             }
         }
         f.write_str(&self.rejections)?;
+        let mut all_ticks = *ticks;
+        if let Some(coverage) = &self.quick_run {
+            coverage.write_gaps(f)?;
+            all_ticks += coverage.ticks;
+        }
         if !self.has_set_timer {
             writeln!(f, "  no timer was ever set")?;
+        } else if all_ticks == 0 {
+            writeln!(f, "  a timer was set, but never fired")?;
         }
         Ok(())
     }
