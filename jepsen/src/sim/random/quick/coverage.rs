@@ -1,9 +1,10 @@
 //! What a quick run exercised, and what it did not reach.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use sixbells::{StateMachine, Time};
 
+use super::START;
 use crate::{
     checker::replay::debug_truncated, generator::OpResult, sim::random::outcome::is_refusal,
 };
@@ -21,6 +22,8 @@ pub(crate) struct Coverage {
     /// A deadline in the past, and how many consecutive ticks it has survived.
     overdue: (Time, u32),
     has_stuck_deadline: bool,
+    /// The most cluster time that passed in one episode. No longer timer has fired.
+    longest_episode: Duration,
 }
 
 impl Coverage {
@@ -39,6 +42,7 @@ impl Coverage {
     /// Records the result of `due` after a step.
     pub(super) fn record_deadline(&mut self, due: Option<Time>, now: Time) {
         self.has_set_timer |= due.is_some();
+        self.longest_episode = self.longest_episode.max(now - START);
         self.overdue = match due {
             Some(due) if due < now && due == self.overdue.0 => (due, self.overdue.1 + 1),
             _ => (due.unwrap_or_default(), 0),
@@ -53,6 +57,12 @@ impl Coverage {
                 f,
                 "  never succeeded (use `Test::setup` or `arguments`): {method}, such as {result}"
             )?;
+        }
+        if self.has_set_timer {
+            let minutes = self.longest_episode.as_secs() / 60;
+            let span =
+                format!("{} d {} h {} min", minutes / 1_440, minutes / 60 % 24, minutes % 60);
+            writeln!(f, "  time advanced by up to {span}; shorten any longer timer to test it")?;
         }
         if self.has_stuck_deadline {
             writeln!(
