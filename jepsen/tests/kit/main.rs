@@ -23,6 +23,7 @@ mod nemesis;
 mod processes;
 #[cfg(test)]
 mod random;
+mod random_reach;
 #[cfg(test)]
 mod simulation;
 

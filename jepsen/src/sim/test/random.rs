@@ -81,8 +81,9 @@ impl<S: StateMachine> Test<S> {
     /// # Panics
     ///
     /// Panics with a shrunk sequence of calls if a command, query or tick panics, violates an
-    /// invariant, returns a result that cannot be sent, or runs for five seconds. A call that hangs
-    /// keeps running until the process exits. Integer overflow panics only in a debug build.
+    /// invariant, returns a result that cannot be sent, or runs for five seconds, or if a replay on a
+    /// second state differs. A call that hangs keeps running until the process exits.
+    /// Integer overflow panics only in a debug build.
     pub fn quick_run(mut self, seed: u64) {
         assert!(self.options().quick_calls > 0, "`quick_calls` is zero, so nothing was tested");
         let random = self.prepare_generator();
