@@ -15,8 +15,10 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-/// The stack budget for decoding one value. Threads have 2 MiB by default.
-pub(crate) const STACK_BYTES: usize = 1 << 20;
+use crate::platform;
+
+/// The stack budget for decoding one value.
+pub(crate) const STACK_BYTES: usize = platform::STACK_BUDGET_BYTES;
 
 /// The largest size hint passed on to a collection.
 const SIZE_HINT_MAX: usize = 1 << 16;

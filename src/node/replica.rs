@@ -16,10 +16,10 @@ use crate::{
     },
     error::{Corruption, StartError},
     machine::erased::MachineVtable,
+    platform,
     runtime::{BoxFuture, Runtime, TokioRuntime},
     storage::{Disk, Identity, OsDisk},
     strong::Survey,
-    telemetry::process,
     transport::ANY_CLUSTER_ID,
 };
 
@@ -91,7 +91,7 @@ impl NodeSetup {
     /// Returns this replica's position and entry.
     fn find_own_entry(&self, list: &[String]) -> Result<(u64, String), String> {
         let host_name = std::env::var("HOSTNAME").ok().filter(|name| !name.is_empty());
-        let host_name = host_name.or_else(process::hostname).unwrap_or_default();
+        let host_name = host_name.or_else(platform::host_name).unwrap_or_default();
 
         let own = match (&self.advertise, &self.listen, list) {
             (Some(addr), ..) => Some(addr),

@@ -6,15 +6,13 @@ use futures_util::{
     FutureExt,
     future::{Either, select},
 };
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    sync::Notify,
-};
+use tokio::sync::Notify;
 
 use super::{Node, builder::Builder};
 use crate::{
     error::{StartError, stop_reason::StopReason},
     machine::StateMachine,
+    platform::shutdown_signal,
     runtime::{AsyncRuntime, TokioRuntime},
 };
 
@@ -59,16 +57,4 @@ impl<S: StateMachine> Builder<S> {
             }
         }
     }
-}
-
-/// Catches Ctrl-C and SIGTERM from now on, and completes at the first of them.
-fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-    })
 }

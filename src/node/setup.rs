@@ -23,6 +23,7 @@ use crate::{
     eventual::{self, Eventual},
     executor::NodeRuntime,
     machine::erased::MachineVtable,
+    platform::host_name,
     replay_check::{RebuildCheck, ReplayOptions},
     runtime::{BoxFuture, Runtime, TokioRuntime, low_priority},
     storage::{
@@ -30,7 +31,7 @@ use crate::{
         markers, open_log,
     },
     strong::{ForceRecovery, SnapshotFetcher, Startup, repair::Repair, skip},
-    telemetry::{metric, process},
+    telemetry::metric,
     transport::{
         Transport,
         encryption::{Encryption, member_name},
@@ -318,7 +319,7 @@ impl NodeSetup {
     /// Binds the admin server's address, if one is configured.
     fn bind_admin(&mut self) -> Result<Option<AdminListener>, StartError> {
         let Some(addr) = self.admin_addr.take() else { return Ok(None) };
-        let local_host = process::hostname();
+        let local_host = host_name();
         let names = self.peers.values().chain(&self.listen).chain(&self.admin_host_names);
         let names = AllowedHosts::new(names.chain([&addr]).chain(&local_host));
         admin::bind(addr, names).map(Some)

@@ -1,6 +1,6 @@
-//! The standard Prometheus process metrics (memory, CPU time, open files), and the host name.
+//! The standard Prometheus process metrics (memory, CPU time, open files).
 //!
-//! Both are read from `/proc`, and are omitted where it is unavailable.
+//! They are read from `/proc`, and are omitted where it is unavailable.
 
 use std::{fmt::Write, fs};
 
@@ -10,12 +10,6 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// Renders the process metrics in the Prometheus text format.
 pub(crate) fn render() -> String {
     read_metrics().unwrap_or_default()
-}
-
-/// Returns this machine's host name.
-pub(crate) fn hostname() -> Option<String> {
-    let name = fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
-    Some(name.trim().to_owned())
 }
 
 fn read_metrics() -> Option<String> {

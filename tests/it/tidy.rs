@@ -18,7 +18,15 @@ const CONFINED_DEPENDENCIES: [(&str, &[&str]); 6] = [
     ("openraft::", &["src/strong/", "src/runtime/"]),
     ("tokio::net", &["src/transport/tcp/", "src/admin/"]),
     // The table tests corrupt their files directly. The macro runs at compile time.
-    ("std::fs", &["src/storage/", "src/machine/table/tests/", "src/macros/second_block.rs"]),
+    (
+        "std::fs",
+        &[
+            "src/storage/",
+            "src/platform/",
+            "src/machine/table/tests/",
+            "src/macros/second_block.rs",
+        ],
+    ),
 ];
 
 struct Source {

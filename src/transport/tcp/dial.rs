@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     error_code::{CodedError, ErrorCode},
+    platform,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::{
         Lane, Peer,
@@ -38,7 +39,8 @@ use crate::{
 
 /// The timeout for the TCP connection, and again for the TLS handshake. It allows for a round trip
 /// around the world and one lost SYN.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
+const CONNECT_TIMEOUT: Duration =
+    Duration::from_millis(1_500).saturating_add(platform::REFUSAL_DELAY);
 
 /// A connection that has completed its handshake.
 pub(super) struct Connection {
