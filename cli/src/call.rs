@@ -7,7 +7,7 @@ use std::{
 
 use sixbells::{AdminClient, Error, ErrorCode, JsonCall, JsonClient, Mode};
 
-use crate::{INTERRUPTED, PROBLEMS_FOUND, error_text, output, shutdown_signal};
+use crate::{INTERRUPTED, PROBLEMS_FOUND, error_text, output, platform::shutdown_signal};
 
 /// Exit code: the command may have been applied.
 const OUTCOME_UNKNOWN: u8 = 4;

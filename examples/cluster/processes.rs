@@ -15,6 +15,7 @@ use tokio::{
 
 use crate::{
     kv::Kv,
+    platform::KILL_COMMAND,
     proxy::Links,
     terminal::{outln, stdin_lines},
 };
@@ -334,7 +335,10 @@ impl Cluster {
         outln!("Kill any one node, and the cluster stays available:\n");
         for (id, child) in self.ids().zip(&self.children) {
             let pid = child.as_ref().and_then(Child::id);
-            outln!("  kill -9 {:<8} # node {id}", pid.map_or("?".into(), |pid| pid.to_string()));
+            outln!(
+                "  {KILL_COMMAND} {:<8} # node {id}",
+                pid.map_or("?".into(), |pid| pid.to_string())
+            );
         }
         outln!("\nTo restart node 2 from its data directory, type here:\n\n  start 2\n");
         outln!("To delete its data directory, and watch it heal:\n\n  wipe 2\n");

@@ -124,6 +124,7 @@ use super::{
 use crate::{
     generator::{Generator, Op, Suite},
     history::{Format, file},
+    platform::set_variable,
 };
 
 /// The maximum number of candidate plans tried when shrinking a failure.
@@ -434,9 +435,10 @@ impl<S: StateMachine> Test<S> {
             format!("{} nodes, {} clients, {} faults", plan.nodes, plan.clients, plan.steps.len());
         let name = test_selector();
         let message = format!(
-            "{violation}\nseed {seed} failed; to reproduce: SIXBELLS_SEED={seed} cargo test \
-             {name}\nminimized plan ({plan_summary}): SIXBELLS_PLAN={} cargo test {name}",
-            path.display()
+            "{violation}\nseed {seed} failed; to reproduce: {} cargo test \
+             {name}\nminimized plan ({plan_summary}): {} cargo test {name}",
+            set_variable("SIXBELLS_SEED", seed),
+            set_variable("SIXBELLS_PLAN", path.display())
         );
 
         let history = file("history.edn");

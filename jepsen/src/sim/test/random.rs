@@ -8,6 +8,7 @@ use sixbells::StateMachine;
 use super::{Test, announce, artifact_path, create_artifact, env_u64, test_name, test_selector};
 use crate::{
     generator::Op,
+    platform::set_variable,
     sim::{
         random::{Options, Random, quick::QuickRun},
         summary::Summary,
@@ -120,7 +121,12 @@ impl<S: StateMachine> Test<S> {
         let name = test_selector();
         match outcome {
             Ok(coverage) => Summary::new(random, Some(coverage)),
-            Err(report) => panic!("{report}\nto reproduce: SIXBELLS_SEED={seed} cargo test {name}"),
+            Err(report) => {
+                panic!(
+                    "{report}\nto reproduce: {} cargo test {name}",
+                    set_variable("SIXBELLS_SEED", seed)
+                )
+            }
         }
     }
 }
