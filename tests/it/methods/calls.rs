@@ -275,3 +275,24 @@ async fn an_optional_reference_is_sent_as_its_owned_form() {
     assert_eq!(echo.echo(Some("a"), None).await.unwrap(), r#"Some("a") None"#);
     assert_eq!(echo.echo(None, Some(&[1])).await.unwrap(), "None Some([1])");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_refuses_a_query_with_an_unknown_argument() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Newer;
+
+    #[sixbells::state_machine]
+    impl Newer {
+        pub(crate) fn is_held(&self, _name: &str, _by: Option<&str>) -> bool {
+            false
+        }
+    }
+
+    let mut hosts = crate::support::Hosts::new(1, sixbells::Config::default());
+    let _node = hosts.start::<Leases>(1).await;
+    let client = NewerHandle::from(hosts.client::<Newer>());
+
+    assert!(!client.is_held("a", None).await.unwrap());
+    let error = client.is_held("a", Some("b")).await.unwrap_err();
+    assert_eq!(error.code(), ErrorCode::OlderRelease, "{error}");
+}
