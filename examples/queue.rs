@@ -208,6 +208,26 @@ mod tests {
         assert_eq!(status, StatusCode::GATEWAY_TIMEOUT);
     }
 
+    #[tokio::test]
+    async fn a_job_is_leased_once() -> anyhow::Result<()> {
+        let node = Node::<Queue>::in_memory().await?;
+        let queue = QueueHandle::from(node.handle());
+        queue.put("work".into()).await?;
+        assert!(queue.take(Duration::MAX).await?.is_some());
+        assert!(queue.take(Duration::MAX).await?.is_none());
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_survives_the_leader() -> anyhow::Result<()> {
+        let mut cluster = sixbells::MemoryCluster::<Queue>::start().await?;
+        let queue = QueueHandle::from(cluster.client());
+        let id = queue.put("work".into()).await?;
+        cluster.stop(cluster.leader().await?);
+        assert_eq!(queue.peek().await?, Some((id, 0)));
+        Ok(())
+    }
+
     #[test]
     fn no_call_panics() {
         Test::<Queue>::random().quick_calls(10_000).quick_run(0);

@@ -32,6 +32,26 @@ jobs:
       - run: cargo run --locked --example cluster -- --demo
       - run: cargo test --locked -p sixbells-checker --lib
       - run: cargo check --locked --manifest-path cli/Cargo.toml
+  windows:
+    if: github.event_name != 'schedule'
+    runs-on: windows-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v7
+      - run: rustup toolchain install
+      - run: cargo build --locked --bins --example embed --example cluster
+      - run: cargo test --locked --example queue -- --include-ignored
+      - run: cargo run --locked --example embed
+      - run: cargo run --locked --example cluster -- --demo
+  arm64:
+    if: github.event_name != 'schedule'
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v7
+      - run: rustup toolchain install
+      - run: cargo test --locked --features sixbells/tls
+      - run: cargo run --locked --features sixbells/tls --example jepsen -- sim --seeds 20
   long:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-latest
@@ -41,7 +61,7 @@ jobs:
         with:
           fetch-depth: 0      # The upgrade test builds a released commit.
       - run: rustup toolchain install
-      - run: rustup target add aarch64-apple-darwin x86_64-pc-windows-msvc
+      - run: rustup target add aarch64-apple-darwin
       - name: Install the tools that check the deployment files
         run: |
           sudo apt-get update
