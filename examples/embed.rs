@@ -22,11 +22,7 @@ impl Counter {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let node = Node::<Counter>::builder(1)
-        .data_dir("data/embed")
-        .peers([(1, "127.0.0.1:7001")])
-        .start()
-        .await?;
+    let node = Node::<Counter>::replica(["127.0.0.1:7001"]).data_dir("data/embed").start().await?;
     let counter = CounterHandle::from(node.handle());
 
     println!("write -> {}", counter.add(3).await?);

@@ -44,7 +44,7 @@ use crate::{
 
 /// A running member of a strongly consistent (Raft) cluster.
 ///
-/// Start one with [`Node::builder`], and read and write through its [`handle`](Self::handle). The
+/// Start one with [`Node::replica`], and read and write through its [`handle`](Self::handle). The
 /// node itself provides health checks, membership changes and backups.
 ///
 /// ```no_run
