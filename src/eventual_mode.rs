@@ -7,6 +7,47 @@
 //!
 //! These items can also be imported from the crate root.
 //!
+//! # Relaying
+//!
+//! A failed link first delays commands by several heartbeats. If it drops packets silently,
+//! finality pauses for about three seconds. A starting node looks for a relay for up to 500 ms
+//! before it accepts writes. The checks for copied and replaced disks also work through a relay.
+//!
+//! - Every member needs a path to every other. A one-way link counts only for its direction.
+//! - A path's round trip must take less than 500 ms, the handshake timeout.
+//! - The members on a path must have the same address for its destination.
+//! - The search at startup can miss a route if connections open slowly, or members start together.
+//!   The node then treats the far end as down.
+//!
+//! # Merging after a partition
+//!
+//! A node merges a peer's backlog in the background, so the backlog appears in a few large steps.
+//! With two similar backlogs, each node calls `apply` at most five times per merged command (`cargo
+//! test --test costs eventual_merge -- --nocapture`). Backlogs beyond the node's own limit need
+//! more replays.
+//!
+//! Requests wait while a node replays the writes that it accepted during a merge, or computes its
+//! final state for a snapshot or `read_stable`. With a long backlog and a slow `apply`, that can
+//! take seconds.
+//!
+//! # Restarts
+//!
+//! Each run that accepts a write permanently adds 24 bytes to the version vectors, so the CPU time
+//! of each exchange grows with restarts. Traffic and session tokens do not grow, as long as writes
+//! become final.
+//!
+//! # Clock skew
+//!
+//! Timestamps order conflicting commands, so nodes compare their clocks.
+//!
+//! | Situation | Behavior |
+//! |---|---|
+//! | One clock disagrees with the majority. | Its timestamps stay within `Config::clock_ahead_max` of the majority's time, even during a partition. `sixbells why` names the node. |
+//! | The only two clocks disagree. | Both nodes follow the earlier one, unless it has jumped backwards. |
+//! | An isolated node starts behind its last timestamp, or over a year ahead. | It continues from that timestamp until a peer responds, so its writes may be ordered too early. |
+//! | An isolated node starts less than a year ahead. | Its writes get future timestamps. After it reconnects, `at.time()` jumps backwards. A member that is partitioned meanwhile has its writes ordered first. |
+//! | Most clocks were fast, and are corrected. | `at.time()` may stand still until a reachable majority agrees on the time. |
+//!
 //! [`docs/eventual.md`]: https://docs.rs/crate/sixbells/latest/source/docs/eventual.md
 
 pub use crate::eventual::{
