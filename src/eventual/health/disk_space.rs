@@ -26,7 +26,7 @@ impl<R: Runtime> HealthReporter<R> {
             let node = self.ctx.identity.node;
             let saved =
                 SavedState::Snapshot { bytes: self.store.snapshot().map_or(0, |file| file.bytes) };
-            let unsaved_bytes = self.store.log().map_or(0, |log| log.bytes_since_purge());
+            let unsaved_bytes = self.store.log().map_or(0, |log| log.retained_bytes());
             let room = sample.usable_bytes.map(|free| space::room(free, saved, unsaved_bytes));
             *self.ctx.disk_room.lock() = room;
             self.ctx.disk_quota.record(node, room, &[[node].into()]);

@@ -474,6 +474,12 @@ impl OperationLog {
         recovery::recover(&*self.store, self.author.node, 0).map(|(_, recovered)| recovered)
     }
 
+    /// Returns the size of the entries that have not been purged.
+    pub(crate) fn retained_bytes(&self) -> u64 {
+        let state = self.state();
+        state.end_offset - state.first_offset
+    }
+
     /// Returns the estimated size of the operations appended since the last purge.
     pub(crate) fn bytes_since_purge(&self) -> u64 {
         self.state().bytes_since_purge
