@@ -568,7 +568,7 @@ impl<S: StateMachine> Cluster<S> {
             return self.on_power_failure(node);
         }
 
-        if self.on_replica_exit(node, exit) {
+        if self.has_replicas() && self.on_replica_exit(node, exit) {
             return;
         }
 
