@@ -772,3 +772,13 @@ fn summary_counts_timer_ticks() {
     let (_, ticks) = message.split_once("timer ticks: ").expect(&message);
     assert!(!ticks.starts_with('0') && !ticks.contains("no timer"), "{message}");
 }
+
+/// Only a replica heals, so the simulator must not heal a node that has a fixed ID.
+#[test]
+fn corrupt_volume_does_not_turn_a_node_into_a_replica() {
+    let (code, output) =
+        sim(&["--seed", "0", "--nodes", "3", "--nemesis", "rot", "--time-limit", "2"]);
+    assert_eq!(code, Some(0), "{output}");
+    assert!(output.contains("fault: rot"), "{output}");
+    assert!(!output.contains("replicas:"), "{output}");
+}
