@@ -40,8 +40,12 @@ impl<'a> Argument<'a> {
 
     fn serialize_object<S: Serializer>(self, out: S) -> Result<S::Ok, S::Error> {
         let entries = parse_object(self.json).map_err(S::Error::custom)?;
+        // serde writes a tag first, and that is where the schema check looks for it.
+        let mut ordered = Vec::from_iter(&entries);
+        ordered.sort_by_key(|(name, _)| !matches!(self.ty, Type::Tagged(tag, _) if tag == *name));
+
         let mut map = out.serialize_map(Some(entries.len()))?;
-        for (name, value) in &entries {
+        for (name, value) in ordered {
             match self.ty {
                 Type::Fields(fields) if !fields.contains_key(name) => {
                     let (name, valid) = (list([name]), list(fields.keys()));
