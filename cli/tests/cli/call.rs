@@ -118,7 +118,8 @@ async fn writes_reads_and_watches_and_reads_a_survivor() {
         node.shutdown().await;
     }
     assert_eq!(cluster.call("read --local held_by customer=alice", 0), "1");
-    assert!(cluster.call("read held_by", 3).contains("needs a majority"));
+    let error = cluster.call("read held_by", 3);
+    assert!(error.contains("needs a majority"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
