@@ -295,7 +295,7 @@ async fn writes_continue_without_disk_space_for_snapshot() {
     let has_snapshot = || disk.names().unwrap().iter().any(|name| name.starts_with("snapshot-"));
 
     faults.set_full(true);
-    write_until(&|| faults.rejected_writes() > 2).await;
+    write_until(&|| faults.rejected_writes().len() > 2).await;
     assert!(!has_snapshot());
 
     faults.set_full(false);

@@ -260,8 +260,10 @@ async fn snapshot_transfer_backs_off_when_follower_disk_is_full() {
     let warned = || cluster.status(3).warnings.iter().any(|w| w.contains("temporary-from-"));
     eventually("the warning names the file", warned).await;
     sleep_secs(60).await;
-    let tries = faults.rejected_writes();
-    assert!((4..9).contains(&tries), "{tries} tries in a minute");
+    // The follower also tries snapshots of its own, which would free the space of its log.
+    let files = faults.rejected_writes();
+    let tries = files.iter().filter(|name| name.starts_with("temporary-from-")).count();
+    assert!((4..9).contains(&tries), "{tries} tries in a minute: {files:?}");
 
     faults.set_full(false);
     sleep_secs(60).await;

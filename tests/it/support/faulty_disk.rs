@@ -22,8 +22,8 @@ struct FaultState {
     full: bool,
     /// The free space that the disk reports, in bytes.
     free: Option<u64>,
-    /// The number of writes that failed because the disk was full.
-    rejected_writes: u64,
+    /// The file name of each write that failed because the disk was full.
+    rejected_writes: Vec<String>,
 }
 
 impl DiskFaults {
@@ -49,8 +49,8 @@ impl DiskFaults {
         self.state().free = Some(bytes);
     }
 
-    pub(crate) fn rejected_writes(&self) -> u64 {
-        self.state().rejected_writes
+    pub(crate) fn rejected_writes(&self) -> Vec<String> {
+        self.state().rejected_writes.clone()
     }
 
     /// Waits until an fsync is blocked. That blocks a real thread, so the test must run on the real
@@ -66,10 +66,13 @@ impl DiskFaults {
         state.blocked_syncs -= 1;
     }
 
-    fn check_space(&self) -> io::Result<()> {
+    fn check_space(&self, name: &str) -> io::Result<()> {
         let mut state = self.state();
-        state.rejected_writes += u64::from(state.full);
-        if state.full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        if state.full {
+            state.rejected_writes.push(name.into());
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
     }
 }
 
@@ -86,29 +89,34 @@ impl Hosts {
 #[derive(Debug)]
 pub(crate) struct FaultyDisk(pub(crate) MemoryDisk, pub(crate) DiskFaults);
 
-struct FaultyFile(Box<dyn DiskFile>, DiskFaults);
+struct FaultyFile {
+    name: String,
+    file: Box<dyn DiskFile>,
+    faults: DiskFaults,
+}
 
 impl Write for FaultyFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.1.check_space()?;
-        self.0.write(bytes)
+        self.faults.check_space(&self.name)?;
+        self.file.write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        self.file.flush()
     }
 }
 
 impl DiskFile for FaultyFile {
     fn sync(&mut self) -> io::Result<()> {
-        self.1.block_while_stalled();
-        self.0.sync()
+        self.faults.block_while_stalled();
+        self.file.sync()
     }
 }
 
 impl Disk for FaultyDisk {
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(FaultyFile(self.0.create(name)?, self.1.clone())))
+        let file = self.0.create(name)?;
+        Ok(Box::new(FaultyFile { name: name.into(), file, faults: self.1.clone() }))
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskReader>> {
