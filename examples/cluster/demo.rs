@@ -28,7 +28,6 @@ use crate::{
     terminal::outln,
 };
 
-const CLIENTS: u64 = 8;
 const KEYS: i64 = 20;
 /// Delay between a client's requests, which keeps the history small enough to check quickly.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
@@ -43,20 +42,20 @@ struct Load {
     writes: Mutex<Vec<(Instant, Instant)>>,
 }
 
-pub(crate) async fn run(cluster: &mut Cluster) -> anyhow::Result<()> {
+pub(crate) async fn run(cluster: &mut Cluster, clients: u64) -> anyhow::Result<()> {
     let client = cluster.client().await?;
     let leader = cluster.wait_for_leader(&client).await?;
-    outln!("node {leader} is the leader; {CLIENTS} clients are reading and writing {KEYS} keys");
+    outln!("node {leader} is the leader; {clients} clients are reading and writing {KEYS} keys");
 
     // The checker assumes that every key starts out absent.
     cluster.delete_keys((0..KEYS).map(|key| format!("key-{key}"))).await?;
 
-    let recorder = Recorder::new(CLIENTS);
+    let recorder = Recorder::new(clients);
     let load = Arc::new(Load::default());
-    let mut clients = tokio::task::JoinSet::new();
-    for number in 0..CLIENTS {
+    let mut tasks = tokio::task::JoinSet::new();
+    for number in 0..clients {
         let (client, worker) = (cluster.client().await?, recorder.worker(number));
-        clients.spawn(client_loop(client, worker, load.clone(), number));
+        tasks.spawn(client_loop(client, worker, load.clone(), number));
     }
     sleep(Duration::from_secs(2)).await;
 
@@ -84,7 +83,7 @@ pub(crate) async fn run(cluster: &mut Cluster) -> anyhow::Result<()> {
     }
 
     load.stop.store(true, Ordering::Relaxed);
-    while clients.join_next().await.transpose()?.is_some() {}
+    while tasks.join_next().await.transpose()?.is_some() {}
 
     let keys = wait_for_convergence(cluster).await?;
     outln!("all three nodes converged on the same state ({keys} keys)");
