@@ -510,3 +510,19 @@ fn merging_points_out_different_clocks() {
     let run = merge(&record("write", now), &record("read", now + 10), "register");
     assert!(run.output.starts_with("::notice"), "{}", run.output);
 }
+
+/// Windows PowerShell's `>` writes UTF-16, in which a line does not end with the byte of `\n`.
+#[test]
+fn follow_confirms_a_violation_in_utf16() {
+    let history = "\u{feff}{:process 0, :type :invoke, :f :read, :value nil}\r\n\
+                   {:process 0, :type :ok, :f :read, :value 7}\r\n{:process 0, :ty";
+    let file = tempfile::NamedTempFile::new().unwrap();
+
+    for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+        let bytes: Vec<u8> = history.encode_utf16().flat_map(to_bytes).collect();
+        std::fs::write(&file, bytes).unwrap();
+        let path = file.path().display();
+        let (code, printed) = run(b"", &format!("{path} --model register --follow --idle 60"));
+        assert_eq!(code, 1, "{printed}");
+    }
+}

@@ -21,7 +21,7 @@ use crate::history::edn::EdnReader;
 use crate::history::stream::StreamSource;
 use crate::history::{
     Clock, Event, Format, History, InputError, InputHints, Operation, Operations, Outcome,
-    ProcessNames, Skipped, SmolStr, TimeField, Value,
+    ProcessNames, Skipped, SmolStr, TimeField, Value, complete_lines,
 };
 use crate::junit::{self, Undecided};
 use crate::linearizable::Progress;
@@ -520,9 +520,8 @@ impl CheckArgs {
                 Ok(FileResult::new(report, None, 0))
             }
             FollowOutcome::SuspectedViolation { process } => {
-                // Confirm the violation offline. Omit the last line if it is still being written.
-                let mut text = fs::read(file)?;
-                text.truncate(memchr::memrchr(b'\n', &text).map_or(0, |end| end + 1));
+                // Confirm the violation offline.
+                let text = complete_lines(&fs::read(file)?).map_err(BadArguments)?;
                 let mut result = self
                     .check_source(&HistorySource::Bytes(file.display().to_string(), text), None)?;
                 if result.report.exit() == Exit::Valid {

@@ -70,6 +70,15 @@ pub(super) fn to_utf8(bytes: &[u8], max_size: usize) -> Result<Cow<'_, [u8]>, St
     Ok(Cow::Owned(text))
 }
 
+/// Decodes a file that is still being written, without its unfinished last line.
+#[cfg(feature = "cli")]
+pub(crate) fn complete_lines(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    let mut text = Vec::new();
+    Decoder::default().push(bytes, &mut text)?;
+    text.truncate(memchr::memrchr(b'\n', &text).map_or(0, |end| end + 1));
+    Ok(text)
+}
+
 /// Reads a UTF-16 code unit in a particular byte order.
 type ReadCodeUnit = fn([u8; 2]) -> u16;
 

@@ -11,7 +11,7 @@
 
 #[cfg(feature = "cli")]
 pub(super) mod concatenation;
-mod decode;
+pub(super) mod decode;
 pub mod file;
 pub mod follow;
 mod line_prefixes;
