@@ -526,3 +526,9 @@ fn follow_confirms_a_violation_in_utf16() {
         assert_eq!(code, 1, "{printed}");
     }
 }
+
+#[test]
+fn directory_is_rejected_with_advice() {
+    let (code, printed) = run(b"", ". --model register");
+    assert!(code == 254 && printed.contains("name the history files in it"), "{printed}");
+}

@@ -114,6 +114,11 @@ pub(crate) fn read_to_memory(path: &Path) -> Result<(String, Vec<u8>), InputErro
     let name = path.display().to_string();
     match fs::read(path) {
         Ok(contents) => Ok((name, contents)),
+        // Windows would only report that access is denied.
+        Err(_) if path.is_dir() => {
+            let reason = "this is a directory: name the history files in it".to_owned();
+            Err(InputError { name, line: 0, reason })
+        }
         Err(error) => Err(InputError { name, line: 0, reason: error.to_string() }),
     }
 }
