@@ -33,7 +33,9 @@ impl fmt::Display for Annotation {
             Severity::Warning => "warning",
             Severity::Error => "error",
         };
-        write!(out, "::{level} file={}", escape_property(file))?;
+        // GitHub looks the file up by its path in the repository.
+        let file = file.replace(std::path::MAIN_SEPARATOR, "/");
+        write!(out, "::{level} file={}", escape_property(&file))?;
         if *line > 0 {
             write!(out, ",line={line}")?;
         }

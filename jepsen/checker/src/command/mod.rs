@@ -103,7 +103,7 @@ pub fn main_with<M: HistoryModel + Clone + 'static>(model: &M) -> ExitCode {
 
 /// Parses the command line, runs `command`, and converts its result or panic to an exit code.
 pub fn run<C: Parser>(command: impl FnOnce(&C) -> anyhow::Result<Exit>) -> ExitCode {
-    let cli = match C::try_parse() {
+    let cli = match C::try_parse_from(wild::args_os()) {
         Ok(cli) => cli,
         Err(error) => {
             // Printing fails only if the pipe is closed, and then we cannot report that either.
