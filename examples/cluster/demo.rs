@@ -45,7 +45,8 @@ struct Load {
 pub(crate) async fn run(cluster: &mut Cluster, clients: u64) -> anyhow::Result<()> {
     let client = cluster.client().await?;
     let leader = cluster.wait_for_leader(&client).await?;
-    outln!("node {leader} is the leader; {clients} clients are reading and writing {KEYS} keys");
+    let subject = if clients == 1 { "client is" } else { "clients are" };
+    outln!("node {leader} is the leader; {clients} {subject} reading and writing {KEYS} keys");
 
     // The checker assumes that every key starts out absent.
     cluster.delete_keys((0..KEYS).map(|key| format!("key-{key}"))).await?;

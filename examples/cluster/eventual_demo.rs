@@ -165,12 +165,14 @@ async fn wait_for_convergence(cluster: &Cluster) -> anyhow::Result<usize> {
 fn print_instructions(cluster: &Cluster) {
     outln!("\nThree nodes are running in eventual mode. Their data is in {}.", cluster.data_dir());
     outln!("To partition node 3, type here:\n\n  cut 3\n\nThen sell a seat twice:\n");
-    outln!("  curl -X PUT -d ann '{}/kv/seat-1?claim'", cluster.http_addr(1));
-    outln!("  curl -X PUT -d bob '{}/kv/seat-1?claim'", cluster.http_addr(ISOLATED_NODE));
+    outln!("  curl -X PUT -d ann \"{}/kv/seat-1?claim\"", cluster.http_addr(1));
+    outln!("  curl -X PUT -d bob \"{}/kv/seat-1?claim\"", cluster.http_addr(ISOLATED_NODE));
     outln!("  curl {}/kv/seat-1", cluster.http_addr(ISOLATED_NODE));
-    outln!("  curl '{}/kv/seat-1?stable'    # no sale is final yet", cluster.http_addr(1));
+    outln!("  curl \"{}/kv/seat-1?stable\"", cluster.http_addr(1));
     outln!("  curl {}/status", cluster.http_addr(1));
-    outln!("\nTo heal the partition, type here:\n\n  heal\n\nOne sale is then revoked.");
+    outln!(
+        "\nNo sale is final yet. To heal the partition, type here:\n\n  heal\n\nOne sale is then revoked."
+    );
     cluster.print_how_to_stop();
 }
 

@@ -309,6 +309,7 @@ impl Cluster {
 
     fn print_instructions(&self, leader: u64) {
         // The commands use the followers, so that they still work once the leader is killed.
+        // They have no single quotes or comments, which cmd.exe would pass on.
         let first = leader % NODES + 1;
         let second = first % NODES + 1;
 
@@ -318,30 +319,28 @@ impl Cluster {
         outln!("Send requests to any of them:\n");
         outln!("  curl -X PUT -d hello {}/kv/greeting", self.http_addr(first));
         outln!("  curl {}/kv/greeting", self.http_addr(second));
-        outln!(
-            "  curl -i '{}/kv/greeting?local'    # may be stale; see the Age header",
-            self.http_addr(second)
-        );
         outln!("  curl {}/status\n", self.http_addr(first));
 
-        outln!("Check the cluster's health and diagnose problems:\n");
+        outln!("A local read may be stale; see its Age header:\n");
+        outln!("  curl -i \"{}/kv/greeting?local\"\n", self.http_addr(second));
+
+        outln!(
+            "Check the cluster's health and diagnose problems. The last command builds the CLI:\n"
+        );
         outln!("  http://{}/ or http://{}/", self.admin_addr(first), self.admin_addr(second));
         outln!("  curl {}/why", self.admin_addr(first));
-        outln!(
-            "  cargo run --manifest-path cli/Cargo.toml -- why --at {}    # builds the CLI\n",
-            self.addr(second)
-        );
+        outln!("  cargo run --manifest-path cli/Cargo.toml -- why --at {}\n", self.addr(second));
 
         outln!("Kill any one node, and the cluster stays available:\n");
         for (id, child) in self.ids().zip(&self.children) {
             let pid = child.as_ref().and_then(Child::id);
             outln!(
-                "  {KILL_COMMAND} {:<8} # node {id}",
+                "  node {id}:  {KILL_COMMAND} {}",
                 pid.map_or("?".into(), |pid| pid.to_string())
             );
         }
         outln!("\nTo restart node 2 from its data directory, type here:\n\n  start 2\n");
-        outln!("To delete its data directory, and watch it heal:\n\n  wipe 2\n");
+        outln!("To delete its data directory, and watch it rejoin under a new ID:\n\n  wipe 2\n");
         self.print_how_to_stop();
     }
 
