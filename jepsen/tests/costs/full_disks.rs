@@ -194,9 +194,7 @@ fn deleting_half_of_a_map_ends_a_full_disk() {
 
 #[test]
 fn deleting_half_of_a_table_ends_a_full_disk() {
-    // The reserve assumes sparse files, but a simulated file has no holes. So the disk must have
-    // room for the table file's doubling to 36 MiB, which would otherwise use up the reserve.
-    assert_deleting_half_recovers::<TableStore>(Mode::Strong, 52 * MIB);
+    assert_deleting_half_recovers::<TableStore>(Mode::Strong, 44 * MIB);
 }
 
 #[test]

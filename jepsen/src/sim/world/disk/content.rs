@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, mem, ops::Range};
 
 use rand::{RngExt, seq::IndexedRandom};
 
-use super::fs_state::random_up_to;
+use super::{extents::Extents, fs_state::random_up_to};
 use crate::sim::world::{self, Stream};
 
 /// The unit of atomic writes, in bytes.
@@ -34,8 +34,7 @@ pub(super) struct FileContent {
     dirty: BTreeMap<usize, Vec<Sector>>,
     /// The on-disk contents of sectors that differ from the cache because an fsync failed.
     lost_writes: BTreeMap<usize, Sector>,
-    /// The number of bytes for which disk space is allocated.
-    pub(super) allocated: usize,
+    pub(super) allocated: Extents,
 }
 
 /// Which dirty sectors survive a power loss.
@@ -71,7 +70,7 @@ impl FileContent {
         }
         self.bytes.resize(self.bytes.len().max(end), 0);
         self.bytes[offset..end].copy_from_slice(bytes);
-        self.allocated = self.allocated.max(end);
+        self.allocated.insert(offset..end);
     }
 
     pub(super) fn set_length(&mut self, length: usize) {
@@ -82,7 +81,7 @@ impl FileContent {
             self.dirty.split_off(&kept);
             self.lost_writes.split_off(&kept);
             self.durable_length = self.durable_length.min(length);
-            self.allocated = self.allocated.min(length);
+            self.allocated.truncate(length);
             for extension in &mut self.extensions {
                 extension.end = extension.end.min(length);
             }

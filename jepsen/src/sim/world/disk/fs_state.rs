@@ -79,7 +79,7 @@ impl FsState {
         self.names
             .values()
             .filter_map(|file| self.files.get(file))
-            .map(|it| it.allocated as u64)
+            .map(|it| it.allocated.total_bytes())
             .sum()
     }
 
@@ -164,13 +164,15 @@ impl FsState {
         let free_bytes = usize::try_from(free_bytes).unwrap_or(usize::MAX);
         let content = self.file_by_inode(file)?;
         let offset = offset.unwrap_or(content.bytes.len());
-        // Overwriting allocated bytes needs no additional space.
-        let allocated = content.allocated.saturating_sub(offset);
-        let writable = bytes.len().min(allocated.saturating_add(free_bytes));
+        let writable = bytes.len().min(content.allocated.writable_bytes(offset, free_bytes));
+
+        let allocated_before = content.allocated.total_bytes();
         content.write(&bytes[..writable], offset);
+        let newly_allocated = content.allocated.total_bytes() - allocated_before;
         if let Some(free_bytes) = &mut self.free_bytes {
-            *free_bytes -= writable.saturating_sub(allocated) as u64;
+            *free_bytes -= newly_allocated;
         }
+
         match writable == bytes.len() {
             true => Ok(()),
             false => {

@@ -18,6 +18,7 @@
 //! Operations take no simulated time. The simulated log and blocking tasks add the latency.
 
 mod content;
+mod extents;
 pub(crate) mod file_system;
 mod fs_state;
 #[cfg(test)]
