@@ -387,6 +387,8 @@ table! {
 /// process with a node, and a new start time would look as if that node had restarted.
 pub(crate) fn on_node_start() {
     STARTED.set(TokioRuntime::wall().as_secs_f64());
+    // An alert on the increase would miss the first panic of a series that started at 1.
+    COMMAND_PANICS.add(0);
     describe();
 }
 
@@ -457,12 +459,13 @@ mod tests {
         let (older, newer) = (Older::new().build_recorder(), Newer::new().build_recorder());
         metrics::with_local_recorder(&older, || {
             metrics_next::with_local_recorder(&newer, || {
-                describe();
+                on_node_start();
                 LOG_CUT_TAILS.add(7);
                 RPC_ERRORS.add_labelled(&[("kind", "timeout")], 3);
             });
         });
         for text in [older.handle().render(), newer.handle().render()] {
+            assert!(text.contains("sixbells_command_panics_total 0"), "{text}");
             assert!(text.contains("sixbells_log_cut_tails_total 7"), "{text}");
             assert!(text.contains("sixbells_rpc_errors_total{kind=\"timeout\"} 3"), "{text}");
         }

@@ -67,7 +67,6 @@ LATER = {
     "sixbells_overloaded_total": 'reason="requests"',
     "sixbells_client_requests_total": 'op="write", outcome="ok"',
     "sixbells_client_retries_total": "",
-    "sixbells_command_panics_total": "",
     "sixbells_connections_refused_total": 'reason="unproven"',
 }
 
