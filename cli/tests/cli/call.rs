@@ -177,6 +177,11 @@ async fn tuple_and_unit_variants_work_in_eventual_mode() {
         assert!(cluster.call(&format!("write {command}"), 0).contains("tentative"));
     }
     assert_eq!(cluster.call("read", 0), r#"{"a=b":-2}"#);
+
+    for command in ["delete key=c", "put key=c value:=3", "put c three"] {
+        let error = cluster.call(&format!("write {command}"), 2);
+        assert!(error.contains("have no names"), "{error}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
