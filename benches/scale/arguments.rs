@@ -34,6 +34,9 @@ pub(crate) struct Arguments {
     /// Multiply all sizes by this factor.
     #[arg(long, value_parser = parse_scale)]
     scale: Option<f64>,
+    /// Seconds per timed phase. Default: 10 times the scale, between 1 and 10.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=3_600))]
+    seconds: Option<u16>,
     /// Run only these scenarios.
     #[arg(long, value_delimiter = ',', value_parser = SCENARIOS)]
     only: Vec<String>,
@@ -80,7 +83,8 @@ impl Arguments {
 
     /// Returns the duration of a timed phase.
     pub(crate) fn phase_duration(&self) -> Duration {
-        Duration::from_secs_f64(PHASE_SECONDS * self.scale_factor().clamp(0.1, 1.0))
+        let scaled = PHASE_SECONDS * self.scale_factor().clamp(0.1, 1.0);
+        Duration::from_secs_f64(self.seconds.map_or(scaled, f64::from))
     }
 
     /// Returns the stop condition for a timed phase.
