@@ -71,7 +71,7 @@ pub(crate) async fn run(cluster: &AdminClient, verb: &Verb) -> anyhow::Result<u8
             if client.mode() == Mode::Eventual {
                 output::note("note: in eventual mode, the result is tentative");
             }
-            write(&command, &key.clone().unwrap_or_else(JsonClient::random_key)).await
+            write(&command, key.as_deref()).await
         }
         Verb::Watch(call) => {
             let mut query = client.query(&call.words).map_err(BadCall)?;
@@ -86,10 +86,18 @@ pub(crate) async fn run(cluster: &AdminClient, verb: &Verb) -> anyhow::Result<u8
     }
 }
 
-async fn write(command: &JsonCall<'_>, key: &str) -> anyhow::Result<u8> {
+async fn write(command: &JsonCall<'_>, given_key: Option<&str>) -> anyhow::Result<u8> {
+    let key = given_key.map_or_else(JsonClient::random_key, str::to_owned);
+    let written = async {
+        match given_key {
+            Some(_) => command.write(&key).await,
+            None => command.write_with_new_key(&key).await,
+        }
+    };
+
     let interrupted = shutdown_signal()?;
     let (problem, code) = tokio::select! {
-        result = command.write(key) => match result {
+        result = written => match result {
             Ok(result) => match print(result) {
                 Ok(code) => return Ok(code),
                 Err(error) => (format!("cannot print the result: {error}"), OUTCOME_UNKNOWN),

@@ -120,6 +120,13 @@ async fn writes_reads_and_watches_and_reads_a_survivor() {
     assert_eq!(cluster.call("read --local held_by customer=alice", 0), "1");
     let error = cluster.call("read held_by", 3);
     assert!(error.contains("needs a majority"), "{error}");
+
+    // Only a key that the user gave can have had an earlier attempt.
+    eventually(async || nodes[0].ready().is_err()).await;
+    for key in ["", " --key k"] {
+        let error = cluster.call(&format!("write reserve seat:=8 customer=bob{key}"), 3);
+        assert_eq!(error.contains("earlier attempt"), !key.is_empty(), "{error}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
