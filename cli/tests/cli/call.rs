@@ -122,7 +122,7 @@ async fn writes_reads_and_watches_and_reads_a_survivor() {
     assert!(error.contains("needs a majority"), "{error}");
 
     // Only a key that the user gave can have had an earlier attempt.
-    eventually(async || nodes[0].ready().is_err()).await;
+    eventually(async || !nodes[0].ready().is_ok()).await;
     for key in ["", " --key k"] {
         let error = cluster.call(&format!("write reserve seat:=8 customer=bob{key}"), 3);
         assert_eq!(error.contains("earlier attempt"), !key.is_empty(), "{error}");
