@@ -4,7 +4,9 @@ use std::{path::PathBuf, pin::pin, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use clap::Args;
-use sixbells::{Error, EventualNode, Handle, LogEngine, Mode, Node, StartError, StopReason};
+use sixbells::{
+    Config, Error, EventualNode, Handle, LogEngine, Mode, Node, StartError, StopReason,
+};
 use tokio::net::TcpListener;
 
 use crate::{
@@ -63,6 +65,7 @@ impl RunningNode {
             Mode::Eventual => Node::builder(options.id).peers(options.peers.clone()),
         };
         let mut builder = builder
+            .config(config()?)
             .catch_panics(true)
             .cluster(&options.cluster)
             .data_dir(&options.dir)
@@ -120,6 +123,21 @@ impl RunningNode {
             Self::Eventual(node) => node.run_until(signal).await,
         }
     }
+}
+
+/// Returns the defaults, with the timeouts multiplied by `CLUSTER_SLOWDOWN` if that is set.
+///
+/// Under an emulator, a round trip can exceed the default election timeout, so that no leader lasts.
+fn config() -> anyhow::Result<Config> {
+    let mut config = Config::default();
+    if let Ok(factor) = std::env::var("CLUSTER_SLOWDOWN") {
+        let factor: u32 = factor.parse().context("CLUSTER_SLOWDOWN must be a whole number")?;
+        config.heartbeat *= factor;
+        config.election_timeout.start *= factor;
+        config.election_timeout.end *= factor;
+        config.request_timeout *= factor;
+    }
+    Ok(config)
 }
 
 fn parse_peer(text: &str) -> Result<(u64, String), String> {
