@@ -250,6 +250,9 @@ impl SimDisk {
     }
 
     pub(crate) fn flip_bit(&self) -> Option<(String, usize)> {
+        // A node can do without these files, so it treats a corrupt one as missing.
+        const OPTIONAL_FILES: [&str; 5] = ["fenced", "healed", "moved", "panicked", "state-hash"];
+
         let mut state = self.lock();
         // Startup reads only the newest snapshot. The names sort by log position.
         let newest =
@@ -257,11 +260,10 @@ impl SimDisk {
         state.fs.flip_bit(|name| match name.contains('/') {
             // Skip the log's spare files, which are reused without being read.
             true => name.ends_with(".wal") || name.ends_with("/format"),
-            // Table rows and their checksums are read on demand rather than at startup, and a
-            // damaged state hash record or heal marker is ignored by design.
+            // Table rows and their checksums are read on demand rather than at startup.
             false => {
                 !name.starts_with(TABLES_FILE)
-                    && !["state-hash", "healed"].contains(&name)
+                    && !OPTIONAL_FILES.contains(&name)
                     && !name.starts_with("temporary")
                     && (parse_snapshot_name(name).is_none() || newest.as_deref() == Some(name))
             }
