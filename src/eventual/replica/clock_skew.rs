@@ -63,6 +63,15 @@ impl PeerClock {
     }
 }
 
+/// A forward step of the system clock that has not been accepted yet.
+#[derive(Debug)]
+struct PendingStep {
+    /// The local time, without the step, at which the step was noticed.
+    noticed_ms: u64,
+    /// Whether a peer has answered a request that was sent since then.
+    has_fresh_sample: bool,
+}
+
 /// Compares the local wall clock with the peers' clocks, and corrects it.
 #[derive(Debug, Default)]
 pub(super) struct ClockSkew {
@@ -71,11 +80,7 @@ pub(super) struct ClockSkew {
     peer_ids: BTreeSet<NodeId>,
     /// The clocks of the peers that have been sampled.
     clocks: BTreeMap<NodeId, PeerClock>,
-    /// The number of samples taken so far.
-    sample_count: u64,
-    /// The value of `sample_count` when the system clock jumped forward, until a newer sample lets
-    /// this node accept the jump.
-    samples_at_step: Option<u64>,
+    pending_step: Option<PendingStep>,
     /// The correction applied to an implausible wall clock until a peer's clock has been sampled.
     correction_ms: i64,
     /// The highest HLC offset seen so far.
@@ -136,11 +141,12 @@ impl ClockSkew {
         if has_gone_back || was_reset { -later } else { -earlier }
     }
 
-    /// Records a sample of a peer's clock that arrived at `wall_ms`.
+    /// Records a sample of a peer's clock that was requested at `sent_ms` and arrived at `wall_ms`.
     pub(super) fn record_sample(
         &mut self,
         node: NodeId,
         new: ClockOffset,
+        sent_ms: u64,
         wall_ms: u64,
         last_ms: u64,
     ) {
@@ -161,7 +167,11 @@ impl ClockSkew {
             clock.presumed = old.presumed.filter(|presumed| presumed.is_better_than(new));
         }
         self.clocks.insert(node, clock);
-        self.sample_count += 1;
+
+        // A delayed response may show an error that the peer's clock lost before the step.
+        if let Some(step) = &mut self.pending_step {
+            step.has_fresh_sample |= sent_ms >= step.noticed_ms;
+        }
     }
 
     /// Decides whether to accept a step of the system clock. Returns the step in milliseconds once
@@ -170,15 +180,15 @@ impl ClockSkew {
     /// A backward step is accepted immediately. A forward step waits for a fresh sample from a
     /// peer, because the known offsets may be stale or missing, and the HLC cannot move back after
     /// following a wrong clock.
-    pub(super) fn accept_step(&mut self, step: Option<i64>) -> Option<i64> {
+    pub(super) fn accept_step(&mut self, step: Option<i64>, wall_ms: u64) -> Option<i64> {
         let is_forward = step.is_some_and(|step_ms| step_ms > 0);
         if is_forward && !self.peer_ids.is_empty() {
-            let samples_at_step = *self.samples_at_step.get_or_insert(self.sample_count);
-            if self.sample_count <= samples_at_step {
-                return None; // No peer has been sampled since the step.
+            let new_step = PendingStep { noticed_ms: wall_ms, has_fresh_sample: false };
+            if !self.pending_step.get_or_insert(new_step).has_fresh_sample {
+                return None;
             }
         }
-        self.samples_at_step = None;
+        self.pending_step = None;
         step
     }
 

@@ -42,14 +42,14 @@ impl Replica {
         received_ms: u64,
     ) {
         if let Some(sample) = ClockOffset::from_round_trip(peer_ms, sent_ms, received_ms) {
-            self.skew.record_sample(node, sample, received_ms, self.last_ms());
+            self.skew.record_sample(node, sample, sent_ms, received_ms, self.last_ms());
         }
     }
 
     /// Decides whether to accept a step of the system clock. Returns the step in milliseconds once
     /// it is accepted.
-    pub(crate) fn accept_clock_step(&mut self, step: Option<i64>) -> Option<i64> {
-        self.skew.accept_step(step)
+    pub(crate) fn accept_clock_step(&mut self, step: Option<i64>, wall_ms: u64) -> Option<i64> {
+        self.skew.accept_step(step, wall_ms)
     }
 
     /// Records that the local clock stepped from `before_ms` by `step_ms`.

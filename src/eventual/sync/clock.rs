@@ -57,7 +57,8 @@ impl<R: Runtime> ClockDriver<R> {
     /// acknowledgements of revocation notices, which may wait for one heartbeat.
     fn tick(&self, was_far_ahead: &mut bool) -> Result<Option<HlcTimestamp>, Error> {
         self.store.with_replica(|replica| {
-            if let Some(step_ms) = replica.accept_clock_step(self.ctx.wall_clock.pending_step()) {
+            let step = self.ctx.wall_clock.pending_step();
+            if let Some(step_ms) = replica.accept_clock_step(step, self.ctx.wall_clock.now_ms()) {
                 replica.on_clock_step(self.ctx.wall_clock.now_ms(), step_ms);
                 self.ctx.wall_clock.apply_step(step_ms);
                 replica.correct_implausible_clock(self.ctx.wall_clock.now_ms());

@@ -381,15 +381,25 @@ fn forward_clock_step_waits_for_peer_sample() {
     cluster.heal();
     let now = cluster.now_ms.cast_unsigned();
     let replica = &mut cluster.nodes.get_mut(&2).unwrap().replica;
-    assert_eq!(replica.accept_clock_step(Some(-5)), Some(-5), "a backward step needs no sample");
-    assert_eq!(replica.accept_clock_step(Some(70)), None);
-    assert_eq!(replica.accept_clock_step(Some(70)), None, "no peer was sampled since the step");
+    assert_eq!(
+        replica.accept_clock_step(Some(-5), now),
+        Some(-5),
+        "a backward step needs no sample"
+    );
+    assert_eq!(replica.accept_clock_step(Some(70), now), None);
+    assert_eq!(
+        replica.accept_clock_step(Some(70), now),
+        None,
+        "no peer was sampled since the step"
+    );
+    replica.record_clock_sample(1, now, now - 500, now);
+    assert_eq!(replica.accept_clock_step(Some(70), now), None, "the request preceded the step");
     replica.record_clock_sample(1, now, now, now);
-    assert_eq!(replica.accept_clock_step(Some(70)), Some(70));
-    assert_eq!(replica.accept_clock_step(Some(70)), None, "a new step needs a new sample");
+    assert_eq!(replica.accept_clock_step(Some(70), now), Some(70));
+    assert_eq!(replica.accept_clock_step(Some(70), now), None, "a new step needs a new sample");
     replica.record_clock_sample(1, now, now, now);
-    assert_eq!(replica.accept_clock_step(None), None, "it was corrected");
-    assert_eq!(replica.accept_clock_step(Some(70)), None);
+    assert_eq!(replica.accept_clock_step(None, now), None, "it was corrected");
+    assert_eq!(replica.accept_clock_step(Some(70), now), None);
 }
 
 /// Bounds the replay overhead of late operations, with one write per millisecond across five
