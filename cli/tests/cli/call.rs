@@ -120,12 +120,25 @@ async fn writes_reads_and_watches_and_reads_a_survivor() {
     assert_eq!(cluster.call("read --local held_by customer=alice", 0), "1");
     let error = cluster.call("read held_by", 3);
     assert!(error.contains("needs a majority"), "{error}");
+}
 
-    // Only a key that the user gave can have had an earlier attempt.
-    eventually(async || !nodes[0].ready().is_ok()).await;
-    for key in ["", " --key k"] {
-        let error = cluster.call(&format!("write reserve seat:=8 customer=bob{key}"), 3);
-        assert_eq!(error.contains("earlier attempt"), !key.is_empty(), "{error}");
+/// The node is down, so the command is never sent. A node that only lacks a quorum would not do,
+/// because a retry that is in flight at the deadline has an unknown outcome.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_given_key_can_have_had_an_earlier_attempt() {
+    let cluster = Cluster::new(1);
+    let node = cluster.builder_of::<Tickets>(1).cluster("tickets").start().await.unwrap();
+    eventually(async || node.ready().is_ok()).await;
+    let admin = sixbells::AdminClient::connect([&cluster.addrs[&1]], "tickets").unwrap();
+    let client = sixbells::JsonClient::connect(&admin).await.unwrap();
+    let command = client.command(&["reserve_slowly".to_owned()]).unwrap();
+    node.shutdown().await;
+
+    let (given, new) = tokio::join!(command.write("given"), command.write_with_new_key("new"));
+
+    for (error, warns) in [(given.unwrap_err(), true), (new.unwrap_err(), false)] {
+        assert!(error.is_definite(), "{error}");
+        assert_eq!(error.to_string().contains("earlier attempt"), warns, "{error}");
     }
 }
 
