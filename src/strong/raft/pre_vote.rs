@@ -7,7 +7,8 @@
 //! both win it and then split the vote. With a 150 ms round trip, most elections end that way. So
 //! the better candidate denies the other its pre-vote, and the other withdraws. Candidates are
 //! ranked by last log ID, then term, then node ID. All nodes use this order, so at most one of two
-//! withdraws. A candidate denies only pre-votes, and for at most `Config::election_timeout.start`.
+//! withdraws. The better candidate may be unable to win, for example if it can answer requests but
+//! not send any. So it never denies the same request twice in a row.
 //!
 //! **During an election on slow disks.** A node whose vote was slow to fsync neither requests nor
 //! grants pre-votes until that election has had time to finish. See `SlowDiskElection`.
@@ -17,7 +18,7 @@
 //! the others campaign first. It still grants pre-votes meanwhile.
 
 use std::{
-    cmp::Ordering,
+    collections::BTreeMap,
     sync::atomic::{self, AtomicBool},
     time::Duration,
 };
@@ -39,6 +40,8 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct PreVoteGuard<R: Runtime> {
     candidacy: Mutex<Option<Candidacy<R>>>,
+    /// The rank of each node whose latest request lost the tie-break.
+    denied: Mutex<BTreeMap<u64, CandidateRank>>,
     /// The end of the period in which pre-votes are suppressed for a slow election.
     suppressed_until: Mutex<Option<R::Instant>>,
     /// When this node may first campaign, if it was the leader when it stopped.
@@ -75,6 +78,7 @@ impl<R: Runtime> Default for PreVoteGuard<R> {
     fn default() -> Self {
         Self {
             candidacy: Mutex::default(),
+            denied: Mutex::default(),
             suppressed_until: Mutex::default(),
             deferred_until: None,
             vote_timed_out: AtomicBool::new(false),
@@ -130,18 +134,23 @@ impl<R: Runtime> PreVoteGuard<R> {
         self.candidacy().is_some()
     }
 
-    /// Withdraws this node's candidacy, unless it outranks the requester and its round of pre-vote
-    /// requests has not timed out. Returns whether the requester may have the pre-vote.
+    /// Withdraws this node's candidacy, unless it wins the tie-break. Returns whether the requester
+    /// may have the pre-vote.
     pub(crate) fn try_yield_to(&self, request: &VoteRequest<TypeConfig<R>>) -> bool {
+        let rival = CandidateRank::from_request(request);
         let mut candidacy = self.candidacy();
         let outranks = candidacy.as_ref().is_some_and(|candidacy| {
-            R::Instant::now() < candidacy.deadline
-                && candidacy.rank.cmp(&CandidateRank::from_request(request)) == Ordering::Greater
+            R::Instant::now() < candidacy.deadline && candidacy.rank > rival
         });
-        if !outranks {
-            *candidacy = None;
+
+        let mut denied = self.denied.lock();
+        let was_denied = denied.remove(&rival.node_id) == Some(rival);
+        if outranks && !was_denied {
+            denied.insert(rival.node_id, rival);
+            return false;
         }
-        !outranks
+        *candidacy = None;
+        true
     }
 
     fn candidacy(&self) -> MutexGuard<'_, Option<Candidacy<R>>> {

@@ -4,7 +4,7 @@ use std::{pin::pin, time::Duration};
 
 use futures_util::{FutureExt, future::join};
 use sixbells::{
-    Config, Error,
+    Config, Error, Role,
     plant::set_apply_cost_hook,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::{LogStore, MemoryLog},
@@ -74,6 +74,27 @@ async fn leader_resumes_after_failed_transfer() {
         assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
         assert_eq!(cluster.increment(2, 0, 1).await, Ok(1), "transfer to node {target}");
     }
+}
+
+/// Node 3 outranks node 1, and answers its requests, but cannot send any of its own.
+#[tokio::test(start_paused = true)]
+async fn candidate_that_cannot_win_does_not_block_the_election() {
+    // With so narrow a range, each round of pre-vote requests starts as the previous one ends.
+    let election_timeout = Duration::from_millis(2_000)..Duration::from_millis(2_001);
+    let mut cluster = Cluster::new(3, Config { election_timeout, ..Config::default() });
+    let traffic = cluster.record_traffic();
+    cluster.start_all().await;
+    cluster.increment(2, 0, 0).await.unwrap();
+    cluster.node(2).transfer_leadership(2).await.unwrap();
+    sleep_secs(3).await;
+
+    traffic.delays.lock().unwrap().insert((1, 3), Duration::from_millis(200));
+    traffic.blocked.lock().unwrap().insert((3, 1));
+    cluster.crash(2).await;
+
+    // The lease and an election timeout, two rounds, and the requests.
+    sleep_secs(9).await;
+    assert_eq!(cluster.status(1).role, Role::Leader);
 }
 
 /// A follower ignores a snapshot of entries that it knows to be committed. If it acknowledged the
