@@ -6,7 +6,7 @@ use sixbells::{Config, Encoding, Error, Handle, LogEngine, Node, StartError};
 use tempfile::TempDir;
 
 use crate::support::{
-    Command, Ledger, TcpCluster,
+    Command, Ledger, TcpCluster, eventually,
     fixture_machine::{self, EXPECTED, Shop},
     free_ports, real_time, with_retries,
 };
@@ -51,7 +51,8 @@ async fn backup_taken_under_load_is_restored_only_once() {
     let restored = new.node(1).handle();
     assert_eq!(add(&restored, "payment 50", 1).await, 50, "an earlier write is still deduplicated");
     assert_eq!(add(&restored, "payment 51", 1).await, 51);
-    assert!(new.nodes.values().all(|node| node.status().voters.len() == 3));
+    let know_voters = || new.nodes.values().all(|node| node.status().voters.len() == 3);
+    eventually("every node has the restored membership", know_voters).await;
 
     for id in 1..=3 {
         new.shut_down(id).await;
