@@ -6,9 +6,9 @@
 //! **Against a better candidate.** A pre-vote is not exclusive, so two simultaneous candidates can
 //! both win it and then split the vote. With a 150 ms round trip, most elections end that way. So
 //! the better candidate denies the other its pre-vote, and the other withdraws. Candidates are
-//! ranked by last log ID, then term, then node ID. All nodes use this order, so at most one of two
-//! withdraws. The better candidate may be unable to win, for example if it can answer requests but
-//! not send any. So it never denies the same request twice in a row.
+//! ranked by last log ID, then term, then node ID. The better candidate may be unable to win, for
+//! example if it can answer requests but not send any. So it never denies the same request twice in
+//! a row. If both candidates then withdraw, the ranks decide the next round again.
 //!
 //! **During an election on slow disks.** A node whose vote was slow to fsync neither requests nor
 //! grants pre-votes until that election has had time to finish. See `SlowDiskElection`.
