@@ -8,6 +8,7 @@
 //!
 //! - The error is [definite](Error::is_definite) only if every attempt's error is. If one attempt
 //!   may have taken effect, so may the request.
+//! - While a write has definitely not run, a retry starts only if its reply can arrive in time.
 //! - In eventual mode, `SessionExpired` is returned only if no attempt took effect. Nodes in that
 //!   mode check the session before accepting a command, so the caller may resend it in a new
 //!   session.
@@ -79,6 +80,13 @@ fn is_useless_node(failure: &AttemptFailure) -> bool {
                 | Error::NotYet(_)
                 | Error::Stopped(_)
         ),
+    }
+}
+
+fn is_definite(failure: &AttemptFailure) -> bool {
+    match failure {
+        AttemptFailure::Transport(error) => !error.was_sent(),
+        AttemptFailure::Response(error) => error.is_definite(),
     }
 }
 
@@ -158,9 +166,10 @@ impl<R: Runtime> ClientCore<R> {
     ) -> Result<(T, String), Error> {
         let mut route = RouteState::new(request.target);
         let mut retry_state: Option<Box<RetryState>> = None;
+        let mut start_by = deadline;
         loop {
             let now = R::Instant::now();
-            if now >= deadline {
+            if now >= start_by {
                 break;
             }
 
@@ -187,7 +196,18 @@ impl<R: Runtime> ClientCore<R> {
             // Failures are rare, so box this path to keep every request's future small.
             let retry_state =
                 retry_state.get_or_insert_with(|| Box::new(self.new_retry_state(request)));
-            if !Box::pin(self.prepare_retry(retry_state, &mut route, &to.addr, failure, deadline))
+            start_by = if request.kind.may_carry_command()
+                && retry_state.errors.is_definite()
+                && is_definite(&failure)
+            {
+                // An attempt that the deadline cuts short would make the outcome unknown. The slowest
+                // attempt counts, because a refused connection can be much faster than a reply.
+                let reply_time = (R::Instant::now() - now).min(self.config.backoff_cap);
+                start_by.min(deadline - reply_time)
+            } else {
+                deadline
+            };
+            if !Box::pin(self.prepare_retry(retry_state, &mut route, &to.addr, failure, start_by))
                 .await
             {
                 break;
@@ -200,9 +220,9 @@ impl<R: Runtime> ClientCore<R> {
         }
 
         let error = retry_state.map(|state| state.errors).unwrap_or_default().into_error();
-        // The loop gives up as much as one backoff before the deadline.
+        // The loop gives up as much as one backoff before the last possible start.
         let is_out_of_time =
-            R::Instant::now() + self.config.backoff_cap + TIMER_RESOLUTION >= deadline;
+            R::Instant::now() + self.config.backoff_cap + TIMER_RESOLUTION >= start_by;
         Err(match error {
             Error::Unknown(_) | Error::Unavailable(_) if is_out_of_time => {
                 error.or_code(ErrorCode::Deadline)

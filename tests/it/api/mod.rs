@@ -1,6 +1,7 @@
 //! Tests the API that applications use: nodes, handles and clients.
 
 mod clients;
+mod definite_errors;
 mod embedding;
 mod failover;
 mod http;
