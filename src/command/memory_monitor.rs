@@ -44,8 +44,10 @@ impl<R: Runtime> MemoryMonitor<R> {
     }
 
     fn observe(&mut self, usage: Option<MemoryUsage>, state_bytes: u64) -> Option<String> {
-        // A snapshot and a state hash may each hold a copy.
-        let copies_bytes = 2 * state_bytes;
+        // A snapshot and a state hash may each hold a copy. Short rows take several times their
+        // serialized size, which only the memory in use reveals.
+        let used_bytes = usage.map_or(0, |usage| usage.anonymous_bytes);
+        let copies_bytes = used_bytes.clamp(2 * state_bytes, 4 * state_bytes);
         let is_low =
             usage.is_some_and(|it| it.anonymous_bytes + copies_bytes > it.limit_bytes / 10 * 9);
         self.low_samples = if is_low { self.low_samples.saturating_add(1) } else { 0 };
@@ -79,5 +81,18 @@ mod tests {
         assert_eq!(first_warning(usage, 251), Some(6));
         assert_eq!(first_warning(usage, 250), None);
         assert_eq!(first_warning(None, 10_000), None);
+    }
+
+    #[test]
+    fn copies_of_short_rows_count_up_to_four_times_their_serialized_size() {
+        let warns = |anonymous_bytes, state_bytes| {
+            let mut monitor = MemoryMonitor::<TokioRuntime>::new();
+            let usage = Some(MemoryUsage { anonymous_bytes, limit_bytes: 1_000 });
+            (0..20).any(|_| monitor.observe(usage, state_bytes).is_some())
+        };
+
+        assert!(warns(460, 120));
+        assert!(!warns(440, 120));
+        assert!(!warns(800, 10), "most of this memory is not the state");
     }
 }
