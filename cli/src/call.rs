@@ -63,14 +63,13 @@ pub(crate) async fn run(cluster: &AdminClient, verb: &Verb) -> anyhow::Result<u8
     match verb {
         Verb::Read { local, call } => {
             let query = client.query(&call.words).map_err(BadCall)?;
+            note_if_tentative(&client);
             let result = if *local { query.read_local().await } else { query.read().await };
             print(result.map_err(classify)?)
         }
         Verb::Write { key, call } => {
             let command = client.command(&call.words).map_err(BadCall)?;
-            if client.mode() == Mode::Eventual {
-                output::note("note: in eventual mode, the result is tentative");
-            }
+            note_if_tentative(&client);
             write(&command, key.as_deref()).await
         }
         Verb::Watch(call) => {
@@ -83,6 +82,12 @@ pub(crate) async fn run(cluster: &AdminClient, verb: &Verb) -> anyhow::Result<u8
                 }
             }
         }
+    }
+}
+
+fn note_if_tentative(client: &JsonClient) {
+    if client.mode() == Mode::Eventual {
+        output::note("note: in eventual mode, the result is tentative");
     }
 }
 

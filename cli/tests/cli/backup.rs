@@ -70,6 +70,34 @@ async fn rotates_in_eventual_mode() {
     assert_eq!(files(dir.path()), [newest].into());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn reports_the_tentative_writes_that_it_omits() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new(3);
+    let mut nodes = Vec::new();
+    for id in 1..=3 {
+        nodes.push(cluster.builder(id).start_eventual().await.unwrap());
+    }
+    eventually(async || nodes.iter().all(|node| node.ready().is_ok())).await;
+    nodes[0].handle().write(()).await.unwrap();
+    eventually(async || nodes.iter().all(|node| node.status().tentative == 0)).await;
+
+    nodes.pop().unwrap().shutdown().await;
+    for _ in 0..5 {
+        nodes[0].handle().write(()).await.unwrap();
+    }
+    let tentative = nodes[0].status().tentative;
+    assert!(tentative >= 5);
+
+    let file = dir.path().join("backup");
+    let text =
+        assert_exit(sixbells(&["backup", "--at", &cluster.addrs[&1], file.to_str().unwrap()]), 0);
+    assert!(text.contains(&format!("omits about {tentative} tentative writes")), "{text}");
+    let json = assert_exit(back_up(&cluster, dir.path(), "1"), 0);
+    let saved: serde_json::Value = serde_json::from_str(&json).unwrap();
+    assert_eq!(saved["omitted_tentative_writes"], tentative);
+}
+
 #[test]
 fn rejects_invalid_destinations() {
     let cluster = Cluster::new(1);

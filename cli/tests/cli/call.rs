@@ -196,7 +196,10 @@ async fn tuple_and_unit_variants_work_in_eventual_mode() {
     for command in ["put old :=1", "delete_all", "put =a=b -2", "put c :=3", "delete c"] {
         assert!(cluster.call(&format!("write {command}"), 0).contains("tentative"));
     }
-    assert_eq!(cluster.call("read", 0), r#"{"a=b":-2}"#);
+    let output = cluster.call("read", 0);
+    let (note, result) = output.split_once('\n').unwrap();
+    assert!(note.contains("tentative"), "{note}");
+    assert_eq!(result, r#"{"a=b":-2}"#);
 
     for command in ["delete key=c", "put key=c value:=3", "put c three"] {
         let error = cluster.call(&format!("write {command}"), 2);
