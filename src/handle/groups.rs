@@ -13,7 +13,7 @@ use super::{Handle, backend::Aged, watch::Watch};
 use crate::{
     config::shard_name::suffix,
     error::{Error, StartError},
-    machine::shard::Grouped,
+    machine::shard::{Grouped, catch_key_panic},
 };
 
 /// Routes requests to the shards (groups) of a sharded state machine.
@@ -101,7 +101,7 @@ impl<S: Grouped> Groups<S> {
     }
 
     fn command_shard_index(&self, command: &S::Command) -> Result<usize, Error> {
-        let key = S::key(command).ok_or_else(|| {
+        let key = catch_key_panic(|| S::key(command))?.ok_or_else(|| {
             Error::invalid(
                 "this command has no key, so it cannot be routed to a shard. Send the command to \
                  one of the shards that `Groups::all` returns",
@@ -116,7 +116,7 @@ impl<S: Grouped> Groups<S> {
 
     /// Returns the shard that owns the query's shard key, which `Grouped::asked` extracts.
     fn route_query(&self, query: &S::Query) -> Result<&Handle<S>, Error> {
-        let key = S::asked(query).ok_or_else(|| {
+        let key = catch_key_panic(|| S::asked(query))?.ok_or_else(|| {
             Error::invalid(
                 "this query has no key, so it cannot be routed to a shard. Use `read_all`, or \
                  send the query to one of the shards that `Groups::all` returns",
@@ -205,7 +205,7 @@ impl<S: Grouped> Groups<S> {
     where
         S::Query: Clone,
     {
-        if S::asked(&query).is_some() {
+        if catch_key_panic(|| S::asked(&query))?.is_some() {
             return Err(Error::invalid(
                 "this query has a key, so it belongs to a single group; use `read`",
             ));

@@ -7,7 +7,7 @@
 
 use serde::Serialize;
 
-use super::StateMachine;
+use super::{StateMachine, erased::catch_panic};
 use crate::{config::shard_name, encoding::payload, error::Error, error_code::ErrorCode};
 
 /// A state machine that is sharded by key across several clusters (groups).
@@ -70,6 +70,18 @@ pub trait Grouped: StateMachine {
     }
 }
 
+/// Turns a panic in [`Grouped::key`] or [`Grouped::asked`] into a definite error. The error omits the
+/// panic message, which may hold application data.
+pub(crate) fn catch_key_panic<T>(find_key: impl FnOnce() -> T) -> Result<T, Error> {
+    catch_panic(find_key).map_err(|_message| {
+        Error::refused(
+            ErrorCode::Panicked,
+            "`Grouped::key` or `Grouped::asked` panicked, so the request was not executed. The \
+             service's standard error has the panic message",
+        )
+    })
+}
+
 /// Computes the shard of an encoded command or query, given the shard count. Returns `None` if the
 /// request has no key or cannot be decoded.
 type ShardFn = fn(&[u8], u32) -> Option<Result<u32, Error>>;
@@ -121,11 +133,11 @@ impl Shard {
     }
 
     pub(crate) fn check_command(&self, command: &[u8]) -> Result<(), Error> {
-        self.check_owner("command", (self.command_shard)(command, self.count))
+        self.check_owner("command", catch_key_panic(|| (self.command_shard)(command, self.count))?)
     }
 
     pub(crate) fn check_query(&self, query: &[u8]) -> Result<(), Error> {
-        self.check_owner("query", (self.query_shard)(query, self.count))
+        self.check_owner("query", catch_key_panic(|| (self.query_shard)(query, self.count))?)
     }
 
     /// Rejects a request whose key belongs to another shard. `owning_shard` is the result of a
