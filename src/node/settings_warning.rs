@@ -4,18 +4,47 @@
 //! on purpose.
 
 use super::setup::NodeSetup;
-use crate::{config::address::is_wildcard, storage::is_volatile};
+use crate::{
+    config::{address::is_wildcard, mode::Mode, shard_name},
+    machine::erased::MachineVtable,
+    storage::is_volatile,
+};
 
 impl NodeSetup {
     /// Describes the problems with this node's settings, if any. The data directory must already
     /// exist.
-    pub(super) fn settings_warning(&self) -> Option<String> {
+    pub(super) fn settings_warning(&self, mode: Mode, machine: &MachineVtable) -> Option<String> {
+        let mut problems = Vec::new();
         if self.has_custom_environment {
-            return self.ignored_settings();
+            problems.extend(self.ignored_settings());
+        } else {
+            problems.extend(self.volatile_data_dir());
+            problems.extend(self.wildcard_peer());
         }
-        let problems: Vec<_> =
-            self.volatile_data_dir().into_iter().chain(self.wildcard_peer()).collect();
+        if mode == Mode::Strong && machine.shard.is_none() {
+            problems.extend(self.name_of_a_shard());
+        }
         (!problems.is_empty()).then(|| problems.join(". Also, "))
+    }
+
+    fn name_of_a_shard(&self) -> Option<String> {
+        let (index, count) = shard_name::parse(&self.cluster)?;
+        Some(format!(
+            "the cluster {:?} is named like a shard, but accepts the keys of every shard. Call \
+             `.group({index}, {count})` on the builder, and remove the suffix from the name, which \
+             `group` adds; see docs/groups.md",
+            self.cluster
+        ))
+    }
+
+    /// This is only logged, because the node is otherwise healthy.
+    pub(super) fn warn_that_eventual_mode_catches_no_panics(&self) {
+        if self.catches_panics {
+            tracing::warn!(
+                "eventual mode ignores `catch_panics` (SIXBELLS_CATCH_PANICS), so a panic in \
+                 `apply` stops the node. Remove the setting, and see docs/eventual.md"
+            );
+        }
     }
 
     fn ignored_settings(&self) -> Option<String> {

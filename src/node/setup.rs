@@ -17,6 +17,7 @@ use crate::{
     admin::{self, AdminListener, AllowedHosts},
     config::{
         Config, address,
+        mode::Mode,
         replicas::{ReplicaSettings, position_of},
     },
     error::{Corruption, StartError},
@@ -267,7 +268,7 @@ impl NodeSetup {
             self.check_seeds_of_new_node()?;
         }
         warn_if_panics_abort();
-        let settings_warning = self.settings_warning();
+        let settings_warning = self.settings_warning(Mode::Strong, &machine);
         let Environment { disk, log, transport } = environment;
 
         let startup = Startup {
@@ -355,7 +356,8 @@ impl NodeSetup {
         }
 
         warn_if_panics_abort();
-        let settings_warning = self.settings_warning();
+        self.warn_that_eventual_mode_catches_no_panics();
+        let settings_warning = self.settings_warning(Mode::Eventual, &machine);
         let Environment { disk, log, transport } = environment;
 
         // With a custom log store, the engine is only a label in the identity file. Keep sled as

@@ -36,14 +36,18 @@ impl StateMachine for Notes {
     }
 }
 
+const PANICKING_KEY: u64 = 666_666;
+
 impl Grouped for Notes {
     type Key = u64;
 
     fn key((key, _): &Self::Command) -> Option<u64> {
+        assert!(*key != Some(PANICKING_KEY), "private data");
         *key
     }
 
     fn asked(key: &Option<u64>) -> Option<u64> {
+        assert!(*key != Some(PANICKING_KEY), "private data");
         *key
     }
 }
@@ -132,6 +136,42 @@ async fn keys_route_to_one_shard_and_other_shards_reject_them() {
 
     let miscounted = client(&hosts, 0, 4).write(note(7)).await.unwrap_err();
     assert!(miscounted.to_string().contains("notes-0-of-2"), "{miscounted}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn panic_in_a_key_function_is_a_definite_server_error() {
+    let mut hosts = empty_hosts();
+    let node = start(&mut hosts, 0, 1).await;
+
+    for handle in [client(&hosts, 0, 1).into(), node.handle()] {
+        let groups = Groups::of([handle.clone()]).unwrap();
+        for result in [
+            handle.write(note(PANICKING_KEY)).await,
+            handle.read(Some(PANICKING_KEY)).await,
+            groups.write(note(PANICKING_KEY)).await,
+            groups.read(Some(PANICKING_KEY)).await,
+        ] {
+            let error = result.unwrap_err();
+            assert!(error.is_definite() && error.http_status() == 500, "{error}");
+            assert!(!error.to_string().contains("private data"), "{error}");
+        }
+
+        let results = handle.write_many([1, PANICKING_KEY, 2].map(note)).await;
+        assert!(results.iter().map(Result::is_ok).eq([true, false, true]), "{results:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_is_only_named_like_a_shard_warns() {
+    let mut hosts = Hosts::new(1, Config::default());
+    let builder = hosts.builder::<Notes>(1).cluster("notes-3-of-8");
+    let node = builder.start_on(hosts.environment(1)).await.unwrap();
+    node.handle().write(note(1)).await.unwrap();
+
+    let why = node.why().await.to_string();
+    assert!(why.contains("`.group(3, 8)`"), "{why}");
+    let shard = start(&mut hosts, 3, 8).await;
+    assert!(!shard.status().warnings.concat().contains(".group("));
 }
 
 #[tokio::test(start_paused = true)]
