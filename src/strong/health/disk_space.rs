@@ -43,6 +43,7 @@ impl<R: Runtime> HealthMonitor<R> {
             let room = sample
                 .usable_bytes
                 .map(|free| space::room(free, saved, compaction.unsaved_bytes()));
+            *compaction.disk_usable_bytes.lock() = sample.usable_bytes;
             self.record_room(room);
             R::sleep(space::poll_interval(room)).await;
         }

@@ -14,6 +14,9 @@ use crate::{
     why::warnings::WarningKind,
 };
 
+/// With less usable space than this, a node needs even the segments that hold the log's tail.
+const TAIL_USABLE_BYTES_MIN: u64 = 12 << 20;
+
 impl<R: Runtime> SnapshotService<R> {
     pub(crate) async fn reclaim_loop(&self) {
         let uptime = || Duration::from_micros(self.ctx.uptime.now_us());
@@ -62,7 +65,15 @@ impl<R: Runtime> SnapshotService<R> {
         }
         drop(metrics);
 
-        self.ctx.compaction.retention.release_through(index);
-        self.ctx.compaction.wake();
+        // The reserve has no room to export or import tables, so a member that restarts can catch up
+        // only from the log. Any node may be its leader by then.
+        let compaction = &self.ctx.compaction;
+        let usable_bytes = *compaction.disk_usable_bytes.lock();
+        if self.ctx.state.checkpointer.has_tables() && usable_bytes >= Some(TAIL_USABLE_BYTES_MIN) {
+            index = index.min(compaction.retention.index_before_tail());
+        }
+
+        compaction.retention.release_through(index);
+        compaction.wake();
     }
 }
