@@ -81,8 +81,7 @@ impl DiskQuota {
             return Err(overloaded(
                 "disk",
                 "disk space is short, so only commands of up to 1 KiB are accepted, at a low rate. \
-                 If this lasts, stop the writers and delete half of the data, or enlarge the \
-                 volumes; see docs/runbook.md#full-disk",
+                 If this lasts, enlarge the volumes; see docs/runbook.md#full-disk",
             ));
         }
         state.small_paid_at = paid_at;

@@ -57,7 +57,7 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
         Cause::LowMemory => "Raise the memory limit of all members, one at a time.",
         Cause::ChangeWaiting => "Fix the reported cause. The node retries by itself.",
         Cause::FullDisk => {
-            "Free disk space on that node, or stop the writers and delete half of the data."
+            "Enlarge the volume of that node, which stops if it cannot write to its log."
         }
         Cause::ReleasesDiffer => {
             "Run the same application version on all members; see docs/upgrades.md."

@@ -401,8 +401,7 @@ fn full_disk(view: &ClusterView<'_>) -> Vec<Finding> {
             Cause::FullDisk,
             format!("The disk of node {id} is nearly full."),
             evidence,
-            "Free disk space on that node, or stop the writers and delete half of the data through \
-             the application. The node stops if it cannot write to its log.",
+            advice::for_cause(Cause::FullDisk),
         ))
     });
     findings.collect()

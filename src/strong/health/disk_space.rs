@@ -57,7 +57,7 @@ impl<R: Runtime> HealthMonitor<R> {
         let warning = space::is_short(room).then(|| {
             format!(
                 "node {node} needs its remaining disk space for a snapshot. While a majority does, \
-                 the leader accepts only small commands, such as deletes"
+                 the leader accepts only small commands"
             )
         });
         self.ctx.warnings.set(WarningKind::LowDiskSpace, warning);
