@@ -4,6 +4,7 @@
 //!
 //! - Commands are applied in order, so nothing is sent after a command that may still be applied.
 //! - A rejected command does not fail its neighbours. Its batch is halved until it is isolated.
+//!   A batch that panicked is sent singly instead, because each panic costs a copy of the state.
 //! - A batch shares one deadline and one reply. Batches therefore start small, and grow only while
 //!   they complete quickly and their responses are small.
 
@@ -59,8 +60,12 @@ pub(super) async fn write(backend: &dyn Backend, commands: &[&dyn Payload]) -> B
     let mut size = INITIAL_BATCH_SIZE;
     // Follows the fastest batch so far.
     let mut target = Duration::MAX;
+    let mut send_singly_until = 0;
 
     while let rest @ [first, ..] = &commands[responses.len()..] {
+        if responses.len() < send_singly_until {
+            size = 1;
+        }
         let batch = &rest[..rest.len().min(size)];
         let (results, latency) =
             match (batch.len() > 1).then(|| backend.write_batch(batch)).flatten() {
@@ -70,6 +75,10 @@ pub(super) async fn write(backend: &dyn Backend, commands: &[&dyn Payload]) -> B
                     (Ok(results), latency) => {
                         target = target.min(target_latency(latency, pending.timeout));
                         (results, latency)
+                    }
+                    (Err(error @ Error::Refused(_)), _) if error.code() == ErrorCode::Panicked => {
+                        send_singly_until = responses.len() + batch.len();
+                        continue;
                     }
                     (Err(error), _) if is_command_rejection(&error) => {
                         // Nothing was applied. Halve the batch to isolate the rejected command.
