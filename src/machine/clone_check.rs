@@ -286,12 +286,28 @@ fn fingerprint(
     catch_panic(|| table::with_fingerprints(|| machine.field_hashes(order, bytes_max))).ok()?.ok()
 }
 
-/// Copies a state by serializing and deserializing it, so that the copy shares nothing but table
-/// rows. Returns `None` if the state does not survive the round trip.
+/// Whether a state has survived a [`round_trip`] unchanged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fidelity {
+    Exact,
+    Inexact,
+}
+
+/// Like [`round_trip`], but returns only an exact copy.
 pub(crate) fn deep_copy(
     machine: &dyn DynStateMachine,
     encoding: Encoding,
 ) -> Option<Box<dyn DynStateMachine>> {
+    let (copy, Fidelity::Exact) = round_trip(machine, encoding)? else { return None };
+    Some(copy)
+}
+
+/// Copies a state by serializing and deserializing it, so that the copy shares nothing but table
+/// rows. Returns `None` if either step fails.
+pub(crate) fn round_trip(
+    machine: &dyn DynStateMachine,
+    encoding: Encoding,
+) -> Option<(Box<dyn DynStateMachine>, Fidelity)> {
     // Hash first, to catch nesting that would overflow the encoder's stack.
     let original = fingerprint(machine, ListOrder::Ignored, ANY_SIZE)?;
     let round_trip = || {
@@ -300,7 +316,8 @@ pub(crate) fn deep_copy(
         machine.read(encoding, &mut &bytes[..])
     };
     let copy = catch_panic(|| table::with_cloned_tables(round_trip)).ok()?.ok()?;
-    (fingerprint(&*copy, ListOrder::Ignored, ANY_SIZE)?.hash == original.hash).then_some(copy)
+    let is_exact = fingerprint(&*copy, ListOrder::Ignored, ANY_SIZE)?.hash == original.hash;
+    Some((copy, if is_exact { Fidelity::Exact } else { Fidelity::Inexact }))
 }
 
 /// Returns the path of a field whose order changes in a round trip, although it is not a known

@@ -1,4 +1,4 @@
-//! Gives `apply` and `query` a cost in simulated time.
+//! Gives `apply`, `query` and the work of `catch_panics` a cost in simulated time.
 //!
 //! A simulation runs all nodes on one thread, so its state machine cannot block. The node sleeps
 //! before the call instead, and counts that time as part of the call. Unlike a real call, the sleep
@@ -17,10 +17,12 @@ type CostHook = fn(u64) -> Duration;
 thread_local! {
     static APPLY_COST_HOOK: Cell<Option<CostHook>> = const { Cell::new(None) };
     static QUERY_COST_HOOK: Cell<Option<CostHook>> = const { Cell::new(None) };
+    static COPY_COST_HOOK: Cell<Option<CostHook>> = const { Cell::new(None) };
 }
 
 /// Installs a hook that maps a node ID to the duration of one `apply` call, for the strong-mode
-/// nodes on this thread. `None` makes all calls free.
+/// nodes on this thread. `None` makes all calls free. A leader's trial costs the same, as if it had a
+/// core of its own.
 ///
 /// The hook is polled during a call, so `Duration::MAX` blocks the call until the cost is lowered.
 pub fn set_apply_cost_hook(hook: Option<CostHook>) {
@@ -40,6 +42,16 @@ pub fn set_query_cost_hook(hook: Option<CostHook>) {
 /// The current cost of one `query` call on `node_id`.
 pub(crate) fn query_cost(node_id: u64) -> Duration {
     QUERY_COST_HOOK.get().map_or(Duration::ZERO, |hook| hook(node_id))
+}
+
+/// Like [`set_apply_cost_hook`], for the copy of the state that a leader makes for its trials.
+pub fn set_copy_cost_hook(hook: Option<CostHook>) {
+    COPY_COST_HOOK.set(hook);
+}
+
+/// The current cost of one such copy on `node_id`.
+pub(crate) fn copy_cost(node_id: u64) -> Duration {
+    COPY_COST_HOOK.get().map_or(Duration::ZERO, |hook| hook(node_id))
 }
 
 /// Sleeps for one call on `node_id`, and returns how long that took.

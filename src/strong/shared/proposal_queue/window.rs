@@ -233,7 +233,21 @@ impl Default for Window {
 impl Window {
     /// Returns the limit that `next` must wait for. Work that exceeds the whole window goes alone.
     pub(super) fn limit_for(&self, next: Work) -> Option<Limit> {
-        let total = self.in_flight + next;
+        if self.pace.has_trials && next.commands > 1 {
+            // As many commands leave the window during the trial. Without this overlap, batches
+            // that go alone would get half of the throughput.
+            let commands = self.in_flight.commands.saturating_sub(next.commands - 1);
+            return self.limit_at(Work { commands, ..self.in_flight + next }, next);
+        }
+        self.exceeded_limit(next)
+    }
+
+    /// Returns the limit that `more` would exceed if it were in flight too.
+    pub(super) fn exceeded_limit(&self, more: Work) -> Option<Limit> {
+        self.limit_at(self.in_flight + more, more)
+    }
+
+    fn limit_at(&self, total: Work, next: Work) -> Option<Limit> {
         if self.in_flight.commands == 0 || next.commands == 0 {
             None
         } else if total.commands > self.size.commands.saturating_add(self.pace.extra_commands) {
@@ -246,16 +260,18 @@ impl Window {
     }
 
     /// Shortens `hold_time` if `work` needs more than [`DEADLINE_MARGIN`] to complete. The cost of
-    /// its commands is only a guess, so it may still wait for half of its deadline.
+    /// its commands is only a guess, so it may still wait for half of its deadline, or for a quarter
+    /// if they run twice.
     pub(super) fn shorten_hold(&self, hold_time: Duration, work: Work) -> Duration {
-        let Pace { command_cost, log_delay, .. } = self.pace;
+        let Pace { command_cost, log_delay, has_trials, .. } = self.pace;
+        let runs = if has_trials { 2 } else { 1 };
         // Allow for a full window ahead, and as much again for the entry and its first command.
         let first = 2 * (WORK_MAX + log_delay);
         let others = u32::try_from(work.commands.saturating_sub(1)).unwrap_or(u32::MAX);
-        let needed = first.saturating_add(command_cost.saturating_mul(others));
+        let needed = first.saturating_add((runs * command_cost).saturating_mul(others));
 
         let time = hold_time + DEADLINE_MARGIN;
-        time.saturating_sub(needed).max(time / 2).min(hold_time)
+        time.saturating_sub(needed).max(time / 2 / runs).min(hold_time)
     }
 
     /// Records that an entry took `latency` to commit and apply. `bytes` were in flight when it was

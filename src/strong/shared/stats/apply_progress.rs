@@ -62,7 +62,8 @@ pub(crate) struct ApplyLag {
     pub(crate) delay: Duration,
     /// How long the current call has been running.
     pub(crate) running_for: Duration,
-    /// On the leader, how long the oldest proposed entry has waited to be committed and applied.
+    /// On the leader, how long the oldest entry has waited to be tried, or to be committed and
+    /// applied.
     pub(crate) write_delay: Duration,
     pub(crate) peers: BTreeMap<NodeId, PeerLag>,
 }
@@ -112,6 +113,7 @@ pub(crate) struct ApplyProgress(Mutex<History>);
 
 #[derive(Debug, Default)]
 struct History {
+    trial_started_us: Option<u64>,
     proposed: IndexAges,
     committed: IndexAges,
     /// The position of the running call, and when it was first seen.
@@ -153,6 +155,11 @@ impl PeerHistory {
 }
 
 impl ApplyProgress {
+    /// Records since when an entry has been waiting for its trial's verdict, if one has.
+    pub(crate) fn set_trial_start(&self, started_us: Option<u64>) {
+        self.0.lock().trial_started_us = started_us;
+    }
+
     /// Records a peer's applied index. `committed` is this node's commit index when it sent the
     /// probe.
     pub(crate) fn record_peer(&self, node_id: NodeId, applied: u64, committed: u64, now_us: u64) {
@@ -189,6 +196,8 @@ impl ApplyProgress {
             history.running = running_position.map(|position| (position, now_us));
         }
         let running_us = history.running.map_or(0, |(_, since_us)| now_us.saturating_sub(since_us));
+        let trial_us = now_us.saturating_sub(history.trial_started_us.unwrap_or(now_us));
+        let commit_delay = history.proposed.prune_and_oldest_age(applied, now_us);
         let peers = history.peers.iter_mut().map(|(node, peer)| {
             peer.lag.ahead_for = peer.ahead.prune_and_oldest_age(applied, now_us);
             peer.lag.next_entry_took = peer.slow_step_after(applied).unwrap_or_default();
@@ -199,7 +208,7 @@ impl ApplyProgress {
             entries: committed.saturating_sub(applied),
             delay: history.committed.prune_and_oldest_age(applied, now_us),
             running_for: Duration::from_micros(running_us),
-            write_delay: history.proposed.prune_and_oldest_age(applied, now_us),
+            write_delay: commit_delay.max(Duration::from_micros(trial_us)),
             peers: peers.collect(),
         }
     }

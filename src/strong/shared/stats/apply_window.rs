@@ -36,24 +36,34 @@ pub(crate) struct Pace {
     pub(crate) log_delay: Duration,
     /// How many commands beyond the window keep `apply` busy during the `log_delay`.
     pub(crate) extra_commands: usize,
+    /// Whether the leader first tries each entry, which takes as long as applying it.
+    pub(crate) has_trials: bool,
 }
 
-/// The last two samples of a duration, in nanoseconds.
+/// The last three samples of a duration, in nanoseconds.
 #[derive(Debug, Default)]
-struct LastTwo {
+struct RecentSamples {
     latest: AtomicU64,
     previous: AtomicU64,
+    oldest: AtomicU64,
 }
 
-impl LastTwo {
+impl RecentSamples {
     fn record(&self, sample: u64) {
-        self.previous.store(self.latest.swap(sample, Relaxed), Relaxed);
+        let previous = self.latest.swap(sample, Relaxed);
+        self.oldest.store(self.previous.swap(previous, Relaxed), Relaxed);
     }
 
+    fn median(&self) -> u64 {
+        self.oldest.load(Relaxed).min(self.longer()).max(self.shorter())
+    }
+
+    /// The shorter of the last two.
     fn shorter(&self) -> u64 {
         self.latest.load(Relaxed).min(self.previous.load(Relaxed))
     }
 
+    /// The longer of the last two.
     fn longer(&self) -> u64 {
         self.latest.load(Relaxed).max(self.previous.load(Relaxed))
     }
@@ -64,8 +74,8 @@ impl LastTwo {
 pub(crate) struct ApplyWindow {
     commands: AtomicUsize,
     /// The mean time per command in an entry.
-    command_ns: LastTwo,
-    log_write_ns: LastTwo,
+    command_ns: RecentSamples,
+    log_write_ns: RecentSamples,
     /// When the latest write in `log_write_ns` ended, in microseconds of uptime.
     log_sampled_us: AtomicU64,
 }
@@ -74,8 +84,8 @@ impl Default for ApplyWindow {
     fn default() -> Self {
         Self {
             commands: AtomicUsize::new(INITIAL_WINDOW),
-            command_ns: LastTwo::default(),
-            log_write_ns: LastTwo::default(),
+            command_ns: RecentSamples::default(),
+            log_write_ns: RecentSamples::default(),
             log_sampled_us: AtomicU64::new(0),
         }
     }
@@ -90,10 +100,17 @@ impl ApplyWindow {
     /// command does not release the whole queue.
     pub(crate) fn record(&self, commands: usize, elapsed: Duration) {
         let Some(command_ns) = nanos(elapsed).checked_div(commands as u64) else { return };
-        let fits = usize::try_from(nanos(WORK_MAX) / command_ns.max(1)).unwrap_or(usize::MAX);
         let grown = self.commands() + GROWTH_PER_COMMAND * commands;
-        self.commands.store(grown.min(fits).max(WINDOW_MIN), Relaxed);
+        self.commands.store(grown.min(window_for(command_ns)), Relaxed);
         self.command_ns.record(command_ns);
+    }
+
+    /// Shrinks the window to the pace of a trial, which may have warmed the caches for `apply`.
+    pub(crate) fn record_trial(&self, commands: usize, elapsed: Duration) {
+        if let Some(command_ns) = nanos(elapsed).checked_div(commands as u64) {
+            self.commands.fetch_min(window_for(command_ns), Relaxed);
+            self.command_ns.record(command_ns);
+        }
     }
 
     /// Records a log write, unless it overlaps the last sample: one stall delays many writes.
@@ -106,7 +123,8 @@ impl ApplyWindow {
     }
 
     pub(crate) fn pace(&self) -> Pace {
-        let delay_ns = self.log_write_ns.shorter();
+        // One stalled fsync does not make a disk slow, and one lucky fsync does not make it fast.
+        let delay_ns = self.log_write_ns.median();
         // While the window grows, assume that commands are slow enough to fill it.
         let assumed_ns = nanos(WORK_MAX) / (self.commands() as u64 + 1);
         let extra_commands = delay_ns / self.command_ns.longer().max(assumed_ns).max(1);
@@ -114,6 +132,7 @@ impl ApplyWindow {
             command_cost: Duration::from_nanos(self.command_ns.shorter()),
             log_delay: Duration::from_nanos(delay_ns),
             extra_commands: usize::try_from(extra_commands).unwrap_or(usize::MAX),
+            has_trials: false,
         }
     }
 
@@ -123,6 +142,10 @@ impl ApplyWindow {
         let window_ns = command_ns.saturating_mul(self.commands() as u64);
         (window_ns >= nanos(WORK_MAX) / 2).then(|| Duration::from_nanos(command_ns))
     }
+}
+
+fn window_for(command_ns: u64) -> usize {
+    usize::try_from(nanos(WORK_MAX) / command_ns.max(1)).unwrap_or(usize::MAX).max(WINDOW_MIN)
 }
 
 fn nanos(duration: Duration) -> u64 {
