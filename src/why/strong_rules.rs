@@ -601,6 +601,9 @@ fn snapshot_stuck(view: &ClusterView<'_>) -> Vec<Finding> {
                      until then. The sending node's log has the row's key. See \
                      docs/tables.md#rows-that-cannot-be-read-back."
                 }
+                _ if report.troubles.iter().any(|warning| warning.cause == Cause::FullDisk) => {
+                    "Enlarge the volume of the sending node: it needs space for a copy of the state."
+                }
                 _ => {
                     "Check that the receiving node has free disk space for twice the size of \
                      the state, and check the network between the two nodes."

@@ -222,10 +222,10 @@ where
                 layers?.map(Self::from_layers).ok_or_else(|| de::Error::custom("unknown table"))
             }
             SerdeMode::Importing(mut import) => {
-                let store = import.get_or_create_store().map_err(de::Error::custom)?;
-                let table = match store {
-                    Some(store) => Self::import(&store, deserializer),
-                    None => Self::deserialize_in_memory(deserializer),
+                let table = match import.get_or_create_store() {
+                    Ok(Some(store)) => Self::import(&store, deserializer),
+                    Ok(None) => Self::deserialize_in_memory(deserializer),
+                    Err(error) => Err(de::Error::custom(error)),
                 };
                 serde_mode::access_mode(|mode| *mode = SerdeMode::Importing(import));
                 table

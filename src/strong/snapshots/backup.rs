@@ -171,7 +171,15 @@ impl<R: Runtime> SnapshotService<R> {
             low_priority::<R, _>(move || snapshots.export(captured.meta(), WithTableRows(captured)))
                 .await?
         };
-        export.await.map_err(|e| Error::Unavailable(format!("cannot write a snapshot: {e}")))
+        export.await.map_err(|error| self.export_error(&error))
+    }
+
+    /// Names this node, because the caller would otherwise suspect its own disk.
+    fn export_error(&self, cause: &io::Error) -> Error {
+        Error::Unavailable(format!(
+            "node {} cannot write a snapshot: {cause}",
+            self.ctx.identity.node
+        ))
     }
 
     /// Returns the current snapshot as a file. A snapshot that exists only as a checkpoint of the
@@ -184,6 +192,6 @@ impl<R: Runtime> SnapshotService<R> {
             return Ok(Some(file));
         }
         let written = self.state_machine_store().await?.materialize_snapshot(file).await;
-        written.map(Some).map_err(|e| Error::Unavailable(format!("cannot write a snapshot: {e}")))
+        written.map(Some).map_err(|error| self.export_error(&error))
     }
 }

@@ -361,10 +361,10 @@ impl TableStore {
             }
             batch_bytes = 0;
             catch_redb_panic(|| self.insert_batch(table_id, mem::take(&mut batch)))
-                .map_err(|e| self.to_io_error(e))
+                .map_err(|e| self.mark_failed(e))
         });
 
-        catch_redb_panic(|| self.insert_batch(table_id, batch)).map_err(|e| self.to_io_error(e))?;
+        catch_redb_panic(|| self.insert_batch(table_id, batch)).map_err(|e| self.mark_failed(e))?;
         self.table_versions().insert(table_id, TableVersion::default());
         Ok((fill_result, self.open_table(table_id, NO_CHECKPOINT)?))
     }
