@@ -6,10 +6,12 @@
 //! `reads` measures linearizable reads, `link_graphs` and `remedies` the downtime that lasting faults
 //! cost, `overload` the goodput beyond the capacity, `within_capacity` the rejections below it, and
 //! `eventual_merge` the work that follows a partition in eventual mode. `full_disks` checks what
-//! it takes to recover once the data has filled the disks.
+//! it takes to recover once the data has filled the disks, and `catch_panics` compares the goodput
+//! with and without that setting.
 
 #![cfg(test)]
 
+mod catch_panics;
 mod eventual_merge;
 mod full_disks;
 mod link_graphs;

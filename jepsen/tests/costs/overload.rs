@@ -1,7 +1,8 @@
 //! A cluster that is offered more than it can take keeps its goodput, rejects the excess with
 //! definite errors, and recovers as soon as the load drops.
 //!
-//! Most of the load is open-loop: writes start on schedule, however slowly the cluster responds.
+//! Most of the load is open-loop: writes start on schedule, however slowly the cluster responds. Every
+//! test runs without `catch_panics`, and with it.
 
 use std::{cell::Cell, collections::BTreeMap, ops::Range, pin::pin, time::Duration};
 
@@ -15,7 +16,7 @@ use sixbells_jepsen::{
 
 use crate::{
     LAN, WRITE, ms,
-    testbed::{Caller, Request, Testbed, run_on, simulate},
+    testbed::{Caller, Request, Testbed, run_on, simulate_off_and_on},
 };
 
 /// How long the cluster has to adapt to an overload, and to its end.
@@ -195,7 +196,7 @@ async fn assert_survives(
 }
 
 fn assert_survives_slow_apply(writes: Writes, capacity: u32, factor: u32) {
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         let callers = all_callers(testbed).await;
         set_capacity(capacity);
         assert_survives(testbed, &callers, writes, capacity, factor).await;
@@ -236,7 +237,7 @@ fn overload_by_callers_that_cancel() {
 #[test]
 fn overload_by_only_local_or_only_remote_callers_that_cancel() {
     for role in [0, 1] {
-        simulate(1, LAN, Config::default(), async |testbed| {
+        simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
             set_capacity(40);
             assert_survives(testbed, &[testbed.at(testbed.roles()[role])], IMPATIENT, 40, 2).await;
         });
@@ -245,7 +246,7 @@ fn overload_by_only_local_or_only_remote_callers_that_cancel() {
 
 #[test]
 fn overload_by_a_sudden_slowdown() {
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         let callers = all_callers(testbed).await;
         SINGLE.offer(&callers, 400, ms(1_000)).await.await;
 
@@ -257,7 +258,7 @@ fn overload_by_a_sudden_slowdown() {
 #[test]
 fn overload_of_a_thin_link() {
     const BYTES: u32 = 20_000;
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         let [leader, followers @ ..] = testbed.roles();
         let callers = [testbed.at(leader), testbed.client().await];
         let links = followers.map(|to| Link { from: leader, to });
@@ -289,7 +290,7 @@ async fn assert_shedding_ends(testbed: &Testbed, writes: Writes, stall: impl Fut
 
 #[test]
 fn shedding_ends_after_a_stall_of_apply() {
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         set_capacity(40);
         let stall = async {
             set_capacity(5);
@@ -303,7 +304,7 @@ fn shedding_ends_after_a_stall_of_apply() {
 #[test]
 fn shedding_ends_after_a_stall_of_a_thin_link() {
     const BYTES: u32 = 50_000;
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         let [leader, followers @ ..] = testbed.roles();
         let links = followers.map(|to| Link { from: leader, to });
         let set_capacity = |writes: u32| {
@@ -325,7 +326,7 @@ fn shedding_ends_after_a_stall_of_a_thin_link() {
 /// works for callers who have left.
 #[test]
 fn lasting_overload_accepts_and_rejects_writes_fast() {
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         let caller = testbed.at(testbed.roles()[0]);
         set_capacity(40);
         let settled = world::now() + ms(5_000);
@@ -341,7 +342,7 @@ fn lasting_overload_accepts_and_rejects_writes_fast() {
 /// The transport delivers the writes of a burst together, but they must not enter the log together.
 #[test]
 fn burst_on_one_connection_leaves_no_outcome_unknown() {
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         let client = testbed.client().await;
         set_capacity(20);
         client.send(WRITE).await.unwrap();
@@ -357,7 +358,7 @@ fn burst_on_one_connection_leaves_no_outcome_unknown() {
 
 #[test]
 fn slow_command_and_election_below_capacity_fail_no_write() {
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         let [leader, follower, _] = testbed.roles();
         let callers = [testbed.at(follower), testbed.client().await];
         set_capacity(40);
@@ -383,7 +384,7 @@ fn slow_command_and_election_below_capacity_fail_no_write() {
 
 #[test]
 fn leader_that_alone_is_slow_hands_over_before_writes_fail() {
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         let [leader, ..] = testbed.roles();
         let callers = all_callers(testbed).await;
         set_costs([1, 2, 3].map(|node| if node == leader { ms(25) } else { Duration::ZERO }));
@@ -397,45 +398,55 @@ fn leader_that_alone_is_slow_hands_over_before_writes_fail() {
 
 #[test]
 fn waiting_writes_leave_room_for_reads() {
-    simulate(1, LAN, Config { in_flight_max: 8, ..Config::default() }, async |testbed| {
-        let leader = testbed.at(testbed.roles()[0]);
-        set_capacity(40);
+    simulate_off_and_on(
+        1,
+        LAN,
+        Config { in_flight_max: 8, ..Config::default() },
+        async |testbed| {
+            let leader = testbed.at(testbed.roles()[0]);
+            set_capacity(40);
 
-        let writes = join_all((0..8).map(|_| leader.send(WRITE)));
-        SimRuntime::sleep(ms(10)).await;
+            let writes = join_all((0..8).map(|_| leader.send(WRITE)));
+            SimRuntime::sleep(ms(10)).await;
 
-        leader.send(Request::Read).await.unwrap();
-        assert!(writes.await.iter().all(Result::is_ok));
-    });
+            leader.send(Request::Read).await.unwrap();
+            assert!(writes.await.iter().all(Result::is_ok));
+        },
+    );
 }
 
 #[test]
 fn leader_task_starts_and_writes_promptly_during_an_overload() {
     // The flood fills either the queue or the permits.
     for in_flight_max in [4_096, 20] {
-        simulate(1, LAN, Config { in_flight_max, ..Config::default() }, async |testbed| {
-            let [leader, follower, _] = testbed.roles();
-            set_capacity(10);
-            let node = testbed.node(leader);
-            let task = run_on(leader, async move {
-                SimRuntime::sleep(ms(1_000)).await;
-                let renewals = &Cell::new(0);
-                let task = node.while_leading(|lead| async move {
-                    loop {
-                        lead.write(Bytes::new()).await.unwrap();
-                        renewals.set(renewals.get() + 1);
-                        SimRuntime::sleep(ms(570)).await;
-                    }
+        simulate_off_and_on(
+            1,
+            LAN,
+            Config { in_flight_max, ..Config::default() },
+            async |testbed| {
+                let [leader, follower, _] = testbed.roles();
+                set_capacity(10);
+                let node = testbed.node(leader);
+                let task = run_on(leader, async move {
+                    SimRuntime::sleep(ms(1_000)).await;
+                    let renewals = &Cell::new(0);
+                    let task = node.while_leading(|lead| async move {
+                        loop {
+                            lead.write(Bytes::new()).await.unwrap();
+                            renewals.set(renewals.get() + 1);
+                            SimRuntime::sleep(ms(570)).await;
+                        }
+                    });
+                    select(pin!(task), pin!(SimRuntime::sleep(ms(7_000)))).await;
+                    renewals.get()
                 });
-                select(pin!(task), pin!(SimRuntime::sleep(ms(7_000)))).await;
-                renewals.get()
-            });
 
-            let flood = SINGLE.offer(&[testbed.at(follower)], 50, ms(8_000)).await.await;
+                let flood = SINGLE.offer(&[testbed.at(follower)], 50, ms(8_000)).await.await;
 
-            assert!(task.await >= 7);
-            assert!(flood.iter().any(Sample::has_failed));
-        });
+                assert!(task.await >= 7);
+                assert!(flood.iter().any(Sample::has_failed));
+            },
+        );
     }
 }
 
@@ -449,7 +460,7 @@ async fn overload_evidence(testbed: &Testbed) -> String {
 
 #[test]
 fn why_reports_rejections_beside_their_cause_until_they_end() {
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         let [_, follower, _] = testbed.roles();
         set_capacity(40);
         drop(SINGLE.offer(&[testbed.at(follower)], 200, ms(7_000)).await);
@@ -465,7 +476,7 @@ fn why_reports_rejections_beside_their_cause_until_they_end() {
 
 #[test]
 fn why_explains_a_queue_that_rejects_nothing() {
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         set_capacity(40);
         drop(SINGLE.offer(&[testbed.at(1)], 80, ms(3_000)).await);
         SimRuntime::sleep(ms(2_500)).await;
@@ -480,7 +491,7 @@ fn why_explains_a_queue_that_rejects_nothing() {
 fn why_names_the_limit_that_was_reached() {
     let config =
         Config { command_bytes_max: 8_192, in_flight_bytes_max: 8_192, ..Config::default() };
-    simulate(1, LAN, config, async |testbed| {
+    simulate_off_and_on(1, LAN, config, async |testbed| {
         set_capacity(40);
         for caller in [testbed.at(1), testbed.client().await] {
             drop(SINGLE.offer(&[caller], 100, ms(2_000)).await);
@@ -495,7 +506,7 @@ fn why_names_the_limit_that_was_reached() {
 
 #[test]
 fn retry_of_a_large_write_joins_the_original_unless_that_is_cancelled() {
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         let [leader, follower, _] = testbed.roles();
         set_capacity(2);
         let write = |node, key: &'static str, patience| {
@@ -520,7 +531,7 @@ fn retry_of_a_large_write_joins_the_original_unless_that_is_cancelled() {
 
 #[test]
 fn leader_task_keeps_up_between_large_batches() {
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         let [leader, ..] = testbed.roles();
         set_capacity(10);
         let node = testbed.node(leader);
@@ -556,7 +567,7 @@ fn assert_failures_are_definite(samples: &[Sample]) {
 
 #[test]
 fn batch_that_cannot_finish_in_time_fails_definitely() {
-    simulate(1, LAN, Config::default(), async |testbed| {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         let leader = testbed.at(testbed.roles()[0]);
         set_costs([ms(115); 3]);
 
@@ -569,8 +580,8 @@ fn batch_that_cannot_finish_in_time_fails_definitely() {
 }
 
 /// Offers `rate` writes per second for 12 s. `apply` allows 10, and the disks sync once a second.
-fn offer_to_slow_disks(rate: u32) -> Vec<Sample> {
-    simulate(1, LAN, Config::default(), async |testbed| {
+fn offer_to_slow_disks(rate: u32) -> [Vec<Sample>; 2] {
+    simulate_off_and_on(1, LAN, Config::default(), async |testbed| {
         let leader = [testbed.at(testbed.roles()[0])];
         set_capacity(10);
         leader[0].send(WRITE).await.unwrap();
@@ -588,16 +599,16 @@ fn offer_to_slow_disks(rate: u32) -> Vec<Sample> {
 
 #[test]
 fn slow_disks_below_capacity_fail_no_write() {
-    for sample in offer_to_slow_disks(4) {
+    for sample in offer_to_slow_disks(4).into_iter().flatten() {
         assert!(!sample.has_failed(), "{sample:?}");
     }
 }
 
 #[test]
 fn overload_of_slow_disks_keeps_its_goodput() {
-    let samples = offer_to_slow_disks(30);
-
-    assert_failures_are_definite(&samples);
-    let successes = samples.iter().filter(|sample| !sample.has_failed()).count();
-    assert!(successes >= 72, "{successes} writes succeeded");
+    for samples in offer_to_slow_disks(30) {
+        assert_failures_are_definite(&samples);
+        let successes = samples.iter().filter(|sample| !sample.has_failed()).count();
+        assert!(successes >= 72, "{successes} writes succeeded");
+    }
 }

@@ -1,7 +1,12 @@
 //! Simulated nodes whose fsyncs and round trips always take the same time.
 
 use std::{
-    cell::RefCell, cmp::Reverse, collections::BTreeMap, ops::Range, rc::Rc, sync::Arc,
+    cell::{Cell, RefCell},
+    cmp::Reverse,
+    collections::BTreeMap,
+    ops::Range,
+    rc::Rc,
+    sync::Arc,
     time::Duration,
 };
 
@@ -10,7 +15,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use sixbells::{
     Client, ClientConfig, Config, Environment, Error, Handle, Node, Role, StateMachine, Status,
-    runtime::AsyncRuntime, storage::Identity,
+    Table, plant::set_apply_cost_hook, runtime::AsyncRuntime, storage::Identity,
 };
 use sixbells_jepsen::sim::{
     Host, Links, SimNetwork, SimRuntime,
@@ -19,11 +24,25 @@ use sixbells_jepsen::sim::{
 };
 use tokio::sync::oneshot;
 
-/// Counts its commands, and keeps the largest one.
+/// Where a [`Counter`] keeps its rows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Rows {
+    Map,
+    Table,
+}
+
+thread_local! {
+    /// The choice of the running [`Setup`].
+    static ROWS: Cell<Rows> = const { Cell::new(Rows::Map) };
+}
+
+/// Counts its commands, keeps the largest one, and updates one of a few rows.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Counter {
     count: u64,
     largest: Bytes,
+    map: BTreeMap<u64, u64>,
+    table: Option<Table<u64, u64>>,
 }
 
 impl StateMachine for Counter {
@@ -37,6 +56,11 @@ impl StateMachine for Counter {
             self.largest = value;
         }
         self.count += 1;
+        let key = self.count % 8;
+        match ROWS.get() {
+            Rows::Map => self.map.insert(key, self.count),
+            Rows::Table => self.table.get_or_insert_default().insert(key, self.count),
+        };
         self.count
     }
 
@@ -74,6 +98,8 @@ pub(crate) struct Setup {
     pub(crate) preferred_leader: Option<Host>,
     pub(crate) hardware: Hardware,
     pub(crate) config: Config,
+    pub(crate) catches_panics: bool,
+    pub(crate) rows: Rows,
 }
 
 pub(crate) struct Testbed {
@@ -93,14 +119,37 @@ pub(crate) fn simulate<T>(
     Setup::new(hardware, config).run(seed, test)
 }
 
+/// Like [`simulate`], once without `catch_panics` and once with it.
+pub(crate) fn simulate_off_and_on<T>(
+    seed: u64,
+    hardware: Hardware,
+    config: Config,
+    test: impl AsyncFn(&Testbed) -> T,
+) -> [T; 2] {
+    let off = simulate(seed, hardware, config.clone(), &test);
+    let on = Setup { catches_panics: true, ..Setup::new(hardware, config) }.run(seed, test);
+    [off, on]
+}
+
 impl Setup {
     pub(crate) fn new(hardware: Hardware, config: Config) -> Self {
-        Self { voters: 3, preferred_leader: None, hardware, config }
+        Self {
+            voters: 3,
+            preferred_leader: None,
+            hardware,
+            config,
+            catches_panics: false,
+            rows: Rows::Map,
+        }
     }
 
     /// Runs `test` once the cluster has a leader.
     pub(crate) fn run<T>(self, seed: u64, test: impl AsyncFnOnce(&Testbed) -> T) -> T {
-        println!("seed {seed}, {:?}", self.hardware);
+        let Self { hardware, rows, catches_panics, .. } = self;
+        println!("seed {seed}, {hardware:?}, {rows:?}, catch_panics({catches_panics})");
+        ROWS.set(rows);
+        set_apply_cost_hook(None);
+
         let (result, stats) = World::run(Settings { seed, ..Settings::default() }, async {
             let testbed = self.start().await;
             let result = test(&testbed).await;
@@ -161,6 +210,7 @@ impl Testbed {
         let network = self.network.clone();
         let mut builder = Node::<Counter>::builder(id)
             .peers(self.ids().map(|id| (id, address(id))))
+            .catch_panics(self.setup.catches_panics)
             .config(self.setup.config.clone());
         if let Some(preferred) = self.setup.preferred_leader {
             builder = builder.prefer_leader(preferred);
