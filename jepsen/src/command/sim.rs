@@ -123,11 +123,10 @@ impl SimArgs {
         let mut kinds = SlowKind::supported(self.mode).to_vec();
         kinds
             .retain(|kind| self.nemesis.is_empty() || self.nemesis.contains(&AnyKind::Slow(*kind)));
-        // These scenarios end before any volume is lost, or any command panics.
-        kinds.retain(|kind| {
-            !(self.replicas || self.panics)
-                || !matches!(kind, SlowKind::Member | SlowKind::Overload)
-        });
+        if self.replicas && !self.panics {
+            // These scenarios end before any volume is lost.
+            kinds.retain(|kind| !matches!(kind, SlowKind::Member | SlowKind::Overload));
+        }
         kinds
     }
 

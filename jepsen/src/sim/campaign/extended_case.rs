@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
+use sixbells::Mode;
 
 use super::{Campaign, Case};
 use crate::{
@@ -65,7 +66,7 @@ pub struct ExtendedCase {
     /// If set, the nodes are replicas, and lose their volumes during the safety phase.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) volumes: Option<VolumePlan>,
-    /// If set, the nodes catch panics, and commands panic during the safety phase.
+    /// If set, the nodes catch panics, and commands may panic during the safety phase.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) panics: Option<PanicPlan>,
 }
@@ -108,8 +109,11 @@ impl Campaign {
         let triggered = self.planted.and_then(BugSpec::triggered_fault);
         let volumes =
             self.planted.is_some_and(BugSpec::needs_replicas).then(|| VolumePlan::draw(&base.plan));
-        let panics =
-            self.planted.is_some_and(BugSpec::needs_panics).then(|| PanicPlan::for_seed(seed));
+        let panics = match self.planted {
+            Some(bug) => bug.needs_panics().then(|| PanicPlan::for_seed(seed)),
+            None if base.plan.mode == Mode::Strong => PanicPlan::harmless_for_seed(seed),
+            None => None,
+        };
         ExtendedCase {
             base,
             slow,
@@ -302,6 +306,12 @@ mod tests {
             Campaign { planted: BugSpec::named("cut-before-kept"), ..Campaign::default() };
         let json = serde_json::to_vec(&campaign.extended_case(0, &[]).without_bug()).unwrap();
         assert!(ExtendedCase::from_json(&json).unwrap().triggered.is_some());
+    }
+
+    #[test]
+    fn half_of_the_seeds_catch_panics() {
+        let cases = (0..20).map(|seed| Campaign::default().extended_case(seed, &SlowKind::ALL));
+        assert_eq!(cases.filter(|case| case.panics.is_some()).count(), 10);
     }
 
     #[test]

@@ -20,6 +20,12 @@ pub(crate) struct PanicPlan {
 }
 
 impl PanicPlan {
+    /// Gives half of the seeds a plan in which the nodes catch panics, but no command panics.
+    pub(crate) fn harmless_for_seed(seed: u64) -> Option<Self> {
+        // Unlike the lowest bit, the parity is independent of the workload, which rotates by seed.
+        (seed.count_ones() % 2 == 1).then_some(Self { every: 1, buggy_hosts: 0 })
+    }
+
     pub(crate) fn for_seed(seed: u64) -> Self {
         let buggy_hosts = match seed % 5 {
             0 => 0b0010_0010,
