@@ -1,35 +1,87 @@
 //! Detects key types that do not round-trip, or whose `Ord` differs from their encoded order.
 //!
 //! A [`Table`](super::Table) sorts its rows by encoded key, so with such a type it would silently
-//! behave differently from a `BTreeMap`. [`check`] compares each new key with a nearby key on each
-//! side. A debug build panics on a mismatch. A release build only warns, once per type, because
-//! existing tables may already have such keys.
+//! behave differently from a `BTreeMap`. Each new key, range bound and deserialized key is compared
+//! with nearby keys. A mismatch only causes a warning, once per type, because a node must be able
+//! to load and replay data that already has such keys. An insert also panics in a debug build.
 
-use std::{any::type_name, collections::BTreeSet};
+use std::{any::type_name, borrow::Borrow, cell::Cell, collections::BTreeSet};
 
 use serde::de::DeserializeOwned;
 
 use super::{key, layers::TableLayers, memtable::EncodedKey};
 use crate::runtime::sync::Mutex;
 
+const MISORDERED: &str = "its `Ord` order differs from its serialized order, so ranges and \
+    iterators will not match those of a `BTreeMap`";
+
+thread_local! {
+    static IS_STRICT: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Turns this thread's warnings about table keys into panics, for the test kit. Not part of the
+/// public API.
+pub fn panic_on_unsupported_keys() {
+    IS_STRICT.set(true);
+}
+
 /// Checks a key that is about to be inserted.
 pub(super) fn check<K: Ord + DeserializeOwned>(key: &K, bytes: &[u8], layers: &TableLayers) {
-    // Skip `String`, primitives, and tuples and arrays of primitives. Only the names of other types
-    // contain a module path, and thus a colon.
-    let is_known_safe =
-        !type_name::<K>().contains(':') || type_name::<K>() == type_name::<String>();
-    if is_known_safe {
+    if is_known_safe::<K>() {
         return;
     }
     let Some(problem) = find_problem(key, bytes, &layers.nearby_keys(bytes)) else { return };
     let name = type_name::<K>();
+    report(name, &problem);
     debug_assert!(false, "`{name}` cannot be the key of a table, because {problem}");
+}
+
+/// Checks a bound of a range, which may be out of order even if all the keys are in order.
+pub(super) fn check_bound<K, Q>(bound: &Q, bytes: &[u8], layers: &TableLayers)
+where
+    K: Borrow<Q> + DeserializeOwned,
+    Q: Ord + ?Sized,
+{
+    if !is_known_safe::<K>()
+        && !layers.neighbours_by_level(bytes).iter().all(|keys| is_between::<K, Q>(bound, keys))
+    {
+        report(type_name::<K>(), MISORDERED);
+    }
+}
+
+/// Returns a check for the keys of a map and their encodings, which may arrive in any order.
+pub(super) fn sequence_check<K: Ord>() -> impl FnMut(K, &[u8]) {
+    let is_safe = is_known_safe::<K>();
+    let mut previous: Option<(K, Vec<u8>)> = None;
+    move |key, bytes| {
+        if is_safe {
+            return;
+        }
+        if let Some((previous_key, previous_bytes)) = &previous
+            && key.cmp(previous_key) != bytes.cmp(previous_bytes)
+        {
+            report(type_name::<K>(), MISORDERED);
+        }
+        previous = Some((key, bytes.to_vec()));
+    }
+}
+
+/// Whether `K` consists only of primitives, strings, tuples and arrays. The name of any other type
+/// contains another module path, and thus a colon.
+fn is_known_safe<K>() -> bool {
+    let name = type_name::<K>();
+    let string = type_name::<String>();
+    !name.contains(':') || name == string || name.split(string).all(|rest| !rest.contains(':'))
+}
+
+fn report(name: &'static str, problem: &str) {
     static WARNED: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+
+    let message =
+        format_args!("`{name}` is the key of a table, but {problem}. See docs/tables.md#key-types");
+    assert!(!IS_STRICT.get(), "{message}");
     if WARNED.lock().insert(name) {
-        tracing::warn!(
-            "`{name}` is the key of a table, but {problem}. See the `Table` documentation for \
-             supported key types"
-        );
+        tracing::warn!("{message}");
     }
 }
 
@@ -37,7 +89,7 @@ pub(super) fn check<K: Ord + DeserializeOwned>(key: &K, bytes: &[u8], layers: &T
 fn find_problem<K: Ord + DeserializeOwned>(
     key: &K,
     bytes: &[u8],
-    [below, above]: &[Option<EncodedKey>; 2],
+    neighbours: &[Option<EncodedKey>; 2],
 ) -> Option<String> {
     let decoded = match key::decode::<K>(bytes) {
         Ok(decoded) => decoded,
@@ -47,14 +99,18 @@ fn find_problem<K: Ord + DeserializeOwned>(
         return Some("a key changes when it is read back; normalize it before you use it".into());
     }
 
+    (!is_between::<K, K>(key, neighbours)).then(|| MISORDERED.into())
+}
+
+/// Whether `Ord` also puts `key` between its neighbours in encoded order.
+fn is_between<K, Q>(key: &Q, [below, above]: &[Option<EncodedKey>; 2]) -> bool
+where
+    K: Borrow<Q> + DeserializeOwned,
+    Q: Ord + ?Sized,
+{
     let decode = |bytes: &Option<EncodedKey>| key::decode::<K>(bytes.as_ref()?).ok();
-    let is_ordered = decode(below).is_none_or(|below| below < *key)
-        && decode(above).is_none_or(|above| above > *key);
-    (!is_ordered).then(|| {
-        "its `Ord` order differs from its serialized order, so ranges and iterators will not \
-         match those of a `BTreeMap`"
-            .into()
-    })
+    decode(below).is_none_or(|below| below.borrow() < key)
+        && decode(above).is_none_or(|above| above.borrow() > key)
 }
 
 #[cfg(test)]

@@ -256,6 +256,12 @@ impl TableLayers {
         [frozen_below.or(on_disk.prev), above.or(frozen_above).or(on_disk.next)]
     }
 
+    /// Returns the nearest keys below and above `key` in each memtable and on disk.
+    pub(super) fn neighbours_by_level(&self, key: &[u8]) -> [[Option<EncodedKey>; 2]; 3] {
+        let on_disk = self.disk_rows.as_ref().map(|rows| rows.neighbours(key)).unwrap_or_default();
+        [neighbours(&self.active, key), neighbours(&self.frozen, key), [on_disk.prev, on_disk.next]]
+    }
+
     /// Freezes the active memtable, and returns the clone that the checkpoint will write.
     pub(super) fn freeze(
         &mut self,

@@ -77,6 +77,7 @@ pub(crate) use self::{
 pub use self::{
     entry::{Entry, ValueMut},
     iter::Iter,
+    key_check::panic_on_unsupported_keys,
 };
 
 /// A disk-backed ordered map, for state that is too large for a `BTreeMap`. See [`docs/tables.md`].
@@ -124,9 +125,10 @@ pub use self::{
 ///   field, a read returns it in lower case right after the write.
 /// - **Keys are ordered by their serialized form.** This matches `BTreeMap` for numbers, strings,
 ///   sequences, tuples, and structs and enums that derive `Ord`. However, an enum with explicit
-///   discriminants sorts in declaration order, a `PathBuf` sorts as a string, and `Reverse` has no
-///   effect. On a mismatch, debug builds panic and release builds log a warning. Equality also uses
-///   the serialized form, so the paths `a/b` and `a//b` are distinct keys.
+///   discriminants sorts in declaration order, and `Reverse` has no effect. `PathBuf`, chrono's
+///   `DateTime` and semver's `Version` sort as strings. A mismatch logs a warning, and makes an
+///   insert panic in a debug build. Equality also uses the serialized form, so the paths `a/b` and
+///   `a//b` are distinct keys.
 /// - **A borrowed key must serialize like the key type.** A `&str` finds a `String`, but a slice
 ///   does not find a `[u8; 32]`. Debug builds panic on such a lookup.
 /// - **Some serde attributes are unsupported:** `flatten` on a table, and `flatten`, `tag`,
@@ -308,6 +310,16 @@ where
         bytes
     }
 
+    /// Encodes a bound of a range.
+    fn encode_bound<Q: Ord + Serialize + ?Sized>(&self, bound: &Q) -> Vec<u8>
+    where
+        K: Borrow<Q>,
+    {
+        let bytes = Self::encode_lookup_key(bound);
+        key_check::check_bound::<K, Q>(bound, &bytes, &read_lock(&self.layers));
+        bytes
+    }
+
     /// Returns a copy of the value for `key`, if there is one.
     pub fn get<Q: Ord + Serialize + ?Sized>(&self, key: &Q) -> Option<V>
     where
@@ -337,6 +349,10 @@ where
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         let bytes = encode_key(&key);
         key_check::check(&key, &bytes, &read_lock(&self.layers));
+        self.insert_encoded(bytes, value)
+    }
+
+    fn insert_encoded(&mut self, bytes: Vec<u8>, value: V) -> Option<V> {
         let old = self.get_encoded(&bytes);
         let old_hash = old.as_ref().map(|old| Self::row_hash(&bytes, old));
         self.put(bytes, old_hash, Some(value));
@@ -396,8 +412,8 @@ where
     where
         K: Borrow<Q>,
     {
-        let [from, to] =
-            [range.start_bound(), range.end_bound()].map(|key| key.map(Self::encode_lookup_key));
+        let [from, to] = [range.start_bound(), range.end_bound()]
+            .map(|bound| bound.map(|key| self.encode_bound(key)));
         Iter::new(read_lock(&self.layers).entries(KeyRange::from_bounds(from, to)), None)
     }
 
@@ -467,7 +483,7 @@ where
     where
         K: Borrow<Q>,
     {
-        let key = EncodedKey::from(Self::encode_lookup_key(from));
+        let key = EncodedKey::from(self.encode_bound(from));
         let lower = KeyRange { from: EncodedKey::default(), to: Some(key.clone()) };
         let halves = [
             (ScanDirection::Reverse, lower),

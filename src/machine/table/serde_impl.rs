@@ -17,7 +17,7 @@ use serde::{
 };
 
 use super::{
-    Table, hash_and_size, key,
+    Table, encode_key, hash_and_size, key, key_check,
     layers::TableLayers,
     read_lock, rejected_row,
     serde_mode::{self, SerdeMode},
@@ -262,8 +262,11 @@ where
     /// Deserializes a map into a table that has no rows on disk yet.
     fn deserialize_in_memory<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut table = Self::new();
-        deserializer.deserialize_map(RowVisitor(&mut |key, value| {
-            table.insert(key, value);
+        let mut check_order = key_check::sequence_check();
+        deserializer.deserialize_map(RowVisitor(&mut |key: K, value| {
+            let bytes = encode_key(&key);
+            check_order(key, &bytes);
+            table.insert_encoded(bytes, value);
             Ok(())
         }))?;
         Ok(table)
@@ -276,9 +279,11 @@ where
     ) -> Result<Self, D::Error> {
         let encoding = encoding_of(deserializer.is_human_readable());
         let mut hash_sum = 0_u64;
+        let mut check_order = key_check::sequence_check();
         let imported = store.import_table(|insert| {
             deserializer.deserialize_map(RowVisitor(&mut |key: K, value: V| {
                 let bytes = key::encode(&key).map_err(|e| e.to_string())?;
+                check_order(key, &bytes);
                 // Skip `value_check`, which must not keep a node from loading a snapshot.
                 let row = payload::write_row(&value, encoding, NestingLimit::State)
                     .map_err(|e| e.to_string())?;

@@ -5,6 +5,7 @@ mod divergence;
 mod encodings;
 mod skip;
 mod state_types;
+mod table_keys;
 mod table_rows;
 mod tables;
 mod timers;

@@ -1,0 +1,95 @@
+//! Tests the warning about a key whose `Ord` differs from its serialized order.
+//!
+//! The warning is logged once per type, so each case has its own key type.
+
+use std::{cmp::Reverse, collections::BTreeMap, fs};
+
+use serde::{Deserialize, Serialize};
+use sixbells::{Config, Table};
+use tempfile::{NamedTempFile, TempDir};
+
+use crate::support::{Hosts, logging};
+
+macro_rules! version {
+    ($name:ident $map:ident) => {
+        mod $name {
+            use super::*;
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub(super) struct Scores {
+                pub(super) best: $map<Reverse<i8>, ()>,
+            }
+
+            #[sixbells::state_machine]
+            impl Scores {
+                pub fn add(&mut self, score: i8) {
+                    self.best.insert(Reverse(score), ());
+                }
+            }
+        }
+    };
+}
+
+version!(map BTreeMap);
+version!(table Table);
+
+/// Counts the warnings that this thread logs while it runs `work`.
+fn count_warnings(work: impl FnOnce()) -> usize {
+    let file = NamedTempFile::new().unwrap();
+    let log = logging::isolated(tracing_subscriber::fmt().with_writer(file.reopen().unwrap()));
+    tracing::dispatcher::with_default(&log, work);
+    fs::read_to_string(file.path()).unwrap().matches("its serialized order").count()
+}
+
+#[test]
+fn misordered_bound_warns_once() {
+    let ordered = Table::from([(Some(1), ()), (Some(2), ()), (Some(3), ())]);
+    assert_eq!(count_warnings(|| drop(ordered.range(None..=Some(2)))), 0);
+
+    let table = Table::from([(Reverse(1_i16), ())]);
+    assert_eq!(count_warnings(|| drop(table.range(..Reverse(0)))), 1);
+    assert_eq!(count_warnings(|| drop(table.range(Reverse(2)..))), 0);
+
+    let mut table = Table::from([(Reverse(1_i32), ())]);
+    assert_eq!(count_warnings(|| drop(table.split_off(&Reverse(2)))), 1);
+}
+
+#[test]
+fn misordered_map_is_loaded_into_memory_with_a_warning() {
+    let warnings = count_warnings(|| {
+        let table: Table<Reverse<i64>, u8> = serde_json::from_str(r#"{"2":0,"1":0}"#).unwrap();
+        assert_eq!(table.len(), 2);
+    });
+    assert_eq!(warnings, 1);
+}
+
+#[test]
+fn misordered_map_is_migrated_to_disk_with_a_warning() {
+    let migration = async {
+        let dir = TempDir::new().unwrap();
+        let mut hosts = Hosts::new(1, Config::default());
+        hosts.use_real_disks(dir.path());
+        let node = hosts.start(1).await;
+        for score in [1, 2, 3] {
+            map::ScoresHandle::from(node.handle()).add(score).await.unwrap();
+        }
+        node.snapshot().await.unwrap();
+        node.shutdown().await;
+
+        let node = hosts.start::<table::Scores>(1).await;
+        assert_eq!(node.read_with(|scores| scores.best.len()).await, Ok(3));
+        node.shutdown().await;
+    };
+
+    let warnings = count_warnings(|| {
+        // The node loads its snapshot on a blocking thread.
+        let log = tracing::dispatcher::get_default(Clone::clone);
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .on_thread_start(move || std::mem::forget(tracing::dispatcher::set_default(&log)))
+            .build();
+        runtime.unwrap().block_on(migration);
+    });
+    assert_eq!(warnings, 1);
+}
