@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Field, Schema, Type, display_name, field_path};
+use super::{Field, Schema, Type, display_name, field_path, std_time};
 
 /// An incompatibility between two schemas, and where it occurs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -228,6 +228,8 @@ impl SchemaComparison<'_> {
                 self.compare_unnamed(path, key, writer_key);
                 self.compare_unnamed(path, value, writer_value);
             }
+            (Type::Fields(readers), Type::Fields(writers))
+                if std_time::are_counterparts(readers, writers) => {}
             (Type::Fields(readers), Type::Fields(writers)) => {
                 self.compare_fields(readers, reader_name, writers, writer_name);
             }

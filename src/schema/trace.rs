@@ -46,8 +46,10 @@ struct SchemaTracer<'a> {
     path: Vec<PathStep>,
     /// The visitors along the current path, to detect recursion through newtypes and collections.
     visitors: Vec<Name>,
-    /// Maps each Rust type name to its name in the schema.
-    schema_names: BTreeMap<Name, String>,
+    /// Maps each Rust type name, with its serde name if `is_exact`, to its name in the schema.
+    schema_names: BTreeMap<(Name, Name), String>,
+    /// See [`Schema::exact`].
+    is_exact: bool,
     /// The name of each struct that has an optional field, and a path to it.
     structs_with_defaults: Vec<(String, Vec<PathStep>)>,
     schema: Schema,
@@ -57,6 +59,15 @@ impl Schema {
     /// Traces the schema of `T`.
     pub fn of<T: DeserializeOwned>() -> Self {
         Self::trace::<T>(cfg!(not(panic = "unwind")))
+    }
+
+    /// Like [`of`](Self::of), but tells [`SystemTime` from `Duration`](super::std_time). The result
+    /// must not be compared with a stored schema.
+    pub(super) fn exact<T: DeserializeOwned>() -> Self {
+        let mut tracer = SchemaTracer::new(&probe_at::<T>);
+        tracer.state.panic_aborts = cfg!(not(panic = "unwind"));
+        tracer.is_exact = true;
+        tracer.trace()
     }
 
     pub(super) fn trace<T: DeserializeOwned>(panic_aborts: bool) -> Self {
@@ -166,6 +177,7 @@ impl<'a> SchemaTracer<'a> {
             path: Vec::new(),
             visitors: Vec::new(),
             schema_names: BTreeMap::new(),
+            is_exact: false,
             structs_with_defaults: Vec::new(),
             schema: Schema::default(),
         }
@@ -288,14 +300,15 @@ impl<'a> SchemaTracer<'a> {
         rust_type: Name,
         trace: impl FnOnce(&mut Self, &str) -> Type,
     ) -> Type {
-        if let Some(schema_name) = self.schema_names.get(rust_type) {
+        let identity = (rust_type, if self.is_exact { name } else { "" });
+        if let Some(schema_name) = self.schema_names.get(&identity) {
             return Type::Named(schema_name.clone());
         }
         let mut candidates =
             (1..).map(|nth| if nth == 1 { name.to_owned() } else { format!("{name}#{nth}") });
         let name =
             candidates.find(|name| !self.schema.types.contains_key(name)).unwrap_or_default();
-        self.schema_names.insert(rust_type, name.clone());
+        self.schema_names.insert(identity, name.clone());
         // Reserve the name, so that a nested type with the same name gets the next number.
         self.schema.types.insert(name.clone(), Type::Any);
         let definition = trace(self, &name);

@@ -10,7 +10,7 @@ use std::{iter, ops::Range};
 use super::{
     Schema, Type,
     compare::{NumericType, parse_numeric_type},
-    display_name, field_path,
+    display_name, field_path, std_time,
 };
 use crate::encoding::payload::{self, Token, next_token};
 
@@ -266,8 +266,10 @@ impl<'a> ValueChecker<'a> {
         let mut required_count = 0;
         for _ in 0..count {
             let (Token::Text(name), value) = next_token(rest)? else { return None };
-            rest = match std::str::from_utf8(name).ok().and_then(|name| fields.get_key_value(name))
-            {
+            let known = std::str::from_utf8(name).ok().and_then(|name| {
+                fields.get_key_value(name).or_else(|| std_time::counterpart(fields, name))
+            });
+            rest = match known {
                 Some((field, definition)) => {
                     required_count += usize::from(!definition.optional);
                     self.check_value(

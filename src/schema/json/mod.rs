@@ -42,7 +42,7 @@ pub(crate) struct Method<'a> {
 
 impl Methods {
     pub(crate) fn of<Request: DeserializeOwned, Reply: DeserializeOwned>() -> Self {
-        Self { requests: Schema::of::<Request>(), replies: Schema::of::<Reply>() }
+        Self { requests: Schema::exact::<Request>(), replies: Schema::exact::<Reply>() }
     }
 
     pub(crate) fn variants(&self) -> Vec<&str> {
