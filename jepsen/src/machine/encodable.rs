@@ -1,12 +1,12 @@
 //! Checks that messages and states survive their encoding, and gives advice that suits a test.
 //!
-//! The library's errors advise bincode for a `Some` that reads back as `None`, but bincode cannot carry
-//! a `serde_json::Value` at all. Their text is stored in responses, so it cannot change.
+//! For a message, the library advises bincode if a `Some` reads back as `None`, but bincode cannot
+//! carry a `serde_json::Value` at all. That text is stored in responses, so it cannot change.
 
 use std::fmt::Debug;
 
 use serde::{Serialize, de::DeserializeOwned};
-use sixbells::{ContentHash, Encoding, StateMachine, schema::Schema};
+use sixbells::{ContentHash, Encoding, StateMachine};
 
 const JSON_NULL: &str = "MessagePack cannot tell a `Some` of JSON's null from `None`. Replace the \
     `Option<serde_json::Value>` with a `Result`, or with a plain `Value`";
@@ -26,11 +26,5 @@ pub(crate) fn check_message<T: Debug + Serialize + DeserializeOwned + Send + Syn
 
 /// Returns the state that a node would load from a snapshot of `state`.
 pub(crate) fn reload<S: StateMachine>(state: &S) -> Result<S, String> {
-    ContentHash::decoded_copy(state).map_err(|error| {
-        // A `serde_json::Value` is opaque.
-        if Schema::of::<S>().opaque_paths().is_empty() {
-            return error.to_string();
-        }
-        format!("{error}. If the field holds JSON, bincode does not help: {JSON_NULL}")
-    })
+    ContentHash::decoded_copy(state).map_err(|error| error.to_string())
 }

@@ -3,6 +3,7 @@
 mod catch_panics;
 mod divergence;
 mod encodings;
+mod json_null;
 mod skip;
 mod state_types;
 mod table_keys;
