@@ -251,7 +251,7 @@ impl ReplayCheck {
             format!(
                 "`apply` is not deterministic: one build has computed two different states{} from \
                  the same log, so a restart changes the effect of past commands. Look for a clock, \
-                 a random number, a setting or the order of a `HashMap`; see \
+                 a random number, a setting, a `Slab` or `SlotMap`, or the order of a `HashMap`; see \
                  docs/service.md#keep-it-deterministic",
                 in_field(field)
             )

@@ -67,7 +67,8 @@ impl Divergence<'_> {
         // `DIVERGED` lists the likely causes, and ends in "or a HashMap".
         let reason = format!(
             "after {position}, this node's state differs from that of node {node}{}; {DIVERGED} \
-             that `apply` iterates over. Another cause is an upgrade that changed what `apply` or \
+             that `apply` iterates over. A `Slab` or `SlotMap` hands out other keys after a \
+             restart. Another cause is an upgrade that changed what `apply` or \
              `tick` does, such as filling a new field, without a new `RELEASE` and a check of \
              `at.release()`",
             in_field(&field)

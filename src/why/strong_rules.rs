@@ -217,9 +217,9 @@ fn node_stopped(view: &ClusterView<'_>) -> Vec<Finding> {
                 Cause::StateDiffers,
                 format!("Node {id} has diverged from the other members' state, so it"),
                 &format!(
-                    "Fix the nondeterminism in `apply`, such as `HashMap` iteration, a clock or a \
-                     random number, or the upgrade that changed what `apply` does. Then restart \
-                     node {id}. If it does not start, {replace}."
+                    "Fix the nondeterminism in `apply`, such as `HashMap` iteration, a `Slab` or \
+                     `SlotMap`, a clock or a random number, or the upgrade that changed what \
+                     `apply` does. Then restart node {id}. If it does not start, {replace}."
                 ),
             ),
             ErrorCode::DiskFull => (

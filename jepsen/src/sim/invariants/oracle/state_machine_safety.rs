@@ -17,7 +17,8 @@ use crate::sim::world::observation::{Host, Observation, Replica};
 /// The likely cause of divergence, assuming that the library is correct.
 pub(crate) const NOT_DETERMINISTIC: &str = "`apply` is not deterministic, or equal states are serialized differently. Check for use of \
      the system clock, random numbers, I/O, static variables or iteration over a HashMap or \
-     HashSet. Also check for results that depend on a `#[serde(skip)]` field, and for a `query` \
+     HashSet. Also check for results that depend on a `#[serde(skip)]` field or on the keys of a \
+     `Slab` or `SlotMap`, and for a `query` \
      that modifies the state. After an upgrade, check for a behaviour change that is not gated on `At::release`, \
      or a `RELEASE` that was not incremented";
 

@@ -18,8 +18,8 @@ use crate::{
 pub(super) const DIFFERENCE: &str = "a difference between two nodes";
 
 const CAUSES: &str = "The second node ran the same calls later, and loaded a snapshot on the way. Look for \
-    the order of a `HashMap` or `HashSet`, the system clock, randomness, a static, or a \
-    `#[serde(skip)]` field. See docs/service.md#keep-it-deterministic";
+    the order of a `HashMap` or `HashSet`, the keys of a `Slab` or `SlotMap`, the system clock, \
+    randomness, a static, or a `#[serde(skip)]` field. See docs/service.md#keep-it-deterministic";
 
 /// The calls of an episode, and the state that they led to.
 pub(super) struct Recording<S: StateMachine> {

@@ -18,8 +18,8 @@ use crate::{
 };
 
 const SKIPPED_FIELD: &str = "Look for a `#[serde(skip)]` field that is not rebuilt, `untagged` \
-    variants with the same shape, or a result that depends on the order of a `HashMap`. See \
-    docs/service.md#serialize-the-whole-state";
+    variants with the same shape, the keys of a `Slab` or `SlotMap`, or a result that depends on \
+    the order of a `HashMap`. See docs/service.md#serialize-the-whole-state";
 
 /// Checks that every command and query could be sent. The history shows only a failed operation.
 pub(super) fn check_requests<S: StateMachine>(entries: &[Entry<S>]) -> Result<(), String> {
