@@ -73,7 +73,7 @@ pub(super) struct MissingField {
     /// The writer's name for that type.
     pub(super) owner: String,
     pub(super) name: String,
-    pub(super) is_option: bool,
+    pub(super) value_type: Type,
 }
 
 /// A type, and the name under which the schema records its fields or variants.
@@ -370,7 +370,7 @@ impl SchemaComparison<'_> {
                 path: field_path(reader_name, name),
                 owner: writer_name.to_owned(),
                 name: name.clone(),
-                is_option: matches!(writer_fields[name].value_type, Type::Maybe(_)),
+                value_type: writer_fields[name].value_type.clone(),
             });
             self.record(
                 &field_path(reader_name, name),

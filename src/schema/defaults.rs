@@ -130,7 +130,7 @@ impl DroppedFields {
         for field in missing.into_iter().filter(|field| !removed.contains(&field.path)) {
             let unset = match defaults.and_then(|all| all.0.get(&field.owner)?.get(&field.name)) {
                 Some(default) => Unset::Recorded(default.clone()),
-                None if field.is_option => Unset::Nil,
+                None if matches!(field.value_type, Type::Maybe(_)) => Unset::Nil,
                 None => Unset::Zero,
             };
             self.0.entry(field.path).or_default().push(unset);

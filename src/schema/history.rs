@@ -77,7 +77,7 @@ pub(crate) struct StoredSchemaComparison {
     pub(crate) unversioned_fields: BTreeSet<String>,
     /// The previous state schema, if this upgrade changes it.
     pub(crate) previous_state: Option<Schema>,
-    /// Why this version's command schema is incompatible with the previous one. It prevents startup
+    /// Why this version's schemas are incompatible with the previous ones. It prevents startup
     /// only if the cluster uses MessagePack, because the checks do not apply to bincode.
     rejection: Option<String>,
     /// Command fields that only the previous version read. Replay would drop them, so no command in
@@ -177,7 +177,8 @@ impl SchemaHistory {
             comparison.rejection = current
                 .command
                 .rejection_reason(&previous.command, &may_lose)
-                .or_else(|| current.command.renamed_command(&previous.command, &may_lose));
+                .or_else(|| current.command.renamed_command(&previous.command, &may_lose))
+                .or_else(|| current.state.moved_collection(&previous.state, &may_lose));
             let schema_pairs = [
                 (&current.command, &previous.command),
                 (&current.query, &previous.query),

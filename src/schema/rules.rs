@@ -9,6 +9,7 @@
 //! | A field is removed, and the struct gains none | Accepted |
 //! | A field is removed and another added, which may be a rename | Rejected |
 //! | A command is removed and one with the same fields added | Rejected, by `renamed_command` |
+//! | A collection moves to another struct | Rejected, by `moved_collection` |
 //! | Values would change silently | Rejected |
 //! | Values cannot be decoded | Needs no rule, because decoding fails |
 //! | A table's key type changes | Rejected, unless the rows are rewritten |

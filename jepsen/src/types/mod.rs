@@ -210,6 +210,10 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
         }
     }
 
+    if let Some(why) = current.state.moved_collection(&previous.state, &may_lose) {
+        errors.push(format!("a node would not start: {why}"));
+    }
+
     let lines = |lines: Vec<String>| {
         lines.iter().collect::<BTreeSet<_>>().iter().fold(String::new(), |mut text, line| {
             let _ = writeln!(text, "- {line}");

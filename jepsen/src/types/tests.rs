@@ -81,6 +81,28 @@ fn reports_incompatible_changes() {
     }
 }
 
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Empty {}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Notes<T: Default> {
+    #[serde(default)]
+    notes: T,
+}
+
+#[test]
+fn reports_a_collection_that_moves_with_its_name_and_type() {
+    release!(flat 4 { notes: Vec<u8>, inner: Empty } {});
+    release!(moved 4 { inner: Notes<Vec<u8>> } {});
+    release!(deeper 4 { inner: Notes<Option<Notes<Vec<u8>>>> } {});
+    release!(unrelated 4 { inner: Notes<Vec<bool>> } {});
+
+    assert!(compare_versions::<flat::Shop, moved::Shop>().0.contains("moved to `Notes.notes`"));
+    assert!(compare_versions::<flat::Shop, deeper::Shop>().0.contains("moved to `Notes.notes`"));
+    assert!(compare_versions::<deeper::Shop, flat::Shop>().0.contains("moved to `Shop.notes`"));
+    assert_eq!(compare_versions::<flat::Shop, unrelated::Shop>().0, "");
+}
+
 /// The defaults of fields that follow an opaque field must still be detected.
 #[test]
 fn opaque_field_does_not_hide_later_defaults() {
