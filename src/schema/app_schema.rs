@@ -191,9 +191,8 @@ impl WriterSchema {
             |diff| match &diff.harm {
                 Incompatibility::Unreadable(reason) => Some(format!(
                     "a table has a row that this application version cannot read. {}: {reason}. \
-                     Keep the types of existing rows and add `#[serde(default)]` to new fields. \
-                     Alternatively, take a backup with the previous version and restore the \
-                     backup with this version",
+                     Keep the types of existing rows. Alternatively, take a backup with the \
+                     previous version and restore the backup with this version",
                     diff.subject()
                 )),
                 _ => None,

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Field, Schema, Type, display_name, field_path, std_time};
+use super::{Field, MISSING_FIELD_ADVICE, Schema, Type, display_name, field_path, std_time};
 
 /// An incompatibility between two schemas, and where it occurs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -389,7 +389,7 @@ impl SchemaComparison<'_> {
         for (name, _) in added.iter().filter(|(_, field)| !field.optional) {
             self.record_unreadable(
                 &field_path(reader_name, name),
-                "this field is missing and has no default; add `#[serde(default)]`",
+                format!("this field is missing and has no default. {MISSING_FIELD_ADVICE}"),
             );
         }
     }

@@ -18,6 +18,14 @@
 
 use super::{Difference, Incompatibility, Schema, Type, compare::MissingField, field_path};
 
+/// Advice for data that fails to decode. It is conditional, because serde gives the cause only as text.
+pub(crate) const MISSING_FIELD_ADVICE: &str = "If a missing field or parameter is new, add \
+    `#[serde(default)]`. If it was renamed, add `#[serde(alias = \"..\")]`. If it moved, put it \
+    back, because a default discards its data";
+
+pub(crate) const DELETED_METHOD_ADVICE: &str = "If a method was deleted, put it back, stop its \
+    callers, and take a snapshot on every node before you delete it";
+
 impl Difference {
     /// Returns why this difference rules out opening stored data. `may_lose` selects the paths
     /// whose values may be dropped.
@@ -37,7 +45,7 @@ impl Difference {
                 Some(format!(
                     "the field `{field}` of `{owner}` is on disk but missing from this application \
                      version. If the field was renamed to `{added}`, add `#[serde(alias = \
-                     \"{field}\")]`. To drop the field, {may_lose_hint}"
+                     \"{field}\")]`. If it moved, put it back. To drop the field, {may_lose_hint}"
                 ))
             }
             Incompatibility::Changed(reason) => Some(format!(

@@ -30,7 +30,8 @@
 //! The check cannot detect that the meaning of a field has changed. It also cannot inspect types
 //! that use `#[serde(untagged)]`, `#[serde(flatten)]` or a custom `Deserialize` implementation, and
 //! sees only the variant names of a `#[serde(tag = "...")]` enum. It prints the types that it could
-//! not compare.
+//! not compare. It misses a new field that lacks a default if an earlier required field of the
+//! struct has such a type, as with a `Decimal`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -210,6 +211,13 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
         }
     }
 
+    if !errors.is_empty() && !added_variants(&current.command, &previous.command).is_empty() {
+        errors.push(
+            "to delete a method, put it back, stop its callers, and take a snapshot on every node. \
+             Then delete the method and this schema file"
+                .into(),
+        );
+    }
     if let Some(why) = current.state.moved_collection(&previous.state, &may_lose) {
         errors.push(format!("a node would not start: {why}"));
     }

@@ -72,6 +72,7 @@ fn reports_incompatible_changes() {
     let (errors, _) = compare_versions::<first::Shop, broken::Shop>();
     for expected in [
         "`Command::Clear`: unknown variant",
+        "stop its callers",
         "`Command::Sell`: not every `u32` fits into `u16`",
         "`Command::Paint.color`: the string might not be the name of an enum variant",
         "`Command::Paint.age`: the value may be `None`",

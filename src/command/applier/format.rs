@@ -142,8 +142,8 @@ impl Applier {
             path => io::Error::new(
                 error.kind(),
                 format!(
-                    "{error}, at `{path}`. Run an application version that can read this field; \
-                     see docs/upgrades.md for the schema evolution rules"
+                    "{error}. Decoding failed at `{path}`. Run an application version that can \
+                     read this field; see docs/upgrades.md for the schema evolution rules"
                 ),
             ),
         }

@@ -78,6 +78,7 @@ use crate::{
     },
     encoding::codec::CodecError,
     error::Error,
+    schema::{DELETED_METHOD_ADVICE, MISSING_FIELD_ADVICE},
     status::eventual::{ReplicaId, VersionVector},
     types::ids::{DiskId, NodeId},
 };
@@ -532,7 +533,8 @@ impl Replica {
         self.tentative.undecodable().map(|(author, reason)| {
             Error::Unavailable(format!(
                 "this node must be upgraded. It runs application version {}, which cannot decode \
-                 an operation from node {}. Cause: {reason}",
+                 an operation from node {}. Cause: {reason}. {DELETED_METHOD_ADVICE}. \
+                 {MISSING_FIELD_ADVICE}",
                 self.tentative.current().applier.running_app_version(),
                 author.node
             ))

@@ -22,6 +22,7 @@ use crate::{
     config::Config,
     error::Error,
     runtime::{Instant, Runtime},
+    schema::{DELETED_METHOD_ADVICE, MISSING_FIELD_ADVICE},
     status::strong::Member,
     storage::{SnapshotFile, SnapshotStore},
     transport::{
@@ -74,19 +75,19 @@ impl WriterVersion {
     }
 
     /// What the operator can do if the node stops.
-    pub(crate) fn advice(self) -> &'static str {
-        match self {
-            Self::Newer { .. } => "upgrade this node",
+    pub(crate) fn advice(self) -> String {
+        let recovery = match self {
+            Self::Newer { .. } => return "upgrade this node".into(),
             Self::Older => {
                 "start a member that can still decode the entry. Alternatively, restart this \
                  node with an application version that supports the entry"
             }
             Self::Unknown => {
                 "restart this node with an application version that can decode the entry, such \
-                 as the version on the leader or the one that this node ran before. To remove a \
-                 command, first take a snapshot with a version that has it"
+                 as the version on the leader or the one that this node ran before"
             }
-        }
+        };
+        format!("{recovery}. {DELETED_METHOD_ADVICE}. {MISSING_FIELD_ADVICE}")
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests compatibility between versions of the library and of the application.
 
 mod deployments;
+mod everyday_edits;
 mod incompatible_data;
 mod released;
 mod schema_evolution;

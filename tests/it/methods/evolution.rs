@@ -199,7 +199,7 @@ async fn advice_for_a_removed_method_that_is_still_in_the_log_works() {
         Ok(node) => node.stopped().await,
         Err(error) => error.to_string(),
     };
-    for advice in ["the one that this node ran before", "first take a snapshot"] {
+    for advice in ["the one that this node ran before", "take a snapshot on every node"] {
         assert!(error.contains(advice), "{error}");
     }
 
