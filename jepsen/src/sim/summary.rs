@@ -30,8 +30,9 @@ pub(super) struct Summary {
     release: u32,
     /// How often each method was called without a definite failure, by name.
     calls: BTreeMap<String, u64>,
-    /// The methods whose arguments a random test cannot invent, or can invent only in part.
+    /// The methods whose arguments a random test cannot invent.
     impossible: Vec<String>,
+    /// The types of which it can invent only some values.
     partial: Vec<String>,
     rejections: String,
     quick_run: Option<Coverage>,
@@ -49,7 +50,7 @@ impl Summary {
         if let Some(coverage) = &quick_run {
             summary.has_set_timer = coverage.has_set_timer;
             summary.impossible.clone_from(&random.impossible);
-            summary.partial.clone_from(&random.partial);
+            summary.partial.extend(random.partial.iter().cloned());
             summary.rejections.clone_from(&random.rejections);
         }
         Self { quick_run, ..summary }
@@ -140,13 +141,13 @@ impl fmt::Display for Summary {
         }
 
         let uncalled: Vec<_> = uncalled.into_keys().collect();
-        for (label, methods) in [
+        for (label, names) in [
             ("never called", &uncalled),
             ("cannot invent arguments (use `Test::arguments`)", &self.impossible),
-            ("can invent only some arguments", &self.partial),
+            ("can invent only some values of", &self.partial),
         ] {
-            if !methods.is_empty() {
-                writeln!(f, "  {label}: {}", methods.join(", "))?;
+            if !names.is_empty() {
+                writeln!(f, "  {label}: {}", names.join(", "))?;
             }
         }
         f.write_str(&self.rejections)?;

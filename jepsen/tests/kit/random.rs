@@ -237,7 +237,7 @@ fn upgrade_passes_with_nan_and_the_summary_names_the_gaps() {
         "RELEASE: 3\n",
         "never called: forbidden, tagged\n",
         "(use `Test::arguments`): tagged\n",
-        "only some arguments: put, tagged_list\n",
+        "only some values of: SocketAddr, Tagged\n",
         "no timer was ever set\n",
     ] {
         assert!(summary.contains(line), "{summary}");

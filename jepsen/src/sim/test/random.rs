@@ -22,13 +22,13 @@ impl<S: StateMachine> Test<S> {
     /// The values come from the types' own `Deserialize`. Most are small numbers, short strings,
     /// or parts of recent calls, of their results and of the [`setup`](Self::setup) commands. Some look
     /// like real data, such as an email address, a path or a currency. Some are extremes:
-    /// the smallest and largest numbers, and empty, long or non-ASCII text. A
+    /// the smallest and largest numbers, decimals and dates, and empty, long or non-ASCII text. A
     /// [`Time`](sixbells::Time) is mostly near the present, and a `Duration` mostly a few seconds.
     /// Calls that the encoding rejects are skipped.
     ///
-    /// The summary names the methods whose arguments cannot be invented, or only in part, as with
-    /// serde's `tag` and `flatten` or a validated string. Supply their
-    /// [`arguments`](Self::arguments).
+    /// The summary names the methods whose arguments cannot be invented, and the types that can be
+    /// invented only in part, as with serde's `tag` and `flatten` or a validated string. Supply
+    /// such [`arguments`](Self::arguments).
     #[doc(alias("fuzz", "property test"))]
     pub fn random() -> Self {
         let options = Options { has_extremes: true, quick_calls: 100_000, ..Options::default() };
