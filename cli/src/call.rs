@@ -5,9 +5,9 @@ use std::{
     io::{self, ErrorKind, Write},
 };
 
-use sixbells::{AdminClient, Error, ErrorCode, JsonCall, JsonClient, Mode};
+use sixbells::{Error, ErrorCode, JsonCall, JsonClient, Mode};
 
-use crate::{INTERRUPTED, PROBLEMS_FOUND, error_text, output, platform::shutdown_signal};
+use crate::{Cli, INTERRUPTED, PROBLEMS_FOUND, error_text, output, platform::shutdown_signal};
 
 /// Exit code: the command may have been applied.
 const OUTCOME_UNKNOWN: u8 = 4;
@@ -26,6 +26,8 @@ impl std::error::Error for BadCall {}
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Verb {
+    /// List the methods, with the JSON shapes of their arguments and results.
+    List,
     /// Run a query.
     Read {
         /// Read a member's own state, which needs no quorum, but may be stale.
@@ -58,9 +60,14 @@ pub(crate) struct Words {
     words: Vec<String>,
 }
 
-pub(crate) async fn run(cluster: &AdminClient, verb: &Verb) -> anyhow::Result<u8> {
-    let client = JsonClient::connect(cluster).await?;
+pub(crate) async fn run(cli: &Cli, verb: &Verb) -> anyhow::Result<u8> {
+    let client = JsonClient::connect(&cli.cluster.connect()?).await?;
     match verb {
+        Verb::List => {
+            let listing = client.list()?;
+            cli.print(&listing, || listing.to_string())?;
+            Ok(0)
+        }
         Verb::Read { local, call } => {
             let query = client.query(&call.words).map_err(BadCall)?;
             note_if_tentative(&client);

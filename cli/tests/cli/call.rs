@@ -26,6 +26,7 @@ struct Awkward {
 
 #[sixbells::state_machine]
 impl Tickets {
+    #[serde(alias = "Take")]
     pub(crate) fn reserve(&mut self, seat: u32, customer: String) -> Result<usize, String> {
         if self.0.contains_key(&seat) {
             return Err("taken".into());
@@ -108,6 +109,7 @@ async fn writes_reads_and_watches_and_reads_a_survivor() {
 
     assert_eq!(cluster.call("write reserve seat:=7 customer=alice", 0), "1");
     assert_eq!(cluster.call("write Reserve seat=7 customer=bob", 1), r#"{"Err":"taken"}"#);
+    assert_eq!(cluster.call("write take seat=7 customer=bob", 1), r#"{"Err":"taken"}"#);
     assert_eq!(cluster.call("read held_by customer=alice", 0), "1");
     assert_eq!(lines.next().unwrap().unwrap(), "1");
     watch.kill().unwrap();
@@ -152,10 +154,11 @@ async fn typos_get_the_valid_names_and_awkward_types_work() {
         ("read reserve seat:=1 customer=a", "for `write`: `reserve`"),
         ("read held_by costumer=alice", "expected `customer`"),
         ("write reserve seat:=1 customer=a note=b", "expected `customer`, `seat`"),
-        ("write reserve 1 a", "`customer`, `seat`"),
+        ("write reserve 1 a", "expected {customer: string, seat: u32}"),
+        ("write reserve seat=front customer=a", "`seat`: found a string; expected u32"),
         ("write reserve seat:=1", "missing field `customer`"),
         (
-            "write reserve seat=front customer=a",
+            "write reserve seat:=4294967296 customer=a",
             "`Command::Reserve.seat`: this value does not fit into `u32`",
         ),
         ("write reserve seat:=1 customer:=a", "`customer` is not valid JSON"),
@@ -170,6 +173,20 @@ async fn typos_get_the_valid_names_and_awkward_types_work() {
         cluster.call(&format!("read echo value:={value}"), 0),
         format!(r#"[{value},"NaN"]"#)
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn list_shows_what_each_method_takes_and_returns() {
+    let cluster = Cluster::new(1);
+    let _node = cluster.builder_of::<Tickets>(1).start().await.unwrap();
+
+    let text = cluster.call("list", 0);
+    let reserve = "write reserve\n  arguments  {customer: string, seat: u32}\n  result     u64\n  \
+                   error      string\n";
+    assert!(text.contains(reserve) && text.contains("read held_by\n"), "{text}");
+
+    let json: serde_json::Value = serde_json::from_str(&cluster.call("list --json", 0)).unwrap();
+    assert_eq!(json["queries"]["held_by"]["arguments"], "{customer?: string | null}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -200,6 +217,9 @@ async fn tuple_and_unit_variants_work_in_eventual_mode() {
     let (note, result) = output.split_once('\n').unwrap();
     assert!(note.contains("tentative"), "{note}");
     assert_eq!(result, r#"{"a=b":-2}"#);
+    let list = cluster.call("list", 0);
+    assert!(list.contains("write put\n  arguments  [string, i64]\n"), "{list}");
+    assert!(list.contains("read\n  arguments  {}\n  result     {[string]: i64}\n"), "{list}");
 
     for command in ["delete key=c", "put key=c value:=3", "put c three"] {
         let error = cluster.call(&format!("write {command}"), 2);

@@ -2,12 +2,64 @@
 
 use std::collections::BTreeSet;
 
+use serde::de::DeserializeOwned;
 use serde_json::{json, value::RawValue};
 
-use super::{Method, object};
-use crate::schema::{Schema, Type};
+use super::{
+    Method,
+    arguments::{Format, with_path},
+    object,
+};
+use crate::{
+    encoding::{
+        bounded_de,
+        payload::{self, Encoding},
+    },
+    schema::{Schema, Type},
+};
 
 impl Method<'_> {
+    /// Converts the arguments to the application's command or query.
+    pub(crate) fn decode<T: DeserializeOwned>(self, arguments: &str) -> Result<T, String> {
+        let msgpack = self.encode(arguments)?;
+        let json = self.encode_as(Format::Json, arguments)?;
+
+        // serde_json decides what is valid, because the schema cannot check inside an opaque type.
+        match bounded_de::deserialize(&mut serde_json::Deserializer::from_slice(&json)) {
+            // It can misread the last bit of a float, though, so prefer the other decoder's value.
+            Ok(request) => Ok(payload::read(&msgpack).unwrap_or(request)),
+            Err(error) => {
+                let mut input = payload::strip_msgpack_prefix(&msgpack).unwrap_or_default();
+                let path = payload::decode_error_path::<T>(Encoding::MessagePack, &mut input);
+                Err(self.explain(&error, &path))
+            }
+        }
+    }
+
+    /// Describes an error at `path`, which starts at the request.
+    fn explain(self, error: &serde_json::Error, path: &str) -> String {
+        let schema = &self.methods.requests;
+        let path = path.strip_prefix(self.variant.unwrap_or_default()).unwrap_or(path);
+        let path = path.trim_start_matches('.');
+        let mut ty = self.parameters();
+        for name in path.split_terminator('.') {
+            ty = match (schema.without_option(ty), name.parse()) {
+                (list @ (Type::List(_) | Type::Set(_) | Type::Tuple(_)), Ok(index)) => {
+                    list.item(index)
+                }
+                (object, _) => schema.member(object, name),
+            };
+        }
+
+        // The position is not in the caller's text.
+        let position = format!(" at line {} column {}", error.line(), error.column());
+        let reason = error.to_string().replace(&position, "");
+        match ty {
+            Type::Any => with_path(path, reason),
+            ty => with_path(path, format!("{reason}; the shape is {}", schema.shape(ty))),
+        }
+    }
+
     /// Converts a query string to arguments. A value is JSON, unless its parameter takes text.
     pub(crate) fn query_string_to_json(self, query: &str) -> Result<String, String> {
         // The parser replaces invalid UTF-8 by U+FFFD.
@@ -21,11 +73,11 @@ impl Method<'_> {
 
         let schema = &self.methods.requests;
         object(form_urlencoded::parse(query.as_bytes()).map(|(name, value)| {
-            let ty = match schema.member(self.parameters(), &name) {
-                Type::Maybe(inner) => inner,
-                ty => ty,
-            };
-            let is_text = ty.is_text() || serde_json::from_str::<&RawValue>(&value).is_err();
+            let ty = schema.without_option(schema.member(self.parameters(), &name));
+            // A decimal type is opaque, and reads all digits only from a string.
+            let is_text = schema.takes_text(ty, &value)
+                || (*ty == Type::Any && would_be_rounded(&value))
+                || serde_json::from_str::<&RawValue>(&value).is_err();
             (name.into_owned(), if is_text { json!(value).to_string() } else { value.into_owned() })
         }))
     }
@@ -35,6 +87,18 @@ impl Method<'_> {
         has_compound_key(&self.methods.requests, self.parameters())
             || has_compound_key(&self.methods.replies, self.result().0)
     }
+}
+
+/// Whether `word` is a number with more digits than a 64-bit integer or float keeps.
+fn would_be_rounded(word: &str) -> bool {
+    let Ok(float) = word.parse::<f64>() else { return false };
+    let is_integer = word.parse::<u64>().is_ok() || word.parse::<i64>().is_ok();
+    !is_integer && significant_digits(word) != significant_digits(&format!("{float:e}"))
+}
+
+fn significant_digits(number: &str) -> String {
+    let mantissa = number.split(['e', 'E']).next().unwrap_or_default();
+    mantissa.replace(['-', '.'], "").trim_matches('0').to_owned()
 }
 
 fn has_compound_key(schema: &Schema, root: &Type) -> bool {

@@ -8,6 +8,7 @@ mod arguments;
 #[cfg(feature = "http")]
 mod http;
 mod results;
+mod shape;
 
 use std::collections::BTreeMap;
 
@@ -15,8 +16,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{json, value::RawValue};
 
-use self::arguments::{Argument, parse_object};
-use super::{Schema, Type, value::sanitize_name};
+use self::arguments::{Argument, Format, parse_object};
+pub(crate) use self::shape::Listing;
+use super::{NameIndex, Schema, Type, value::sanitize_name};
 use crate::encoding::payload::to_msgpack;
 
 /// The commands of a state machine, or its queries. The default stands for unknown types.
@@ -36,7 +38,7 @@ pub(crate) struct Signatures {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Method<'a> {
     methods: &'a Methods,
-    /// The stored name, or `None` if the request type is not an enum.
+    /// The stored name or an alias, or `None` if the request type is not an enum.
     pub(crate) variant: Option<&'a str>,
 }
 
@@ -65,6 +67,15 @@ impl Methods {
         Method { methods: self, variant }
     }
 
+    /// Returns each method with its Rust name, which is empty if the request type is not an enum.
+    pub(crate) fn all(&self) -> Vec<(String, Method<'_>)> {
+        let variants = self.variants();
+        if variants.is_empty() {
+            return vec![(String::new(), self.method(None))];
+        }
+        variants.into_iter().map(|name| (snake_case(name), self.method(Some(name)))).collect()
+    }
+
     /// Lists the methods for an error message, in the spelling of Rust methods.
     pub(crate) fn list(&self) -> String {
         list(self.variants().into_iter().map(snake_case))
@@ -81,23 +92,32 @@ impl<'a> Method<'a> {
         }
     }
 
-    /// Returns the type of the result, and whether a variant named like the method encloses it.
-    fn result(self) -> (&'a Type, bool) {
-        let schema = &self.methods.replies;
-        match (schema.definition(&schema.root), self.variant) {
-            (Type::Variants(variants), Some(variant)) if variants.contains_key(variant) => {
-                (schema.definition(&variants[variant]), true)
+    /// Returns the type of the result, and the names of the variant that encloses it, if one is
+    /// named like the method. A schema does not tell which of them is written.
+    fn result(self) -> (&'a Type, Vec<&'a str>) {
+        let Methods { requests, replies } = self.methods;
+        let names = self.variant.map(|name| requests.names_of_variant(name)).unwrap_or_default();
+        match replies.definition(&replies.root) {
+            Type::Variants(variants)
+                if let Some(name) = names.iter().find(|name| variants.contains_key(**name)) =>
+            {
+                (replies.definition(&variants[*name]), replies.names_of_variant(name))
             }
-            (root, _) => (root, *root == Type::Any),
+            Type::Any => (&Type::Any, names),
+            root => (root, Vec::new()),
         }
     }
 
     /// Encodes a request as MessagePack. Only decoding it shows whether the application accepts it.
     pub(crate) fn encode(self, arguments: &str) -> Result<Bytes, String> {
+        self.encode_as(Format::MessagePack, arguments)
+    }
+
+    fn encode_as(self, format: Format, arguments: &str) -> Result<Bytes, String> {
         let json: &RawValue = serde_json::from_str(arguments)
             .map_err(|error| format!("the arguments are not valid JSON: {error}"))?;
         let schema = &self.methods.requests;
-        let arguments = Argument::new(schema, self.parameters(), json);
+        let arguments = Argument::new(schema, self.parameters(), json, format);
 
         match (schema.definition(&schema.root), self.variant) {
             (Type::Tagged(tag, _), Some(variant)) => {
@@ -105,10 +125,10 @@ impl<'a> Method<'a> {
                 let fields = parse_object(json.get()).map_err(|error| error.to_string())?;
                 let fields = fields.into_iter().map(|(name, value)| (name, value.to_string()));
                 let tagged = object(fields.chain([(tag.clone(), json!(variant).to_string())]))?;
-                self.methods.method(None).encode(&tagged)
+                self.methods.method(None).encode_as(format, &tagged)
             }
-            (_, Some(variant)) => to_msgpack(&BTreeMap::from([(variant, arguments)])),
-            (_, None) => to_msgpack(&arguments),
+            (_, Some(variant)) => format.write(&BTreeMap::from([(variant, arguments)])),
+            (_, None) => format.write(&arguments),
         }
     }
 
@@ -124,15 +144,9 @@ impl<'a> Method<'a> {
 
     /// Takes the method's result out of a reply in compact JSON. Its `Err` becomes the error.
     pub(crate) fn unwrap_reply(self, reply: &str) -> Result<&str, &str> {
-        let (result_type, is_enclosed) = self.result();
-        let result = match self.variant {
-            Some(variant) if is_enclosed => variant_content(reply, variant).unwrap_or(reply),
-            _ => reply,
-        };
-
-        let is_result =
-            matches!(result_type, Type::Variants(variants) if variants.keys().eq(["Err", "Ok"]));
-        if !is_result && self.methods.replies.root != Type::Any {
+        let (result_type, names) = self.result();
+        let result = names.iter().find_map(|name| variant_content(reply, name)).unwrap_or(reply);
+        if result_variants(result_type).is_none() && self.methods.replies.root != Type::Any {
             return Ok(result);
         }
         match variant_content(result, "Err") {
@@ -142,9 +156,55 @@ impl<'a> Method<'a> {
     }
 }
 
+impl Format {
+    fn write(self, request: &impl Serialize) -> Result<Bytes, String> {
+        match self {
+            Format::MessagePack => to_msgpack(request),
+            #[cfg(feature = "http")]
+            Format::Json => Ok(serde_json::to_vec(request).map_err(|e| e.to_string())?.into()),
+        }
+    }
+}
+
 impl Schema {
     fn definition<'a>(&'a self, ty: &'a Type) -> &'a Type {
         self.resolve(ty, "").0
+    }
+
+    fn without_option<'a>(&'a self, mut ty: &'a Type) -> &'a Type {
+        while let Type::Maybe(inner) | Type::Defaulted(inner) = ty {
+            ty = inner;
+        }
+        self.definition(ty)
+    }
+
+    /// Returns all names of the root's variant `name`: the stored one, and its aliases.
+    fn names_of_variant<'a>(&'a self, name: &'a str) -> Vec<&'a str> {
+        let (_, root) = self.resolve(&self.root, "");
+        let Some(NameIndex { indexes, .. }) = self.name_indexes.get(root) else {
+            return vec![name];
+        };
+        let names = indexes.keys().map(String::as_str);
+        names.filter(|other| indexes.get(*other) == indexes.get(name)).collect()
+    }
+
+    /// Returns the content's name if `ty` is an enum with `tag` and `content`. The tracer sees that
+    /// as a struct with an opaque field, and with a tag whose type repeats the struct's name.
+    fn content_field<'a>(&self, ty: &'a Type) -> Option<&'a str> {
+        let Type::Fields(fields) = ty else { return None };
+        let (content, _) = fields.iter().find(|(_, field)| field.value_type == Type::Any)?;
+        let has_tag = fields.values().any(|field| {
+            matches!(self.resolve(&field.value_type, ""), (Type::Variants(_), name) if name.contains('#'))
+        });
+        (has_tag && fields.len() == 2).then_some(content)
+    }
+
+    /// Whether `word`, from a map's key or a query string, is a string even if it is valid JSON.
+    fn takes_text(&self, ty: &Type, word: &str) -> bool {
+        match self.definition(ty) {
+            Type::Variants(variants) => variants.contains_key(word),
+            ty => matches!(ty.primitive(), "text" | "letter" | "bytes"),
+        }
     }
 
     /// Returns the type of the field, variant or map entry called `name`.
@@ -171,10 +231,15 @@ impl Type {
     fn primitive(&self) -> &str {
         if let Type::Plain(name) = self { name.trim_start_matches("nonzero ") } else { "" }
     }
+}
 
-    /// Whether JSON writes a simple value of this type as a string.
-    fn is_text(&self) -> bool {
-        matches!(self.primitive(), "text" | "letter" | "bytes")
+/// Returns the types of `Ok` and `Err` if `ty` is a `Result`.
+fn result_variants(ty: &Type) -> Option<(&Type, &Type)> {
+    match ty {
+        Type::Variants(variants) if variants.len() == 2 => {
+            variants.get("Ok").zip(variants.get("Err"))
+        }
+        _ => None,
     }
 }
 
@@ -209,17 +274,15 @@ pub(crate) fn list(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     if names.is_empty() { "none".into() } else { names.join(", ") }
 }
 
-/// Builds a JSON object from names, and values in JSON.
+/// Builds a JSON object from names, and values in JSON. It keeps their order, and any repeated name.
 pub(crate) fn object(
     entries: impl IntoIterator<Item = (String, String)>,
 ) -> Result<String, String> {
-    let mut object = BTreeMap::new();
+    let mut object = Vec::new();
     for (name, json) in entries {
         let value = RawValue::from_string(json)
             .map_err(|error| format!("{} is not valid JSON: {error}", list([&name])))?;
-        if object.insert(name.clone(), value).is_some() {
-            return Err(format!("{} appears twice", list([name])));
-        }
+        object.push(format!("{}:{value}", json!(name)));
     }
-    serde_json::to_string(&object).map_err(|error| error.to_string())
+    Ok(format!("{{{}}}", object.join(",")))
 }

@@ -16,10 +16,7 @@ pub(super) fn to_json(schema: &Schema, reply: &[u8]) -> Result<String, String> {
 }
 
 fn next_value(schema: &Schema, ty: &Type, input: &mut &[u8]) -> Option<String> {
-    let ty = match schema.definition(ty) {
-        Type::Maybe(inner) => schema.definition(inner),
-        ty => ty,
-    };
+    let ty = schema.without_option(ty);
     let token;
     (token, *input) = next_token(input)?;
 

@@ -1,6 +1,6 @@
 //! Tests the JSON API, row by row of the tables in its documentation.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use axum::body::{Body, to_bytes};
 use futures_util::StreamExt;
@@ -35,8 +35,26 @@ struct Numbers {
     opaque: Option<Opaque>,
 }
 
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type", content = "data")]
+enum Status {
+    Failed(String),
+    Queued,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Plan {
+    #[serde(rename = "1")]
+    Once,
+    Wait(Duration),
+    Ping(IpAddr, u8),
+    Report(Status),
+    All(Vec<Plan>),
+}
+
 #[sixbells::state_machine]
 impl Notes {
+    #[serde(alias = "Append")]
     pub(crate) fn add(&mut self, text: String) -> Result<usize, String> {
         assert_ne!(text, "secret");
         if text.is_empty() {
@@ -65,12 +83,20 @@ impl Notes {
         numbers
     }
 
+    pub(crate) fn document(&self, value: Value, copies: u8) -> Vec<Value> {
+        vec![value; copies.into()]
+    }
+
+    pub(crate) fn is_once(&self, plan: Plan) -> bool {
+        plan == Plan::Once
+    }
+
     pub(crate) fn by_pair(&self) -> BTreeMap<(u8, u8), u8> {
         BTreeMap::new()
     }
 }
 
-const METHODS: [&str; 4] = ["add", "invert", "note_count", "echo"];
+const METHODS: [&str; 6] = ["add", "invert", "note_count", "echo", "document", "is_once"];
 const NOTE: &str = r#"{"text":"7 up"}"#;
 
 async fn start() -> (MemoryCluster<Notes>, Api<Notes>) {
@@ -93,7 +119,7 @@ async fn open<S: StateMachine>(api: &Api<S>, head: &str, body: &str) -> Response
     api.clone().call(request.body(body.to_owned()).unwrap()).await.unwrap().map(Body::new)
 }
 
-async fn send<S: StateMachine>(api: &Api<S>, head: &str, body: &str) -> (u16, String) {
+pub(super) async fn send<S: StateMachine>(api: &Api<S>, head: &str, body: &str) -> (u16, String) {
     let (head, body) = open(api, head, body).await.into_parts();
     assert_eq!(head.headers["cache-control"], "no-store");
     let body = to_bytes(body, usize::MAX).await.unwrap();
@@ -135,34 +161,108 @@ async fn serves_commands_and_queries_through_a_node_or_a_client() {
 #[tokio::test(start_paused = true)]
 async fn bad_input_gets_its_cause_and_changes_nothing() {
     let (_cluster, api) = start().await;
-    let deep = format!(r#"{{"text":{}{}}}"#, "[".repeat(2_000), "]".repeat(2_000));
+    let deep = format!(r#"{{"value":{}{}}}"#, "[".repeat(2_000), "]".repeat(2_000));
     let large = format!(r#"{{"text":"{}"}}"#, "x".repeat(Config::default().command_bytes_max));
 
     for (head, body, status, cause) in [
-        ("POST /clear", "", 404, "`add`, `echo`"),
+        ("POST /clear", "", 404, "`add`, `document`"),
         ("GET /add/watch", "", 404, "only a query"),
         ("GET /add?text=a", "", 405, "POST"),
         ("DELETE /note_count", "", 405, "GET"),
         ("POST /add", "text=a", 400, "not valid JSON"),
         ("POST /add?text=a", "", 400, "in the body"),
         ("POST /add", "{}", 400, "missing field `text`"),
-        ("POST /add", r#"["a"]"#, 400, "named fields `text`"),
-        ("POST /add", r#"{"text":1}"#, 400, "Add.text"),
+        ("POST /add", r#"["a"]"#, 400, "expected {text: string}"),
+        ("POST /add", r#"{"text":1}"#, 400, "`text`: found `1`; expected string"),
         ("POST /add", r#"{"text":"a","txet":1}"#, 400, "unknown field `txet`"),
         ("POST /add\nidempotency-key: ", NOTE, 400, "empty"),
-        ("POST /invert", r#"{"x":1e99}"#, 400, "not a valid f32"),
+        ("POST /invert", r#"{"x":1e99}"#, 400, "expected f32"),
         ("GET /note_count?prefx=a", "", 400, "expected `prefix`"),
         ("GET /note_count?prefix=a&prefix=b", "", 400, "twice"),
         ("POST /add", r#"{"text":"a","text":"b"}"#, 400, "twice"),
         ("GET /note_count?prefix=%FF", "", 400, "UTF-8"),
         ("GET /note_count", NOTE, 400, "query string"),
-        ("POST /add", &deep, 400, "nested"),
+        ("POST /document", &deep, 400, "nested"),
         ("POST /add", &large, 413, "command"),
         ("POST /add", &" ".repeat(5 << 20), 413, "body"),
     ] {
         assert_fails(&send(&api, head, body).await, status, Some(false), cause);
     }
     assert_eq!(send(&api, "GET /note_count", "").await, ok("0"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_alias_of_a_method_gives_the_same_results() {
+    let (cluster, _) = start().await;
+    let api = Api::new(cluster.client(), ["append"]).unwrap();
+    assert_fails(&send(&api, "POST /append", r#"{"text":""}"#).await, 422, Some(true), "empty");
+    assert_eq!(send(&api, "POST /append", NOTE).await, ok("1"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_query_string_rounds_no_opaque_number() {
+    let (_cluster, api) = start().await;
+    for (value, json) in [
+        ("18446744073709551615", "[18446744073709551615]"),
+        ("-9007199254740993", "[-9007199254740993]"),
+        ("0.10", "[0.1]"),
+        ("12E2", "[1200.0]"),
+        ("12345678901234567.89", r#"["12345678901234567.89"]"#),
+        ("18446744073709551617", r#"["18446744073709551617"]"#),
+    ] {
+        assert_eq!(
+            send(&api, &format!("GET /document?copies=1&value={value}"), "").await,
+            ok(json)
+        );
+    }
+    assert_eq!(send(&api, "GET /is_once?plan=1", "").await, ok("true"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wrong_argument_gets_its_path_and_its_shape() {
+    let (_cluster, api) = start().await;
+    for (plan, path, shape) in [
+        (r#"{"Wait":5}"#, "plan.Wait", "{nanos: u32, secs: u64}"),
+        (r#"{"All":["1",{"Wait":{"secs":5}}]}"#, "plan.All.1.Wait", "{nanos: u32, secs: u64}"),
+        (r#"{"All":[{"Ping":["x",1]}]}"#, "plan.All.0.Ping.0", "string"),
+        (r#"{"Ping":["::1",256]}"#, "plan.Ping.1", "u8"),
+        (r#"{"Ping":["::1"]}"#, "plan.Ping", "[string, u8]"),
+        (r#"{"Report":{"type":"Failed"}}"#, "plan.Report", "{data?: any, type: "),
+        (r#""Twice""#, "plan", "{All: [Plan, ...]}"),
+    ] {
+        let response = send(&api, "POST /is_once", &format!(r#"{{"plan":{plan}}}"#)).await;
+        assert_fails(&response, 400, Some(false), &format!("`{path}`: "));
+        assert_fails(&response, 400, Some(false), shape);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_root_describes_the_listed_methods_only() {
+    let (_cluster, api) = start().await;
+    let (status, listing) = send(&api, "GET /", "").await;
+    assert_eq!(status, 200);
+    let listing: Value = serde_json::from_str(&listing).unwrap();
+
+    let commands = json!({
+        "add": { "arguments": "{text: string}", "result": "u64", "error": "string" },
+        "invert": { "arguments": "{x: f32}", "result": "f32 | null" },
+    });
+    assert_eq!(listing["commands"], commands);
+    let queries = listing["queries"].as_object().unwrap();
+    assert!(queries.keys().eq(["document", "echo", "is_once", "note_count"]));
+    assert_eq!(queries["note_count"]["arguments"], "{prefix?: string | null}");
+    assert_eq!(queries["document"]["arguments"], "{copies: u8, value: any}");
+    assert_eq!(
+        queries["echo"]["result"],
+        r#"{by_id: {[i64]: u128}, id: u64, opaque?: {type: "Job", ...} | null, small: u32}"#
+    );
+    assert_eq!(
+        queries["is_once"]["arguments"],
+        "{plan: Plan}, where Plan = \"1\" | {All: [Plan, ...]} | {Ping: [string, u8]} | \
+         {Report: Status} | {Wait: {nanos: u32, secs: u64}}, \
+         where Status = {data?: any, type: \"Failed\" | \"Queued\"}"
+    );
+    assert_eq!(send(&api, "POST /", "").await.0, 404);
 }
 
 #[tokio::test(start_paused = true)]
@@ -269,7 +369,7 @@ async fn mistakes_in_the_setup_fail_at_startup() {
     let node = Node::<Notes>::in_memory().await.unwrap();
     let eventual = EventualNode::<Notes>::in_memory().await.unwrap();
     for (handle, method, cause) in [
-        (node.handle(), "count", "`echo`, `note_count`"),
+        (node.handle(), "count", "`is_once`, `note_count`"),
         (node.handle(), "by_pair", "list of pairs"),
         (eventual.handle(), "add", "strong mode"),
     ] {

@@ -5,6 +5,7 @@ mod definite_errors;
 mod embedding;
 mod failover;
 mod http;
+mod json_oracle;
 mod leader_tasks;
 mod load_balancer;
 mod memory_cluster;

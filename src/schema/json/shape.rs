@@ -1,0 +1,170 @@
+//! Describes the JSON form of a type, for error messages and for the listing of methods.
+
+use std::{collections::BTreeMap, fmt};
+
+use serde::Serialize;
+use serde_json::json;
+
+use super::{Method, result_variants};
+use crate::schema::{Field, Schema, Type};
+
+const NOTATION: &str = "Shapes are JSON, without the quotes around names. `a | b` is a choice, \
+    `name?` may be left out, `[a, ...]` is a list, and `{[key]: value}` is a map. Only the service's \
+    source describes `any`, or `...` in an object.";
+
+/// What the methods of a state machine take and return.
+#[derive(Serialize)]
+pub(crate) struct Listing {
+    commands: BTreeMap<String, MethodShapes>,
+    queries: BTreeMap<String, MethodShapes>,
+    notation: &'static str,
+    usage: &'static str,
+}
+
+#[derive(Serialize)]
+struct MethodShapes {
+    arguments: String,
+    result: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+}
+
+impl Listing {
+    pub(crate) fn new(usage: &'static str) -> Self {
+        Self { commands: BTreeMap::new(), queries: BTreeMap::new(), notation: NOTATION, usage }
+    }
+
+    pub(crate) fn add_command(&mut self, name: String, method: Method<'_>) {
+        self.commands.insert(name, method.shapes());
+    }
+
+    pub(crate) fn add_query(&mut self, name: String, method: Method<'_>) {
+        self.queries.insert(name, method.shapes());
+    }
+}
+
+impl fmt::Display for Listing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (verb, methods) in [("write", &self.commands), ("read", &self.queries)] {
+            for (name, MethodShapes { arguments, result, error }) in methods {
+                writeln!(f, "{}", format!("{verb} {name}").trim_end())?;
+                writeln!(f, "  arguments  {arguments}\n  result     {result}")?;
+                if let Some(error) = error {
+                    writeln!(f, "  error      {error}")?;
+                }
+            }
+        }
+        writeln!(f, "\n{}\n\n{}", self.notation, self.usage)
+    }
+}
+
+impl Method<'_> {
+    pub(crate) fn arguments_shape(self) -> String {
+        match self.parameters() {
+            unit if unit.primitive() == "nothing" => "{}".into(),
+            parameters => self.methods.requests.shape(parameters),
+        }
+    }
+
+    fn shapes(self) -> MethodShapes {
+        let schema = &self.methods.replies;
+        let (returned, _) = self.result();
+        let (result, error) = match result_variants(returned) {
+            Some((ok, error)) => (schema.shape(ok), Some(schema.shape(error))),
+            None => (schema.shape(returned), None),
+        };
+        MethodShapes { arguments: self.arguments_shape(), result, error }
+    }
+}
+
+impl Schema {
+    /// Describes `ty` in the [`NOTATION`], followed by the types that the description refers to.
+    pub(super) fn shape(&self, ty: &Type) -> String {
+        let mut writer = ShapeWriter { schema: self, references: Vec::new() };
+        let mut shape = writer.shape(self.definition(ty));
+        for index in 0.. {
+            let Some(&(name, definition)) = writer.references.get(index) else { break };
+            shape += &format!(", where {name} = {}", writer.shape(definition));
+        }
+        shape
+    }
+}
+
+struct ShapeWriter<'a> {
+    schema: &'a Schema,
+    references: Vec<(&'a str, &'a Type)>,
+}
+
+impl<'a> ShapeWriter<'a> {
+    fn shape(&mut self, ty: &'a Type) -> String {
+        match ty {
+            Type::Any => "any".into(),
+            Type::Plain(name) => primitive_shape(name).into(),
+            Type::Named(name) => self.named(name, self.schema.definition(ty)),
+            Type::Maybe(inner) => format!("{} | null", self.shape(inner)),
+            Type::Defaulted(inner) => format!("{}?", self.shape(inner)),
+            Type::List(item) | Type::Set(item) => format!("[{}, ...]", self.shape(item)),
+            Type::Tuple(items) => format!("[{}]", join(items, ", ", |item| self.shape(item))),
+            Type::Map(key, value) | Type::Table(key, value, _) => {
+                format!("{{[{}]: {}}}", self.shape(key), self.shape(value))
+            }
+            Type::Fields(fields) => self.fields(fields, self.schema.content_field(ty)),
+            Type::Variants(variants) => join(variants, " | ", |(name, ty)| match ty.primitive() {
+                "nothing" => json!(name).to_string(),
+                _ => format!("{{{name}: {}}}", self.shape(ty)),
+            }),
+            Type::Tagged(tag, names) if names.is_empty() => format!("{{{tag}: string, ...}}"),
+            Type::Tagged(tag, names) => {
+                format!("{{{tag}: {}, ...}}", join(names, " | ", |name| json!(name).to_string()))
+            }
+        }
+    }
+
+    /// Writes a type in place only if it names no other, because that could recurse.
+    fn named(&mut self, name: &'a str, definition: &'a Type) -> String {
+        if !definition.contains(is_reference) {
+            return self.shape(definition);
+        }
+        if !self.references.iter().any(|(known, _)| *known == name) {
+            self.references.push((name, definition));
+        }
+        name.into()
+    }
+
+    fn fields(&mut self, fields: &'a BTreeMap<String, Field>, content: Option<&str>) -> String {
+        // The tracer cannot get past a required opaque field, and marks the later ones as optional.
+        let knows_defaults = fields.values().all(|field| {
+            let ty = self.schema.definition(&field.value_type);
+            field.optional || !ty.contains(|ty| matches!(ty, Type::Any | Type::Tagged(..)))
+        });
+
+        let fields = fields.iter().filter(|(_, field)| field.alias.is_none());
+        let fields = join(fields, ", ", |(name, Field { value_type, optional, .. })| {
+            let has_default = *optional && (knows_defaults || matches!(value_type, Type::Maybe(_)));
+            let mark = if has_default || content == Some(name) { "?" } else { "" };
+            format!("{name}{mark}: {}", self.shape(value_type))
+        });
+        format!("{{{fields}}}")
+    }
+}
+
+fn primitive_shape(name: &str) -> &str {
+    match name {
+        "text" => "string",
+        "letter" => "char",
+        "bytes" => "[u8, ...]",
+        "nothing" => "null",
+        name => name,
+    }
+}
+
+fn is_reference(ty: &Type) -> bool {
+    match ty {
+        Type::Map(key, _) => key.contains(is_reference),
+        ty => matches!(ty, Type::Named(_)),
+    }
+}
+
+fn join<I: IntoIterator>(items: I, separator: &str, text: impl FnMut(I::Item) -> String) -> String {
+    Vec::from_iter(items.into_iter().map(text)).join(separator)
+}
