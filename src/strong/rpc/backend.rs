@@ -123,6 +123,11 @@ impl<R: Runtime> Backend for Strong<R> {
         &self.ctx.identity.cluster
     }
 
+    #[cfg(feature = "http")]
+    fn ensure_running(&self) -> Result<(), Error> {
+        self.ctx.ensure_running()
+    }
+
     fn read<'a>(&'a self, query: &'a dyn Payload) -> BoxFuture<'a, Result<Bytes, Error>> {
         let request = new_request_id::<R>();
         Box::pin(

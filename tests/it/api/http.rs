@@ -274,7 +274,8 @@ async fn each_caller_has_its_own_idempotency_keys() {
         assert_eq!(send(&api, "POST /add\nidempotency-key: b\ncaller: aa", NOTE).await, ok("3"));
     }
     let other = send(&api, "POST /add\nidempotency-key: ab", r#"{"text":"b"}"#).await;
-    assert_fails(&other, 422, Some(false), "key-reused");
+    assert_fails(&other, 422, None, "key-reused");
+    assert_fails(&other, 422, None, "has run");
 }
 
 #[tokio::test(start_paused = true)]
@@ -283,7 +284,9 @@ async fn a_failure_of_the_cluster_says_whether_the_attempt_ran() {
     send(&api, "POST /add", NOTE).await;
     cluster.isolate(cluster.leader().await.unwrap());
 
-    assert_fails(&send(&api, "POST /add\nidempotency-key: k", NOTE).await, 504, None, "unknown");
+    let unknown = send(&api, "POST /add\nidempotency-key: k", NOTE).await;
+    assert_fails(&unknown, 504, None, "unknown");
+    assert_fails(&unknown, 504, None, "resend with the same key");
     let next = send(&api, "POST /add\nidempotency-key: other", NOTE).await;
     assert_fails(&next, 503, Some(false), "no-leader");
 
@@ -307,7 +310,10 @@ async fn a_panic_or_a_lossy_result_is_a_server_error() {
 
     let unprotected = Node::<Notes>::in_memory().await.unwrap();
     let api = Api::new(unprotected.handle(), METHODS).unwrap();
-    assert_fails(&send(&api, "POST /add", secret).await, 504, None, "stopped");
+    let in_flight = send(&api, "POST /add", secret).await;
+    assert_fails(&in_flight, 504, None, "stopped");
+    assert_fails(&in_flight, 504, None, "resend with the same key");
+    assert_fails(&send(&api, "POST /add", NOTE).await, 503, Some(false), "stopped");
     assert_fails(&send(&api, "GET /note_count", "").await, 503, Some(false), "stopped");
 }
 
@@ -316,6 +322,7 @@ async fn a_watch_sends_results_and_keep_alives_and_ends_at_an_error() {
     let (cluster, api) = start().await;
     let response = open(&api, "GET /note_count/watch", "").await;
     assert_eq!(response.headers()["content-type"], "text/event-stream");
+    assert_eq!(response.headers()["x-accel-buffering"], "no");
     let mut events = response.into_body().into_data_stream().map(Result::unwrap);
 
     assert_eq!(events.next().await.unwrap(), "data: 0\n\n");
@@ -326,6 +333,42 @@ async fn a_watch_sends_results_and_keep_alives_and_ends_at_an_error() {
     cluster.isolate(cluster.leader().await.unwrap());
     let rest: Vec<_> = events.take(10).collect().await;
     assert!(rest.len() < 10 && rest.last().unwrap().starts_with(b"event: failure"), "{rest:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_event_source_gets_an_outage_as_an_event() {
+    let (cluster, api) = start().await;
+    cluster.isolate(cluster.leader().await.unwrap());
+    sleep_secs(5).await;
+    let get = async |path| send(&api, &format!("GET {path}\naccept: text/event-stream"), "").await;
+
+    let (status, events) = get("/note_count/watch").await;
+    assert!(status == 200 && events.starts_with("event: failure\ndata: {"), "{events}");
+    assert_eq!(events.lines().count(), 2);
+
+    assert_eq!(get("/note_count/watch?prefx=a").await.0, 400);
+    assert_eq!(get("/note_count").await.0, 503);
+    assert_eq!(send(&api, "GET /note_count/watch", "").await.0, 503);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_leaves_only_submitted_writes_in_doubt() {
+    let (cluster, api) = start().await;
+    let leader = cluster.leader().await.unwrap();
+    send(&api, "POST /add", NOTE).await;
+    cluster.isolate(leader);
+
+    let (submitted, stopped) = tokio::join!(
+        biased;
+        send(&api, "POST /add\nidempotency-key: k", NOTE),
+        cluster.node(leader).run_until(async {}),
+    );
+    stopped.unwrap();
+
+    assert_fails(&submitted, 504, None, "resend with the same key");
+    for head in ["POST /add", "POST /add\nidempotency-key: other"] {
+        assert_fails(&send(&api, head, NOTE).await, 503, Some(false), "stopped");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -362,6 +405,24 @@ async fn large_integers_are_exact_in_both_forms() {
     let opaque = quoted.replace("null", r#"{"type":"Job","id":"4"}"#);
     assert_eq!(echo(&quoting, &opaque.replace(r#""4""#, "4")).await, ok(&opaque));
     assert_fails(&echo(&quoting, &opaque).await, 400, Some(false), "expected u64");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_unsafe_integers_need_quotes() {
+    let (_cluster, api) = start().await;
+    let api = api.quote_unsafe_integers();
+    let safe = r#"{"replicas":3},9007199254740991,-9007199254740991"#;
+    let body = format!(r#"{{"copies":1,"value":[{safe},9007199254740992,-9007199254740992]}}"#);
+    let quoted = format!(r#"[[{safe},"9007199254740992","-9007199254740992"]]"#);
+    assert_eq!(send(&api, "POST /document", &body).await, ok(&quoted));
+
+    let by_id = format!(r#"{{"{}":"{}"}}"#, i64::MIN, u128::MAX);
+    let numbers =
+        format!(r#"{{"small":1,"id":2,"by_id":{by_id},"opaque":{{"type":"Job","id":4}}}}"#);
+    assert_eq!(
+        send(&api, "POST /echo", &format!(r#"{{"numbers":{numbers}}}"#)).await,
+        ok(&numbers)
+    );
 }
 
 #[tokio::test(start_paused = true)]
