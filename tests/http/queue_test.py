@@ -1,6 +1,8 @@
 """Runs the queue example as three processes, and calls it from Python and from a browser.
 
-Usage: queue_test.py QUEUE_BINARY KILLS [BROWSER]
+Usage: queue_test.py QUEUE_BINARY KILLS BROWSER NGINX
+
+An empty BROWSER or NGINX skips the checks that need it.
 """
 
 import concurrent.futures
@@ -9,7 +11,9 @@ import functools
 import http.client
 import http.server
 import json
+import os
 import runpy
+import signal
 import socket
 import subprocess
 import sys
@@ -19,9 +23,13 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-WORKER = Path(__file__).resolve().parents[2] / "examples/queue_worker.py"
+QUEUE, KILLS, BROWSER, NGINX = sys.argv[1:]
+ROOT = Path(__file__).resolve().parents[2]
+WORKER = ROOT / "examples/queue_worker.py"
 RPC, ADMIN, HTTP = ([f"127.0.0.1:{base + node}" for node in range(3)] for base in (3710, 3720, 3730))
-call = functools.partial(runpy.run_path(str(WORKER))["call"], HTTP)
+PROXY = "127.0.0.1:3740"
+ENDPOINTS = [PROXY] if NGINX else HTTP
+call = functools.partial(runpy.run_path(str(WORKER))["call"], ENDPOINTS)
 
 cleanup = contextlib.ExitStack()
 work = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
@@ -42,15 +50,38 @@ def start(node: int) -> "subprocess.Popen[bytes]":
         "SIXBELLS_ADMIN": ADMIN[node],
         "HTTP": HTTP[node],
     }
-    return spawn([sys.argv[1]], env)
+    return spawn([QUEUE], env)
+
+
+def start_nginx() -> None:
+    """Runs the example's configuration. It also serves `work` as /test/, and logs those requests."""
+    config = (ROOT / "examples/queue_nginx.conf").read_text()
+    for port, addr in enumerate([PROXY, *HTTP], 8030):
+        config = config.replace(f"127.0.0.1:{port}", addr)
+    config = config.replace("location / {", f"location /test/ {{ alias {work}/; access_log requests; }} location / {{")
+    paths = " ".join(f"{kind}_temp_path {kind};" for kind in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"])
+    (work / "nginx.conf").write_text(
+        f"daemon off; master_process off; pid pid; error_log errors; events {{}} http {{ access_log off; {paths} {config} }}"
+    )
+    spawn([NGINX, "-p", str(work), "-e", "errors", "-c", "nginx.conf"])
+    until("nginx serves the listing", lambda: "lease" in get(PROXY, "/api/"))
+
+
+def browser_command(url: str, *options: str) -> list[str]:
+    offline = ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+    return [BROWSER, "--headless", "--no-sandbox", f"--user-data-dir={work}/browser", *offline, *options, url]
+
+
+def get(addr: str, path: str) -> str:
+    connection = http.client.HTTPConnection(addr, timeout=10)
+    with contextlib.closing(connection), contextlib.suppress(OSError):
+        connection.request("GET", path)
+        return connection.getresponse().read().decode()
+    return ""
 
 
 def metrics(node: int) -> str:
-    connection = http.client.HTTPConnection(ADMIN[node], timeout=10)
-    with contextlib.closing(connection), contextlib.suppress(OSError):
-        connection.request("GET", "/metrics")
-        return connection.getresponse().read().decode()
-    return ""
+    return get(ADMIN[node], "/metrics")
 
 
 def until(description: str, condition: Callable[[], object]) -> None:
@@ -64,8 +95,12 @@ def finished_jobs() -> list[str]:
     return [line for file in work.glob("worker*") for line in file.read_text().split("\n")[:-1]]
 
 
-def wait_for_progress() -> None:
+def wait_until_ready() -> None:
     until("all nodes are ready", lambda: all("sixbells_ready 1" in metrics(node) for node in range(3)))
+
+
+def wait_for_progress() -> None:
+    wait_until_ready()
     goal = len(finished_jobs()) + 50
     until("the workers make progress", lambda: len(finished_jobs()) >= goal)
 
@@ -78,7 +113,7 @@ def sigterm_ends_a_replica_that_waits_for_its_peers() -> None:
 
 
 def no_job_is_claimed_twice_or_lost(nodes: "list[subprocess.Popen[bytes]]", kills: int) -> None:
-    workers = [spawn([sys.executable, str(WORKER), *HTTP], output=f"worker{n}") for n in range(4)]
+    workers = [spawn([sys.executable, str(WORKER), *ENDPOINTS], output=f"worker{n}") for n in range(4)]
     jobs: list[int] = []
     stop = threading.Event()
 
@@ -96,6 +131,11 @@ def no_job_is_claimed_twice_or_lost(nodes: "list[subprocess.Popen[bytes]]", kill
                 nodes[leader].wait()
                 nodes[leader] = start(leader)
                 kills -= 1
+        for node in range(3):  # a rolling restart
+            wait_for_progress()
+            nodes[node].terminate()
+            assert nodes[node].wait(30) == 0
+            nodes[node] = start(node)
         wait_for_progress()
     for producer in producers:
         producer.result()
@@ -110,7 +150,7 @@ def no_job_is_claimed_twice_or_lost(nodes: "list[subprocess.Popen[bytes]]", kill
         worker.wait()
 
 
-def a_foreign_page_cannot_write(browser: str) -> None:
+def a_foreign_page_cannot_write() -> None:
     # The hand-written route has no protection, so its job proves that the page has run.
     (work / "index.html").write_text(f"""<script type="module">
         const body = JSON.stringify({{ work: "foreign" }});
@@ -124,11 +164,64 @@ def a_foreign_page_cannot_write(browser: str) -> None:
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
 
-    options = ["--headless", "--no-sandbox", "--no-proxy-server", "--dump-dom", "--virtual-time-budget=60000"]
-    options += ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", f"--user-data-dir={work}/browser"]
-    subprocess.run([browser, *options, f"http://127.0.0.1:{server.server_port}/"], capture_output=True, timeout=120, check=True)
+    command = browser_command(f"http://127.0.0.1:{server.server_port}/", "--dump-dom", "--virtual-time-budget=60000")
+    subprocess.run(command, capture_output=True, timeout=120, check=True)
     assert call("take", lease={"secs": 300, "nanos": 0})["work"] == "done"
     print("a foreign page could not write")
+
+
+def nginx_passes_events_and_limits_only_the_named_query() -> None:
+    with contextlib.ExitStack() as on_exit:
+        for status in [200] * 16 + [503]:
+            watch = on_exit.enter_context(contextlib.closing(http.client.HTTPConnection(PROXY, timeout=30)))
+            watch.request("GET", "/api/peek/watch")
+            events = on_exit.enter_context(watch.getresponse())
+            assert events.status == status
+            assert status != 200 or events.readline() == b"data: null\n"
+        assert call("finish", id=0, attempt=0) is False
+    until("the watches are closed", lambda: get(PROXY, "/api/peek") == "null\n")
+    print("nginx served 16 watches, and refused the next")
+
+
+def an_event_source_outlasts_outages(nodes: "list[subprocess.Popen[bytes]]") -> None:
+    from_manual = (ROOT / "docs/service.md").read_text().split("```js")[1].split("```")[0]
+    (work / "watch.html").write_text(f"""<script>{from_manual}
+        const report = (event) => fetch(`/test/log?${{event}}`, {{ method: "HEAD", cache: "no-store" }});
+        watch("/api/peek/watch", (job) => report(`reopened-${{job?.[0]}}`));
+        const plain = new EventSource("/api/peek/watch");
+        plain.onmessage = (event) => report(`plain-${{JSON.parse(event.data)?.[0]}}`);
+        plain.onerror = () => plain.readyState === EventSource.CLOSED && report("closed");
+        plain.addEventListener("failure", () => report("failure"));
+        </script>""")
+    command = browser_command(f"http://{PROXY}/test/watch.html")
+    browser = cleanup.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL, start_new_session=True))
+    cleanup.callback(os.killpg, browser.pid, signal.SIGKILL)
+
+    def count(event: str) -> int:
+        return (work / "requests").read_text().count(f"?{event} ")
+
+    def a_new_job_reaches(*sources: str) -> None:
+        job = call("put", work="watched")
+        until(f"{sources} see job {job}", lambda: all(count(f"{source}-{job}") for source in sources))
+        call("take", lease={"secs": 3600, "nanos": 0})
+
+    def kill_until(size: int, event: str, times: int) -> None:
+        for node in nodes[:size]:
+            node.kill()
+            node.wait()
+        until(f"the page reports {event}", lambda: count(event) >= times)
+        nodes[:size] = map(start, range(size))
+
+    a_new_job_reaches("plain", "reopened")
+
+    # The first failure may end an open stream, but the second answers a reconnection.
+    kill_until(2, "failure", count("failure") + 2)
+    a_new_job_reaches("plain", "reopened")
+
+    kill_until(3, "closed", 1)
+    a_new_job_reaches("reopened")
+    wait_until_ready()
+    print("an EventSource outlasted a loss of quorum, and was reopened after a 502")
 
 
 def sigterm_ends_a_node_with_a_paused_caller_and_a_watch(node: "subprocess.Popen[bytes]") -> None:
@@ -145,7 +238,13 @@ def sigterm_ends_a_node_with_a_paused_caller_and_a_watch(node: "subprocess.Popen
 with cleanup:
     sigterm_ends_a_replica_that_waits_for_its_peers()
     cluster = [start(node) for node in range(3)]
-    no_job_is_claimed_twice_or_lost(cluster, int(sys.argv[2]))
-    for name in sys.argv[3:]:
-        a_foreign_page_cannot_write(name)
+    if NGINX:
+        start_nginx()
+    no_job_is_claimed_twice_or_lost(cluster, int(KILLS))
+    if NGINX:
+        nginx_passes_events_and_limits_only_the_named_query()
+    if BROWSER:
+        a_foreign_page_cannot_write()
+    if BROWSER and NGINX:
+        an_event_source_outlasts_outages(cluster)
     sigterm_ends_a_node_with_a_paused_caller_and_a_watch(cluster[0])
