@@ -394,7 +394,7 @@ impl NodeSetup {
         transport.bind().await?;
         data_dir::claim::<R>(&identity, is_new, name, restore_from.as_deref(), &disk).await?;
 
-        if let Some(path) = restore_from {
+        if let Some(path) = restore_from.clone() {
             let disk = disk.clone();
             let restored = low_priority::<R, _>(move || {
                 eventual::restore(machine, &path, disk.clone())?;
@@ -402,6 +402,7 @@ impl NodeSetup {
             });
             restored.await.map_err(|e| StartError::io("read the backup", e))??;
         }
+        data_dir::remove_staged_backup::<R>(restore_from.as_deref(), &disk).await;
 
         let local_addr = self.peers.get(&self.id).cloned().unwrap_or_default();
         let config = Arc::new(self.config);

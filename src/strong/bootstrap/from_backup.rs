@@ -22,7 +22,7 @@ use crate::{
     error::Error,
     runtime::{Runtime, low_priority, sync::MutexGuard},
     status::strong::Member,
-    storage::markers,
+    storage::{data_dir, markers},
     strong::{
         raft::{
             errors,
@@ -94,14 +94,12 @@ impl<R: Runtime> Bootstrap<R> {
         let state = ReplicatedState::<R>::from_backup(applier, last, membership);
 
         let snapshots = self.snapshots.storage().await.ok_or_else(Error::shut_down)?;
+        let copy_from = copy_verbatim.then(|| path.clone());
         progress.reset();
         let built = low_priority::<R, _>(move || {
             snapshots.build_unpublished(
                 state.meta(),
-                ProgressCounting {
-                    inner: RestoredState { state, copy_from: copy_verbatim.then_some(path) },
-                    progress,
-                },
+                ProgressCounting { inner: RestoredState { state, copy_from }, progress },
             )
         });
         let file = built.await.and_then(|built| built).map_err(io_error)?;
@@ -119,6 +117,10 @@ impl<R: Runtime> Bootstrap<R> {
         }
 
         tracing::info!(%last, "bootstrapped a new cluster from a backup");
+        // The snapshot is durable, so a restart no longer needs the backup.
+        if let Some(disk) = self.ctx.disk.upgrade() {
+            data_dir::remove_staged_backup::<R>(Some(&path), &disk).await;
+        }
         Ok(())
     }
 

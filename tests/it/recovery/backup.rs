@@ -243,3 +243,39 @@ async fn second_restore_says_what_the_directory_already_holds() {
     let error = stage().unwrap_err().to_string();
     assert!(error.contains("already belongs to a node"), "{error}");
 }
+
+/// Stages a backup in `data_dir`, and returns the path of the copy.
+fn stage_fixture(data_dir: &Path) -> std::path::PathBuf {
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/6b5308b/shop.backup");
+    sixbells::storage::Backup::stage(fixture, data_dir).unwrap();
+    data_dir.join("restore.backup")
+}
+
+#[tokio::test]
+async fn staged_backup_is_removed_once_its_node_has_restored_it() {
+    let mut cluster = TcpCluster::<Shop>::new(3);
+    let [restored, unused] = ["1", "2"].map(|node| stage_fixture(&cluster.path(node)));
+    cluster.start_with(1, cluster.builder(1)).await;
+    assert!(restored.exists(), "the restore still waits for the other members");
+
+    cluster.start_all(&|builder| builder).await;
+    eventually("the staged backup is removed", || !restored.exists()).await;
+    eventually("node 2 has joined", || cluster.node(2).status().restoring.is_none()).await;
+    assert!(unused.exists(), "it may differ from the backup that was restored");
+
+    cluster.start_with(1, cluster.builder(1)).await;
+    assert_eq!(cluster.node(1).handle().read_local(()).await, Ok(EXPECTED));
+}
+
+#[tokio::test]
+async fn staged_backup_is_removed_in_eventual_mode() {
+    let dir = TempDir::new().unwrap();
+    let staged = stage_fixture(dir.path());
+
+    for _ in 0..2 {
+        let node = real_time::single_node::<Shop>(dir.path()).start_eventual().await.unwrap();
+        assert!(!staged.exists());
+        assert_eq!(node.handle().read(()).await, Ok(EXPECTED));
+        node.shutdown().await;
+    }
+}
