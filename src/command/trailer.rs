@@ -57,6 +57,8 @@ pub(super) struct StateTrailer {
     pub(super) newer_command_fields: Option<Arc<DroppedFields>>,
     /// Whether states are loaded without the check in [`stored_state`].
     pub(super) trusts_values: bool,
+    /// The saved fields that the last load discarded, except those removed deliberately.
+    pub(super) dropped_fields: BTreeSet<String>,
     /// Earlier schemas in which table rows may still be stored.
     row_schemas: Arc<Vec<Schema>>,
 }
@@ -64,7 +66,12 @@ pub(super) struct StateTrailer {
 impl StateTrailer {
     /// Returns the trailer for a state that has no table rows yet.
     pub(super) fn without_row_schemas(&self) -> Self {
-        Self { row_schemas: Arc::default(), lost: None, ..self.clone() }
+        Self {
+            row_schemas: Arc::default(),
+            lost: None,
+            dropped_fields: BTreeSet::new(),
+            ..self.clone()
+        }
     }
 
     /// Writes the sections that follow the serialized `machine`.
@@ -154,7 +161,7 @@ impl StateTrailer {
                 table::is_opening_checkpoint(),
             )
             .map_err(incompatible)?;
-        for field in ignored_fields {
+        for field in &ignored_fields {
             tracing::warn!(
                 "the saved state has the field `{field}`, which this application version does \
                  not define. The field's values are discarded on this node"
@@ -177,7 +184,11 @@ impl StateTrailer {
             }
         }
         Ok((
-            Self { row_schemas: Arc::new(row_schemas), ..self.without_row_schemas() },
+            Self {
+                row_schemas: Arc::new(row_schemas),
+                dropped_fields: ignored_fields,
+                ..self.without_row_schemas()
+            },
             fingerprints,
         ))
     }

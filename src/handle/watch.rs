@@ -20,11 +20,13 @@ use super::{
     stream,
 };
 use crate::{
+    encoding::payload::take_unknown_field_flag,
     error::Error,
     error_code::ErrorCode,
-    machine::StateMachine,
+    machine::{StateMachine, erased::TypedMachine},
     runtime::BoxFuture,
     status::watch::{AppliedCommand, WatchCursor, WatchEvent},
+    telemetry::warn_once::warn_once,
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::{text::format_list, time::Time},
 };
@@ -219,6 +221,9 @@ impl<S: StateMachine> Changes<S> {
 
     /// Waits for the next applied command. This method is cancel safe.
     ///
+    /// If a newer application version has added a field to the command, the result lacks that
+    /// field. The first time that the field is not `None`, this logs a warning.
+    ///
     /// # Errors
     /// Returns [`Error::Refused`] with [`Refusal::Gone`](crate::Refusal::Gone) if the next change
     /// is no longer retained, or this application version cannot decode it. Read the current state
@@ -241,9 +246,12 @@ impl<S: StateMachine> Changes<S> {
 
         // `decode_query_result` decodes any payload, so it serves for the command too.
         match (decode_query_result(&command), decode_response(&response)) {
-            (Ok(command), Ok(response)) => {
+            (Ok(decoded), Ok(response)) => {
+                if take_unknown_field_flag() {
+                    warn_about_dropped_fields::<S>(&command);
+                }
                 self.after_position = position;
-                Ok(Change { position, time, command, response })
+                Ok(Change { position, time, command: decoded, response })
             }
             (Err(error), _) | (_, Err(error)) => {
                 self.buffered = Vec::new().into_iter();
@@ -263,6 +271,25 @@ impl<S: StateMachine> Changes<S> {
 impl<S> fmt::Debug for Changes<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Changes").field("from", &self.after_position).finish_non_exhaustive()
+    }
+}
+
+/// Warns about the fields of `command` that `S` lacks. A mirror that ignores one goes wrong.
+#[cold]
+fn warn_about_dropped_fields<S: StateMachine>(command: &[u8]) {
+    let schema = (TypedMachine::<S>::VTABLE.app_schema)();
+    for field in schema.command.check_value(command).ignored_fields {
+        let path = field.path;
+        if field.is_nil || schema.may_lose.contains(&path) {
+            continue;
+        }
+        warn_once(
+            format!("change feed {path}"),
+            format_args!(
+                "the change feed has a command with the field `{path}`, which this application \
+                 version drops. Upgrade this consumer, and rebuild what it derives from the feed"
+            ),
+        );
     }
 }
 

@@ -19,7 +19,7 @@ use crate::{
     machine::table::is_opening_checkpoint,
     storage::{ChecksumWriter, ReadBackCheck, SnapshotLayout},
     test_hooks::injected_bugs::{Bug, bug_injected},
-    types::{ids::NodeId, time::Time},
+    types::{ids::NodeId, text::format_list, time::Time},
 };
 
 /// Tags the header section with the cluster version. An untagged header starts with the number of
@@ -217,6 +217,26 @@ impl Applier {
         self.version = version;
         self.sessions = sessions.with_fingerprints(&fingerprints).recount_key_bytes();
         Ok(())
+    }
+
+    /// Returns the saved fields that [`load`](Self::load) discarded, because this build lacks them.
+    pub(crate) fn dropped_fields(&self) -> &BTreeSet<String> {
+        &self.trailer.dropped_fields
+    }
+
+    /// Returns the warning for a restore of this state, if loading it has dropped fields. The
+    /// restore is not refused, because their removal may be deliberate.
+    pub(crate) fn restore_warning(&self) -> Option<String> {
+        if self.dropped_fields().is_empty() {
+            return None;
+        }
+        Some(format!(
+            "the restore dropped {}, which the backup has and this application version does not \
+             define. To keep that data, restore the backup again with the version that wrote it. \
+             Do not upgrade this cluster in place, because its members could diverge. If the \
+             removal is deliberate, restart this node to clear the warning",
+            format_list(self.dropped_fields().iter().map(|field| format!("`{field}`")))
+        ))
     }
 }
 

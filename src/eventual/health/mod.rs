@@ -65,6 +65,11 @@ impl<R: Runtime> HealthReporter<R> {
         self.health.warnings.set(WarningKind::Settings, text);
     }
 
+    /// Raises the permanent warning about fields that a restore has dropped, if there is one.
+    pub(crate) fn set_restore_warning(&self, text: Option<String>) {
+        self.health.warnings.set(WarningKind::RestoreDroppedFields, text);
+    }
+
     /// Warns while a loopback address keeps the other members from connecting.
     pub(super) async fn update_loopback_warning(&self, callers: BTreeSet<NodeId>) {
         let members = self.ctx.membership().members.nodes.clone();

@@ -149,12 +149,13 @@ impl<R: Runtime> BackupService<R> {
     }
 }
 
-/// Restores a backup into an empty data directory as its first snapshot.
+/// Restores a backup into an empty data directory as its first snapshot. Returns the
+/// [warning](Applier::restore_warning) to raise, if any.
 pub(crate) fn restore(
     machine: MachineVtable,
     path: &Path,
     disk: Arc<dyn Disk>,
-) -> Result<(), StartError> {
+) -> Result<Option<String>, StartError> {
     let opened = backup::open(path)?;
     let info = opened.info.clone();
     let restore_error = |e| StartError::io(format!("restore the backup {}", path.display()), e);
@@ -167,6 +168,7 @@ pub(crate) fn restore(
     loaded.map_err(|e| {
         restore_error(applier.with_field_path(e, |inspect| backup::reload(path, inspect)))
     })?;
+    let warning = applier.restore_warning();
     let applier = applier.into_eventual(machine.encoding).map_err(|e| restore_error(e.into()))?;
     // Represent the backup as one synthetic operation that precedes all others. An operation's
     // author is normally the node and run that accepted it. This one derives from the backup's
@@ -180,5 +182,6 @@ pub(crate) fn restore(
     let file = snapshots
         .build_unpublished(snapshot_meta(&state, &final_prefix), state)
         .map_err(restore_error)?;
-    snapshots.publish(file).map(drop).map_err(restore_error)
+    snapshots.publish(file).map_err(restore_error)?;
+    Ok(warning)
 }

@@ -34,6 +34,7 @@ use crate::{
         snapshots::index_bump::first_log_id_after_restore,
     },
     types::ids::NodeId,
+    why::warnings::WarningKind,
 };
 
 impl<R: Runtime> Bootstrap<R> {
@@ -69,6 +70,7 @@ impl<R: Runtime> Bootstrap<R> {
         let loaded = loaded.await.and_then(|loaded| loaded.map_err(io::Error::other));
         let loaded = loaded.map_err(|e| Error::Unavailable(e.to_string()))?;
         let LoadedBackup { mut applier, last_log_id: backup_last, copy_verbatim, .. } = loaded;
+        let warning = applier.restore_warning();
 
         // Only builds that support cluster time report their wall clock, so a sample from every
         // member shows that all of them can decode timestamps.
@@ -117,6 +119,8 @@ impl<R: Runtime> Bootstrap<R> {
         }
 
         tracing::info!(%last, "bootstrapped a new cluster from a backup");
+        self.ctx.warnings.set(WarningKind::RestoreDroppedFields, warning);
+
         // The snapshot is durable, so a restart no longer needs the backup.
         if let Some(disk) = self.ctx.disk.upgrade() {
             data_dir::remove_staged_backup::<R>(Some(&path), &disk).await;
