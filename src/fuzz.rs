@@ -13,7 +13,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{
+    Deserialize, Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 
 use crate::{
     command::{
@@ -27,14 +30,18 @@ use crate::{
         codec,
         payload::{
             self, Encoding, downgrade::DowngradedCommand, hasher, observed_schema::SchemaSummary,
+            token_reader::TokenReader,
         },
     },
     error::Error,
     machine::{StateMachine, erased::TypedMachine},
+    node::offline::inspect::BackupSummary,
+    schema::Schema,
     status::{
         strong::Status,
         watch::{AppliedCommand, ChangeBackfill, WatchEvent},
     },
+    storage::{Backup, LogId},
     transport::{
         Kind, Message,
         rpc::{AdminRequest, NodeInfo, ProbeRequest, SnapshotChunk, StatusRequest},
@@ -411,6 +418,12 @@ fn fuzz_values(bytes: &[u8]) -> bool {
 /// Returns whether `bytes` decode as a command. Panics if admission accepts a command that does not
 /// decode, or if the value does not round-trip.
 fn try_decode_value(bytes: &[u8]) -> bool {
+    for schema in [&Schema::default(), &(TypedMachine::<Keeper>::VTABLE.app_schema)().command] {
+        if let (_, Some(arguments)) = schema.describe_command(bytes) {
+            serde_json::from_str::<IgnoredAny>(&arguments).expect("`sixbells log` prints JSON");
+        }
+    }
+
     let accepted = (TypedMachine::<Keeper>::VTABLE.validate_command)(bytes).is_ok();
     let read = payload::read::<Rich>(bytes);
     let Ok(value) = read else {
@@ -432,6 +445,10 @@ fn digest<T: Serialize>(value: &T) -> Option<u64> {
 
 /// Loads the input as a serialized state, including its sessions.
 pub(crate) fn fuzz_state(bytes: &[u8]) -> bool {
+    if let Some(json) = inspect_state(bytes) {
+        serde_json::from_slice::<IgnoredAny>(&json).expect("`sixbells inspect` prints JSON");
+    }
+
     let mut applier = Applier::new(TypedMachine::<Keeper>::boxed());
     if applier.load(&mut &bytes[..]).is_err() {
         return false;
@@ -448,6 +465,25 @@ pub(crate) fn fuzz_state(bytes: &[u8]) -> bool {
         assert_eq!(again.hash().ok(), applier.hash().ok());
     }
     true
+}
+
+/// Measures a serialized state and converts it to JSON, with the schema that it contains.
+fn inspect_state(bytes: &[u8]) -> Option<Vec<u8>> {
+    let removed_node_ids = codec::encode(&BTreeSet::<u64>::new());
+    let contents = [&removed_node_ids, bytes].concat();
+    let info = Backup {
+        cluster: String::new(),
+        last: LogId::default(),
+        encoding: Encoding::default(),
+        bytes: 0,
+    };
+    let summary = BackupSummary::read(info, &mut &contents[..]).ok()?;
+
+    let mut input = &contents[..];
+    Applier::read_file_header(&mut input).ok()?;
+    let mut json = Vec::new();
+    summary.schema.write_json(&mut TokenReader::new(&mut input), &mut json).ok()?;
+    Some(json)
 }
 
 /// Returns two states with a session and an idempotency key. The first records an agreed encoding

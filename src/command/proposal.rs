@@ -305,6 +305,11 @@ impl Proposal {
         }
     }
 
+    /// Returns whether this is an application command, rather than an internal request.
+    pub(crate) fn is_command(&self) -> bool {
+        matches!(self.kind(), ProposalKind::Session { .. } | ProposalKind::Keyed { .. })
+    }
+
     /// Returns the key retention policy, if the proposal has one.
     #[inline]
     pub(crate) fn key_retention(&self) -> Option<KeyRetention> {

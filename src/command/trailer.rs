@@ -135,21 +135,15 @@ impl StateTrailer {
     ) -> io::Result<(Self, Vec<u64>)> {
         let incompatible =
             |reason: String| io::Error::new(io::ErrorKind::InvalidData, IncompatibleState(reason));
-        if !read_tag(input, NAME_TAG)? {
+        let Some(SavedTrailer { name, schema, fingerprints }) = SavedTrailer::read(input)? else {
             return Ok((self.without_row_schemas(), Vec::new()));
-        }
-        let name: String = codec::read(input)?;
+        };
         if name != machine.data_name() {
             return Err(incompatible(data_name_mismatch(&name, machine.data_name())));
         }
-        let bytes: Vec<u8> =
-            if read_tag(input, SCHEMA_TAG)? { codec::read(input)? } else { Vec::new() };
-        let fingerprints =
-            if read_tag(input, FINGERPRINTS_TAG)? { codec::read(input)? } else { Vec::new() };
         // Schemas are compared by field name, so a bincode state is loaded unchecked.
         let has_field_names = encoding == Encoding::MessagePack;
-        let Some(writer_schema) = from_bytes::<WriterSchema>(&bytes).filter(|_| has_field_names)
-        else {
+        let Some(writer_schema) = schema.filter(|_| has_field_names) else {
             return Ok((self.without_row_schemas(), fingerprints));
         };
 
@@ -191,6 +185,28 @@ impl StateTrailer {
             },
             fingerprints,
         ))
+    }
+}
+
+/// The sections of a trailer, before any check.
+pub(crate) struct SavedTrailer {
+    pub(crate) name: String,
+    pub(crate) schema: Option<WriterSchema>,
+    pub(crate) fingerprints: Vec<u64>,
+}
+
+impl SavedTrailer {
+    /// Returns `None` if the state has no trailer.
+    pub(crate) fn read(input: &mut dyn Read) -> io::Result<Option<Self>> {
+        if !read_tag(input, NAME_TAG)? {
+            return Ok(None);
+        }
+        let name = codec::read(input)?;
+        let bytes: Vec<u8> =
+            if read_tag(input, SCHEMA_TAG)? { codec::read(input)? } else { Vec::new() };
+        let fingerprints =
+            if read_tag(input, FINGERPRINTS_TAG)? { codec::read(input)? } else { Vec::new() };
+        Ok(Some(Self { name, schema: from_bytes(&bytes), fingerprints }))
     }
 }
 

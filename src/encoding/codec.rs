@@ -71,6 +71,11 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
     encode_with_prefix(value, &[])
 }
 
+/// Returns the length of the result of [`encode`].
+pub(crate) fn encoded_len<T: Serialize + ?Sized>(value: &T) -> u64 {
+    options().serialized_size(value).unwrap_or(0)
+}
+
 /// Encodes an application value, whose type bincode may not support.
 pub(crate) fn try_encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, String> {
     let size = options().serialized_size(value).map_err(|e| e.to_string())?;
@@ -87,7 +92,7 @@ pub(crate) fn encode_tagged<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
 /// Encodes `value` after a prefix. Computing the size first is cheaper than growing the buffer,
 /// which costs several allocations for small values and a full copy for large ones.
 fn encode_with_prefix<T: Serialize + ?Sized>(value: &T, prefix: &[u8]) -> Vec<u8> {
-    let size = options().serialized_size(value).unwrap_or(0);
+    let size = encoded_len(value);
     let mut out = Vec::with_capacity(prefix.len() + usize::try_from(size).unwrap_or(0));
     out.extend_from_slice(prefix);
     encode_into(value, &mut out);

@@ -15,6 +15,7 @@ pub(crate) mod if_members;
 mod in_memory;
 mod join;
 pub(crate) mod memory_cluster;
+pub(crate) mod offline;
 mod replica;
 pub(crate) mod running;
 #[cfg(feature = "http")]

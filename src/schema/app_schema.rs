@@ -124,7 +124,7 @@ impl AppSchema {
 /// The schemas with which a state was saved.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct WriterSchema {
-    state: Schema,
+    pub(crate) state: Schema,
     may_lose: BTreeSet<String>,
     /// Earlier state schemas in which rows of disk-backed tables may still be encoded, because a
     /// row is rewritten only when it changes.

@@ -35,7 +35,7 @@ const APP_VERSIONS_MAX: usize = 3;
 pub(crate) struct SchemaHistory {
     /// The application version that last ran on this directory.
     #[serde(rename = "last")]
-    last_started: Option<AppSchema>,
+    pub(crate) last_started: Option<AppSchema>,
     #[serde(rename = "past")]
     pub(crate) retired: RetiredSchemas,
     /// The command schema fingerprint of each other member, by node ID.

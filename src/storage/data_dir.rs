@@ -2,7 +2,10 @@
 
 use std::{io::ErrorKind, path::Path, sync::Arc, time::Duration};
 
-use super::{Disk, Identity, LOG_FORMAT_FILE, LogState, LogStore, backup::STAGED_BACKUP, markers};
+use super::{
+    Disk, Identity, LOG_FORMAT_FILE, LogEngine, LogState, LogStore, OsDisk, backup::STAGED_BACKUP,
+    markers,
+};
 use crate::{
     error::{Corruption, StartError},
     runtime::{Instant, Runtime, sync::Mutex},
@@ -27,6 +30,26 @@ pub(crate) fn load_identity(
         });
     }
     Ok((identity, is_new))
+}
+
+/// Returns the identity and log engine of a strong-mode directory, without writing or locking.
+pub(crate) fn peek_strong(dir: &Path) -> Result<(Identity, LogEngine), StartError> {
+    let unsupported =
+        |reason: &str| StartError::Foreign { file: dir.into(), reason: reason.into() };
+    let Some(identity) = Identity::read(&OsDisk::inspect(dir))? else {
+        return Err(unsupported(
+            "not a sixbells data directory, because there is no identity file. Specify the \
+             directory of one node, in one shard",
+        ));
+    };
+    if identity.eventual_engine().is_some() {
+        return Err(unsupported(
+            "this node is in eventual mode, whose log has no fixed order. Only the log of strong \
+             mode can be listed or rewound",
+        ));
+    }
+    let engine = identity.engine.parse().map_err(|reason: String| unsupported(&reason))?;
+    Ok((identity, engine))
 }
 
 /// Permanently assigns a new directory to this node. `restore_from` is the backup to restore.

@@ -35,6 +35,7 @@ use crate::{
     encoding::{codec, payload::Encoding},
     fuzz::{Keeper, check_round_trip, sample_appliers},
     machine::erased::TypedMachine,
+    node::offline::inspect::BackupSummary,
     types::ids::LogId,
 };
 
@@ -322,7 +323,8 @@ fn try_load_backup(bytes: &[u8]) -> bool {
     let Ok(mut file) = disk.open(INPUT_FILE) else { return false };
     let Ok(info) = backup::verify(&mut *file, Path::new(INPUT_FILE)) else { return false };
     assert!(check_round_trip::<Backup>(&codec::encode(&info)));
-    backup::read_state(file, &info, |input| load(input).map(drop)).is_ok()
+    let _ = backup::read_state(&mut *file, &info, |input| BackupSummary::read(info.clone(), input));
+    backup::read_state(&mut *file, &info, |input| load(input).map(drop)).is_ok()
 }
 
 /// Fixes up the lengths and checksums in the trailers.

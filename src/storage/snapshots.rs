@@ -376,26 +376,10 @@ impl SnapshotStore {
         state: &impl SnapshotState,
     ) -> io::Result<u64> {
         let file = create_above_floor(&self.disk, name)?;
-        let mut out = ChecksumWriter::buffered(IncrementalSyncWriter::new(file));
-        let encoded = codec::encode(meta);
-        let length = u32::try_from(encoded.len()).map_err(io::Error::other)?;
-        out.write_all(MAGIC)?;
-        out.write_all(&[state.layout().format()])?;
-        out.write_all(&length.to_le_bytes())?;
-        out.write_all(&encoded)?;
-        match state.layout() {
-            SnapshotLayout::Plain => state.save(&mut out)?,
-            SnapshotLayout::Compressed => {
-                let mut frame = CooperativeIo::new(FrameEncoder::new(&mut out));
-                state.save(&mut frame)?;
-                frame.into_inner().finish().map_err(io::Error::from)?;
-            }
-        }
-        let (mut file, bytes, crc) = ChecksumWriter::finish(out)?;
-        file.write_all(&bytes.to_le_bytes())?;
-        file.write_all(&crc.to_le_bytes())?;
+        let mut file = IncrementalSyncWriter::new(file);
+        let bytes = encode(meta, state, &mut file)?;
         file.sync()?;
-        Ok(bytes + TRAILER_BYTES)
+        Ok(bytes)
     }
 
     /// Deletes a partly written file, and adds its path to `error`. If the disk is full, this frees
@@ -539,7 +523,7 @@ impl SnapshotFile {
         pacing: ReadPacing,
         load: impl FnOnce(&mut dyn Read) -> io::Result<()>,
     ) -> io::Result<()> {
-        self::load(self.snapshots.disk.open(&self.name)?, self.bytes, pacing, load)
+        self::load(&mut *self.snapshots.disk.open(&self.name)?, self.bytes, pacing, load)
     }
 
     /// Deletes this file if `built` replaces it at the same position. Startup would otherwise
@@ -730,6 +714,35 @@ impl std::fmt::Debug for PartialSnapshot {
     }
 }
 
+/// Writes a snapshot to `file`, and returns its length.
+pub(super) fn encode(
+    meta: &SnapshotMeta,
+    state: &impl SnapshotState,
+    file: &mut dyn Write,
+) -> io::Result<u64> {
+    let mut out = ChecksumWriter::buffered(file);
+    let encoded = codec::encode(meta);
+    let length = u32::try_from(encoded.len()).map_err(io::Error::other)?;
+    out.write_all(MAGIC)?;
+    out.write_all(&[state.layout().format()])?;
+    out.write_all(&length.to_le_bytes())?;
+    out.write_all(&encoded)?;
+
+    match state.layout() {
+        SnapshotLayout::Plain => state.save(&mut out)?,
+        SnapshotLayout::Compressed => {
+            let mut frame = CooperativeIo::new(FrameEncoder::new(&mut out));
+            state.save(&mut frame)?;
+            frame.into_inner().finish().map_err(io::Error::from)?;
+        }
+    }
+
+    let (file, bytes, crc) = ChecksumWriter::finish(out)?;
+    file.write_all(&bytes.to_le_bytes())?;
+    file.write_all(&crc.to_le_bytes())?;
+    Ok(bytes + TRAILER_BYTES)
+}
+
 /// Verifies the snapshot in the first `length` bytes of a file, and returns its metadata. `corrupt`
 /// builds an error from a file offset and a reason.
 pub(super) fn verify(
@@ -764,12 +777,12 @@ fn check_trailer(
 }
 
 /// Passes the serialized state of the snapshot in the first `length` bytes of a file to `load`.
-pub(super) fn load(
-    mut reader: Box<dyn DiskReader>,
+pub(super) fn load<T>(
+    reader: &mut dyn DiskReader,
     length: u64,
     pacing: ReadPacing,
-    load: impl FnOnce(&mut dyn Read) -> io::Result<()>,
-) -> io::Result<()> {
+    load: impl FnOnce(&mut dyn Read) -> io::Result<T>,
+) -> io::Result<T> {
     let (layout, start) = state_start(&mut *reader)?;
     reader.seek(SeekFrom::Start(start))?;
     let state = reader.take(length - TRAILER_BYTES - start);

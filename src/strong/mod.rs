@@ -23,6 +23,7 @@
 //! | `upgrade` | The cluster version, during rolling upgrades | [`VersionGate`] |
 //! | `snapshots` | Snapshots, log compaction, backups, forced recovery | [`SnapshotService`] |
 //! | `replay` | The trial replay that checks a new build | |
+//! | `rewind` | Replaying a copy of a data directory up to a command | |
 //! | `bootstrap` | Forming a new cluster | [`Bootstrap`] |
 //! | `leader` | Heartbeats, cluster time, leader-only work | [`LeaderService`], [`ClockSync`] |
 //! | `membership` | Membership changes | [`MembershipService`] |
@@ -69,6 +70,7 @@ mod recovery;
 pub(crate) mod repair;
 mod replay;
 mod requests;
+pub(crate) mod rewind;
 mod rpc;
 mod schemas;
 mod shared;
@@ -127,7 +129,10 @@ pub(crate) use self::{
     addresses::seeds::Survey,
     health::metrics,
     membership::admin::ignore_never_member,
-    raft::{peer_fetch::SnapshotFetcher, types::record_content},
+    raft::{
+        peer_fetch::SnapshotFetcher,
+        types::{record_batch, record_content},
+    },
     snapshots::recovery_request::ForceRecovery,
     startup::Startup,
 };

@@ -16,7 +16,7 @@ use crate::{
         codec,
         payload::{Encoding, hasher, sampler::Sampler},
     },
-    machine::table::is_opening_checkpoint,
+    machine::{erased::DynStateMachine, table::is_opening_checkpoint},
     storage::{ChecksumWriter, ReadBackCheck, SnapshotLayout},
     test_hooks::injected_bugs::{Bug, bug_injected},
     types::{ids::NodeId, text::format_list, time::Time},
@@ -42,6 +42,30 @@ const HLC_OFFSET_TAG: [u8; 8] = *b"lead!\xff\xff\xff";
 const LEARNERS_TAG: [u8; 8] = *b"reads\xff\xff\xff";
 
 impl Applier {
+    /// Wraps a state that no log has produced, in order to save it. It gets this build's version,
+    /// without which [`load`](Self::load) would skip it as an initial state.
+    pub(crate) fn imported(
+        machine: Box<dyn DynStateMachine>,
+        cluster_time: Option<Time>,
+        fencing_token: u64,
+    ) -> Self {
+        let version = ClusterVersion {
+            encoding: machine.default_encoding(),
+            app_version: machine.app_version(),
+        };
+        Self { version: Some(version), cluster_time, fencing_token, ..Self::new(machine) }
+    }
+
+    pub(crate) fn into_machine(self) -> Box<dyn DynStateMachine> {
+        self.machine
+    }
+
+    /// Reads a snapshot or backup up to the start of the state machine.
+    pub(crate) fn read_file_header(input: &mut dyn io::Read) -> io::Result<StateHeader> {
+        let _removed_node_ids: BTreeSet<NodeId> = codec::read(input)?;
+        load_header(input)
+    }
+
     /// Returns the session table in the form that is saved and compared. In eventual mode, members
     /// agree on the order of proposals but not on their position numbers, so the positions are
     /// renumbered from 1.
@@ -130,9 +154,7 @@ impl Applier {
         let mut path = String::new();
         // Keep the original error even if this second pass fails.
         let _ = reread(&mut |input| {
-            // Skip the IDs of removed nodes, which precede the state in the file.
-            let _removed_node_ids: BTreeSet<NodeId> = codec::read(input)?;
-            let version = load_header(input)?.version.unwrap_or(ClusterVersion::LEGACY);
+            let version = Self::read_file_header(input)?.version.unwrap_or(ClusterVersion::LEGACY);
             path = self.machine.decode_error_path(version.encoding, input);
             Ok(())
         });
@@ -242,14 +264,14 @@ impl Applier {
 
 /// The part of a serialized state that precedes the state machine.
 #[derive(Default)]
-struct StateHeader {
+pub(crate) struct StateHeader {
     learner_ids: BTreeSet<NodeId>,
     hlc_offset_ms: u64,
     key_expiry: ExpiryIndex,
     fencing_token: u64,
-    time: Option<Time>,
-    version: Option<ClusterVersion>,
-    sessions: SessionTable,
+    pub(crate) time: Option<Time>,
+    pub(crate) version: Option<ClusterVersion>,
+    pub(crate) sessions: SessionTable,
 }
 
 /// Reads the output of [`Applier::save_header`]. The optional sections have a fixed order, so `tag`

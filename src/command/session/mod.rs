@@ -35,7 +35,7 @@ use serde::{Deserialize, Serialize};
 
 use super::proposal::{Proposal, ProposalKind};
 use crate::{
-    encoding::payload::command_fingerprint,
+    encoding::{codec, payload::command_fingerprint},
     test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
@@ -291,6 +291,16 @@ impl SessionTable {
         });
         let keys = self.keys.iter().map(|(key, entry)| (key.clone(), entry.position));
         (sessions.collect::<Vec<_>>(), keys.collect::<Vec<_>>())
+    }
+
+    /// Returns the size of the sessions and their responses in a saved state.
+    pub(crate) fn saved_session_bytes(&self) -> u64 {
+        codec::encoded_len(&(&self.sessions, &self.lru))
+    }
+
+    /// Returns the size of the idempotency keys and their responses in a saved state.
+    pub(crate) fn saved_key_bytes(&self) -> u64 {
+        codec::encoded_len(&(&self.keys, &self.keys_by_age))
     }
 
     /// Transforms every cached response.

@@ -7,7 +7,6 @@
 //! receive it from that node, and serve no requests until then.
 
 use std::{
-    collections::BTreeSet,
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -16,7 +15,10 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    command::{applier::Applier, version::ClusterVersion},
+    command::{
+        backup::{ExportedState, load_backup},
+        version::ClusterVersion,
+    },
     encoding::codec,
     error::{Error, StartError},
     eventual::{
@@ -31,37 +33,11 @@ use crate::{
     machine::erased::MachineVtable,
     runtime::{BoxFuture, Runtime, low_priority},
     status::eventual::ReplicaId,
-    storage::{
-        Backup, Disk, ReadBackCheck, SnapshotLayout, SnapshotMeta, SnapshotReader, SnapshotState,
-        SnapshotStore, backup,
-    },
+    storage::{Backup, Disk, SnapshotMeta, SnapshotReader, SnapshotStore},
     transfer::backup::{BackupStreams, Progress, save},
     transport::rpc::BackupChunk,
     types::ids::{LogId, random_request_id},
 };
-
-/// A state in strong mode's snapshot layout, which starts with the set of removed nodes. That set
-/// is empty here.
-struct ExportedState(Applier);
-
-impl SnapshotState for ExportedState {
-    fn layout(&self) -> SnapshotLayout {
-        self.0.layout()
-    }
-
-    fn save(&self, out: &mut dyn io::Write) -> io::Result<()> {
-        codec::write(&BTreeSet::<u64>::new(), out)?;
-        self.0.save(out)
-    }
-
-    fn into_read_back_check(self) -> io::Result<ReadBackCheck> {
-        let check = self.0.into_read_back_check()?;
-        Ok(Box::new(move |saved| {
-            let _: BTreeSet<u64> = codec::read(saved)?;
-            check(saved)
-        }))
-    }
-}
 
 /// Returns an error if the replica's final state may lack writes that are long final elsewhere.
 fn backup_blocker(replica: &Replica) -> Option<Error> {
@@ -150,24 +126,14 @@ impl<R: Runtime> BackupService<R> {
 }
 
 /// Restores a backup into an empty data directory as its first snapshot. Returns the
-/// [warning](Applier::restore_warning) to raise, if any.
+/// warning about dropped fields, if any.
 pub(crate) fn restore(
     machine: MachineVtable,
     path: &Path,
     disk: Arc<dyn Disk>,
 ) -> Result<Option<String>, StartError> {
-    let opened = backup::open(path)?;
-    let info = opened.info.clone();
+    let (info, applier) = load_backup(machine, path)?;
     let restore_error = |e| StartError::io(format!("restore the backup {}", path.display()), e);
-    let mut applier = Applier::new((machine.create)());
-    let loaded = opened.load(|input| {
-        // Skip the set of removed nodes.
-        let _: BTreeSet<u64> = codec::read(input)?;
-        applier.load(input)
-    });
-    loaded.map_err(|e| {
-        restore_error(applier.with_field_path(e, |inspect| backup::reload(path, inspect)))
-    })?;
     let warning = applier.restore_warning();
     let applier = applier.into_eventual(machine.encoding).map_err(|e| restore_error(e.into()))?;
     // Represent the backup as one synthetic operation that precedes all others. An operation's

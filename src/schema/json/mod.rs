@@ -9,6 +9,7 @@ mod arguments;
 mod http;
 mod results;
 mod shape;
+mod stored;
 
 use std::collections::BTreeMap;
 
@@ -212,7 +213,7 @@ impl Schema {
         match self.definition(ty) {
             Type::Fields(fields) if fields.contains_key(name) => &fields[name].value_type,
             Type::Variants(variants) => variants.get(name).unwrap_or(&Type::Any),
-            Type::Map(_, value) => value,
+            Type::Map(_, value) | Type::Table(_, value, _) => value,
             _ => &Type::Any,
         }
     }

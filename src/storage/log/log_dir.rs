@@ -35,7 +35,7 @@ const MAGIC: &str = "sixbells-log";
 pub(crate) const FORMAT_FILE: &str = "format";
 const CREATING_FILE: &str = "creating";
 const WATERMARK_FILE: &str = "witness";
-const ENGINE_DIR: &str = "log";
+pub(super) const ENGINE_DIR: &str = "log";
 
 /// An open log directory, with its lock and durable watermark.
 #[derive(Debug)]
@@ -82,9 +82,16 @@ impl LogDir {
         if is_new {
             Self::start_creation(&*fs, dir).map_err(context)?;
         }
+        let mode = if is_new { OpenMode::Created } else { OpenMode::Existing };
         let (watermark_file, watermark) =
-            Self::open_watermark(&*fs, &dir.join(WATERMARK_FILE), is_new)?;
+            Self::open_watermark(&*fs, &dir.join(WATERMARK_FILE), mode)?;
         Ok(Self { fs, dir: dir.to_owned(), engine, watermark_file, watermark, is_new, _lock })
+    }
+
+    /// Checks the format of an existing log and returns its watermark, without writing or locking.
+    pub(super) fn peek_watermark(dir: &Path, engine: LogEngine) -> Result<u64, StartError> {
+        Self::check_existing_log(&OsFiles, dir, engine)?;
+        Ok(Self::open_watermark(&OsFiles, &dir.join(WATERMARK_FILE), OpenMode::Whole)?.1)
     }
 
     /// Fails if `dir`, the directory of an engine other than `configured`, contains a log.
@@ -226,12 +233,11 @@ impl LogDir {
     fn open_watermark(
         fs: &dyn FileSystem,
         path: &Path,
-        is_new: bool,
+        mode: OpenMode,
     ) -> Result<(Arc<dyn RandomAccessFile>, u64), StartError> {
         let corrupt = |reason: &str| {
             StartError::from(Corruption { file: path.to_owned(), offset: 0, reason: reason.into() })
         };
-        let mode = if is_new { OpenMode::Created } else { OpenMode::Existing };
         let file = match fs.open(path, mode) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
@@ -242,7 +248,7 @@ impl LogDir {
             }
             Err(e) => return Err(StartError::io(format!("open {}", path.display()), e)),
         };
-        if is_new {
+        if mode == OpenMode::Created {
             return Ok((file, 0));
         }
 

@@ -15,7 +15,10 @@
 //! The scan modifies nothing. Its caller truncates the [`TornTail`], and
 //! [`WalRepair`](super::repair::WalRepair) repairs corruption.
 
-use std::path::{Path, PathBuf};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 use super::{
     file_system::{self, FileSystem, OpenMode},
@@ -60,12 +63,24 @@ pub(crate) fn scan(
     SegmentDir { files: fs, dir }: &SegmentDir,
     paths: &[PathBuf],
     watermark: u64,
+    on_record: impl FnMut(&WalRecord, RecordLocation) -> Result<(), String>,
+) -> Result<Vec<ScannedSegment>, StartError> {
+    scan_with(&|path| sync_and_read(&**fs, path), dir, paths, watermark, on_record)
+}
+
+/// Like [`scan`], but gets each segment's bytes from `read`.
+pub(super) fn scan_with(
+    read: &dyn Fn(&Path) -> io::Result<Vec<u8>>,
+    dir: &Path,
+    paths: &[PathBuf],
+    watermark: u64,
     mut on_record: impl FnMut(&WalRecord, RecordLocation) -> Result<(), String>,
 ) -> Result<Vec<ScannedSegment>, StartError> {
     let mut scanned: Vec<ScannedSegment> = Vec::new();
     let mut first_empty: Option<&Path> = None;
     for path in paths {
-        let bytes = sync_and_read(&**fs, path)?;
+        let bytes =
+            read(path).map_err(|e| StartError::io(format!("read {}", path.display()), e))?;
         let used_bytes = used_len(&bytes);
         let previous = scanned.last();
         if used_bytes == 0 {
@@ -263,14 +278,11 @@ impl InvalidRecord<'_> {
 
 /// Fsyncs and reads a segment. After a process crash, its entries may be only in the page cache,
 /// and they must be durable before the node acknowledges them.
-fn sync_and_read(fs: &dyn FileSystem, path: &Path) -> Result<Vec<u8>, StartError> {
-    let read = || {
-        // `Whole` opens the file read-only, for one sequential read.
-        let file = fs.open(path, OpenMode::Whole)?;
-        file.sync()?;
-        file_system::read_all(&*file)
-    };
-    read().map_err(|e| StartError::io(format!("read {}", path.display()), e))
+fn sync_and_read(fs: &dyn FileSystem, path: &Path) -> io::Result<Vec<u8>> {
+    // `Whole` opens the file read-only, for one sequential read.
+    let file = fs.open(path, OpenMode::Whole)?;
+    file.sync()?;
+    file_system::read_all(&*file)
 }
 
 #[cfg(test)]

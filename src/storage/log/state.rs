@@ -38,6 +38,12 @@ impl LogState {
         self.last.map_or(0, |last| last.index + 1)
     }
 
+    /// Returns whether this log's entry at `index` is known to be committed. A commit position past
+    /// the end comes from a received snapshot, which may contradict the entries.
+    pub(crate) fn is_committed(&self, index: u64) -> bool {
+        self.committed.is_some_and(|last| (index..self.next_index()).contains(&last.index))
+    }
+
     /// Clamps `range` to the bounds of the log.
     pub(crate) fn clamp_range(&self, range: &Range<u64>) -> Range<u64> {
         let start = range.start.max(self.first_index());

@@ -187,6 +187,14 @@ pub(crate) fn record_content<R: Runtime>(record: &Record) -> io::Result<Content>
     })
 }
 
+/// The batch in a record, or `None` for an entry that Raft itself has appended.
+pub(crate) fn record_batch<R: Runtime>(record: Record) -> io::Result<Option<ProposalBatch>> {
+    Ok(match to_entry::<R>(record)?.payload {
+        EntryPayload::Normal(batch) => Some(batch),
+        EntryPayload::Blank | EntryPayload::Membership(_) => None,
+    })
+}
+
 /// The proposals in a record.
 pub(crate) fn record_proposals<R: Runtime>(record: Record) -> io::Result<Vec<Proposal>> {
     Ok(match to_entry::<R>(record)?.payload {

@@ -6,6 +6,7 @@ mod crashes;
 mod disk_rollback;
 mod faults;
 mod lost_disk;
+mod offline;
 mod older_build;
 mod repair;
 mod split_brain;
