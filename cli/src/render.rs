@@ -164,8 +164,8 @@ fn problems_found(count: usize) -> String {
     format!("Found {count} {noun}; run `sixbells why` for details.")
 }
 
-/// Renders a header and aligned rows, sorted by node ID.
-fn table<const N: usize>(head: [&str; N], mut rows: Vec<(u64, [String; N])>) -> String {
+/// Renders a header and aligned rows, sorted by their keys.
+pub(crate) fn table<const N: usize>(head: [&str; N], mut rows: Vec<(u64, [String; N])>) -> String {
     rows.sort_by_key(|(node, _)| *node);
     let rows: Vec<[String; N]> =
         rows.into_iter().map(|(_, row)| row.map(|cell| one_line(&cell))).collect();
