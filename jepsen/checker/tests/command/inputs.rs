@@ -1,7 +1,9 @@
 //! End-to-end tests of histories as other tools export them.
 
+use std::fs::{self, File};
 use std::io::Write;
 use std::process::{Command, Stdio};
+use std::time::UNIX_EPOCH;
 
 use crate::findings;
 
@@ -511,6 +513,47 @@ fn merging_points_out_different_clocks() {
     assert!(run.output.starts_with("::notice"), "{}", run.output);
 }
 
+/// One element is delivered twice, which only a second enqueue can explain.
+#[test]
+fn file_that_is_named_twice_is_merged_once() {
+    let check = |other: &str| {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name);
+        for name in ["producer", "copy"] {
+            let mut file = File::create(path(name)).unwrap();
+            file.write_all(b"{:f :enqueue :value 1 :call 1 :return 4}\n").unwrap();
+            file.set_modified(UNIX_EPOCH).unwrap();
+        }
+        fs::write(path("consumer"), "{:f :dequeue :value 1 :call 2 :return 3}\n".repeat(2))
+            .unwrap();
+        fs::hard_link(path("producer"), path("hard-link")).unwrap();
+        #[cfg(unix)]
+        std::os::unix::fs::symlink("producer", path("symlink")).unwrap();
+        findings::check_in(folder, &["producer", "consumer", other, "--merge", "--model", "queue"])
+    };
+
+    for alias in [
+        "producer",
+        "./producer",
+        "hard-link",
+        #[cfg(unix)]
+        "symlink",
+    ] {
+        let run = check(alias);
+        run.assert_verdict(1, "dequeue");
+        assert!(run.output.starts_with("producer and 1 more file\n"), "{}", run.output);
+    }
+    check("copy").assert_verdict(0, "holds for 4 operations");
+    check("missing").assert_verdict(254, "missing");
+}
+
+#[test]
+fn merging_a_file_with_itself_needs_no_timestamps() {
+    let history = findings::sequential("add 1; read 1");
+    findings::check(&history, "counter --merge ./history")
+        .assert_verdict(0, "holds for 2 operations");
+}
+
 /// Windows PowerShell's `>` writes UTF-16, in which a line does not end with the byte of `\n`.
 #[test]
 fn follow_confirms_a_violation_in_utf16() {
@@ -520,7 +563,7 @@ fn follow_confirms_a_violation_in_utf16() {
 
     for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
         let bytes: Vec<u8> = history.encode_utf16().flat_map(to_bytes).collect();
-        std::fs::write(&file, bytes).unwrap();
+        fs::write(&file, bytes).unwrap();
         let path = file.path().display();
         let (code, printed) = run(b"", &format!("{path} --model register --follow --idle 60"));
         assert_eq!(code, 1, "{printed}");

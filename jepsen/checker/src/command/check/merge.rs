@@ -1,8 +1,12 @@
 //! Checks several files as one history, for `--merge`.
 
 use std::mem::take;
+use std::path::{Path, PathBuf};
+
+use same_file::is_same_file;
 
 use super::{CheckArgs, CustomCheck, FileResult, HistorySource, clocks};
+use crate::collection::Map;
 use crate::history::stream::StreamSource;
 use crate::history::{Concatenation, History, InputError, stream};
 use crate::plural::counted;
@@ -14,8 +18,13 @@ impl CheckArgs {
         &self,
         custom: Option<CustomCheck<'_>>,
     ) -> anyhow::Result<FileResult> {
+        let files = distinct_files(&self.files);
+        if let [file] = files[..] {
+            return self.check_source(&HistorySource::from_arg(file)?, custom);
+        }
+
         let mut merged = Concatenation::default();
-        for file in &self.files {
+        for file in &files {
             let (name, bytes) = match HistorySource::from_arg(file)? {
                 HistorySource::File(path) => stream::read_to_memory(path)?,
                 HistorySource::Bytes(name, bytes) | HistorySource::Merged { name, bytes, .. } => {
@@ -25,8 +34,8 @@ impl CheckArgs {
             merged.push(&name, &bytes)?;
         }
 
-        let first = self.files[0].display().to_string();
-        let name = format!("{first} and {}", counted(self.files.len() - 1, "more file"));
+        let first = files[0].display().to_string();
+        let name = format!("{first} and {}", counted(files.len() - 1, "more file"));
         let warning = self.compare_clocks(&name, &merged)?;
         let is_truncated = !merged.truncated.is_empty();
         let source =
@@ -69,4 +78,26 @@ impl CheckArgs {
             Err(_) => Ok(None),
         }
     }
+}
+
+/// Keeps the first path to each file, because reading a file twice would repeat its operations.
+fn distinct_files(paths: &[PathBuf]) -> Vec<&Path> {
+    let mut distinct = Vec::new();
+    // A comparison opens both files, so compare only those with equal size and modification time.
+    let mut by_metadata: Map<_, Vec<&Path>> = Map::default();
+    for path in paths {
+        // A pipe must be opened only once. An unreadable file is reported when it is read.
+        if let Ok(metadata) = path.metadata()
+            && metadata.is_file()
+        {
+            let similar =
+                by_metadata.entry((metadata.len(), metadata.modified().ok())).or_default();
+            if similar.iter().any(|other| is_same_file(path, other).unwrap_or(false)) {
+                continue;
+            }
+            similar.push(path);
+        }
+        distinct.push(path.as_path());
+    }
+    distinct
 }
