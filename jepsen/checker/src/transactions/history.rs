@@ -192,7 +192,7 @@ impl TxnHistory {
         // A completion without a value has no read results.
         let has_results = is_ok && *value != Value::Nil;
         let body = if has_results { value } else { input };
-        let micro_ops = body.items().ok_or_else(|| {
+        let micro_ops = body.ordered_items("the transaction")?.ok_or_else(|| {
             format!(
                 "a transaction must be a vector of micro-operations, [[f key value] ..], not \
                  {body}"
@@ -233,12 +233,13 @@ impl TxnHistory {
             match (f.to_name().as_str(), self.workload) {
                 ("r" | "read", _) if !has_results => {}
                 ("r" | "read", Workload::ListAppend) => {
-                    let elements = match value.untagged() {
-                        Value::Nil => Vec::new(),
-                        list => list.items().ok_or_else(|| {
-                            format!("a list read must return a list, not {value}")
-                        })?,
-                    };
+                    let elements =
+                        match value.untagged() {
+                            Value::Nil => Vec::new(),
+                            list => list.ordered_items("the result of a list read")?.ok_or_else(
+                                || format!("a list read must return a list, not {value}"),
+                            )?,
+                        };
                     let future =
                         later_writes().map(|part| part[2]).find(|value| elements.contains(value));
                     self.read_list(txn_id, access, &elements, future);
@@ -425,7 +426,7 @@ struct KeyAccess {
 /// Checks that a completion repeats the micro-operations of its invocation. Otherwise it is unclear
 /// what was written.
 fn check_completion_matches(input: &Value, completed: &[[&Value; 3]]) -> Result<(), String> {
-    let Some(invoked) = input.items() else { return Ok(()) };
+    let Some(invoked) = input.ordered_items("the transaction")? else { return Ok(()) };
     let invoked: Result<Vec<[&Value; 3]>, String> =
         invoked.into_iter().map(|op| parse_micro_op(op, false)).collect();
     let invoked = invoked?;
@@ -453,7 +454,7 @@ fn is_read(f: &Value) -> bool {
 
 /// Parses `[f key value]`. A read may omit its value, unless the transaction `has_results`.
 fn parse_micro_op(value: &Value, has_results: bool) -> Result<[&Value; 3], String> {
-    let items = value.items().unwrap_or_default();
+    let items = value.ordered_items("a micro-operation")?.unwrap_or_default();
     match items[..] {
         [f, key, value] => Ok([f, key, value]),
         [f, key] if is_read(f) && !has_results => Ok([f, key, &Value::Nil]),

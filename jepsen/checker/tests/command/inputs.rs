@@ -575,3 +575,32 @@ fn directory_is_rejected_with_advice() {
     let (code, printed) = run(b"", ". --model register");
     assert!(code == 254 && printed.contains("name the history files in it"), "{printed}");
 }
+
+#[test]
+fn set_is_rejected_where_order_matters() {
+    for (model, operations, reason) in [
+        (
+            "list-append",
+            "txn [[:append :x 2] [:append :x 1]]; txn [[:r :x #{2 1}]]",
+            "list read is a set",
+        ),
+        ("list-append", "txn []; txn #{[:r :x []] [:append :x 1]}", "transaction is a set"),
+        ("rw-register", "txn []; txn #{[:w :x 1] [:r :x 1]}", "transaction is a set"),
+        ("rw-register", "txn []; txn [#{:w :y :x}]", "micro-operation is a set"),
+        ("append", "append 1; txn [#{:append :y :x}]", "micro-operation is a set"),
+        ("append", "append 1; read #{2 1}", "not #{1 2}"),
+        ("queue", "enqueue 1; drain #{2 1}", "not #{1 2}"),
+        ("cas-register", "write 2; cas #{2 1}", "not #{1 2}"),
+    ] {
+        let run = findings::check(&findings::sequential(operations), model);
+        run.assert_verdict(254, reason);
+        run.assert_verdict(254, "history:3:");
+    }
+}
+
+#[test]
+fn set_of_at_most_one_element_is_a_list_in_a_transaction() {
+    let history =
+        findings::sequential("txn [[:r :x #{}]]; txn #{[:append :x 1]}; txn [[:r :x #{1}]]");
+    findings::check(&history, "list-append").assert_verdict(0, "holds");
+}

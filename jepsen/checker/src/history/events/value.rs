@@ -141,12 +141,23 @@ impl Value {
         }
     }
 
-    /// Returns the elements of a vector, list or set, in order.
+    /// Returns the elements of a vector, list or set. Those of a set are sorted.
     pub fn items(&self) -> Option<Vec<&Value>> {
         match self.untagged() {
             Value::Vector(items) | Value::List(items) => Some(items.iter().collect()),
             Value::Set(items) => Some(items.iter().collect()),
             _ => None,
+        }
+    }
+
+    /// Like [`items`](Self::items), for callers that rely on the order. Fails for a set of several
+    /// elements, and calls it `role` in the message.
+    pub(crate) fn ordered_items(&self, role: &str) -> Result<Option<Vec<&Value>>, String> {
+        match self.untagged() {
+            Value::Set(items) if items.len() > 1 => {
+                Err(format!("{role} is a set, which has no order: record it as a vector"))
+            }
+            _ => Ok(self.items()),
         }
     }
 

@@ -154,7 +154,7 @@ impl AppendList {
                 micros.len()
             ));
         };
-        match micro.items().as_deref() {
+        match micro.ordered_items("a micro-operation")?.as_deref() {
             Some([f, key, argument]) => Ok((f.to_name(), key, argument)),
             Some([f, key]) if event_type == EventType::Invoke && f.to_name() == "r" => {
                 Ok((f.to_name(), key, &Value::Nil))
