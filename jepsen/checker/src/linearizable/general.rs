@@ -9,7 +9,7 @@ use super::erased::{CallSpan, ErasedHistory};
 use super::frontier::SearchResult;
 use super::machine::{Machine, TimedCall};
 use super::object::{Contradiction, Decision};
-use super::{Method, expiry, key_value, race, sole_writer, tie_refinement, verify};
+use super::{Method, expiry, key_value, race, tie_refinement, verify};
 use crate::budget::{Budget, Exhausted};
 
 /// The result for a general model. Calls are identified by their index in the object.
@@ -79,12 +79,8 @@ pub(super) fn with_machines<T>(
     let distinctions = distinctions.as_ref();
     let merged = distinctions.map(|known| key_value::merge_unobserved_puts(history, calls, known));
     let searched = merged.as_deref().unwrap_or(calls);
-    let (mut dfs, mut classes) = history.state_space(searched, distinctions);
+    let (mut dfs, classes) = history.state_space(searched, distinctions);
     let (mut bfs, _) = history.state_space(searched, distinctions);
-    if let Some(ops) = key_value::value_ops(history, calls) {
-        let initial = history.initial_value().bits();
-        sole_writer::complete_observed_writes(&mut classes.calls, &ops, initial);
-    }
 
     let dfs = Machine::for_model(classes.effects.clone(), &mut *dfs);
     let expiries = expiry::by_class(history, calls, &classes.calls);

@@ -55,10 +55,7 @@ pub(super) fn find_value_violation(
 }
 
 /// Reduces each call to the values that it observes and writes. Returns `None` for other models.
-pub(super) fn value_ops(
-    history: &dyn ErasedHistory,
-    calls: &[CallSpan],
-) -> Option<Vec<RegisterOp>> {
+fn value_ops(history: &dyn ErasedHistory, calls: &[CallSpan]) -> Option<Vec<RegisterOp>> {
     let mut ops = Vec::new();
     for span in calls {
         let effect = history.value_access(span.call)?.effect;

@@ -15,7 +15,7 @@ use super::machine::{self, ClassifiedCalls, Machine, collect_map, to_u32};
 use super::register_op::{NO_VALUE, RegisterOp};
 use super::zones::buffers::ZoneBuffers;
 use super::zones::{self, ZoneResult};
-use super::{Method, precheck, race, sole_writer, verify};
+use super::{Method, precheck, race, verify};
 use crate::budget::{Budget, Exhausted};
 use crate::collection::Map;
 
@@ -68,8 +68,7 @@ pub(super) fn decide_repeated(
         .filter_map(|(second, first)| Some((position(second)?, position(first)?)));
     let tie_predecessors = collect_map(pairs);
 
-    let ClassifiedCalls { effects, mut calls } = machine::classify_register_ops(&kept_ops, initial);
-    sole_writer::complete_observed_writes(&mut calls, &kept_ops, initial);
+    let ClassifiedCalls { effects, calls } = machine::classify_register_ops(&kept_ops, initial);
     let dfs = Machine::for_register(effects.clone());
     let bfs = Machine::for_register(effects);
     let is_valid =

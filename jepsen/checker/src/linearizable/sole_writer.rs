@@ -3,7 +3,7 @@
 //! A call that observes such a value must follow its writer. The initial value never qualifies,
 //! because it can be observed without a write.
 
-use super::machine::{NO_ID, TimedCall};
+use super::machine::NO_ID;
 use super::register_op::{NO_VALUE, RegisterOp};
 use crate::collection::Map;
 
@@ -17,30 +17,6 @@ fn writers(ops: &[RegisterOp], initial: u64) -> Map<u64, u32> {
         }
     }
     writers
-}
-
-/// Completes each crashed call that is the only writer of an observed value, at the time at which
-/// the value's first observer returned. `ops` has the effect of each of the `calls`.
-///
-/// Every linearization has the write before that observer, so none is lost. The searches no longer
-/// have to consider that the write may take effect later, or never.
-pub(super) fn complete_observed_writes(calls: &mut [TimedCall], ops: &[RegisterOp], initial: u64) {
-    if calls.iter().all(TimedCall::is_completed) {
-        return;
-    }
-
-    let writers = writers(ops, initial);
-    for (observer, op) in ops.iter().enumerate().filter(|(_, op)| op.is_completed()) {
-        let Some(&writer) = writers.get(&op.observes).filter(|writer| **writer != NO_ID) else {
-            continue;
-        };
-        let returned = calls[observer].returned;
-        let write = &mut calls[writer as usize];
-        // An observer that returned before the write began is a violation, which the search finds.
-        if !ops[writer as usize].is_completed() && write.invoked <= returned {
-            write.returned = write.returned.min(returned);
-        }
-    }
 }
 
 /// The initial value of the operations that [`relax_to_unique`] returns.
