@@ -2,7 +2,7 @@
 //!
 //! The operations are `append` (`push`, `conj`) with an element, and `read` (`r`, `get`), which
 //! returns the whole list, or nil if it is empty. In a string, the elements are substrings and a
-//! read returns their concatenation. If elements are unique, a [dedicated algorithm](prefix_order)
+//! read returns their concatenation. If elements are unique, a [dedicated algorithm](runs)
 //! checks both in near-linear time.
 //!
 //! Elle-style transactions (`:f :txn`) are accepted if they have a single micro-operation, such as
@@ -14,7 +14,6 @@
 //! so all such lists share one state. This is valid only if the same model instance has parsed
 //! every read before its first step.
 
-mod prefix_order;
 mod runs;
 mod text;
 mod trie;
@@ -22,7 +21,7 @@ mod trie;
 use super::{Action, HistoryModel, Model, Read, Words};
 use crate::datum::{Datum, Dictionary};
 use crate::history::{EventType, Outcome, Value};
-use crate::linearizable::{Decision, Object};
+use crate::linearizable::{Decision, Object, ObjectCall};
 
 pub use text::{Text, TextInput};
 pub use trie::Prefix;
@@ -259,7 +258,17 @@ impl Model for AppendList {
     }
 
     fn decide(&self, object: &Object<'_, AppendInput, Prefix>) -> Option<Decision> {
-        prefix_order::decide(object, self)
+        // A list is a string without puts, whose symbols are its elements.
+        let inputs = object.calls.iter().map(|call| match call.input.action {
+            AppendAction::Append(element) => TextInput::Append(element),
+            AppendAction::Read => TextInput::Get,
+        });
+        let inputs: Vec<TextInput> = inputs.collect();
+        let calls = object.calls.iter().zip(&inputs).map(|(call, input)| {
+            let ObjectCall { output, invoked, returned, .. } = *call;
+            ObjectCall { input, output, invoked, returned }
+        });
+        runs::decide(&Object { calls: calls.collect() }, self)
     }
 
     fn state_words(&self, state: &Option<Prefix>) -> String {

@@ -1,7 +1,10 @@
-//! Decides linearizability of a string with put, append and get.
+//! Decides linearizability of a string with put, append and get. A list is a string without puts.
 //!
-//! This combines the [list algorithm](super::prefix_order) with the zone algorithm for registers. A
-//! *run* is a put, or the initial empty string, together with the appends and reads that build on
+//! A read reveals the order of the appends that it contains, as in Elle (Kingsbury and Alvaro,
+//! "Elle: Inferring Isolation Anomalies from Experimental Observations", VLDB 2020). Puts are
+//! ordered as in the zone algorithm for registers.
+//!
+//! A *run* is a put, or the initial empty string, together with the appends and reads that build on
 //! it. If a read can be split into written strings in only one way, it fixes its own run and
 //! position, and those of the writes that it contains. An unobserved append forms its own run, like
 //! an unobserved put, because no read can follow it until the next put. A crashed write is included
@@ -20,12 +23,14 @@
 //! append is empty, and that any puts of the empty string precede all other calls. It costs
 //! `O(n log n)` plus the length of those reads that are not a prefix of a longer one.
 
+mod explanation;
+
 use super::text::TextInput;
 use super::trie::PrefixTrie;
 use super::{AppendList, Prefix};
 use crate::collection::Map;
-use crate::linearizable::{Contradiction, Decision, Object, Piece};
-use crate::model::rank::{self, Inversion, call_index};
+use crate::linearizable::{Contradiction, Decision, Object};
+use crate::model::rank::{self, call_index};
 
 type TextCalls<'a> = Object<'a, TextInput, Prefix>;
 
@@ -85,12 +90,8 @@ pub(super) fn decide(object: &TextCalls<'_>, list: &AppendList) -> Option<Decisi
         (derivations[seen] != Derivation::Ambiguous).then_some(())?;
     }
 
-    let mut runs = Runs {
-        object,
-        list,
-        initial_puts: &writes.initial_puts,
-        positions: vec![None; object.calls.len()],
-    };
+    let mut runs =
+        Runs { object, list, writes: &writes, positions: vec![None; object.calls.len()] };
     for &put in &writes.initial_puts {
         runs.positions[put as usize] =
             Some(RunPosition { run: None, string: Some(Prefix::EMPTY), read: None });
@@ -185,9 +186,7 @@ impl WrittenStrings {
 struct Runs<'a> {
     object: &'a TextCalls<'a>,
     list: &'a AppendList,
-    /// The initial puts of the empty string. Every counterexample includes them, because it relies
-    /// on their coming first.
-    initial_puts: &'a [u32],
+    writes: &'a WrittenStrings,
     positions: Vec<Option<RunPosition>>,
 }
 
@@ -212,19 +211,16 @@ impl Runs<'_> {
                     Derivation::Put(put) => (put, None),
                     Derivation::Append(append, before) => (append, Some(before)),
                     Derivation::None | Derivation::Ambiguous => {
-                        let reason = ", but no sequence of the recorded puts and appends \
-                                      produces that string";
-                        return Err(self.contradiction(vec![Piece::Subject(read), reason.into()]));
+                        return Err(self.explain_underivable(read, seen, derivations));
                     }
                 };
                 match self.positions[write as usize] {
                     Some(position) if position.string == Some(string) => break position.run,
                     Some(position) => {
-                        return Err(self.explain_duplicate(
-                            write,
-                            read,
-                            position.read.unwrap_or(read),
-                        ));
+                        let other = position.read.unwrap_or(read);
+                        return Err(self
+                            .explain_duplicate(read, seen, derivations)
+                            .unwrap_or_else(|| self.explain_moved(write, read, other)));
                     }
                     None => {}
                 }
@@ -234,9 +230,7 @@ impl Runs<'_> {
                 newly_placed.push(write);
                 let Some(before) = before else { break Some(write) };
                 if let Some(other) = continued.insert(before, read) {
-                    let reason = ": they share a prefix but continue with different appends".into();
-                    let argument = [Piece::Subject(read), ", and ".into(), Piece::Subject(other)];
-                    return Err(self.contradiction([&argument[..], &[reason]].concat()));
+                    return Err(self.explain_fork(read, other));
                 }
                 string = before;
             };
@@ -295,109 +289,5 @@ impl Runs<'_> {
 
     fn is_read(&self, call: u32) -> bool {
         *self.object.calls[call as usize].input == TextInput::Get
-    }
-
-    fn run_of(&self, call: u32) -> Option<u32> {
-        self.positions[call as usize]?.run
-    }
-
-    fn observer_of(&self, call: u32) -> Option<u32> {
-        self.positions[call as usize]?.read
-    }
-
-    /// Builds a counterexample from the calls that `argument` mentions, plus the puts and reads
-    /// that fix their positions.
-    fn contradiction(&self, argument: Vec<Piece>) -> Contradiction {
-        let named = argument.iter().filter_map(|fragment| match fragment {
-            Piece::Subject(call) | Piece::Noun(call) => Some(*call),
-            Piece::Text(_) | Piece::Gap(..) => None,
-        });
-        let calls = named.flat_map(|call| [Some(call), self.observer_of(call), self.run_of(call)]);
-        let mut calls: Vec<u32> =
-            calls.flatten().chain(self.initial_puts.iter().copied()).collect();
-        calls.sort_unstable();
-        calls.dedup();
-        Contradiction { calls, argument }
-    }
-
-    /// Explains an append that appears at two positions, in one read or in two.
-    fn explain_duplicate(&self, append: u32, read: u32, other: u32) -> Contradiction {
-        let mut argument = vec![Piece::Subject(read)];
-        if read == other {
-            argument.push(", which contains two copies of ".into());
-        } else {
-            argument.extend([", and ".into(), Piece::Subject(other)]);
-            argument.push(": they disagree on what precedes ".into());
-        }
-        argument.push(Piece::Noun(append));
-        self.contradiction(argument)
-    }
-
-    /// Explains why `early` must follow `late`, although it returned before `late` was invoked.
-    fn explain_inversion(
-        &self,
-        Inversion { early, late }: Inversion,
-        bounds: &Map<Option<u32>, RunBounds>,
-    ) -> Contradiction {
-        let format_precedence = |early: u32, late: u32, subject: u32| {
-            let that = if late == subject { "that read".into() } else { Piece::Noun(late) };
-            let gap = Piece::Gap(early, late);
-            [
-                Piece::Noun(early),
-                " had finished ".into(),
-                gap,
-                " before ".into(),
-                that,
-                " began".into(),
-            ]
-        };
-
-        let one = self.run_of(late);
-        let other = self.run_of(early);
-        // In each pair, the first call returned before the second was invoked.
-        let (subject, pairs) = if one == other {
-            let subject =
-                if self.is_read(late) { late } else { self.observer_of(early).unwrap_or(early) };
-            (subject, vec![(early, late)])
-        } else if one.is_none() {
-            (self.observer_of(late).unwrap_or(late), vec![(early, late)])
-        } else {
-            // Each run must precede the other. Describe the conflict from the latest call that a
-            // read observed.
-            let one = bounds[&one];
-            let other = bounds[&other];
-            let is_later = |one: RunBounds, other: RunBounds| {
-                (self.observer_of(one.last_invoked).is_some(), one.last_invoked)
-                    > (self.observer_of(other.last_invoked).is_some(), other.last_invoked)
-            };
-            let (stale, newer) = if is_later(one, other) { (one, other) } else { (other, one) };
-
-            // Cite the calls that start the runs if they prove the same, because they are easier to
-            // follow.
-            let [old, new] = [stale, newer]
-                .map(|bounds| self.run_of(bounds.last_invoked).unwrap_or(bounds.last_invoked));
-            let precedes = |(one, other): &(u32, u32)| {
-                self.object.calls[*one as usize].precedes(&self.object.calls[*other as usize])
-            };
-            let replaced = Some((new, stale.last_invoked))
-                .filter(precedes)
-                .unwrap_or((newer.first_returned, stale.last_invoked));
-            let began = [(old, new), (old, newer.last_invoked), (stale.first_returned, new)]
-                .into_iter()
-                .find(precedes);
-            let pairs = vec![replaced, began.unwrap_or((stale.first_returned, newer.last_invoked))];
-            (self.observer_of(stale.last_invoked).unwrap_or(stale.last_invoked), pairs)
-        };
-
-        let mut argument = vec![Piece::Subject(subject)];
-        for (conjunction, (early, late)) in [", but ", ", and "].into_iter().zip(pairs) {
-            argument.push(conjunction.into());
-            let mut fragments = format_precedence(early, late, subject);
-            if early == subject {
-                fragments[0] = "that read".into();
-            }
-            argument.extend(fragments);
-        }
-        self.contradiction(argument)
     }
 }
