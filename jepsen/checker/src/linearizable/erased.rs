@@ -7,10 +7,9 @@
 //! call as crashed, its output is therefore ignored too.
 
 use super::interned::{InternedStates, Interner};
-use super::machine::{ClassifiedCalls, NO_ID, StateSpace};
+use super::machine::{ClassifiedCalls, StateSpace};
 use super::object::{Decision, NEVER, Object, ObjectCall};
 use super::partition::Partitions;
-use super::register_op::RegisterOp;
 use crate::abbreviate::{PHRASE_CHARS_MAX, abbreviate};
 use crate::call::Call;
 use crate::datum::Datum;
@@ -61,11 +60,6 @@ pub(super) trait ErasedHistory {
 
     /// Returns what the call does to the value of a key, if the model is a key-value store.
     fn value_access(&self, call: u32) -> Option<ValueAccess>;
-
-    /// Converts each call into a register operation, and stores it at the index given by
-    /// `positions`. Skips calls that have no index. Returns `None` unless the state is a single
-    /// value.
-    fn fill_register_ops(&self, positions: &[u32], touches: &mut [RegisterOp]) -> Option<()>;
 
     /// Runs the model's own algorithm on an object's calls.
     fn decide(&self, calls: &[CallSpan]) -> Option<Decision>;
@@ -157,18 +151,6 @@ impl<M: Model> ErasedHistory for TypedHistory<'_, M> {
     fn value_access(&self, call: u32) -> Option<ValueAccess> {
         let call = self.call(call);
         self.model.value_access(&call.input, call.answer())
-    }
-
-    fn fill_register_ops(&self, positions: &[u32], ops: &mut [RegisterOp]) -> Option<()> {
-        for (call, position) in
-            self.calls.iter().zip(positions).filter(|(_, position)| **position != NO_ID)
-        {
-            let effect = self.model.effect(&call.input, call.answer())?;
-            if let Some(op) = RegisterOp::new(effect, call.invoked, call.returned) {
-                ops[*position as usize] = op;
-            }
-        }
-        Some(())
     }
 
     fn decide(&self, calls: &[CallSpan]) -> Option<Decision> {

@@ -10,7 +10,6 @@ use super::machine::{collect_map, to_u32};
 use super::register::{self, RegisterResult};
 use super::register_op::RegisterOp;
 use super::sole_writer::{self, RELAXED_INITIAL};
-use super::zones::buffers::ZoneBuffers;
 use super::{Method, precheck, shrink};
 use crate::budget::Budget;
 use crate::collection::{Map, sort_by_u64_key};
@@ -29,11 +28,10 @@ const STEPS_PER_CALL: u64 = 1_000;
 pub(super) fn find_value_violation(
     history: &dyn ErasedHistory,
     calls: &[CallSpan],
-    buffers: &mut ZoneBuffers,
 ) -> Option<(Vec<u32>, Method)> {
     let ops = value_ops(history, calls)?;
     let initial = history.initial_value().bits();
-    match register::decide_unique(&ops, initial, &BTreeMap::new(), buffers) {
+    match register::decide_unique(&ops, initial, &BTreeMap::new()) {
         Some(RegisterResult::Contradiction(found)) => {
             return Some((shrink::zone_counterexample(&ops, initial, found), Method::Zones));
         }
@@ -46,7 +44,7 @@ pub(super) fn find_value_violation(
 
     // Deletes repeat the initial value, but the other values are usually unique.
     let ops = sole_writer::relax_to_unique(&ops, initial);
-    match register::decide_unique(&ops, RELAXED_INITIAL, &BTreeMap::new(), buffers)? {
+    match register::decide_unique(&ops, RELAXED_INITIAL, &BTreeMap::new())? {
         RegisterResult::Contradiction(found) => {
             Some((shrink::zone_counterexample(&ops, RELAXED_INITIAL, found), Method::Zones))
         }

@@ -7,14 +7,10 @@
 //! history order. Crashed reads and objects without a completed call are omitted, because they
 //! cannot affect the verdict.
 
-use hashbrown::HashMap;
-use rustc_hash::FxBuildHasher;
-
 use super::erased::{CallMeta, ErasedHistory};
-use super::machine::NO_ID;
 use super::object::NEVER;
-use super::register_op::RegisterOp;
 use super::ties;
+use crate::collection::Map;
 
 /// The calls of a history, grouped by object.
 #[derive(Debug)]
@@ -146,7 +142,7 @@ impl Partitions {
     }
 
     /// Returns the range of an object's calls within the grouped calls.
-    pub(super) fn range(&self, object: usize) -> std::ops::Range<usize> {
+    fn range(&self, object: usize) -> std::ops::Range<usize> {
         let begin = object.checked_sub(1).map_or(0, |tie_predecessors| self.ends[tie_predecessors]);
         begin..self.ends[object]
     }
@@ -165,23 +161,6 @@ fn sort_by_keys(call_indexes: &mut [u32], keys: Vec<u64>) {
     }
     keyed.sort_unstable();
     call_indexes.iter_mut().zip(keyed).for_each(|(slot, (.., call))| *slot = call);
-}
-
-/// Converts the grouped calls into register operations. Returns `None` unless the model's state is
-/// a single value.
-pub(super) fn register_ops(
-    history: &dyn ErasedHistory,
-    partitions: &Partitions,
-) -> Option<Vec<RegisterOp>> {
-    // Invert the permutation, so that the history is read sequentially and only the writes are
-    // scattered.
-    let mut positions = vec![NO_ID; partitions.object_of.len()];
-    for (position, call) in (0_u32..).zip(&partitions.calls) {
-        positions[*call as usize] = position;
-    }
-    let mut ops = vec![RegisterOp::NO_OP; partitions.calls.len()];
-    history.fill_register_ops(&positions, &mut ops)?;
-    Some(ops)
 }
 
 /// Formats the error for a call with invalid timestamps.
@@ -216,49 +195,21 @@ struct LastCall {
     extends_tie: bool,
 }
 
-/// The last completed call of each process. Small process IDs, the common case, index a vector.
+/// The last completed call of each process.
 #[derive(Debug, Default)]
-struct LastReturns {
-    small: Vec<Option<LastCall>>,
-    large: HashMap<u64, LastCall, FxBuildHasher>,
-}
-
-/// Process IDs below this limit are stored in the vector.
-const SMALL_MAX: u64 = 1 << 16;
+struct LastReturns(Map<u64, LastCall>);
 
 impl LastReturns {
     /// Records a call. Returns whether its process may have completed another call on `object` in
     /// the tick in which this one was invoked.
     #[inline]
     fn record(&mut self, call: &CallMeta, object: u32) -> bool {
-        let previous = self.get(call.process).filter(|last| last.returned == call.invoked);
+        let previous =
+            self.0.get(&call.process).copied().filter(|last| last.returned == call.invoked);
         if let Some(returned) = call.returned {
             let extends_tie = previous.is_some() && returned == call.invoked;
-            self.insert(call.process, LastCall { returned, object, extends_tie });
+            self.0.insert(call.process, LastCall { returned, object, extends_tie });
         }
         previous.is_some_and(|last| last.object == object || last.extends_tie)
-    }
-
-    #[inline]
-    fn get(&self, process: u64) -> Option<LastCall> {
-        match usize::try_from(process) {
-            Ok(index) if process < SMALL_MAX => self.small.get(index).copied().flatten(),
-            _ => self.large.get(&process).copied(),
-        }
-    }
-
-    #[inline]
-    fn insert(&mut self, process: u64, last: LastCall) {
-        let index = match usize::try_from(process) {
-            Ok(index) if process < SMALL_MAX => index,
-            _ => {
-                self.large.insert(process, last);
-                return;
-            }
-        };
-        if self.small.len() <= index {
-            self.small.resize(index + 1, None);
-        }
-        self.small[index] = Some(last);
     }
 }

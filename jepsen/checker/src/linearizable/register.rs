@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use super::frontier::SearchResult;
 use super::machine::{self, ClassifiedCalls, Machine, collect_map, to_u32};
 use super::register_op::{NO_VALUE, RegisterOp};
-use super::zones::buffers::ZoneBuffers;
 use super::zones::{self, ZoneResult};
 use super::{Method, precheck, race, verify};
 use crate::budget::{Budget, Exhausted};
@@ -35,9 +34,8 @@ pub(super) fn decide_unique(
     ops: &[RegisterOp],
     initial: u64,
     tie_predecessors: &BTreeMap<u32, u32>,
-    buffers: &mut ZoneBuffers,
 ) -> Option<RegisterResult> {
-    match zones::decide(ops, initial, tie_predecessors, buffers) {
+    match zones::decide(ops, initial, tie_predecessors) {
         ZoneResult::Order(order) => {
             let is_valid = verify::register_order(&order, ops, tie_predecessors, initial);
             debug_assert!(is_valid, "zones returned an invalid linearization: {order:?}");
@@ -90,10 +88,9 @@ pub(super) fn decide(
     ops: &[RegisterOp],
     initial: u64,
     tie_predecessors: &BTreeMap<u32, u32>,
-    buffers: &mut ZoneBuffers,
     budget: &mut Budget,
 ) -> Result<(RegisterResult, Method), Exhausted> {
-    match decide_unique(ops, initial, tie_predecessors, buffers) {
+    match decide_unique(ops, initial, tie_predecessors) {
         Some(found) => Ok((found, Method::Zones)),
         None => decide_repeated(ops, initial, tie_predecessors, budget),
     }

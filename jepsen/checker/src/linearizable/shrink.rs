@@ -18,7 +18,6 @@ use super::machine::{collect_map, to_u32};
 use super::object::NEVER;
 use super::register::{self, RegisterResult};
 use super::register_op::{NO_VALUE, RegisterOp};
-use super::zones::buffers::ZoneBuffers;
 use crate::budget::Budget;
 
 /// The initial step limit for checking a subset. Limits are in steps rather than time, so that
@@ -43,7 +42,6 @@ pub(super) fn zone_counterexample(
     counterexample: Vec<u32>,
 ) -> Vec<u32> {
     let mut kept = counterexample;
-    let mut buffers = ZoneBuffers::default();
     let mut index = 0;
     if kept.len() > ZONE_COUNTEREXAMPLE_MAX {
         return kept;
@@ -65,7 +63,7 @@ pub(super) fn zone_counterexample(
         }
         subset.retain(|op| op.observes != NO_VALUE || op.writes != NO_VALUE);
 
-        let result = register::decide_unique(&subset, initial, &BTreeMap::new(), &mut buffers);
+        let result = register::decide_unique(&subset, initial, &BTreeMap::new());
         if matches!(result, Some(RegisterResult::Contradiction(_))) {
             kept = rest;
             index = 0;
@@ -105,7 +103,6 @@ pub(super) fn register_history(
     let intact: BTreeSet<u32> =
         prefix.iter().copied().filter(|index| ops[*index as usize].returned <= until).collect();
 
-    let mut buffers = ZoneBuffers::default();
     let mut refute = |intact: &BTreeSet<u32>, budget: &mut Budget| {
         let indexes: Vec<u32> = prefix
             .iter()
@@ -128,7 +125,7 @@ pub(super) fn register_history(
             Some((position(second)?, position(first)?))
         });
 
-        let result = register::decide(&subset, initial, &collect_map(pairs), &mut buffers, budget);
+        let result = register::decide(&subset, initial, &collect_map(pairs), budget);
         match result {
             Ok((RegisterResult::Contradiction(counterexample), _)) => {
                 let counterexample =

@@ -15,7 +15,6 @@ use crate::linearizable::dead_end::{DeadEnd, RefutedObject};
 use crate::linearizable::erased::CallSpan;
 use crate::linearizable::machine::{collect_map, to_u32};
 use crate::linearizable::object::{Contradiction, NEVER, Piece};
-use crate::linearizable::zones::buffers::ZoneBuffers;
 use crate::linearizable::{Anomaly, LocatedVerdict, Method, general};
 use crate::time_format::format_time;
 
@@ -52,7 +51,6 @@ struct EarliestSearch<'a> {
     found: Option<PrefixViolation>,
     steps_left: u64,
     budget: Budget,
-    buffers: ZoneBuffers,
 }
 
 impl HistoryChecker<'_> {
@@ -75,7 +73,6 @@ impl HistoryChecker<'_> {
             found: None,
             steps_left: TOTAL_STEPS_FACTOR * step_limit(self.partitions.calls.len()),
             budget: budget.for_explanation(),
-            buffers: ZoneBuffers::default(),
         };
         search.bisect(object, &whole);
 
@@ -85,7 +82,7 @@ impl HistoryChecker<'_> {
             if search.is_exhausted() {
                 break;
             }
-            if !self.partitions.has_log_indexes || self.check_log_order(other).is_none() {
+            if self.check_log_order(other).is_none() {
                 search.bisect(other, &self.subhistory(other));
             }
         }
@@ -246,8 +243,7 @@ impl EarliestSearch<'_> {
             let prefix = checker.prefix(whole, time);
             let size = prefix.indexes.len();
             let mut budget = self.budget.steps(step_limit(size).min(self.steps_left));
-            let result =
-                checker.check_slow(&prefix.subhistory, None, &mut self.buffers, &mut budget);
+            let result = checker.check_object(&prefix.subhistory, &mut budget);
             // The fast algorithms count no steps, so charge for the prefix itself too.
             self.steps_left = self.steps_left.saturating_sub(budget.steps_taken() + size as u64);
 

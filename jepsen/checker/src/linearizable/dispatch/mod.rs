@@ -1,16 +1,13 @@
 //! Chooses an algorithm for each object, and combines the results into a verdict.
 //!
-//! The fast algorithms (log order and zones) run on all objects first. The remaining objects are
-//! then searched in [`rounds`], so that one hard object cannot exhaust the budget before an easy
-//! violation is found. After a violation, [`earliest`] looks for an earlier one.
+//! The log order is tried on all objects first. The remaining objects are then checked in
+//! [`rounds`], so that one hard object cannot exhaust the budget before an easy violation is found.
+//! After a violation, [`earliest`] looks for an earlier one.
 
 mod earliest;
 mod rounds;
 
 use std::collections::BTreeMap;
-use std::num::NonZero;
-use std::panic::resume_unwind;
-use std::thread;
 
 use super::dead_end::DeadEnd;
 use super::erased::{CallMeta, CallSpan, ErasedHistory, TypedHistory};
@@ -18,7 +15,6 @@ use super::explanation::{Context, Explainer};
 use super::object::{Contradiction, NEVER, Piece};
 use super::partition::{self, Partitions};
 use super::register_op::RegisterOp;
-use super::zones::buffers::ZoneBuffers;
 use super::{
     LocatedVerdict, Method, Order, Progress, Verdict, failure_point, false_refusal, general,
     key_value, log_order, register, shrink, ties,
@@ -26,9 +22,6 @@ use super::{
 use crate::budget::{Budget, Exhausted};
 use crate::call::Call;
 use crate::model::Model;
-
-/// The minimum number of calls for which multiple threads are worthwhile.
-const PARALLEL_MIN: usize = 50_000;
 
 /// Checks whether a history is linearizable with respect to `model`.
 ///
@@ -136,129 +129,35 @@ impl HistoryChecker<'_> {
         }
 
         self.progress.on_start(objects.len());
-        let ops = partition::register_ops(self.history, &self.partitions);
         let mut found: Vec<Option<Order>> = vec![None; self.partitions.object_count()];
-        let mut hard: Vec<usize> = Vec::new();
-
-        // Run the fast algorithms on every object before starting any slow one.
-        let has_log_indexes = self.partitions.has_log_indexes;
-        let zones = match &ops {
-            Some(ops) if !has_log_indexes => self.check_zones(&objects, ops),
-            _ => vec![None; objects.len()],
-        };
-
-        let mut remaining = objects.iter().zip(zones);
-        while let Some((&object, zones)) = remaining.next() {
-            let by_log = if has_log_indexes { self.check_log_order(object) } else { None };
-            match by_log.or_else(|| self.convert_zone_result(object, ops.as_deref()?, zones)) {
-                Some(ObjectResult::Order(order, method)) => {
-                    found[object] = Some(self.to_history_order(object, order, method));
+        let mut pending = Vec::new();
+        for object in objects {
+            match self.check_log_order(object) {
+                Some(order) => {
+                    found[object] = Some(self.to_history_order(object, order, Method::LogOrder));
                     self.progress.on_valid_object();
                 }
-                Some(ObjectResult::Violation(proof, method)) => {
-                    let unverified = remaining
-                        .filter(|(_, zones)| {
-                            !matches!(zones, Some(register::RegisterResult::Order(_)))
-                        })
-                        .map(|(other, _)| *other)
-                        .chain(hard)
-                        .collect();
-                    return self.explain_earliest(object, proof, method, unverified, budget);
-                }
-                None => hard.push(object),
+                None => pending.push(object),
             }
         }
 
-        self.search_in_rounds(hard, ops.as_deref(), found, budget)
+        self.search_in_rounds(pending, found, budget)
     }
 
     /// Returns the object's log order if it is a valid linearization.
-    fn check_log_order(&self, object: usize) -> Option<ObjectResult> {
+    fn check_log_order(&self, object: usize) -> Option<Vec<u32>> {
+        if !self.partitions.has_log_indexes {
+            return None;
+        }
         let subhistory = self.subhistory(object);
-        let order =
-            log_order::decide(self.history, &subhistory.calls, &subhistory.tie_predecessors)?;
-        Some(ObjectResult::Order(order, Method::LogOrder))
-    }
-
-    /// Runs the zone algorithm on each object, in parallel for large histories. An object's result
-    /// is `None` if the algorithm does not apply.
-    fn check_zones(
-        &self,
-        objects: &[usize],
-        ops: &[RegisterOp],
-    ) -> Vec<Option<register::RegisterResult>> {
-        let initial = self.history.initial_value().bits();
-        let parts: Vec<&[RegisterOp]> = objects
-            .iter()
-            .map(|object| {
-                if self.partitions.has_ties(*object) {
-                    &[]
-                } else {
-                    &ops[self.partitions.range(*object)]
-                }
-            })
-            .collect();
-
-        let check_all = |parts: &[&[RegisterOp]]| -> Vec<Option<register::RegisterResult>> {
-            let mut buffers = ZoneBuffers::default();
-            let tie_predecessors = BTreeMap::new();
-            parts
-                .iter()
-                .map(|part| {
-                    // The object has tied timestamps, which the slow path replaces with ranks.
-                    if part.is_empty() {
-                        return None;
-                    }
-                    register::decide_unique(part, initial, &tie_predecessors, &mut buffers)
-                })
-                .collect()
-        };
-
-        let threads = match ops.len() {
-            0..PARALLEL_MIN => 1,
-            _ => thread::available_parallelism().map_or(1, NonZero::get).min(parts.len()),
-        };
-        if threads == 1 {
-            return check_all(&parts);
-        }
-        thread::scope(|scope| {
-            let chunks = parts.chunks(parts.len().div_ceil(threads));
-            let handles: Vec<_> =
-                chunks.map(|chunk| scope.spawn(move || check_all(chunk))).collect();
-            let joined = handles.into_iter().map(thread::ScopedJoinHandle::join);
-            joined.flat_map(|result| result.unwrap_or_else(|panic| resume_unwind(panic))).collect()
-        })
-    }
-
-    /// Converts a result of the zone algorithm, shrinking any counterexample.
-    fn convert_zone_result(
-        &self,
-        object: usize,
-        ops: &[RegisterOp],
-        result: Option<register::RegisterResult>,
-    ) -> Option<ObjectResult> {
-        match result? {
-            register::RegisterResult::Order(order) => {
-                Some(ObjectResult::Order(order, Method::Zones))
-            }
-            register::RegisterResult::Contradiction(counterexample) => {
-                let ops = &ops[self.partitions.range(object)];
-                let initial = self.history.initial_value().bits();
-                let counterexample = shrink::zone_counterexample(ops, initial, counterexample);
-                Some(ObjectResult::contradiction(counterexample, Method::Zones))
-            }
-            register::RegisterResult::Refuted { .. } => None,
-        }
+        log_order::decide(self.history, &subhistory.calls, &subhistory.tie_predecessors)
     }
 
     /// Checks an object with the model's own algorithm if it applies, and otherwise with the
-    /// register algorithms or the general searches. `ops` has the calls as register operations, if
-    /// they have been converted already.
-    fn check_slow(
+    /// register algorithms or the general searches.
+    fn check_object(
         &self,
         subhistory: &Subhistory,
-        ops: Option<&[RegisterOp]>,
-        buffers: &mut ZoneBuffers,
         budget: &mut Budget,
     ) -> Result<ObjectResult, Exhausted> {
         if let Some(result) = general::run_model_algorithm(
@@ -270,11 +169,10 @@ impl HistoryChecker<'_> {
             return Ok(ObjectResult::from_model(result, Method::Procedure));
         }
 
-        let ranked_ops = if ops.is_none() { self.ranked_register_ops(subhistory) } else { None };
-        if let Some(ops) = ops.or(ranked_ops.as_deref()) {
+        if let Some(ops) = &self.ranked_register_ops(subhistory) {
             let initial = self.history.initial_value().bits();
             let (result, method) =
-                register::decide(ops, initial, &subhistory.tie_predecessors, buffers, budget)?;
+                register::decide(ops, initial, &subhistory.tie_predecessors, budget)?;
             match result {
                 register::RegisterResult::Order(order) => {
                     return Ok(ObjectResult::Order(order, method));
@@ -295,7 +193,7 @@ impl HistoryChecker<'_> {
         }
 
         if let Some((counterexample, method)) =
-            key_value::find_value_violation(self.history, &subhistory.calls, buffers)
+            key_value::find_value_violation(self.history, &subhistory.calls)
         {
             return Ok(ObjectResult::contradiction(counterexample, method));
         }

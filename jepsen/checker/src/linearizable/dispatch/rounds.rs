@@ -1,4 +1,4 @@
-//! Shares one budget among the objects that need a search.
+//! Shares one budget among the objects of a history.
 //!
 //! Each round gives every undecided object a limited number of steps, and the limit grows from one
 //! round to the next. An easy violation is therefore found early, however hard the other objects
@@ -11,8 +11,6 @@
 use super::{HistoryChecker, ObjectResult};
 use crate::budget::{Budget, Exhausted};
 use crate::collection::sort_by_u64_key;
-use crate::linearizable::register_op::RegisterOp;
-use crate::linearizable::zones::buffers::ZoneBuffers;
 use crate::linearizable::{LocatedVerdict, Order, Verdict, Witness};
 use crate::plural::counted;
 
@@ -27,17 +25,15 @@ const NAMED_MAX: usize = 5;
 
 impl HistoryChecker<'_> {
     /// Searches the `pending` objects, and returns the verdict for the whole history. `found` has
-    /// the linearizations of the other objects, and `ops` all calls as register operations.
+    /// the linearizations of the other objects.
     pub(super) fn search_in_rounds(
         &self,
         mut pending: Vec<usize>,
-        ops: Option<&[RegisterOp]>,
         mut found: Vec<Option<Order>>,
         budget: &mut Budget,
     ) -> LocatedVerdict {
         let size = |object: usize| self.partitions.calls_of(object).len() as u64;
         sort_by_u64_key(&mut pending, |object| size(*object));
-        let mut buffers = ZoneBuffers::default();
         let mut undecided = Vec::new();
         // How far the searches of each object got, in any round.
         let mut stuck_at = vec![None; found.len()];
@@ -51,16 +47,9 @@ impl HistoryChecker<'_> {
                 } else {
                     scale.saturating_mul(BASE_STEPS + STEPS_PER_CALL * size(object))
                 };
-                let ops = match ops {
-                    Some(ops) if !self.partitions.has_ties(object) => {
-                        Some(&ops[self.partitions.range(object)])
-                    }
-                    _ => None,
-                };
 
-                let result = budget.run_for(steps, |budget| {
-                    self.check_slow(&self.subhistory(object), ops, &mut buffers, budget)
-                });
+                let result = budget
+                    .run_for(steps, |budget| self.check_object(&self.subhistory(object), budget));
                 stuck_at[object] = stuck_at[object].max(budget.take_stuck());
                 match result {
                     None => pending.push(object),

@@ -20,7 +20,6 @@ use crate::linearizable::register::{self, RegisterResult};
 use crate::linearizable::register_op::{NO_VALUE, RegisterOp};
 use crate::linearizable::verify;
 use crate::linearizable::wgl::DepthFirstSearch;
-use crate::linearizable::zones::buffers::ZoneBuffers;
 use crate::linearizable::{precheck, shrink};
 use crate::model::Spec;
 use crate::test_scale::case_count;
@@ -174,7 +173,7 @@ fn run_depth_first(machine: Machine<'_>, calls: &[TimedCall]) -> SearchResult {
 /// Runs every applicable algorithm, and returns each one's name and verdict.
 fn all_verdicts(ops: &[RegisterOp], replay: &str) -> Vec<(&'static str, bool)> {
     let mut verdicts = Vec::new();
-    match register::decide_unique(ops, 0, &BTreeMap::new(), &mut ZoneBuffers::default()) {
+    match register::decide_unique(ops, 0, &BTreeMap::new()) {
         Some(RegisterResult::Order(_)) => verdicts.push(("zones", true)),
         Some(_) => verdicts.push(("zones", false)),
         None => assert!(!is_unique(ops), "zones gave up; {replay}"),
@@ -247,7 +246,7 @@ fn assert_counterexamples_fail(ops: &[RegisterOp], replay: &str) {
         );
     };
     if let Some(RegisterResult::Contradiction(counterexample)) =
-        register::decide_unique(ops, 0, &BTreeMap::new(), &mut ZoneBuffers::default())
+        register::decide_unique(ops, 0, &BTreeMap::new())
     {
         assert_fails(&counterexample, "zones");
     }

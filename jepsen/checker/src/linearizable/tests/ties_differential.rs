@@ -295,7 +295,6 @@ fn blocked_write_does_not_replace_identical_crashed_write() {
     );
 }
 
-/// Ties are also detected for large process IDs, which are tracked in a separate map.
 #[test]
 fn process_order_holds_for_large_process_ids() {
     let process = 1 << 40;

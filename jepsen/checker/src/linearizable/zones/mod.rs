@@ -29,7 +29,7 @@
 //! The cost is `O(n log n)` for `n` calls, regardless of concurrency and of the number of crashed
 //! calls. The algorithm does not apply if a value is written twice or the initial value is written.
 
-pub(super) mod buffers;
+mod buffers;
 mod process_order;
 mod toposort;
 
@@ -78,8 +78,8 @@ pub(super) fn decide(
     ops: &[RegisterOp],
     initial: u64,
     tie_predecessors: &BTreeMap<u32, u32>,
-    buffers: &mut ZoneBuffers,
 ) -> ZoneResult {
+    let buffers = &mut ZoneBuffers::default();
     match sorted_blocks(ops, initial, tie_predecessors, buffers) {
         Ok(blocks) => ZoneResult::Order(linearize(ops, &blocks, buffers)),
         Err(ZoneResult::Contradiction(calls)) => {
@@ -126,11 +126,11 @@ fn create_clusters(
         last_read: NONE,
     };
 
-    clusters.clear();
+    let count = 1 + ops.iter().filter(|op| !op.is_read()).count();
+    clusters.reserve(count);
     clusters.push(WriteCluster { required: true, ..cluster(NONE) });
-    values.reset(ops.len() + 1);
+    values.reserve(count);
     values.insert(initial, 0);
-    cluster_of.clear();
     cluster_of.resize(ops.len(), NONE);
 
     for (call, op) in (0_u32..).zip(ops) {
@@ -149,7 +149,6 @@ fn create_clusters(
 /// Assigns each read to its cluster, and queues the clusters whose write completed or was read.
 fn assign_reads(ops: &[RegisterOp], buffers: &mut ZoneBuffers) -> Result<(), ZoneResult> {
     let ZoneBuffers { clusters, values, cluster_of, worklist, .. } = buffers;
-    worklist.clear();
     for (index, op) in (0_u32..).zip(ops) {
         if !op.is_read() {
             if op.is_completed() {
@@ -161,7 +160,7 @@ fn assign_reads(ops: &[RegisterOp], buffers: &mut ZoneBuffers) -> Result<(), Zon
             continue;
         }
 
-        let Some(id) = values.get(op.observes) else {
+        let Some(&id) = values.get(&op.observes) else {
             return Err(ZoneResult::Contradiction(vec![index]));
         };
         cluster_of[index as usize] = id;
@@ -193,7 +192,7 @@ fn link_cas_chains(ops: &[RegisterOp], buffers: &mut ZoneBuffers) -> Result<(), 
         if observed == NO_VALUE {
             continue;
         }
-        let Some(previous) = values.get(observed) else {
+        let Some(&previous) = values.get(&observed) else {
             return Err(ZoneResult::Contradiction(vec![writer]));
         };
         cluster.previous = previous;
@@ -359,7 +358,7 @@ fn with_writers(ops: &[RegisterOp], calls: Vec<u32>, buffers: &ZoneBuffers) -> V
     let path_of = |call: &u32| {
         let mut path = Vec::new();
         let mut observed = ops[*call as usize].observes;
-        while let Some(id) = buffers.values.get(observed)
+        while let Some(&id) = buffers.values.get(&observed)
             && path.len() < buffers.clusters.len()
         {
             let writer = buffers.clusters[id as usize].writer;
