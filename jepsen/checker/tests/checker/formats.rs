@@ -330,8 +330,9 @@ fn json_preserves_big_integers_and_rejects_duplicate_keys() {
         assert_eq!(value(one), value(one));
         assert_ne!(value(one), value(other));
     }
-    for twice in ["1, \"value\": 2", "{\"a\": 1, \"a\": 2}"] {
-        assert!(read(twice).unwrap_err().to_string().contains("duplicate object key"));
+    for (twice, key) in [("1, \"value\": 2", "value"), ("{\"a\": 1, \"a\": 2}", "a")] {
+        let error = read(twice).unwrap_err().to_string();
+        assert!(error.contains(&format!("duplicate object key {key:?}")), "{error}");
     }
 }
 

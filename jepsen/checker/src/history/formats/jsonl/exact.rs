@@ -2,8 +2,11 @@
 //!
 //! `serde_json` rounds big integers, and may miss the last bit of a float. Its features that prevent
 //! this would also change every program that depends on this crate.
+//!
+//! Duplicate keys are rejected. `serde_json` keeps the last value, which could hide a violation.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use super::{EDN_KEY, parse_embedded_edn};
 use crate::history::Value;
@@ -49,9 +52,12 @@ impl Reader<'_> {
     fn object(&mut self, depth_left: usize) -> Result<Value, String> {
         let mut entries = BTreeMap::new();
         while !self.take_if('}') {
-            if entries.insert(self.string()?, self.value(depth_left)?).is_some() {
-                return Err("duplicate object key".to_owned());
-            }
+            match entries.entry(self.string()?) {
+                Entry::Vacant(entry) => entry.insert(self.value(depth_left)?),
+                Entry::Occupied(entry) => {
+                    return Err(format!("duplicate object key {}", entry.key()));
+                }
+            };
         }
         match entries.first_key_value() {
             Some((Value::Text(key), Value::Text(edn))) if key == EDN_KEY && entries.len() == 1 => {

@@ -21,7 +21,6 @@
 //! messages. Files are read with a path that is several times faster, and that falls back to the
 //! slow one on invalid or unusual input.
 
-mod duplicate_keys;
 pub(super) mod exact;
 mod fast_path;
 mod reader;
@@ -29,7 +28,6 @@ mod reader;
 use serde_json::{Map, Number, Value as Json};
 use smol_str::SmolStr;
 
-use self::duplicate_keys::UniqueKeys;
 pub(crate) use self::reader::JsonEventReader;
 #[cfg(test)]
 pub(crate) use self::reader::skip_truncated_object;
@@ -96,7 +94,9 @@ pub(crate) fn format_syntax_error(
 
 /// The slow path: converts `json`, parsed from `text`, to an event or explains why it is invalid.
 pub(crate) fn parse_event(json: Json, text: &str) -> Result<ParsedEvent, String> {
-    let mut fields = into_object(json, text)?;
+    let Json::Object(mut fields) = json else {
+        return Err("an event must be a JSON object".to_owned());
+    };
     let exact = exact::fields(text)?;
     for (name, value) in exact.iter().filter(|(name, _)| aliases::may_hold_data(name)) {
         fields.insert(name.to_string(), to_json(value));
@@ -163,34 +163,16 @@ pub(crate) fn parse_event(json: Json, text: &str) -> Result<ParsedEvent, String>
     Ok(ParsedEvent { raw_process, event, index, key, negative_time, unknown })
 }
 
-/// Returns the fields of `json`, after checking its source `text` for duplicate keys.
-fn into_object(json: Json, text: &str) -> Result<Map<String, Json>, String> {
-    let Json::Object(fields) = json else {
-        return Err("an event must be a JSON object".to_owned());
-    };
-    if let Err(error) = serde_json::from_str::<UniqueKeys>(text) {
-        let reason = error.to_string();
-        return Err(reason.split(" at line").next().unwrap_or_default().to_owned());
-    }
-    Ok(fields)
-}
-
-/// Returns the fields of a record, parsing its source `text` again to keep numbers exact.
-fn parse_record(json: Json, text: &str) -> Result<parsed_event::Fields, String> {
-    into_object(json, text)?;
-    exact::fields(text)
-}
-
 /// Iterates over the objects at the start of `text`, up to the first one that fails to parse.
 pub(crate) fn leading_records(text: &str) -> impl Iterator<Item = parsed_event::Fields> {
     let mut rest = text.trim_start().trim_start_matches('[');
     std::iter::from_fn(move || {
         rest = rest.trim_start().trim_start_matches(',');
-        let mut objects = serde_json::Deserializer::from_str(rest).into_iter();
-        let json = objects.next()?.ok()?;
+        let mut objects = serde_json::Deserializer::from_str(rest).into_iter::<Json>();
+        objects.next()?.ok()?;
         let object;
         (object, rest) = rest.split_at(objects.byte_offset());
-        parse_record(json, object).ok()
+        exact::fields(object).ok()
     })
 }
 

@@ -9,7 +9,7 @@
 use serde_json::Deserializer;
 use serde_json::error::Category;
 
-use super::{fast_path, format_syntax_error, parse_event, parse_record};
+use super::{exact, fast_path, format_syntax_error, parse_event};
 use crate::history::events::batch::{Batch, ChunkPosition};
 use crate::history::events::parse_error::ParseError;
 
@@ -213,13 +213,14 @@ impl<'a> JsonEventReader<'a> {
         };
 
         let end = objects.byte_offset();
-        let parsed =
-            match batch.records {
-                Some(_) => parse_record(json, &rest[..end])
-                    .and_then(|fields| batch.push_record(line, fields)),
-                None => parse_event(json, &rest[..end])
-                    .and_then(|parsed| batch.push_parsed(line, parsed)),
-            };
+        let parsed = match batch.records {
+            Some(_) => {
+                exact::fields(&rest[..end]).and_then(|fields| batch.push_record(line, fields))
+            }
+            None => {
+                parse_event(json, &rest[..end]).and_then(|parsed| batch.push_parsed(line, parsed))
+            }
+        };
         parsed.map_err(|reason| object_error(reason, false))?;
 
         self.offset += end;
