@@ -8,6 +8,7 @@
 pub mod convergence;
 mod encoded_state;
 pub mod eventual;
+mod machine_model;
 pub mod replay;
 pub(crate) mod service;
 

@@ -1,14 +1,10 @@
 //! Checks recorded histories of a sixbells service, with its own state machine as the model.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use sixbells::StateMachine;
 
-use super::encoded_state::EncodedState;
-use super::replay::{Act, is_same_result};
-use crate::history::{Outcome, Value};
-use crate::model::{Action, HistoryModel, Model, Read, Words};
+use super::machine_model::MachineModel;
 
 /// The entry point of a program that checks whether histories of the service `S` are linearizable.
 ///
@@ -59,145 +55,12 @@ use crate::model::{Action, HistoryModel, Model, Read, Words};
 /// The search tries commands in orders that never occurred. If `apply` panics on one of them, the
 /// program exits with 255.
 pub fn check_histories<S: StateMachine>() -> ExitCode {
-    sixbells_checker::command::main_with(&ServiceModel::<S>::default())
-}
-
-/// The state machine `S` as a model. Its types need not be hashable, so inputs and outputs are
-/// indexes into `acts`.
-#[derive(Clone, Default)]
-struct ServiceModel<S: StateMachine> {
-    acts: Vec<Act<S>>,
-    /// The index of each act, by whether it is a write, its request and its result.
-    indexes: BTreeMap<(bool, Value, Option<Value>), usize>,
-}
-
-impl<S: StateMachine> ServiceModel<S> {
-    fn intern(
-        &mut self,
-        is_write: bool,
-        request: &Value,
-        result: Option<&Value>,
-    ) -> Result<usize, String> {
-        let key = (is_write, request.clone(), result.cloned());
-        if let Some(index) = self.indexes.get(&key) {
-            return Ok(*index);
-        }
-
-        let act = if is_write {
-            Act::Write {
-                command: decode(request, "command")?,
-                response: result.map(|result| decode(result, "response")).transpose()?,
-            }
-        } else {
-            Act::Read {
-                query: decode(request, "query")?,
-                answer: result.map(|result| decode(result, "answer")).transpose()?,
-            }
-        };
-        self.indexes.insert(key, self.acts.len());
-        self.acts.push(act);
-        Ok(self.acts.len() - 1)
-    }
-}
-
-fn decode<T: serde::de::DeserializeOwned>(value: &Value, role: &str) -> Result<T, String> {
-    value.decode().map_err(|why| format!("cannot read the {role}: {why}"))
-}
-
-impl<S: StateMachine> Model for ServiceModel<S> {
-    /// The act that has the request, and no result.
-    type Input = usize;
-    /// The act that has both the request and the result.
-    type Output = usize;
-    type State = EncodedState<S>;
-    type Key = ();
-
-    fn name(&self) -> &'static str {
-        S::data_name()
-    }
-
-    fn initial(&self) -> EncodedState<S> {
-        EncodedState::new(S::default())
-    }
-
-    fn step(
-        &self,
-        state: &EncodedState<S>,
-        input: &usize,
-        output: Option<&usize>,
-    ) -> Option<EncodedState<S>> {
-        match &self.acts[*output.unwrap_or(input)] {
-            Act::Write { command, response } => {
-                let mut machine = S::clone(&state.machine);
-                let actual = machine.apply(command.clone());
-                let fits =
-                    response.as_ref().is_none_or(|response| is_same_result(response, &actual));
-                fits.then(|| EncodedState::new(machine))
-            }
-            Act::Read { query, answer } => {
-                let actual = state.machine.query(query.clone());
-                answer
-                    .as_ref()
-                    .is_none_or(|answer| is_same_result(answer, &actual))
-                    .then(|| state.clone())
-            }
-        }
-    }
-
-    fn key(&self, _input: &usize) {}
-
-    fn read_only(&self, input: &usize) -> bool {
-        matches!(self.acts[*input], Act::Read { .. })
-    }
-
-    fn state_bytes(&self, state: &EncodedState<S>) -> usize {
-        state.bytes()
-    }
-
-    fn state_words(&self, state: &EncodedState<S>) -> String {
-        // JSON cannot represent every state, such as a map whose keys are tuples.
-        serde_json::to_string(&*state.machine).unwrap_or_else(|_| format!("{state:?}"))
-    }
-
-    fn words(&self, input: &usize, output: Option<&usize>) -> Words {
-        let (noun, result) = match &self.acts[*output.unwrap_or(input)] {
-            Act::Write { command, response } => (
-                format!("command {command:?}"),
-                response.as_ref().map(|response| format!("{response:?}")),
-            ),
-            Act::Read { query, answer } => {
-                (format!("query {query:?}"), answer.as_ref().map(|answer| format!("{answer:?}")))
-            }
-        };
-        let verb = match result {
-            Some(result) => format!("sent the {noun} and got {result}"),
-            None => format!("sent the {noun}"),
-        };
-        Words { verb, noun }
-    }
-}
-
-impl<S: StateMachine> HistoryModel for ServiceModel<S> {
-    fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
-        let is_write = match action.f {
-            "write" => true,
-            "read" => false,
-            other => {
-                return Err(format!(
-                    "unknown operation `{other}`: record a command as `write`, and a query as `read`"
-                ));
-            }
-        };
-        let input = self.intern(is_write, action.input, None)?;
-        if action.outcome != Outcome::Ok {
-            return Ok((input, None));
-        }
-        Ok((input, Some(self.intern(is_write, action.input, Some(action.value))?)))
-    }
+    sixbells_checker::command::main_with(&MachineModel::<S>::for_files())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
     use std::time::Duration;
 
     use serde::{Deserialize, Serialize};
@@ -240,7 +103,7 @@ mod tests {
         let Operations { operations, clock, .. } =
             Operations::parse("history", &history.replace("BALANCE", balance), Format::Auto)
                 .unwrap();
-        let model = &mut ServiceModel::<Bank>::default();
+        let model = &mut MachineModel::<Bank>::for_files();
         let budget = &mut Budget::new(Duration::MAX, 1 << 28);
         linearizable::check_operations(model, &operations, clock, &[], budget).map(Verdict::from)
     }

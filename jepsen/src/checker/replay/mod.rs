@@ -29,7 +29,6 @@
 
 mod explain;
 mod log_order;
-mod model;
 #[cfg(test)]
 mod tests;
 mod timeline;
@@ -46,8 +45,8 @@ pub(crate) use self::timeline::ApplyTimeline;
 use self::{
     explain::Explainer,
     log_order::{LogOrderChecker, LogOrderError},
-    model::MachineModel,
 };
+use super::machine_model::{MachineModel, to_calls};
 use super::{Explanation, Verdict, budget::Budget, linearizable};
 use crate::history::Clock;
 
@@ -98,7 +97,7 @@ impl<S: StateMachine> Typed<S> {
     }
 
     /// Whether this is a read with a result. Other reads place no constraint on the order.
-    fn is_completed_read(&self) -> bool {
+    pub(super) fn is_completed_read(&self) -> bool {
         self.returned.is_some() && matches!(self.act, Act::Read { answer: Some(_), .. })
     }
 }
@@ -205,8 +204,8 @@ fn search_any_order<S: StateMachine>(
     explainer: &Explainer<'_, S>,
     budget: &mut Budget,
 ) -> Verdict {
-    let spec = MachineModel::new(operations);
-    let (calls, sources) = spec.calls();
+    let spec = MachineModel::from_operations(operations);
+    let (calls, sources) = to_calls(operations);
     if calls.iter().all(|call| call.returned.is_none()) {
         return empty_history_verdict();
     }

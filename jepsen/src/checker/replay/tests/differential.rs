@@ -9,7 +9,8 @@ use rand::{RngExt, SeedableRng};
 use sixbells::StateMachine;
 
 use super::*;
-use crate::checker::{Verdict, linearizable, replay::model::MachineModel};
+use crate::checker::machine_model::{MachineModel, to_calls};
+use crate::checker::{Verdict, linearizable};
 
 const HISTORIES: u64 = 4000;
 
@@ -204,8 +205,8 @@ fn is_complete<S: StateMachine>(run: &GeneratedRun<S>) -> bool {
 /// Asserts that the reported counterexample is not linearizable, and that it is minimal.
 fn assert_minimal<S: StateMachine>(operations: &[Typed<S>], replay: &str) {
     let mut budget = Budget::new(Duration::from_secs(60), 1 << 30);
-    let spec = MachineModel::new(operations);
-    let (calls, sources) = spec.calls();
+    let spec = MachineModel::from_operations(operations);
+    let (calls, sources) = to_calls(operations);
     let verdict = linearizable::check(&calls, &spec, &mut budget);
     let linearizable::Verdict::Violation { explanation, .. } = verdict else {
         panic!("expected a violation; {replay}");
