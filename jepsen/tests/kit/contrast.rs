@@ -111,6 +111,7 @@ fn assert_shows_the_trade_off(dir: &Path, output: &str) {
     let page = fs::read_to_string(folder.join("contrast.html")).unwrap();
     assert!(!page.contains("not exercised"));
     assert_eq!(page.matches(">counterexample</a>").count(), page.matches("did not hold").count());
+    assert!(page.contains("to 50. At this load, the default of 100000 would last 2.8 hours."));
     assert!(page.contains("80 later revoked, leaving 40"));
     assert!(page.contains("<a href='eventual.html'>See the violation"));
     let violation = fs::read_to_string(folder.join("eventual.html")).unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sixbells::{Config, Error};
 
 use super::{
-    ALICE, BOB, FAULT, NODES, OPENING_BALANCE,
+    ALICE, BOB, FAULT, NODES, OPENING_BALANCE, REQUEST_INTERVAL,
     analysis::{Analysis, Comparison, PartitionSide, Phase, Tally},
     experiments::{LINK_DELAY, TENTATIVE_MAX},
     recording::{Reply, Withdrawal, Write, error_kind},
@@ -60,10 +60,15 @@ pub(super) fn introduction(comparison: &Comparison) -> [String; 2] {
     ]
 }
 
-/// States the default of the limit that the outage lowers.
+/// States that the outage lowers a limit, and how long the default would last.
 pub(super) fn limit_note() -> String {
     let default = Config::default().tentative_operations_max;
-    format!("The default limit, tentative_operations_max, is {default} writes.")
+    let writes_per_second = (NODES.len() - 1) as f64 / REQUEST_INTERVAL.as_secs_f64();
+    let hours = default as f64 / writes_per_second / 3600.0;
+    format!(
+        "This run lowers tentative_operations_max to {TENTATIVE_MAX}. At this load, the default \
+         of {default} would last {hours:.1} hours."
+    )
 }
 
 /// Whether the minority acknowledged most of its writes during the partition.
