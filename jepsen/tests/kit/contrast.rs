@@ -80,10 +80,10 @@ fn row(output: &str, label: &str) -> [Vec<f64>; 2] {
 /// Checks what the scenario must show on any testbed, and the files that it stores.
 fn assert_shows_the_trade_off(dir: &Path, output: &str) {
     for expected in [
-        "Strong mode stayed consistent and gave up availability",
+        "Strong mode stayed consistent and gave up availability on the minority side",
         "Alice's withdrawal was final.",
         "Acknowledged withdrawals total 80. All nodes ended with a balance of 20.",
-        "Eventual mode stayed available and gave up consistency",
+        "Eventual mode stayed available on both sides and gave up consistency",
         "Bob's withdrawal was tentative, then final.",
         "Alice's withdrawal was tentative, then revoked.",
         "Acknowledged withdrawals total 140. All nodes ended with a balance of 40.",

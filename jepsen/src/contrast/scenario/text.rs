@@ -79,9 +79,11 @@ fn is_available(analysis: &Analysis) -> bool {
 
 pub(super) fn headline(analysis: &Analysis) -> String {
     let result = match (&analysis.linearizable, is_available(analysis)) {
-        (Verdict::Valid { .. }, false) => "stayed consistent and gave up availability",
+        (Verdict::Valid { .. }, false) => {
+            "stayed consistent and gave up availability on the minority side"
+        }
         (Verdict::Valid { .. }, true) => "stayed consistent and available",
-        (Verdict::Invalid { .. }, true) => "stayed available and gave up consistency",
+        (Verdict::Invalid { .. }, true) => "stayed available on both sides and gave up consistency",
         (Verdict::Invalid { .. }, false) => "was neither consistent nor available",
         (Verdict::Unknown { .. }, _) => "could not be checked",
     };
