@@ -11,7 +11,7 @@ use serde::{
     de::{self, MapAccess, Visitor},
     ser::{Error, SerializeMap, SerializeSeq},
 };
-use serde_json::value::RawValue;
+use serde_json::{Value, value::RawValue};
 
 use super::list;
 use crate::schema::{Schema, Type, value::sanitize_name};
@@ -82,12 +82,13 @@ impl<'a> Argument<'a> {
 
         let first = match self.ty {
             // serde writes a tag first, and that is where the schema check looks for it.
-            Type::Tagged(tag, _) => Some(tag.as_str()),
-            // serde buffers content that precedes its tag, and decodes it more strictly then.
-            ty if self.format == Format::MessagePack => self.schema.content_field(ty),
+            Type::Tagged(tag, _) => Some(tag.clone()),
+            ty if self.format == Format::MessagePack => {
+                self.schema.content_field(ty).and_then(|content| tag_or_content(content, &entries))
+            }
             _ => None,
         };
-        entries.sort_by_key(|(name, _)| first != Some(name));
+        entries.sort_by_key(|(name, _)| first.as_ref() != Some(name));
 
         let mut map = out.serialize_map(Some(entries.len()))?;
         for (name, value) in &entries {
@@ -200,6 +201,26 @@ impl Serialize for Argument<'_> {
             _ => Err(self.mismatch()),
         }
     }
+}
+
+/// Chooses which field of an enum with `tag` and `content` to send first.
+///
+/// Content that precedes its tag is buffered, and then cannot be a 128-bit integer. That keeps a
+/// negative number from being read as a `u128`. Otherwise, callers rely on alphabetical order.
+fn tag_or_content(content: &str, entries: &[Entry<'_>]) -> Option<String> {
+    fn has_negative(value: &Value) -> bool {
+        match value {
+            Value::Array(items) => items.iter().any(has_negative),
+            Value::Object(fields) => fields.values().any(has_negative),
+            value => value.as_i64().is_some_and(i64::is_negative),
+        }
+    }
+
+    let mut values = entries.iter().flat_map(|(_, json)| serde_json::from_str::<Value>(json.get()));
+    if values.any(|value| has_negative(&value)) {
+        return Some(content.to_owned());
+    }
+    entries.iter().map(|(name, _)| name).min().cloned()
 }
 
 /// Formats an error about the argument at `path`, which is empty for the arguments as a whole.

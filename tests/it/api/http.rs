@@ -87,6 +87,7 @@ impl Notes {
         vec![value; copies.into()]
     }
 
+    #[expect(clippy::needless_pass_by_value, reason = "a query owns its arguments")]
     pub(crate) fn is_once(&self, plan: Plan) -> bool {
         plan == Plan::Once
     }

@@ -72,6 +72,12 @@ enum Internal {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", content = "value")]
+enum TagSortsFirst {
+    Paid(u128),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "kind", content = "data")]
 enum Adjacent {
     Failed(Level, i64),
     Queued,
@@ -109,6 +115,7 @@ enum Sample {
     Ordered(Ordered),
     Internal(Internal),
     Adjacent(Adjacent),
+    TagSortsFirst(TagSortsFirst),
     Untagged(Untagged),
     Flattened(Flattened<i64>),
     FlattenedWidest(Flattened<(u128, Level)>),
@@ -308,9 +315,12 @@ async fn arguments_and_results_agree_with_serde_json() {
 
     for (_, converter) in &converters {
         for negative in
-            [r#"{"Widest":[-1,1,1]}"#, r#"{"Adjacent":{"kind":"Paid","value":[-1,{}]}}"#]
+            [r#"{"Widest":[-1,1,1]}"#, r#"{"TagSortsFirst":{"kind":"Paid","value":-1}}"#]
         {
             converter.check(negative, None).await.unwrap();
         }
+        let (read, _) =
+            converter.echo(r#"{"TagSortsFirst":{"kind":"Paid","value":7}}"#).await.unwrap();
+        assert_eq!(read, "TagSortsFirst(Paid(7))");
     }
 }
