@@ -54,7 +54,8 @@ pub enum Fault {
     FutureRead,
     /// An element that appears twice in a list.
     DuplicateElements,
-    /// Two reads of a list, neither of which is a prefix of the other.
+    /// Two reads of a list, neither of which is a prefix of the other, or a read that contradicts the
+    /// order of one transaction's appends.
     IncompatibleOrder,
     /// A cycle in the version order of a key.
     CyclicVersions,

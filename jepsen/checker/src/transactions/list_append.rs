@@ -23,6 +23,7 @@ pub(super) fn analyse(history: &mut TxnHistory) -> (EdgeList, Vec<bool>, Vec<Edg
     assign_positions(history);
     let committed = infer_committed(history);
     report_anomalies(history, &committed);
+    report_reordered_appends(history, &committed);
 
     let mut edges = EdgeList::new(history.txns.len());
     let mut inconsistent = EdgeList::new(history.txns.len());
@@ -147,6 +148,40 @@ fn infer_committed(history: &TxnHistory) -> Vec<bool> {
         committed[writer.txn as usize] |= crashed;
     }
     committed
+}
+
+/// Reports a read that has an append without the same transaction's previous append before it. No
+/// edge shows that, because both of its ends would be that transaction.
+fn report_reordered_appends(history: &mut TxnHistory, committed: &[bool]) {
+    let mut found = Vec::new();
+    // An append that no read observed has the highest position.
+    let position = |key, value| history.writers.get(&(key, value)).map(|writer| writer.position);
+    let mut previous_appends: Map<u32, Datum> = Map::default();
+    for (txn, _, ops) in history.iter().filter(|(txn, ..)| committed[*txn as usize]) {
+        for op in ops {
+            let previous = match op.kind {
+                AccessKind::IntermediateWrite => previous_appends.insert(op.key, op.value),
+                AccessKind::FinalWrite => previous_appends.remove(&op.key),
+                AccessKind::ExternalRead | AccessKind::InconsistentRead => None,
+            };
+            if let Some(previous) = previous
+                && position(op.key, previous) > position(op.key, op.value)
+            {
+                let first = history.value(previous);
+                let second = history.value(op.value);
+                let key = history.format_key(op.key);
+                let text = format!(
+                    "{{0}} read {second} in {key} without {first} before it, but {{1}} appended \
+                     {first} first"
+                );
+                found.push((vec![history.longest_reads[op.key as usize].reader, txn], text));
+            }
+        }
+    }
+
+    for (txns, text) in found {
+        history.report(Fault::IncompatibleOrder, txns, text);
+    }
 }
 
 /// Reports intermediate reads, lost updates, aborted reads and dirty updates.
