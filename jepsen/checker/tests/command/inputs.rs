@@ -604,3 +604,20 @@ fn set_of_at_most_one_element_is_a_list_in_a_transaction() {
         findings::sequential("txn [[:r :x #{}]]; txn #{[:append :x 1]}; txn [[:r :x #{1}]]");
     findings::check(&history, "list-append").assert_verdict(0, "holds");
 }
+
+#[test]
+fn report_overwrites_an_earlier_report_but_no_history() {
+    let check = |output| {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name);
+        fs::write(path("history"), findings::sequential("write 1; read 1")).unwrap();
+        fs::copy(path("history"), path("other-history")).unwrap();
+        fs::hard_link(path("history"), path("link.html")).unwrap();
+        fs::write(path("report"), "<!doctype html>").unwrap();
+        findings::check_in(folder, &["--model", "register", "--html", output, "history"])
+    };
+
+    check("link.html").assert_verdict(254, "refusing to overwrite");
+    check("other-history").assert_verdict(254, "refusing to overwrite");
+    check("report").assert_verdict(0, "holds");
+}

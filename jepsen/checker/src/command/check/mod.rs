@@ -453,7 +453,13 @@ impl CheckArgs {
         let outputs: Vec<PathBuf> = self.html.iter().chain(&self.junit).map(canonicalize).collect();
         let mut in_use: Vec<PathBuf> = self.files.iter().map(canonicalize).collect();
         for path in outputs {
-            if in_use.contains(&path) {
+            // Comparing files opens them, which would block on a named pipe.
+            let is_linked = |other: &PathBuf| {
+                path.is_file()
+                    && other.is_file()
+                    && same_file::is_same_file(&path, other).unwrap_or(false)
+            };
+            if in_use.contains(&path) || in_use.iter().any(is_linked) {
                 let reason = format!(
                     "refusing to overwrite {}, which is already an input or output file: choose \
                      another path",
@@ -461,9 +467,25 @@ impl CheckArgs {
                 );
                 return Err(BadArguments(reason));
             }
+            if self.resembles_history(&path) {
+                return Err(BadArguments(format!(
+                    "refusing to overwrite {}, which looks like a history: put the report's name \
+                     after --html or --junit",
+                    path.display()
+                )));
+            }
             in_use.push(path);
         }
         Ok(())
+    }
+
+    /// Whether `output` is probably the first match of a pattern, as in `--html *.jsonl`.
+    fn resembles_history(&self, output: &Path) -> bool {
+        let mut first_byte = [0];
+        output.is_file()
+            && self.files.iter().any(|file| file.extension() == output.extension())
+            && fs::File::open(output).and_then(|mut file| file.read_exact(&mut first_byte)).is_ok()
+            && first_byte != *b"<"
     }
 
     fn follow(&self, file: &Path) -> anyhow::Result<FileResult> {
