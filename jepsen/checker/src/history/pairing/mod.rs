@@ -271,7 +271,7 @@ impl Pairing {
             }
             Some(ProcessState::Idle { returned }) if time < returned => {
                 let reason = "invoked an operation before its previous operation returned: check \
-                              the timestamps";
+                              the timestamps, and that no two clients share a process ID";
                 return Err(format!("process {process} {reason}"));
             }
             Some(ProcessState::Idle { .. }) | None => {}
