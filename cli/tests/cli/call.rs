@@ -45,6 +45,10 @@ impl Tickets {
         self.0.values().filter(|holder| **holder == customer).count()
     }
 
+    pub(crate) fn is_local(&self, host: std::net::IpAddr) -> bool {
+        host.is_loopback()
+    }
+
     pub(crate) fn echo(&self, value: Awkward) -> (Awkward, f64) {
         (value, f64::NAN)
     }
@@ -156,6 +160,7 @@ async fn typos_get_the_valid_names_and_awkward_types_work() {
         ("write reserve seat:=1 customer=a note=b", "expected `customer`, `seat`"),
         ("write reserve 1 a", "expected {customer: string, seat: u32}"),
         ("write reserve seat=front customer=a", "`seat`: found a string; expected u32"),
+        ("read is_local host=nowhere", "IsLocal.host`"),
         ("write reserve seat:=1", "missing field `customer`"),
         (
             "write reserve seat:=4294967296 customer=a",
