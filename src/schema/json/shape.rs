@@ -10,7 +10,7 @@ use crate::schema::{Field, Schema, Type};
 
 const NOTATION: &str = "Shapes are JSON, without the quotes around names. `a | b` is a choice, \
     `name?` may be left out, `[a, ...]` is a list, and `{[key]: value}` is a map. Only the service's \
-    source describes `any`, or `...` in an object.";
+    source describes `any`, or `...` in an object. Send a decimal as a string, or it may be rounded.";
 
 /// What the methods of a state machine take and return.
 #[derive(Serialize)]
