@@ -210,7 +210,7 @@ impl Admission {
                 format!(
                     "this command needs release {min_app_version} of the application, \
                      but not every member runs that release yet. Finish the rolling \
-                     upgrade first"
+                     upgrade first; the release becomes active a few seconds later"
                 ),
             ));
         }

@@ -258,7 +258,8 @@ impl<S: StateMachine> Changes<S> {
                 Err(Error::refused(
                     ErrorCode::NoLongerKept,
                     format!(
-                        "the next change cannot be decoded. To skip this change, read the \
+                        "the next change cannot be decoded. Upgrade this consumer if the cluster \
+                         runs a newer version. To skip this change instead, read the \
                          current state and resume from the position of that read. Cause: {}",
                         error.to_coded()
                     ),

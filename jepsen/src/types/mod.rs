@@ -213,7 +213,8 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
 
     if !errors.is_empty() && !added_variants(&current.command, &previous.command).is_empty() {
         errors.push(
-            "to delete a method, put it back, stop its callers, and take a snapshot on every node. \
+            "to rename a method, keep its stored name, as in `#[serde(rename = \"OldName\")]`. To \
+             delete one, put it back, stop its callers, and take a snapshot on every node. \
              Then delete the method and this schema file"
                 .into(),
         );
@@ -282,13 +283,22 @@ fn upgrade_notes(previous: &SchemaFile, current: &SchemaFile) -> Vec<String> {
         differences.retain(|difference| {
             !difference.place.split_once("::").is_some_and(|(_, name)| new_methods.contains(name))
         });
-        for why in differences.iter().filter_map(misread) {
+        let by_old_clients = Vec::from_iter(differences.iter().filter_map(misread));
+        let by_new_clients =
+            Vec::from_iter(new_schema.differences(old_schema).iter().filter_map(misread));
+        if !by_old_clients.is_empty() && !by_new_clients.is_empty() {
+            notes.push(format!(
+                "no upgrade order lets clients decode every {what}, as the next notes show. Add a \
+                 new method instead of changing a result"
+            ));
+        }
+        for why in by_old_clients {
             notes.push(format!(
                 "upgrade clients first, because version {old_version} cannot decode every new {what}: \
                  {why}"
             ));
         }
-        for why in new_schema.differences(old_schema).iter().filter_map(misread) {
+        for why in by_new_clients {
             notes.push(format!(
                 "upgrade clients last, because the current version cannot decode every {what} \
                  from version {old_version}: {why}"

@@ -152,4 +152,8 @@ fn added_method_does_not_require_upgrading_clients_first() {
 
     let (_, notes) = compare_versions::<old::Shop, widened::Shop>();
     assert!(notes.contains("upgrade clients first"), "{notes}");
+
+    methods!(fallible pub fn sell(&mut self) -> Result<u32, String> { Ok(0) });
+    let (_, notes) = compare_versions::<old::Shop, fallible::Shop>();
+    assert!(notes.contains("no upgrade order"), "{notes}");
 }
