@@ -32,7 +32,8 @@ impl NodeSetup {
         Some(format!(
             "the cluster {:?} is named like a shard, but accepts the keys of every shard. Call \
              `.group({index}, {count})` on the builder, and remove the suffix from the name, which \
-             `group` adds; see docs/groups.md",
+             `group` adds. First move any keys of other shards, which it will then refuse. If this \
+             is no shard, restore a backup under another name; see docs/groups.md",
             self.cluster
         ))
     }

@@ -39,7 +39,7 @@ pub(crate) fn peek_strong(dir: &Path) -> Result<(Identity, LogEngine), StartErro
     let Some(identity) = Identity::read(&OsDisk::inspect(dir))? else {
         return Err(unsupported(
             "not a sixbells data directory, because there is no identity file. Specify the \
-             directory of one node, in one shard",
+             directory of one node that has run, in one shard",
         ));
     };
     if identity.eventual_engine().is_some() {

@@ -138,7 +138,7 @@ impl DataCopy {
         } else if last.index + 1 < first_index {
             format!(
                 "ends at index {}, but the log starts at index {first_index}. Use a later backup, \
-                 or a member with a longer log",
+                 or a member with a longer log. A backup from before a restore cannot be a base",
                 last.index
             )
         } else if !self.matches_log(last, &applier)? {
