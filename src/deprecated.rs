@@ -9,7 +9,7 @@
 use std::{collections::BTreeSet, path::Path};
 
 use crate::error::StartError;
-use crate::error_code::{CodedError, ErrorCode};
+use crate::error::{CodedError, ErrorCode};
 use crate::schema::Schema;
 use crate::storage::{Backup, MemoryLog, SteppedLog};
 use crate::why::Why;
@@ -46,7 +46,7 @@ pub(crate) mod root {
     alias!(Waits => BlockedOn);
 
     pub mod facts {
-        pub use crate::error_code::{CodedError, ErrorCode, ErrorCode as Fact};
+        pub use crate::error::{CodedError, ErrorCode, ErrorCode as Fact};
 
         alias!(Explained => CodedError);
     }

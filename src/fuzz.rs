@@ -25,7 +25,6 @@ use crate::{
         proposal::{Proposal, ProposalKind},
         version::ClusterVersion,
     },
-    compat::protocol_version::{self, PROTOCOL_VERSION},
     encoding::{
         codec,
         payload::{
@@ -44,6 +43,7 @@ use crate::{
     storage::{Backup, LogId},
     transport::{
         Kind, Message,
+        protocol_version::{self, PROTOCOL_VERSION},
         rpc::{AdminRequest, NodeInfo, ProbeRequest, SnapshotChunk, StatusRequest},
         versioned::{self, Versioned},
         wire::{self, Frame, FrameError, Hello, SkippedFrame, Welcome},
@@ -85,7 +85,7 @@ pub const DECODERS: &[Decoder] = &[
         crate::storage::fuzz::metadata_file_seeds,
     ),
     decoder("frames", fuzz_frames, frame_seeds),
-    decoder("http", crate::admin::fuzz::fuzz_http, crate::admin::fuzz::http_seeds),
+    decoder("http", crate::node::admin::fuzz::fuzz_http, crate::node::admin::fuzz::http_seeds),
     decoder("messages", fuzz_messages, message_seeds),
     decoder("paxos", crate::eventual::fuzz::fuzz_paxos, crate::eventual::fuzz::paxos_seeds),
     decoder("records", crate::storage::fuzz::fuzz_log, crate::storage::fuzz::log_seeds),

@@ -4,10 +4,10 @@
 //! point, as in FoundationDB, forces a legal but unusual path. The functions that enable the hooks
 //! exist only with the `plant` Cargo feature (as in "to plant a bug").
 
-pub use crate::test_hooks::{injected_bugs::Bug, trial_replay::is_trial_replay};
+pub use crate::runtime::test_hooks::{injected_bugs::Bug, trial_replay::is_trial_replay};
 #[cfg(any(test, feature = "plant"))]
-pub use crate::{
-    runtime::clock_skew::set_clock_skew,
+pub use crate::runtime::{
+    clock_skew::set_clock_skew,
     test_hooks::{
         apply_cost::{set_apply_cost_hook, set_copy_cost_hook, set_query_cost_hook},
         buggify::{BuggifyPoint, set_buggify_hook},

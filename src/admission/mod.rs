@@ -32,8 +32,7 @@ use crate::{
     },
     config::Config,
     encoding::payload::{Encoding, encoding_of, take_unknown_field_flag},
-    error::{Error, overloaded},
-    error_code::ErrorCode,
+    error::{Error, ErrorCode, overloaded},
     machine::{erased::ValidateCommand, shard::Shard},
     runtime::sync::Mutex,
 };

@@ -15,8 +15,10 @@ use crate::{
     error::Error,
     runtime::{BoxFuture, Instant, Runtime},
     storage::Backup,
-    transfer::backup::{Progress, save},
-    transport::rpc::{self, BackupChunk, Rpc},
+    transport::{
+        rpc::{self, BackupChunk, Rpc},
+        transfer::backup::{Progress, save},
+    },
     types::ids::random_request_id,
 };
 

@@ -25,8 +25,7 @@ use std::{
 use super::detector::Verdict;
 use crate::{
     config::address::are_equivalent,
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     status::strong::{QUORUM_ACK_TIMEOUT, Role, Status},
     types::ids::{ClusterId, DiskId, NodeId},
 };

@@ -70,8 +70,7 @@ use crate::{
     runtime::{BoxFuture, Runtime, TokioRuntime},
     status::{eventual::EventualStatus, strong::Status},
     storage::Backup,
-    transfer::backup::Progress,
-    transport::{Transport, encryption::Encryption, tcp::TcpTransport},
+    transport::{Transport, encryption::Encryption, tcp::TcpTransport, transfer::backup::Progress},
 };
 
 pub use self::{

@@ -5,8 +5,7 @@ use bytes::Bytes;
 
 use crate::{
     config::address,
-    error::{Error, StartError, overloaded},
-    error_code::ErrorCode,
+    error::{Error, ErrorCode, StartError, overloaded},
     status::{eventual::EventualStatus, strong::Status},
     transport::{
         Kind, Message, Peer, RpcError,

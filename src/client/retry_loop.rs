@@ -33,13 +33,13 @@ use super::{
 };
 use crate::{
     command::client_session::ResendPermit,
-    compat::protocol_version,
     config::mode::Mode,
-    error::{Error, expired, overloaded},
-    error_code::ErrorCode,
-    runtime::{Instant, Runtime},
-    test_hooks::buggify::{self, BuggifyPoint},
-    transport::{Kind, Peer, RpcError},
+    error::{Error, ErrorCode, expired, overloaded},
+    runtime::{
+        Instant, Runtime,
+        test_hooks::buggify::{self, BuggifyPoint},
+    },
+    transport::{Kind, Peer, RpcError, protocol_version},
     types::ids::RequestId,
 };
 

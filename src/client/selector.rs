@@ -39,10 +39,9 @@ use super::{
     request::{AttemptFailure, Delivery, RouteTarget},
 };
 use crate::{
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::strong::Status,
-    test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{RpcError, cluster_ids_compatible},
     types::ids::{ClusterId, NodeId},
 };

@@ -15,11 +15,10 @@ use super::{
 use crate::{
     config::mode::Mode,
     encoding::payload::Payload,
-    error::{Error, overloaded},
-    error_code::ErrorCode,
-    executor::require_runtime,
+    error::{Error, ErrorCode, overloaded},
     handle::{
         backend::watch_unsupported,
+        require_runtime,
         watch::{check_same_cluster, missing_changes_error},
     },
     runtime::{Instant, Runtime},

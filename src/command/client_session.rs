@@ -33,13 +33,12 @@ use super::{
     session::SEQUENCE_WINDOW,
 };
 use crate::{
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     runtime::{
         BoxFuture, Runtime,
         sync::{Mutex, MutexGuard},
+        test_hooks::injected_bugs::{Bug, bug_injected},
     },
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::RequestId,
 };
 

@@ -15,7 +15,7 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-use crate::platform;
+use crate::runtime::platform;
 
 /// The stack budget for decoding one value.
 pub(crate) const STACK_BYTES: usize = platform::STACK_BUDGET_BYTES;

@@ -22,7 +22,7 @@ use serde::{
 };
 
 use super::bounded_de::{self, STACK_BYTES};
-use crate::compat::legacy_messages::NOT_DECODABLE;
+use crate::error::legacy_messages::NOT_DECODABLE;
 
 /// The format version of everything that this build writes. Other versions are rejected.
 pub(crate) const FORMAT_VERSION: u8 = 1;

@@ -1,7 +1,7 @@
 //! What an application needs to handle an [`Error`] without parsing its message.
 
 use super::{Error, Refusal};
-use crate::error_code::{ErrorCode, suffix};
+use crate::error::{ErrorCode, code::suffix};
 
 impl Error {
     /// Returns `true` if the same request may succeed later, through the same handle or client.

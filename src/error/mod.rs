@@ -7,20 +7,21 @@
 //! A variant's string may end with an [`ErrorCode`] in brackets, which [`Error::refusal`]
 //! classifies and `Display` omits. Application-level failures are ordinary responses, not errors.
 
+pub(crate) mod code;
 mod handling;
+pub(crate) mod legacy_display;
+pub(crate) mod legacy_messages;
 pub(crate) mod panic;
 pub(crate) mod stop_reason;
+
+pub use self::code::{CodedError, ErrorCode};
 
 use std::{fmt, io, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    compat::legacy_messages,
-    error_code::{CodedError, ErrorCode, suffix},
-    telemetry::metric,
-    types::text::printable,
-};
+use self::code::suffix;
+use crate::{telemetry::metric, types::text::printable};
 
 /// An error returned by a request.
 ///

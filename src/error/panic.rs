@@ -8,7 +8,7 @@ use std::{any::Any, fmt, sync::OnceLock};
 
 use super::Error;
 use crate::{
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode},
     types::text::printable,
 };
 

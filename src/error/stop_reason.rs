@@ -1,6 +1,6 @@
 //! The typed reason why a node stopped by itself.
 
-use crate::error_code::{CodedError, ErrorCode};
+use crate::error::{CodedError, ErrorCode};
 
 /// The fault that stopped a node, returned by [`Node::run_until`](crate::Node::run_until).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -109,15 +109,15 @@ use self::{
 };
 use crate::{
     admission::Admission,
-    command::state_monitor::StateMonitor,
     config::mode::Mode,
-    error::StartError,
-    error_code::ErrorCode,
-    replay_check::{ReplayCheck, ReplayOptions},
+    error::{ErrorCode, StartError},
     runtime::Runtime,
+    state_checks::{
+        replay_check::{ReplayCheck, ReplayOptions},
+        state_monitor::StateMonitor,
+    },
     storage::ignore_flush_result,
-    transfer::snapshot_receiver::SnapshotReceiver,
-    transport::Transport,
+    transport::{Transport, transfer::snapshot_receiver::SnapshotReceiver},
     why::warnings::WarningKind,
 };
 

@@ -43,12 +43,15 @@ use super::{
     wire::relay::{RelayRequest, RelayResponse, RelayedKind},
 };
 use crate::{
-    compat::protocol_version::{RELAY_PROTOCOL, Versions},
     error::Error,
-    runtime::{Instant, Runtime, sync::Mutex},
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    runtime::{
+        Instant, Runtime,
+        sync::Mutex,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     transport::{
         Message, Peer, RpcError,
+        protocol_version::{RELAY_PROTOCOL, Versions},
         rpc::{self, Rpc},
     },
 };

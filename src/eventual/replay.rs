@@ -1,4 +1,4 @@
-//! Connects eventual mode to the [replay check](crate::replay_check).
+//! Connects eventual mode to the [replay check](crate::state_checks::replay_check).
 //!
 //! Only the final state is recorded, because tentative operations may still be reordered.
 
@@ -14,8 +14,8 @@ use super::{
 };
 use crate::{
     command::applier::Applier,
-    replay_check::{LiveState, ReplayCheck},
     runtime::Runtime,
+    state_checks::replay_check::{LiveState, ReplayCheck},
     types::ids::LogId,
 };
 

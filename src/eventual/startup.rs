@@ -15,13 +15,12 @@ use super::{
 use crate::{
     admission::schema_registry::StartupSchemaCheck,
     command::{applier::Applier, proposal::Proposal},
-    compat::legacy_messages::DIVERGED,
     config::Config,
     encoding::payload::Encoding,
-    error::StartError,
+    error::{StartError, legacy_messages::DIVERGED},
     machine::erased::MachineVtable,
-    replay_check::{ReplayCheck, ReplayOptions},
     runtime::Runtime,
+    state_checks::replay_check::{ReplayCheck, ReplayOptions},
     storage::{
         Disk, Identity, LogStore, SnapshotFile, SnapshotStore, divergence_marker::DivergenceMarker,
     },

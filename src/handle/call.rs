@@ -8,7 +8,11 @@ use std::{fmt, time::Duration};
 use futures_util::{Stream, StreamExt};
 
 use super::{Handle, leadership::Lead};
-use crate::{error::Error, error_code::ErrorCode, machine::StateMachine, runtime::BoxFuture};
+use crate::{
+    error::{Error, ErrorCode},
+    machine::StateMachine,
+    runtime::BoxFuture,
+};
 
 /// Takes one method's value out of a reply, or returns `None` for another method's reply.
 type Extract<Reply, T> = fn(Reply) -> Option<T>;

@@ -21,13 +21,14 @@ use super::{
 };
 use crate::{
     encoding::payload::take_unknown_field_flag,
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     machine::{StateMachine, erased::TypedMachine},
-    runtime::BoxFuture,
+    runtime::{
+        BoxFuture,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::watch::{AppliedCommand, WatchCursor, WatchEvent},
     telemetry::warn_once::warn_once,
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::{text::format_list, time::Time},
 };
 

@@ -11,7 +11,10 @@
 use std::time::Duration;
 
 use super::backend::{Backend, BatchResults};
-use crate::{encoding::payload::Payload, error::Error, error_code::ErrorCode};
+use crate::{
+    encoding::payload::Payload,
+    error::{Error, ErrorCode},
+};
 
 /// The maximum batch size. This many proposal headers, plus the largest command, fit in one frame.
 const BATCH_SIZE_MAX: usize = 512;

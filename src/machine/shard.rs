@@ -8,7 +8,11 @@
 use serde::Serialize;
 
 use super::{StateMachine, erased::catch_panic};
-use crate::{config::shard_name, encoding::payload, error::Error, error_code::ErrorCode};
+use crate::{
+    config::shard_name,
+    encoding::payload,
+    error::{Error, ErrorCode},
+};
 
 /// A state machine that is sharded by key across several clusters (groups).
 ///

@@ -14,10 +14,8 @@ use bytes::Bytes;
 
 use super::running::{NodeControl, RunningNode};
 use crate::{
-    admin::{self, AdminSource},
     encoding::payload::Payload,
-    error::{Error, stop_reason::StopReason},
-    error_code::CodedError,
+    error::{CodedError, Error, stop_reason::StopReason},
     eventual::{
         Eventual,
         propose::{ReceiptId, Token},
@@ -31,11 +29,11 @@ use crate::{
         backend::{decode_query_result, encode_query},
     },
     machine::StateMachine,
+    node::admin::{self, AdminSource},
     runtime::{BoxFuture, Runtime},
     status::{eventual::EventualStatus, health::Health},
     storage::Backup,
-    transfer::backup::Progress,
-    transport::rpc::AdminRequest,
+    transport::{rpc::AdminRequest, transfer::backup::Progress},
     why::Why,
 };
 
@@ -345,7 +343,7 @@ impl<S: StateMachine> EventualNode<S> {
     /// Returns the code of the fault that stopped the node, without shutting it down as
     /// [`run_until`](Self::run_until) does. For the simulator.
     #[doc(hidden)]
-    pub fn fault_code(&self) -> Option<crate::error_code::ErrorCode> {
+    pub fn fault_code(&self) -> Option<crate::error::ErrorCode> {
         Some(self.running.control.fault()?.code())
     }
 

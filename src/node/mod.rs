@@ -8,8 +8,10 @@
 //! or the 20 s timeout expired. A dropped node serves no requests, and its handles return
 //! `Stopped`.
 
+pub(crate) mod admin;
 pub(crate) mod builder;
 pub(crate) mod eventual;
+mod executor;
 mod from_env;
 pub(crate) mod if_members;
 mod in_memory;
@@ -339,7 +341,7 @@ impl<S: StateMachine> Node<S> {
     /// Returns the code of the fault that stopped the node, without shutting it down as
     /// [`run_until`](Self::run_until) does. For the simulator.
     #[doc(hidden)]
-    pub fn fault_code(&self) -> Option<crate::error_code::ErrorCode> {
+    pub fn fault_code(&self) -> Option<crate::error::ErrorCode> {
         Some(self.running.control.fault()?.code())
     }
 

@@ -15,16 +15,16 @@ use std::{
 use futures_util::future::{Either, select};
 
 use crate::{
-    admin::{self, AdminListener, AdminServer, AdminSource},
-    error::{Error, StartError, stop_reason::StopReason},
-    error_code::CodedError,
-    executor::NodeRuntime,
+    error::{CodedError, Error, StartError, stop_reason::StopReason},
     handle::backend::Backend,
+    node::{
+        admin::{self, AdminListener, AdminServer, AdminSource},
+        executor::NodeRuntime,
+    },
     runtime::{BoxFuture, Runtime, Stopwatch, TokioRuntime},
     status::health::DISK_STALL_TIMEOUT,
     storage::Backup,
-    transfer::backup::Progress,
-    transport::{audit, rpc::AdminRequest},
+    transport::{audit, rpc::AdminRequest, transfer::backup::Progress},
 };
 
 /// How long a timed-out shutdown waits for the `tracing` subscriber to write its warning.

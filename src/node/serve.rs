@@ -12,8 +12,7 @@ use super::{Node, builder::Builder};
 use crate::{
     error::{StartError, stop_reason::StopReason},
     machine::StateMachine,
-    platform::shutdown_signal,
-    runtime::{AsyncRuntime, TokioRuntime},
+    runtime::{AsyncRuntime, TokioRuntime, platform::shutdown_signal},
 };
 
 /// How long the server gets to send its last responses, once the node has stopped.

@@ -14,7 +14,6 @@ use super::{
     strong::RunningStrong,
 };
 use crate::{
-    admin::{self, AdminListener, AllowedHosts},
     config::{
         Config, address,
         mode::Mode,
@@ -22,11 +21,13 @@ use crate::{
     },
     error::{Corruption, StartError},
     eventual::{self, Eventual},
-    executor::NodeRuntime,
     machine::erased::MachineVtable,
-    platform::host_name,
-    replay_check::{RebuildCheck, ReplayOptions},
-    runtime::{BoxFuture, Runtime, TokioRuntime, low_priority},
+    node::{
+        admin::{self, AdminListener, AllowedHosts},
+        executor::NodeRuntime,
+    },
+    runtime::{BoxFuture, Runtime, TokioRuntime, low_priority, platform::host_name},
+    state_checks::replay_check::{RebuildCheck, ReplayOptions},
     storage::{
         ClusterMeta, Disk, Identity, LogEngine, LogStore, OsDisk, backup::STAGED_BACKUP, data_dir,
         markers, open_log,

@@ -4,16 +4,14 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use super::running::{NodeControl, RunningNode};
 use crate::{
-    admin::{self, AdminSource},
-    error::{Error, StartError},
-    error_code::CodedError,
+    error::{CodedError, Error, StartError},
     handle::leadership::LeadershipBackend,
+    node::admin::{self, AdminSource},
     runtime::{BoxFuture, Instant, Runtime},
     status::{health::Health, strong::Status, trace::Trace},
     storage::{Backup, data_dir::StorageHandles},
     strong::{Strong, ignore_never_member, metrics},
-    transfer::backup::Progress,
-    transport::{Transport, rpc::AdminRequest},
+    transport::{Transport, rpc::AdminRequest, transfer::backup::Progress},
     why::Why,
 };
 

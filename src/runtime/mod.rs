@@ -13,10 +13,14 @@ mod async_runtime;
 pub(crate) mod clock_skew;
 pub mod mpsc;
 pub(crate) mod openraft_bridge;
+pub(crate) mod platform;
+mod spare_worker;
 pub(crate) mod stealable;
 pub(crate) mod supervisor;
 pub(crate) mod sync;
+pub(crate) mod test_hooks;
 pub(crate) mod watch_channel;
+pub(crate) mod watchdog;
 
 use std::{
     any::Any,

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{encoding::payload::Encoding, error_code::ErrorCode, types::text::printable};
+use crate::{encoding::payload::Encoding, error::ErrorCode, types::text::printable};
 
 /// The status of a node in eventual mode, from that node's point of view.
 ///

@@ -13,8 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{cause::Cause, healing::Occupant, health::Health, strong::Status};
 use crate::{
-    compat::legacy_messages,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode, legacy_messages},
     types::ids::{LogId, NodeId},
 };
 

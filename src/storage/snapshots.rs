@@ -45,14 +45,13 @@ use super::{
 };
 use crate::{
     encoding::codec,
-    error::Corruption,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, Corruption, ErrorCode},
     runtime::{
         Runtime, low_priority, spawn,
         sync::{Mutex, MutexGuard},
+        test_hooks::injected_bugs::{Bug, bug_injected},
         yield_thread,
     },
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::LogId,
 };
 

@@ -14,8 +14,12 @@ use super::{
     read_index::confirmation::Confirmation,
 };
 use crate::{
-    error::Error, fuzz::MessageFuzzer, runtime::TokioRuntime, storage::Record,
-    transfer::snapshot_sender::SnapshotReply, transport::rpc::BackupChunk, types::ids::LogId,
+    error::Error,
+    fuzz::MessageFuzzer,
+    runtime::TokioRuntime,
+    storage::Record,
+    transport::{rpc::BackupChunk, transfer::snapshot_sender::SnapshotReply},
+    types::ids::LogId,
 };
 
 type FuzzTypeConfig = types::TypeConfig<TokioRuntime>;

@@ -115,14 +115,12 @@ use self::{
 };
 use crate::{
     admission::{Admission, schema_registry::SchemaRegistry},
-    command::state_hash::StateHashes,
-    compat::peer_versions::PeerVersions,
     config::Config,
     machine::erased::MachineVtable,
-    replay_check::ReplayCheck,
     runtime::Runtime,
+    state_checks::{replay_check::ReplayCheck, state_hash::StateHashes},
     storage::{ClusterMeta, Identity},
-    transport::Transport,
+    transport::{Transport, peer_versions::PeerVersions},
 };
 
 pub(crate) use self::{

@@ -19,11 +19,13 @@ use crate::{
         erased::MachineVtable,
         table::{Checkpointer, with_normalized_rows},
     },
-    runtime::Runtime,
+    runtime::{
+        Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     storage::{
         Disk, Identity, LogState, LogStore, SnapshotFile, SnapshotOrigin, SnapshotStore, data_dir,
     },
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::{ids::LogId, text::format_optional},
 };
 

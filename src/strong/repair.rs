@@ -39,11 +39,10 @@ use super::{
 };
 use crate::{
     command::applier::Applier,
-    error::{Corruption, Error, StartError},
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, Corruption, Error, ErrorCode, StartError},
     machine::table::{Checkpointer, TABLES_FILE},
-    replay_check::RebuildCheck,
     runtime::{BoxFuture, Instant, Runtime, sync::Mutex},
+    state_checks::replay_check::RebuildCheck,
     status::strong::Member,
     storage::{
         ClusterMeta, CorruptRange, Disk, InspectedSnapshot, Record, RepairError, SnapshotFile,

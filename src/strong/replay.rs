@@ -1,4 +1,4 @@
-//! Connects strong mode to the [replay check](crate::replay_check).
+//! Connects strong mode to the [replay check](crate::state_checks::replay_check).
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use super::{
     snapshots::forced_recovery::apply_log,
 };
 use crate::{
-    command::applier::Applier, replay_check::LiveState, runtime::Runtime, storage::LogStore,
-    types::ids::LogId,
+    command::applier::Applier, runtime::Runtime, state_checks::replay_check::LiveState,
+    storage::LogStore, types::ids::LogId,
 };
 
 /// Applies the log up to `position` to a copy of `state`, which is the snapshot's.

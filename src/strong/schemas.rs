@@ -24,12 +24,14 @@ use bytes::Bytes;
 
 use crate::{
     encoding::payload::{Encoding, downgrade::DowngradedCommand},
-    error::Error,
-    error_code::ErrorCode,
-    runtime::{Instant, Runtime, sync::Mutex},
+    error::{Error, ErrorCode},
+    runtime::{
+        Instant, Runtime,
+        sync::Mutex,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     schema::history::Readability,
     strong::context::NodeContext,
-    test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
         Lane, Peer,
         rpc::{self, NodeInfo, Rpc},

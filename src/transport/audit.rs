@@ -25,8 +25,7 @@ use super::{
 use crate::{
     command::applier::Outcome,
     encoding::codec,
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     runtime::{
         AsyncRuntime, Instant as _, TokioRuntime,
         sync::{Mutex, MutexGuard},

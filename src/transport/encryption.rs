@@ -21,7 +21,9 @@ use tokio::{
 
 use super::rights::Rights;
 use crate::{
-    config::replicas::position_of, error::StartError, error_code::CodedError, runtime::BoxFuture,
+    config::replicas::position_of,
+    error::{CodedError, StartError},
+    runtime::BoxFuture,
     types::text::printable,
 };
 

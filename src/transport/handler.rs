@@ -9,7 +9,7 @@ use super::{
     BoxFuture, Caller, HandshakeInfo, Kind, Message, Request, RequiredAccess, Service, Turn,
     serve_each,
 };
-use crate::error_code::CodedError;
+use crate::error::CodedError;
 
 /// Serves the requests that arrive at a node. [`Service`] documents each method, some under an
 /// older name that cannot change.

@@ -14,9 +14,9 @@
 //! accepted. The metadata is not authenticated: any peer that can connect can claim any value.
 
 use crate::{
-    compat::protocol_version::PROTOCOL_VERSION,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode},
     storage::ClusterMeta,
+    transport::protocol_version::PROTOCOL_VERSION,
 };
 
 /// The highest incarnation number.

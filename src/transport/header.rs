@@ -16,8 +16,8 @@
 
 use super::{HandshakeInfo, Message};
 use crate::{
-    compat::protocol_version::Versions,
-    error_code::ErrorCode,
+    error::ErrorCode,
+    transport::protocol_version::Versions,
     types::ids::{LogId, RequestId},
 };
 

@@ -28,8 +28,7 @@ use super::{
     Transport, Turn,
 };
 use crate::{
-    error::StartError,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode, StartError},
     runtime::{
         BoxFuture, Runtime, Select3,
         sync::{Mutex, MutexGuard},

@@ -30,6 +30,8 @@ mod handshake_info;
 mod header;
 pub(crate) mod loopback;
 pub mod memory;
+pub(crate) mod peer_versions;
+pub(crate) mod protocol_version;
 pub(crate) mod reply_budget;
 mod rights;
 pub(crate) mod rpc;
@@ -38,6 +40,7 @@ pub(crate) mod spans;
 pub mod tcp;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
+pub(crate) mod transfer;
 pub(crate) mod versioned;
 pub mod wire;
 pub(crate) mod wrapper;
@@ -48,9 +51,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use crate::{
-    compat::legacy_messages,
-    error::StartError,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode, StartError, legacy_messages},
     types::text::printable,
 };
 

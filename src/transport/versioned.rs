@@ -1,5 +1,5 @@
 //! Encodes and decodes replies in the [negotiated protocol
-//! version](crate::compat::protocol_version).
+//! version](crate::transport::protocol_version).
 //!
 //! Replies are encoded by position, and new fields must come last, so each older encoding is a
 //! prefix of the newer ones. The server truncates its reply for an older requester, and a requester
@@ -12,11 +12,11 @@ use super::{
     rpc::{self, NodeInfo},
 };
 use crate::{
-    compat::protocol_version::{PROTOCOL_VERSION, Versions, pack_versions},
     encoding::{codec, payload::Encoding},
     error::Error,
     status::{eventual::EventualStatus, strong::Status},
     storage::Peers,
+    transport::protocol_version::{PROTOCOL_VERSION, Versions, pack_versions},
 };
 
 /// A reply that has gained fields since version 0, the format of builds that predate protocol

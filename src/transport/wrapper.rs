@@ -7,7 +7,7 @@ use futures_util::TryFutureExt;
 use super::{
     ANY_CLUSTER_ID, BoxFuture, CallError, Lane, Message, Peer, RpcError, Service, Transport,
 };
-use crate::{error::StartError, error_code::CodedError};
+use crate::error::{CodedError, StartError};
 
 /// A transport that intercepts calls, and leaves the rest to another transport.
 pub(crate) trait Wrapper: Send + Sync + fmt::Debug + 'static {

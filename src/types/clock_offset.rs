@@ -7,7 +7,7 @@
 //!
 //! Callers supply the clock readings and decide which clock to trust.
 
-use crate::test_hooks::injected_bugs::{Bug, bug_injected};
+use crate::runtime::test_hooks::injected_bugs::{Bug, bug_injected};
 
 /// Two clocks are assumed to drift apart by less than 1 ms per this many milliseconds.
 const DRIFT_DIVISOR: i64 = 1_000;

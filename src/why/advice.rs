@@ -4,7 +4,7 @@
 //! the details. A peer that rejected a request is running and reachable, so the advice for it must
 //! not blame a hung process or a firewall.
 
-use crate::{error_code::ErrorCode, status::cause::Cause};
+use crate::{error::ErrorCode, status::cause::Cause};
 
 /// Returns the advice for a warning that a member raised itself.
 pub(super) fn for_cause(cause: Cause) -> &'static str {

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     config::address::is_loopback,
-    error_code::ErrorCode,
+    error::ErrorCode,
     status::{cause::Cause, report::Report},
     types::ids::NodeId,
 };

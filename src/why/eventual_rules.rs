@@ -12,8 +12,7 @@ use super::{
     view::{capitalize, finding},
 };
 use crate::{
-    compat::legacy_messages,
-    error_code::ErrorCode,
+    error::{ErrorCode, legacy_messages},
     status::{
         cause::Cause,
         eventual::{EventualStatus, have_different_backups},

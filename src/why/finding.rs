@@ -3,8 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    compat::legacy_messages,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode, legacy_messages},
     status::cause::Cause,
 };
 

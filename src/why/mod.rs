@@ -31,8 +31,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    compat::legacy_display::reword,
     config::shard_name,
+    error::legacy_display::reword,
     status::eventual::EventualStatus,
     types::{
         ids::{ClusterId, NodeId},

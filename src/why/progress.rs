@@ -8,7 +8,7 @@ use super::{
     view::{ClusterView, finding, format_micros},
 };
 use crate::{
-    error_code::ErrorCode,
+    error::ErrorCode,
     status::{
         cause::Cause,
         health::{APPLY_BACKLOG_AFTER, APPLY_BLOCKED_AFTER},

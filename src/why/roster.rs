@@ -10,7 +10,7 @@ use super::{
     view::{ClusterView, finding, format_nodes},
 };
 use crate::{
-    error_code::ErrorCode,
+    error::ErrorCode,
     status::{
         cause::Cause,
         report::Report,

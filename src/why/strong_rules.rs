@@ -20,8 +20,7 @@ use super::{
     view::{ClusterView, capitalize, finding, format_micros, format_nodes},
 };
 use crate::{
-    compat::legacy_messages,
-    error_code::ErrorCode,
+    error::{ErrorCode, legacy_messages},
     status::{
         cause::Cause,
         health::{DISK_STALL_TIMEOUT, LOW_DISK_BYTES},

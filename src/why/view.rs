@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::finding::{Finding, UnreachableMember};
 use crate::{
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode},
     status::{
         cause::Cause,
         report::{MemberWarning, Report},

@@ -16,13 +16,13 @@ const CONFINED_DEPENDENCIES: [(&str, &[&str]); 6] = [
         &["src/storage/log/sled.rs", "src/storage/log/sled/tests.rs", "src/storage/log/open.rs"],
     ),
     ("openraft::", &["src/strong/", "src/runtime/"]),
-    ("tokio::net", &["src/transport/tcp/", "src/admin/"]),
+    ("tokio::net", &["src/transport/tcp/", "src/node/admin/"]),
     // The table tests corrupt their files directly. The macro runs at compile time.
     (
         "std::fs",
         &[
             "src/storage/",
-            "src/platform/",
+            "src/runtime/platform/",
             "src/machine/table/tests/",
             "src/macros/second_block.rs",
         ],
@@ -365,7 +365,7 @@ fn uses_path(text: &str, name: &str) -> bool {
 }
 
 /// The files that may parse error text: messages from older builds, and the trailing error code.
-const ERROR_PARSERS: [&str; 2] = ["src/compat/legacy_messages.rs", "src/error_code/suffix.rs"];
+const ERROR_PARSERS: [&str; 2] = ["src/error/legacy_messages.rs", "src/error/code/suffix.rs"];
 
 /// The files that parse text other than errors, each with what it parses.
 const TEXT_PARSERS: &[(&str, &str)] = &[
@@ -374,7 +374,7 @@ const TEXT_PARSERS: &[(&str, &str)] = &[
     ("src/schema/probe.rs", "names of types"),
     ("src/schema/trace.rs", "names of types"),
     ("src/node/from_env.rs", "names of variables"),
-    ("src/admin/http.rs", "headers"),
+    ("src/node/admin/http.rs", "headers"),
     ("src/http/mod.rs", "paths"),
     ("src/http/request.rs", "headers"),
     ("src/http/response.rs", "JSON"),

@@ -94,9 +94,11 @@ fn serve(stream: &TcpStream, state: &Mutex<State>) {
     let path = request.split(' ').nth(1).unwrap_or_default().to_owned();
     lines.take_while(|line| !line.is_empty()).for_each(drop);
     let (content_type, body) = match path.as_str() {
-        "/" => ("text/html; charset=utf-8", include_str!("../../src/admin/page.html").to_owned()),
-        "/page.css" => ("text/css", include_str!("../../src/admin/page.css").to_owned()),
-        "/page.js" => ("text/javascript", include_str!("../../src/admin/page.js").to_owned()),
+        "/" => {
+            ("text/html; charset=utf-8", include_str!("../../src/node/admin/page.html").to_owned())
+        }
+        "/page.css" => ("text/css", include_str!("../../src/node/admin/page.css").to_owned()),
+        "/page.js" => ("text/javascript", include_str!("../../src/node/admin/page.js").to_owned()),
         _ => ("application/json", String::new()),
     };
     let body = {

@@ -17,8 +17,8 @@ use crate::{
         payload::{Encoding, hasher, sampler::Sampler},
     },
     machine::{erased::DynStateMachine, table::is_opening_checkpoint},
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     storage::{ChecksumWriter, ReadBackCheck, SnapshotLayout},
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::{ids::NodeId, text::format_list, time::Time},
 };
 

@@ -36,7 +36,7 @@ use serde::{Deserialize, Serialize};
 use super::proposal::{Proposal, ProposalKind};
 use crate::{
     encoding::{codec, payload::command_fingerprint},
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
 /// The maximum span of in-flight sequence numbers in a session. A client that needs more opens a

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Payload;
-use crate::{error::Error, error_code::ErrorCode};
+use crate::error::{Error, ErrorCode};
 
 /// A command re-encoded by the member with the oldest application version.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -17,10 +17,9 @@ use super::{
     store::{ReplicaStore, snapshot_file::position_of},
 };
 use crate::{
-    command::state_monitor::StateMonitor,
     machine::erased::catch_panic,
-    replay_check::ReplayCheck,
     runtime::Runtime,
+    state_checks::{replay_check::ReplayCheck, state_monitor::StateMonitor},
     transport::loopback::LoopbackCheck,
     types::ids::NodeId,
     why::warnings::{WarningKind, Warnings},

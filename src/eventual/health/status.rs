@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::HealthReporter;
 use crate::{
     config::Config,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode},
     eventual::{log::OperationLog, replica::Replica, types::EventualMembership},
     runtime::Runtime,
     status::eventual::{BlockedOn, EventualStatus},

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 
 use super::HealthReporter;
 use crate::{
-    error_code::ErrorCode,
+    error::ErrorCode,
     runtime::Runtime,
     telemetry::metric,
     transport::{

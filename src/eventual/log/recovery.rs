@@ -12,9 +12,9 @@ use super::{
 };
 use crate::{
     encoding::codec,
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::eventual::ReplicaId,
     storage::LogStore,
-    test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
 /// The number of bytes to read per batch.

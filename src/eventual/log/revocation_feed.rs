@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     command::applier::Outcome,
-    error_code::suffix,
+    error::code::suffix,
     eventual::types::HlcTimestamp,
     status::eventual::{ReplicaId, VersionVector},
 };

@@ -30,8 +30,8 @@ use serde::{Deserialize, Serialize};
 use super::revocation_feed::{NOTICE_BYTES_MAX, NOTICES_MAX, RevocationNotice};
 use crate::{
     eventual::types::digest::{contains_op, merge_into},
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::eventual::{ReplicaId, VersionVector},
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::NodeId,
 };
 

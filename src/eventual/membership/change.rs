@@ -20,8 +20,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{paxos_rpc::PaxosService, probe::PeerProber, split_brain::SplitBrainResolver};
 use crate::{
     config::mode::Mode,
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     eventual::{
         context::EventualContext,
         store::{ReplicaStore, log_write_error},

@@ -11,9 +11,12 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     eventual::{context::EventualContext, replica::Replica, store::ReplicaStore},
-    runtime::{Instant, Runtime, yield_now},
+    runtime::{
+        Instant, Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+        yield_now,
+    },
     storage::ignore_flush_result,
-    test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
 /// How long a shutdown waits for reachable peers to acknowledge that this node is leaving.

@@ -22,11 +22,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{change::MembershipService, probe::PeerProber};
 use crate::{
-    compat::protocol_version::{self, PROTOCOL_VERSION},
     config::mode::Mode,
     encoding::codec,
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     eventual::{
         context::EventualContext,
         log::OperationLogEntry,
@@ -34,11 +32,14 @@ use crate::{
         store::ReplicaStore,
         types::{EventualMembership, HANDSHAKE_TIMEOUT, HlcTimestamp},
     },
-    runtime::Runtime,
+    runtime::{
+        Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::eventual::{ReplicaId, VersionVector, have_different_backups},
-    test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
         Kind, Peer, cluster_ids_compatible,
+        protocol_version::{self, PROTOCOL_VERSION},
         rpc::{self, Format, Rpc},
         versioned,
     },

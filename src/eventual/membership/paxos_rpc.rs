@@ -24,8 +24,10 @@ use crate::{
             paxos::{PaxosRequest, PaxosResponse, is_quorum},
         },
     },
-    runtime::Runtime,
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    runtime::{
+        Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     transport::{
         Kind, Peer, cluster_ids_compatible,
         rpc::{Format, Rpc},

@@ -8,7 +8,6 @@ use futures_util::future::join_all;
 
 use super::handshake::{HandshakeRequest, HandshakeResponse};
 use crate::{
-    compat::protocol_version,
     config::mode::Mode,
     error::{Error, StartError},
     eventual::{
@@ -17,10 +16,12 @@ use crate::{
         store::ReplicaStore,
         types::{EventualMembership, HANDSHAKE_TIMEOUT},
     },
-    runtime::Runtime,
+    runtime::{
+        Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::eventual::VersionVector,
-    test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::{Peer, rpc::Rpc},
+    transport::{Peer, protocol_version, rpc::Rpc},
 };
 
 /// Sends handshake requests, without adopting anything from the responses.

@@ -28,9 +28,7 @@ use super::{
     probe::PeerProber,
 };
 use crate::{
-    compat::protocol_version::SYNC_EXT_PROTOCOL,
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     eventual::{
         context::EventualContext,
         log::{Operation, RecoveredLog},
@@ -42,10 +40,12 @@ use crate::{
         },
         wire::sync::{SyncMessage, SyncRequest, SyncRequestExt},
     },
-    runtime::{Instant, Runtime},
+    runtime::{
+        Instant, Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::eventual::VersionVector,
-    test_hooks::injected_bugs::{Bug, bug_injected},
-    transport::{Peer, rpc},
+    transport::{Peer, protocol_version::SYNC_EXT_PROTOCOL, rpc},
     types::ids::NodeId,
 };
 

@@ -29,7 +29,6 @@ use crate::{
         proposal::{Proposal, ProposalKind},
         version::ClusterVersion,
     },
-    compat::{peer_versions::PeerVersions, protocol_version::CLUSTER_VERSION_PROTOCOL},
     encoding::payload::Payload,
     error::Error,
     eventual::{
@@ -37,9 +36,9 @@ use crate::{
         propose::{Proposer, Token},
         store::ReplicaStore,
     },
-    executor::require_runtime,
+    handle::require_runtime,
     runtime::{Instant, Runtime},
-    transport::Caller,
+    transport::{Caller, peer_versions::PeerVersions, protocol_version::CLUSTER_VERSION_PROTOCOL},
     types::ids::{NodeId, random_request_id},
 };
 

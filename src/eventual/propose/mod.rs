@@ -29,10 +29,11 @@ use crate::{
         applier::Outcome,
         proposal::{Proposal, ProposalKind},
     },
-    error::Error,
-    error_code::ErrorCode,
-    runtime::Runtime,
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    error::{Error, ErrorCode},
+    runtime::{
+        Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     types::ids::random_request_id,
 };
 

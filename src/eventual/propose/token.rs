@@ -3,14 +3,13 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     eventual::{
         replica::{Replica, history_summary::FinalCut},
         types::{digest::contains_op, hlc::HlcTimestamp},
     },
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::eventual::{ReplicaId, VersionVector, pairs},
-    test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
 /// Marks the entry of a token whose node ID and incarnation are the count and the timestamp of a

@@ -9,8 +9,7 @@ use crate::{
         applier,
         proposal::{Proposal, ProposalKind},
     },
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     eventual::{log::Operation, types::HlcTimestamp},
 };
 

@@ -12,8 +12,7 @@ use std::ops::Add;
 use super::Replica;
 use crate::{
     config::Config,
-    error::{Error, overloaded},
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, Error, ErrorCode, overloaded},
     eventual::types::HlcTimestamp,
 };
 

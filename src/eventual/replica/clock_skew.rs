@@ -25,7 +25,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     types::{clock_offset::ClockOffset, ids::NodeId},
 };
 

@@ -24,8 +24,8 @@ use crate::{
         log::FinalityRecord,
         types::{HlcTimestamp, digest::contains_op},
     },
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::eventual::{ReplicaId, VersionVector},
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::{DiskId, NodeId},
 };
 

@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::{
     eventual::types::{HlcTimestamp, SyncDigest, digest::merge_into},
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::eventual::{ReplicaId, VersionVector},
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::{DiskId, NodeId},
 };
 

@@ -12,9 +12,10 @@ use super::{
     peer::{ClosedTimestampSample, PeerReplica},
 };
 use crate::{
-    compat::legacy_messages::{REPLACED, TOO_LATE},
-    error::Error,
-    error_code::ErrorCode,
+    error::{
+        Error, ErrorCode,
+        legacy_messages::{REPLACED, TOO_LATE},
+    },
     eventual::{
         log::{Operation, revocation_outbox::LostDisk},
         types::{
@@ -23,8 +24,8 @@ use crate::{
             paxos::is_quorum,
         },
     },
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::eventual::{ReplicaId, VersionVector},
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::{
         ids::{DiskId, NodeId},
         text::format_list,

@@ -15,10 +15,7 @@ use super::{
     tentative_log::{FinalPrefix, ReplicaState, TentativeLog},
 };
 use crate::{
-    command::{
-        applier::Outcome,
-        state_hash::{StateHash, StateHashes},
-    },
+    command::applier::Outcome,
     eventual::{
         log::{
             FinalityRecord, LogMetadata, Operation, RecoveredLog,
@@ -26,8 +23,9 @@ use crate::{
         },
         types::{HlcTimestamp, digest::contains_op, hlc::HybridClock},
     },
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
+    state_checks::state_hash::{StateHash, StateHashes},
     status::eventual::{ReplicaId, VersionVector},
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::{DiskId, NodeId},
 };
 

@@ -10,10 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    command::{
-        divergence::{outvoted_by, plurality_size},
-        state_hash::{StateHash, UNORDERED_SETS_FLAG},
-    },
+    eventual::types::hash_vote::{outvoted_by, plurality_size},
+    state_checks::state_hash::{StateHash, UNORDERED_SETS_FLAG},
     status::eventual::ReplicaId,
     types::ids::NodeId,
 };

@@ -4,7 +4,7 @@
 //! The methods here supply that time.
 
 use super::Replica;
-use crate::{compat::protocol_version::HLC_OFFSET_PROTOCOL, types::clock_offset::ClockOffset};
+use crate::{transport::protocol_version::HLC_OFFSET_PROTOCOL, types::clock_offset::ClockOffset};
 
 impl Replica {
     /// Returns the agreed offset of the HLC from wall-clock time.

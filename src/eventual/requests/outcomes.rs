@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use super::receipt::{ListRevocations, ReceiptOutcome};
 use crate::{
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     eventual::{
         context::{EventualContext, halfway_to},
         log::revocation_feed::RevocationNotice,

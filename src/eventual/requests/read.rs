@@ -15,8 +15,10 @@ use crate::{
         replica::{Replica, tentative_log::ReplicaState},
         store::ReplicaStore,
     },
-    executor::require_runtime,
-    handle::backend::{encode_query, query_error},
+    handle::{
+        backend::{encode_query, query_error},
+        require_runtime,
+    },
     machine::erased::{StateReader, catch_panic},
     runtime::{Instant, Runtime, yield_now},
     transport::reply_budget,

@@ -10,15 +10,16 @@ use bytes::Bytes;
 
 use super::incoming::{self, EventualRequest};
 use crate::{
-    error::Error,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, Error, ErrorCode},
     eventual::{
         Eventual,
         context::halfway_to,
         membership::{change::nodes_removed_by, handshake::HandshakeRequest},
         propose::Token,
-        requests::read::ReadService,
-        requests::receipt::{AwaitOutcome, ReceiptRequest, WriteWithReceipt},
+        requests::{
+            read::ReadService,
+            receipt::{AwaitOutcome, ReceiptRequest, WriteWithReceipt},
+        },
         types::paxos::PaxosRequest,
     },
     runtime::{BoxFuture, Instant, Runtime},

@@ -18,8 +18,10 @@ use crate::{
             session::CausalSessionBackend,
         },
     },
-    executor::require_runtime,
-    handle::backend::{Backend, bounded_staleness_unsupported},
+    handle::{
+        backend::{Backend, bounded_staleness_unsupported},
+        require_runtime,
+    },
     machine::erased::StateReader,
     runtime::{BoxFuture, Instant, Runtime},
     types::ids::random_request_id,

@@ -34,8 +34,10 @@ use crate::{
     runtime::{BoxFuture, Runtime, low_priority},
     status::eventual::ReplicaId,
     storage::{Backup, Disk, SnapshotMeta, SnapshotReader, SnapshotStore},
-    transfer::backup::{BackupStreams, Progress, save},
-    transport::rpc::BackupChunk,
+    transport::{
+        rpc::BackupChunk,
+        transfer::backup::{BackupStreams, Progress, save},
+    },
     types::ids::{LogId, random_request_id},
 };
 

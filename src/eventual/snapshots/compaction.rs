@@ -22,8 +22,7 @@ use bytes::Bytes;
 
 use crate::{
     encoding::codec,
-    error::{Error, is_disk_full},
-    error_code::ErrorCode,
+    error::{Error, ErrorCode, is_disk_full},
     eventual::{
         context::EventualContext,
         health::monitor::EventualHealth,
@@ -42,11 +41,16 @@ use crate::{
         ReadPacing, SnapshotFile, SnapshotStore,
         space::{self, ReclaimBackoff},
     },
-    transfer::{
-        snapshot_receiver::{ChunkOutcome, SnapshotReceiver, reject_snapshot},
-        snapshot_sender::{SnapshotReply, SnapshotSendError, SnapshotSenderInfo, SnapshotTransfer},
+    transport::{
+        Peer,
+        rpc::SnapshotChunk,
+        transfer::{
+            snapshot_receiver::{ChunkOutcome, SnapshotReceiver, reject_snapshot},
+            snapshot_sender::{
+                SnapshotReply, SnapshotSendError, SnapshotSenderInfo, SnapshotTransfer,
+            },
+        },
     },
-    transport::{Peer, rpc::SnapshotChunk},
     why::warnings::WarningKind,
 };
 

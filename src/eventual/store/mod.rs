@@ -26,10 +26,9 @@ use super::{
 };
 use crate::{
     error::{
-        Error,
+        CodedError, Error, ErrorCode,
         panic::{PANICKED, payload_command},
     },
-    error_code::{CodedError, ErrorCode},
     runtime::{
         Runtime,
         sync::{Mutex, MutexGuard},

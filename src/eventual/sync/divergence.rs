@@ -13,20 +13,21 @@ use std::{
 };
 
 use crate::{
-    command::{
-        divergence::outvoted_by,
+    encoding::payload::observed_schema::{SchemaSummary, first_conflict},
+    error::{Error, StartError},
+    eventual::{context::EventualContext, store::ReplicaStore, types::hash_vote::outvoted_by},
+    runtime::{Runtime, low_priority},
+    state_checks::{
         state_hash::StateHash,
         timed_hashes::{COMPARISON_TICK, ComparisonSchedule, TimedHashes},
     },
-    encoding::payload::observed_schema::{SchemaSummary, first_conflict},
-    error::{Error, StartError},
-    eventual::{context::EventualContext, store::ReplicaStore},
-    runtime::{Runtime, low_priority},
     storage::{Disk, divergence_marker::DivergenceMarker},
-    transfer::divergence::{
-        Divergence, Voters, ensure_resolved, fetch_peer_hashes, fetch_state_hash,
+    transport::{
+        Peer, cluster_ids_compatible, rpc,
+        transfer::divergence::{
+            Divergence, Voters, ensure_resolved, fetch_peer_hashes, fetch_state_hash,
+        },
     },
-    transport::{Peer, cluster_ids_compatible, rpc},
     types::ids::NodeId,
     why::warnings::{WarningKind, Warnings},
 };

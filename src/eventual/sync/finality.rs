@@ -15,8 +15,10 @@ use crate::{
         log::{FinalityRecord, revocation_outbox::RevocationBatch},
         store::{ReplicaStore, log_write_error},
     },
-    runtime::Runtime,
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    runtime::{
+        Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
 };
 
 /// Persists and applies each new finality frontier.

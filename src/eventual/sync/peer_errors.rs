@@ -4,11 +4,12 @@
 //! only if the failures persist for a second. A repeated error is logged once.
 
 use crate::{
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     eventual::types::GRACE_PERIOD,
-    runtime::{Instant, Runtime},
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    runtime::{
+        Instant, Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
 };
 
 /// How many logged errors are remembered, so that they are not logged again.

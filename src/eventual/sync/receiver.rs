@@ -40,9 +40,12 @@ use crate::{
             sync::{Delivery, SendOnceExt, StagingExt, SyncMessage, SyncRequestExt, SyncResponse},
         },
     },
-    runtime::{Instant, Runtime, sync::Mutex},
+    runtime::{
+        Instant, Runtime,
+        sync::Mutex,
+        test_hooks::buggify::{BuggifyPoint, buggify},
+    },
     status::eventual::{ReplicaId, VersionVector},
-    test_hooks::buggify::{BuggifyPoint, buggify},
     transport::{Message, rpc},
     types::ids::{NodeId, RequestId},
 };

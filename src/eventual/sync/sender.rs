@@ -27,9 +27,7 @@ use tokio::sync::Notify;
 
 use super::peer_errors::PeerErrorLog;
 use crate::{
-    compat::protocol_version::{RELAY_PROTOCOL, STAGING_PROTOCOL, SYNC_EXT_PROTOCOL},
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     eventual::{
         context::EventualContext,
         log::OperationLogEntry,
@@ -50,12 +48,19 @@ use crate::{
             },
         },
     },
-    runtime::{Instant, Runtime, sync::Mutex},
+    runtime::{
+        Instant, Runtime,
+        sync::Mutex,
+        test_hooks::buggify::{self, BuggifyPoint, buggify},
+    },
     status::eventual::VersionVector,
     storage::ignore_flush_result,
-    test_hooks::buggify::{self, BuggifyPoint, buggify},
-    transfer::send_window::SendWindow,
-    transport::{Message, Peer, rpc},
+    transport::{
+        Message, Peer,
+        protocol_version::{RELAY_PROTOCOL, STAGING_PROTOCOL, SYNC_EXT_PROTOCOL},
+        rpc,
+        transfer::send_window::SendWindow,
+    },
     types::ids::NodeId,
 };
 

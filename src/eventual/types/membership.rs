@@ -15,8 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::{
-    error::Error,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, Error, ErrorCode},
     runtime::{Runtime, sync::Mutex},
     transport::Peer,
     types::ids::NodeId,

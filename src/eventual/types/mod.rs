@@ -1,6 +1,7 @@
 //! The timestamps, digests, memberships and timeouts that all layers share. Nothing here does I/O.
 
 pub(super) mod digest;
+pub(super) mod hash_vote;
 pub(super) mod hlc;
 pub(super) mod membership;
 pub(super) mod paxos;

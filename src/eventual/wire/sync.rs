@@ -10,7 +10,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    compat::protocol_version::{RELAY_PROTOCOL, STAGING_PROTOCOL, Versions, pack_versions},
     encoding::codec,
     error::Error,
     eventual::{
@@ -19,7 +18,11 @@ use crate::{
         types::SyncDigest,
     },
     status::eventual::VersionVector,
-    transport::{Kind, Message, rpc::decode_request},
+    transport::{
+        Kind, Message,
+        protocol_version::{RELAY_PROTOCOL, STAGING_PROTOCOL, Versions, pack_versions},
+        rpc::decode_request,
+    },
     types::ids::NodeId,
 };
 

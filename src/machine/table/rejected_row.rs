@@ -10,7 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::key;
 use crate::{
     encoding::payload::{EncodeError, short_type_name},
-    error_code::ErrorCode,
+    error::ErrorCode,
     types::text::printable,
 };
 

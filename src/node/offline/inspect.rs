@@ -17,7 +17,7 @@ use crate::{
     error::StartError,
     schema::Schema,
     storage::{Backup, DiskReader, backup},
-    transfer::backup::Progress,
+    transport::transfer::backup::Progress,
     types::time::Time,
 };
 

@@ -26,8 +26,8 @@ use super::{
 };
 use crate::{
     error::{Corruption, StartError},
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     storage::{disk::create_private_dir, lock},
-    test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
 const MAGIC: &str = "sixbells-log";

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use super::{LogState, Record, Vote, state::LogOp};
 use crate::{
     encoding::codec,
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::LogId,
 };
 

@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     error::{Corruption, StartError},
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
 /// How many bytes may be checksummed in the search for a valid record after an invalid one. A torn

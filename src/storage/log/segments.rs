@@ -42,8 +42,11 @@ use super::{
 };
 use crate::{
     error::is_disk_full,
-    runtime::{Stopwatch, sync::Mutex},
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    runtime::{
+        Stopwatch,
+        sync::Mutex,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
 };
 
 const EXTENSION: &str = "wal";

@@ -5,8 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures_util::future::join_all;
 
 use crate::{
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     status::strong::{QUORUM_ACK_TIMEOUT, Status},
     storage::Peers,
     transport::{

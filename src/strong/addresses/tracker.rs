@@ -27,12 +27,14 @@ use openraft::ChangeMembers;
 use super::seeds::Survey;
 use crate::{
     config::{address::is_loopback, replicas::position_of},
-    error_code::{CodedError, ErrorCode},
-    runtime::{Instant, Runtime},
+    error::{CodedError, ErrorCode},
+    runtime::{
+        Instant, Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::strong::Member,
     storage::Peers,
     strong::{context::NodeContext, probe::Prober, read_index::barrier::ReadBarrier},
-    test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
         Caller, Peer, Transport, host_count,
         rpc::{self, NodeInfo, ProbeRequest},

@@ -6,9 +6,7 @@ use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver};
 
 use super::{NodeContext, liveness::leader_timeout};
 use crate::{
-    compat::legacy_messages::REMOVED,
-    error::Error,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, Error, ErrorCode, legacy_messages::REMOVED},
     runtime::{Instant, Runtime},
     status::strong::Member,
     strong::raft::types::TypeConfig,

@@ -45,7 +45,6 @@ use super::{
 };
 use crate::{
     admission::schema_registry::SchemaRegistry,
-    compat::peer_versions::PeerVersions,
     config::Config,
     encoding::payload::Encoding,
     error::Error,
@@ -53,7 +52,7 @@ use crate::{
     runtime::Runtime,
     status::health::DISK_STALL_TIMEOUT,
     storage::{ClusterMeta, Disk, Identity, LogStore},
-    transport::Peer,
+    transport::{Peer, peer_versions::PeerVersions},
     why::warnings::Warnings,
 };
 

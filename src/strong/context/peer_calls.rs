@@ -7,8 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::{NodeContext, liveness::round_trip_max};
 use crate::{
-    error::{Error, overloaded},
-    error_code::CodedError,
+    error::{CodedError, Error, overloaded},
     runtime::{BoxFuture, Instant, Runtime},
     status::strong::{Member, Status},
     strong::raft::types::to_peer,

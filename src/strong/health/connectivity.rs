@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 
 use super::HealthMonitor;
 use crate::{
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode},
     runtime::Runtime,
     status::report::Recovery,
     strong::{

@@ -4,18 +4,18 @@
 //! out stops. The state is not repaired, because a snapshot from a peer would only hide the bug.
 //!
 //! A comparison is undecided if the missing hashes could change its result. The member then warns,
-//! and leaves the decision to a later comparison. For a [timed hash](crate::command::timed_hashes),
+//! and leaves the decision to a later comparison. For a [timed hash](crate::state_checks::timed_hashes),
 //! only a majority decides.
 //!
 //! # Invariants
 //!
-//! - Only [`StateHashes`](crate::command::state_hash::StateHashes) taken at the same log index are
+//! - Only [`StateHashes`](crate::state_checks::state_hash::StateHashes) taken at the same log index are
 //!   compared.
 //! - A hash counts only if it comes from the member's recorded disk, in this cluster.
 //! - If two members have different application versions or state schemas, a mismatch is logged and
 //!   stops neither.
 //! - A node that has diverged rejects all requests, including local reads. It stays stopped after a
-//!   restart; see [`divergence`](crate::transfer::divergence).
+//!   restart; see [`divergence`](crate::transport::transfer::divergence).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -26,19 +26,19 @@ use super::{
     hash_vote::{Ballot, HashVote},
 };
 use crate::{
-    command::{
-        state_hash::{StateHash, StateHashes},
-        timed_hashes::{COMPARISON_TICK, ComparisonSchedule},
-    },
     encoding::payload::observed_schema::{SchemaSummary, first_conflict},
     error::Error,
     runtime::{Instant, Runtime, low_priority},
+    state_checks::{
+        state_hash::{StateHash, StateHashes},
+        timed_hashes::{COMPARISON_TICK, ComparisonSchedule},
+    },
     status::strong::Member,
     strong::{context::NodeContext, probe::Prober, raft::types::to_peer},
-    transfer::divergence::Divergence,
     transport::{
         Lane,
         rpc::{self, Rpc},
+        transfer::divergence::Divergence,
     },
     types::ids::NodeId,
     why::warnings::WarningKind,

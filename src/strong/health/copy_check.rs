@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use super::{HealthMonitor, report::REPORT_TIMEOUT};
 use crate::{
-    error_code::ErrorCode,
+    error::ErrorCode,
     runtime::Runtime,
     status::cause::Cause,
     storage::{copy_marker, move_marker},

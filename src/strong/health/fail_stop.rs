@@ -20,10 +20,9 @@ use futures_util::future::join_all;
 use openraft::errors::RaftError;
 
 use crate::{
-    command::state_hash::StateHashes,
-    error::{Error, panic::task_panicked},
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, Error, ErrorCode, panic::task_panicked},
     runtime::{self, Runtime, supervisor::log_without_panic},
+    state_checks::state_hash::StateHashes,
     strong::{
         context::{NodeContext, liveness::leader_timeout},
         probe::Prober,

@@ -16,8 +16,7 @@ use openraft::{
 };
 
 use crate::{
-    executor::watchdog::run_user_code,
-    runtime::{Instant, Runtime},
+    runtime::{Instant, Runtime, watchdog::run_user_code},
     strong::{
         context::liveness::{LeaderLiveness, last_quorum_ack},
         raft::{errors, state::SharedState, types::TypeConfig},

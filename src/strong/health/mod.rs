@@ -27,7 +27,7 @@ use super::{
     bootstrap::Bootstrap, context::NodeContext, leader::LeaderService,
     split_brain::fence::SplitBrainFence,
 };
-use crate::{admission::Admission, command::state_hash::StateHashes, runtime::Runtime};
+use crate::{admission::Admission, runtime::Runtime, state_checks::state_hash::StateHashes};
 
 /// Reports the node's status, health and diagnostics.
 pub(crate) struct HealthMonitor<R: Runtime> {

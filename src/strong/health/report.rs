@@ -12,8 +12,7 @@ use futures_util::future::{join, join_all};
 
 use super::HealthMonitor;
 use crate::{
-    error::Error,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, Error, ErrorCode},
     runtime::{Instant, Runtime},
     status::{
         cause::Cause,

@@ -9,8 +9,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 
 use crate::{
-    error_code::ErrorCode,
-    runtime::{Instant, Runtime},
+    error::ErrorCode,
+    runtime::{
+        Instant, Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::strong::{Member, QUORUM_ACK_TIMEOUT, Role, Status},
     strong::{
         addresses::tracker::AddressTracker,
@@ -24,7 +27,6 @@ use crate::{
             rules::{ClusterReport, SplitBrainAction},
         },
     },
-    test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
         Lane, Peer,
         rpc::{self, NodeInfo, Rpc},

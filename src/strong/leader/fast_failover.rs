@@ -13,7 +13,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use super::LeaderService;
 use crate::{
-    error_code::ErrorCode,
+    error::ErrorCode,
     runtime::{Instant, Runtime},
     strong::raft::types::to_peer,
     transport::Peer,

@@ -7,8 +7,7 @@ use std::time::Duration;
 use super::LeaderService;
 use crate::{
     error::Error,
-    executor::watchdog::run_user_code,
-    runtime::{Instant, Runtime, spawn},
+    runtime::{Instant, Runtime, spawn, watchdog::run_user_code},
 };
 
 /// The bounds on the wait between two transfers by this node.

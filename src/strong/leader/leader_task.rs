@@ -27,12 +27,14 @@ use crate::{
         applier::Outcome,
         proposal::{Proposal, ProposalKind},
     },
-    compat::protocol_version::FENCING_TOKEN_PROTOCOL,
     error::Error,
     handle::leadership::{LeaderTaskRun, Leadership},
-    runtime::{Instant, Runtime},
+    runtime::{
+        Instant, Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     strong::context::liveness::last_quorum_ack,
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    transport::protocol_version::FENCING_TOKEN_PROTOCOL,
     types::ids::random_request_id,
 };
 

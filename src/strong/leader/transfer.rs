@@ -11,14 +11,15 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use super::LeaderService;
 use crate::{
-    error::Error,
-    error_code::ErrorCode,
-    runtime::{Instant, Runtime},
+    error::{Error, ErrorCode},
+    runtime::{
+        Instant, Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     strong::{
         context::{cluster_view::Leader, liveness::leader_timeout},
         raft::{errors, types::to_peer},
     },
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::NodeId,
 };
 

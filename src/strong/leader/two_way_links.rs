@@ -18,8 +18,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 
 use super::{LeaderService, handover::HandoverBackoff};
 use crate::{
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     runtime::{Instant, Runtime},
     strong::{
         context::liveness::leader_timeout,

@@ -24,20 +24,20 @@ use super::{
     precondition::MembershipPrecondition,
 };
 use crate::{
-    compat::legacy_messages::NOT_A_MEMBER,
     config::replicas::position_of,
-    error::Error,
-    error_code::ErrorCode,
-    runtime::{Instant, Runtime},
+    error::{Error, ErrorCode, legacy_messages::NOT_A_MEMBER},
+    runtime::{
+        Instant, Runtime,
+        test_hooks::{
+            buggify::{self, BuggifyPoint, buggify},
+            injected_bugs::{Bug, bug_injected},
+        },
+    },
     status::strong::Member,
     strong::{
         context::{cluster_view::Leader, liveness::leader_timeout},
         raft::{errors, types::TypeConfig},
         shared::POLL_INTERVAL,
-    },
-    test_hooks::{
-        buggify::{self, BuggifyPoint, buggify},
-        injected_bugs::{Bug, bug_injected},
     },
     transport::rpc::{self, AdminRequest},
     types::{

@@ -18,8 +18,7 @@ use super::{
     precondition::MembershipPrecondition,
 };
 use crate::{
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     runtime::Runtime,
     status::strong::{Member, Status},
     strong::addresses::{seeds::Survey, tracker::AddressCheck},

@@ -5,8 +5,7 @@ use std::{future::pending, pin::pin, time::Duration};
 
 use super::MembershipService;
 use crate::{
-    error::Error,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, Error, ErrorCode},
     runtime::{Instant, Runtime, Select2},
     status::healing::Assignment,
     strong::{context::liveness::leader_timeout, shared::POLL_INTERVAL},

@@ -9,13 +9,11 @@ use openraft::{ChangeMembers, Membership};
 
 use super::{MembershipService, admin::RemovedVoters, precondition::MembershipPrecondition};
 use crate::{
-    compat::protocol_version::READ_REPLICA_PROTOCOL,
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     runtime::{Instant, Runtime},
     status::strong::Member,
     strong::{addresses::tracker::AddressCheck, shared::POLL_INTERVAL},
-    transport::rpc::NodeInfo,
+    transport::{protocol_version::READ_REPLICA_PROTOCOL, rpc::NodeInfo},
 };
 
 /// The final role of a new member.

@@ -8,8 +8,7 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     transport::rpc::AdminRequest,
     types::{ids::NodeId, text::format_list},
 };

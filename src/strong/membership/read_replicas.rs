@@ -11,11 +11,12 @@ use futures_util::future::join_all;
 use super::MembershipService;
 use crate::{
     command::proposal::{Proposal, ProposalKind},
-    compat::protocol_version::READ_REPLICA_PROTOCOL,
-    error::Error,
-    error_code::ErrorCode,
-    runtime::Runtime,
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    error::{Error, ErrorCode},
+    runtime::{
+        Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
+    transport::protocol_version::READ_REPLICA_PROTOCOL,
     types::ids::random_request_id,
 };
 

@@ -35,13 +35,15 @@ use super::{
     },
 };
 use crate::{
-    runtime::{Instant, Runtime},
+    runtime::{
+        Instant, Runtime,
+        test_hooks::{
+            buggify::{BuggifyPoint, buggify},
+            injected_bugs::{Bug, bug_injected},
+        },
+    },
     storage::{FlushCallback, LogStore, Record},
     strong::shared::stats::NodeStats,
-    test_hooks::{
-        buggify::{BuggifyPoint, buggify},
-        injected_bugs::{Bug, bug_injected},
-    },
 };
 
 /// The Raft log. Clones share the store.

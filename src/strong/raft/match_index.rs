@@ -22,7 +22,7 @@ use super::{
     wire::AppendReply,
 };
 use crate::{
-    compat::legacy_messages::ENTRIES_LOST,
+    error::legacy_messages::ENTRIES_LOST,
     runtime::{Runtime, sync::Mutex},
     types::ids::{LogId, NodeId},
     why::warnings::{WarningKind, Warnings},

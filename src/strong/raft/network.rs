@@ -43,13 +43,14 @@ use super::{
 use crate::{
     config::Config,
     encoding::codec,
-    error::{Error, overloaded},
-    error_code::ErrorCode,
+    error::{Error, ErrorCode, overloaded},
     runtime::{BoxFuture, Runtime, sync::Mutex, watch_channel::WatchChannel},
     status::strong::Member,
     storage::{ClusterMeta, SnapshotFile},
-    transfer::snapshot_sender::{self, SnapshotSendError, SnapshotTransfer},
-    transport::{Kind, Lane, Transport},
+    transport::{
+        Kind, Lane, Transport,
+        transfer::snapshot_sender::{self, SnapshotSendError, SnapshotTransfer},
+    },
 };
 
 /// How long openraft gets to plan the next replication stream.

@@ -27,19 +27,24 @@ use crate::{
     config::Config,
     encoding::codec,
     error::Error,
-    runtime::{Instant, Runtime, sync::Mutex},
+    runtime::{
+        Instant, Runtime,
+        sync::Mutex,
+        test_hooks::{
+            buggify::{self, BuggifyPoint},
+            injected_bugs::{Bug, bug_injected},
+        },
+    },
     storage::ClusterMeta,
     strong::shared::{
         compaction::Compaction,
         stats::{NodeStats, flight_recorder::EntryStep},
         uptime::Uptime,
     },
-    test_hooks::{
-        buggify::{self, BuggifyPoint},
-        injected_bugs::{Bug, bug_injected},
+    transport::{
+        CallError, Kind, Lane, Message, Peer, RaftHeader, Transport, rpc,
+        transfer::send_window::SendWindow,
     },
-    transfer::send_window::SendWindow,
-    transport::{CallError, Kind, Lane, Message, Peer, RaftHeader, Transport, rpc},
     types::ids::LogId,
 };
 

@@ -8,7 +8,7 @@
 //! case a request with entries can carry the index instead. Otherwise every write would cost two
 //! messages per follower.
 //!
-//! On a slow link, a request is truncated to the [send window](crate::transfer::send_window), and
+//! On a slow link, a request is truncated to the [send window](crate::transport::transfer::send_window), and
 //! ends the stream. openraft treats the reply as a partial success, and starts a new stream with
 //! the remaining entries. A follower with too many unapplied entries is *paused*: its next request
 //! is held back until it has applied them, and also ends the stream.
@@ -42,8 +42,7 @@ use super::{
 use crate::{
     config::Config,
     runtime::{BoxFuture, Instant, Runtime},
-    transfer::send_window::WINDOW_BYTES_MIN,
-    transport::Lane,
+    transport::{Lane, transfer::send_window::WINDOW_BYTES_MIN},
 };
 
 /// The pipeline depth. Entries that arrive while the pipeline is full are combined into one

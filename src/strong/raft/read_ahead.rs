@@ -14,10 +14,12 @@ use super::{
 };
 use crate::{
     command::batch::ProposalBatch,
-    runtime::Runtime,
+    runtime::{
+        Runtime,
+        test_hooks::buggify::{BuggifyPoint, buggify},
+    },
     storage::LogStore,
     strong::shared::stats::NodeStats,
-    test_hooks::buggify::{BuggifyPoint, buggify},
 };
 
 /// The mean size of the entries up to which they wait in memory.

@@ -16,10 +16,13 @@ use openraft::{
 use crate::{
     command::{applier::Outcome, batch::ProposalBatch, entry_content::Content, proposal::Proposal},
     encoding::codec::{self, CodecError, FORMAT_VERSION},
-    runtime::{Runtime, openraft_bridge::RaftRuntime},
+    runtime::{
+        Runtime,
+        openraft_bridge::RaftRuntime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::strong::Member,
     storage::{Record, Vote},
-    test_hooks::injected_bugs::{Bug, bug_injected},
     transport::Peer,
     types::ids::LogId,
 };

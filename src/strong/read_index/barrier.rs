@@ -28,9 +28,14 @@ use super::{
 };
 use crate::{
     encoding::codec,
-    error::Error,
-    error_code::ErrorCode,
-    runtime::{Instant, Runtime},
+    error::{Error, ErrorCode},
+    runtime::{
+        Instant, Runtime,
+        test_hooks::{
+            buggify::{self, BuggifyPoint, buggify},
+            injected_bugs::{Bug, bug_injected},
+        },
+    },
     status::strong::Member,
     strong::{
         context::{NodeContext, cluster_view::Leader},
@@ -39,10 +44,6 @@ use crate::{
             types::{self, TypeConfig},
         },
         split_brain::fence::SplitBrainFence,
-    },
-    test_hooks::{
-        buggify::{self, BuggifyPoint, buggify},
-        injected_bugs::{Bug, bug_injected},
     },
     transport::{Kind, Message},
     types::ids::{LogId, RequestId},

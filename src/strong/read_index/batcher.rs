@@ -25,9 +25,12 @@ use tracing::{Instrument, Span};
 
 use crate::{
     error::Error,
-    runtime::{Runtime, Select2, spawn, sync::Mutex},
+    runtime::{
+        Runtime, Select2, spawn,
+        sync::Mutex,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     strong::raft::errors,
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::{LogId, RequestId},
 };
 

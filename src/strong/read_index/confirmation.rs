@@ -18,13 +18,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     error::Error,
-    runtime::Runtime,
+    runtime::{
+        Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::strong::Member,
     strong::{
         context::NodeContext,
         raft::{errors, quorum::is_quorum, types::log_id_from_raft},
     },
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::LogId,
 };
 

@@ -15,10 +15,12 @@ use openraft::{Membership, async_runtime::watch::WatchReceiver};
 use super::{watch::WatchService, watch_registry::WatchRegistry};
 use crate::{
     command::batch::PROPOSALS_MAX,
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     handle::watch::missing_changes_error,
-    runtime::{Instant, Runtime},
+    runtime::{
+        Instant, Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::{
         strong::Member,
         watch::{AppliedCommand, ChangeBackfill},
@@ -28,7 +30,6 @@ use crate::{
         raft::errors,
         shared::change_buffer::{ChangeBuffer, end_position},
     },
-    test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
         reply_budget,
         rpc::{self, Rpc},

@@ -28,9 +28,11 @@ use crate::{
         proposal::{Proposal, ProposalKind},
     },
     error::Error,
-    runtime::sync::{Mutex, MutexGuard},
+    runtime::{
+        sync::{Mutex, MutexGuard},
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     strong::shared::proposal_queue::WriteResult,
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::RequestId,
 };
 

@@ -27,15 +27,20 @@ use crate::{
     },
     encoding::payload::Payload,
     error::{Error, expired},
-    executor::require_runtime,
-    handle::backend::{Aged, encode_query},
+    handle::{
+        backend::{Aged, encode_query},
+        require_runtime,
+    },
     machine::erased::StateReader,
-    runtime::{Instant, Runtime, spawn, yield_now},
+    runtime::{
+        Instant, Runtime, spawn,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+        yield_now,
+    },
     strong::{
         context::NodeContext, raft::state::QueryLock, read_index::barrier::ReadBarrier,
         shared::slow_code, split_brain::fence::SplitBrainFence,
     },
-    test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Message, Request, reply_budget, rpc},
     types::ids::RequestId,
     why::warnings::WarningKind,
@@ -371,7 +376,7 @@ impl<R: Runtime> ReadService<R> {
     /// Holds up `apply` for the time that the simulator charges for a client's query.
     #[cfg(any(test, feature = "plant"))]
     async fn simulate_query_cost(&self, request_id: RequestId) {
-        use crate::test_hooks::apply_cost::{query_cost, simulate_call};
+        use crate::runtime::test_hooks::apply_cost::{query_cost, simulate_call};
 
         let node_id = self.ctx.identity.node;
         if query_cost(node_id).is_zero() {

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use crate::{
-    runtime::sync::Mutex,
+use crate::runtime::{
+    sync::Mutex,
     test_hooks::injected_bugs::{Bug, bug_injected},
 };
 

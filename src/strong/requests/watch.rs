@@ -28,18 +28,18 @@ use super::{
 };
 use crate::{
     admission::Admission,
-    error::Error,
-    error_code::ErrorCode,
-    executor::require_runtime,
-    handle::backend::WaitTimer,
-    runtime::{Instant, Runtime},
+    error::{Error, ErrorCode},
+    handle::{backend::WaitTimer, require_runtime},
+    runtime::{
+        Instant, Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::watch::{WatchCursor, WatchEvent},
     strong::{
         context::NodeContext,
         raft::state::{QueryLock, StateSummary},
         shared::change_buffer::end_position,
     },
-    test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{reply_budget, rpc},
     types::ids::RequestId,
     why::warnings::WarningKind,

@@ -12,18 +12,19 @@ use tracing::Instrument;
 use crate::{
     command::proposal::IdempotencyKey,
     encoding::payload::Payload,
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     handle::{
         backend::{Aged, Backend, TimedBatch, WaitTimer, timed},
         leadership::{LeaderTaskRun, Leadership, LeadershipBackend, TermGuard},
     },
     machine::erased::StateReader,
-    runtime::{BoxFuture, Runtime, pin_in_place},
+    runtime::{
+        BoxFuture, Runtime, pin_in_place,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::watch::{AppliedCommand, WatchCursor, WatchEvent},
     strong::Strong,
     telemetry::trace_context::new_request_id,
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::RequestId,
     why::warnings::WarningKind,
 };

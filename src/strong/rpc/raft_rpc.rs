@@ -22,8 +22,7 @@ use openraft::{
 
 use crate::{
     encoding::shared_bytes,
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     runtime::Runtime,
     status::health::DISK_STALL_TIMEOUT,
     strong::{

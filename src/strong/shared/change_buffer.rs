@@ -19,9 +19,11 @@ use crate::{
         applier::Outcome,
         batch::{PROPOSALS_MAX, ProposalBatch, position},
     },
-    runtime::sync::{Mutex, MutexGuard},
+    runtime::{
+        sync::{Mutex, MutexGuard},
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::watch::{AppliedCommand, ChangeBackfill},
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::time::Time,
 };
 

@@ -21,8 +21,8 @@ use crate::{
     runtime::{
         Runtime,
         sync::{Mutex, MutexGuard},
+        test_hooks::injected_bugs::{Bug, bug_injected},
     },
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::{clock_offset::ClockOffset, ids::NodeId, time::Time},
 };
 

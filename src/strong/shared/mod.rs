@@ -19,7 +19,7 @@ use self::{
     leader_silence::LeaderSilence, stats::NodeStats, uptime::Uptime,
 };
 use crate::{
-    command::state_hash::StateHashes, config::Config, runtime::Runtime, storage::SnapshotFile,
+    config::Config, runtime::Runtime, state_checks::state_hash::StateHashes, storage::SnapshotFile,
     why::warnings::Warnings,
 };
 

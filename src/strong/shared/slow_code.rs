@@ -1,15 +1,14 @@
 //! Reports slow calls to the application's `apply`, `tick` and `query`.
 //!
 //! A slow call increments a metric and raises a warning that names the command or query.
-//! [`watchdog`](crate::executor::watchdog) keeps the node responsive during such calls.
+//! [`watchdog`](crate::runtime::watchdog) keeps the node responsive during such calls.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     command::batch::ProposalBatch,
     encoding::payload::variant_name,
-    executor::watchdog,
-    runtime::Runtime,
+    runtime::{Runtime, watchdog},
     telemetry::metric,
     why::warnings::{WarningKind, Warnings},
 };

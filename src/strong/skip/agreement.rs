@@ -12,8 +12,7 @@ use super::{
     skip_error,
 };
 use crate::{
-    error::{Error, StartError},
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, Error, ErrorCode, StartError},
     runtime::{Instant, Runtime, sync::Mutex},
     status::{skip::Stance, strong::Member},
     storage::{

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode},
     status::skip::{Evidence, Stance},
     types::ids::NodeId,
 };

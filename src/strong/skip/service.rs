@@ -7,8 +7,7 @@ use std::{future::ready, sync::Arc, time::Duration};
 
 use super::next_index;
 use crate::{
-    error::{Error, StartError},
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, Error, ErrorCode, StartError},
     runtime::{BoxFuture, Runtime, sync::Mutex},
     status::skip::Stance,
     storage::skip_files::{self, CommandId},

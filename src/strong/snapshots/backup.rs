@@ -10,18 +10,21 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::SnapshotService;
 use crate::{
     command::version::ClusterVersion,
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     machine::table::WithTableRows,
-    runtime::{BoxFuture, Instant, Runtime, low_priority},
+    runtime::{
+        BoxFuture, Instant, Runtime, low_priority,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::health::DISK_STALL_TIMEOUT,
     storage::{Backup, Identity, SnapshotFile, SnapshotReader},
     strong::raft::{
         errors, state::StateSummary, state_machine::StateMachineStore, types::log_id_from_raft,
     },
-    test_hooks::injected_bugs::{Bug, bug_injected},
-    transfer::backup::{Progress, save, snapshot_read_error},
-    transport::rpc::BackupChunk,
+    transport::{
+        rpc::BackupChunk,
+        transfer::backup::{Progress, save, snapshot_read_error},
+    },
     types::ids::{LogId, random_request_id},
 };
 

@@ -24,7 +24,10 @@ use openraft::{EntryPayload, Membership, alias::StoredMembershipOf};
 use super::index_bump::first_log_id_after_restore;
 use crate::{
     error::{Error, StartError},
-    runtime::Runtime,
+    runtime::{
+        Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     status::strong::Member,
     storage::{ClusterMeta, Identity, LogStore, PreviousCluster, SnapshotFile, SnapshotStore},
     strong::{
@@ -40,7 +43,6 @@ use crate::{
             rules::{RecoveryObstacle, recovery_obstacle},
         },
     },
-    test_hooks::injected_bugs::{Bug, bug_injected},
     transport::Transport,
     types::{
         ids::{LogId, NodeId},

@@ -10,8 +10,8 @@
 //! at least [`INDEX_BUMP`].
 
 use crate::{
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     strong::shared::INDEX_BUMP,
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::{ids::LogId, time::Time},
 };
 

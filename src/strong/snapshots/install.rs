@@ -14,20 +14,23 @@ use openraft::alias::VoteOf;
 
 use super::SnapshotService;
 use crate::{
-    error::Error,
-    error_code::ErrorCode,
-    runtime::{Runtime, low_priority},
+    error::{Error, ErrorCode},
+    runtime::{
+        Runtime, low_priority,
+        test_hooks::{
+            buggify::{self, BuggifyPoint, buggify},
+            injected_bugs::{Bug, bug_injected},
+        },
+    },
     storage::SnapshotFile,
     strong::raft::{errors, state_machine::to_snapshot, types::TypeConfig},
-    test_hooks::{
-        buggify::{self, BuggifyPoint, buggify},
-        injected_bugs::{Bug, bug_injected},
+    transport::{
+        rpc::{SnapshotChunk, decode_request},
+        transfer::{
+            snapshot_receiver::{ChunkOutcome, reject_snapshot},
+            snapshot_sender::SnapshotReply,
+        },
     },
-    transfer::{
-        snapshot_receiver::{ChunkOutcome, reject_snapshot},
-        snapshot_sender::SnapshotReply,
-    },
-    transport::rpc::{SnapshotChunk, decode_request},
     why::warnings::WarningKind,
 };
 

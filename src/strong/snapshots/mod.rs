@@ -17,7 +17,7 @@ use super::{context::NodeContext, read_index::barrier::ReadBarrier};
 use crate::{
     runtime::{Runtime, sync::Mutex},
     storage::SnapshotStore,
-    transfer::{backup::BackupStreams, snapshot_receiver::SnapshotReceiver},
+    transport::transfer::{backup::BackupStreams, snapshot_receiver::SnapshotReceiver},
 };
 
 /// The minimum time to keep a partly received snapshot, so that its sender can resume.

@@ -9,7 +9,6 @@ use openraft::{alias::LogIdOf, async_runtime::watch::WatchReceiver, errors::Fata
 
 use super::SnapshotService;
 use crate::{
-    compat::protocol_version::DEEP_STATE_PROTOCOL,
     error::{Error, overloaded},
     runtime::{Instant, Runtime},
     strong::{
@@ -20,6 +19,7 @@ use crate::{
         },
         shared::compaction::retention::{PurgeContext, has_spare_space},
     },
+    transport::protocol_version::DEEP_STATE_PROTOCOL,
     types::ids::LogId,
 };
 

@@ -14,9 +14,11 @@ use super::{
 };
 use crate::{
     config::replicas::position_of,
-    runtime::Runtime,
+    runtime::{
+        Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     strong::{context::NodeContext, shared::INDEX_BUMP},
-    test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{Caller, rpc::NodeInfo},
     types::text::format_list,
     why::warnings::WarningKind,

@@ -10,7 +10,7 @@ use openraft::Membership;
 
 use super::rules::LostMemberProbe;
 use crate::{
-    error_code::ErrorCode,
+    error::ErrorCode,
     runtime::{Instant, Runtime},
     status::strong::Member,
     transport::{

@@ -23,10 +23,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    error_code::ErrorCode,
+    error::ErrorCode,
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::strong::Member,
     storage::PreviousCluster,
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::{ClusterId, DiskId, NodeId},
 };
 

@@ -26,12 +26,13 @@ use crate::{
         version::ClusterVersion,
     },
     encoding::payload::downgrade::DowngradedCommand,
-    error::Error,
-    error_code::ErrorCode,
-    runtime::Runtime,
+    error::{Error, ErrorCode},
+    runtime::{
+        Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     schema::history::Readability,
     strong::context::cluster_view::Leader,
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::ids::{NodeId, random_request_id},
     why::warnings::WarningKind,
 };

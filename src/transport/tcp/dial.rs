@@ -26,9 +26,8 @@ use super::{
     stream::{FrameReader, StreamError},
 };
 use crate::{
-    error_code::{CodedError, ErrorCode},
-    platform,
-    runtime::{AsyncRuntime, TokioRuntime},
+    error::{CodedError, ErrorCode},
+    runtime::{AsyncRuntime, TokioRuntime, platform},
     transport::{
         Lane, Peer,
         encryption::{CredentialsRevoked, PeerStream, ReadHalf, StreamHalves, WriteHalf},

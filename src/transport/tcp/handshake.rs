@@ -23,12 +23,14 @@ use tokio::{
 
 use super::stream::{self, FrameReader, StreamError};
 use crate::{
-    compat::legacy_messages::{
-        self, ACCESS_DENIED, DATA_LOST, NO_DNS_NAME, OTHER_CLUSTER_NAME, OTHER_NODE,
-        TOO_MANY_CONNECTIONS,
-    },
     encoding::codec,
-    error_code::{CodedError, ErrorCode},
+    error::{
+        CodedError, ErrorCode,
+        legacy_messages::{
+            self, ACCESS_DENIED, DATA_LOST, NO_DNS_NAME, OTHER_CLUSTER_NAME, OTHER_NODE,
+            TOO_MANY_CONNECTIONS,
+        },
+    },
     runtime::{AsyncRuntime, TokioRuntime},
     transport::{
         Caller, HandshakeInfo, Kind, Lane, Message, Peer, Service,

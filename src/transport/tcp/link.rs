@@ -29,8 +29,7 @@ use super::{
     stream::{FrameReader, StreamError},
 };
 use crate::{
-    compat::legacy_display::reword,
-    error_code::ErrorCode,
+    error::{ErrorCode, legacy_display::reword},
     runtime::{AsyncRuntime, Runtime, TokioRuntime},
     telemetry::metric,
     transport::{HandshakeInfo, Lane, Peer, Service, encryption::Encryption},

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     command::seq_map::SeqMap,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode},
     runtime::{
         AsyncRuntime, Instant as _, TokioRuntime,
         sync::{Mutex, MutexGuard},

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use crate::{
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode},
     runtime::{
         AsyncRuntime, Instant as _, TokioRuntime,
         sync::{Mutex, MutexGuard},

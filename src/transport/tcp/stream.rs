@@ -14,7 +14,7 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode},
     runtime::{AsyncRuntime, TokioRuntime},
     telemetry::metric,
     transport::{

@@ -1,14 +1,14 @@
 //! Translates rustls errors into error codes and messages for operators.
 //!
 //! rustls reports which check failed, but an operator needs to know what to change. Older builds
-//! match on some of these phrases, so those listed in `compat::legacy_messages` must stay verbatim.
+//! match on some of these phrases, so those listed in `error::legacy_messages` must stay verbatim.
 
 use std::io;
 
 use tokio_rustls::rustls::{AlertDescription, CertificateError, Error};
 
 use crate::{
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode},
     transport::encryption::is_hang_up,
 };
 

@@ -45,8 +45,7 @@ use super::{
     encryption::{Encryption, PeerStream, ReadHalf, StreamHalves, WriteHalf, host},
 };
 use crate::{
-    error::StartError,
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode, StartError},
     runtime::{
         AsyncRuntime, BoxFuture, Instant as _, Runtime, TokioRuntime,
         sync::{Mutex, MutexGuard},

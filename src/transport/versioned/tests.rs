@@ -7,13 +7,15 @@ use std::{collections::BTreeMap, fmt::Debug};
 
 use super::*;
 use crate::{
-    compat::protocol_version::{REQUEST_HEADER, may_be_from_cluster, request_header_with_cluster},
-    error_code::ErrorCode,
+    error::ErrorCode,
     status::{
         eventual::{BlockedOn, ReplicaId},
         strong::{Member, Role},
     },
     storage::PreviousCluster,
+    transport::protocol_version::{
+        REQUEST_HEADER, may_be_from_cluster, request_header_with_cluster,
+    },
     types::{ids::LogId, time::Time},
 };
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    compat::legacy_messages::{DIVERGED, ENTRIES_LOST},
+    error::legacy_messages::{DIVERGED, ENTRIES_LOST},
     status::{
         report::{MemberWarning, Recovery, SnapshotSendFailure},
         strong::{Member, Role},

@@ -10,8 +10,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use super::{COMMUTE_PAIRS_MAX, FinalPrefix, OrderKey, TentativeEntry, TentativeLog};
 use crate::{
-    command::{proposal::Proposal, state_hash::StateHashes},
-    eventual::log::Operation,
+    command::proposal::Proposal, eventual::log::Operation, state_checks::state_hash::StateHashes,
 };
 
 /// A copy of a suffix of the tentative log that can be replayed without the replica lock.

@@ -51,12 +51,12 @@ use crate::{
         applier::{Applier, Outcome},
         proposal::Proposal,
         session::stable_session_id,
-        state_hash::StateHashes,
     },
     encoding::codec::CodecError,
     eventual::{log::Operation, types::HlcTimestamp},
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
+    state_checks::state_hash::StateHashes,
     status::eventual::{ReplicaId, VersionVector},
-    test_hooks::injected_bugs::{Bug, bug_injected},
     types::time::Time,
 };
 

@@ -7,16 +7,14 @@ use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::SliceRandom};
 
 use super::convergence::initial_state;
 use crate::{
-    command::{
-        proposal::{Proposal, ProposalKind},
-        state_hash::StateHashes,
-    },
+    command::proposal::{Proposal, ProposalKind},
     encoding::codec,
     eventual::{
         log::Operation,
         replica::tentative_log::{ReplicaState, TentativeLog},
         types::HlcTimestamp,
     },
+    state_checks::state_hash::StateHashes,
     status::eventual::ReplicaId,
 };
 

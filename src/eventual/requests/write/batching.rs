@@ -23,8 +23,10 @@ use crate::{
         propose::{AcceptResult, Token, fsync_timeout_error},
         store::FsyncReceiver,
     },
-    runtime::{Instant, Runtime},
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    runtime::{
+        Instant, Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     transport::{
         Request,
         rpc::{self, decode_request, stopped_as_unavailable},

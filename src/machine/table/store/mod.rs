@@ -53,7 +53,7 @@ use super::{
 };
 use crate::{
     encoding::{codec, payload::NestingLimit},
-    error_code::CodedError,
+    error::CodedError,
     runtime::sync::{Mutex, MutexGuard},
     storage::{Disk, SnapshotMeta, SnapshotState},
 };

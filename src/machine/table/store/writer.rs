@@ -27,8 +27,10 @@ use crate::{
         merge::RowValue,
         rejected_row::ReportRow,
     },
-    runtime::yield_thread,
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    runtime::{
+        test_hooks::injected_bugs::{Bug, bug_injected},
+        yield_thread,
+    },
 };
 
 /// The number of rows written between CPU yields.

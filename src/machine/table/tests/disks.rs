@@ -8,7 +8,7 @@ use std::{
 
 use super::*;
 use crate::{
-    error_code::ErrorCode,
+    error::ErrorCode,
     storage::{DiskFile, DiskReader, RandomAccessFile},
 };
 

@@ -3,8 +3,7 @@
 use super::rules::{Incumbents, not_now};
 use crate::{
     config::address::are_equivalent,
-    error::{Error, Refusal, StartError},
-    error_code::ErrorCode,
+    error::{Error, ErrorCode, Refusal, StartError},
     runtime::Runtime,
     status::healing::{Assignment, PositionClaim},
     storage::Identity,

@@ -6,8 +6,7 @@ use futures_util::future::join_all;
 
 use super::rules::{self, Incumbents, Statuses, not_now};
 use crate::{
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     runtime::Runtime,
     status::healing::{Assignment, HealingStatus, Occupant, PositionClaim},
     strong::{context::cluster_view::Leader, membership::MembershipService, raft::types::to_peer},

@@ -7,10 +7,12 @@ use futures_util::future::join_all;
 use super::rules::not_now;
 use crate::{
     error::Error,
-    runtime::Runtime,
+    runtime::{
+        Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     storage::heal_marker::HealMarker,
     strong::{context::replica::ReplicaState, membership::MembershipService},
-    test_hooks::injected_bugs::{Bug, bug_injected},
     why::warnings::WarningKind,
 };
 

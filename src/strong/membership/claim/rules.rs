@@ -12,8 +12,7 @@ use crate::{
         address::are_equivalent,
         replicas::{ID_STEP, position_in, position_of},
     },
-    error::Error,
-    error_code::ErrorCode,
+    error::{Error, ErrorCode},
     status::{
         healing::{Assignment, HealingStatus, PositionClaim},
         strong::Member,

@@ -20,10 +20,12 @@ use super::{CLONE_US_MAX, ReplicatedState, SharedState, state_panicked_error};
 use crate::{
     command::applier::Applier,
     error::Error,
-    executor::watchdog::{acquire_query_permit, may_block, recently_blocked, run_user_code},
     handle::backend::query_error,
     machine::erased::{StateReader, catch_panic},
-    runtime::Runtime,
+    runtime::{
+        Runtime,
+        watchdog::{acquire_query_permit, may_block, recently_blocked, run_user_code},
+    },
     status::watch::WatchCursor,
     strong::shared::change_buffer::end_position,
     transport::reply_budget,

@@ -77,7 +77,7 @@ async fn apply<R: Runtime>(
     {
         use crate::{
             command::batch::position,
-            test_hooks::apply_cost::{apply_cost, simulate_call},
+            runtime::test_hooks::apply_cost::{apply_cost, simulate_call},
         };
 
         if !apply_cost(ctx.identity.node).is_zero() {

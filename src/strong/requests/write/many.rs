@@ -13,8 +13,10 @@ use crate::{
     command::client_session::{ResendPermit, SequenceGuard},
     encoding::payload::Payload,
     error::Error,
-    executor::require_runtime,
-    handle::backend::{BatchResults, encode_prefix},
+    handle::{
+        backend::{BatchResults, encode_prefix},
+        require_runtime,
+    },
     runtime::{Instant, Runtime},
     strong::context::cluster_view::Leader,
     transport::{

@@ -29,17 +29,17 @@ use crate::{
         version::ClusterVersion,
     },
     encoding::payload::{Encoding, Payload},
-    error::Error,
-    error_code::ErrorCode,
-    executor::require_runtime,
-    handle::leadership::TermGuard,
-    runtime::{BoxFuture, Instant, Runtime},
+    error::{Error, ErrorCode},
+    handle::{leadership::TermGuard, require_runtime},
+    runtime::{
+        BoxFuture, Instant, Runtime,
+        test_hooks::injected_bugs::{Bug, bug_injected},
+    },
     strong::{
         context::{NodeContext, cluster_view::Leader},
         split_brain::fence::SplitBrainFence,
         upgrade::VersionGate,
     },
-    test_hooks::injected_bugs::{Bug, bug_injected},
     transport::{
         Kind, Message, audit,
         rpc::{self, decode_error},

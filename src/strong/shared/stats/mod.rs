@@ -39,7 +39,7 @@ use self::{
 };
 use super::uptime::Uptime;
 use crate::{
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, ErrorCode},
     runtime::{
         Instant, Runtime,
         sync::{Mutex, MutexGuard},

@@ -31,7 +31,7 @@ impl ReplayingPeers {
 #[cfg(test)]
 mod tests {
     use crate::{
-        error_code::ErrorCode,
+        error::ErrorCode,
         runtime::TokioRuntime,
         strong::shared::{stats::NodeStats, uptime::Uptime},
     };

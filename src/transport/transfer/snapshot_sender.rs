@@ -23,8 +23,7 @@ use super::chunk_size::{ChunkSize, NEARBY_CHUNK_BYTES};
 use crate::{
     config::Config,
     encoding::codec,
-    error::{Error, overloaded},
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, Error, ErrorCode, overloaded},
     runtime::{Instant, Runtime, Select2, low_priority, sync::Mutex},
     storage::{SnapshotFile, SnapshotReader},
     transport::{

@@ -17,8 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::chunk_size::{ChunkSize, NEARBY_CHUNK_BYTES};
 use crate::{
     config::PAYLOAD_BYTES_MAX,
-    error::{Error, overloaded},
-    error_code::CodedError,
+    error::{CodedError, Error, overloaded},
     runtime::{BoxFuture, Instant, Runtime},
     storage::{Backup, SnapshotReader, backup::BackupWriter},
     transport::rpc::BackupChunk,

@@ -33,7 +33,7 @@ use self::http::{HttpRequest, HttpResponse};
 use crate::{
     config::address::is_loopback,
     error::StartError,
-    executor::NodeRuntime,
+    node::executor::NodeRuntime,
     runtime::{AsyncRuntime, BoxFuture, Runtime, Stopwatch, TokioRuntime, yield_thread},
     status::{health::Health, trace::Trace},
     telemetry::trace_context,

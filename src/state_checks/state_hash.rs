@@ -19,8 +19,9 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::{applier::Applier, timed_hashes::TimedHashes};
+use super::timed_hashes::TimedHashes;
 use crate::{
+    command::applier::Applier,
     encoding::payload::{field_hashes::FieldPaths, hasher::ListOrder},
     machine::table,
     runtime::{

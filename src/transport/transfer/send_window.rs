@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::{
     config::Config,
-    test_hooks::injected_bugs::{Bug, bug_injected},
+    runtime::test_hooks::injected_bugs::{Bug, bug_injected},
 };
 
 /// The smallest window. A transfer of at most this size says nothing about the bandwidth.

@@ -16,8 +16,7 @@ use tokio::sync::Mutex;
 
 use super::disk_full_backoff::DiskFullBackoff;
 use crate::{
-    error::{Error, is_disk_full},
-    error_code::CodedError,
+    error::{CodedError, Error, is_disk_full},
     runtime::{Runtime, Stopwatch},
     storage::{PartialSnapshot, SnapshotFile, SnapshotStore},
     transport::rpc::SnapshotChunk,

@@ -17,8 +17,9 @@ use std::{
     time::Duration,
 };
 
-use super::{applier::Applier, state_hash::StateHash};
+use super::state_hash::StateHash;
 use crate::{
+    command::applier::Applier,
     runtime::{self, Runtime, low_priority, sync::Mutex},
     storage::SnapshotLayout,
     types::time::Time,

@@ -9,8 +9,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{applier::Applier, memory_monitor::MemoryMonitor};
+use super::memory_monitor::MemoryMonitor;
 use crate::{
+    command::applier::Applier,
     encoding::payload::field_hashes::in_field,
     machine::clone_check::{clone_for_canary, find_unstable_order},
     runtime::{self, Instant, Runtime, low_priority, sync::Mutex},

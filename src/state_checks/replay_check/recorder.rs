@@ -13,9 +13,10 @@ use std::{
 
 use super::ReplayCheck;
 use crate::{
-    command::{applier::Applier, timed_hashes::TimedHashes},
+    command::applier::Applier,
     machine::erased::catch_panic,
     runtime::{Instant, Runtime, low_priority},
+    state_checks::timed_hashes::TimedHashes,
     storage::state_record::StateRecord,
     types::ids::LogId,
 };

@@ -8,7 +8,7 @@
 //! from the constants here, which must never change. New error codes need no phrase.
 
 use crate::{
-    error_code::ErrorCode,
+    error::ErrorCode,
     types::ids::{LogId, NodeId},
 };
 

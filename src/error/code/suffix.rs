@@ -5,10 +5,9 @@
 //! members forward it unchanged.
 //!
 //! Only this suffix, and the request ID, resume position or read marker before it, are parsed.
-//! Messages without a code are classified by [`legacy_messages`](crate::compat::legacy_messages).
+//! Messages without a code are classified by [`legacy_messages`](crate::error::legacy_messages).
 
-use super::ErrorCode;
-use crate::types::text::printable;
+use crate::{error::ErrorCode, types::text::printable};
 
 /// Appends a code to a message.
 pub(crate) fn join(text: &str, code: ErrorCode) -> String {

@@ -2,38 +2,17 @@
 //!
 //! Dropping [`NodeRuntime`] never blocks, because an async task may drop its node.
 
-mod spare_worker;
-pub(crate) mod watchdog;
-
-use std::{any::TypeId, io, pin::pin, sync::Arc, thread};
+use std::{io, pin::pin, sync::Arc, thread};
 
 use futures_util::future::{Either, select};
 
-use self::watchdog::BlockingWatchdog;
 use crate::{
-    error::{Error, StartError},
-    error_code::ErrorCode,
-    runtime::{BoxFuture, Runtime, TokioRuntime},
+    error::StartError,
+    runtime::{BoxFuture, watchdog::BlockingWatchdog},
 };
 
 /// The maximum number of threads blocked on slow user code or disk I/O.
 const BLOCKING_THREADS_MAX: usize = 4_096;
-
-/// Rejects a request from a thread without a tokio runtime. A request runs in its caller's task,
-/// where tokio would panic at the first timer, possibly after the command has been proposed.
-pub(crate) fn require_runtime<R: Runtime>() -> Result<(), Error> {
-    // Other runtimes, such as the simulator, do not need tokio.
-    if TypeId::of::<R>() != TypeId::of::<TokioRuntime>()
-        || tokio::runtime::Handle::try_current().is_ok()
-    {
-        return Ok(());
-    }
-    Err(Error::refused(
-        ErrorCode::Misconfigured,
-        "this thread has no tokio runtime. Pass a `tokio::runtime::Handle` to the thread, and run \
-         the request with `Handle::block_on`",
-    ))
-}
 
 /// The runtime on which a node runs. It is separate from the application's, so that blocking
 /// application tasks cannot delay heartbeats. Dropping it cancels all of its tasks.

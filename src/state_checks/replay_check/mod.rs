@@ -36,9 +36,8 @@ use crate::{
         erased::{MachineVtable, catch_panic},
         table::take_dirty_bytes,
     },
-    runtime::{self, Instant, Runtime, low_priority},
+    runtime::{self, Instant, Runtime, low_priority, test_hooks::trial_replay::as_trial_replay},
     storage::{Disk, divergence_marker::DivergenceMarker, state_record::StateRecord},
-    test_hooks::trial_replay::as_trial_replay,
     types::ids::LogId,
 };
 

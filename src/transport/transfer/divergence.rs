@@ -15,12 +15,10 @@ use std::{
 use futures_util::future::join_all;
 
 use crate::{
-    command::state_hash::StateHash,
-    compat::legacy_messages::DIVERGED,
     encoding::payload::field_hashes::{differing_field, in_field},
-    error::{Error, StartError},
-    error_code::{CodedError, ErrorCode},
+    error::{CodedError, Error, ErrorCode, StartError, legacy_messages::DIVERGED},
     runtime::Runtime,
+    state_checks::state_hash::StateHash,
     storage::{Disk, divergence_marker::DivergenceMarker},
     transport::{
         Lane, Peer, Transport,
