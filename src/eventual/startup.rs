@@ -22,7 +22,8 @@ use crate::{
     runtime::Runtime,
     state_checks::replay_check::{ReplayCheck, ReplayOptions},
     storage::{
-        Disk, Identity, LogStore, SnapshotFile, SnapshotStore, divergence_marker::DivergenceMarker,
+        Disk, Identity, LogStore, SnapshotFile, SnapshotStore,
+        markers::divergence_marker::DivergenceMarker,
     },
     types::ids::NodeId,
 };

@@ -26,7 +26,7 @@ use std::{collections::BTreeMap, io, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Disk, atomic_file, move_marker};
+use super::{Disk, atomic_file, markers::move_marker};
 use crate::{
     error::{Error, StartError, is_disk_full},
     runtime::{

@@ -20,13 +20,13 @@ use super::{
     SnapshotState, SnapshotStore, atomic_file,
     backup::{self, Backup},
     cluster_meta::{PreviousCluster, StoredClusterMeta},
-    divergence_marker::DivergenceMarker,
     log::{
         LogState, Record, Vote,
         index::WalIndex,
         records::{self, LogChange, RecordEncoder, WalRecord, WalReplay},
         scan, sled_format,
     },
+    markers::divergence_marker::DivergenceMarker,
     skip_files::{self, CommandId, PANIC_FILE, PLEDGE_FILE, PanicRecord, SKIPPED_FILE},
     state_record::StateRecord,
 };

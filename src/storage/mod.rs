@@ -19,20 +19,16 @@ pub(crate) mod backup;
 mod checksum_writer;
 mod cluster_meta;
 mod cooperative_io;
-pub(crate) mod copy_marker;
 pub(crate) mod data_dir;
 mod disk;
-pub(crate) mod divergence_marker;
 pub(crate) mod executable;
 // The `plant` feature enables the test kit's hooks, such as bug injection and fuzz targets.
 #[cfg(any(test, feature = "plant"))]
 pub(crate) mod fuzz;
-pub(crate) mod heal_marker;
 mod identity;
 mod lock;
 pub(crate) mod log;
 pub(crate) mod markers;
-pub(crate) mod move_marker;
 pub(crate) mod skip_files;
 mod snapshot_gc;
 pub(crate) mod snapshots;

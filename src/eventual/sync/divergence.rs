@@ -21,7 +21,7 @@ use crate::{
         state_hash::StateHash,
         timed_hashes::{COMPARISON_TICK, ComparisonSchedule, TimedHashes},
     },
-    storage::{Disk, divergence_marker::DivergenceMarker},
+    storage::{Disk, markers::divergence_marker::DivergenceMarker},
     transport::{
         Peer, cluster_ids_compatible, rpc,
         transfer::divergence::{

@@ -37,7 +37,7 @@ use crate::{
         table::take_dirty_bytes,
     },
     runtime::{self, Instant, Runtime, low_priority, test_hooks::trial_replay::as_trial_replay},
-    storage::{Disk, divergence_marker::DivergenceMarker, state_record::StateRecord},
+    storage::{Disk, markers::divergence_marker::DivergenceMarker, state_record::StateRecord},
     types::ids::LogId,
 };
 

@@ -7,7 +7,7 @@ use crate::{
     config::{address, replicas::ReplicaSettings},
     runtime::{Runtime, sync::Mutex},
     status::healing::Occupant,
-    storage::{Peers, heal_marker::HealMarker},
+    storage::{Peers, markers::heal_marker::HealMarker},
     types::ids::NodeId,
     why::warnings::WarningKind,
 };

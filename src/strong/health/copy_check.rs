@@ -19,7 +19,7 @@ use crate::{
     error::ErrorCode,
     runtime::Runtime,
     status::cause::Cause,
-    storage::{copy_marker, move_marker},
+    storage::markers::{copy_marker, move_marker},
     strong::split_brain::identify::identify,
     transport::{Peer, rpc},
     types::ids::LogId,

@@ -19,7 +19,7 @@ use crate::{
     error::{CodedError, Error, ErrorCode, StartError, legacy_messages::DIVERGED},
     runtime::Runtime,
     state_checks::state_hash::StateHash,
-    storage::{Disk, divergence_marker::DivergenceMarker},
+    storage::{Disk, markers::divergence_marker::DivergenceMarker},
     transport::{
         Lane, Peer, Transport,
         rpc::{self, Rpc},

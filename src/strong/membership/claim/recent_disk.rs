@@ -11,7 +11,7 @@ use crate::{
         Runtime,
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
-    storage::heal_marker::HealMarker,
+    storage::markers::heal_marker::HealMarker,
     strong::{context::replica::ReplicaState, membership::MembershipService},
     why::warnings::WarningKind,
 };

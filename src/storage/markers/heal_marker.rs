@@ -7,7 +7,7 @@ use std::{io, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Disk, atomic_file};
+use crate::storage::{Disk, atomic_file};
 
 const FILE: &str = "healed";
 

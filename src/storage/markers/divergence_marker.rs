@@ -7,8 +7,11 @@ use std::{collections::BTreeMap, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Disk, atomic_file};
-use crate::{error::StartError, types::ids::NodeId};
+use crate::{
+    error::StartError,
+    storage::{Disk, atomic_file},
+    types::ids::NodeId,
+};
 
 const FILE: &str = "diverged";
 

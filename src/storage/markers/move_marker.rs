@@ -9,8 +9,10 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Disk, atomic_file};
-use crate::types::ids::LogId;
+use crate::{
+    storage::{Disk, atomic_file},
+    types::ids::LogId,
+};
 
 const FILE: &str = "moved";
 

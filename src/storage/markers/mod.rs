@@ -9,6 +9,11 @@
 //! - "restoring" exists while a restore is in progress. After an interrupted restore, the directory
 //!   holds no cluster, and can only be used to complete the restore.
 
+pub(crate) mod copy_marker;
+pub(crate) mod divergence_marker;
+pub(crate) mod heal_marker;
+pub(crate) mod move_marker;
+
 use std::io::ErrorKind;
 
 use super::{Disk, atomic_file};

@@ -5,8 +5,10 @@
 
 use std::io;
 
-use super::{Disk, atomic_file};
-use crate::error::StartError;
+use crate::{
+    error::StartError,
+    storage::{Disk, atomic_file},
+};
 
 const FILE: &str = "copied";
 
