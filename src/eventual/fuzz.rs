@@ -6,7 +6,7 @@ use super::{
     log::{OperationLogEntry, revocation_feed::RevocationNotice},
     membership::handshake::{HandshakeRequest, HandshakeResponse},
     propose::{ReceiptId, Token},
-    replica::tentative_log::FinalPrefix,
+    protocol::tentative_log::FinalPrefix,
     requests::receipt::{ReceiptOutcome, ReceiptRequest},
     types::{
         EventualMembership, SyncDigest,

@@ -2,7 +2,7 @@
 //!
 //! Eventual mode shares the state machine, sessions, transport and client API with strong mode, but
 //! has no leader. A write waits only for the local disk, so it succeeds even during a partition.
-//! [`Eventual`] is the node: it wraps the protocol logic in [`Replica`](replica::Replica) with a
+//! [`Eventual`] is the node: it wraps the protocol logic in [`Replica`](protocol::Replica) with a
 //! disk, a network and background tasks.
 //!
 //! # The life of a write
@@ -26,7 +26,7 @@
 //! Reads see tentative operations, except for [`ReadService::read_stable`]. It queries the *final
 //! state*, which includes only final operations.
 //!
-//! [`replica`], [`log`] and [`membership`] define the terms of their own areas.
+//! [`protocol`], [`log`] and [`membership`] define the terms of their own areas.
 //!
 //! # Components
 //!
@@ -39,7 +39,7 @@
 //! |---|---|---|
 //! | `types` | Timestamps, digests, the membership and its Paxos rules | |
 //! | `log` | Operations, responses and revocation notices on disk | |
-//! | `replica` | Acceptance, ordering and finality rules, without I/O | |
+//! | `protocol` | Acceptance, ordering and finality rules, without I/O | |
 //! | `wire` | The messages of replication and of relays | |
 //! | `context` | Configuration, network, wall clock, signals and stop state | [`EventualContext`] |
 //! | `store` | The replica lock and the storage handles | [`ReplicaStore`] |
@@ -70,9 +70,9 @@ mod health;
 pub(crate) mod log;
 pub(crate) mod membership;
 pub(crate) mod propose;
+pub(crate) mod protocol;
 mod relay;
 mod replay;
-pub(crate) mod replica;
 pub(crate) mod requests;
 mod rpc;
 mod snapshots;

@@ -9,7 +9,7 @@
 //! responses. The handshake, draining and membership votes therefore work as over a direct link.
 //!
 //! Over a relay, a replication task sends only its digest and closed timestamp. Operations travel
-//! from neighbour to neighbour in ordinary [batches](super::replica::batch), and so do snapshots.
+//! from neighbour to neighbour in ordinary [batches](super::protocol::batch), and so do snapshots.
 //! A member passes an operation on once it is several heartbeats late.
 //!
 //! A node looks for a route after a request (`Config::append_timeout`) and a test of the link have

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
     log::{FinalStateHash, OperationLog, OperationLogEntry, RecoveredLog},
-    replica::{
+    protocol::{
         Replica, ReplicaConfig, ReplicaError,
         backlog::Volume,
         tentative_log::{FinalPrefix, ReplicaState},

@@ -3,5 +3,6 @@
 
 pub(crate) mod clock_offset;
 pub(crate) mod ids;
+pub(crate) mod quorum;
 pub(crate) mod text;
 pub(crate) mod time;

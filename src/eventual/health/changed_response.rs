@@ -3,7 +3,7 @@
 //! The node starts anyway, because refusing would lock a program out of its own data.
 
 use crate::{
-    eventual::replica::Replica,
+    eventual::protocol::Replica,
     machine::erased::MachineVtable,
     runtime::Runtime,
     why::warnings::{WarningKind, Warnings},

@@ -6,7 +6,7 @@ use super::HealthReporter;
 use crate::{
     config::Config,
     error::{CodedError, ErrorCode},
-    eventual::{log::OperationLog, replica::Replica, types::EventualMembership},
+    eventual::{log::OperationLog, protocol::Replica, types::EventualMembership},
     runtime::Runtime,
     status::eventual::{BlockedOn, EventualStatus},
     storage::Identity,

@@ -10,7 +10,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    eventual::{context::EventualContext, replica::Replica, store::ReplicaStore},
+    eventual::{context::EventualContext, protocol::Replica, store::ReplicaStore},
     runtime::{
         Instant, Runtime,
         test_hooks::injected_bugs::{Bug, bug_injected},

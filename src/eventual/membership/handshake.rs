@@ -28,7 +28,7 @@ use crate::{
     eventual::{
         context::EventualContext,
         log::OperationLogEntry,
-        replica::PeerHandshake,
+        protocol::PeerHandshake,
         store::ReplicaStore,
         types::{EventualMembership, HANDSHAKE_TIMEOUT, HlcTimestamp},
     },

@@ -32,7 +32,7 @@ use crate::{
     eventual::{
         context::EventualContext,
         log::{Operation, RecoveredLog},
-        replica::FenceReason,
+        protocol::FenceReason,
         store::ReplicaStore,
         types::{
             EventualMembership, GRACE_PERIOD, HANDSHAKE_TIMEOUT, HlcTimestamp, SyncDigest,

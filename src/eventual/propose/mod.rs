@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use super::{
     context::{EventualContext, halfway_to},
     log::HlcOffset,
-    replica::{Replica, ReplicaError, ceiling_reached_error},
+    protocol::{Replica, ReplicaError, ceiling_reached_error},
     store::{FsyncReceiver, ReplicaStore},
 };
 use crate::{

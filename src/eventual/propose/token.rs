@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     error::{Error, ErrorCode},
     eventual::{
-        replica::{Replica, history_summary::FinalCut},
+        protocol::{Replica, history_summary::FinalCut},
         types::{digest::contains_op, hlc::HlcTimestamp},
     },
     runtime::test_hooks::injected_bugs::{Bug, bug_injected},

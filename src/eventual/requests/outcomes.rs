@@ -9,7 +9,7 @@ use crate::{
         context::{EventualContext, halfway_to},
         log::revocation_feed::RevocationNotice,
         propose::ReceiptId,
-        replica::OperationStatus,
+        protocol::OperationStatus,
         store::ReplicaStore,
     },
     runtime::Runtime,

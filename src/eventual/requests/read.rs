@@ -12,7 +12,7 @@ use crate::{
     eventual::{
         context::EventualContext,
         propose::Token,
-        replica::{Replica, tentative_log::ReplicaState},
+        protocol::{Replica, tentative_log::ReplicaState},
         store::ReplicaStore,
     },
     handle::{

@@ -23,7 +23,7 @@ use crate::{
     error::{Error, StartError},
     eventual::{
         context::EventualContext,
-        replica::{
+        protocol::{
             Replica,
             tentative_log::{FinalPrefix, ReplicaState},
         },

@@ -27,7 +27,7 @@ use crate::{
         context::EventualContext,
         health::monitor::EventualHealth,
         log::OperationLog,
-        replica::{
+        protocol::{
             backlog::Volume,
             tentative_log::{FinalPrefix, ReplicaState},
         },

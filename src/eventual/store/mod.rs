@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use super::{
     context::EventualContext,
     log::{OperationLog, OperationLogEntry},
-    replica::{
+    protocol::{
         Replica, ReplicaError,
         tentative_log::{FinalPrefix, ReplicaState},
     },

@@ -8,7 +8,7 @@ use std::io;
 use crate::{
     command::applier::Applier,
     encoding::codec,
-    eventual::replica::tentative_log::{FinalPrefix, ReplicaState},
+    eventual::protocol::tentative_log::{FinalPrefix, ReplicaState},
     storage::{
         ReadBackCheck, ReadPacing, SnapshotFile, SnapshotLayout, SnapshotMeta, SnapshotState,
     },

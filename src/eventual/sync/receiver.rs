@@ -30,7 +30,7 @@ use crate::{
     error::Error,
     eventual::{
         context::EventualContext,
-        replica::{
+        protocol::{
             MergeCost, Replica, batch::Dependency,
             tentative_log::background_replay::BackgroundReplay,
         },

@@ -2,7 +2,7 @@
 //!
 //! Each peer has its own task, with one size-limited request in flight, so after startup a slow
 //! or unreachable peer cannot delay the others. A request carries our digest and a
-//! [batch](crate::eventual::replica::batch) of operations that the peer is missing. The response is
+//! [batch](crate::eventual::protocol::batch) of operations that the peer is missing. The response is
 //! the peer's digest, and the operations that it has [staged](super::stage). If the direct link is
 //! down, the digests go through a [relay](crate::eventual::relay), and the peer gets the operations
 //! from its neighbours.
@@ -32,11 +32,11 @@ use crate::{
         context::EventualContext,
         log::OperationLogEntry,
         membership::{handshake::HandshakeService, probe::PeerProber},
-        relay::RelayService,
-        replica::{
+        protocol::{
             Replica,
             batch::{Batch, OverdueTimer},
         },
+        relay::RelayService,
         snapshots::compaction::SnapshotService,
         store::ReplicaStore,
         types::{SyncDigest, digest::contains_op, membership::Replicator},

@@ -22,7 +22,7 @@ use std::mem;
 
 use crate::{
     eventual::{
-        replica::{Replica, backlog::Volume, tentative_log::OrderKey},
+        protocol::{Replica, backlog::Volume, tentative_log::OrderKey},
         types::SyncDigest,
         wire::sync::Delivery,
     },

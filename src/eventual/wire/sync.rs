@@ -14,7 +14,7 @@ use crate::{
     error::Error,
     eventual::{
         log::{Operation, response::LoggedResponse},
-        replica::batch::Dependency,
+        protocol::batch::Dependency,
         types::SyncDigest,
     },
     status::eventual::VersionVector,

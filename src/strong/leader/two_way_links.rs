@@ -20,14 +20,12 @@ use super::{LeaderService, handover::HandoverBackoff};
 use crate::{
     error::{Error, ErrorCode},
     runtime::{Instant, Runtime},
-    strong::{
-        context::liveness::leader_timeout,
-        raft::{quorum::is_quorum, types::to_peer},
-    },
+    strong::{context::liveness::leader_timeout, raft::types::to_peer},
     transport::{
         Lane,
         rpc::{self, Rpc},
     },
+    types::quorum::is_quorum,
 };
 
 /// For how many election timeouts every check must fail before the leader hands over. This outlasts

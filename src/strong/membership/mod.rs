@@ -26,7 +26,7 @@ mod join_loop;
 mod joint;
 pub(super) mod learner;
 mod precondition;
-mod read_replicas;
+mod readers;
 
 use std::sync::Arc;
 

@@ -16,7 +16,6 @@ pub(super) mod peer_client;
 pub(super) mod peer_fetch;
 pub(super) mod pipeline;
 pub(super) mod pre_vote;
-pub(super) mod quorum;
 mod read_ahead;
 mod slow_vote;
 pub(super) mod state;

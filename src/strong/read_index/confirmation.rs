@@ -25,9 +25,9 @@ use crate::{
     status::strong::Member,
     strong::{
         context::NodeContext,
-        raft::{errors, quorum::is_quorum, types::log_id_from_raft},
+        raft::{errors, types::log_id_from_raft},
     },
-    types::ids::LogId,
+    types::{ids::LogId, quorum::is_quorum},
 };
 
 /// The body of a request for a read index. Older builds send none, and ignore it.

@@ -25,13 +25,12 @@ use crate::{
     strong::{
         context::NodeContext,
         raft::{
-            quorum::is_quorum,
             types::{TypeConfig, log_id_from_raft, to_peer},
             wire::AppendReply,
         },
     },
     transport::{Kind, Lane, Message, Peer, RaftHeader, Transport, rpc},
-    types::ids::LogId,
+    types::{ids::LogId, quorum::is_quorum},
 };
 
 /// How long openraft's check must take for extra heartbeats to be worthwhile.

@@ -33,7 +33,6 @@ use crate::{
     strong::{
         raft::{
             log::wait_durable,
-            quorum::is_quorum,
             state::{ReplicatedState, SharedState},
             types::{TypeConfig, log_id_to_raft, to_entry},
         },
@@ -46,6 +45,7 @@ use crate::{
     transport::Transport,
     types::{
         ids::{LogId, NodeId},
+        quorum::is_quorum,
         text::format_list,
     },
 };

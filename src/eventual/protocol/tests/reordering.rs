@@ -11,7 +11,7 @@ use crate::{
     encoding::codec,
     eventual::{
         log::Operation,
-        replica::tentative_log::{ReplicaState, TentativeLog},
+        protocol::tentative_log::{ReplicaState, TentativeLog},
         types::HlcTimestamp,
     },
     state_checks::state_hash::StateHashes,

@@ -14,7 +14,7 @@ use crate::{
     encoding::{codec, payload::Encoding},
     eventual::{
         log::{FinalityRecord, LogMetadata, Operation, RecoveredLog},
-        replica::{
+        protocol::{
             Replica, ReplicaConfig,
             backlog::Volume,
             tentative_log::{FinalPrefix, ReplicaState, background_replay::BackgroundReplay},

@@ -8,7 +8,7 @@ use crate::{
     encoding::{codec, payload::Encoding},
     eventual::{
         log::{LogMetadata, RecoveredLog},
-        replica::{
+        protocol::{
             Replica, ReplicaConfig,
             backlog::Volume,
             tentative_log::{FinalPrefix, ReplicaState},

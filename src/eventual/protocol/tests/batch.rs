@@ -1,7 +1,7 @@
 //! Tests of the operations that a batch omits.
 
 use super::safety::{NOW, accept, replicas};
-use crate::{eventual::replica::batch::OverdueTimer, status::eventual::VersionVector};
+use crate::{eventual::protocol::batch::OverdueTimer, status::eventual::VersionVector};
 
 const NONE_STAGED: VersionVector = VersionVector::new();
 

@@ -15,7 +15,7 @@ use crate::{
             response::{LoggedResponse, TentativeResponse},
         },
         propose::Token,
-        replica::{
+        protocol::{
             PeerHandshake, Replica, ReplicaConfig,
             backlog::Volume,
             tentative_log::{FinalPrefix, ReplicaState},
