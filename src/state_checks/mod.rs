@@ -1,5 +1,6 @@
 //! Checks that catch mistakes in the application's state machine, in both modes.
 
+pub(crate) mod divergence;
 mod memory_monitor;
 pub(crate) mod replay_check;
 pub(crate) mod state_hash;

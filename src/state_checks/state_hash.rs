@@ -16,18 +16,18 @@
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
-use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::timed_hashes::TimedHashes;
 use crate::{
     command::applier::Applier,
-    encoding::payload::{field_hashes::FieldPaths, hasher::ListOrder},
+    encoding::payload::hasher::ListOrder,
     machine::table,
     runtime::{
         self, Instant, Runtime, low_priority,
         sync::{Mutex, MutexGuard},
     },
+    status::state_hash::StateHash,
 };
 
 /// A bit set in the index under which a hash is sent to peers. Builds that hash sets in iteration
@@ -51,16 +51,6 @@ const BACKOFF_SHIFT_MAX: u32 = 10;
 
 /// The interval is halved again after more than this many hashes in a row have kept up.
 const RECOVERY_STREAK: u32 = 8;
-
-/// The hash of a state, with the details that explain a mismatch.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct StateHash {
-    pub(crate) value: u64,
-    /// Whether the state may contain a hash set, for which older builds compute another value.
-    pub(crate) has_sets: bool,
-    /// Per-field hashes, which identify the field in which two states differ.
-    pub(crate) fields: FieldPaths,
-}
 
 impl StateHash {
     /// Hashes a state, which is slow.

@@ -17,10 +17,10 @@ use std::{
     time::Duration,
 };
 
-use super::state_hash::StateHash;
 use crate::{
     command::applier::Applier,
     runtime::{self, Runtime, low_priority, sync::Mutex},
+    status::state_hash::StateHash,
     storage::SnapshotLayout,
     types::time::Time,
 };

@@ -9,6 +9,7 @@ pub(crate) mod healing;
 pub(crate) mod health;
 pub(crate) mod report;
 pub(crate) mod skip;
+pub(crate) mod state_hash;
 pub(crate) mod strong;
 pub(crate) mod trace;
 pub(crate) mod watch;

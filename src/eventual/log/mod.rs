@@ -144,7 +144,8 @@ pub(crate) enum OperationLogEntry {
 }
 
 /// The hash of the final state after `op_count` operations, as older builds logged it. It is checked
-/// once, at the first start of a build that has the [replay check](crate::state_checks::replay_check).
+/// once, at the first start of a build that has the [replay
+/// check](crate::state_checks::replay_check).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FinalStateHash {
     pub(crate) op_count: u64,

@@ -24,8 +24,11 @@ use crate::{
         types::{HlcTimestamp, digest::contains_op, hlc::HybridClock},
     },
     runtime::test_hooks::injected_bugs::{Bug, bug_injected},
-    state_checks::state_hash::{StateHash, StateHashes},
-    status::eventual::{ReplicaId, VersionVector},
+    state_checks::state_hash::StateHashes,
+    status::{
+        eventual::{ReplicaId, VersionVector},
+        state_hash::StateHash,
+    },
     types::ids::{DiskId, NodeId},
 };
 

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     eventual::types::hash_vote::{outvoted_by, plurality_size},
-    state_checks::state_hash::{StateHash, UNORDERED_SETS_FLAG},
-    status::eventual::ReplicaId,
+    state_checks::state_hash::UNORDERED_SETS_FLAG,
+    status::{eventual::ReplicaId, state_hash::StateHash},
     types::ids::NodeId,
 };
 

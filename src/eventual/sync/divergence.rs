@@ -18,16 +18,12 @@ use crate::{
     eventual::{context::EventualContext, store::ReplicaStore, types::hash_vote::outvoted_by},
     runtime::{Runtime, low_priority},
     state_checks::{
-        state_hash::StateHash,
+        divergence::{Divergence, Voters, ensure_resolved, fetch_peer_hashes, fetch_state_hash},
         timed_hashes::{COMPARISON_TICK, ComparisonSchedule, TimedHashes},
     },
+    status::state_hash::StateHash,
     storage::{Disk, markers::divergence_marker::DivergenceMarker},
-    transport::{
-        Peer, cluster_ids_compatible, rpc,
-        transfer::divergence::{
-            Divergence, Voters, ensure_resolved, fetch_peer_hashes, fetch_state_hash,
-        },
-    },
+    transport::{Peer, cluster_ids_compatible, rpc},
     types::ids::NodeId,
     why::warnings::{WarningKind, Warnings},
 };

@@ -2,10 +2,10 @@
 //!
 //! Each peer has its own task, with one size-limited request in flight, so after startup a slow
 //! or unreachable peer cannot delay the others. A request carries our digest and a
-//! [batch](crate::eventual::protocol::batch) of operations that the peer is missing. The response is
-//! the peer's digest, and the operations that it has [staged](super::stage). If the direct link is
-//! down, the digests go through a [relay](crate::eventual::relay), and the peer gets the operations
-//! from its neighbours.
+//! [batch](crate::eventual::protocol::batch) of operations that the peer is missing. The response
+//! is the peer's digest, and the operations that it has [staged](super::stage). If the direct link
+//! is down, the digests go through a [relay](crate::eventual::relay), and the peer gets the
+//! operations from its neighbours.
 //!
 //! Local writes wake the tasks immediately. Otherwise they run every
 //! [`Config::heartbeat`](crate::Config::heartbeat), because finality needs fresh closed timestamps

@@ -4,18 +4,18 @@
 //! out stops. The state is not repaired, because a snapshot from a peer would only hide the bug.
 //!
 //! A comparison is undecided if the missing hashes could change its result. The member then warns,
-//! and leaves the decision to a later comparison. For a [timed hash](crate::state_checks::timed_hashes),
-//! only a majority decides.
+//! and leaves the decision to a later comparison. For a [timed
+//! hash](crate::state_checks::timed_hashes), only a majority decides.
 //!
 //! # Invariants
 //!
-//! - Only [`StateHashes`](crate::state_checks::state_hash::StateHashes) taken at the same log index are
-//!   compared.
+//! - Only [`StateHashes`](crate::state_checks::state_hash::StateHashes) taken at the same log index
+//!   are compared.
 //! - A hash counts only if it comes from the member's recorded disk, in this cluster.
 //! - If two members have different application versions or state schemas, a mismatch is logged and
 //!   stops neither.
 //! - A node that has diverged rejects all requests, including local reads. It stays stopped after a
-//!   restart; see [`divergence`](crate::transport::transfer::divergence).
+//!   restart; see [`divergence`](crate::state_checks::divergence).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -30,15 +30,15 @@ use crate::{
     error::Error,
     runtime::{Instant, Runtime, low_priority},
     state_checks::{
-        state_hash::{StateHash, StateHashes},
+        divergence::Divergence,
+        state_hash::StateHashes,
         timed_hashes::{COMPARISON_TICK, ComparisonSchedule},
     },
-    status::strong::Member,
+    status::{state_hash::StateHash, strong::Member},
     strong::{context::NodeContext, probe::Prober, raft::types::to_peer},
     transport::{
         Lane,
         rpc::{self, Rpc},
-        transfer::divergence::Divergence,
     },
     types::ids::NodeId,
     why::warnings::WarningKind,

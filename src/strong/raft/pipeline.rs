@@ -8,10 +8,11 @@
 //! case a request with entries can carry the index instead. Otherwise every write would cost two
 //! messages per follower.
 //!
-//! On a slow link, a request is truncated to the [send window](crate::transport::transfer::send_window), and
-//! ends the stream. openraft treats the reply as a partial success, and starts a new stream with
-//! the remaining entries. A follower with too many unapplied entries is *paused*: its next request
-//! is held back until it has applied them, and also ends the stream.
+//! On a slow link, a request is truncated to the [send
+//! window](crate::transport::transfer::send_window), and ends the stream. openraft treats the reply
+//! as a partial success, and starts a new stream with the remaining entries. A follower with too
+//! many unapplied entries is *paused*: its next request is held back until it has applied them, and
+//! also ends the stream.
 //!
 //! # Invariants
 //!

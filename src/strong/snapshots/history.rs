@@ -1,7 +1,8 @@
 //! Takes the snapshots that keep a build from replaying entries that it was not checked against.
 //!
-//! The [replay check](crate::state_checks::replay_check) covers only a node's own log after its own snapshot. The
-//! log retains much older entries, whose rules the application may have deleted since.
+//! The [replay check](crate::state_checks::replay_check) covers only a node's own log after its own
+//! snapshot. The log retains much older entries, whose rules the application may have deleted
+//! since.
 //!
 //! # Invariants
 //!

@@ -3,7 +3,6 @@
 pub(crate) mod backup;
 mod chunk_size;
 mod disk_full_backoff;
-pub(crate) mod divergence;
 pub(crate) mod send_window;
 pub(crate) mod snapshot_receiver;
 pub(crate) mod snapshot_sender;

@@ -18,7 +18,7 @@ use crate::{
     encoding::payload::field_hashes::{differing_field, in_field},
     error::{CodedError, Error, ErrorCode, StartError, legacy_messages::DIVERGED},
     runtime::Runtime,
-    state_checks::state_hash::StateHash,
+    status::state_hash::StateHash,
     storage::{Disk, markers::divergence_marker::DivergenceMarker},
     transport::{
         Lane, Peer, Transport,
