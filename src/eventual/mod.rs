@@ -2,8 +2,8 @@
 //!
 //! Eventual mode shares the state machine, sessions, transport and client API with strong mode, but
 //! has no leader. A write waits only for the local disk, so it succeeds even during a partition.
-//! [`Eventual`] is the node: it wraps the protocol logic in [`Replica`](protocol::Replica) with a
-//! disk, a network and background tasks.
+//! [`Eventual`] is the node: it wraps the protocol logic in
+//! [`ProtocolState`](protocol::ProtocolState) with a disk, a network and background tasks.
 //!
 //! # The life of a write
 //!
@@ -42,7 +42,7 @@
 //! | `protocol` | Acceptance, ordering and finality rules, without I/O | |
 //! | `wire` | The messages of replication and of relays | |
 //! | `context` | Configuration, network, wall clock, signals and stop state | [`EventualContext`] |
-//! | `store` | The replica lock and the storage handles | [`ReplicaStore`] |
+//! | `store` | The protocol lock and the storage handles | [`ProtocolStore`] |
 //! | `startup` | The phases of [`Eventual::open`] | |
 //! | `replay` | The trial replay that checks a new build | |
 //! | `propose` | Applying and logging a proposal | [`Proposer`] |
@@ -58,7 +58,7 @@
 //!
 //! - A response is returned only after its operation is durable on this node.
 //! - A command whose session is unknown here is rejected, because its response cannot be computed.
-//! - Operations are logged in the order in which the replica received them.
+//! - Operations are logged in the order in which the node received them.
 //! - After a fatal error (a disk failure, a state machine panic or state divergence), the node
 //!   accepts, sends and serves nothing.
 
@@ -101,7 +101,7 @@ use self::{
     requests::{outcomes::ReceiptService, read::ReadService, write::WriteService},
     snapshots::{backup::BackupService, compaction::SnapshotService},
     startup::Recovered,
-    store::ReplicaStore,
+    store::ProtocolStore,
     sync::{
         clock::ClockDriver, divergence::DivergenceDetector, finality::Finalizer,
         receiver::SyncReceiver, sender::SyncSender,
@@ -167,7 +167,7 @@ pub(crate) struct Eventual<R: Runtime> {
     divergence: Arc<DivergenceDetector<R>>,
     finalizer: Arc<Finalizer<R>>,
     reporter: Arc<HealthReporter<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     ctx: Arc<EventualContext<R>>,
 }
 
@@ -202,11 +202,11 @@ impl<R: Runtime> Eventual<R> {
         replay_check: Arc<ReplayCheck>,
         transport: Arc<dyn Transport>,
     ) -> Result<Arc<Self>, StartError> {
-        let Recovered { machine, identity, config, disk, log, mut replica, .. } = recovered;
-        log.migrate_legacy_log(replica.version_vector());
+        let Recovered { machine, identity, config, disk, log, mut protocol, .. } = recovered;
+        log.migrate_legacy_log(protocol.version_vector());
 
         let wall_clock = SmoothedClock::new();
-        startup::check_wall_clock(&mut replica, wall_clock.now_ms());
+        startup::check_wall_clock(&mut protocol, wall_clock.now_ms());
 
         let weak_disk = Arc::downgrade(&disk);
         let schemas = recovered.schema_check.into_registry(disk)?;
@@ -214,7 +214,7 @@ impl<R: Runtime> Eventual<R> {
             log.save_metadata(entry, ignore_flush_result());
         }
 
-        let transport = RelayTransport::new(replica.author(), transport);
+        let transport = RelayTransport::new(protocol.author(), transport);
         let ctx = Arc::new(EventualContext::new(
             identity,
             config,
@@ -226,9 +226,9 @@ impl<R: Runtime> Eventual<R> {
         ));
         let Recovered { snapshots, snapshot, snapshot_version, diverged, .. } = recovered;
         let snapshot_receiver = SnapshotReceiver::new(snapshots.clone());
-        let store = Arc::new(ReplicaStore::new(
+        let store = Arc::new(ProtocolStore::new(
             ctx.clone(),
-            replica,
+            protocol,
             log,
             snapshots,
             snapshot,
@@ -242,7 +242,7 @@ impl<R: Runtime> Eventual<R> {
     /// Creates the components in dependency order.
     fn assemble(
         ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
+        store: Arc<ProtocolStore<R>>,
         snapshot_receiver: SnapshotReceiver,
         divergence: Arc<DivergenceDetector<R>>,
         replay_check: Arc<ReplayCheck>,
@@ -375,7 +375,7 @@ impl<R: Runtime> Eventual<R> {
         supervisor.spawn::<R>(self.reporter.clone().disk_space_loop());
 
         let state = Arc::downgrade(&self.store);
-        let timed = self.store.replica().tentative().hashes().timed.clone();
+        let timed = self.store.protocol().tentative().hashes().timed.clone();
         supervisor.spawn::<R>(self.replay_check.clone().record_loop::<R>(state, timed.clone()));
         let node = self.clone();
         supervisor.spawn::<R>(async move {

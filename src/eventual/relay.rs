@@ -38,7 +38,7 @@ use futures_util::{StreamExt, future::join, stream::FuturesUnordered};
 
 use super::{
     context::EventualContext,
-    store::ReplicaStore,
+    store::ProtocolStore,
     types::{HANDSHAKE_TIMEOUT, membership::Replicator},
     wire::relay::{RelayRequest, RelayResponse, RelayedKind},
 };
@@ -65,13 +65,13 @@ const PING_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 /// Maintains this node's routes, and relays for other members.
 pub(crate) struct RelayService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     /// The peers whose direct link has failed with a TLS error, and has not worked since.
     tls_failures: Mutex<BTreeSet<Peer>>,
 }
 
 impl<R: Runtime> RelayService<R> {
-    pub(super) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
+    pub(super) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ProtocolStore<R>>) -> Self {
         Self { ctx, store, tls_failures: Mutex::default() }
     }
 
@@ -91,7 +91,7 @@ impl<R: Runtime> RelayService<R> {
         let is_first_hop = request.path.is_empty();
         if is_first_hop
             && request.kind == RelayedKind::Sync
-            && !self.store.replica().has_handshake_with(sender.node, sender)
+            && !self.store.protocol().has_handshake_with(sender.node, sender)
         {
             return Err(Error::Unavailable(format!(
                 "the relay has not reached this process at the address of node {0}. Check that \
@@ -218,9 +218,9 @@ impl<R: Runtime> RelayService<R> {
     fn neighbours(&self) -> Vec<Peer> {
         let mut peers: Vec<_> = self.ctx.membership().replicators().collect();
         peers.retain(|it| self.ctx.transport.relay_for(&it.peer).is_none());
-        let replica = self.store.replica();
+        let protocol = self.store.protocol();
         let is_usable =
-            |node: u64| replica.is_reachable(node) && replica.peer_supports(node, RELAY_PROTOCOL);
+            |node: u64| protocol.is_reachable(node) && protocol.peer_supports(node, RELAY_PROTOCOL);
         peers.iter().filter(|it| is_usable(it.node_id)).map(|it| it.peer.clone()).collect()
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::{
     startup::Recovered,
     store::{
-        ReplicaStore,
+        ProtocolStore,
         snapshot_file::{self as snapshot, position_of},
     },
     types::HlcTimestamp,
@@ -29,41 +29,41 @@ impl Recovered {
         if self.is_in_snapshot(position) {
             return None;
         }
-        let empty = self.replica.empty_applier();
+        let empty = self.protocol.empty_applier();
         let base = snapshot::load_or_empty(self.snapshot.as_ref(), empty);
-        let replayed = self.replica.replay_from(base.ok()?, position.index).ok()??;
+        let replayed = self.protocol.replay_from(base.ok()?, position.index).ok()??;
         Some(replayed.applier)
     }
 
-    /// Lets `check` compare the ordinary replay with this build's own record, if the replica still
+    /// Lets `check` compare the ordinary replay with this build's own record, if the node still
     /// has a state from before that position.
     pub(super) fn compare_with_own_record<R: Runtime>(&mut self, check: &Arc<ReplayCheck>) {
         let Some(position) = check.own_position().filter(|at| !self.is_in_snapshot(*at)) else {
             return;
         };
-        if position.index == self.replica.tentative().final_count() {
-            if let Ok((state, _)) = self.replica.final_state() {
+        if position.index == self.protocol.tentative().final_count() {
+            if let Ok((state, _)) = self.protocol.final_state() {
                 check.on_replayed::<R>(&state.applier);
             }
         } else if let Ok(Some(state)) =
-            self.replica.tentative().state_at(position.index, HlcTimestamp(u64::MAX))
+            self.protocol.tentative().state_at(position.index, HlcTimestamp(u64::MAX))
         {
             check.on_replayed::<R>(&state.applier);
         }
     }
 }
 
-impl<R: Runtime> LiveState for ReplicaStore<R> {
+impl<R: Runtime> LiveState for ProtocolStore<R> {
     fn is_running(&self) -> bool {
         self.inspect(|_| ()).is_ok()
     }
 
     fn position(&self) -> Option<LogId> {
-        self.inspect(|replica| position_of(replica.tentative().final_count())).ok()
+        self.inspect(|protocol| position_of(protocol.tentative().final_count())).ok()
     }
 
     fn capture(&self) -> Option<(LogId, Applier)> {
-        let state = self.with_replica(|replica| Ok(replica.final_state()?.0.capture_guarded()));
+        let state = self.with_protocol(|protocol| Ok(protocol.final_state()?.0.capture_guarded()));
         state.ok().map(|state| (position_of(state.op_count), state.applier))
     }
 }

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::{
     log::{FinalStateHash, OperationLog, OperationLogEntry, RecoveredLog},
     protocol::{
-        Replica, ReplicaConfig, ReplicaError,
+        ProtocolConfig, ProtocolError, ProtocolState,
         backlog::Volume,
-        tentative_log::{FinalPrefix, ReplicaState},
+        tentative_log::{AppliedState, FinalPrefix},
     },
     store::snapshot_file::{self as snapshot, position_of},
     types::EventualMembership,
@@ -49,7 +49,7 @@ pub(crate) struct Recovered {
     pub(super) config: Arc<Config>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) log: OperationLog,
-    pub(super) replica: Replica,
+    pub(super) protocol: ProtocolState,
     pub(super) members: EventualMembership,
     pub(super) snapshots: SnapshotStore,
     pub(super) snapshot: Option<SnapshotFile>,
@@ -110,14 +110,14 @@ impl Startup {
             schema_check: &schema_check,
             app_version: machine.app_version,
         };
-        let Replayed { replica, initial_app_version, snapshot_version } =
+        let Replayed { protocol, initial_app_version, snapshot_version } =
             replay.run(&mut logged)?;
         if logged.metadata.initial_app_version.is_none() {
             metadata_to_log.push(OperationLogEntry::InitialAppVersion(initial_app_version));
         }
-        check_compacted_commands(&schema_check, &*disk, &replica)?;
+        check_compacted_commands(&schema_check, &*disk, &protocol)?;
 
-        let log_end = position_of(replica.tentative().final_count());
+        let log_end = position_of(protocol.tentative().final_count());
         let check = ReplayCheck::open(machine, options, &config, &disk, Some(log_end))?;
         let recovered = Recovered {
             machine,
@@ -125,7 +125,7 @@ impl Startup {
             config,
             disk,
             log,
-            replica,
+            protocol,
             members,
             snapshots,
             snapshot,
@@ -177,9 +177,9 @@ fn check_logged_commands(
 fn check_compacted_commands(
     schema_check: &StartupSchemaCheck,
     disk: &dyn Disk,
-    replica: &Replica,
+    protocol: &ProtocolState,
 ) -> Result<(), StartError> {
-    if replica.cluster_version().is_some_and(|version| version.encoding == Encoding::MessagePack) {
+    if protocol.cluster_version().is_some_and(|version| version.encoding == Encoding::MessagePack) {
         schema_check.check(disk, None)?;
     }
     Ok(())
@@ -199,7 +199,7 @@ struct LogReplay<'a> {
 
 /// The result of a [`LogReplay`].
 struct Replayed {
-    replica: Replica,
+    protocol: ProtocolState,
     initial_app_version: u32,
     snapshot_version: u32,
 }
@@ -214,24 +214,24 @@ impl LogReplay<'_> {
         let mut replayed_hash = None;
         let mut snapshot_version;
 
-        let replica = loop {
+        let protocol = loop {
             let (base_state, final_prefix) = self.load_base_state(initial_app_version)?;
             snapshot_version = base_state.applier.active_app_version();
             let clone_check = base_state.applier.clone_check().clone();
-            let opened = Replica::open(
+            let opened = ProtocolState::open(
                 self.identity.node,
                 self.identity.disk,
                 &self.members.ids(),
-                replica_config(self.config),
+                protocol_config(self.config),
                 (base_state, final_prefix),
                 recovered.clone(),
             );
 
             match opened {
-                Ok(replica) if replica.changed_response().is_none() => break replica,
-                Ok(replica) => match versions_to_try.pop() {
+                Ok(protocol) if protocol.changed_response().is_none() => break protocol,
+                Ok(protocol) => match versions_to_try.pop() {
                     Some(app_version) => initial_app_version = app_version,
-                    None => break replica,
+                    None => break protocol,
                 },
                 // Clones of the state share mutable data, so replay again with deep copies.
                 Err(_) if clone_check.is_tainted() => {
@@ -240,7 +240,7 @@ impl LogReplay<'_> {
                 // Replay again to confirm a hash mismatch. If the same wrong hash appears twice,
                 // startup fails. If the hashes differ, the state may contain a set whose iteration
                 // order varies, so only warn and skip the check.
-                Err(ReplicaError::FinalStateChanged { hash, .. })
+                Err(ProtocolError::FinalStateChanged { hash, .. })
                     if replayed_hash != Some(hash) =>
                 {
                     if replayed_hash.replace(hash).is_some() {
@@ -258,7 +258,7 @@ impl LogReplay<'_> {
             }
         };
 
-        Ok(Replayed { replica, initial_app_version, snapshot_version })
+        Ok(Replayed { protocol, initial_app_version, snapshot_version })
     }
 
     /// Returns a stack of the initial application versions to try if a replay changes a response.
@@ -279,7 +279,7 @@ impl LogReplay<'_> {
     fn load_base_state(
         &self,
         initial_app_version: u32,
-    ) -> Result<(ReplicaState, FinalPrefix), StartError> {
+    ) -> Result<(AppliedState, FinalPrefix), StartError> {
         let mut applier =
             self.schema_check.guard_lost_fields(self.empty_applier.to_initial_state());
         applier.set_initial_app_version(initial_app_version);
@@ -289,19 +289,19 @@ impl LogReplay<'_> {
     }
 }
 
-fn replica_config(config: &Config) -> ReplicaConfig {
-    ReplicaConfig {
+fn protocol_config(config: &Config) -> ProtocolConfig {
+    ProtocolConfig {
         backlog_max: Volume::backlog_max(config),
         clock_skew_max_ms: i64::try_from(config.clock_ahead_max.as_millis()).unwrap_or(i64::MAX),
         state_hash_entries: config.state_hash_entries,
     }
 }
 
-/// Makes the replica distrust a wall clock that does not fit its last timestamp.
-pub(super) fn check_wall_clock(replica: &mut Replica, wall_ms: u64) {
-    if replica.correct_implausible_clock(wall_ms) {
+/// Makes the node distrust a wall clock that does not fit its last timestamp.
+pub(super) fn check_wall_clock(protocol: &mut ProtocolState, wall_ms: u64) {
+    if protocol.correct_implausible_clock(wall_ms) {
         tracing::warn!(
-            node = replica.author().node,
+            node = protocol.author().node,
             "the wall clock may be wrong: it is either earlier than the timestamp of this \
              node's last operation, or more than a year later. Until another member responds, \
              this node derives the current time from that timestamp instead of the wall clock"

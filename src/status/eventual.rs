@@ -182,7 +182,7 @@ impl fmt::Display for ReplicaId {
 #[doc(alias("version vector", "vector clock"))]
 pub type VersionVector = BTreeMap<ReplicaId, u64>;
 
-/// Returns whether two non-empty replicas were restored from different backups, or only one of them
+/// Returns whether two non-empty nodes were restored from different backups, or only one of them
 /// was restored. A backup appears in a version vector as node 0, with an incarnation that
 /// identifies the file.
 pub(crate) fn have_different_backups(one: &VersionVector, other: &VersionVector) -> bool {

@@ -40,7 +40,7 @@ const DELETED_DIRECTORY_ADVICE: &str = "If no other member has its data director
 
 /// Runs all rules, and returns their findings with the most likely cause first.
 pub(super) fn diagnose(
-    replicas: &[EventualStatus],
+    statuses: &[EventualStatus],
     unreachable: &BTreeMap<NodeId, UnreachableMember>,
 ) -> Vec<Finding> {
     let rules = [
@@ -53,26 +53,26 @@ pub(super) fn diagnose(
         clock_skew,
         overload,
     ];
-    let mut findings: Vec<Finding> = rules.iter().flat_map(|rule| rule(replicas)).collect();
-    findings.extend(finality_blockers(replicas, unreachable));
+    let mut findings: Vec<Finding> = rules.iter().flat_map(|rule| rule(statuses)).collect();
+    findings.extend(finality_blockers(statuses, unreachable));
     if findings.is_empty() {
-        findings = unexplained(replicas);
+        findings = unexplained(statuses);
     }
     findings.sort_by_key(|finding| finding.cause);
     // These links block nothing, so they must not rank above a member that is down.
-    findings.extend(relayed_links(replicas));
+    findings.extend(relayed_links(statuses));
     findings
 }
 
 /// The fallback for nodes that reject writes, if no rule explains it.
-fn unexplained(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let rejecting = replicas.iter().filter(|replica| !replica.accepts_writes());
-    let findings = rejecting.map(|replica| {
-        let summary = format!("Node {} is not ready.", replica.id);
+fn unexplained(statuses: &[EventualStatus]) -> Vec<Finding> {
+    let rejecting = statuses.iter().filter(|status| !status.accepts_writes());
+    let findings = rejecting.map(|status| {
+        let summary = format!("Node {} is not ready.", status.id);
         finding(
             Cause::Unexplained,
             summary,
-            vec![replica.to_string()],
+            vec![status.to_string()],
             advice::for_cause(Cause::Unexplained),
         )
     });
@@ -81,8 +81,8 @@ fn unexplained(replicas: &[EventualStatus]) -> Vec<Finding> {
 
 /// Finds nodes that were restored from different backups, according to their version vectors
 /// (`have`), or that have different cluster IDs.
-fn split_brain(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let pairs = replicas.iter().flat_map(|one| replicas.iter().map(move |other| (one, other)));
+fn split_brain(statuses: &[EventualStatus]) -> Vec<Finding> {
+    let pairs = statuses.iter().flat_map(|one| statuses.iter().map(move |other| (one, other)));
     if let Some((one, other)) =
         pairs.into_iter().find(|(one, other)| have_different_backups(&one.have, &other.have))
     {
@@ -99,9 +99,8 @@ fn split_brain(replicas: &[EventualStatus]) -> Vec<Finding> {
     }
 
     // `number` is the cluster ID, or 0 if the node has none yet.
-    let with_id = replicas.iter().filter(|replica| replica.number != 0);
-    let cluster_ids: Vec<(u64, u64)> =
-        with_id.map(|replica| (replica.id, replica.number)).collect();
+    let with_id = statuses.iter().filter(|status| status.number != 0);
+    let cluster_ids: Vec<(u64, u64)> = with_id.map(|status| (status.id, status.number)).collect();
     if cluster_ids.windows(2).all(|pair| pair[0].1 == pair[1].1) {
         return Vec::new();
     }
@@ -117,12 +116,12 @@ fn split_brain(replicas: &[EventualStatus]) -> Vec<Finding> {
 }
 
 /// Finds nodes that have stopped after a fatal error. `fault_fact` and `fact` are its error code.
-fn node_stopped(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let findings = replicas.iter().filter_map(|replica| {
-        let node = replica.id;
+fn node_stopped(statuses: &[EventualStatus]) -> Vec<Finding> {
+    let findings = statuses.iter().filter_map(|status| {
+        let node = status.id;
         let fault = with_code_or_infer(
-            replica.fault_fact.as_ref(),
-            replica.fault.as_ref()?,
+            status.fault_fact.as_ref(),
+            status.fault.as_ref()?,
             legacy_messages::classify_fault,
         );
 
@@ -158,8 +157,8 @@ fn node_stopped(replicas: &[EventualStatus]) -> Vec<Finding> {
 }
 
 /// Finds nodes whose application version is too old to serve requests.
-fn outdated_app_version(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let old = replicas.iter().filter_map(|replica| Some((replica.id, replica.outdated.clone()?)));
+fn outdated_app_version(statuses: &[EventualStatus]) -> Vec<Finding> {
+    let old = statuses.iter().filter_map(|status| Some((status.id, status.outdated.clone()?)));
     let findings = old.map(|(node, reason)| {
         finding(
             Cause::NodeStopped,
@@ -174,19 +173,19 @@ fn outdated_app_version(replicas: &[EventualStatus]) -> Vec<Finding> {
 }
 
 /// Returns whether `node` is new, and is missing from the membership of an active node.
-fn is_awaiting_join(node: &EventualStatus, replicas: &[EventualStatus]) -> bool {
+fn is_awaiting_join(node: &EventualStatus, statuses: &[EventualStatus]) -> bool {
     // `waits_for` names a member that a new node must sync with before it accepts writes.
     let is_serving =
         |other: &&EventualStatus| other.waits_for.is_none() && !other.members.is_empty();
     node.waits_for.is_some()
-        && replicas.iter().filter(is_serving).any(|other| !other.members.contains_key(&node.id))
+        && statuses.iter().filter(is_serving).any(|other| !other.members.contains_key(&node.id))
 }
 
 /// Finds nodes that are waiting to be added to the cluster.
-fn not_a_member(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let joining = replicas.iter().filter(|replica| is_awaiting_join(replica, replicas));
-    let findings = joining.map(|replica| {
-        let summary = format!("Node {} is waiting to be added.", replica.id);
+fn not_a_member(statuses: &[EventualStatus]) -> Vec<Finding> {
+    let joining = statuses.iter().filter(|status| is_awaiting_join(status, statuses));
+    let findings = joining.map(|status| {
+        let summary = format!("Node {} is waiting to be added.", status.id);
         let evidence = vec!["it is running, but cannot accept writes until it is a member".into()];
         finding(
             Cause::NotAMember,
@@ -194,7 +193,7 @@ fn not_a_member(replicas: &[EventualStatus]) -> Vec<Finding> {
             evidence,
             &format!(
                 "If node {} should join, run `sixbells members add`. Otherwise, stop it.",
-                replica.id
+                status.id
             ),
         )
     });
@@ -202,13 +201,12 @@ fn not_a_member(replicas: &[EventualStatus]) -> Vec<Finding> {
 }
 
 /// Detects that the nodes have different member lists.
-fn membership_mismatch(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let memberships = replicas
+fn membership_mismatch(statuses: &[EventualStatus]) -> Vec<Finding> {
+    let memberships = statuses
         .iter()
-        .filter(|replica| !replica.members.is_empty() && !is_awaiting_join(replica, replicas));
-    let memberships: Vec<(u64, BTreeSet<u64>)> = memberships
-        .map(|replica| (replica.id, replica.members.keys().copied().collect()))
-        .collect();
+        .filter(|status| !status.members.is_empty() && !is_awaiting_join(status, statuses));
+    let memberships: Vec<(u64, BTreeSet<u64>)> =
+        memberships.map(|status| (status.id, status.members.keys().copied().collect())).collect();
     if memberships.windows(2).all(|pair| pair[0].1 == pair[1].1) {
         return Vec::new();
     }
@@ -228,24 +226,24 @@ fn membership_mismatch(replicas: &[EventualStatus]) -> Vec<Finding> {
 }
 
 /// Turns the members' own warnings into findings, merging identical ones.
-fn member_warnings(replicas: &[EventualStatus]) -> Vec<Finding> {
+fn member_warnings(statuses: &[EventualStatus]) -> Vec<Finding> {
     // The evidence for each cause and text. The flag marks a warning about the node's removal.
     let mut by_warning = BTreeMap::<(Cause, &String, bool), Vec<String>>::new();
-    for replica in replicas {
-        for (nth, warning) in replica.warnings.iter().enumerate() {
+    for status in statuses {
+        for (nth, warning) in status.warnings.iter().enumerate() {
             // `warning_facts` has each warning's code. Older builds send none, and warn only about
             // TLS.
-            let cause = replica
+            let cause = status
                 .warning_facts
                 .get(nth)
                 .map_or(Cause::Certificates, |code| Cause::from_warning_code(*code));
-            let is_removed = replica.warning_facts.get(nth) == Some(&ErrorCode::Removed);
+            let is_removed = status.warning_facts.get(nth) == Some(&ErrorCode::Removed);
             // Rank a removal above the membership mismatch that it causes.
             let cause = if is_removed { Cause::NodeStopped } else { cause };
             by_warning
                 .entry((cause, warning, is_removed))
                 .or_default()
-                .push(format!("reported by node {}", replica.id));
+                .push(format!("reported by node {}", status.id));
         }
     }
 
@@ -269,16 +267,16 @@ fn member_warnings(replicas: &[EventualStatus]) -> Vec<Finding> {
 }
 
 /// Finds nodes whose wall clock differs from most others by more than [`CLOCK_SKEW_MS`].
-fn clock_skew(replicas: &[EventualStatus]) -> Vec<Finding> {
+fn clock_skew(statuses: &[EventualStatus]) -> Vec<Finding> {
     let skewed =
-        replicas.iter().filter(|replica| replica.clock_ahead_ms.saturating_abs() > CLOCK_SKEW_MS);
-    let findings = skewed.map(|replica| {
-        let side = if replica.clock_ahead_ms > 0 { "ahead of" } else { "behind" };
+        statuses.iter().filter(|status| status.clock_ahead_ms.saturating_abs() > CLOCK_SKEW_MS);
+    let findings = skewed.map(|status| {
+        let side = if status.clock_ahead_ms > 0 { "ahead of" } else { "behind" };
         finding(
             Cause::ClocksApart,
-            format!("The clock of node {} is {side} most other members' clocks.", replica.id),
+            format!("The clock of node {} is {side} most other members' clocks.", status.id),
             vec![
-                format!("the skew is at least {} ms", replica.clock_ahead_ms.unsigned_abs()),
+                format!("the skew is at least {} ms", status.clock_ahead_ms.unsigned_abs()),
                 "if the skew exceeds `Config::clock_ahead_max`, the node timestamps its writes \
                  using the other members' clocks"
                     .into(),
@@ -291,14 +289,14 @@ fn clock_skew(replicas: &[EventualStatus]) -> Vec<Finding> {
 
 /// Finds nodes that have reached 90% of their limit on tentative operations. A node at the limit
 /// has a warning of its own.
-fn overload(replicas: &[EventualStatus]) -> Vec<Finding> {
-    let is_nearly_full = |replica: &&EventualStatus| {
-        !replica.warning_facts.contains(&ErrorCode::BacklogFull)
-            && replica.tentative_max > 0
-            && replica.tentative * 10 >= replica.tentative_max * 9
+fn overload(statuses: &[EventualStatus]) -> Vec<Finding> {
+    let is_nearly_full = |status: &&EventualStatus| {
+        !status.warning_facts.contains(&ErrorCode::BacklogFull)
+            && status.tentative_max > 0
+            && status.tentative * 10 >= status.tentative_max * 9
     };
-    let findings = replicas.iter().filter(is_nearly_full).map(|replica| {
-        let EventualStatus { id, tentative, tentative_max, .. } = replica;
+    let findings = statuses.iter().filter(is_nearly_full).map(|status| {
+        let EventualStatus { id, tentative, tentative_max, .. } = status;
         finding(
             Cause::Overload,
             format!("Node {id} will soon reject writes because too many operations are tentative."),
@@ -310,10 +308,10 @@ fn overload(replicas: &[EventualStatus]) -> Vec<Finding> {
 }
 
 /// Finds the broken links that other members relay around.
-fn relayed_links(replicas: &[EventualStatus]) -> Vec<Finding> {
+fn relayed_links(statuses: &[EventualStatus]) -> Vec<Finding> {
     // Both ends report a link, so group the evidence by the pair of nodes.
     let mut links = BTreeMap::<(NodeId, NodeId), Vec<String>>::new();
-    for EventualStatus { id, relayed, .. } in replicas {
+    for EventualStatus { id, relayed, .. } in statuses {
         for (node, via) in relayed {
             let evidence = format!("node {id} reaches node {node} only through node {via}");
             links.entry((*id.min(node), *id.max(node))).or_default().push(evidence);
@@ -336,13 +334,13 @@ fn relayed_links(replicas: &[EventualStatus]) -> Vec<Finding> {
 
 /// Returns a member that still gets updates from `node`, if another member has long had none.
 /// `heard` holds the last closed timestamp that a member got from each peer.
-fn last_listener(replicas: &[EventualStatus], node: NodeId) -> Option<u64> {
+fn last_listener(statuses: &[EventualStatus], node: NodeId) -> Option<u64> {
     // Only the responding members are known to be running, so only their timestamps tell the time.
     let of_responders = |one: &EventualStatus| {
-        replicas.iter().filter_map(|it| one.heard.get(&it.id).copied()).max()
+        statuses.iter().filter_map(|it| one.heard.get(&it.id).copied()).max()
     };
-    let now_ms = replicas.iter().filter_map(of_responders).max()?;
-    let closed = || replicas.iter().filter_map(|it| Some((*it.heard.get(&node)?, it.id)));
+    let now_ms = statuses.iter().filter_map(of_responders).max()?;
+    let closed = || statuses.iter().filter_map(|it| Some((*it.heard.get(&node)?, it.id)));
     let ((oldest_ms, _), (newest_ms, listener)) = closed().min().zip(closed().max())?;
     let is_stalled = now_ms.saturating_sub(oldest_ms) > STALLED_MS;
     (is_stalled && now_ms.abs_diff(newest_ms) < FRESH_MS).then_some(listener)
@@ -350,10 +348,10 @@ fn last_listener(replicas: &[EventualStatus], node: NodeId) -> Option<u64> {
 
 /// Finds the unreachable members and broken links that block finality.
 fn finality_blockers(
-    replicas: &[EventualStatus],
+    statuses: &[EventualStatus],
     unreachable: &BTreeMap<NodeId, UnreachableMember>,
 ) -> Vec<Finding> {
-    let tentative = replicas.iter().map(|replica| replica.tentative).max().unwrap_or(0);
+    let tentative = statuses.iter().map(|status| status.tentative).max().unwrap_or(0);
     let blocked = match tentative {
         0 => "No operations are waiting for that node yet.".to_owned(),
         1 => "1 operation cannot become final without that node.".to_owned(),
@@ -364,7 +362,7 @@ fn finality_blockers(
     let down = unreachable.iter().map(|(node, unreachable)| {
         let UnreachableMember { addr, reason, .. } = unreachable;
         let code = unreachable.code();
-        let blocked = match replicas.iter().find(|replica| replica.waits_for == Some(*node)) {
+        let blocked = match statuses.iter().find(|status| status.waits_for == Some(*node)) {
             Some(new) => &format!(
                 "Node {} is new, and rejects writes until it has synced with node {node}.",
                 new.id
@@ -373,7 +371,7 @@ fn finality_blockers(
         };
         let evidence = vec![format!("node {node} at {addr}: {reason}")];
 
-        if let Some(listener) = last_listener(replicas, *node).filter(|_| !code.is_tls_error()) {
+        if let Some(listener) = last_listener(statuses, *node).filter(|_| !code.is_tls_error()) {
             return finding(
                 Cause::BrokenLink,
                 format!(
@@ -404,7 +402,7 @@ fn finality_blockers(
         };
 
         // `left` lists the members that replicated all their writes when they shut down.
-        let has_left = replicas.iter().any(|replica| replica.left.contains(node));
+        let has_left = statuses.iter().any(|status| status.left.contains(node));
         let shutdown_advice = has_left.then_some(
             "The node shut down cleanly. If it was decommissioned, run `sixbells \
              members remove`. Otherwise, start it again.",
@@ -419,28 +417,28 @@ fn finality_blockers(
         finding(cause, format!("{summary} {blocked}{caveat}"), evidence, next_step)
     });
 
-    down.chain(partitioned_members(replicas, unreachable)).collect()
+    down.chain(partitioned_members(statuses, unreachable)).collect()
 }
 
 /// Reports the members that responded to the queried node, but are partitioned from another one.
 fn partitioned_members(
-    replicas: &[EventualStatus],
+    statuses: &[EventualStatus],
     unreachable: &BTreeMap<NodeId, UnreachableMember>,
 ) -> impl Iterator<Item = Finding> {
-    replicas.iter().filter_map(|replica| {
+    statuses.iter().filter_map(|status| {
         // `waits` names the member that blocks finality on this node, and for how long it has.
-        let blocked = replica.waits.filter(|blocked| !unreachable.contains_key(&blocked.node))?;
-        let other = replicas.iter().find(|other| other.id == blocked.node)?;
+        let blocked = status.waits.filter(|blocked| !unreachable.contains_key(&blocked.node))?;
+        let other = statuses.iter().find(|other| other.id == blocked.node)?;
 
         let disk_stalled =
             |status: &EventualStatus| status.warning_facts.contains(&ErrorCode::DiskHangs);
         let is_explained = other.fault.is_some()
             || other.warning_facts.contains(&ErrorCode::Removed)
-            || other.members.keys().ne(replica.members.keys())
+            || other.members.keys().ne(status.members.keys())
             || disk_stalled(other)
-            || disk_stalled(replica)
-            || replica.warning_facts.contains(&ErrorCode::ShutOut);
-        (!is_explained && blocked.ms > STALLED_MS).then(|| stalled_link(replica, other, blocked.ms))
+            || disk_stalled(status)
+            || status.warning_facts.contains(&ErrorCode::ShutOut);
+        (!is_explained && blocked.ms > STALLED_MS).then(|| stalled_link(status, other, blocked.ms))
     })
 }
 
@@ -485,7 +483,7 @@ fn missing_count(node: &EventualStatus, source: &EventualStatus) -> u64 {
 mod tests {
     use super::*;
 
-    fn replica(id: u64) -> EventualStatus {
+    fn status_of(id: u64) -> EventualStatus {
         let json = serde_json::json!({
             "cluster": "shop", "id": id, "have": [], "stable": 5, "tentative": 0, "revised": 0, "rollbacks": 0, "applies": 5,
             "heard": {}, "clock_ahead_ms": 0, "waits_for": null, "fault": null,
@@ -493,17 +491,17 @@ mod tests {
         serde_json::from_value(json).unwrap()
     }
 
-    fn causes(replicas: &[EventualStatus], unreachable: &[u64]) -> Vec<Cause> {
+    fn causes(statuses: &[EventualStatus], unreachable: &[u64]) -> Vec<Cause> {
         let unreachable =
             unreachable.iter().map(|node| (*node, UnreachableMember::default())).collect();
-        diagnose(replicas, &unreachable).iter().map(|finding| finding.cause).collect()
+        diagnose(statuses, &unreachable).iter().map(|finding| finding.cause).collect()
     }
 
     #[test]
     fn reports_member_blocking_finality() {
-        let healthy = [replica(1), replica(2), replica(3)];
+        let healthy = [status_of(1), status_of(2), status_of(3)];
         assert_eq!(causes(&healthy, &[]), []);
-        let mut waiting = [replica(1), replica(2)];
+        let mut waiting = [status_of(1), status_of(2)];
         waiting[0].tentative = 7;
         let unreachable = [(3, UnreachableMember::default())].into();
         let found = diagnose(&waiting, &unreachable);
@@ -517,30 +515,30 @@ mod tests {
     #[test]
     fn member_that_the_hub_still_hears_is_not_down() {
         let with_closed_timestamps = |at_spoke_ms: u64, at_hub_ms: u64| {
-            let mut replicas = [replica(1), replica(2)];
-            replicas[0].heard = [(2, 60_000), (3, at_spoke_ms)].into();
-            replicas[1].heard = [(1, 60_000), (3, at_hub_ms)].into();
-            causes(&replicas, &[3])
+            let mut statuses = [status_of(1), status_of(2)];
+            statuses[0].heard = [(2, 60_000), (3, at_spoke_ms)].into();
+            statuses[1].heard = [(1, 60_000), (3, at_hub_ms)].into();
+            causes(&statuses, &[3])
         };
         assert_eq!(with_closed_timestamps(10_000, 59_900), [Cause::BrokenLink]);
         // The node has just stopped, or stopped long after its link failed.
         assert_eq!(with_closed_timestamps(59_800, 59_900), [Cause::MemberDown]);
         assert_eq!(with_closed_timestamps(10_000, 50_000), [Cause::MemberDown]);
         // The only other responder is new, so the newest timestamp is that of the dead node.
-        let mut replicas = [replica(1), replica(2)];
-        replicas[0].heard = [(3, 60_000)].into();
-        replicas[1].heard = [(1, 0), (3, 0)].into();
-        assert_eq!(causes(&replicas, &[3]), [Cause::MemberDown]);
+        let mut statuses = [status_of(1), status_of(2)];
+        statuses[0].heard = [(3, 60_000)].into();
+        statuses[1].heard = [(1, 0), (3, 0)].into();
+        assert_eq!(causes(&statuses, &[3]), [Cause::MemberDown]);
     }
 
     #[test]
     fn member_that_is_down_ranks_above_a_relayed_link() {
-        let mut replicas = [replica(1), replica(2), replica(3)];
-        replicas[0].relayed = [(3, 2)].into();
-        assert_eq!(causes(&replicas, &[4]), [Cause::MemberDown, Cause::BrokenLink]);
-        let why = crate::why::Why::from_replicas(
+        let mut statuses = [status_of(1), status_of(2), status_of(3)];
+        statuses[0].relayed = [(3, 2)].into();
+        assert_eq!(causes(&statuses, &[4]), [Cause::MemberDown, Cause::BrokenLink]);
+        let why = crate::why::Why::from_eventual(
             1,
-            replicas.into(),
+            statuses.into(),
             [(4, UnreachableMember::default())].into(),
         );
         assert_eq!(why.who_leads(), "Every responding node accepts writes");
@@ -548,12 +546,12 @@ mod tests {
 
     #[test]
     fn node_that_rejects_writes_is_never_healthy() {
-        let mut replicas = [replica(1), replica(2)];
+        let mut statuses = [status_of(1), status_of(2)];
         // No other rule reports a code without its warning.
-        replicas[1].warning_facts = vec![ErrorCode::Misconfigured];
-        assert_eq!(causes(&replicas, &[]), [Cause::Unexplained]);
-        replicas[1].fault = Some("the log".into());
-        assert_eq!(causes(&replicas, &[]), [Cause::NodeStopped]);
+        statuses[1].warning_facts = vec![ErrorCode::Misconfigured];
+        assert_eq!(causes(&statuses, &[]), [Cause::Unexplained]);
+        statuses[1].fault = Some("the log".into());
+        assert_eq!(causes(&statuses, &[]), [Cause::NodeStopped]);
     }
 
     /// The advice must be to fix the secret, not to restart or remove the member.
@@ -563,7 +561,7 @@ mod tests {
             "10.0.0.3:7001".into(),
             ErrorCode::OtherSecret.with_message("no"),
         );
-        let found = diagnose(&[replica(1), replica(2)], &[(3, refusal)].into());
+        let found = diagnose(&[status_of(1), status_of(2)], &[(3, refusal)].into());
         assert_eq!((found.len(), found[0].cause), (1, Cause::Certificates));
         assert!(found[0].next.starts_with("Give all members the same secret"), "{found:?}");
     }
@@ -571,9 +569,9 @@ mod tests {
     #[test]
     fn maps_each_symptom_to_its_cause() {
         let with = |change: fn(&mut EventualStatus)| {
-            let mut replicas = [replica(1), replica(2)];
-            change(&mut replicas[1]);
-            causes(&replicas, &[])
+            let mut statuses = [status_of(1), status_of(2)];
+            change(&mut statuses[1]);
+            causes(&statuses, &[])
         };
         assert_eq!(
             with(|status| status.fault = Some(legacy_messages::DIVERGED.into())),
@@ -594,9 +592,9 @@ mod tests {
                 (vec!["too many".into()], vec![ErrorCode::Full]);
         };
         assert_eq!(with(too_many_connections), [Cause::Connections]);
-        let mut replicas = [replica(1), replica(2)];
-        (replicas[0].number, replicas[1].number) = (7, 8);
-        assert_eq!(causes(&replicas, &[]), [Cause::TwoClusters]);
+        let mut statuses = [status_of(1), status_of(2)];
+        (statuses[0].number, statuses[1].number) = (7, 8);
+        assert_eq!(causes(&statuses, &[]), [Cause::TwoClusters]);
         assert_eq!(
             with(|status| (status.tentative, status.tentative_max) = (95, 100)),
             [Cause::Overload]
@@ -606,13 +604,13 @@ mod tests {
                 Some(crate::status::eventual::BlockedOn { node: 1, ms: 9_000 })),
             [Cause::BrokenLink]
         );
-        let mut replicas = [replica(1), replica(2)];
-        replicas[0].members = [(1, "a".into()), (2, "b".into())].into();
-        replicas[1].members = [(1, "a".into())].into();
-        assert_eq!(causes(&replicas, &[]), [Cause::PeersDiffer]);
+        let mut statuses = [status_of(1), status_of(2)];
+        statuses[0].members = [(1, "a".into()), (2, "b".into())].into();
+        statuses[1].members = [(1, "a".into())].into();
+        assert_eq!(causes(&statuses, &[]), [Cause::PeersDiffer]);
         // Node 2 is only waiting to be added, so the advice must not be to restart all nodes.
-        replicas.swap(0, 1);
-        (replicas[0].id, replicas[1].id, replicas[1].waits_for) = (1, 2, Some(1));
-        assert_eq!(causes(&replicas, &[]), [Cause::NotAMember]);
+        statuses.swap(0, 1);
+        (statuses[0].id, statuses[1].id, statuses[1].waits_for) = (1, 2, Some(1));
+        assert_eq!(causes(&statuses, &[]), [Cause::NotAMember]);
     }
 }

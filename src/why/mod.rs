@@ -110,14 +110,14 @@ impl Why {
     }
 
     /// Diagnoses an eventual-mode cluster from the collected statuses.
-    pub(crate) fn from_replicas(
+    pub(crate) fn from_eventual(
         collector_id: u64,
         mut replicas: Vec<EventualStatus>,
         unreachable: BTreeMap<NodeId, UnreachableMember>,
     ) -> Self {
         replicas.sort_by_key(|replica| replica.id);
         let mut findings = eventual_rules::diagnose(&replicas, &unreachable);
-        findings.extend(unfinished_upgrade::from_replicas(&replicas));
+        findings.extend(unfinished_upgrade::from_eventual(&replicas));
         Self { from: collector_id, findings, silent: unreachable, replicas, ..Self::default() }
     }
 
@@ -159,7 +159,7 @@ impl Why {
         if replicas.is_empty() {
             Self::from_one_cluster(self.from, reports, unreachable, others)
         } else {
-            Self::from_replicas(self.from, replicas, unreachable)
+            Self::from_eventual(self.from, replicas, unreachable)
         }
     }
 

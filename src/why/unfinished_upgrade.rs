@@ -30,8 +30,8 @@ pub(super) fn from_reports(reports: &[Report]) -> Option<Finding> {
     diagnose(&Vec::from_iter(members))
 }
 
-pub(super) fn from_replicas(replicas: &[EventualStatus]) -> Option<Finding> {
-    let members = replicas.iter().map(|status| MemberVersion {
+pub(super) fn from_eventual(statuses: &[EventualStatus]) -> Option<Finding> {
+    let members = statuses.iter().map(|status| MemberVersion {
         id: status.id,
         running: status.running_release,
         active: status.release,

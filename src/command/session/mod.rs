@@ -511,7 +511,7 @@ mod tests {
         assert_eq!(table.check(3, command(id, 0, 0)), DedupResult::Expired);
     }
 
-    /// In eventual mode, two replicas may receive the request to open the same session.
+    /// In eventual mode, two nodes may receive the request to open the same session.
     #[test]
     fn opening_session_is_idempotent() {
         let mut table = SessionTable::default();

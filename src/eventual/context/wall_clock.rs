@@ -1,9 +1,9 @@
 //! A wall clock that filters out *steps*, the sudden jumps of the system clock.
 //!
 //! [`SmoothedClock`] reads the system clock at startup and then advances with the monotonic clock.
-//! A background task checks for steps on every heartbeat, and applies one only after the replica
-//! has accepted it. A clock that has just jumped therefore cannot affect timestamps before the
-//! replica has compared it with its peers' clocks.
+//! A background task checks for steps on every heartbeat, and applies one only after the protocol
+//! state has accepted it. A clock that has just jumped therefore cannot affect timestamps before
+//! the node has compared it with its peers' clocks.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 

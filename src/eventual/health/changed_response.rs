@@ -3,7 +3,7 @@
 //! The node starts anyway, because refusing would lock a program out of its own data.
 
 use crate::{
-    eventual::protocol::Replica,
+    eventual::protocol::ProtocolState,
     machine::erased::MachineVtable,
     runtime::Runtime,
     why::warnings::{WarningKind, Warnings},
@@ -12,12 +12,12 @@ use crate::{
 /// Raises a lasting warning if a response has changed, so that a rolling deployment shows it after
 /// the first node. Only logs the change if there may be a cause other than a changed `apply`.
 pub(super) fn report<R: Runtime>(
-    replica: &Replica,
+    protocol: &ProtocolState,
     machine: MachineVtable,
     warnings: &Warnings<R>,
 ) {
-    let Some((author, sequence)) = replica.changed_response() else { return };
-    let applier = &replica.tentative().current().applier;
+    let Some((author, sequence)) = protocol.changed_response() else { return };
+    let applier = &protocol.tentative().current().applier;
     if applier.clone_check().is_shared() {
         tracing::warn!(
             "replaying the log changed a final response. The likely cause is that clones of the \

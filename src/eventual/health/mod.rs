@@ -14,7 +14,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use self::monitor::EventualHealth;
 use super::{
     context::EventualContext,
-    store::{ReplicaStore, snapshot_file::position_of},
+    store::{ProtocolStore, snapshot_file::position_of},
 };
 use crate::{
     machine::erased::catch_panic,
@@ -31,14 +31,14 @@ const UNSUPPORTED_TIMER: &str = "writes are rejected, because the state machine 
 /// Produces this node's status, health checks and metrics.
 pub(crate) struct HealthReporter<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     health: Arc<EventualHealth<R>>,
 }
 
 impl<R: Runtime> HealthReporter<R> {
     pub(super) fn new(
         ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
+        store: Arc<ProtocolStore<R>>,
         health: Arc<EventualHealth<R>>,
     ) -> Self {
         Self { ctx, store, health }
@@ -48,10 +48,10 @@ impl<R: Runtime> HealthReporter<R> {
     /// whole final state. A reworded response is then known to be harmless. An operator who has
     /// accepted the new history expects the change.
     pub(super) fn report_changed_response(&self, check: &ReplayCheck) {
-        let replica = self.store.replica();
-        let is_covered = check.covers(position_of(replica.tentative().final_count()));
+        let protocol = self.store.protocol();
+        let is_covered = check.covers(position_of(protocol.tentative().final_count()));
         if !is_covered && !check.is_accepted() {
-            changed_response::report(&replica, self.ctx.machine, &self.health.warnings);
+            changed_response::report(&protocol, self.ctx.machine, &self.health.warnings);
         }
     }
 
@@ -87,7 +87,7 @@ impl<R: Runtime> HealthReporter<R> {
         // `next_timer_at` calls the application's `StateMachine::due`, which may panic. Skip it on
         // a stopped node, whose state may be inconsistent.
         let has_timer =
-            || self.store.replica().tentative().current().applier.next_timer_at().is_some();
+            || self.store.protocol().tentative().current().applier.next_timer_at().is_some();
         let is_blocked = self.ctx.ensure_running().is_ok() && catch_panic(has_timer) == Ok(true);
         self.health
             .warnings
@@ -103,8 +103,8 @@ impl<R: Runtime> HealthReporter<R> {
         // Limits rebuilds of the in-memory states to one attempt per check.
         self.store.allow_rebuild();
         // Ignore the error: a stopped node needs no check.
-        let _ = self.store.with_replica(|replica| {
-            let log = replica.tentative();
+        let _ = self.store.with_protocol(|protocol| {
+            let log = protocol.tentative();
             monitor.poll(&log.current().applier, log.stats.applies, warnings);
             warnings.set(WarningKind::StateHashFailed, log.hashes().failure_warning());
             Ok(())

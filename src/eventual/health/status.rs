@@ -6,7 +6,7 @@ use super::HealthReporter;
 use crate::{
     config::Config,
     error::{CodedError, ErrorCode},
-    eventual::{log::OperationLog, protocol::Replica, types::EventualMembership},
+    eventual::{log::OperationLog, protocol::ProtocolState, types::EventualMembership},
     runtime::Runtime,
     status::eventual::{BlockedOn, EventualStatus},
     storage::Identity,
@@ -19,47 +19,49 @@ use crate::{
 const STALL_THRESHOLD_MS: u64 = 1_000;
 
 impl EventualStatus {
-    /// Builds the fields that come from the replica, and leaves placeholders for
+    /// Builds the fields that come from the protocol state, and leaves placeholders for
     /// [`with_node_state`](Self::with_node_state). `stall_times` is how long each peer has made no
     /// progress, and `fault` is why the node stopped, if it has.
-    fn from_replica(
+    fn from_protocol(
         identity: &Identity,
-        replica: &Replica,
+        protocol: &ProtocolState,
         wall_ms: u64,
         stall_times: &BTreeMap<NodeId, Duration>,
         fault: Option<&CodedError>,
     ) -> Self {
-        let tentative_log = replica.tentative();
+        let tentative_log = protocol.tentative();
         Self {
             cluster: identity.cluster.clone(),
             id: identity.node,
-            have: replica.version_vector().clone(),
+            have: protocol.version_vector().clone(),
             stable: tentative_log.final_count(),
             tentative: tentative_log.len(),
             revised: tentative_log.stats.revised,
             rollbacks: tentative_log.stats.rollbacks,
             applies: tentative_log.stats.applies,
-            heard: replica
+            heard: protocol
                 .peer_closed_timestamps()
                 .map(|(node, timestamp)| {
-                    (node, timestamp.wall_ms().saturating_sub(replica.hlc_offset_ms()))
+                    (node, timestamp.wall_ms().saturating_sub(protocol.hlc_offset_ms()))
                 })
                 .collect(),
-            clock_ahead_ms: replica.ahead_of_median_ms(wall_ms),
-            waits_for: replica.peer_pending_initial_sync(),
+            clock_ahead_ms: protocol.ahead_of_median_ms(wall_ms),
+            waits_for: protocol.peer_pending_initial_sync(),
             fault: fault.map(ToString::to_string),
             fault_fact: fault.map(|fault| fault.code()),
-            encoding: replica.cluster_version().map(|version| version.encoding),
+            encoding: protocol.cluster_version().map(|version| version.encoding),
             release: tentative_log.current().applier.effective_app_version(),
             members: BTreeMap::new(),
             revoked: 0,
             tentative_max: 0,
             number: 0,
             waits: BlockedOn::longest_stall(stall_times).filter(|_| tentative_log.len() > 0),
-            outdated: replica.upgrade_required_error().map(|error| error.message_without_outcome()),
+            outdated: protocol
+                .upgrade_required_error()
+                .map(|error| error.message_without_outcome()),
             warnings: Vec::new(),
             warning_facts: Vec::new(),
-            left: replica.drained_peers(),
+            left: protocol.drained_peers(),
             relayed: BTreeMap::new(),
             running_release: Some(tentative_log.current().applier.running_app_version()),
             up_ms: 0,
@@ -67,7 +69,7 @@ impl EventualStatus {
         }
     }
 
-    /// Fills in the fields that do not come from the replica.
+    /// Fills in the fields that do not come from the protocol state.
     fn with_node_state(
         self,
         config: &Config,
@@ -109,12 +111,12 @@ impl<R: Runtime> HealthReporter<R> {
 
         let mut relayed = self.ctx.transport.lasting_routes(self.ctx.wall_clock.uptime_ms());
         let status = {
-            let replica = self.store.replica();
-            relayed.retain(|node, _| replica.is_reachable(*node));
-            let stall_times = self.health.stall_times(&replica);
-            EventualStatus::from_replica(
+            let protocol = self.store.protocol();
+            relayed.retain(|node, _| protocol.is_reachable(*node));
+            let stall_times = self.health.stall_times(&protocol);
+            EventualStatus::from_protocol(
                 &self.ctx.identity,
-                &replica,
+                &protocol,
                 self.ctx.wall_clock.now_ms(),
                 &stall_times,
                 self.ctx.stop_reason(),
@@ -134,7 +136,7 @@ impl<R: Runtime> HealthReporter<R> {
             .filter_map(|replicator| replicator.access_denied_error())
             .collect();
         let membership_warnings = membership_warnings.into_iter().chain(denied);
-        let backlog_warning = self.store.replica().backlog_warning();
+        let backlog_warning = self.store.protocol().backlog_warning();
         // `warnings_explained` returns the transport's warnings with their error codes.
         let warnings = self
             .health
@@ -154,10 +156,10 @@ impl<R: Runtime> HealthReporter<R> {
 
     /// Explains why this node rejects writes, if it is fenced or draining.
     fn write_rejection_message(&self) -> Option<String> {
-        let replica = self.store.replica();
+        let protocol = self.store.protocol();
         let id = self.ctx.identity.node;
-        replica.fence_message().or_else(|| {
-            replica.is_draining().then(|| {
+        protocol.fence_message().or_else(|| {
+            protocol.is_draining().then(|| {
                 format!(
                     "node {id} is rejecting new writes while it replicates its remaining writes \
                      to the other members. To decommission the node, shut it down and remove it"

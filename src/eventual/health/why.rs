@@ -25,7 +25,7 @@ impl<R: Runtime> HealthReporter<R> {
     pub(crate) async fn diagnose(&self) -> Why {
         if self.ctx.ensure_running().is_err() {
             // A stopped node has closed its transport, and would wrongly report its peers as down.
-            return Why::from_replicas(
+            return Why::from_eventual(
                 self.ctx.identity.node,
                 vec![self.status()],
                 BTreeMap::new(),
@@ -47,15 +47,15 @@ impl<R: Runtime> HealthReporter<R> {
             (replicator.node_id, replicator.peer.addr.clone(), status)
         });
 
-        let mut replicas = vec![self.status()];
+        let mut statuses = vec![self.status()];
         let mut unreachable = BTreeMap::new();
         for (node, addr, status) in join_all(requests).await {
             match status {
-                Ok(status) => replicas.push(status),
+                Ok(status) => statuses.push(status),
                 Err(reason) => drop(unreachable.insert(node, UnreachableMember::new(addr, reason))),
             }
         }
-        Why::from_replicas(self.ctx.identity.node, replicas, unreachable)
+        Why::from_eventual(self.ctx.identity.node, statuses, unreachable)
     }
 
     /// Updates the gauges. Called every second.
@@ -71,12 +71,12 @@ impl<R: Runtime> HealthReporter<R> {
         for node in self.ctx.membership().members.removed.keys() {
             metric::CLOSED_TIMESTAMP_AGE.set_labelled(&[("peer", &node.to_string())], 0.0);
         }
-        let replica = self.store.replica();
+        let protocol = self.store.protocol();
         metric::RELEASE_RUNNING.set(self.ctx.machine.app_version.into());
         metric::RELEASE_ACTIVE
-            .set(replica.tentative().current().applier.effective_app_version().into());
-        metric::TENTATIVE.set(replica.tentative().len() as f64);
-        for (node, stalled) in self.health.stall_times(&replica) {
+            .set(protocol.tentative().current().applier.effective_app_version().into());
+        metric::TENTATIVE.set(protocol.tentative().len() as f64);
+        for (node, stalled) in self.health.stall_times(&protocol) {
             metric::CLOSED_TIMESTAMP_AGE
                 .set_labelled(&[("peer", &node.to_string())], stalled.as_secs_f64());
         }

@@ -1,4 +1,4 @@
-//! The operation log: a replica's operations, responses and metadata on disk.
+//! The operation log: a node's operations, responses and metadata on disk.
 //!
 //! Eventual mode uses the same [`LogStore`] as strong mode, but entries are in arrival order, not
 //! in the agreed order. Operations are also relayed to peers in arrival order. Each write takes a
@@ -49,7 +49,7 @@ use crate::{
     types::ids::{ClusterId, DiskId, LogId, NodeId},
 };
 
-/// A proposal that a replica has accepted and timestamped. This is the unit of replication.
+/// A proposal that a node has accepted and timestamped. This is the unit of replication.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Operation {
     /// The node incarnation that accepted it.
@@ -268,7 +268,7 @@ pub(crate) struct RecoveredLog {
     pub(crate) revoked: BTreeMap<(ReplicaId, u64), Outcome>,
 }
 
-/// A replica's durable log. Callers must serialize writes, which they do with the replica lock.
+/// A node's durable log. Callers must serialize writes, which they do with the protocol lock.
 #[derive(Debug)]
 pub(crate) struct OperationLog {
     store: Arc<dyn LogStore>,

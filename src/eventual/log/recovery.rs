@@ -1,5 +1,5 @@
 //! Log recovery: scans the operation log, without modifying it, to rebuild its in-memory state and
-//! collect what the replica needs at startup.
+//! collect what the node needs at startup.
 //!
 //! Each log record stores the incarnation that wrote it in place of a Raft term.
 

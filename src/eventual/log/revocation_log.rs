@@ -1,7 +1,8 @@
 //! Persists revocations and the state of [`RevocationOutbox`] in the operation log.
 //!
-//! A revocation is always logged before the entry that makes its operation final. The replica never
-//! compares a final response again, so a crash between the two would otherwise lose the revocation.
+//! A revocation is always logged before the entry that makes its operation final. The protocol
+//! state never compares a final response again, so a crash between the two would otherwise lose the
+//! revocation.
 //!
 //! An entry holds the whole outbox state, which grows with restarts. Acknowledgements therefore wait
 //! for [`OperationLog::flush_acks`], and a crash can repeat the notices of the last heartbeat. Every

@@ -23,7 +23,7 @@ use crate::{
     error::{Error, ErrorCode},
     eventual::{
         context::EventualContext,
-        store::{ReplicaStore, log_write_error},
+        store::{ProtocolStore, log_write_error},
         types::{
             EventualMembership, GRACE_PERIOD,
             paxos::{PaxosRequest, PaxosResponse},
@@ -40,7 +40,7 @@ use crate::{
 /// Runs membership changes, and adopts those that peers have made.
 pub(crate) struct MembershipService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     prober: Arc<PeerProber<R>>,
     paxos: Arc<PaxosService<R>>,
     split_brain: Arc<SplitBrainResolver<R>>,
@@ -53,7 +53,7 @@ pub(crate) struct MembershipService<R: Runtime> {
 impl<R: Runtime> MembershipService<R> {
     pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
+        store: Arc<ProtocolStore<R>>,
         prober: Arc<PeerProber<R>>,
         paxos: Arc<PaxosService<R>>,
         split_brain: Arc<SplitBrainResolver<R>>,
@@ -104,7 +104,7 @@ impl<R: Runtime> MembershipService<R> {
         if changes_addr
             && self
                 .store
-                .inspect(|replica| node == self.ctx.identity.node || replica.is_reachable(node))?
+                .inspect(|protocol| node == self.ctx.identity.node || protocol.is_reachable(node))?
         {
             return Err(Error::invalid(format!(
                 "node {node} is already a running member; give the new node a different ID"
@@ -150,8 +150,8 @@ impl<R: Runtime> MembershipService<R> {
             .iter()
             .filter(|(other, other_addr)| **other != node && *other_addr == addr);
         let node_id = self.ctx.identity.node;
-        match self.store.inspect(|replica| {
-            same_addr.find(|(other, _)| **other == node_id || replica.is_reachable(**other))
+        match self.store.inspect(|protocol| {
+            same_addr.find(|(other, _)| **other == node_id || protocol.is_reachable(**other))
         })? {
             Some((other, _)) => Err(Error::invalid(format!(
                 "node {other} already runs at {addr}; give node {node} its own address"
@@ -169,7 +169,7 @@ impl<R: Runtime> MembershipService<R> {
                  you specified the right node ID"
             )));
         }
-        if self.store.inspect(|replica| replica.is_reachable(node))? {
+        if self.store.inspect(|protocol| protocol.is_reachable(node))? {
             return Err(still_running_error(node));
         }
         Ok(())
@@ -180,7 +180,7 @@ impl<R: Runtime> MembershipService<R> {
     async fn wait_until_joined(&self, deadline: R::Instant) -> Result<(), Error> {
         loop {
             let unblocked = self.ctx.writes_unblocked.notified();
-            if !self.store.inspect(|replica| replica.is_joining())? {
+            if !self.store.inspect(|protocol| protocol.is_joining())? {
                 return Ok(());
             }
             if R::timeout_at(deadline, unblocked).await.is_err() {
@@ -200,7 +200,7 @@ impl<R: Runtime> MembershipService<R> {
         self.ctx.ensure_running()?;
         if let Some(node) = self
             .store
-            .inspect(|replica| replica.peer_pending_initial_sync().or(replica.legacy_peer()))?
+            .inspect(|protocol| protocol.peer_pending_initial_sync().or(protocol.legacy_peer()))?
         {
             return Err(Error::Unavailable(format!(
                 "the membership cannot change yet. Either node {node} has not been contacted \
@@ -261,7 +261,7 @@ impl<R: Runtime> MembershipService<R> {
     /// brain. The caller must hold the membership change lock.
     async fn apply_membership(&self, next: EventualMembership) -> Result<(), Error> {
         let node_id = self.ctx.identity.node;
-        let is_new = self.store.inspect(|replica| replica.is_new())?;
+        let is_new = self.store.inspect(|protocol| protocol.is_new())?;
         // If a forced recovery removed this node, try to overrule it, because the removed members
         // may still be a running majority. A new node never joined, so it has nothing to contest.
         let next = if is_new { next } else { self.split_brain.contest_recovery(next).await? };
@@ -295,7 +295,7 @@ impl<R: Runtime> MembershipService<R> {
 
         let (version_vector, drained) = self
             .store
-            .inspect(|replica| (replica.version_vector().clone(), replica.drained_peers()))?;
+            .inspect(|protocol| (protocol.version_vector().clone(), protocol.drained_peers()))?;
         // A new node's configured `peers` are not a previous membership, so infer no removals.
         let previous_ids = if is_new { next.ids() } else { previous_ids };
         let saved = self
@@ -349,11 +349,12 @@ impl<R: Runtime> MembershipService<R> {
         Error::Stopped(reason)
     }
 
-    /// Switches the replica and the replication tasks to a membership that is already durable.
+    /// Switches the protocol state and the replication tasks to a membership that is already
+    /// durable.
     fn activate_membership(&self, next: EventualMembership) -> Result<(), Error> {
         self.ctx.schemas.retain_members(|node| next.nodes.contains_key(&node));
-        self.store.with_replica(|replica| {
-            replica.set_members(&next.ids());
+        self.store.with_protocol(|protocol| {
+            protocol.set_members(&next.ids());
             Ok(())
         })?;
         {
@@ -378,7 +379,7 @@ impl<R: Runtime> MembershipService<R> {
                 result.as_ref().is_err_and(|error| error.code() == ErrorCode::NotNow)
                     && nodes_removed_by(&op)
                         .iter()
-                        .any(|node| self.store.replica().is_peer_draining(*node));
+                        .any(|node| self.store.protocol().is_peer_draining(*node));
             if !should_retry || R::Instant::now() >= deadline {
                 return result;
             }

@@ -10,7 +10,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    eventual::{context::EventualContext, protocol::Replica, store::ReplicaStore},
+    eventual::{context::EventualContext, protocol::ProtocolState, store::ProtocolStore},
     runtime::{
         Instant, Runtime,
         test_hooks::injected_bugs::{Bug, bug_injected},
@@ -28,11 +28,11 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
 /// Stops accepting writes, and waits until peers have this node's operations.
 pub(crate) struct Drainer<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
 }
 
 impl<R: Runtime> Drainer<R> {
-    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ProtocolStore<R>>) -> Self {
         Self { ctx, store }
     }
 
@@ -43,11 +43,11 @@ impl<R: Runtime> Drainer<R> {
         self.start_draining();
         // Also wait until the peers acknowledge that this node is leaving. If two members drain at
         // once, at least one of them then learns that the other is leaving too.
-        self.replicate_until(timeout, |replica| {
-            replica.is_safe_to_remove() && replica.is_leave_acked()
+        self.replicate_until(timeout, |protocol| {
+            protocol.is_safe_to_remove() && protocol.is_leave_acked()
         })
         .await;
-        self.store.replica().is_safe_to_remove()
+        self.store.protocol().is_safe_to_remove()
     }
 
     /// Drains before a shutdown. Any peer's copy is enough here, because nodes that merely shut
@@ -58,8 +58,8 @@ impl<R: Runtime> Drainer<R> {
             // Injected bug: shuts down without replicating the remaining writes.
             return;
         }
-        if self.replicate_until(self.ctx.config.request_timeout, Replica::is_drained).await {
-            self.replicate_until(LEAVE_ACK_TIMEOUT, Replica::is_leave_acked).await;
+        if self.replicate_until(self.ctx.config.request_timeout, ProtocolState::is_drained).await {
+            self.replicate_until(LEAVE_ACK_TIMEOUT, ProtocolState::is_leave_acked).await;
         } else if self.ctx.ensure_running().is_ok() {
             tracing::warn!(
                 node = self.ctx.identity.node,
@@ -72,11 +72,11 @@ impl<R: Runtime> Drainer<R> {
     /// Stops accepting writes.
     pub(crate) fn start_draining(&self) {
         // Ignore the error: a stopped node accepts no writes anyway.
-        let _ = self.store.with_replica(|replica| {
+        let _ = self.store.with_protocol(|protocol| {
             // After a restart, the hybrid logical clock resumes from its ceiling, the persisted
             // upper bound on its timestamps. Lower the ceiling, or the clock would start up to a
             // second ahead of the wall clock.
-            if let (Some(ceiling), Some(log)) = (replica.start_draining(), self.store.log()) {
+            if let (Some(ceiling), Some(log)) = (protocol.start_draining(), self.store.log()) {
                 log.save_ceiling(ceiling, ignore_flush_result());
             }
             Ok(())
@@ -84,12 +84,16 @@ impl<R: Runtime> Drainer<R> {
     }
 
     /// Wakes replication and waits up to `timeout` for `is_done`. Returns whether it became true.
-    async fn replicate_until(&self, timeout: Duration, is_done: fn(&Replica) -> bool) -> bool {
+    async fn replicate_until(
+        &self,
+        timeout: Duration,
+        is_done: fn(&ProtocolState) -> bool,
+    ) -> bool {
         let deadline = R::Instant::now() + timeout.min(TIMEOUT_MAX);
         self.ctx.wake_replication();
         loop {
             let exchanged = self.ctx.peer_exchanged.notified();
-            match self.store.with_replica(|replica| Ok(is_done(replica))) {
+            match self.store.with_protocol(|protocol| Ok(is_done(protocol))) {
                 // Not done yet: check again after the next exchange, unless the deadline passes.
                 Ok(false) if R::timeout_at(deadline, exchanged).await.is_ok() => {}
                 done => return done == Ok(true),

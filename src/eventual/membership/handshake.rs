@@ -29,7 +29,7 @@ use crate::{
         context::EventualContext,
         log::OperationLogEntry,
         protocol::PeerHandshake,
-        store::ReplicaStore,
+        store::ProtocolStore,
         types::{EventualMembership, HANDSHAKE_TIMEOUT, HlcTimestamp},
     },
     runtime::{
@@ -119,7 +119,7 @@ pub(crate) fn other_cluster_error(who: &str) -> Error {
 /// Validates handshakes in both directions, and applies what they report.
 pub(crate) struct HandshakeService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     prober: Arc<PeerProber<R>>,
     membership: Arc<MembershipService<R>>,
 }
@@ -127,7 +127,7 @@ pub(crate) struct HandshakeService<R: Runtime> {
 impl<R: Runtime> HandshakeService<R> {
     pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
+        store: Arc<ProtocolStore<R>>,
         prober: Arc<PeerProber<R>>,
         membership: Arc<MembershipService<R>>,
     ) -> Self {
@@ -165,30 +165,30 @@ impl<R: Runtime> HandshakeService<R> {
 
         self.membership.adopt_membership(members).await?;
         let members = self.ctx.membership().members.clone();
-        self.store.with_replica(|replica| {
+        self.store.with_protocol(|protocol| {
             // Injected bug: lets a retired disk rejoin.
             let is_caller_retired =
-                replica.is_retired(disk_id) && !bug_injected(Bug::RetiredReturns);
+                protocol.is_retired(disk_id) && !bug_injected(Bug::RetiredReturns);
             // A node calls itself every second, and its own copy replicates none of its writes.
             let version_vector =
                 if node == self.ctx.identity.node && disk_id == self.ctx.identity.disk {
                     VersionVector::new()
                 } else {
-                    replica.version_vector().clone()
+                    protocol.version_vector().clone()
                 };
             Ok(HandshakeResponse {
                 app_version: Some(self.ctx.machine.app_version),
                 initial_app_version: log.initial_app_version(),
                 cluster_id: log.cluster_id(),
-                caller_op_counts: replica.op_counts_of(node),
+                caller_op_counts: protocol.op_counts_of(node),
                 version_vector,
                 protocol_version: PROTOCOL_VERSION,
                 uptime_ms: self.ctx.wall_clock.uptime_ms().unsigned_abs(),
-                author: replica.author(),
+                author: protocol.author(),
                 disk_id: self.ctx.identity.disk,
                 members,
                 is_caller_retired,
-                caller_closed_timestamp: replica.highest_closed_by(node),
+                caller_closed_timestamp: protocol.highest_closed_by(node),
                 wall_ms: self.ctx.wall_clock.now_ms(),
             })
         })
@@ -206,8 +206,8 @@ impl<R: Runtime> HandshakeService<R> {
         if !cluster_ids_compatible(response.cluster_id, log.cluster_id()) {
             return Err(other_cluster_error(&format!("node {node} at {}", peer.addr)));
         }
-        if self.store.inspect(|replica| {
-            have_different_backups(replica.version_vector(), &response.version_vector)
+        if self.store.inspect(|protocol| {
+            have_different_backups(protocol.version_vector(), &response.version_vector)
         })? {
             return Err(Error::Unavailable(format!(
                 "node {node} belongs to another cluster: the two nodes were not restored from the \
@@ -216,7 +216,7 @@ impl<R: Runtime> HandshakeService<R> {
             )));
         }
 
-        if !self.store.inspect(|replica| replica.has_handshake_with(node, response.author))? {
+        if !self.store.inspect(|protocol| protocol.has_handshake_with(node, response.author))? {
             self.fetch_peer_schema(node, peer).await?;
         }
 
@@ -233,7 +233,7 @@ impl<R: Runtime> HandshakeService<R> {
         };
         // Record the peer's version vector first. If this node turns out to be removed, the vector
         // shows which of its writes were replicated.
-        self.store.with_replica(|replica| Ok(replica.on_handshake(node, info)))??;
+        self.store.with_protocol(|protocol| Ok(protocol.on_handshake(node, info)))??;
 
         if response.is_caller_retired {
             self.on_reported_retired(&response.members).await?;
@@ -251,25 +251,25 @@ impl<R: Runtime> HandshakeService<R> {
             && (peer_has_data
                 || log.initial_app_version().is_none_or(|local| initial_app_version < local))
             && log.initial_app_version() != Some(initial_app_version)
-            && self.store.inspect(|replica| replica.is_new())?
+            && self.store.inspect(|protocol| protocol.is_new())?
         {
             self.store
                 .persist_metadata(OperationLogEntry::InitialAppVersion(initial_app_version))
                 .await?;
-            self.store.with_replica(|replica| {
-                replica.set_initial_app_version(initial_app_version);
+            self.store.with_protocol(|protocol| {
+                protocol.set_initial_app_version(initial_app_version);
                 Ok(())
             })?;
         }
 
-        self.store.with_replica(|replica| {
-            replica.record_clock_sample(
+        self.store.with_protocol(|protocol| {
+            protocol.record_clock_sample(
                 node,
                 response.wall_ms,
                 self.ctx.wall_clock.wall_ms_at(sent_uptime_ms),
                 self.ctx.wall_clock.now_ms(),
             );
-            replica.observe_timestamp(response.caller_closed_timestamp);
+            protocol.observe_timestamp(response.caller_closed_timestamp);
             Ok(())
         })
     }
@@ -337,7 +337,7 @@ impl<R: Runtime> HandshakeService<R> {
         // one.
         let may_generate = !self.ctx.membership().members.is_forced();
         if may_generate
-            && self.store.inspect(|replica| replica.should_generate_cluster_id()) == Ok(true)
+            && self.store.inspect(|protocol| protocol.should_generate_cluster_id()) == Ok(true)
         {
             let cluster_id = 1 + R::random_below(u64::MAX - 1);
             // If the write fails, a later pass generates a new ID.
@@ -355,7 +355,7 @@ impl<R: Runtime> HandshakeService<R> {
     /// were lost. Call this after trying to contact every peer.
     pub(crate) fn detect_disk_rollback(&self) {
         // `None` means that there was no rollback.
-        let Ok(Some(lost)) = self.store.inspect(|replica| replica.ops_lost_to_rollback()) else {
+        let Ok(Some(lost)) = self.store.inspect(|protocol| protocol.ops_lost_to_rollback()) else {
             return;
         };
         tracing::warn!(

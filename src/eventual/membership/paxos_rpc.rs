@@ -18,7 +18,7 @@ use crate::{
     eventual::{
         context::EventualContext,
         log::OperationLogEntry,
-        store::ReplicaStore,
+        store::ProtocolStore,
         types::{
             EventualMembership,
             paxos::{PaxosRequest, PaxosResponse, is_quorum},
@@ -51,13 +51,13 @@ impl Rpc for PaxosRequest {
 /// Acts as this node's Paxos proposer and acceptor.
 pub(crate) struct PaxosService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     /// Serializes updates to the Paxos acceptor state.
     acceptor_lock: tokio::sync::Mutex<()>,
 }
 
 impl<R: Runtime> PaxosService<R> {
-    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ProtocolStore<R>>) -> Self {
         Self { ctx, store, acceptor_lock: tokio::sync::Mutex::default() }
     }
 
@@ -179,8 +179,8 @@ impl<R: Runtime> PaxosService<R> {
 
         // In the prepare phase, veto the removal of a member that this node can still reach.
         if request.proposed.is_none() {
-            let running = self.store.inspect(|replica| {
-                request.removed.iter().copied().find(|node| replica.is_reachable(*node))
+            let running = self.store.inspect(|protocol| {
+                request.removed.iter().copied().find(|node| protocol.is_reachable(*node))
             })?;
             if let Some(node) = running {
                 return Ok(PaxosResponse::StillRunning(node));

@@ -13,7 +13,7 @@ use crate::{
     eventual::{
         context::EventualContext,
         log::OperationLogEntry,
-        store::ReplicaStore,
+        store::ProtocolStore,
         types::{EventualMembership, HANDSHAKE_TIMEOUT},
     },
     runtime::{
@@ -27,11 +27,11 @@ use crate::{
 /// Sends handshake requests, without adopting anything from the responses.
 pub(crate) struct PeerProber<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
 }
 
 impl<R: Runtime> PeerProber<R> {
-    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ProtocolStore<R>>) -> Self {
         Self { ctx, store }
     }
 
@@ -64,7 +64,7 @@ impl<R: Runtime> PeerProber<R> {
         let Ok(Some(response)) = self.send_handshake(&peer, HANDSHAKE_TIMEOUT).await else {
             return Ok(());
         };
-        let local = self.store.inspect(|replica| replica.author());
+        let local = self.store.inspect(|protocol| protocol.author());
         // If the responder is this very process, there is no clone.
         // Injected bug: ignores another process that has this node's ID.
         if local.is_ok_and(|local| local == response.author) || bug_injected(Bug::CopyUnnoticed) {
@@ -97,7 +97,7 @@ impl<R: Runtime> PeerProber<R> {
                 .map(|response| response.version_vector)
         });
         let reported = join_all(requests).await.into_iter().flatten();
-        let known = self.store.inspect(|replica| replica.replicated_on(&members.ids()));
+        let known = self.store.inspect(|protocol| protocol.replicated_on(&members.ids()));
         let previously_logged = self.store.log().and_then(|log| log.replicated_at_exclusion());
         let mut replicated = VersionVector::new();
         for (author, sequence) in reported.chain(known).chain(previously_logged).flatten() {
@@ -105,8 +105,8 @@ impl<R: Runtime> PeerProber<R> {
             *highest = sequence.max(*highest);
         }
 
-        let has_unreplicated = self.store.inspect(|replica| {
-            replica
+        let has_unreplicated = self.store.inspect(|protocol| {
+            protocol
                 .version_vector()
                 .iter()
                 .any(|(author, n)| replicated.get(author).is_none_or(|up_to| up_to < n))

@@ -33,7 +33,7 @@ use crate::{
         context::EventualContext,
         log::{Operation, RecoveredLog},
         protocol::FenceReason,
-        store::ReplicaStore,
+        store::ProtocolStore,
         types::{
             EventualMembership, GRACE_PERIOD, HANDSHAKE_TIMEOUT, HlcTimestamp, SyncDigest,
             digest::contains_op, paxos::is_quorum,
@@ -103,7 +103,7 @@ fn peers(members: &EventualMembership) -> impl Iterator<Item = (NodeId, Peer)> +
 /// Contests another node's forced recovery, or surrenders if this node's was overruled.
 pub(crate) struct SplitBrainResolver<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     prober: Arc<PeerProber<R>>,
     paxos: Arc<PaxosService<R>>,
     drainer: Arc<Drainer<R>>,
@@ -112,7 +112,7 @@ pub(crate) struct SplitBrainResolver<R: Runtime> {
 impl<R: Runtime> SplitBrainResolver<R> {
     pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
+        store: Arc<ProtocolStore<R>>,
         prober: Arc<PeerProber<R>>,
         paxos: Arc<PaxosService<R>>,
         drainer: Arc<Drainer<R>>,
@@ -186,7 +186,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
             ContestOutcome::Undecided => {
                 // Reject writes only after a grace period, not because of one lost response.
                 if self.start_or_read_exclusion_timer() > GRACE_PERIOD {
-                    self.store.replica().fence_writes(FenceReason::Contested);
+                    self.store.protocol().fence_writes(FenceReason::Contested);
                 }
                 Err(undecided())
             }
@@ -202,8 +202,9 @@ impl<R: Runtime> SplitBrainResolver<R> {
         });
         let rival_wall_ms =
             join_all(handshakes).await.into_iter().flatten().map(|it| it.wall_ms).max();
-        rival_wall_ms
-            .unwrap_or_else(|| self.store.replica().corrected_wall_ms(self.ctx.wall_clock.now_ms()))
+        rival_wall_ms.unwrap_or_else(|| {
+            self.store.protocol().corrected_wall_ms(self.ctx.wall_clock.now_ms())
+        })
     }
 
     /// Sends this node's log to the winning side, asks to be removed, and stops.
@@ -286,7 +287,7 @@ impl<R: Runtime> SplitBrainResolver<R> {
             wall_ms: self.ctx.wall_clock.now_ms(),
             version_vector: VersionVector::new(),
             closed_timestamp: HlcTimestamp(0),
-            last_local_op: (self.store.replica().author(), 0),
+            last_local_op: (self.store.protocol().author(), 0),
             state_hash: None,
         };
 

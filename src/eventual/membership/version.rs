@@ -34,7 +34,7 @@ use crate::{
     eventual::{
         context::EventualContext,
         propose::{Proposer, Token},
-        store::ReplicaStore,
+        store::ProtocolStore,
     },
     handle::require_runtime,
     runtime::{Instant, Runtime},
@@ -49,7 +49,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Proposes the initial cluster version and later upgrades.
 pub(crate) struct VersionNegotiator<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     proposer: Arc<Proposer<R>>,
     peer_versions: PeerVersions,
 }
@@ -57,7 +57,7 @@ pub(crate) struct VersionNegotiator<R: Runtime> {
 impl<R: Runtime> VersionNegotiator<R> {
     pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
+        store: Arc<ProtocolStore<R>>,
         proposer: Arc<Proposer<R>>,
     ) -> Self {
         Self { ctx, store, proposer, peer_versions: PeerVersions::default() }
@@ -82,7 +82,7 @@ impl<R: Runtime> VersionNegotiator<R> {
         &self,
         deadline: R::Instant,
     ) -> Result<ClusterVersion, Error> {
-        match self.store.inspect(|replica| replica.cluster_version())? {
+        match self.store.inspect(|protocol| protocol.cluster_version())? {
             Some(version) => Ok(version),
             None => Box::pin(self.propose_initial_version(deadline)).await,
         }
@@ -107,8 +107,9 @@ impl<R: Runtime> VersionNegotiator<R> {
 
         // Members that have not reported a version may run an older one. In that case, leave the
         // application version unset. `propose_app_version_upgrade` raises it later.
-        let app_version =
-            self.store.inspect(|replica| replica.min_app_version(self.ctx.machine.app_version))?;
+        let app_version = self
+            .store
+            .inspect(|protocol| protocol.min_app_version(self.ctx.machine.app_version))?;
         let version = match app_version {
             Some(app_version) => {
                 ClusterVersion::with_agreed_app_version(self.ctx.machine.encoding, app_version)
@@ -119,7 +120,7 @@ impl<R: Runtime> VersionNegotiator<R> {
         let proposal =
             Proposal::new(random_request_id::<R>(), ProposalKind::SetVersion(version), &[]);
         let result = self.proposer.accept_local(proposal, &mut Token::default(), deadline).await;
-        match (self.store.inspect(|replica| replica.cluster_version())?, result) {
+        match (self.store.inspect(|protocol| protocol.cluster_version())?, result) {
             // Either our proposal or another member's took effect.
             (Some(version), _) => Ok(version),
             // Only our proposal's outcome is unknown. The client's command was never submitted.
@@ -130,10 +131,10 @@ impl<R: Runtime> VersionNegotiator<R> {
 
     /// Proposes a higher application version once all members run it.
     pub(crate) async fn propose_app_version_upgrade(&self) {
-        let upgrade = self.store.with_replica(|replica| {
-            let release = replica.min_app_version(self.ctx.machine.app_version);
-            let upgrade = release.filter(|release| !replica.has_agreed_app_version(*release));
-            Ok(replica.cluster_version().zip(upgrade))
+        let upgrade = self.store.with_protocol(|protocol| {
+            let release = protocol.min_app_version(self.ctx.machine.app_version);
+            let upgrade = release.filter(|release| !protocol.has_agreed_app_version(*release));
+            Ok(protocol.cluster_version().zip(upgrade))
         });
         let Ok(Some((version, release))) = upgrade else { return };
         let version = ClusterVersion::with_agreed_app_version(version.encoding, release);

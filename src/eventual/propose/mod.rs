@@ -21,8 +21,8 @@ use tokio::sync::oneshot;
 use super::{
     context::{EventualContext, halfway_to},
     log::HlcOffset,
-    protocol::{Replica, ReplicaError, ceiling_reached_error},
-    store::{FsyncReceiver, ReplicaStore},
+    protocol::{ProtocolError, ProtocolState, ceiling_reached_error},
+    store::{FsyncReceiver, ProtocolStore},
 };
 use crate::{
     command::{
@@ -52,11 +52,11 @@ pub(crate) fn fsync_timeout_error() -> Error {
 /// Turns proposals into durable operations of this node.
 pub(crate) struct Proposer<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
 }
 
 impl<R: Runtime> Proposer<R> {
-    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ProtocolStore<R>>) -> Self {
         Self { ctx, store }
     }
 
@@ -72,10 +72,10 @@ impl<R: Runtime> Proposer<R> {
         let wait_deadline = halfway_to::<R>(deadline);
         let (outcome, receipt, synced) = loop {
             let unblocked = self.ctx.writes_unblocked.notified();
-            let (mut results, synced) = self.store.with_replica(|replica| {
-                let accepted = self.apply_and_log(replica, vec![Ok(proposal.clone())])?;
+            let (mut results, synced) = self.store.with_protocol(|protocol| {
+                let accepted = self.apply_and_log(protocol, vec![Ok(proposal.clone())])?;
                 if matches!(accepted.0[..], [AcceptResult::Accepted(..)]) {
-                    token.observe_replica(replica);
+                    token.observe_protocol(protocol);
                 }
                 Ok(accepted)
             })?;
@@ -105,12 +105,12 @@ impl<R: Runtime> Proposer<R> {
 
     /// Returns an error if some member's schema would ignore a field of the command, which would
     /// make its state diverge permanently.
-    fn ignored_field_error(&self, replica: &Replica, proposal: &Proposal) -> Option<Error> {
+    fn ignored_field_error(&self, protocol: &ProtocolState, proposal: &Proposal) -> Option<Error> {
         let command = Some(proposal.command()).filter(|command| !command.is_empty())?;
         let (node, field) = self
             .ctx
             .schemas
-            .find_ignored_field(command, |node| replica.members().contains(&node))?;
+            .find_ignored_field(command, |node| protocol.members().contains(&node))?;
         Some(Error::refused(
             ErrorCode::OlderRelease,
             format!(
@@ -128,12 +128,12 @@ impl<R: Runtime> Proposer<R> {
     /// result is `Blocked`, so the results line up with the caller's batch.
     pub(crate) fn apply_and_log(
         &self,
-        replica: &mut Replica,
+        protocol: &mut ProtocolState,
         proposals: Vec<Result<Proposal, Error>>,
-    ) -> Result<(Vec<AcceptResult>, FsyncReceiver), ReplicaError> {
+    ) -> Result<(Vec<AcceptResult>, FsyncReceiver), ProtocolError> {
         let wall_ms = self.ctx.wall_clock.now_ms();
-        self.update_hlc_offset(replica, wall_ms)?;
-        let node_blocker = replica.write_blocker(wall_ms);
+        self.update_hlc_offset(protocol, wall_ms)?;
+        let node_blocker = protocol.write_blocker(wall_ms);
 
         let mut ready = Vec::with_capacity(proposals.len());
         let mut rejects_reuse_flags = Vec::with_capacity(proposals.len());
@@ -141,9 +141,9 @@ impl<R: Runtime> Proposer<R> {
         let classify = |proposal: Result<Proposal, Error>| match proposal {
             Err(blocker) => Some(AcceptResult::Blocked(blocker)),
             Ok(proposal) => {
-                let rejection = replica
+                let rejection = protocol
                     .rejection_for(&proposal)
-                    .or_else(|| self.ignored_field_error(replica, &proposal))
+                    .or_else(|| self.ignored_field_error(protocol, &proposal))
                     .map(AcceptResult::Rejected);
                 let result = rejection.or_else(|| node_blocker.clone().map(AcceptResult::Blocked));
                 if result.is_none() {
@@ -160,15 +160,16 @@ impl<R: Runtime> Proposer<R> {
         let results: Vec<Option<AcceptResult>> = proposals.into_iter().map(classify).collect();
 
         // Then apply the ready ones, and fill in their results in order.
-        let mut accepted = replica.accept_all(ready, wall_ms)?.into_iter().zip(rejects_reuse_flags);
+        let mut accepted =
+            protocol.accept_all(ready, wall_ms)?.into_iter().zip(rejects_reuse_flags);
         let mut operations = Vec::with_capacity(accepted.len());
         let mut responses = Vec::with_capacity(accepted.len());
         let mut next_accepted_result =
             || match accepted.next().expect("invariant: one for each fresh proposal") {
                 (Ok(operation), is_checked) => {
-                    let (outcome, mut response) = replica.record_local_response(&operation);
+                    let (outcome, mut response) = protocol.record_local_response(&operation);
                     if is_checked {
-                        response = replica.arrivals_mut().mark_key_checked(&operation, response);
+                        response = protocol.arrivals_mut().mark_key_checked(&operation, response);
                     }
                     let receipt = ReceiptId::from_operation(&operation);
                     responses.push(response);
@@ -191,7 +192,7 @@ impl<R: Runtime> Proposer<R> {
         if let Some(log) = self.store.log()
             && !operations.is_empty()
         {
-            log.append(operations, responses, self.store.flush_callback(replica, fsync_tx));
+            log.append(operations, responses, self.store.flush_callback(protocol, fsync_tx));
         }
         Ok((results, fsync_rx))
     }
@@ -200,17 +201,17 @@ impl<R: Runtime> Proposer<R> {
     /// all members subtract from later timestamps, so that commands see the correct time.
     pub(crate) fn update_hlc_offset(
         &self,
-        replica: &mut Replica,
+        protocol: &mut ProtocolState,
         wall_ms: u64,
-    ) -> Result<(), ReplicaError> {
-        let new_offset = replica.next_hlc_offset(wall_ms);
-        if new_offset.is_none() && replica.hlc_offset_ms() == 0 {
+    ) -> Result<(), ProtocolError> {
+        let new_offset = protocol.next_hlc_offset(wall_ms);
+        if new_offset.is_none() && protocol.hlc_offset_ms() == 0 {
             return Ok(());
         }
         let Some(log) = self.store.log() else { return Ok(()) };
 
         if let Some(ms) = new_offset
-            && replica.write_blocker(wall_ms).is_none()
+            && protocol.write_blocker(wall_ms).is_none()
         {
             let proposal = Proposal::new(
                 random_request_id::<R>(),
@@ -219,7 +220,7 @@ impl<R: Runtime> Proposer<R> {
             );
             // A rejection can be ignored: the next command is rejected too, so it cannot see the
             // wrong time.
-            if let Some(Ok(operation)) = replica.accept_all(vec![proposal], wall_ms)?.pop() {
+            if let Some(Ok(operation)) = protocol.accept_all(vec![proposal], wall_ms)?.pop() {
                 tracing::warn!(
                     node = self.ctx.identity.node,
                     lead = ?Duration::from_millis(ms),
@@ -228,18 +229,18 @@ impl<R: Runtime> Proposer<R> {
                      that new commands still see the correct time. The `lead` field of this log \
                      line shows that offset"
                 );
-                let responses = vec![replica.record_local_response(&operation).1];
+                let responses = vec![protocol.record_local_response(&operation).1];
                 log.append(
                     vec![operation],
                     responses,
-                    self.store.flush_callback(replica, oneshot::channel().0),
+                    self.store.flush_callback(protocol, oneshot::channel().0),
                 );
             }
         }
 
         log.save_hlc_offset(HlcOffset {
-            effective_from: replica.last_timestamp(),
-            offset_ms: replica.hlc_offset_ms(),
+            effective_from: protocol.last_timestamp(),
+            offset_ms: protocol.hlc_offset_ms(),
         });
         Ok(())
     }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     error::{Error, ErrorCode},
     eventual::{
-        protocol::{Replica, history_summary::FinalCut},
+        protocol::{ProtocolState, history_summary::FinalCut},
         types::{digest::contains_op, hlc::HlcTimestamp},
     },
     runtime::test_hooks::injected_bugs::{Bug, bug_injected},
@@ -34,15 +34,15 @@ pub struct Token {
 }
 
 impl Token {
-    /// Advances the token to cover everything that `replica` has, which must include everything that
-    /// the token covers already.
-    pub(crate) fn observe_replica(&mut self, replica: &Replica) {
-        let (cut, listed) = replica.summarize_history();
+    /// Advances the token to cover everything that `protocol` has, which must include everything
+    /// that the token covers already.
+    pub(crate) fn observe_protocol(&mut self, protocol: &ProtocolState) {
+        let (cut, listed) = protocol.summarize_history();
         self.seen = listed;
         if let Some(FinalCut { timestamp, count }) = cut {
             self.seen.insert(ReplicaId { node: count, incarnation: timestamp.0 }, CUT_SEQUENCE);
         }
-        self.stamp = self.stamp.max(replica.last_timestamp());
+        self.stamp = self.stamp.max(protocol.last_timestamp());
     }
 
     fn cut(&self) -> Option<FinalCut> {
@@ -55,17 +55,17 @@ impl Token {
         self.stamp = self.stamp.max(other.stamp);
     }
 
-    /// Advances the replica's HLC past this token's timestamp.
-    pub(crate) fn advance_clock_of(&self, replica: &mut Replica) {
-        replica.observe_timestamp(self.stamp);
+    /// Advances the node's HLC past this token's timestamp.
+    pub(crate) fn advance_clock_of(&self, protocol: &mut ProtocolState) {
+        protocol.observe_timestamp(self.stamp);
     }
 
-    /// Returns the reason why `replica` cannot serve this token yet: it is missing an operation, or
-    /// the token's timestamp is more than `ahead_max_ms` ahead of `physical_ms`, the physical time
-    /// of the replica's HLC. A timestamp that the HLC has already reached is never too far ahead.
+    /// Returns the reason why `protocol` cannot serve this token yet: it is missing an operation,
+    /// or the token's timestamp is more than `ahead_max_ms` ahead of `physical_ms`, the physical
+    /// time of the node's HLC. A timestamp that the HLC has already reached is never too far ahead.
     pub(crate) fn not_ready_reason(
         &self,
-        replica: &Replica,
+        protocol: &ProtocolState,
         physical_ms: u64,
         ahead_max_ms: u64,
     ) -> Option<String> {
@@ -73,26 +73,26 @@ impl Token {
             // Injected bug: serves the session without waiting for the operations in its token.
             return None;
         }
-        if let Some(missing) = self.missing_operations(replica) {
+        if let Some(missing) = self.missing_operations(protocol) {
             return Some(missing);
         }
         let ahead_ms = self.stamp.wall_ms().saturating_sub(physical_ms);
-        (self.stamp > replica.last_timestamp() && ahead_ms > ahead_max_ms)
+        (self.stamp > protocol.last_timestamp() && ahead_ms > ahead_max_ms)
             .then(|| format!("the session's timestamp is {ahead_ms} ms ahead of this node's clock"))
     }
 
-    /// Describes this token's operations that `replica` lacks, if any.
-    pub(crate) fn missing_operations(&self, replica: &Replica) -> Option<String> {
+    /// Describes this token's operations that `protocol` lacks, if any.
+    pub(crate) fn missing_operations(&self, protocol: &ProtocolState) -> Option<String> {
         let mut seen = self.seen.iter();
         if let Some((author, sequence)) =
-            seen.find(|(a, s)| !contains_op(replica.version_vector(), **a, **s))
+            seen.find(|(a, s)| !contains_op(protocol.version_vector(), **a, **s))
         {
             return Some(format!(
                 "this node has not yet received operation {sequence} of {author}, which the \
                  session has already seen"
             ));
         }
-        if self.cut().is_some_and(|cut| !replica.has_cut(cut)) {
+        if self.cut().is_some_and(|cut| !protocol.has_cut(cut)) {
             return Some(
                 "this node has not yet received all the final operations that the session has \
                  already seen"
@@ -102,12 +102,12 @@ impl Token {
         None
     }
 
-    /// Fails if `replica` lacks an operation that can no longer arrive. No operation in a token is
+    /// Fails if `protocol` lacks an operation that can no longer arrive. No operation in a token is
     /// later than the token's timestamp, and none can be inserted at or below the frontier's.
-    pub(crate) fn ensure_not_lost(&self, replica: &Replica) -> Result<(), Error> {
-        let frontier = replica.tentative().frontier();
+    pub(crate) fn ensure_not_lost(&self, protocol: &ProtocolState) -> Result<(), Error> {
+        let frontier = protocol.tentative().frontier();
         let is_passed = frontier.is_some_and(|(timestamp, _)| timestamp >= self.stamp);
-        if !is_passed || self.missing_operations(replica).is_none() {
+        if !is_passed || self.missing_operations(protocol).is_none() {
             return Ok(());
         }
         let reason = ErrorCode::NoLongerKept.with_message(

@@ -1,9 +1,11 @@
 //! Accepts local proposals by timestamping and applying them.
 //!
-//! This module also defines when a replica must delay or reject a request. A rejected proposal gets
+//! This module also defines when a node must delay or reject a request. A rejected proposal gets
 //! no timestamp and has no effect. The caller makes accepted operations durable.
 
-use super::{Replica, ReplicaError, backlog::Volume, ceiling_reached_error, peer::PeerReplica};
+use super::{
+    ProtocolError, ProtocolState, backlog::Volume, ceiling_reached_error, peer::PeerState,
+};
 use crate::{
     command::{
         applier,
@@ -13,14 +15,14 @@ use crate::{
     eventual::{log::Operation, types::HlcTimestamp},
 };
 
-impl Replica {
+impl ProtocolState {
     /// [`accept_all`](Self::accept_all) for one proposal.
     #[cfg(test)]
     pub(crate) fn accept(
         &mut self,
         proposal: Proposal,
         wall_ms: u64,
-    ) -> Result<Result<Operation, Error>, ReplicaError> {
+    ) -> Result<Result<Operation, Error>, ProtocolError> {
         let mut results = self.accept_all(vec![proposal], wall_ms)?;
         Ok(results.pop().expect("invariant: each proposal has a result"))
     }
@@ -31,7 +33,7 @@ impl Replica {
         &mut self,
         proposals: Vec<Proposal>,
         wall_ms: u64,
-    ) -> Result<Vec<Result<Operation, Error>>, ReplicaError> {
+    ) -> Result<Vec<Result<Operation, Error>>, ProtocolError> {
         let mut accepted = Vec::with_capacity(proposals.len());
         let physical_ms = self.hlc_physical_ms(wall_ms);
         let mut backlog = self.tentative.backlog();
@@ -96,7 +98,7 @@ impl Replica {
         self.check_backlog(backlog)
     }
 
-    /// Returns whether this replica has never had an operation or a timestamp ceiling.
+    /// Returns whether this node has never had an operation or a timestamp ceiling.
     pub(crate) fn is_new(&self) -> bool {
         self.version_vector.is_empty() && self.clock.ceiling() == HlcTimestamp(0)
     }
@@ -105,7 +107,7 @@ impl Replica {
     /// or because it must be upgraded.
     pub(crate) fn read_blocker(&self) -> Option<Error> {
         // A peer's digest may have arrived while its operations or snapshot are still in flight.
-        let is_ahead_of_us = |peer: &PeerReplica| !peer.has_synced && peer.has_sent_digest();
+        let is_ahead_of_us = |peer: &PeerState| !peer.has_synced && peer.has_sent_digest();
         let any_synced = self.peers.values().any(|peer| peer.has_synced);
         let is_caught_up =
             self.peers.is_empty() || any_synced && !self.peers.values().any(is_ahead_of_us);

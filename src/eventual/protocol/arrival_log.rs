@@ -1,4 +1,4 @@
-//! The operations that peers may still need, in the order in which they reached this replica.
+//! The operations that peers may still need, in the order in which they reached this node.
 //!
 //! The operation log on disk has the same order, so a count is enough to say which operations are
 //! durable. An operation's *position* is the number of operations that arrived before it.
@@ -30,7 +30,7 @@ use crate::{
     status::eventual::{ReplicaId, VersionVector},
 };
 
-/// A replica's operations in arrival order, with their responses.
+/// A node's operations in arrival order, with their responses.
 #[derive(Debug, Default)]
 pub(crate) struct ArrivalLog {
     /// The operations from position `compacted_count` on.

@@ -1,15 +1,15 @@
-//! Limits the *backlog*: the tentative operations, which a replica must keep in memory.
+//! Limits the *backlog*: the tentative operations, which a node must keep in memory.
 //!
-//! A replica at its limit rejects its own clients' writes. It never rejects a peer's operations,
+//! A node at its limit rejects its own clients' writes. It never rejects a peer's operations,
 //! because after a partition, both sides may be at the limit and need each other's operations.
 //!
-//! That alone does not protect a replica that cannot finalize while its peers can, for example
-//! because it cannot reach one of them. Such a replica stops advancing the closed timestamp in its
+//! That alone does not protect a node that cannot finalize while its peers can, for example
+//! because it cannot reach one of them. Such a node stops advancing the closed timestamp in its
 //! digests. Finality then stalls on its peers too, and they reach their own limits.
 
 use std::ops::Add;
 
-use super::Replica;
+use super::ProtocolState;
 use crate::{
     config::Config,
     error::{CodedError, Error, ErrorCode, overloaded},
@@ -67,7 +67,7 @@ impl Add for Volume {
     }
 }
 
-impl Replica {
+impl ProtocolState {
     /// Returns how much one peer may stage. All peers together get as much as the local backlog.
     pub(crate) fn stage_capacity(&self) -> Volume {
         let peers = self.peers.len().max(1) as u64;
@@ -108,7 +108,7 @@ impl Replica {
     /// Returns the highest closed timestamp to announce, if the backlog exceeds what all members
     /// together may accept.
     ///
-    /// The result is never below the oldest tentative operation, so replicas that hold each other
+    /// The result is never below the oldest tentative operation, so nodes that hold each other
     /// back still make progress.
     pub(super) fn closed_timestamp_cap(&self) -> Option<HlcTimestamp> {
         let members = self.peers.len() as u64 + 1;

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::Replica;
+use super::ProtocolState;
 use crate::{
     eventual::{log::Operation, types::digest::contains_op},
     status::eventual::{ReplicaId, VersionVector},
@@ -95,7 +95,7 @@ impl OverdueTimer {
     }
 }
 
-impl Replica {
+impl ProtocolState {
     /// Records that a sync request from `node` has arrived over the direct link.
     pub(crate) fn record_direct_request(&mut self, node: NodeId, uptime_ms: i64) {
         if let Some(peer) = self.peers.get_mut(&node) {

@@ -16,8 +16,8 @@
 //!   is retired and can never rejoin, because its operations might belong below the frontier.
 
 use super::{
-    Replica, ReplicaError,
-    tentative_log::{FinalPrefix, ReplicaState},
+    ProtocolError, ProtocolState,
+    tentative_log::{AppliedState, FinalPrefix},
 };
 use crate::{
     eventual::{
@@ -29,7 +29,7 @@ use crate::{
     types::ids::{DiskId, NodeId},
 };
 
-impl Replica {
+impl ProtocolState {
     /// Lets each announced closed timestamp take effect if its operations have all arrived.
     pub(super) fn activate_closed_timestamps(&mut self) {
         for peer in self.peers.values_mut() {
@@ -137,7 +137,7 @@ impl Replica {
     }
 
     /// Returns the final state and the operations that it includes.
-    pub(crate) fn final_state(&mut self) -> Result<(&ReplicaState, &FinalPrefix), ReplicaError> {
+    pub(crate) fn final_state(&mut self) -> Result<(&AppliedState, &FinalPrefix), ProtocolError> {
         Ok(self.tentative.final_state()?)
     }
 }

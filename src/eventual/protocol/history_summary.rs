@@ -1,13 +1,13 @@
-//! Describes all of a replica's operations in a size that does not grow with restarts.
+//! Describes all of a node's operations in a size that does not grow with restarts.
 //!
-//! A session's token must cover everything that a replica has, but the version vector has an entry
+//! A session's token must cover everything that a node has, but the version vector has an entry
 //! for every run of every node, because a member that has lost data may need any of them. The
 //! summary *folds* the runs that have ended and are wholly final into one [`FinalCut`], and lists
 //! only the other authors.
 //!
 //! # Invariants
 //!
-//! - Every operation of the replica is within the cut, or belongs to a listed author.
+//! - Every operation of the protocol state is within the cut, or belongs to a listed author.
 //! - A cut contains only final operations. Every member has stored those, so a member lacks a cut
 //!   only if it is new or has lost data, and never because it has yet to finalize it.
 //! - The author of the cut's last operation stays listed. The two sides of a split brain finalize
@@ -15,21 +15,21 @@
 
 use std::collections::BTreeSet;
 
-use super::Replica;
+use super::ProtocolState;
 use crate::{
     eventual::types::HlcTimestamp,
     status::eventual::{ReplicaId, VersionVector},
 };
 
 /// All operations up to a final timestamp. No further operation can fall in that range, so a
-/// replica that has `count` operations there has all of them.
+/// node that has `count` operations there has all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FinalCut {
     pub(crate) timestamp: HlcTimestamp,
     pub(crate) count: u64,
 }
 
-/// A replica's operations, as a cut and the authors that it may not cover.
+/// A node's operations, as a cut and the authors that it may not cover.
 #[derive(Debug)]
 pub(super) struct HistorySummary {
     cut: Option<FinalCut>,
@@ -46,14 +46,14 @@ impl HistorySummary {
     }
 }
 
-impl Replica {
+impl ProtocolState {
     /// Returns a cut and a version vector that together cover every operation here.
     pub(crate) fn summarize_history(&self) -> (Option<FinalCut>, VersionVector) {
         let entry = |author: &ReplicaId| Some((*author, *self.version_vector.get(author)?));
         (self.summary.cut, self.summary.listed.iter().filter_map(entry).collect())
     }
 
-    /// Returns whether this replica has every operation in `cut`.
+    /// Returns whether this node has every operation in `cut`.
     pub(crate) fn has_cut(&self, cut: FinalCut) -> bool {
         let tentative = self.tentative.iter().take_while(|it| it.timestamp <= cut.timestamp);
         self.tentative.final_count() + tentative.count() as u64 >= cut.count

@@ -1,19 +1,19 @@
 //! The replication protocol of eventual mode, without I/O.
 //!
-//! The caller feeds [`Replica`] local proposals, peers' operations and [`SyncDigest`]s, the time,
-//! and fsync completions. It gets back operations to log, operations to send, and this replica's
+//! The caller feeds [`ProtocolState`] local proposals, peers' operations and [`SyncDigest`]s, the
+//! time, and fsync completions. It gets back operations to log, operations to send, and this node's
 //! own digest. The caller also decides the membership.
 //!
-//! A replica keeps its operations in two orders. [`TentativeLog`] applies them in timestamp order.
+//! A node keeps its operations in two orders. [`TentativeLog`] applies them in timestamp order.
 //! Peers receive them in the order of the [`ArrivalLog`], and wait for those that a [`batch`]
-//! omits, so a replica that has an operation also has everything that its author had seen. This is
+//! omits, so a node that has an operation also has everything that its author had seen. This is
 //! Bayou's prefix property, and it provides causal delivery. An operation is never dropped for
 //! having a timestamp far in the future.
 //!
 //! # Terms
 //!
 //! - The *frontier* is the point in the order up to which operations are final.
-//! - A *digest* summarizes which operations a replica has, and carries its closed timestamp.
+//! - A *digest* summarizes which operations a node has, and carries its closed timestamp.
 //! - The *ceiling* is a durable upper bound on the timestamps that the node's HLC may issue.
 //! - To *accept* a proposal is to timestamp and apply it, which makes it an operation.
 //!
@@ -22,7 +22,7 @@
 //! - Only durable operations are sent, so a crash never undoes something that a peer has seen.
 //! - A digest's version vector covers only durable operations, so peers can rely on it after a
 //!   crash.
-//! - A new replica accepts no writes until it has caught up with every peer. Otherwise it could
+//! - A new node accepts no writes until it has caught up with every peer. Otherwise it could
 //!   assign a timestamp below a finality frontier that it does not know about.
 
 mod accept;
@@ -51,10 +51,10 @@ use self::{
     backlog::Volume,
     clock_skew::ClockSkew,
     history_summary::HistorySummary,
-    peer::PeerReplica,
+    peer::PeerState,
     state_hashes::{PeerStateHashes, tag_state_hash},
     tentative_log::{
-        FinalPrefix, ReplicaState, TentativeLog, TentativeLogError,
+        AppliedState, FinalPrefix, TentativeLog, TentativeLogError,
         background_replay::BackgroundReplay, deferred_state::DeferredState,
     },
 };
@@ -90,9 +90,9 @@ pub(super) fn ceiling_reached_error() -> Error {
     Error::Overloaded("writes are paused until the node has saved its clock state to disk".into())
 }
 
-/// A fatal error that stops the replica.
+/// A fatal error that stops the protocol state.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ReplicaError {
+pub(crate) enum ProtocolError {
     #[error(transparent)]
     TentativeLog(#[from] TentativeLogError),
     #[error("failed to decode an operation: {0}")]
@@ -116,7 +116,7 @@ pub(crate) enum ReplicaError {
     SharedState,
 }
 
-/// How far an operation has progressed on a replica.
+/// How far an operation has progressed on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OperationStatus {
     Missing,
@@ -141,9 +141,9 @@ enum OperationSource {
     Peer,
 }
 
-/// The settings that a replica needs.
+/// The settings that a node needs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ReplicaConfig {
+pub(crate) struct ProtocolConfig {
     /// The tentative operations at which local writes are rejected.
     pub(crate) backlog_max: Volume,
     /// How far timestamps may deviate from the majority's wall-clock time.
@@ -154,12 +154,12 @@ pub(crate) struct ReplicaConfig {
 
 /// One node's protocol state: its operations, its HLC and its view of each peer.
 #[derive(Debug)]
-pub(crate) struct Replica {
+pub(crate) struct ProtocolState {
     /// This node's ID and current incarnation.
     author: ReplicaId,
     /// The random ID of this node's data directory.
     disk_id: DiskId,
-    config: ReplicaConfig,
+    config: ProtocolConfig,
     clock: HybridClock,
     tentative: TentativeLog,
     /// The version vector of all operations here, durable or not.
@@ -182,11 +182,11 @@ pub(crate) struct Replica {
     recovered_vector: VersionVector,
     /// How many operations this node's recent incarnations accepted, according to its peers.
     reported_op_counts: BTreeMap<ReplicaId, u64>,
-    peers: BTreeMap<NodeId, PeerReplica>,
+    peers: BTreeMap<NodeId, PeerState>,
     skew: ClockSkew,
 }
 
-impl Replica {
+impl ProtocolState {
     /// Returns the author and sequence number of the first local operation whose final response
     /// differed in the replay at startup.
     ///
@@ -201,7 +201,7 @@ impl Replica {
     pub(crate) fn receive(
         &mut self,
         operations: Vec<Operation>,
-    ) -> Result<Vec<Operation>, ReplicaError> {
+    ) -> Result<Vec<Operation>, ProtocolError> {
         self.receive_with_replay(operations, None)
     }
 
@@ -212,7 +212,7 @@ impl Replica {
         &mut self,
         operations: Vec<Operation>,
         replayed: Option<BackgroundReplay>,
-    ) -> Result<Vec<Operation>, ReplicaError> {
+    ) -> Result<Vec<Operation>, ProtocolError> {
         let before = self.arrivals.count();
         self.insert_operations(operations, OperationSource::Peer, replayed)?;
         self.activate_closed_timestamps();
@@ -261,7 +261,7 @@ impl Replica {
         operations: Vec<Operation>,
         source: OperationSource,
         replayed: Option<BackgroundReplay>,
-    ) -> Result<(), ReplicaError> {
+    ) -> Result<(), ProtocolError> {
         let mut new_operations = Vec::new();
         for operation in operations {
             let last_sequence = self.version_vector.get(&operation.author).copied().unwrap_or(0);
@@ -318,7 +318,7 @@ impl Replica {
         })
     }
 
-    /// Returns whether a snapshot of `count` operations should be installed. A replica that has all
+    /// Returns whether a snapshot of `count` operations should be installed. A node that has all
     /// those operations finalizes them itself, because a snapshot would hide which of its responses
     /// the final order changed.
     pub(crate) fn should_install(&self, count: u64, final_prefix: &FinalPrefix) -> bool {
@@ -347,9 +347,9 @@ impl Replica {
     /// Installs a peer's snapshot if it is ahead of the local final state.
     pub(crate) fn install_snapshot(
         &mut self,
-        state: ReplicaState,
+        state: AppliedState,
         final_prefix: FinalPrefix,
-    ) -> Result<(), ReplicaError> {
+    ) -> Result<(), ProtocolError> {
         let covered = final_prefix.covered.clone();
         if let Some((timestamp, _)) = final_prefix.frontier {
             self.clock.observe(timestamp);
@@ -440,7 +440,7 @@ impl Replica {
     }
 
     /// Processes a digest from an incarnation that has responded at the member's address.
-    pub(crate) fn on_digest(&mut self, digest: SyncDigest) -> Result<(), ReplicaError> {
+    pub(crate) fn on_digest(&mut self, digest: SyncDigest) -> Result<(), ProtocolError> {
         if let Some(peer) = self.peers.get_mut(&digest.node_id) {
             peer.record_stored(&digest);
         }
@@ -448,7 +448,7 @@ impl Replica {
     }
 
     /// Processes a digest without counting its operations as stored by the member.
-    fn on_unverified_digest(&mut self, digest: SyncDigest) -> Result<(), ReplicaError> {
+    fn on_unverified_digest(&mut self, digest: SyncDigest) -> Result<(), ProtocolError> {
         if let Some(state_hash) = digest.state_hash {
             self.peer_hashes.record(digest.node_id, digest.author(), state_hash);
         }
@@ -467,7 +467,7 @@ impl Replica {
 
     /// Like [`on_digest`](Self::on_digest), for a digest in a response. Unlike an incoming request,
     /// a response proves which incarnation owns the member's address.
-    pub(crate) fn on_response_digest(&mut self, digest: SyncDigest) -> Result<(), ReplicaError> {
+    pub(crate) fn on_response_digest(&mut self, digest: SyncDigest) -> Result<(), ProtocolError> {
         if let Some(peer) = self.peers.get_mut(&digest.node_id) {
             peer.confirm_author(digest.author());
         }
@@ -573,7 +573,7 @@ impl Replica {
         self.clock.last()
     }
 
-    /// Returns this replica's node ID and incarnation.
+    /// Returns this node's node ID and incarnation.
     pub(crate) fn author(&self) -> ReplicaId {
         self.author
     }

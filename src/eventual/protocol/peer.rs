@@ -1,4 +1,4 @@
-//! A replica's view of one peer, built from handshakes and from [`SyncDigest`]s that may arrive out
+//! A node's view of one peer, built from handshakes and from [`SyncDigest`]s that may arrive out
 //! of order.
 //!
 //! # Invariants
@@ -24,7 +24,7 @@ const INCARNATIONS_MAX: usize = 4;
 
 /// The identity and replication progress of one peer.
 #[derive(Debug, Default)]
-pub(crate) struct PeerReplica {
+pub(crate) struct PeerState {
     /// The incarnation in the latest digest, or the default value before the first digest.
     pub(crate) author: ReplicaId,
     /// The value of `author` before it last changed, if it has changed since the last response.
@@ -56,7 +56,7 @@ pub(crate) struct PeerReplica {
     /// The effective closed timestamp: no new operation at or below it will come from this peer.
     pub(crate) closed_timestamp: HlcTimestamp,
     /// The oldest and the newest digest whose operations have not all arrived. Keeping the oldest
-    /// ensures progress for a replica that always lags slightly.
+    /// ensures progress for a node that always lags slightly.
     pending_digests: VecDeque<SyncDigest>,
     /// The number of digests whose closed timestamps have taken effect.
     pub(crate) activated_digests: u64,
@@ -82,7 +82,7 @@ pub(crate) struct PeerReplica {
     pub(super) wanted_members: BTreeSet<NodeId>,
 }
 
-impl PeerReplica {
+impl PeerState {
     /// Returns whether a digest has arrived from this peer.
     pub(super) fn has_sent_digest(&self) -> bool {
         self.author != ReplicaId::default()
@@ -231,7 +231,7 @@ mod tests {
     const FIRST: ReplicaId = ReplicaId { node: 3, incarnation: 1 };
     const SECOND: ReplicaId = ReplicaId { node: 3, incarnation: 2 };
 
-    fn receive_request(peer: &mut PeerReplica, author: ReplicaId) {
+    fn receive_request(peer: &mut PeerState, author: ReplicaId) {
         peer.on_digest(SyncDigest {
             node_id: author.node,
             members: BTreeSet::new(),
@@ -243,7 +243,7 @@ mod tests {
         });
     }
 
-    fn receive_response(peer: &mut PeerReplica, author: ReplicaId) {
+    fn receive_response(peer: &mut PeerState, author: ReplicaId) {
         peer.confirm_author(author);
         receive_request(peer, author);
     }
@@ -253,7 +253,7 @@ mod tests {
     fn clone_is_detected_in_any_order_of_requests() {
         let (original, clone) = (FIRST, SECOND);
         for clone_position in 0..3 {
-            let mut peer = PeerReplica::default();
+            let mut peer = PeerState::default();
             receive_response(&mut peer, original);
             for position in 0..3 {
                 let sender = if position == clone_position { clone } else { original };
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn restarted_peer_is_accepted_despite_delayed_messages_from_previous_run() {
-        let mut peer = PeerReplica::default();
+        let mut peer = PeerState::default();
         receive_request(&mut peer, SECOND);
         receive_request(&mut peer, FIRST);
         receive_response(&mut peer, FIRST);

@@ -1,6 +1,6 @@
 //! Peer tracking: identities, reachability, drain progress and validation of sync requests.
 //!
-//! A replica rejects messages from a peer with a different membership, and from a process that
+//! A node rejects messages from a peer with a different membership, and from a process that
 //! another incarnation has replaced. This module only keeps the state; the caller does the I/O.
 //!
 //! A peer's disk ID is 0 while it is unknown.
@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Replica, ReplicaError,
-    peer::{ClosedTimestampSample, PeerReplica},
+    ProtocolError, ProtocolState,
+    peer::{ClosedTimestampSample, PeerState},
 };
 use crate::{
     error::{
@@ -36,7 +36,7 @@ use crate::{
 /// less than 2^32, whereas a new disk starts anywhere below 2^63.
 const SAME_DISK_DISTANCE: u64 = 1 << 44;
 
-/// The parts of a handshake response that the replica records.
+/// The parts of a handshake response that the protocol state records.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerHandshake {
     pub(crate) author: ReplicaId,
@@ -62,7 +62,7 @@ pub(crate) enum FenceReason {
     Contested,
 }
 
-impl Replica {
+impl ProtocolState {
     /// Starts rejecting writes, because they would probably be lost.
     pub(crate) fn fence_writes(&mut self, reason: FenceReason) {
         self.write_fence = Some(reason);
@@ -189,22 +189,21 @@ impl Replica {
     /// Returns whether this node is new and still needs a first handshake, which supplies the
     /// initial application version and the cluster ID.
     pub(crate) fn awaits_first_handshake(&self) -> bool {
-        let is_contacted = |peer: &PeerReplica| peer.disk_id != 0 || peer.is_reachable();
+        let is_contacted = |peer: &PeerState| peer.disk_id != 0 || peer.is_reachable();
         self.is_new() && !self.peers.is_empty() && !self.peers.values().any(is_contacted)
     }
 
     /// Returns whether `node` is reachable on a disk other than `disk_id`. If so, the process that
     /// presented `disk_id` is a second one with that node ID.
     pub(crate) fn runs_on_other_disk(&self, node: NodeId, disk_id: DiskId) -> bool {
-        let has_other_disk = |peer: &PeerReplica| {
-            peer.is_reachable() && peer.disk_id != 0 && peer.disk_id != disk_id
-        };
+        let has_other_disk =
+            |peer: &PeerState| peer.is_reachable() && peer.disk_id != 0 && peer.disk_id != disk_id;
         disk_id != 0 && self.peers.get(&node).is_some_and(has_other_disk)
     }
 
     /// Returns how many operations each of a peer's recent incarnations reported accepting.
     pub(crate) fn op_counts_of(&self, node: NodeId) -> Vec<(ReplicaId, u64)> {
-        self.peers.get(&node).map(PeerReplica::op_counts).unwrap_or_default()
+        self.peers.get(&node).map(PeerState::op_counts).unwrap_or_default()
     }
 
     /// Returns how many of this node's operations exist on no member because its disk was rolled
@@ -280,7 +279,7 @@ impl Replica {
 
     /// Returns whether the last exchange with a peer succeeded.
     pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
-        self.peers.get(&node).is_some_and(PeerReplica::is_reachable)
+        self.peers.get(&node).is_some_and(PeerState::is_reachable)
     }
 
     /// Returns a reachable peer that has reported no disk ID, because its build has no handshake.
@@ -297,7 +296,7 @@ impl Replica {
     pub(crate) fn highest_closed_by(&self, node: NodeId) -> HlcTimestamp {
         self.peers
             .get(&node)
-            .map_or(HlcTimestamp(0), PeerReplica::highest_closed)
+            .map_or(HlcTimestamp(0), PeerState::highest_closed)
             .max(self.finality.final_up_to)
     }
 
@@ -305,9 +304,9 @@ impl Replica {
     /// Also lifts a `FenceReason::Contested` fence.
     pub(crate) fn set_members(&mut self, members: &BTreeSet<NodeId>) {
         self.peers.retain(|node, _| members.contains(node));
-        self.peers.values_mut().for_each(PeerReplica::reset_closed_timestamp);
+        self.peers.values_mut().for_each(PeerState::reset_closed_timestamp);
         for node in members.iter().filter(|node| **node != self.author.node) {
-            self.peers.entry(*node).or_insert_with(PeerReplica::newly_added);
+            self.peers.entry(*node).or_insert_with(PeerState::newly_added);
         }
         self.write_fence.take_if(|fence| *fence == FenceReason::Contested);
         self.skew.set_peers(self.peers.keys().copied().collect());
@@ -343,7 +342,7 @@ impl Replica {
     pub(crate) fn is_safe_to_remove(&self) -> bool {
         let local_ops =
             || self.version_vector.iter().filter(|(author, _)| author.node == self.author.node);
-        let has_local_ops = |peer: &PeerReplica| {
+        let has_local_ops = |peer: &PeerState| {
             local_ops()
                 .all(|(author, sequence)| contains_op(&peer.version_vector, *author, *sequence))
         };
@@ -354,7 +353,7 @@ impl Replica {
     }
 
     /// Returns whether each operation here is also on an eligible peer, or there are no peers.
-    fn is_replicated_to(&self, is_eligible: impl Fn(&PeerReplica) -> bool) -> bool {
+    fn is_replicated_to(&self, is_eligible: impl Fn(&PeerState) -> bool) -> bool {
         let is_replicated = |(author, sequence): (&ReplicaId, &u64)| {
             self.peers.values().any(|peer| {
                 is_eligible(peer) && contains_op(&peer.version_vector, *author, *sequence)
@@ -388,7 +387,7 @@ impl Replica {
         &mut self,
         mut digest: SyncDigest,
         is_draining: bool,
-    ) -> Result<(), ReplicaError> {
+    ) -> Result<(), ProtocolError> {
         let node = digest.node_id;
         if self.needs_handshake(node, digest.author()) {
             // The sender may be a second process with the member's ID. Ignore its closed timestamp,

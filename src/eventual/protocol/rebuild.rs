@@ -1,16 +1,16 @@
-//! Recomputes a replica's state from its snapshot and the operations that followed it.
+//! Recomputes a node's state from its snapshot and the operations that followed it.
 //!
 //! This is the remedy for a state whose clones share mutable data: every rollback checkpoint may
 //! then contain later commands. The snapshot is intact, because it was verified when it was saved,
-//! and the replica keeps all later operations in memory, in its arrival log.
+//! and the protocol state keeps all later operations in memory, in its arrival log.
 
 use super::{
-    Replica, ReplicaError,
-    tentative_log::{FinalPrefix, ReplicaState},
+    ProtocolError, ProtocolState,
+    tentative_log::{AppliedState, FinalPrefix},
 };
 use crate::{command::proposal::Proposal, eventual::types::digest::contains_op};
 
-impl Replica {
+impl ProtocolState {
     /// Whether the states in memory are clones that turned out to share data.
     pub(crate) fn needs_rebuild(&self) -> bool {
         self.tentative.current().applier.clone_check().is_tainted()
@@ -20,9 +20,9 @@ impl Replica {
     /// `None` if the snapshot is past that point, or if the log does not continue from it.
     pub(crate) fn replay_from(
         &self,
-        (mut state, prefix): (ReplicaState, FinalPrefix),
+        (mut state, prefix): (AppliedState, FinalPrefix),
         count: u64,
-    ) -> Result<Option<ReplicaState>, ReplicaError> {
+    ) -> Result<Option<AppliedState>, ProtocolError> {
         let mut operations: Vec<_> = self
             .arrivals
             .iter_from(0)
@@ -45,8 +45,8 @@ impl Replica {
     /// that is not installed yet, because installing it will replace the states anyway.
     pub(crate) fn rebuild(
         &mut self,
-        snapshot: (ReplicaState, FinalPrefix),
-    ) -> Result<(), ReplicaError> {
+        snapshot: (AppliedState, FinalPrefix),
+    ) -> Result<(), ProtocolError> {
         if let Some(base_state) = self.replay_from(snapshot, self.tentative.base_count())? {
             self.tentative.replace_base(base_state)?;
         }

@@ -1,4 +1,4 @@
-//! Recovers a replica from its snapshot and log, and checks the replay against what was final.
+//! Recovers a node from its snapshot and log, and checks the replay against what was final.
 
 use std::{
     cmp::Ordering,
@@ -6,13 +6,13 @@ use std::{
 };
 
 use super::{
-    FenceReason, OperationSource, Replica, ReplicaConfig, ReplicaError,
+    FenceReason, OperationSource, ProtocolConfig, ProtocolError, ProtocolState,
     arrival_log::ArrivalLog,
     clock_skew::ClockSkew,
     history_summary::HistorySummary,
-    peer::PeerReplica,
+    peer::PeerState,
     state_hashes::PeerStateHashes,
-    tentative_log::{FinalPrefix, ReplicaState, TentativeLog},
+    tentative_log::{AppliedState, FinalPrefix, TentativeLog},
 };
 use crate::{
     command::applier::Outcome,
@@ -32,56 +32,57 @@ use crate::{
     types::ids::{DiskId, NodeId},
 };
 
-impl Replica {
-    /// Recovers a replica by replaying the log on top of a snapshot's state.
+impl ProtocolState {
+    /// Recovers a node by replaying the log on top of a snapshot's state.
     ///
     /// # Errors
     /// Fails if the log has a gap or an invalid operation, or if the replay changes the final
-    /// state. After [`ReplicaError::SharedState`], the caller must try again with deep copies.
+    /// state. After [`ProtocolError::SharedState`], the caller must try again with deep copies.
     pub(crate) fn open(
         node: NodeId,
         disk_id: DiskId,
         members: &BTreeSet<NodeId>,
-        config: ReplicaConfig,
-        snapshot: (ReplicaState, FinalPrefix),
+        config: ProtocolConfig,
+        snapshot: (AppliedState, FinalPrefix),
         recovered: RecoveredLog,
-    ) -> Result<Self, ReplicaError> {
-        let mut replica = Self::from_snapshot(node, disk_id, members, config, snapshot, &recovered);
+    ) -> Result<Self, ProtocolError> {
+        let mut protocol =
+            Self::from_snapshot(node, disk_id, members, config, snapshot, &recovered);
         let RecoveredLog { metadata, operations, responses, revoked, .. } = recovered;
         let keys: Vec<_> = operations.iter().map(|o| (o.timestamp, o.author, o.sequence)).collect();
 
-        replica.arrivals.lower_compacted_vector(&operations);
-        replica.replay_log(operations)?;
+        protocol.arrivals.lower_compacted_vector(&operations);
+        protocol.replay_log(operations)?;
 
-        replica.restore_responses(&keys, responses, &metadata);
-        replica.changed_response = replica.tentative.find_changed_response(
+        protocol.restore_responses(&keys, responses, &metadata);
+        protocol.changed_response = protocol.tentative.find_changed_response(
             node,
             metadata.finality.final_up_to,
-            replica.arrivals.responses(),
+            protocol.arrivals.responses(),
             &revoked,
         );
 
         // Insertion stops at a gap, in which case the last operation is missing.
         if let Some(&(_, author, sequence)) = keys.last()
-            && !contains_op(&replica.version_vector, author, sequence)
+            && !contains_op(&protocol.version_vector, author, sequence)
         {
-            return Err(ReplicaError::LogGap { author, sequence });
+            return Err(ProtocolError::LogGap { author, sequence });
         }
-        replica.verify_state_hash(&metadata)?;
+        protocol.verify_state_hash(&metadata)?;
 
-        replica.arrivals.mark_durable(replica.arrivals.count());
-        replica.recovered_vector = replica.version_vector.clone();
-        replica.finalize(metadata.finality);
-        Ok(replica)
+        protocol.arrivals.mark_durable(protocol.arrivals.count());
+        protocol.recovered_vector = protocol.version_vector.clone();
+        protocol.finalize(metadata.finality);
+        Ok(protocol)
     }
 
-    /// Creates a replica that has only the snapshot's operations.
+    /// Creates a node that has only the snapshot's operations.
     fn from_snapshot(
         node: NodeId,
         disk_id: DiskId,
         members: &BTreeSet<NodeId>,
-        config: ReplicaConfig,
-        (initial, final_prefix): (ReplicaState, FinalPrefix),
+        config: ProtocolConfig,
+        (initial, final_prefix): (AppliedState, FinalPrefix),
         recovered: &RecoveredLog,
     ) -> Self {
         let metadata = &recovered.metadata;
@@ -114,18 +115,18 @@ impl Replica {
             recovered_vector: VersionVector::new(),
             reported_op_counts: BTreeMap::new(),
             skew: ClockSkew::new(config.clock_skew_max_ms, others.clone().collect()),
-            peers: others.map(|member| (member, PeerReplica::default())).collect(),
+            peers: others.map(|member| (member, PeerState::default())).collect(),
         }
     }
 
     /// Applies the logged operations. Fails if clones of the state turn out to share mutable data.
-    fn replay_log(&mut self, operations: Vec<Operation>) -> Result<(), ReplicaError> {
+    fn replay_log(&mut self, operations: Vec<Operation>) -> Result<(), ProtocolError> {
         self.insert_operations(operations, OperationSource::Log, None)?;
 
         let current = &self.tentative.current().applier;
         current.clone_check().check(current.machine());
         if self.needs_rebuild() {
-            return Err(ReplicaError::SharedState);
+            return Err(ProtocolError::SharedState);
         }
         Ok(())
     }
@@ -161,7 +162,7 @@ impl Replica {
     }
 
     /// Fails if the replay did not reproduce the logged hash of the final state.
-    fn verify_state_hash(&self, metadata: &LogMetadata) -> Result<(), ReplicaError> {
+    fn verify_state_hash(&self, metadata: &LogMetadata) -> Result<(), ProtocolError> {
         if let Some(logged_hash) = metadata.state_hash
             && let Some(state) =
                 self.tentative.state_at(logged_hash.op_count, metadata.finality.final_up_to)?
@@ -175,7 +176,7 @@ impl Replica {
             && hash != logged_hash.hash
         {
             let app_version = state.applier.effective_app_version();
-            return Err(ReplicaError::FinalStateChanged {
+            return Err(ProtocolError::FinalStateChanged {
                 count: logged_hash.op_count,
                 hash,
                 release: app_version,

@@ -1,12 +1,12 @@
-//! Connects [`ClockSkew`](super::clock_skew::ClockSkew) to the replica's HLC and replicated state.
+//! Connects [`ClockSkew`](super::clock_skew::ClockSkew) to the node's HLC and replicated state.
 //!
 //! `ClockSkew` has the rules, and judges the wall clocks partly by the time of the last timestamp.
 //! The methods here supply that time.
 
-use super::Replica;
+use super::ProtocolState;
 use crate::{transport::protocol_version::HLC_OFFSET_PROTOCOL, types::clock_offset::ClockOffset};
 
-impl Replica {
+impl ProtocolState {
     /// Returns the agreed offset of the HLC from wall-clock time.
     pub(crate) fn hlc_offset_ms(&self) -> u64 {
         self.tentative.current().applier.hlc_offset_ms()

@@ -10,7 +10,7 @@ use crate::{
         log::revocation_feed::RevocationNotice,
         propose::ReceiptId,
         protocol::OperationStatus,
-        store::ReplicaStore,
+        store::ProtocolStore,
     },
     runtime::Runtime,
     transport::{
@@ -23,11 +23,11 @@ use crate::{
 /// Resolves receipts and serves the revocation feed.
 pub(crate) struct ReceiptService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
 }
 
 impl<R: Runtime> ReceiptService<R> {
-    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ProtocolStore<R>>) -> Self {
         Self { ctx, store }
     }
 
@@ -82,10 +82,10 @@ impl<R: Runtime> ReceiptService<R> {
         let refused = |reason: &str| {
             Err(Error::refused(ErrorCode::NoLongerKept, format!("node {node} {reason}")))
         };
-        let (status, is_synced) = self.store.inspect(|replica| {
+        let (status, is_synced) = self.store.inspect(|protocol| {
             (
-                replica.operation_status(id.author, id.sequence, id.stamp),
-                replica.is_synced_with_all(),
+                protocol.operation_status(id.author, id.sequence, id.stamp),
+                protocol.is_synced_with_all(),
             )
         })?;
         match status {
@@ -146,8 +146,8 @@ impl<R: Runtime> ReceiptService<R> {
     pub(crate) fn acknowledge_notices(&self, number: u64) {
         if let Some(log) = self.store.log() {
             // If the node has stopped, the listing that follows reports it.
-            let _ = self.store.with_replica(|replica| {
-                log.ack_notices(number, replica.version_vector());
+            let _ = self.store.with_protocol(|protocol| {
+                log.ack_notices(number, protocol.version_vector());
                 Ok(())
             });
         }
@@ -176,7 +176,7 @@ impl<R: Runtime> ReceiptService<R> {
         max: usize,
     ) -> Result<Option<Vec<RevocationNotice>>, Error> {
         let log = self.store.log().ok_or_else(Error::shut_down)?;
-        let is_draining = self.store.inspect(|replica| replica.is_draining())?;
+        let is_draining = self.store.inspect(|protocol| protocol.is_draining())?;
         match log.with_revocations(|feed, _| feed.read_after(after_number, max)) {
             // A draining node delivers no more notices. It has reported its acknowledgements to its
             // peers, and its successor will deliver the rest.

@@ -12,8 +12,8 @@ use crate::{
     eventual::{
         context::EventualContext,
         propose::Token,
-        protocol::{Replica, tentative_log::ReplicaState},
-        store::ReplicaStore,
+        protocol::{ProtocolState, tentative_log::AppliedState},
+        store::ProtocolStore,
     },
     handle::{
         backend::{encode_query, query_error},
@@ -27,14 +27,14 @@ use crate::{
 /// Runs queries, and holds requests back until this node has caught up with their tokens.
 pub(crate) struct ReadService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     admission: Arc<Admission>,
 }
 
 impl<R: Runtime> ReadService<R> {
     pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
+        store: Arc<ProtocolStore<R>>,
         admission: Arc<Admission>,
     ) -> Self {
         Self { ctx, store, admission }
@@ -47,12 +47,12 @@ impl<R: Runtime> ReadService<R> {
 
     /// Returns the encoding for local queries.
     pub(crate) fn encoding(&self) -> Result<Encoding, Error> {
-        let version = self.store.inspect(|replica| replica.cluster_version())?;
+        let version = self.store.inspect(|protocol| protocol.cluster_version())?;
         Ok(version.map_or(self.ctx.machine.encoding, |version| version.encoding))
     }
 
     pub(crate) fn validate_query(&self, query: &[u8]) -> Result<(), Error> {
-        let version = self.store.inspect(|replica| replica.cluster_version())?;
+        let version = self.store.inspect(|protocol| protocol.cluster_version())?;
         self.admission.validate_query(query, version)
     }
 
@@ -71,9 +71,9 @@ impl<R: Runtime> ReadService<R> {
     /// Runs a query against the current state, including tentative operations.
     pub(crate) fn read_local(&self, query: &[u8]) -> Result<Bytes, Error> {
         self.admission.check_size("query", query)?;
-        self.store.inspect(|replica| match replica.read_blocker() {
+        self.store.inspect(|protocol| match protocol.read_blocker() {
             Some(reason) => Err(reason),
-            None => run_query(replica.tentative().current(), query),
+            None => run_query(protocol.tentative().current(), query),
         })?
     }
 
@@ -85,14 +85,14 @@ impl<R: Runtime> ReadService<R> {
     /// Like [`read_when_ready`](Self::read_when_ready), but passes the state to the application's
     /// closure instead of running a query.
     pub(crate) async fn read_with(&self, read: StateReader<'_>) -> Result<(), Error> {
-        let read_replica = |replica: &Replica| match replica.read_blocker() {
+        let try_read = |protocol: &ProtocolState| match protocol.read_blocker() {
             Some(reason) => Err(reason),
-            None => catch_panic(|| read(replica.tentative().current().applier.state()))
+            None => catch_panic(|| read(protocol.tentative().current().applier.state()))
                 .map_err(Error::query_panicked),
         };
         // A read may complete without waiting, so a loop of reads would starve other tasks.
         yield_now().await;
-        self.when_ready(|| self.store.with_replica(|replica| Ok(read_replica(replica)))?).await
+        self.when_ready(|| self.store.with_protocol(|protocol| Ok(try_read(protocol)))?).await
     }
 
     /// Retries `read` after each exchange with a peer, while this node cannot serve reads yet.
@@ -115,20 +115,20 @@ impl<R: Runtime> ReadService<R> {
     /// whose final state may lack writes that are long final elsewhere.
     pub(crate) fn read_stable(&self, query: &[u8]) -> Result<Bytes, Error> {
         self.admission.check_size("query", query)?;
-        self.store.with_replica(|replica| {
-            Ok(match replica.read_blocker().or_else(|| replica.initial_sync_error()) {
+        self.store.with_protocol(|protocol| {
+            Ok(match protocol.read_blocker().or_else(|| protocol.initial_sync_error()) {
                 Some(reason) => Err(reason),
-                None => run_query(replica.final_state()?.0, query),
+                None => run_query(protocol.final_state()?.0, query),
             })
         })?
     }
 
     /// Returns the reason why this node cannot serve `token` yet, if any.
-    pub(crate) fn token_blocker(&self, replica: &Replica, token: &Token) -> Option<String> {
+    pub(crate) fn token_blocker(&self, protocol: &ProtocolState, token: &Token) -> Option<String> {
         let ahead_max_ms = self.ctx.config.clock_ahead_max.as_millis();
         token.not_ready_reason(
-            replica,
-            replica.hlc_physical_ms(self.ctx.wall_clock.now_ms()),
+            protocol,
+            protocol.hlc_physical_ms(self.ctx.wall_clock.now_ms()),
             u64::try_from(ahead_max_ms).unwrap_or(u64::MAX),
         )
     }
@@ -140,10 +140,10 @@ impl<R: Runtime> ReadService<R> {
         token: &Token,
         deadline: R::Instant,
     ) -> Result<(), Error> {
-        let blocker = |replica: &mut Replica| {
-            let blocker = self.token_blocker(replica, token);
+        let blocker = |protocol: &mut ProtocolState| {
+            let blocker = self.token_blocker(protocol, token);
             if blocker.is_none() {
-                token.advance_clock_of(replica);
+                token.advance_clock_of(protocol);
             }
             blocker
         };
@@ -156,22 +156,23 @@ impl<R: Runtime> ReadService<R> {
         token: &Token,
         deadline: R::Instant,
     ) -> Result<(), Error> {
-        self.wait_while_blocked(token, |replica| token.missing_operations(replica), deadline).await
+        self.wait_while_blocked(token, |protocol| token.missing_operations(protocol), deadline)
+            .await
     }
 
     /// Waits until `blocker` returns `None`. Fails at once if `token` can never be served.
     async fn wait_while_blocked(
         &self,
         token: &Token,
-        blocker: impl Fn(&mut Replica) -> Option<String>,
+        blocker: impl Fn(&mut ProtocolState) -> Option<String>,
         deadline: R::Instant,
     ) -> Result<(), Error> {
         let mut permit = None;
         loop {
             let exchanged = self.ctx.peer_exchanged.notified();
-            let missing = self.store.with_replica(|replica| {
-                Ok(match blocker(replica) {
-                    Some(missing) => token.ensure_not_lost(replica).map(|()| Some(missing)),
+            let missing = self.store.with_protocol(|protocol| {
+                Ok(match blocker(protocol) {
+                    Some(missing) => token.ensure_not_lost(protocol).map(|()| Some(missing)),
                     None => Ok(None),
                 })
             })??;
@@ -195,21 +196,21 @@ impl<R: Runtime> ReadService<R> {
         deadline: R::Instant,
     ) -> Result<(Bytes, Token), Error> {
         let (fsync_tx, synced) = oneshot::channel();
-        let result = self.store.with_replica(|replica| {
-            if let Some(reason) = replica.read_blocker() {
+        let result = self.store.with_protocol(|protocol| {
+            if let Some(reason) = protocol.read_blocker() {
                 return Ok(Err(reason));
             }
-            token.observe_replica(replica);
-            if replica.arrivals().all_durable() {
+            token.observe_protocol(protocol);
+            if protocol.arrivals().all_durable() {
                 drop(fsync_tx.send(Ok(())));
             } else {
                 // An empty append is a barrier that completes once all earlier writes are durable.
-                let on_durable = self.store.flush_callback(replica, fsync_tx);
+                let on_durable = self.store.flush_callback(protocol, fsync_tx);
                 if let Some(log) = self.store.log() {
                     log.append(Vec::new(), Vec::new(), on_durable);
                 }
             }
-            Ok(run_query(replica.tentative().current(), query))
+            Ok(run_query(protocol.tentative().current(), query))
         })??;
         let synced = R::timeout_at(deadline, self.store.wait_for_fsync(synced)).await;
         synced.map_err(|_elapsed| Error::NotYet("timed out waiting for fsync".into()))??;
@@ -231,7 +232,7 @@ impl<R: Runtime> ReadService<R> {
     }
 }
 
-fn run_query(state: &ReplicaState, query: &[u8]) -> Result<Bytes, Error> {
+fn run_query(state: &AppliedState, query: &[u8]) -> Result<Bytes, Error> {
     // A query changes nothing, so its panic need not stop the node.
     let result = catch_panic(|| state.applier.query(query)).map_err(Error::query_panicked)?;
     result.map_err(query_error).inspect(|result| reply_budget::record_result(result))

@@ -1,8 +1,8 @@
 //! The API for learning the final outcome of tentative responses.
 //!
 //! A [`Receipt`] tracks one write, and [`RevokedAnswers`] streams all of a node's revocation
-//! notices. Both only look up results: the replica detects revocations when operations become
-//! final.
+//! notices. Both only look up results: the protocol state detects revocations when operations
+//! become final.
 //!
 //! # Invariants
 //!

@@ -44,7 +44,7 @@ pub(super) async fn start_with<S: StateMachine<Command = u64>>(
 async fn read_only_session_is_lost_only_below_the_frontier() {
     let eventual = start(Config::default()).await;
     let finalized = eventual.receipts.poll_on_finality(None, || {
-        Ok((eventual.store.replica().tentative().final_count() > 0).then_some(()))
+        Ok((eventual.store.protocol().tentative().final_count() > 0).then_some(()))
     });
     finalized.await.unwrap();
 
@@ -56,10 +56,10 @@ async fn read_only_session_is_lost_only_below_the_frontier() {
         rpc::read_reply::<(Bytes, Token)>(&reply)
     };
     let missing = vec![(ReplicaId { node: 2, incarnation: 7 }, 1)];
-    let future = eventual.store.replica().last_timestamp().0 + (1 << 40);
+    let future = eventual.store.protocol().last_timestamp().0 + (1 << 40);
 
     assert!(read(missing.clone(), future).await.unwrap_err().is_retryable());
     assert!(!read(missing, 1).await.unwrap_err().is_retryable());
     read(Vec::new(), future).await.unwrap();
-    assert!(eventual.store.replica().last_timestamp().0 < future);
+    assert!(eventual.store.protocol().last_timestamp().0 < future);
 }

@@ -24,10 +24,10 @@ use crate::{
     eventual::{
         context::EventualContext,
         protocol::{
-            Replica,
-            tentative_log::{FinalPrefix, ReplicaState},
+            ProtocolState,
+            tentative_log::{AppliedState, FinalPrefix},
         },
-        store::{ReplicaStore, snapshot_file::snapshot_meta},
+        store::{ProtocolStore, snapshot_file::snapshot_meta},
         types::HlcTimestamp,
     },
     machine::erased::MachineVtable,
@@ -41,10 +41,10 @@ use crate::{
     types::ids::{LogId, random_request_id},
 };
 
-/// Returns an error if the replica's final state may lack writes that are long final elsewhere.
-fn backup_blocker(replica: &Replica) -> Option<Error> {
-    let log = replica.tentative();
-    let reason = match replica.peer_pending_initial_sync() {
+/// Returns an error if the node's final state may lack writes that are long final elsewhere.
+fn backup_blocker(protocol: &ProtocolState) -> Option<Error> {
+    let log = protocol.tentative();
+    let reason = match protocol.peer_pending_initial_sync() {
         Some(node) => format!("this node is new, and has not heard from node {node} yet"),
         None if log.final_count() == 0 && log.len() > 0 => {
             "no write is final on this node yet".to_owned()
@@ -59,7 +59,7 @@ fn backup_blocker(replica: &Replica) -> Option<Error> {
 /// Creates backups and serves them in chunks.
 pub(crate) struct BackupService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     /// Backups that are being downloaded.
     backup_streams: BackupStreams<R>,
     /// Serializes backup creation, because all backups use the same temporary file.
@@ -67,7 +67,7 @@ pub(crate) struct BackupService<R: Runtime> {
 }
 
 impl<R: Runtime> BackupService<R> {
-    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ProtocolStore<R>>) -> Self {
         Self { ctx, store, backup_streams: BackupStreams::default(), backup_lock: Arc::default() }
     }
 
@@ -89,16 +89,16 @@ impl<R: Runtime> BackupService<R> {
 
     /// Writes the final state to a temporary snapshot file, and returns a reader for it.
     async fn create_backup(&self) -> Result<(Backup, SnapshotReader), Error> {
-        let state = self.store.with_replica(|replica| match backup_blocker(replica) {
+        let state = self.store.with_protocol(|protocol| match backup_blocker(protocol) {
             Some(blocker) => Ok(Err(blocker)),
-            None => Ok(Ok(replica.final_state()?.0.capture_guarded())),
+            None => Ok(Ok(protocol.final_state()?.0.capture_guarded())),
         })??;
         let snapshots = self.store.snapshots().ok_or_else(Error::shut_down)?;
         let cluster = self.ctx.identity.cluster.clone();
         let guard = self.backup_lock.clone().lock_owned().await;
         let built = low_priority::<R, _>(move || {
             let _guard = guard;
-            let ReplicaState { applier, op_count: count } = state;
+            let AppliedState { applier, op_count: count } = state;
             // Eventual mode has no terms, and uses the operation count as the index.
             let last = LogId { term: 0, index: count };
             let encoding = applier.version().unwrap_or(ClusterVersion::LEGACY).encoding;
@@ -145,7 +145,7 @@ pub(crate) fn restore(
     let author = ReplicaId { node: 0, incarnation: 1 + u64::from(checksum) };
     let final_prefix =
         FinalPrefix { frontier: Some((HlcTimestamp(1), author)), covered: [(author, 1)].into() };
-    let state = ReplicaState { applier, op_count: info.last.index.max(1) };
+    let state = AppliedState { applier, op_count: info.last.index.max(1) };
     let (snapshots, _) = SnapshotStore::open(disk).map_err(restore_error)?;
     let file = snapshots
         .build_unpublished(snapshot_meta(&state, &final_prefix), state)

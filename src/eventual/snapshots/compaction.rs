@@ -29,10 +29,10 @@ use crate::{
         log::OperationLog,
         protocol::{
             backlog::Volume,
-            tentative_log::{FinalPrefix, ReplicaState},
+            tentative_log::{AppliedState, FinalPrefix},
         },
         store::{
-            ReplicaStore,
+            ProtocolStore,
             snapshot_file::{load, snapshot_meta},
         },
     },
@@ -91,7 +91,7 @@ struct SnapshotHistory {
 /// Takes, sends and installs snapshots.
 pub(crate) struct SnapshotService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     health: Arc<EventualHealth<R>>,
     snapshot_receiver: SnapshotReceiver,
 }
@@ -99,7 +99,7 @@ pub(crate) struct SnapshotService<R: Runtime> {
 impl<R: Runtime> SnapshotService<R> {
     pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
+        store: Arc<ProtocolStore<R>>,
         health: Arc<EventualHealth<R>>,
         snapshot_receiver: SnapshotReceiver,
     ) -> Self {
@@ -146,7 +146,8 @@ impl<R: Runtime> SnapshotService<R> {
         if !space::is_short(*self.ctx.disk_room.lock()) {
             return None;
         }
-        let count = self.store.inspect(|replica| replica.tentative().final_volume().count).ok()?;
+        let count =
+            self.store.inspect(|protocol| protocol.tentative().final_volume().count).ok()?;
         let last = self.store.snapshot().and_then(|file| file.meta.last);
         (count > last.map_or(0, |last| last.index)).then_some(count)
     }
@@ -170,19 +171,19 @@ impl<R: Runtime> SnapshotService<R> {
         // A snapshot may be requested before it is due, for example to replace a corrupt one.
         let is_requested = self.health.take_snapshot_request();
         let ceilings = self.store.log().map_or(0, |log| log.ceiling_count());
-        let captured = self.store.with_replica(|replica| {
+        let captured = self.store.with_protocol(|protocol| {
             // Computing the final state takes time, so do it only while an activation is pending.
             let mut app_version = start.app_version;
-            if replica.tentative().current().applier.active_app_version() > app_version {
-                app_version = replica.final_state()?.0.applier.active_app_version();
+            if protocol.tentative().current().applier.active_app_version() > app_version {
+                app_version = protocol.final_state()?.0.applier.active_app_version();
             }
-            let finalized = replica.tentative().final_volume();
+            let finalized = protocol.tentative().final_volume();
             let totals = LogTotals { finalized, ceilings, app_version };
             if !is_requested && !totals.is_snapshot_due(start, threshold) {
                 return Ok(None);
             }
             history.last_attempt = totals;
-            let (state, final_prefix) = replica.final_state()?;
+            let (state, final_prefix) = protocol.final_state()?;
             Ok(Some((state.capture_guarded(), final_prefix.clone())))
         })?;
 
@@ -204,9 +205,9 @@ impl<R: Runtime> SnapshotService<R> {
         let final_prefix = self.snapshot_prefix()?;
 
         let compact_batch = || {
-            self.store.with_replica(|replica| {
+            self.store.with_protocol(|protocol| {
                 let (compacted, has_more) =
-                    replica.compact(&final_prefix.covered, COMPACTION_BATCH);
+                    protocol.compact(&final_prefix.covered, COMPACTION_BATCH);
                 // Keep the log after a forced recovery (a removal of members without a vote). The
                 // removed members may turn out to be alive and undo the recovery. The log is then
                 // needed to send them this node's writes, or to list the writes that are lost.
@@ -239,7 +240,7 @@ impl<R: Runtime> SnapshotService<R> {
     async fn try_take_snapshot(
         &self,
         snapshots: SnapshotStore,
-        state: ReplicaState,
+        state: AppliedState,
         final_prefix: FinalPrefix,
     ) -> bool {
         let store = snapshots.clone();
@@ -325,10 +326,10 @@ impl<R: Runtime> SnapshotService<R> {
         Ok(SnapshotReply::Done(()))
     }
 
-    /// Loads a snapshot from node `from`, and installs it unless the replica has no use for it.
+    /// Loads a snapshot from node `from`, and installs it unless the node has no use for it.
     async fn install_snapshot(&self, from: u64, file: SnapshotFile) -> Result<(), Error> {
         let Some(snapshots) = self.store.snapshots() else { return Ok(()) };
-        let applier = self.store.inspect(|replica| replica.empty_applier())?;
+        let applier = self.store.inspect(|protocol| protocol.empty_applier())?;
         let file_to_load = file.clone();
         let loaded = R::blocking(move || load(&file_to_load, ReadPacing::Cooperative, applier))
             .await
@@ -343,8 +344,9 @@ impl<R: Runtime> SnapshotService<R> {
         })?;
         self.health.warnings.clear(WarningKind::Undecodable);
 
-        let should_install =
-            self.store.inspect(|replica| replica.should_install(state.op_count, &final_prefix))?;
+        let should_install = self
+            .store
+            .inspect(|protocol| protocol.should_install(state.op_count, &final_prefix))?;
         if should_install {
             self.mark_covered_responses_unknown(&final_prefix).await?;
         }
@@ -360,7 +362,7 @@ impl<R: Runtime> SnapshotService<R> {
             self.store.set_latest_snapshot(file, state.applier.active_app_version());
             self.clear_snapshot_warnings();
             snapshots.spawn_gc::<R>();
-            self.store.with_replica(|replica| replica.install_snapshot(state, final_prefix))?;
+            self.store.with_protocol(|protocol| protocol.install_snapshot(state, final_prefix))?;
             self.ctx.finalized.notify_waiters();
         }
         Ok(())
@@ -372,10 +374,10 @@ impl<R: Runtime> SnapshotService<R> {
         &self,
         final_prefix: &FinalPrefix,
     ) -> Result<(), Error> {
-        let (covered_tentative, missing_local_ops) = self.store.inspect(|replica| {
+        let (covered_tentative, missing_local_ops) = self.store.inspect(|protocol| {
             (
-                replica.local_tentative_in(final_prefix),
-                replica.is_missing_local_ops_in(final_prefix),
+                protocol.local_tentative_in(final_prefix),
+                protocol.is_missing_local_ops_in(final_prefix),
             )
         })?;
         if !covered_tentative.is_empty() {

@@ -1,8 +1,8 @@
-//! Guards the [`Replica`] (eventual mode's in-memory protocol state), with the log and snapshots
+//! Guards the [`ProtocolState`], with the log and snapshots
 //! that make it durable.
 //!
-//! Log writes are issued under the replica lock, so the log lists operations in the order in which
-//! they reached the replica.
+//! Log writes are issued under the protocol lock, so the log lists operations in the order in which
+//! they reached the protocol state.
 
 pub(super) mod snapshot_file;
 
@@ -20,8 +20,8 @@ use super::{
     context::EventualContext,
     log::{OperationLog, OperationLogEntry},
     protocol::{
-        Replica, ReplicaError,
-        tentative_log::{FinalPrefix, ReplicaState},
+        ProtocolError, ProtocolState,
+        tentative_log::{AppliedState, FinalPrefix},
     },
 };
 use crate::{
@@ -54,23 +54,23 @@ struct EventualStorage {
     snapshot_version: u32,
 }
 
-/// Owns the replica and its storage, and keeps the log in step with the replica.
-pub(crate) struct ReplicaStore<R: Runtime> {
-    replica: Mutex<Replica>,
+/// Owns the protocol state and its storage, and keeps the log in step with the protocol state.
+pub(crate) struct ProtocolStore<R: Runtime> {
+    protocol: Mutex<ProtocolState>,
     /// `None` after shutdown.
     storage: Mutex<Option<EventualStorage>>,
     /// How many operations, in arrival order, are durable. Updated from the log's thread.
     durable_count: Arc<AtomicU64>,
     /// Set by `rebuild` and cleared by `allow_rebuild`, so that a failing rebuild is not retried on
-    /// every access to the replica.
+    /// every access to the protocol state.
     is_rebuild_paused: AtomicBool,
     ctx: Arc<EventualContext<R>>,
 }
 
-impl<R: Runtime> ReplicaStore<R> {
+impl<R: Runtime> ProtocolStore<R> {
     pub(super) fn new(
         ctx: Arc<EventualContext<R>>,
-        replica: Replica,
+        protocol: ProtocolState,
         log: OperationLog,
         snapshots: SnapshotStore,
         snapshot: Option<SnapshotFile>,
@@ -78,8 +78,8 @@ impl<R: Runtime> ReplicaStore<R> {
     ) -> Self {
         Self {
             ctx,
-            durable_count: Arc::new(AtomicU64::new(replica.arrivals().count())),
-            replica: Mutex::new(replica),
+            durable_count: Arc::new(AtomicU64::new(protocol.arrivals().count())),
+            protocol: Mutex::new(protocol),
             is_rebuild_paused: AtomicBool::new(false),
             storage: Mutex::new(Some(EventualStorage {
                 log: Arc::new(log),
@@ -90,31 +90,31 @@ impl<R: Runtime> ReplicaStore<R> {
         }
     }
 
-    /// Runs `change` under the replica lock. A state machine panic or a protocol violation stops
+    /// Runs `change` under the protocol lock. A state machine panic or a protocol violation stops
     /// the node permanently, because its state can no longer be trusted.
-    pub(super) fn with_replica<T>(
+    pub(super) fn with_protocol<T>(
         &self,
-        change: impl FnOnce(&mut Replica) -> Result<T, ReplicaError>,
+        change: impl FnOnce(&mut ProtocolState) -> Result<T, ProtocolError>,
     ) -> Result<T, Error> {
         self.ctx.ensure_running()?;
-        let mut replica = self.replica();
+        let mut protocol = self.protocol();
         // The previous holder of the lock may have stopped the node.
         self.ctx.ensure_running()?;
-        replica.arrivals_mut().mark_durable(self.durable_count.load(Ordering::Acquire));
+        protocol.arrivals_mut().mark_durable(self.durable_count.load(Ordering::Acquire));
 
         let result = panic::catch_unwind(AssertUnwindSafe(|| {
-            let value = change(&mut replica)?;
-            self.rebuild_if_needed(&mut replica).map(|()| value)
+            let value = change(&mut protocol)?;
+            self.rebuild_if_needed(&mut protocol).map(|()| value)
         }));
 
         let reason = match result {
             Ok(Ok(value)) => {
                 // `change` may have captured a state for the periodic divergence check.
-                if let Some(state) = replica.take_state_to_hash() {
-                    replica.tentative().hashes().spawn_hash::<R>(state.count, || state.replay());
+                if let Some(state) = protocol.take_state_to_hash() {
+                    protocol.tentative().hashes().spawn_hash::<R>(state.count, || state.replay());
                 }
-                if let Some(state) = replica.take_minute_state() {
-                    let timed = &replica.tentative().hashes().timed;
+                if let Some(state) = protocol.take_minute_state() {
+                    let timed = &protocol.tentative().hashes().timed;
                     timed.spawn_hash::<R>(state.count, || state.replay());
                 }
                 return Ok(value);
@@ -130,29 +130,32 @@ impl<R: Runtime> ReplicaStore<R> {
             }
         };
 
-        self.ctx.halt_and_unlock(reason.clone(), replica);
+        self.ctx.halt_and_unlock(reason.clone(), protocol);
         Err(Error::Stopped(reason.text))
     }
 
-    /// Like [`with_replica`](Self::with_replica), for a closure that only reads and cannot fail.
-    pub(super) fn inspect<T>(&self, read: impl FnOnce(&Replica) -> T) -> Result<T, Error> {
-        self.with_replica(|replica| Ok(read(replica)))
+    /// Like [`with_protocol`](Self::with_protocol), for a closure that only reads and cannot fail.
+    pub(super) fn inspect<T>(&self, read: impl FnOnce(&ProtocolState) -> T) -> Result<T, Error> {
+        self.with_protocol(|protocol| Ok(read(protocol)))
     }
 
-    /// Recomputes the replica's in-memory states from the snapshot if clones of the application's
+    /// Recomputes the node's in-memory states from the snapshot if clones of the application's
     /// state turned out to share mutable data.
     #[inline]
-    pub(super) fn rebuild_if_needed(&self, replica: &mut Replica) -> Result<(), ReplicaError> {
-        if replica.needs_rebuild() { self.rebuild(replica) } else { Ok(()) }
+    pub(super) fn rebuild_if_needed(
+        &self,
+        protocol: &mut ProtocolState,
+    ) -> Result<(), ProtocolError> {
+        if protocol.needs_rebuild() { self.rebuild(protocol) } else { Ok(()) }
     }
 
     #[cold]
-    fn rebuild(&self, replica: &mut Replica) -> Result<(), ReplicaError> {
+    fn rebuild(&self, protocol: &mut ProtocolState) -> Result<(), ProtocolError> {
         if self.is_rebuild_paused.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
-        match self.load_snapshot(replica) {
-            Ok(snapshot) => replica.rebuild(snapshot),
+        match self.load_snapshot(protocol) {
+            Ok(snapshot) => protocol.rebuild(snapshot),
             Err(error) => {
                 tracing::warn!(%error, "failed to rebuild the state from the snapshot; retrying");
                 Ok(())
@@ -160,7 +163,7 @@ impl<R: Runtime> ReplicaStore<R> {
         }
     }
 
-    /// Permits another attempt to rebuild the replica's states.
+    /// Permits another attempt to rebuild the node's states.
     pub(super) fn allow_rebuild(&self) {
         self.is_rebuild_paused.store(false, Ordering::Relaxed);
     }
@@ -168,15 +171,15 @@ impl<R: Runtime> ReplicaStore<R> {
     /// Loads the latest snapshot, or returns the initial state if there is none. This blocks.
     pub(super) fn load_snapshot(
         &self,
-        replica: &Replica,
-    ) -> std::io::Result<(ReplicaState, FinalPrefix)> {
-        snapshot_file::load_or_empty(self.snapshot().as_ref(), replica.empty_applier())
+        protocol: &ProtocolState,
+    ) -> std::io::Result<(AppliedState, FinalPrefix)> {
+        snapshot_file::load_or_empty(self.snapshot().as_ref(), protocol.empty_applier())
     }
 
-    /// Locks the replica, even if the node has stopped. Use [`with_replica`](Self::with_replica)
-    /// for anything that runs the state machine.
-    pub(super) fn replica(&self) -> MutexGuard<'_, Replica> {
-        self.replica.lock()
+    /// Locks the protocol state, even if the node has stopped. Use
+    /// [`with_protocol`](Self::with_protocol) for anything that runs the state machine.
+    pub(super) fn protocol(&self) -> MutexGuard<'_, ProtocolState> {
+        self.protocol.lock()
     }
 
     fn storage(&self) -> MutexGuard<'_, Option<EventualStorage>> {
@@ -218,7 +221,7 @@ impl<R: Runtime> ReplicaStore<R> {
         self.log().map_or(0, |log| log.cluster_id())
     }
 
-    /// Runs a log write under the replica lock, and waits until it is durable.
+    /// Runs a log write under the protocol lock, and waits until it is durable.
     pub(super) async fn persist(
         &self,
         write: impl FnOnce(&OperationLog, FlushCallback),
@@ -228,8 +231,8 @@ impl<R: Runtime> ReplicaStore<R> {
             // The caller may have stopped waiting.
             let _ = fsync_tx.send(result);
         });
-        self.with_replica(|_replica| {
-            // The replica lock serializes log writes.
+        self.with_protocol(|_protocol| {
+            // The protocol lock serializes log writes.
             if let Some(log) = self.log() {
                 write(&log, on_durable);
             }
@@ -247,14 +250,14 @@ impl<R: Runtime> ReplicaStore<R> {
         })
     }
 
-    /// Returns a log callback that marks all of the replica's current operations as durable. This
-    /// is valid because operations are appended under the replica lock, in arrival order.
+    /// Returns a log callback that marks all of the node's current operations as durable. This
+    /// is valid because operations are appended under the protocol lock, in arrival order.
     pub(super) fn flush_callback(
         &self,
-        replica: &Replica,
+        protocol: &ProtocolState,
         fsync_tx: oneshot::Sender<std::io::Result<()>>,
     ) -> FlushCallback {
-        let arrival_count = replica.arrivals().count();
+        let arrival_count = protocol.arrivals().count();
         let durable_count = self.durable_count.clone();
         Box::new(move |result| {
             if result.is_ok() {
@@ -280,8 +283,8 @@ impl<R: Runtime> ReplicaStore<R> {
     /// Closes the log and the snapshots, which releases the data directory.
     pub(super) async fn close(&self) {
         if let Some(log) = self.log() {
-            // The replica lock serializes log writes.
-            let _replica = self.replica();
+            // The protocol lock serializes log writes.
+            let _protocol = self.protocol();
             log.flush_acks();
         }
         let storage = self.storage().take();

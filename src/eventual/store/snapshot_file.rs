@@ -1,4 +1,4 @@
-//! Converts between a replica's final state and a snapshot file.
+//! Converts between a node's final state and a snapshot file.
 //!
 //! The file format comes from strong mode, so the term is always 0 and the index is the number of
 //! writes.
@@ -8,7 +8,7 @@ use std::io;
 use crate::{
     command::applier::Applier,
     encoding::codec,
-    eventual::protocol::tentative_log::{FinalPrefix, ReplicaState},
+    eventual::protocol::tentative_log::{AppliedState, FinalPrefix},
     storage::{
         ReadBackCheck, ReadPacing, SnapshotFile, SnapshotLayout, SnapshotMeta, SnapshotState,
     },
@@ -21,7 +21,7 @@ pub(crate) fn position_of(count: u64) -> LogId {
 }
 
 /// Builds the snapshot metadata. Eventual mode stores `final_prefix` in the `membership` field.
-pub(crate) fn snapshot_meta(state: &ReplicaState, final_prefix: &FinalPrefix) -> SnapshotMeta {
+pub(crate) fn snapshot_meta(state: &AppliedState, final_prefix: &FinalPrefix) -> SnapshotMeta {
     let last = Some(LogId { term: 0, index: state.op_count });
     SnapshotMeta { last, membership: codec::encode(final_prefix).into() }
 }
@@ -31,11 +31,11 @@ pub(crate) fn load(
     file: &SnapshotFile,
     pacing: ReadPacing,
     mut applier: Applier,
-) -> io::Result<(ReplicaState, FinalPrefix)> {
+) -> io::Result<(AppliedState, FinalPrefix)> {
     let final_prefix = codec::decode(&file.meta.membership)?;
     file.load(pacing, |input| applier.load(input))?;
     Ok((
-        ReplicaState { applier, op_count: file.meta.last.map_or(0, |last| last.index) },
+        AppliedState { applier, op_count: file.meta.last.map_or(0, |last| last.index) },
         final_prefix,
     ))
 }
@@ -44,14 +44,14 @@ pub(crate) fn load(
 pub(crate) fn load_or_empty(
     file: Option<&SnapshotFile>,
     applier: Applier,
-) -> io::Result<(ReplicaState, FinalPrefix)> {
+) -> io::Result<(AppliedState, FinalPrefix)> {
     match file {
         Some(file) => load(file, ReadPacing::FullSpeed, applier),
-        None => Ok((ReplicaState { applier, op_count: 0 }, FinalPrefix::default())),
+        None => Ok((AppliedState { applier, op_count: 0 }, FinalPrefix::default())),
     }
 }
 
-impl SnapshotState for ReplicaState {
+impl SnapshotState for AppliedState {
     fn layout(&self) -> SnapshotLayout {
         self.applier.layout()
     }

@@ -10,7 +10,7 @@ use crate::{
         context::EventualContext,
         health::monitor::EventualHealth,
         propose::Proposer,
-        store::{ReplicaStore, log_write_error},
+        store::{ProtocolStore, log_write_error},
         types::{GRACE_PERIOD, HlcTimestamp},
     },
     runtime::Runtime,
@@ -22,7 +22,7 @@ const CEILING_AHEAD_MS: u64 = 1_000;
 /// Advances the HLC ceiling and the closed timestamp as time passes.
 pub(crate) struct ClockDriver<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     health: Arc<EventualHealth<R>>,
     proposer: Arc<Proposer<R>>,
 }
@@ -30,7 +30,7 @@ pub(crate) struct ClockDriver<R: Runtime> {
 impl<R: Runtime> ClockDriver<R> {
     pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
+        store: Arc<ProtocolStore<R>>,
         health: Arc<EventualHealth<R>>,
         proposer: Arc<Proposer<R>>,
     ) -> Self {
@@ -56,20 +56,22 @@ impl<R: Runtime> ClockDriver<R> {
     /// Updates the clock, and returns a new ceiling if one must be persisted. Also logs the
     /// acknowledgements of revocation notices, which may wait for one heartbeat.
     fn tick(&self, was_far_ahead: &mut bool) -> Result<Option<HlcTimestamp>, Error> {
-        self.store.with_replica(|replica| {
+        self.store.with_protocol(|protocol| {
             let step = self.ctx.wall_clock.pending_step();
-            if let Some(step_ms) = replica.accept_clock_step(step, self.ctx.wall_clock.now_ms()) {
-                replica.on_clock_step(self.ctx.wall_clock.now_ms(), step_ms);
+            if let Some(step_ms) = protocol.accept_clock_step(step, self.ctx.wall_clock.now_ms()) {
+                protocol.on_clock_step(self.ctx.wall_clock.now_ms(), step_ms);
                 self.ctx.wall_clock.apply_step(step_ms);
-                replica.correct_implausible_clock(self.ctx.wall_clock.now_ms());
+                protocol.correct_implausible_clock(self.ctx.wall_clock.now_ms());
             }
 
             let now_ms = self.ctx.wall_clock.now_ms();
-            self.proposer.update_hlc_offset(replica, now_ms)?;
+            self.proposer.update_hlc_offset(protocol, now_ms)?;
 
             // How far the latest timestamp is ahead of physical time.
-            let lead =
-                replica.last_timestamp().wall_ms().saturating_sub(replica.hlc_physical_ms(now_ms));
+            let lead = protocol
+                .last_timestamp()
+                .wall_ms()
+                .saturating_sub(protocol.hlc_physical_ms(now_ms));
             let lead = Duration::from_millis(lead);
             // Allow some slack, because after each crash the HLC resumes from its ceiling, up
             // to a second further ahead.
@@ -89,8 +91,8 @@ impl<R: Runtime> ClockDriver<R> {
             if let Some(log) = self.store.log() {
                 log.flush_acks();
             }
-            replica.close_timestamp(now_ms);
-            Ok(replica.next_ceiling(now_ms, CEILING_AHEAD_MS))
+            protocol.close_timestamp(now_ms);
+            Ok(protocol.next_ceiling(now_ms, CEILING_AHEAD_MS))
         })
     }
 
@@ -102,7 +104,7 @@ impl<R: Runtime> ClockDriver<R> {
             self.store.persist(|log, on_durable| log.save_ceiling(ceiling, on_durable)).await;
         self.health.on_fsync_finished();
         saved?;
-        self.store.replica().raise_ceiling(ceiling);
+        self.store.protocol().raise_ceiling(ceiling);
         self.ctx.writes_unblocked.notify_waiters();
         Ok(())
     }

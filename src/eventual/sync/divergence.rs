@@ -15,7 +15,7 @@ use std::{
 use crate::{
     encoding::payload::observed_schema::{SchemaSummary, first_conflict},
     error::{Error, StartError},
-    eventual::{context::EventualContext, store::ReplicaStore, types::hash_vote::outvoted_by},
+    eventual::{context::EventualContext, store::ProtocolStore, types::hash_vote::outvoted_by},
     runtime::{Runtime, low_priority},
     state_checks::{
         divergence::{Divergence, Voters, ensure_resolved, fetch_peer_hashes, fetch_state_hash},
@@ -40,7 +40,7 @@ enum PeerVersion {
 /// Compares this node's state hash with those of its peers.
 pub(crate) struct DivergenceDetector<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     /// Weak, so that handles do not keep the data directory open after shutdown.
     disk: Weak<dyn Disk>,
     /// The divergence that stopped this node before its restart, if any.
@@ -50,7 +50,7 @@ pub(crate) struct DivergenceDetector<R: Runtime> {
 impl<R: Runtime> DivergenceDetector<R> {
     pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
+        store: Arc<ProtocolStore<R>>,
         disk: Weak<dyn Disk>,
         marker: Option<DivergenceMarker>,
     ) -> Self {
@@ -64,8 +64,8 @@ impl<R: Runtime> DivergenceDetector<R> {
         };
         let store = self.store.clone();
         let replay = move |count| {
-            let replica = store.replica();
-            let state = replica.replay_from(store.load_snapshot(&replica)?, count);
+            let protocol = store.protocol();
+            let state = protocol.replay_from(store.load_snapshot(&protocol)?, count);
             state.map_err(io::Error::other)?.map(|state| state.applier.hash()).transpose()
         };
         let members = self.ctx.membership().members.nodes.clone();
@@ -81,19 +81,19 @@ impl<R: Runtime> DivergenceDetector<R> {
 
     /// Returns the local hash after `count` final operations, if it is still retained.
     pub(crate) fn state_hash(&self, count: u64) -> Result<Option<StateHash>, Error> {
-        self.store.inspect(|replica| replica.tentative().hashes().at(count))
+        self.store.inspect(|protocol| protocol.tentative().hashes().at(count))
     }
 
     /// Stops this node if peers with the same application version and schema outvote its state
     /// hash.
     pub(crate) async fn stop_if_diverged(&self) -> Result<(), Error> {
         let Some((disagreeing, count)) =
-            self.store.with_replica(|replica| Ok(replica.find_divergence()))?
+            self.store.with_protocol(|protocol| Ok(protocol.find_divergence()))?
         else {
             return Ok(());
         };
         let Some(local) = self.state_hash(count)? else { return Ok(()) };
-        let peer_hashes = self.store.replica().peer_state_hashes(count);
+        let peer_hashes = self.store.protocol().peer_state_hashes(count);
 
         for node in &disagreeing {
             let comparison = match self.compare_app(*node).await {
@@ -112,8 +112,8 @@ impl<R: Runtime> DivergenceDetector<R> {
                          version or sixbells build"
                     );
                     // The next check recounts the votes without this peer.
-                    return self.store.with_replica(|replica| {
-                        replica.ignore_state_hashes_of(*node);
+                    return self.store.with_protocol(|protocol| {
+                        protocol.ignore_state_hashes_of(*node);
                         Ok(())
                     });
                 }
@@ -227,7 +227,7 @@ impl<R: Runtime> DivergenceDetector<R> {
     /// Returns whether a peer has our application version and state schema, or `None` if it does
     /// not respond.
     async fn compare_app(&self, node: NodeId) -> Option<PeerVersion> {
-        if self.store.inspect(|replica| replica.app_version_of(node)).ok()?
+        if self.store.inspect(|protocol| protocol.app_version_of(node)).ok()?
             != Some(self.ctx.machine.app_version)
         {
             return Some(PeerVersion::Different);
@@ -254,7 +254,7 @@ impl<R: Runtime> DivergenceDetector<R> {
 
     /// Summarizes the fields and variants that occur in the final state.
     pub(crate) async fn schema_summary(&self) -> Result<SchemaSummary, Error> {
-        let state = self.store.with_replica(|replica| Ok(replica.final_state()?.0.capture()))?;
+        let state = self.store.with_protocol(|protocol| Ok(protocol.final_state()?.0.capture()))?;
         let summary = low_priority::<R, _>(move || state.applier.schema_summary())
             .await
             .and_then(|summary| summary);

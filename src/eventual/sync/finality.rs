@@ -1,7 +1,7 @@
 //! The task that makes operations final.
 //!
-//! The replica computes the frontier. This task persists it with the resulting revocations, at most
-//! once per heartbeat, and then applies it.
+//! The protocol state computes the frontier. This task persists it with the resulting revocations,
+//! at most once per heartbeat, and then applies it.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::{
     eventual::{
         context::EventualContext,
         log::{FinalityRecord, revocation_outbox::RevocationBatch},
-        store::{ReplicaStore, log_write_error},
+        store::{ProtocolStore, log_write_error},
     },
     runtime::{
         Runtime,
@@ -24,14 +24,14 @@ use crate::{
 /// Persists and applies each new finality frontier.
 pub(crate) struct Finalizer<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     divergence: Arc<DivergenceDetector<R>>,
 }
 
 impl<R: Runtime> Finalizer<R> {
     pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
+        store: Arc<ProtocolStore<R>>,
         divergence: Arc<DivergenceDetector<R>>,
     ) -> Self {
         Self { ctx, store, divergence }
@@ -47,7 +47,7 @@ impl<R: Runtime> Finalizer<R> {
 
             // A client may be waiting for the outcome of a removed member's write. Once this node
             // has synced with every peer, it can tell whether that write was lost.
-            let is_synced = self.store.replica().is_synced_with_all();
+            let is_synced = self.store.protocol().is_synced_with_all();
             if is_synced && !was_synced {
                 self.ctx.finalized.notify_waiters();
             }
@@ -73,8 +73,8 @@ impl<R: Runtime> Finalizer<R> {
             }
 
             // An error has already stopped the node, which ends the loop.
-            let _ = self.store.with_replica(|replica| {
-                replica.finalize(finality);
+            let _ = self.store.with_protocol(|protocol| {
+                protocol.finalize(finality);
                 Ok(())
             });
             self.release_notices();
@@ -86,19 +86,19 @@ impl<R: Runtime> Finalizer<R> {
 
     /// Returns the next frontier, if any, and the revocations that it causes.
     fn prepare_next(&self) -> Result<Option<(RevocationBatch, FinalityRecord)>, Error> {
-        self.store.with_replica(|replica| {
-            let next = replica.next_finality();
+        self.store.with_protocol(|protocol| {
+            let next = protocol.next_finality();
             if next.is_some() {
                 // If clones of the state share mutable data, a rollback yields wrong responses,
                 // which must not become final.
-                let current = &replica.tentative().current().applier;
+                let current = &protocol.tentative().current().applier;
                 current.clone_check().check_if_small(current.machine());
-                self.store.rebuild_if_needed(replica)?;
-                if replica.needs_rebuild() {
+                self.store.rebuild_if_needed(protocol)?;
+                if protocol.needs_rebuild() {
                     return Ok(None);
                 }
             }
-            Ok(next.map(|next| (replica.revocations_up_to(next.final_up_to), next)))
+            Ok(next.map(|next| (protocol.revocations_up_to(next.final_up_to), next)))
         })
     }
 
@@ -116,18 +116,18 @@ impl<R: Runtime> Finalizer<R> {
     /// duplicates.
     async fn publish_adopted_notices(&self) -> Result<(), Error> {
         let mut pending_fsync = None;
-        self.store.with_replica(|replica| {
+        self.store.with_protocol(|protocol| {
             if let Some(log) = self.store.log()
-                && replica.is_synced_with_all()
-                && !replica.is_draining()
+                && protocol.is_synced_with_all()
+                && !protocol.is_draining()
             {
-                for lost in replica.take_lost_disks() {
-                    log.on_lost_disk(&lost, &replica.members(), replica.version_vector());
+                for lost in protocol.take_lost_disks() {
+                    log.on_lost_disk(&lost, &protocol.members(), protocol.version_vector());
                 }
                 log.publish_adopted_notices(|| {
                     let (fsync_tx, fsync_rx) = oneshot::channel();
                     pending_fsync = Some(fsync_rx);
-                    self.store.flush_callback(replica, fsync_tx)
+                    self.store.flush_callback(protocol, fsync_tx)
                 });
             }
             Ok(())

@@ -11,7 +11,7 @@
 //!   sender to include them.
 //! - Long replays run in the background, so client requests do not wait for them. They run one at a
 //!   time and always complete, even if the sender has timed out.
-//! - The lock of the stages is taken before that of the replica.
+//! - The lock of the stages is taken before that of the protocol state.
 
 use std::{
     collections::BTreeMap,
@@ -31,10 +31,10 @@ use crate::{
     eventual::{
         context::EventualContext,
         protocol::{
-            MergeCost, Replica, batch::Dependency,
+            MergeCost, ProtocolState, batch::Dependency,
             tentative_log::background_replay::BackgroundReplay,
         },
-        store::{FsyncReceiver, ReplicaStore},
+        store::{FsyncReceiver, ProtocolStore},
         wire::{
             digest_base::{self, DigestBase},
             sync::{Delivery, SendOnceExt, StagingExt, SyncMessage, SyncRequestExt, SyncResponse},
@@ -94,25 +94,29 @@ enum Source {
     Stage { is_backlog: bool },
 }
 
-/// Checks that this replica may accept operations or a digest from their sender.
-fn check_delivery(replica: &Replica, delivery: &Delivery, source: &Source) -> Result<(), Error> {
-    if replica.awaits_first_handshake() {
+/// Checks that this node may accept operations or a digest from their sender.
+fn check_delivery(
+    protocol: &ProtocolState,
+    delivery: &Delivery,
+    source: &Source,
+) -> Result<(), Error> {
+    if protocol.awaits_first_handshake() {
         return Err(Error::Unavailable(
             "this node is new and has not heard from its peers yet".into(),
         ));
     }
     // If the sender has lost its disk, the members may finalize without its staged operations.
-    if matches!(source, Source::Stage { .. }) && !replica.is_latest_run(delivery.digest.author()) {
+    if matches!(source, Source::Stage { .. }) && !protocol.is_latest_run(delivery.digest.author()) {
         return Err(Error::Unavailable("the sender has restarted".into()));
     }
-    replica.check_same_members(&delivery.digest)?;
-    replica.check_sync_sender(&delivery.digest, &delivery.operations)
+    protocol.check_same_members(&delivery.digest)?;
+    protocol.check_sync_sender(&delivery.digest, &delivery.operations)
 }
 
-/// Merges the operations that peers send into the replica.
+/// Merges the operations that peers send into the protocol state.
 pub(crate) struct SyncReceiver<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     /// Serializes the merging of peers' operations.
     merge_lock: Arc<tokio::sync::Mutex<()>>,
     /// Whether a background replay holds `merge_lock`.
@@ -126,7 +130,7 @@ pub(crate) struct SyncReceiver<R: Runtime> {
 }
 
 impl<R: Runtime> SyncReceiver<R> {
-    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ReplicaStore<R>>) -> Self {
+    pub(crate) fn new(ctx: Arc<EventualContext<R>>, store: Arc<ProtocolStore<R>>) -> Self {
         Self {
             ctx,
             store,
@@ -214,12 +218,12 @@ impl<R: Runtime> SyncReceiver<R> {
             None => (VersionVector::new(), false),
         };
         let clock = &self.ctx.wall_clock;
-        self.store.with_replica(|replica| {
-            replica.set_wanted_members(sender.node, wanted_members);
+        self.store.with_protocol(|protocol| {
+            protocol.set_wanted_members(sender.node, wanted_members);
             if !is_relayed {
-                replica.record_direct_request(sender.node, clock.uptime_ms());
+                protocol.record_direct_request(sender.node, clock.uptime_ms());
             }
-            Ok(SyncResponse { digest: replica.next_digest(clock.now_ms()), staged, is_full })
+            Ok(SyncResponse { digest: protocol.next_digest(clock.now_ms()), staged, is_full })
         })
     }
 
@@ -234,10 +238,10 @@ impl<R: Runtime> SyncReceiver<R> {
     ) -> Result<Part, Error> {
         let sender = incoming.rest.digest.author();
         let mut stages = self.stages.lock();
-        let replica = self.store.replica();
+        let protocol = self.store.protocol();
 
         let staged = stages.get(&sender).map(Stage::staged);
-        let ready = replica.ready_count(&incoming.dependencies, staged).unwrap_or(usize::MAX);
+        let ready = protocol.ready_count(&incoming.dependencies, staged).unwrap_or(usize::MAX);
         let taken = incoming.total - incoming.rest.operations.len();
         let count = ready.min(incoming.total).saturating_sub(taken);
         let has_more = incoming.staging.is_some_and(|staging| staging.has_more);
@@ -249,7 +253,7 @@ impl<R: Runtime> SyncReceiver<R> {
         }
 
         let delivery = incoming.rest.split_off_front(count);
-        let MergeCost { commands, late_ms } = replica.merge_cost(&delivery.operations);
+        let MergeCost { commands, late_ms } = protocol.merge_cost(&delivery.operations);
         let is_backlog = has_more || commands >= BACKLOG_COMMANDS_MIN && late_ms >= BACKLOG_LATE_MS;
         let should_wait = is_backlog
             || commands >= BACKGROUND_REPLAY_MIN
@@ -259,17 +263,17 @@ impl<R: Runtime> SyncReceiver<R> {
             return Ok(Part::Ready(delivery));
         }
 
-        check_delivery(&replica, &delivery, source)?;
+        check_delivery(&protocol, &delivery, source)?;
         let now_ms = self.ctx.wall_clock.uptime_ms();
         let stage = stages.entry(sender).or_insert_with(|| {
             self.ctx.supervisor.spawn::<R>(self.clone().stage_loop(sender));
-            Stage::new(delivery.digest.clone(), replica.stage_capacity(), now_ms)
+            Stage::new(delivery.digest.clone(), protocol.stage_capacity(), now_ms)
         });
         stage.on_request(&delivery.digest, has_more);
         if is_backlog {
             stage.mark_backlog();
         }
-        stage.push(delivery, replica.version_vector(), now_ms);
+        stage.push(delivery, protocol.version_vector(), now_ms);
         Ok(Part::Staged)
     }
 
@@ -301,7 +305,7 @@ impl<R: Runtime> SyncReceiver<R> {
                 let mut stages = self.stages.lock();
                 let stage = stages.get_mut(&sender)?;
                 let now_ms = self.ctx.wall_clock.uptime_ms();
-                let delay_ms = stage.merge_delay_ms(&self.store.replica(), silence_ms, now_ms);
+                let delay_ms = stage.merge_delay_ms(&self.store.protocol(), silence_ms, now_ms);
                 let Some(delay_ms) = delay_ms else {
                     let source = Source::Stage { is_backlog: stage.is_backlog() };
                     return Some((stage.start_merge(), source));
@@ -321,13 +325,13 @@ impl<R: Runtime> SyncReceiver<R> {
     ) -> Result<FsyncReceiver, Error> {
         let guard = self.merge_lock.clone().lock_owned().await;
         // If `apply` is slow, even a short backlog would keep clients and the sender waiting for the
-        // replica lock.
+        // protocol lock.
         let is_backlog = matches!(source, Source::Stage { is_backlog: true });
         let min_commands =
             if is_backlog || buggify(BuggifyPoint::SmallBatch) { 1 } else { BACKGROUND_REPLAY_MIN };
-        let replay = self.store.with_replica(|replica| {
-            Ok(check_delivery(replica, &delivery, &source)
-                .map(|()| replica.prepare_replay(&delivery.operations, min_commands)))
+        let replay = self.store.with_protocol(|protocol| {
+            Ok(check_delivery(protocol, &delivery, &source)
+                .map(|()| protocol.prepare_replay(&delivery.operations, min_commands)))
         })??;
         let Some(replay) = replay else {
             return self.apply(delivery, source, None);
@@ -359,8 +363,8 @@ impl<R: Runtime> SyncReceiver<R> {
         let (fsync_tx, fsync_rx) = oneshot::channel();
         let log = self.store.log().ok_or_else(Error::shut_down)?;
 
-        self.store.with_replica(|replica| {
-            if let Err(refused) = check_delivery(replica, &delivery, &source) {
+        self.store.with_protocol(|protocol| {
+            if let Err(refused) = check_delivery(protocol, &delivery, &source) {
                 return Ok(Err(refused));
             }
 
@@ -368,7 +372,7 @@ impl<R: Runtime> SyncReceiver<R> {
             let ids: Vec<_> = operations.iter().map(|o| (o.author, o.sequence)).collect();
             let mut responses = ids.into_iter().zip(responses);
             let mut received = Vec::new();
-            for operation in replica.receive_with_replay(operations, replayed)? {
+            for operation in protocol.receive_with_replay(operations, replayed)? {
                 let id = (operation.author, operation.sequence);
                 let mut logged =
                     responses.find(|(other, _)| *other == id).and_then(|(_, logged)| logged);
@@ -380,20 +384,20 @@ impl<R: Runtime> SyncReceiver<R> {
                     logged = None;
                 }
                 if let Some(logged) = &logged {
-                    replica.arrivals_mut().record_response(id, logged.clone());
+                    protocol.arrivals_mut().record_response(id, logged.clone());
                 }
                 received.push((operation, logged));
             }
 
             if let Source::Request { acked_notices, is_draining } = source {
-                replica.on_request_digest(digest, is_draining)?;
+                protocol.on_request_digest(digest, is_draining)?;
                 log.merge_acks(acked_notices);
                 if is_draining {
                     // The sender may never report these acknowledgements again.
                     log.flush_acks();
                 }
             }
-            log.append_remote(received, self.store.flush_callback(replica, fsync_tx));
+            log.append_remote(received, self.store.flush_callback(protocol, fsync_tx));
             Ok(Ok(()))
         })??;
 

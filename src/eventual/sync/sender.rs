@@ -33,12 +33,12 @@ use crate::{
         log::OperationLogEntry,
         membership::{handshake::HandshakeService, probe::PeerProber},
         protocol::{
-            Replica,
+            ProtocolState,
             batch::{Batch, OverdueTimer},
         },
         relay::RelayService,
         snapshots::compaction::SnapshotService,
-        store::ReplicaStore,
+        store::ProtocolStore,
         types::{SyncDigest, digest::contains_op, membership::Replicator},
         wire::{
             digest_base::{self, DigestBase},
@@ -90,14 +90,14 @@ fn read_response(reply: &Message, base: Option<&DigestBase>) -> Result<SyncRespo
 
 /// Returns how many operations in arrival order must be sent to `node` even if another member
 /// wrote them. An older build cannot wait for omitted operations, so it gets all of them.
-fn overdue_count(replica: &Replica, node: NodeId, timer: &OverdueTimer) -> u64 {
-    if replica.peer_supports(node, RELAY_PROTOCOL) { timer.overdue_count() } else { u64::MAX }
+fn overdue_count(protocol: &ProtocolState, node: NodeId, timer: &OverdueTimer) -> u64 {
+    if protocol.peer_supports(node, RELAY_PROTOCOL) { timer.overdue_count() } else { u64::MAX }
 }
 
 /// Runs one replication task for each peer.
 pub(crate) struct SyncSender<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     prober: Arc<PeerProber<R>>,
     handshakes: Arc<HandshakeService<R>>,
     snapshots: Arc<SnapshotService<R>>,
@@ -108,7 +108,7 @@ pub(crate) struct SyncSender<R: Runtime> {
 impl<R: Runtime> SyncSender<R> {
     pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
+        store: Arc<ProtocolStore<R>>,
         prober: Arc<PeerProber<R>>,
         handshakes: Arc<HandshakeService<R>>,
         snapshots: Arc<SnapshotService<R>>,
@@ -132,7 +132,7 @@ impl<R: Runtime> SyncSender<R> {
         // unreachable peer on every attempt would cost more than the writes themselves.
         let mut is_connected = false;
         let mut retried_mismatch = false;
-        let mut is_first_attempt = self.store.replica().peer_awaiting_first_attempt().is_some();
+        let mut is_first_attempt = self.store.protocol().peer_awaiting_first_attempt().is_some();
         let mut link = LinkState {
             window: SendWindow::new(&self.ctx.config),
             timer: OverdueTimer::new(self.overdue_ms()),
@@ -207,10 +207,10 @@ impl<R: Runtime> SyncSender<R> {
     /// Records whether a peer was reached, and wakes the tasks that wait for an exchange.
     fn record_exchange<T>(&self, node: NodeId, result: &Result<T, Error>) {
         // After startup, writes wait until this node has tried to contact every peer once.
-        let completed_first_attempts = self.store.with_replica(|replica| {
-            let before = replica.peer_awaiting_first_attempt();
-            replica.record_reachability(node, result.is_ok());
-            Ok(before.is_some() && replica.peer_awaiting_first_attempt().is_none())
+        let completed_first_attempts = self.store.with_protocol(|protocol| {
+            let before = protocol.peer_awaiting_first_attempt();
+            protocol.record_reachability(node, result.is_ok());
+            Ok(before.is_some() && protocol.peer_awaiting_first_attempt().is_none())
         });
         if completed_first_attempts == Ok(true) {
             self.handshakes.detect_disk_rollback();
@@ -235,10 +235,14 @@ impl<R: Runtime> SyncSender<R> {
         }
 
         // Send no data until every peer has had the chance to report that our disk is retired.
-        let may_send = is_connected && self.store.replica().peer_awaiting_first_attempt().is_none();
+        let may_send =
+            is_connected && self.store.protocol().peer_awaiting_first_attempt().is_none();
         let has_route = || self.ctx.transport.relay_for(peer).is_some();
         let was_relayed = has_route();
-        if may_send && !was_relayed && self.store.inspect(|replica| replica.needs_snapshot(node))? {
+        if may_send
+            && !was_relayed
+            && self.store.inspect(|protocol| protocol.needs_snapshot(node))?
+        {
             self.snapshots.send_snapshot(peer).await?;
         }
 
@@ -247,15 +251,15 @@ impl<R: Runtime> SyncSender<R> {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let bytes_max = if buggify(BuggifyPoint::SmallBatch) { 1 } else { bytes_max };
         let sent_uptime_ms = self.ctx.wall_clock.uptime_ms();
-        let (mut message, durable_count, is_draining) = self.store.with_replica(|replica| {
+        let (mut message, durable_count, is_draining) = self.store.with_protocol(|protocol| {
             let batch = if may_send && !is_relayed && !*is_full {
-                replica.batch_for(node, bytes_max, overdue_count(replica, node, timer), staged)
+                protocol.batch_for(node, bytes_max, overdue_count(protocol, node, timer), staged)
             } else {
                 // Unless this is a relay, a batch may follow, which a merge should wait for.
                 Batch { has_more: !is_relayed, ..Batch::default() }
             };
-            let message = self.build_request(replica, node, batch, is_relayed);
-            Ok((message, replica.arrivals().durable_count(), replica.is_draining()))
+            let message = self.build_request(protocol, node, batch, is_relayed);
+            Ok((message, protocol.arrivals().durable_count(), protocol.is_draining()))
         })?;
 
         // If the exchange fails, the next one drops the base, which the peer may never have received.
@@ -282,7 +286,7 @@ impl<R: Runtime> SyncSender<R> {
         let digest = response.digest;
         *staged = response.staged;
         *is_full = response.is_full;
-        if self.store.inspect(|replica| replica.needs_handshake(node, digest.author()))? {
+        if self.store.inspect(|protocol| protocol.needs_handshake(node, digest.author()))? {
             self.handshakes.handshake(node, peer).await?;
         }
 
@@ -299,25 +303,25 @@ impl<R: Runtime> SyncSender<R> {
             timer.on_reconnect(sent_uptime_ms, durable_count);
         }
 
-        let has_more = self.store.with_replica(|replica| {
-            if let Err(refused) = replica.check_same_members(&digest) {
+        let has_more = self.store.with_protocol(|protocol| {
+            if let Err(refused) = protocol.check_same_members(&digest) {
                 return Ok(Err(refused));
             }
 
             let [sent_ms, received_ms] = [sent_uptime_ms, received_uptime_ms]
                 .map(|uptime| self.ctx.wall_clock.wall_ms_at(uptime));
-            replica.record_clock_sample(node, digest.wall_ms, sent_ms, received_ms);
-            replica.on_response_digest(digest)?;
+            protocol.record_clock_sample(node, digest.wall_ms, sent_ms, received_ms);
+            protocol.on_response_digest(digest)?;
 
-            self.clear_exclusion(replica);
+            self.clear_exclusion(protocol);
 
             if is_draining {
-                replica.record_leave_ack(node, is_relayed);
+                protocol.record_leave_ack(node, is_relayed);
             }
-            let overdue_count = overdue_count(replica, node, timer);
+            let overdue_count = overdue_count(protocol, node, timer);
             Ok(Ok(sent
                 && !*is_full
-                && !replica.batch_for(node, 0, overdue_count, staged).operations.is_empty()))
+                && !protocol.batch_for(node, 0, overdue_count, staged).operations.is_empty()))
         })?;
 
         self.ctx.finality_wakeup.notify_one();
@@ -325,8 +329,8 @@ impl<R: Runtime> SyncSender<R> {
     }
 
     /// Clears any record that an earlier run was removed, once a peer counts this node as a member.
-    fn clear_exclusion(&self, replica: &mut Replica) {
-        if replica.clear_exclusion()
+    fn clear_exclusion(&self, protocol: &mut ProtocolState) {
+        if protocol.clear_exclusion()
             && let Some(log) = self.store.log()
         {
             // An empty vector cancels the earlier entry.
@@ -340,28 +344,28 @@ impl<R: Runtime> SyncSender<R> {
     /// Builds a sync request with the extensions that the peer understands.
     fn build_request(
         &self,
-        replica: &mut Replica,
+        protocol: &mut ProtocolState,
         node: NodeId,
         batch: Batch,
         is_relayed: bool,
     ) -> SyncMessage {
         let Batch { operations, dependencies, has_more } = batch;
-        let arrivals = replica.arrivals();
-        let ext = replica.peer_supports(node, SYNC_EXT_PROTOCOL).then(|| SyncRequestExt {
+        let arrivals = protocol.arrivals();
+        let ext = protocol.peer_supports(node, SYNC_EXT_PROTOCOL).then(|| SyncRequestExt {
             responses: operations.iter().map(|o| arrivals.response_of(o).cloned()).collect(),
             acked_notices: self.store.log().map(|log| log.acked_notices()).unwrap_or_default(),
-            is_draining: replica.is_draining(),
+            is_draining: protocol.is_draining(),
         });
-        let send_once = replica.peer_supports(node, RELAY_PROTOCOL).then(|| {
+        let send_once = protocol.peer_supports(node, RELAY_PROTOCOL).then(|| {
             let silent_since_ms = self.ctx.wall_clock.uptime_ms() - self.overdue_ms();
-            let wanted_members = replica.silent_members(silent_since_ms);
+            let wanted_members = protocol.silent_members(silent_since_ms);
             SendOnceExt { dependencies, wanted_members, is_relayed }
         });
-        let staging = replica.peer_supports(node, STAGING_PROTOCOL).then(|| {
+        let staging = protocol.peer_supports(node, STAGING_PROTOCOL).then(|| {
             let id = self.next_base_id.fetch_add(1, Ordering::Relaxed);
             StagingExt { has_more, vectors: VectorEncoding::NewBase(id) }
         });
-        let digest = replica.next_digest(self.ctx.wall_clock.now_ms());
+        let digest = protocol.next_digest(self.ctx.wall_clock.now_ms());
         SyncMessage { request: SyncRequest { digest, operations }, ext, send_once, staging }
     }
 

@@ -16,13 +16,13 @@
 //!   response lists them separately.
 //! - A stage may be dropped at any time. The sender then finds its operations in neither list, and
 //!   sends them again.
-//! - Each author's staged operations continue those of the replica without a gap.
+//! - Each author's staged operations continue those of the protocol state without a gap.
 
 use std::mem;
 
 use crate::{
     eventual::{
-        protocol::{Replica, backlog::Volume, tentative_log::OrderKey},
+        protocol::{ProtocolState, backlog::Volume, tentative_log::OrderKey},
         types::SyncDigest,
         wire::sync::Delivery,
     },
@@ -65,7 +65,7 @@ impl Stage {
         }
     }
 
-    /// Stages the new operations of `delivery`, up to the first gap. `merged` is the replica's
+    /// Stages the new operations of `delivery`, up to the first gap. `merged` is the node's
     /// version vector. A full stage takes nothing.
     pub(super) fn push(&mut self, delivery: Delivery, merged: &VersionVector, now_ms: i64) {
         if self.is_full() {
@@ -120,12 +120,12 @@ impl Stage {
     /// is due. `silence_ms` is how long a sender may take for its next batch.
     pub(super) fn merge_delay_ms(
         &self,
-        replica: &Replica,
+        protocol: &ProtocolState,
         silence_ms: i64,
         now_ms: i64,
     ) -> Option<i64> {
         // Once the staged operations outnumber those to reapply, each costs at most two applies.
-        let replay_count = replica.tentative().replay_count(self.earliest?);
+        let replay_count = protocol.tentative().replay_count(self.earliest?);
         if !self.expects_more || self.is_full() || self.waiting_volume.count > replay_count {
             return None;
         }

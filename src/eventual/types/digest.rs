@@ -1,4 +1,4 @@
-//! The [`SyncDigest`] that replicas exchange in every sync message, and version vector helpers.
+//! The [`SyncDigest`] that nodes exchange in every sync message, and version vector helpers.
 
 use std::collections::BTreeSet;
 

@@ -13,7 +13,7 @@ use crate::{
     command::proposal::Proposal, eventual::log::Operation, state_checks::state_hash::StateHashes,
 };
 
-/// A copy of a suffix of the tentative log that can be replayed without the replica lock.
+/// A copy of a suffix of the tentative log that can be replayed without the protocol lock.
 #[derive(Debug)]
 pub(crate) struct BackgroundReplay(TentativeLog);
 
@@ -69,7 +69,7 @@ impl TentativeLog {
     }
 
     /// Returns whether `incoming` probably commutes with the `reapplied_count` later operations, and
-    /// so needs no replay. A wrong guess costs a replay under the replica lock.
+    /// so needs no replay. A wrong guess costs a replay under the protocol lock.
     fn may_commute(&self, incoming: &[&Operation], reapplied_count: u64) -> bool {
         let pairs = reapplied_count * incoming.len() as u64;
         if self.commute_misses > 0 || !(1..=COMMUTE_PAIRS_MAX as u64).contains(&pairs) {
@@ -92,8 +92,8 @@ impl TentativeLog {
         BackgroundReplay(mut replayed): BackgroundReplay,
         first: OrderKey,
     ) -> Option<OrderKey> {
-        // Discard the replay if the replica has since rebuilt its states because their clones
-        // shared mutable data. The replay started from such a clone.
+        // Discard the replay if the protocol state has since rebuilt its states because their
+        // clones shared mutable data. The replay started from such a clone.
         if !std::sync::Arc::ptr_eq(
             replayed.current.applier.clone_check(),
             self.current.applier.clone_check(),

@@ -9,14 +9,14 @@ use std::{
     ops::Bound::{Excluded, Unbounded},
 };
 
-use super::{OrderKey, ReplicaState, TentativeLog};
+use super::{AppliedState, OrderKey, TentativeLog};
 use crate::command::{applier::Applier, proposal::Proposal};
 
 /// A checkpoint, and the final operations that lead from it to the state after `count` operations.
 #[derive(Debug)]
 pub(crate) struct DeferredState {
     pub(crate) count: u64,
-    start: ReplicaState,
+    start: AppliedState,
     operations: Vec<(OrderKey, Proposal)>,
 }
 

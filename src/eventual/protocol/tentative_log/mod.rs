@@ -1,7 +1,7 @@
 //! The tentative log, which applies operations in timestamp order and rolls back for late ones.
 //!
 //! Operations are ordered by timestamp and then by author, which gives the same order on every
-//! replica. When one arrives late, [`TentativeLog`] restores the latest earlier *checkpoint*, an
+//! node. When one arrives late, [`TentativeLog`] restores the latest earlier *checkpoint*, an
 //! in-memory copy of the state, and replays from there. Outcomes can therefore change until the
 //! caller advances the frontier past them. The design follows Bayou (Terry et al., "Managing Update
 //! Conflicts in Bayou", SOSP 1995).
@@ -79,7 +79,7 @@ const COMMUTE_PAIRS_MAX: usize = 1 << 14;
 /// occasionally.
 const COMMUTE_MISSES_MAX: u32 = 16;
 
-/// The first position that [`ReplicaState::position_and_time`] derives from the operation count
+/// The first position that [`AppliedState::position_and_time`] derives from the operation count
 /// instead of the timestamp. Timestamp-based positions overflow in the year 2109, which a wrong
 /// clock can reach.
 const COUNT_BASED_POSITION_START: u64 = u64::MAX - (1 << 48);
@@ -131,12 +131,12 @@ pub(super) struct TentativeOperation {
 
 /// A state machine state and the number of operations applied to it.
 #[derive(Debug)]
-pub(crate) struct ReplicaState {
+pub(crate) struct AppliedState {
     pub(crate) applier: Applier,
     pub(crate) op_count: u64,
 }
 
-impl ReplicaState {
+impl AppliedState {
     /// Applies the next operation in the order.
     pub(crate) fn apply(
         &mut self,
@@ -226,7 +226,7 @@ pub(crate) struct ReplayStats {
 pub(crate) struct TentativeLog {
     /// The oldest state kept, from which the others derive. It contains only final operations, but
     /// may lag the frontier.
-    base_state: ReplicaState,
+    base_state: AppliedState,
     /// The operations in the base state.
     base_prefix: FinalPrefix,
     /// The frontier: the sort key of the last final operation.
@@ -240,8 +240,8 @@ pub(crate) struct TentativeLog {
     /// The operations after the base state.
     entries: BTreeMap<OrderKey, TentativeEntry>,
     /// Checkpoints, keyed by the last operation that each includes.
-    checkpoints: BTreeMap<OrderKey, ReplicaState>,
-    current: ReplicaState,
+    checkpoints: BTreeMap<OrderKey, AppliedState>,
+    current: AppliedState,
     /// Hashes of the final state, by operation count.
     hashes: Arc<StateHashes>,
     /// A final state that is waiting to be hashed.
@@ -259,7 +259,7 @@ pub(crate) struct TentativeLog {
 impl TentativeLog {
     /// Creates an empty log on top of a final state.
     pub(crate) fn new(
-        base_state: ReplicaState,
+        base_state: AppliedState,
         base_prefix: FinalPrefix,
         hashes: Arc<StateHashes>,
     ) -> Self {
@@ -405,7 +405,7 @@ impl TentativeLog {
 
     /// Returns the latest checkpoint before `key`, or else the base state, with its last sort
     /// key.
-    fn checkpoint_before(&self, key: OrderKey) -> (Option<OrderKey>, &ReplicaState) {
+    fn checkpoint_before(&self, key: OrderKey) -> (Option<OrderKey>, &AppliedState) {
         match self.checkpoints.range(..key).next_back() {
             Some((key, state)) => (Some(*key), state),
             None => (self.base_prefix.frontier, &self.base_state),
@@ -426,7 +426,7 @@ impl TentativeLog {
         &self,
         count: u64,
         up_to: HlcTimestamp,
-    ) -> Result<Option<ReplicaState>, TentativeLogError> {
+    ) -> Result<Option<AppliedState>, TentativeLogError> {
         let nth =
             count.checked_sub(self.base_state.op_count + 1).and_then(|n| usize::try_from(n).ok());
         let last = nth.and_then(|nth| self.entries.keys().nth(nth));
@@ -654,14 +654,14 @@ impl TentativeLog {
     }
 
     /// Returns the state with all operations applied, including tentative ones.
-    pub(crate) fn current(&self) -> &ReplicaState {
+    pub(crate) fn current(&self) -> &AppliedState {
         &self.current
     }
 
     /// Computes and returns the state with only the final operations applied.
     pub(crate) fn final_state(
         &mut self,
-    ) -> Result<(&ReplicaState, &FinalPrefix), TentativeLogError> {
+    ) -> Result<(&AppliedState, &FinalPrefix), TentativeLogError> {
         self.advance_base(self.final_count)?;
         Ok((&self.base_state, &self.base_prefix))
     }
@@ -685,7 +685,7 @@ impl TentativeLog {
     /// Returns `false` and does nothing unless the snapshot is ahead of the frontier.
     pub(crate) fn install_snapshot(
         &mut self,
-        base_state: ReplicaState,
+        base_state: AppliedState,
         final_prefix: FinalPrefix,
     ) -> Result<bool, TentativeLogError> {
         if final_prefix.frontier <= self.last_final_key {
@@ -721,7 +721,7 @@ impl TentativeLog {
     }
 
     /// Replaces the base state with a recomputed one, and derives all other states from it again.
-    pub(super) fn replace_base(&mut self, state: ReplicaState) -> Result<(), TentativeLogError> {
+    pub(super) fn replace_base(&mut self, state: AppliedState) -> Result<(), TentativeLogError> {
         debug_assert_eq!(state.op_count, self.base_count(), "a rebuild keeps the base operations");
         self.checkpoints.clear();
         self.current = state.capture();

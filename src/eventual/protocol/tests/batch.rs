@@ -1,13 +1,13 @@
 //! Tests of the operations that a batch omits.
 
-use super::safety::{NOW, accept, replicas};
+use super::safety::{NOW, accept, nodes};
 use crate::{eventual::protocol::batch::OverdueTimer, status::eventual::VersionVector};
 
 const NONE_STAGED: VersionVector = VersionVector::new();
 
 #[test]
 fn operation_waits_for_those_that_its_batch_omits() {
-    let [mut one, mut two, mut three] = replicas(100);
+    let [mut one, mut two, mut three] = nodes(100);
     let first = accept(&mut two, NOW).unwrap();
     let foreign = accept(&mut one, NOW).unwrap();
     two.receive(vec![foreign.clone()]).unwrap();
@@ -26,7 +26,7 @@ fn operation_waits_for_those_that_its_batch_omits() {
 /// The receiver may drop its stage at any time, so a batch must name what it builds on.
 #[test]
 fn staged_operations_are_omitted_as_dependencies() {
-    let [mut one, mut two, three] = replicas(100);
+    let [mut one, mut two, three] = nodes(100);
     let foreign = accept(&mut one, NOW).unwrap();
     two.receive(vec![foreign.clone()]).unwrap();
     let own = accept(&mut two, NOW).unwrap();
@@ -65,7 +65,7 @@ fn omission_resumes_after_a_suspension() {
 
 #[test]
 fn operations_of_a_silent_member_are_passed_on_at_once() {
-    let [mut one, mut two, mut three] = replicas(100);
+    let [mut one, mut two, mut three] = nodes(100);
     let foreign = accept(&mut one, NOW).unwrap();
     two.receive(vec![foreign.clone()]).unwrap();
     two.arrivals.mark_durable(1);

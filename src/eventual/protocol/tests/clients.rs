@@ -1,5 +1,5 @@
 //! Randomized test that acknowledged commands survive in the final order when clients move between
-//! replicas, under crashes, lost responses and clock skew.
+//! nodes, under crashes, lost responses and clock skew.
 //!
 //! The model clients follow the real client's rules: retries keep their sequence number, every
 //! request carries the client's clock, and a command moves to a new session only if no attempt took
@@ -65,16 +65,16 @@ impl ModelClient {
         let wall = cluster.wall_ms(id);
         let node = cluster.nodes.get_mut(&id).unwrap();
         let attempts = self.pending.as_mut().map(|(_, attempts)| attempts).unwrap();
-        if !node.replica.knows_session(&proposal) {
+        if !node.protocol.knows_session(&proposal) {
             if attempts.is_empty() {
                 history.session_changes += 1;
                 (self.session, self.next_sequence, self.pending) = (None, 0, None);
             }
             return;
         }
-        if self.clock.not_ready_reason(&node.replica, wall, 500).is_none() {
-            self.clock.advance_clock_of(&mut node.replica);
-            if let Ok(operation) = node.replica.accept(proposal, wall).unwrap() {
+        if self.clock.not_ready_reason(&node.protocol, wall, 500).is_none() {
+            self.clock.advance_clock_of(&mut node.protocol);
+            if let Ok(operation) = node.protocol.accept(proposal, wall).unwrap() {
                 node.disk.unsynced.push(operation.clone());
                 attempts.push((id, operation));
             }
@@ -88,7 +88,7 @@ impl ModelClient {
             |(id, operation): &&(u64, Operation)| cluster.nodes[id].disk.synced.contains(operation);
         let Some((id, operation)) = attempts.iter().find(durable) else { return };
         let mut token = Token::default();
-        token.observe_replica(&cluster.nodes[id].replica);
+        token.observe_protocol(&cluster.nodes[id].protocol);
         self.clock.merge_timestamp(&token);
         match proposal.kind() {
             ProposalKind::OpenSession { .. } => {

@@ -1,5 +1,5 @@
-//! Randomized convergence tests for replicas without real I/O. Under message loss, delays, crashes
-//! and clock skew, every replica must reach the state of a sequential replay in timestamp order.
+//! Randomized convergence tests for nodes without real I/O. Under message loss, delays, crashes
+//! and clock skew, every node must reach the state of a sequential replay in timestamp order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,9 +15,9 @@ use crate::{
     eventual::{
         log::{FinalityRecord, LogMetadata, Operation, RecoveredLog},
         protocol::{
-            Replica, ReplicaConfig,
+            ProtocolConfig, ProtocolState,
             backlog::Volume,
-            tentative_log::{FinalPrefix, ReplicaState, background_replay::BackgroundReplay},
+            tentative_log::{AppliedState, FinalPrefix, background_replay::BackgroundReplay},
         },
         types::{HlcTimestamp, SyncDigest},
     },
@@ -67,9 +67,9 @@ impl StateMachine for Account {
     }
 }
 
-pub(crate) fn initial_state() -> (ReplicaState, FinalPrefix) {
+pub(crate) fn initial_state() -> (AppliedState, FinalPrefix) {
     (
-        ReplicaState { applier: Applier::new(TypedMachine::<Account>::boxed()), op_count: 0 },
+        AppliedState { applier: Applier::new(TypedMachine::<Account>::boxed()), op_count: 0 },
         FinalPrefix::default(),
     )
 }
@@ -80,13 +80,13 @@ fn payment(key: u64) -> Proposal {
     Proposal::new(u128::from(key), kind, &codec::encode(&key))
 }
 
-fn serialize(state: &ReplicaState) -> Vec<u8> {
+fn serialize(state: &AppliedState) -> Vec<u8> {
     let mut out = Vec::new();
     state.applier.save(&mut out).unwrap();
     out
 }
 
-const CONFIG: ReplicaConfig = ReplicaConfig {
+const CONFIG: ProtocolConfig = ProtocolConfig {
     backlog_max: Volume::of_count(100_000),
     clock_skew_max_ms: 500,
     state_hash_entries: 64,
@@ -103,7 +103,7 @@ pub(crate) struct ModelDisk {
 }
 
 pub(crate) struct ModelNode {
-    pub(crate) replica: Replica,
+    pub(crate) protocol: ProtocolState,
     pub(crate) disk: ModelDisk,
     skew_ms: i64,
 }
@@ -156,10 +156,10 @@ impl ModelCluster {
             operations: disk.synced.clone(),
             ..RecoveredLog::default()
         };
-        let mut replica =
-            Replica::open(id, id, &self.members, CONFIG, initial_state(), recovered).unwrap();
-        self.members.iter().for_each(|member| replica.record_reachability(*member, true));
-        self.nodes.insert(id, ModelNode { replica, disk, skew_ms });
+        let mut protocol =
+            ProtocolState::open(id, id, &self.members, CONFIG, initial_state(), recovered).unwrap();
+        self.members.iter().for_each(|member| protocol.record_reachability(*member, true));
+        self.nodes.insert(id, ModelNode { protocol, disk, skew_ms });
     }
 
     pub(crate) fn wall_ms(&self, id: u64) -> u64 {
@@ -169,7 +169,7 @@ impl ModelCluster {
     fn pay(&mut self, id: u64, key: u64) {
         let wall = self.wall_ms(id);
         let node = self.nodes.get_mut(&id).unwrap();
-        if let Ok(operation) = node.replica.accept(payment(key), wall).unwrap() {
+        if let Ok(operation) = node.protocol.accept(payment(key), wall).unwrap() {
             node.disk.unsynced.push(operation);
         }
     }
@@ -178,13 +178,13 @@ impl ModelCluster {
     fn fsync(&mut self, id: u64) {
         let wall = self.wall_ms(id);
         let node = self.nodes.get_mut(&id).unwrap();
-        if let Some(ceiling) = node.replica.next_ceiling(wall, 1_000) {
+        if let Some(ceiling) = node.protocol.next_ceiling(wall, 1_000) {
             node.disk.ceiling = ceiling;
-            node.replica.raise_ceiling(ceiling);
+            node.protocol.raise_ceiling(ceiling);
         }
         let author = ReplicaId { node: id, incarnation: node.disk.incarnation };
         for operation in std::mem::take(&mut node.disk.unsynced) {
-            let outcome = node.replica.tentative().outcome(operation.timestamp, operation.author);
+            let outcome = node.protocol.tentative().outcome(operation.timestamp, operation.author);
             if let (true, Some(Outcome::Response(response))) = (operation.author == author, outcome)
             {
                 let granted = codec::decode(response).unwrap();
@@ -192,10 +192,10 @@ impl ModelCluster {
             }
             node.disk.synced.push(operation);
         }
-        node.replica.arrivals.mark_durable(node.disk.synced.len() as u64);
-        if let Some(finality) = node.replica.next_finality() {
+        node.protocol.arrivals.mark_durable(node.disk.synced.len() as u64);
+        if let Some(finality) = node.protocol.next_finality() {
             node.disk.finality = finality.clone();
-            node.replica.finalize(finality);
+            node.protocol.finalize(finality);
         }
     }
 
@@ -216,9 +216,9 @@ impl ModelCluster {
             return;
         }
         let wall = self.wall_ms(from);
-        let replica = &mut self.nodes.get_mut(&from).unwrap().replica;
-        let operations = replica.next_batch_for(to, self.message_bytes);
-        let digest = replica.next_digest(wall);
+        let protocol = &mut self.nodes.get_mut(&from).unwrap().protocol;
+        let operations = protocol.next_batch_for(to, self.message_bytes);
+        let digest = protocol.next_digest(wall);
         self.links.entry((from, to)).or_default().push_back((digest, operations));
     }
 
@@ -232,16 +232,16 @@ impl ModelCluster {
         let node = self.nodes.get_mut(&to).unwrap();
         // Use a background replay half of the time, sometimes with a concurrent finality step.
         let merge =
-            node.replica.prepare_replay(&operations, 1).filter(|_| self.rng.random_bool(0.5));
+            node.protocol.prepare_replay(&operations, 1).filter(|_| self.rng.random_bool(0.5));
         let replayed = merge.and_then(BackgroundReplay::run);
         if replayed.is_some() && self.rng.random_bool(0.5) {
             self.fsync(to);
         }
         let node = self.nodes.get_mut(&to).unwrap();
-        node.disk.unsynced.extend(node.replica.receive_with_replay(operations, replayed).unwrap());
-        node.replica.record_clock_sample(from, digest.wall_ms, wall, wall);
-        node.replica.on_digest(digest).unwrap();
-        hash_if_due(&mut node.replica);
+        node.disk.unsynced.extend(node.protocol.receive_with_replay(operations, replayed).unwrap());
+        node.protocol.record_clock_sample(from, digest.wall_ms, wall, wall);
+        node.protocol.on_digest(digest).unwrap();
+        hash_if_due(&mut node.protocol);
     }
 
     pub(crate) fn step(&mut self) {
@@ -284,7 +284,7 @@ impl ModelCluster {
     }
 
     /// Applies all nodes' operations once, in timestamp order. Returns the state and the responses.
-    fn sequential_replay(&self) -> (ReplicaState, BTreeMap<(HlcTimestamp, ReplicaId), bool>) {
+    fn sequential_replay(&self) -> (AppliedState, BTreeMap<(HlcTimestamp, ReplicaId), bool>) {
         let mut union = BTreeMap::new();
         for node in self.nodes.values() {
             let operations = node.disk.synced.iter().cloned();
@@ -309,16 +309,16 @@ impl ModelCluster {
         let (replayed, granted) = self.sequential_replay();
         let expected = serialize(&replayed);
         let vectors: Vec<&VersionVector> =
-            self.nodes.values().map(|node| node.replica.version_vector()).collect();
+            self.nodes.values().map(|node| node.protocol.version_vector()).collect();
         assert!(vectors.windows(2).all(|pair| pair[0] == pair[1]), "{vectors:?}");
         for (id, node) in &mut self.nodes {
-            assert_eq!(node.replica.tentative().len(), 0, "node {id}: not all is final");
+            assert_eq!(node.protocol.tentative().len(), 0, "node {id}: not all is final");
             assert_eq!(
-                serialize(node.replica.tentative().current()),
+                serialize(node.protocol.tentative().current()),
                 expected,
                 "node {id}: current"
             );
-            let (state, _) = node.replica.final_state().unwrap();
+            let (state, _) = node.protocol.final_state().unwrap();
             assert_eq!(serialize(state), expected, "node {id}: final");
         }
         let result = replayed.applier.query(&codec::encode(&())).unwrap();
@@ -344,12 +344,12 @@ fn run(seed: u64, size: u64, steps: usize) -> (usize, ModelCluster) {
 }
 
 #[test]
-fn replicas_agree_under_random_faults() {
+fn nodes_agree_under_random_faults() {
     let only = std::env::var("SEED").ok().map(|seed| seed.parse().unwrap());
     let mut revoked = 0;
     let seeds = if std::env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1") { 60 } else { 8 };
     for seed in only.map_or(0..seeds, |seed: u64| seed..seed + 1) {
-        println!("SEED={seed} cargo test --lib replicas_agree");
+        println!("SEED={seed} cargo test --lib nodes_agree");
         revoked += run(seed, 2 + seed % 4, 1_500).0;
     }
     assert!(revoked > 0 || only.is_some(), "no run revoked a response");
@@ -363,7 +363,7 @@ fn forward_clock_step_does_not_move_timestamps() {
     let mut cluster = ModelCluster::new(1, 3);
     cluster.heal();
     let node = cluster.nodes.get_mut(&2).unwrap();
-    node.replica.on_clock_step((cluster.now_ms + node.skew_ms).cast_unsigned(), hour);
+    node.protocol.on_clock_step((cluster.now_ms + node.skew_ms).cast_unsigned(), hour);
     node.skew_ms += hour;
     cluster.pay(2, 1);
     let timestamp = cluster.nodes[&2].disk.unsynced[0].timestamp;
@@ -380,30 +380,30 @@ fn forward_clock_step_waits_for_peer_sample() {
     let mut cluster = ModelCluster::new(1, 3);
     cluster.heal();
     let now = cluster.now_ms.cast_unsigned();
-    let replica = &mut cluster.nodes.get_mut(&2).unwrap().replica;
+    let protocol = &mut cluster.nodes.get_mut(&2).unwrap().protocol;
     assert_eq!(
-        replica.accept_clock_step(Some(-5), now),
+        protocol.accept_clock_step(Some(-5), now),
         Some(-5),
         "a backward step needs no sample"
     );
-    assert_eq!(replica.accept_clock_step(Some(70), now), None);
+    assert_eq!(protocol.accept_clock_step(Some(70), now), None);
     assert_eq!(
-        replica.accept_clock_step(Some(70), now),
+        protocol.accept_clock_step(Some(70), now),
         None,
         "no peer was sampled since the step"
     );
-    replica.record_clock_sample(1, now, now - 500, now);
-    assert_eq!(replica.accept_clock_step(Some(70), now), None, "the request preceded the step");
-    replica.record_clock_sample(1, now, now, now);
-    assert_eq!(replica.accept_clock_step(Some(70), now), Some(70));
-    assert_eq!(replica.accept_clock_step(Some(70), now), None, "a new step needs a new sample");
-    replica.record_clock_sample(1, now, now, now);
-    assert_eq!(replica.accept_clock_step(None, now), None, "it was corrected");
-    assert_eq!(replica.accept_clock_step(Some(70), now), None);
+    protocol.record_clock_sample(1, now, now - 500, now);
+    assert_eq!(protocol.accept_clock_step(Some(70), now), None, "the request preceded the step");
+    protocol.record_clock_sample(1, now, now, now);
+    assert_eq!(protocol.accept_clock_step(Some(70), now), Some(70));
+    assert_eq!(protocol.accept_clock_step(Some(70), now), None, "a new step needs a new sample");
+    protocol.record_clock_sample(1, now, now, now);
+    assert_eq!(protocol.accept_clock_step(None, now), None, "it was corrected");
+    assert_eq!(protocol.accept_clock_step(Some(70), now), None);
 }
 
 /// Bounds the replay overhead of late operations, with one write per millisecond across five
-/// replicas that sync every 10 ms.
+/// nodes that sync every 10 ms.
 #[test]
 #[ignore = "slow: run by .ci/run"]
 fn replay_overhead_is_bounded() {
@@ -431,7 +431,7 @@ fn replay_overhead_is_bounded() {
         }
     }
     for (id, node) in &cluster.nodes {
-        let applies = node.replica.tentative().stats.applies;
+        let applies = node.protocol.tentative().stats.applies;
         println!("node {id}: {:.1} applies for each", applies as f64 / 3_000.0);
         assert!(applies <= 12 * 3_000, "node {id}");
     }
@@ -459,9 +459,9 @@ impl StateMachine for Fickle {
     }
 }
 
-fn hash_if_due(replica: &mut Replica) {
-    if let Some(state) = replica.take_state_to_hash() {
-        replica.tentative().hashes().hash_blocking(state.count, &state.replay().unwrap());
+fn hash_if_due(protocol: &mut ProtocolState) {
+    if let Some(state) = protocol.take_state_to_hash() {
+        protocol.tentative().hashes().hash_blocking(state.count, &state.replay().unwrap());
     }
 }
 
@@ -469,35 +469,34 @@ fn hash_if_due(replica: &mut Replica) {
 #[test]
 fn nondeterministic_state_machine_is_detected() {
     let members: BTreeSet<u64> = [1, 2].into();
-    let mut replicas = [1, 2].map(|node| {
+    let mut nodes = [1, 2].map(|node| {
         let state =
-            ReplicaState { applier: Applier::new(TypedMachine::<Fickle>::boxed()), op_count: 0 };
+            AppliedState { applier: Applier::new(TypedMachine::<Fickle>::boxed()), op_count: 0 };
         let recovered = RecoveredLog { incarnation: 1, ..RecoveredLog::default() };
         let initial = (state, FinalPrefix::default());
-        let mut replica = Replica::open(node, node, &members, CONFIG, initial, recovered).unwrap();
-        replica.record_reachability(3 - node, true);
-        replica
+        let mut protocol =
+            ProtocolState::open(node, node, &members, CONFIG, initial, recovered).unwrap();
+        protocol.record_reachability(3 - node, true);
+        protocol
     });
     let mut fault = None;
     for round in 0..20 {
         let wall = 1_000 + round;
         for at in 0..2 {
-            let digest = replicas[1 - at].next_digest(wall);
-            replicas[at].record_clock_sample(digest.node_id, wall, wall, wall);
-            replicas[at].on_digest(digest).unwrap();
-            fault = fault.or(replicas[at].find_divergence());
-            if let Some(finality) = replicas[at].next_finality() {
-                replicas[at].finalize(finality);
+            let digest = nodes[1 - at].next_digest(wall);
+            nodes[at].record_clock_sample(digest.node_id, wall, wall, wall);
+            nodes[at].on_digest(digest).unwrap();
+            fault = fault.or(nodes[at].find_divergence());
+            if let Some(finality) = nodes[at].next_finality() {
+                nodes[at].finalize(finality);
             }
-            hash_if_due(&mut replicas[at]);
-            replicas[at].raise_ceiling(HlcTimestamp::from_wall_ms(2_000));
+            hash_if_due(&mut nodes[at]);
+            nodes[at].raise_ceiling(HlcTimestamp::from_wall_ms(2_000));
             for n in 0..100 {
-                if let Ok(operation) =
-                    replicas[at].accept(payment(round * 1_000 + n), wall).unwrap()
-                {
-                    let arrived = replicas[at].arrivals.count();
-                    replicas[at].arrivals.mark_durable(arrived);
-                    let other = &mut replicas[1 - at];
+                if let Ok(operation) = nodes[at].accept(payment(round * 1_000 + n), wall).unwrap() {
+                    let arrived = nodes[at].arrivals.count();
+                    nodes[at].arrivals.mark_durable(arrived);
+                    let other = &mut nodes[1 - at];
                     other.receive(vec![operation]).unwrap();
                     let arrived = other.arrivals.count();
                     other.arrivals.mark_durable(arrived);
@@ -515,7 +514,7 @@ fn compaction_keeps_operations_peer_is_missing() {
     let members: BTreeSet<u64> = [1, 2].into();
     let [mut local, mut remote] = [1, 2].map(|node| {
         let recovered = RecoveredLog { incarnation: 1, ..RecoveredLog::default() };
-        Replica::open(node, node, &members, CONFIG, initial_state(), recovered).unwrap()
+        ProtocolState::open(node, node, &members, CONFIG, initial_state(), recovered).unwrap()
     });
     local.record_clock_sample(2, 1_000, 1_000, 1_000);
     local.on_digest(remote.next_digest(1_000)).unwrap();

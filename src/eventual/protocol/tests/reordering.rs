@@ -11,14 +11,14 @@ use crate::{
     encoding::codec,
     eventual::{
         log::Operation,
-        protocol::tentative_log::{ReplicaState, TentativeLog},
+        protocol::tentative_log::{AppliedState, TentativeLog},
         types::HlcTimestamp,
     },
     state_checks::state_hash::StateHashes,
     status::eventual::ReplicaId,
 };
 
-fn serialize(state: &ReplicaState) -> Vec<u8> {
+fn serialize(state: &AppliedState) -> Vec<u8> {
     let mut bytes = Vec::new();
     state.applier.save(&mut bytes).unwrap();
     bytes

@@ -1,4 +1,4 @@
-//! Tests of the replica's safety checks. Each test fails if the check that it covers is removed.
+//! Tests of the node's safety checks. Each test fails if the check that it covers is removed.
 
 use crate::{
     command::{
@@ -16,9 +16,9 @@ use crate::{
         },
         propose::Token,
         protocol::{
-            PeerHandshake, Replica, ReplicaConfig,
+            PeerHandshake, ProtocolConfig, ProtocolState,
             backlog::Volume,
-            tentative_log::{FinalPrefix, ReplicaState},
+            tentative_log::{AppliedState, FinalPrefix},
         },
         types::{HlcTimestamp, SyncDigest},
     },
@@ -31,64 +31,70 @@ pub(super) const NOW: u64 = 1_000_000;
 
 const AHEAD_MAX_MS: u64 = 500;
 
-fn empty_state() -> ReplicaState {
-    ReplicaState { applier: Applier::new(TypedMachine::<Sum>::boxed()), op_count: 0 }
+fn empty_state() -> AppliedState {
+    AppliedState { applier: Applier::new(TypedMachine::<Sum>::boxed()), op_count: 0 }
 }
 
-/// Returns a replica with an empty disk in a cluster of `members` nodes.
-fn new_replica(author: ReplicaId, members: u64, tentative_max: usize) -> Replica {
+/// Returns a node with an empty disk in a cluster of `members` nodes.
+fn new_node(author: ReplicaId, members: u64, tentative_max: usize) -> ProtocolState {
     let recovered = RecoveredLog { incarnation: author.incarnation, ..RecoveredLog::default() };
-    let replica_config = ReplicaConfig {
+    let protocol_config = ProtocolConfig {
         backlog_max: Volume::of_count(tentative_max),
         clock_skew_max_ms: 500,
         state_hash_entries: 0,
     };
     let (members, initial) = ((1..=members).collect(), (empty_state(), FinalPrefix::default()));
-    let mut replica =
-        Replica::open(author.node, author.node, &members, replica_config, initial, recovered)
-            .unwrap();
-    members.iter().for_each(|member| replica.record_reachability(*member, true));
-    replica
+    let mut protocol = ProtocolState::open(
+        author.node,
+        author.node,
+        &members,
+        protocol_config,
+        initial,
+        recovered,
+    )
+    .unwrap();
+    members.iter().for_each(|member| protocol.record_reachability(*member, true));
+    protocol
 }
 
-/// Returns replicas that have exchanged digests and are ready for writes.
-pub(super) fn replicas<const N: usize>(tentative_max: usize) -> [Replica; N] {
+/// Returns nodes that have exchanged digests and are ready for writes.
+pub(super) fn nodes<const N: usize>(tentative_max: usize) -> [ProtocolState; N] {
     let mut node = 0;
     let mut all = [(); N].map(|()| {
         node += 1;
-        new_replica(ReplicaId { node, incarnation: 1 }, N as u64, tentative_max)
+        new_node(ReplicaId { node, incarnation: 1 }, N as u64, tentative_max)
     });
-    let digests = all.each_mut().map(|replica| replica.next_digest(NOW));
-    for replica in &mut all {
+    let digests = all.each_mut().map(|protocol| protocol.next_digest(NOW));
+    for protocol in &mut all {
         for digest in &digests {
-            replica.record_clock_sample(digest.node_id, NOW, NOW, NOW);
-            replica.on_digest(digest.clone()).unwrap();
+            protocol.record_clock_sample(digest.node_id, NOW, NOW, NOW);
+            protocol.on_digest(digest.clone()).unwrap();
         }
-        replica.raise_ceiling(HlcTimestamp::from_wall_ms(2 * NOW));
+        protocol.raise_ceiling(HlcTimestamp::from_wall_ms(2 * NOW));
     }
     all
 }
 
 /// Finalizes as much as possible, as if the finality record had been fsynced.
-fn finalize(replica: &mut Replica) {
-    if let Some(finality) = replica.next_finality() {
-        replica.finalize(finality);
+fn finalize(protocol: &mut ProtocolState) {
+    if let Some(finality) = protocol.next_finality() {
+        protocol.finalize(finality);
     }
 }
 
-fn deliver_digest(replica: &mut Replica, digest: SyncDigest) {
-    replica.on_digest(digest).unwrap();
-    finalize(replica);
+fn deliver_digest(protocol: &mut ProtocolState, digest: SyncDigest) {
+    protocol.on_digest(digest).unwrap();
+    finalize(protocol);
 }
 
 /// Stores the durable operations of `from` on `to`, without telling `from`.
-fn replicate(from: &mut Replica, to: &mut Replica) {
+fn replicate(from: &mut ProtocolState, to: &mut ProtocolState) {
     to.receive(from.next_batch_for(to.author().node, usize::MAX)).unwrap();
     to.arrivals.mark_durable(to.arrivals.count());
 }
 
 /// Returns the handshake response of `peer`.
-fn handshake_of(peer: &Replica) -> PeerHandshake {
+fn handshake_of(peer: &ProtocolState) -> PeerHandshake {
     PeerHandshake {
         author: peer.author(),
         disk_id: peer.disk_id,
@@ -100,27 +106,27 @@ fn handshake_of(peer: &Replica) -> PeerHandshake {
     }
 }
 
-pub(super) fn accept(replica: &mut Replica, wall_ms: u64) -> Result<Operation, Error> {
-    let accepted = accept_unsynced(replica, wall_ms);
-    replica.arrivals.mark_durable(replica.arrivals.count());
+pub(super) fn accept(protocol: &mut ProtocolState, wall_ms: u64) -> Result<Operation, Error> {
+    let accepted = accept_unsynced(protocol, wall_ms);
+    protocol.arrivals.mark_durable(protocol.arrivals.count());
     accepted
 }
 
-fn accept_unsynced(replica: &mut Replica, wall_ms: u64) -> Result<Operation, Error> {
-    let key = replica.arrivals.count().to_le_bytes();
+fn accept_unsynced(protocol: &mut ProtocolState, wall_ms: u64) -> Result<Operation, Error> {
+    let key = protocol.arrivals.count().to_le_bytes();
     let kind = ProposalKind::Keyed { key: &key, keys_max: 100 };
-    replica.accept(Proposal::new(1, kind, &codec::encode(&1_u64)), wall_ms).unwrap()
+    protocol.accept(Proposal::new(1, kind, &codec::encode(&1_u64)), wall_ms).unwrap()
 }
 
 /// A node must have every operation in a session's token before it serves that session.
 #[test]
 fn token_requires_all_its_operations() {
-    let [mut local, mut remote] = replicas(100);
+    let [mut local, mut remote] = nodes(100);
     let mut token = Token::default();
     let first = accept(&mut local, NOW).unwrap();
     let second = accept(&mut local, NOW).unwrap();
-    token.observe_replica(&local);
-    let missing = |remote: &Replica| token.not_ready_reason(remote, NOW, AHEAD_MAX_MS);
+    token.observe_protocol(&local);
+    let missing = |remote: &ProtocolState| token.not_ready_reason(remote, NOW, AHEAD_MAX_MS);
     assert_eq!(missing(&local), None);
     assert!(missing(&remote).unwrap().contains("operation 2 of node 1"));
     remote.receive(vec![first]).unwrap();
@@ -132,8 +138,8 @@ fn token_requires_all_its_operations() {
 /// A node whose disk was rolled back can have an author's latest run without its earlier ones.
 #[test]
 fn token_requires_its_folded_operations_but_not_their_finality() {
-    let [mut local, mut lagging] = replicas(100);
-    let template = accept(&mut replicas::<1>(100)[0], NOW).unwrap();
+    let [mut local, mut lagging] = nodes(100);
+    let template = accept(&mut nodes::<1>(100)[0], NOW).unwrap();
     let runs = Vec::from_iter((1..=8).map(|run| Operation {
         author: ReplicaId { node: 2, incarnation: 10 + run },
         timestamp: HlcTimestamp::from_wall_ms(NOW + run),
@@ -144,7 +150,7 @@ fn token_requires_its_folded_operations_but_not_their_finality() {
     local.finalize(FinalityRecord { final_up_to, ..FinalityRecord::default() });
 
     let mut token = Token::default();
-    token.observe_replica(&local);
+    token.observe_protocol(&local);
     assert_eq!(local.summarize_history().1.len(), 1, "only the last run is listed");
 
     lagging.receive(runs[1..].to_vec()).unwrap();
@@ -157,12 +163,12 @@ fn token_requires_its_folded_operations_but_not_their_finality() {
 /// If the delayed request counted, two members could each rely on the other's copy and both leave.
 #[test]
 fn delayed_request_does_not_end_draining() {
-    let [mut local, mut remote] = replicas(100);
+    let [mut local, mut remote] = nodes(100);
     let delayed = remote.next_digest(NOW);
     local.on_request_digest(remote.next_digest(NOW), true).unwrap();
     local.on_request_digest(delayed, false).unwrap();
     assert!(local.is_peer_draining(2));
-    let mut restarted = new_replica(ReplicaId { node: 2, incarnation: 9 }, 2, 100);
+    let mut restarted = new_node(ReplicaId { node: 2, incarnation: 9 }, 2, 100);
     local.on_request_digest(restarted.next_digest(NOW), false).unwrap();
     assert!(!local.is_peer_draining(2));
 }
@@ -171,12 +177,12 @@ fn delayed_request_does_not_end_draining() {
 /// move the HLC that far.
 #[test]
 fn token_far_in_future_is_not_served() {
-    let [mut skewed, mut local] = replicas(100);
+    let [mut skewed, mut local] = nodes(100);
     let hour = 3_600_000;
     skewed.raise_ceiling(HlcTimestamp::from_wall_ms(NOW + 2 * hour));
     let future_op = accept(&mut skewed, NOW + hour).unwrap();
     let mut full_token = Token::default();
-    full_token.observe_replica(&skewed);
+    full_token.observe_protocol(&skewed);
     // A client without a causal session carries only the timestamp.
     let mut token = Token::default();
     token.merge_timestamp(&full_token);
@@ -195,7 +201,7 @@ fn token_far_in_future_is_not_served() {
 #[test]
 fn fast_clock_is_clamped_to_max_skew() {
     for (by_ms, stamped_ms) in [(400, 400), (500, 500), (3_600_000, 500)] {
-        let [_, mut ahead, _] = replicas(100);
+        let [_, mut ahead, _] = nodes(100);
         ahead.on_clock_step(NOW, u64::cast_signed(by_ms));
         for node in [1, 3] {
             ahead.record_clock_sample(node, NOW, NOW + by_ms, NOW + by_ms);
@@ -208,7 +214,7 @@ fn fast_clock_is_clamped_to_max_skew() {
 /// Nothing becomes final while a member is unreachable, so a limit must bound memory use.
 #[test]
 fn tentative_operations_are_limited() {
-    let [mut local, mut peer] = replicas(2);
+    let [mut local, mut peer] = nodes(2);
     accept(&mut local, NOW).unwrap();
     accept(&mut local, NOW).unwrap();
     let error = accept(&mut local, NOW).unwrap_err();
@@ -224,7 +230,7 @@ fn tentative_operations_are_limited() {
 /// A session is unknown on other nodes until the operation that opened it arrives.
 #[test]
 fn session_is_unknown_until_replicated() {
-    let [mut local, mut remote] = replicas(100);
+    let [mut local, mut remote] = nodes(100);
     let open = Proposal::new(77, ProposalKind::OpenSession { sessions_max: 9 }, &[]);
     let opened = local.accept(open, NOW).unwrap().unwrap();
     let kind = ProposalKind::Session { session_id: 77, sequence: 0, retry_floor: 0 };
@@ -236,8 +242,8 @@ fn session_is_unknown_until_replicated() {
 
 /// A single node receives no digests, but must still finalize its operations.
 #[test]
-fn single_replica_finalizes_durable_operations() {
-    let [mut single] = replicas::<1>(10);
+fn single_node_finalizes_durable_operations() {
+    let [mut single] = nodes::<1>(10);
     accept_unsynced(&mut single, NOW).unwrap();
     single.close_timestamp(NOW + 10);
     finalize(&mut single);
@@ -251,7 +257,7 @@ fn single_replica_finalizes_durable_operations() {
 /// A peer with a fast clock can close an operation's timestamp before that operation is fsynced.
 #[test]
 fn unsynced_operation_is_not_finalized() {
-    let [mut one, mut two] = replicas::<2>(10);
+    let [mut one, mut two] = nodes::<2>(10);
     two.receive(vec![accept_unsynced(&mut one, NOW).unwrap()]).unwrap();
     two.arrivals.mark_durable(1);
     let closed = two.next_digest(NOW + 400);
@@ -267,12 +273,12 @@ fn unsynced_operation_is_not_finalized() {
 /// includes the write. Node 3 must not finalize past it.
 #[test]
 fn closed_timestamp_stays_below_unsynced_operations() {
-    let [mut one, mut two, mut three] = replicas::<3>(10);
+    let [mut one, mut two, mut three] = nodes::<3>(10);
     let written = accept(&mut one, NOW).unwrap();
     accept(&mut three, NOW + 5).unwrap();
     replicate(&mut three, &mut two);
     two.receive(vec![written.clone()]).unwrap();
-    let mut restarted = new_replica(ReplicaId { node: 1, incarnation: 9 }, 3, 10);
+    let mut restarted = new_node(ReplicaId { node: 1, incarnation: 9 }, 3, 10);
     replicate(&mut three, &mut restarted);
     for other in [&mut two, &mut three] {
         deliver_digest(&mut restarted, other.next_digest(NOW + 10));
@@ -296,11 +302,11 @@ fn closed_timestamp_stays_below_unsynced_operations() {
 #[test]
 fn operation_lost_in_crash_does_not_stall_finality() {
     for (incarnation, finalizes) in [(9, true), (1, false)] {
-        let [mut one, mut two] = replicas::<2>(10);
+        let [mut one, mut two] = nodes::<2>(10);
         accept(&mut two, NOW).unwrap();
         accept_unsynced(&mut one, NOW).unwrap();
         deliver_digest(&mut two, one.next_digest(NOW + 1));
-        let mut restarted = new_replica(ReplicaId { node: 1, incarnation }, 2, 10);
+        let mut restarted = new_node(ReplicaId { node: 1, incarnation }, 2, 10);
         replicate(&mut two, &mut restarted);
         deliver_digest(&mut restarted, two.next_digest(NOW + 1));
         restarted.record_clock_sample(2, NOW, NOW, NOW);
@@ -315,13 +321,13 @@ fn operation_lost_in_crash_does_not_stall_finality() {
 /// from a peer, so that new writes are not ordered before final ones.
 #[test]
 fn rolled_back_node_relearns_closed_timestamp() {
-    let [mut one, mut two] = replicas::<2>(10);
+    let [mut one, mut two] = nodes::<2>(10);
     let closed = one.next_digest(NOW + 400).closed_timestamp;
     accept(&mut two, NOW + 300).unwrap();
     two.next_digest(NOW + 500);
     deliver_digest(&mut two, one.next_digest(NOW + 400));
     assert_eq!(two.highest_closed_by(1), closed, "even if it is still pending");
-    let [mut restarted, _] = replicas::<2>(10);
+    let [mut restarted, _] = nodes::<2>(10);
     restarted.observe_timestamp(two.highest_closed_by(1));
     assert!(accept(&mut restarted, NOW).unwrap().timestamp > closed);
 }
@@ -330,7 +336,7 @@ fn rolled_back_node_relearns_closed_timestamp() {
 /// failing.
 #[test]
 fn write_waits_for_ceiling() {
-    let [mut one, _] = replicas::<2>(10);
+    let [mut one, _] = nodes::<2>(10);
     assert!(one.write_blocker(NOW).is_none());
     assert!(one.write_blocker(2 * NOW).is_some());
     assert!(accept(&mut one, 2 * NOW).unwrap_err().to_string().contains("clock state"));
@@ -342,8 +348,8 @@ fn write_waits_for_ceiling() {
 /// If two nodes have different `peers`, one could finalize without a member that it does not know.
 #[test]
 fn digest_with_different_membership_is_rejected() {
-    let [mut one, _] = replicas::<2>(10);
-    let [_, mut two, mut three] = replicas::<3>(10);
+    let [mut one, _] = nodes::<2>(10);
+    let [_, mut two, mut three] = nodes::<3>(10);
     let error = one.check_same_members(&two.next_digest(NOW)).unwrap_err().to_string();
     assert!(error.contains("node 2 are 1, 2 and 3, but this node has 1 and 2"), "{error}");
     assert!(
@@ -357,7 +363,7 @@ fn digest_with_different_membership_is_rejected() {
 /// The final state must reuse checkpoints instead of applying every operation a second time.
 #[test]
 fn finalization_does_not_reapply_operations() {
-    let mut single = new_replica(ReplicaId { node: 1, incarnation: 1 }, 1, 10_000);
+    let mut single = new_node(ReplicaId { node: 1, incarnation: 1 }, 1, 10_000);
     single.raise_ceiling(HlcTimestamp::from_wall_ms(2 * NOW));
     for ms in 0..1_000 {
         accept(&mut single, NOW + ms).unwrap();
@@ -376,25 +382,25 @@ fn finalization_does_not_reapply_operations() {
 /// If a snapshot omits an operation below its frontier, a member has violated its closed timestamp.
 #[test]
 fn snapshot_missing_earlier_operation_is_rejected() {
-    let [mut one, _] = replicas::<2>(10);
+    let [mut one, _] = nodes::<2>(10);
     let written = accept(&mut one, NOW).unwrap();
     let end = (HlcTimestamp::from_wall_ms(NOW + 100), ReplicaId { node: 2, incarnation: 1 });
     let final_prefix = FinalPrefix { frontier: Some(end), covered: [(end.1, 1)].into() };
     let error = one
-        .install_snapshot(ReplicaState { op_count: 1, ..empty_state() }, final_prefix)
+        .install_snapshot(AppliedState { op_count: 1, ..empty_state() }, final_prefix)
         .unwrap_err()
         .to_string();
     assert!(error.contains(&written.timestamp.to_string()), "{error}");
     let final_prefix =
         FinalPrefix { frontier: Some(end), covered: [(end.1, 1), (written.author, 1)].into() };
-    one.install_snapshot(ReplicaState { op_count: 2, ..empty_state() }, final_prefix).unwrap();
+    one.install_snapshot(AppliedState { op_count: 2, ..empty_state() }, final_prefix).unwrap();
 }
 
 /// A stale digest can make a peer send an unnecessary snapshot. Installing it would hide the
 /// revocations of local responses.
 #[test]
 fn redundant_snapshot_is_not_installed() {
-    let [mut one, _] = replicas::<2>(10);
+    let [mut one, _] = nodes::<2>(10);
     let written = accept(&mut one, NOW).unwrap();
     let frontier = Some((written.timestamp, written.author));
     let mut final_prefix = FinalPrefix { frontier, covered: [(written.author, 1)].into() };
@@ -406,7 +412,7 @@ fn redundant_snapshot_is_not_installed() {
 /// A command from a newer application version must not stop older nodes from replicating.
 #[test]
 fn undecodable_command_is_retained_and_relayed() {
-    let [mut old, mut new, mut third] = replicas::<3>(10);
+    let [mut old, mut new, mut third] = nodes::<3>(10);
     let before = accept(&mut new, NOW).unwrap();
     let kind = ProposalKind::Keyed { key: b"gift", keys_max: 9 };
     let undecodable = new.accept(Proposal::new(2, kind, b"gift"), NOW + 1).unwrap().unwrap();
@@ -504,28 +510,28 @@ fn replay_log_with<S: StateMachine>(
         responses,
         ..RecoveredLog::default()
     };
-    let replica_config = ReplicaConfig {
+    let protocol_config = ProtocolConfig {
         backlog_max: Volume::of_count(9),
         clock_skew_max_ms: 500,
         state_hash_entries: 0,
     };
-    let state = ReplicaState {
+    let state = AppliedState {
         applier: Applier::new_eventual(TypedMachine::<S>::boxed(), initial_app_version),
         op_count: 0,
     };
-    let opened = Replica::open(
+    let opened = ProtocolState::open(
         1,
         1,
         &[1].into(),
-        replica_config,
+        protocol_config,
         (state, FinalPrefix::default()),
         recovered,
     );
-    let mut replica = opened.unwrap();
-    if let Some((_, sequence)) = replica.changed_response() {
+    let mut protocol = opened.unwrap();
+    if let Some((_, sequence)) = protocol.changed_response() {
         return Err(sequence);
     }
-    let (state, _) = replica.final_state().unwrap();
+    let (state, _) = protocol.final_state().unwrap();
     Ok(codec::decode(&state.applier.query(&codec::encode(&())).unwrap()).unwrap())
 }
 
@@ -558,16 +564,17 @@ fn response_hash_from_another_version_is_not_compared() {
 fn commuting_operations_are_not_replayed() {
     let [mut one, mut two] = [1, 2].map(|node| {
         let recovered = RecoveredLog { incarnation: 1, ..RecoveredLog::default() };
-        let replica_config = ReplicaConfig {
+        let protocol_config = ProtocolConfig {
             backlog_max: Volume::of_count(9_999),
             clock_skew_max_ms: 500,
             state_hash_entries: 0,
         };
         let state =
-            ReplicaState { applier: Applier::new(TypedMachine::<Tally>::boxed()), op_count: 0 };
+            AppliedState { applier: Applier::new(TypedMachine::<Tally>::boxed()), op_count: 0 };
         let initial = (state, FinalPrefix::default());
         let mut one =
-            Replica::open(node, node, &[1, 2].into(), replica_config, initial, recovered).unwrap();
+            ProtocolState::open(node, node, &[1, 2].into(), protocol_config, initial, recovered)
+                .unwrap();
         one.record_reachability(3 - node, true);
         one
     });
@@ -579,12 +586,12 @@ fn commuting_operations_are_not_replayed() {
     }
     one.raise_ceiling(HlcTimestamp::from_wall_ms(2 * NOW));
     two.raise_ceiling(HlcTimestamp::from_wall_ms(2 * NOW));
-    let add = |replica: &mut Replica, ms: u64| {
+    let add = |protocol: &mut ProtocolState, ms: u64| {
         let key = ms.to_le_bytes();
         let kind = ProposalKind::Keyed { key: &key, keys_max: 9_999 };
         let one = Proposal::new(1, kind, &codec::encode(&1_u64));
-        let added = replica.accept(one, NOW + ms).unwrap().unwrap();
-        replica.arrivals.mark_durable(replica.arrivals.count());
+        let added = protocol.accept(one, NOW + ms).unwrap().unwrap();
+        protocol.arrivals.mark_durable(protocol.arrivals.count());
         added
     };
     for ms in (0..1_000).step_by(4) {
@@ -595,10 +602,10 @@ fn commuting_operations_are_not_replayed() {
         one.arrivals.mark_durable(one.arrivals.count());
         two.arrivals.mark_durable(two.arrivals.count());
     }
-    for replica in [&one, &two] {
-        let (stats, all) = (replica.tentative().stats, replica.arrivals.count());
+    for protocol in [&one, &two] {
+        let (stats, all) = (protocol.tentative().stats, protocol.arrivals.count());
         assert!(stats.applies <= all + all / 5 && stats.rollbacks == 0, "{stats:?} for {all}");
-        let sum = replica.tentative().current().applier.query(&codec::encode(&())).unwrap();
+        let sum = protocol.tentative().current().applier.query(&codec::encode(&())).unwrap();
         assert_eq!(codec::decode::<u64>(&sum).unwrap(), all);
     }
 }
@@ -630,27 +637,27 @@ impl StateMachine for Tally {
 /// A node whose data directory was rolled back must report how many operations were lost.
 #[test]
 fn rolled_back_disk_reports_lost_operations() {
-    let [_, mut two] = replicas::<2>(10);
+    let [_, mut two] = nodes::<2>(10);
     let lost = ReplicaId { node: 1, incarnation: 5 };
     let digest_with = |count| SyncDigest {
         last_local_op: (lost, count),
-        ..new_replica(lost, 2, 9).next_digest(NOW)
+        ..new_node(lost, 2, 9).next_digest(NOW)
     };
     // Node 1 announced seven operations, of which only two were replicated.
     deliver_digest(&mut two, digest_with(7));
     assert!(two.op_counts_of(1).contains(&(lost, 7)));
     let recovered =
         RecoveredLog { incarnation: 9, previous_incarnation: 4, ..RecoveredLog::default() };
-    let replica_config = ReplicaConfig {
+    let protocol_config = ProtocolConfig {
         backlog_max: Volume::of_count(9),
         clock_skew_max_ms: 500,
         state_hash_entries: 0,
     };
-    let mut copy = Replica::open(
+    let mut copy = ProtocolState::open(
         1,
         1,
         &[1, 2].into(),
-        replica_config,
+        protocol_config,
         (empty_state(), FinalPrefix::default()),
         recovered,
     )
@@ -685,7 +692,7 @@ fn rolled_back_disk_reports_lost_operations() {
 /// too.
 #[test]
 fn retired_disk_cannot_retire_its_replacement() {
-    let [mut one, mut two] = replicas::<2>(10);
+    let [mut one, mut two] = nodes::<2>(10);
     let handshake = |disk| PeerHandshake {
         author: ReplicaId { node: 2, incarnation: disk },
         disk_id: disk,
@@ -695,7 +702,7 @@ fn retired_disk_cannot_retire_its_replacement() {
         op_counts: Vec::new(),
         version_vector: [].into(),
     };
-    let mut write_and_finalize = |one: &mut Replica, ms| {
+    let mut write_and_finalize = |one: &mut ProtocolState, ms| {
         accept(one, NOW + ms).unwrap();
         replicate(one, &mut two);
         one.next_digest(NOW + ms + 9);
@@ -715,7 +722,7 @@ fn retired_disk_cannot_retire_its_replacement() {
 /// The long replay after a partition must not block local writes.
 #[test]
 fn writes_continue_during_background_replay() {
-    let [mut local, mut remote] = replicas(1_000);
+    let [mut local, mut remote] = nodes(1_000);
     let mut late = Vec::new();
     for ms in 0..200_u64 {
         // Use different idempotency keys on the two nodes.
@@ -741,7 +748,7 @@ fn writes_continue_during_background_replay() {
 
 #[test]
 fn operation_is_final_only_once_every_peer_has_synced_it() {
-    let [mut one, mut two, mut three] = replicas(100);
+    let [mut one, mut two, mut three] = nodes(100);
     let operations = [NOW, NOW + 1].map(|wall_ms| accept(&mut one, wall_ms).unwrap());
     one.close_timestamp(NOW + 9);
     assert!(!one.is_drained());
@@ -761,12 +768,12 @@ fn operation_is_final_only_once_every_peer_has_synced_it() {
 
 #[test]
 fn copy_on_an_unverified_incarnation_does_not_count() {
-    let [mut local, mut remote] = replicas(100);
+    let [mut local, mut remote] = nodes(100);
     accept(&mut local, NOW).unwrap();
     local.close_timestamp(NOW + 9);
     deliver_digest(&mut local, remote.next_digest(NOW + 9));
 
-    let mut other = new_replica(ReplicaId { node: 2, incarnation: 9 }, 2, 100);
+    let mut other = new_node(ReplicaId { node: 2, incarnation: 9 }, 2, 100);
     replicate(&mut local, &mut other);
     local.on_request_digest(other.next_digest(NOW + 9), false).unwrap();
     assert_eq!(local.next_finality(), None);
@@ -775,7 +782,7 @@ fn copy_on_an_unverified_incarnation_does_not_count() {
     local.on_request_digest(other.next_digest(NOW + 9), false).unwrap();
     assert!(local.next_finality().is_some());
 
-    let wiped = new_replica(ReplicaId { node: 2, incarnation: 5 }, 2, 100);
+    let wiped = new_node(ReplicaId { node: 2, incarnation: 5 }, 2, 100);
     local.on_handshake(2, handshake_of(&wiped)).unwrap();
     assert_eq!(local.next_finality(), None, "the copy was on the previous disk");
 }
@@ -784,9 +791,9 @@ fn copy_on_an_unverified_incarnation_does_not_count() {
 /// next writes arrive too late and be lost.
 #[test]
 fn closed_timestamp_of_possible_clone_is_ignored() {
-    let [mut local, remote] = replicas(100);
+    let [mut local, remote] = nodes(100);
     local.on_handshake(2, handshake_of(&remote)).unwrap();
-    let mut copy = new_replica(ReplicaId { node: 2, incarnation: 9 }, 2, 100);
+    let mut copy = new_node(ReplicaId { node: 2, incarnation: 9 }, 2, 100);
     copy.raise_ceiling(HlcTimestamp::from_wall_ms(2 * NOW));
     local.on_request_digest(copy.next_digest(NOW + 900), false).unwrap();
     assert!(local.highest_closed_by(2) < HlcTimestamp::from_wall_ms(NOW + 1));

@@ -1,6 +1,6 @@
 //! Batches client writes that arrive together.
 //!
-//! A batch shares one acquisition of the replica lock, one log append and one returned token.
+//! A batch shares one acquisition of the protocol lock, one log append and one returned token.
 //! Batching does not change any result: each request is admitted, rejected or timed out
 //! individually. A command that has to wait, for example for the operations in its token, leaves
 //! the batch and runs separately.
@@ -94,7 +94,7 @@ impl<R: Runtime> WriteService<R> {
         &self,
         commands: &[(Token, Proposal)],
     ) -> Result<(Vec<AcceptResult>, Token, FsyncReceiver), Error> {
-        self.store.with_replica(|replica| {
+        self.store.with_protocol(|protocol| {
             let check_batchable = |(token, proposal): &(Token, Proposal)| {
                 // Opening a session may evict another one that a command in this batch uses.
                 let opens_session = matches!(proposal.kind(), ProposalKind::OpenSession { .. });
@@ -102,18 +102,18 @@ impl<R: Runtime> WriteService<R> {
                 let has_checked_key = proposal.rejects_reuse();
                 if opens_session
                     || has_checked_key
-                    || self.reads.token_blocker(replica, token).is_some()
+                    || self.reads.token_blocker(protocol, token).is_some()
                 {
                     // The client never sees this error. The command runs separately instead.
                     return Err(Error::NotYet("this command cannot be batched".into()));
                 }
-                token.advance_clock_of(replica);
+                token.advance_clock_of(protocol);
                 Ok(proposal.clone())
             };
             let proposals = commands.iter().map(check_batchable).collect();
-            let (results, fsync_rx) = self.proposer.apply_and_log(replica, proposals)?;
+            let (results, fsync_rx) = self.proposer.apply_and_log(protocol, proposals)?;
             let mut batch_token = Token::default();
-            batch_token.observe_replica(replica);
+            batch_token.observe_protocol(protocol);
             Ok((results, batch_token, fsync_rx))
         })
     }

@@ -20,7 +20,7 @@ use crate::{
         context::{EventualContext, halfway_to},
         membership::version::VersionNegotiator,
         propose::{Proposer, ReceiptId, Token},
-        store::ReplicaStore,
+        store::ProtocolStore,
     },
     runtime::{Instant, Runtime},
     transport::{
@@ -34,7 +34,7 @@ use crate::{
 /// [`Proposer`].
 pub(crate) struct WriteService<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
-    store: Arc<ReplicaStore<R>>,
+    store: Arc<ProtocolStore<R>>,
     admission: Arc<Admission>,
     proposer: Arc<Proposer<R>>,
     versions: Arc<VersionNegotiator<R>>,
@@ -46,7 +46,7 @@ pub(crate) struct WriteService<R: Runtime> {
 impl<R: Runtime> WriteService<R> {
     pub(crate) fn new(
         ctx: Arc<EventualContext<R>>,
-        store: Arc<ReplicaStore<R>>,
+        store: Arc<ProtocolStore<R>>,
         admission: Arc<Admission>,
         proposer: Arc<Proposer<R>>,
         versions: Arc<VersionNegotiator<R>>,

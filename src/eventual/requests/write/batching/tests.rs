@@ -81,7 +81,7 @@ async fn batched_requests_get_individual_results() {
     assert!(matches!(&replies[&3], Err(Error::NotYet(_))), "{replies:?}");
     let token = replies[&5].clone().unwrap().1;
     assert_eq!(replies[&1].clone().unwrap().1, token, "the batch shares one token");
-    assert_eq!(eventual.reads.token_blocker(&eventual.store.replica(), &token), None);
+    assert_eq!(eventual.reads.token_blocker(&eventual.store.protocol(), &token), None);
     assert_eq!(eventual.reads.read_local(&codec::encode(&())).unwrap(), codec::encode(&11_u64));
     eventual.stop().await;
 }
@@ -92,8 +92,8 @@ async fn batched_requests_get_individual_results() {
 async fn batch_waits_at_timestamp_ceiling() {
     let eventual = start(Config::default()).await;
     let ceiling = HlcTimestamp::from_wall_ms(eventual.ctx.wall_clock.now_ms() + 5_000);
-    eventual.store.replica().raise_ceiling(ceiling);
-    eventual.store.replica().observe_timestamp(HlcTimestamp(ceiling.0 - 2));
+    eventual.store.protocol().raise_ceiling(ceiling);
+    eventual.store.protocol().observe_timestamp(HlcTimestamp(ceiling.0 - 2));
     let keys = [b"a", b"b", b"c"];
     let bodies = keys.map(|key| body(&Token::default(), add(key, 1))).to_vec();
     for (id, reply) in serve_batch(&eventual, bodies).await {
