@@ -100,7 +100,7 @@ pub(crate) enum ProposalKind<'a> {
     StartLeaderTask { term: u64 },
     /// Sets how far eventual mode's hybrid logical clock runs ahead of the wall clock.
     SetHlcOffset { offset_ms: u64 },
-    /// Marks a node as a permanent learner: a read replica that is not awaiting promotion.
+    /// Marks a node as a permanent learner: a reader that is not awaiting promotion.
     MarkLearner { node_id: u64 },
 }
 

@@ -39,7 +39,7 @@ impl IfMembers<'_> {
         self.execute(AdminRequest::Add { node: id, addr: addr.into() }).await
     }
 
-    /// Adds a learner (non-voting read replica) if the membership matches.
+    /// Adds a learner (non-voting reader) if the membership matches.
     ///
     /// # Errors
     /// See [`Node::add_reader`](crate::Node::add_reader).

@@ -170,7 +170,7 @@ impl<S: StateMachine> Node<S> {
         self.running.execute_admin(AdminRequest::Add { node: id, addr: addr.into() }).await
     }
 
-    /// Adds a learner (non-voting read replica).
+    /// Adds a learner (non-voting reader).
     ///
     /// A learner replicates the log and can serve `read_local` and `read_within` close to its
     /// clients. Writes never wait for it, and it does not block a rolling upgrade while it is down.

@@ -29,7 +29,7 @@ pub enum Role {
     Follower,
     /// Is requesting votes in an election.
     Candidate,
-    /// Replicates the log but does not vote: a read replica, or a new member that is catching up.
+    /// Replicates the log but does not vote: a reader, or a new member that is catching up.
     #[doc(alias("non-voter", "read replica"))]
     Learner,
     /// The node has stopped.
@@ -78,7 +78,7 @@ pub struct Status {
     pub purged: Option<LogId>,
     /// The voting members, by node ID.
     pub voters: BTreeMap<u64, Member>,
-    /// The non-voting members, by node ID: read replicas, and new members awaiting promotion.
+    /// The non-voting members, by node ID: readers, and new members awaiting promotion.
     pub learners: BTreeMap<u64, Member>,
     /// On the leader, each other member's replication lag in log entries. Members that have not
     /// responded to this leader yet are omitted.
@@ -115,7 +115,7 @@ pub struct Status {
     /// return it. `None` before the first command.
     #[serde(default)]
     pub time: Option<Time>,
-    /// The [`learners`](Self::learners) that are read replicas and are not awaiting promotion. See
+    /// The [`learners`](Self::learners) that are readers and are not awaiting promotion. See
     /// [`Node::add_reader`](crate::Node::add_reader).
     #[serde(default)]
     pub readers: BTreeSet<u64>,

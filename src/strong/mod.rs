@@ -43,8 +43,7 @@
 //! # Terms
 //!
 //! - A *forced recovery* turns one survivor into a new cluster after quorum loss.
-//! - A *read replica* is a learner that is not awaiting promotion. The public API calls it a
-//!   reader.
+//! - A *reader* is a learner that is not awaiting promotion.
 //! - A *read barrier* (Raft's `ReadIndex`) waits until this node has applied every write that was
 //!   committed before the barrier started.
 //! - A *probe* is an RPC that asks a node for its identity, versions and progress.

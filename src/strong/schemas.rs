@@ -132,7 +132,7 @@ impl<R: Runtime> SchemaChecker<R> {
     fn group_peers_by_app(&self) -> BTreeMap<PeerApp, Vec<(NodeId, bool)>> {
         let cluster_app_version = self.ctx.state.version().map_or(0, |version| version.app_version);
         let members = self.ctx.membership();
-        let read_replicas = self.ctx.read_replica_ids();
+        let readers = self.ctx.reader_ids();
         let mut app_versions = self.peer_app_versions.lock();
         app_versions.retain(|node, _| members.get_node(node).is_some());
         self.update_mixed_app_versions(&app_versions);
@@ -145,10 +145,10 @@ impl<R: Runtime> SchemaChecker<R> {
                 self.ctx.schemas.schemas_differ() && !self.ctx.schemas.is_local_schema(*fingerprint)
             });
 
-            // The cluster version advanced while this read replica was down, so its old application
+            // The cluster version advanced while this reader was down, so its old application
             // will never apply another command.
             let is_obsolete = |fingerprint: &u64| {
-                read_replicas.contains(node)
+                readers.contains(node)
                     && app_version.flatten() < Some(cluster_app_version)
                     && self.ctx.schemas.predates_app_version(*fingerprint, cluster_app_version)
             };

@@ -126,7 +126,7 @@ impl PeerIdentity {
 
     /// Whether the peer may act as `node_id`. If `cluster_name` is `None`, any cluster name
     /// matches. The name of a position covers all of its IDs. That holds in every cluster, because
-    /// clients and read replicas cannot know whether the voters are replicas.
+    /// clients and readers cannot know whether the voters are replicas.
     pub(crate) fn may_act_as(&self, cluster_name: Option<&str>, node_id: u64) -> bool {
         match &self.member_scope {
             MemberScope::All => true,

@@ -25,8 +25,8 @@ pub(crate) const FENCING_TOKEN_PROTOCOL: u16 = 5;
 /// The first protocol version that supports time-based key retention.
 pub(crate) const KEY_RETENTION_PROTOCOL: u16 = 5;
 
-/// The first protocol version that supports read replicas.
-pub(crate) const READ_REPLICA_PROTOCOL: u16 = 11;
+/// The first protocol version that supports readers.
+pub(crate) const READER_PROTOCOL: u16 = 11;
 
 /// The first protocol version that supports HLC offsets.
 pub(crate) const HLC_OFFSET_PROTOCOL: u16 = 11;

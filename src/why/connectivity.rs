@@ -302,9 +302,8 @@ pub(super) fn recovery_instructions(view: &ClusterView<'_>) -> Vec<String> {
         .reports
         .iter()
         .filter_map(|report| Some((report.status.id, report.recovery_params()?)));
-    // Between equally recent logs, prefer a node that is not a read replica.
-    let best =
-        candidates.max_by_key(|(node, recovery)| (recovery.last, !view.is_read_replica(*node)));
+    // Between equally recent logs, prefer a node that is not a reader.
+    let best = candidates.max_by_key(|(node, recovery)| (recovery.last, !view.is_reader(*node)));
     let Some((node, recovery)) = best else { return Vec::new() };
 
     // A survivor suggests no setting if it has moved, or has not noticed the quorum loss yet.
@@ -531,7 +530,7 @@ fn member_down_summary(view: &ClusterView<'_>, node: NodeId) -> String {
     let spare_voters = view.live_voter_count().saturating_sub(view.quorum_size());
     match spare_voters {
         _ if view.leader_id.is_none() => format!("Node {node} is not responding."),
-        _ if !view.voters.contains(&node) && !view.is_read_replica(node) => format!(
+        _ if !view.voters.contains(&node) && !view.is_reader(node) => format!(
             "Node {node} is not responding. Writes are not affected, but adding it as a voter is \
              unfinished."
         ),

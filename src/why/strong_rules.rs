@@ -137,7 +137,7 @@ fn replacement_advice(view: &ClusterView<'_>, id: u64) -> String {
         )
     } else if healing::is_replica(view, id) {
         healing::remedy(view, id)
-    } else if view.is_read_replica(id) {
+    } else if view.is_reader(id) {
         format!("remove node {id}, and add a learner with a new ID")
     } else {
         format!(
@@ -313,7 +313,7 @@ fn leftover_learners(view: &ClusterView<'_>) -> Option<Finding> {
     let ids: Vec<NodeId> =
         view.reports.iter().filter(sees_disk_mismatch).map(|r| r.status.id).collect();
 
-    (!ids.is_empty() && ids.iter().all(|node| view.is_read_replica(*node))).then(|| {
+    (!ids.is_empty() && ids.iter().all(|node| view.is_reader(*node))).then(|| {
         // Include the voters' warnings, which report whether their cluster formed on empty disks.
         let warnings = view.reports.iter().flat_map(|report| {
             let split_brain =
@@ -349,7 +349,7 @@ fn lost_disk(view: &ClusterView<'_>) -> Vec<Finding> {
         if healing::is_replica(view, *node) {
             return healing::lost_disk(view, *node, message);
         }
-        let otherwise = if view.is_read_replica(*node) {
+        let otherwise = if view.is_reader(*node) {
             format!(
                 "If that disk is lost, add a learner with a new ID (`sixbells members add \
                  --reader`) and remove node {node}."
@@ -662,7 +662,7 @@ fn unpromoted_learners<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = Fi
     };
     let learners = view.leader.into_iter().flat_map(move |leader| {
         let learners = leader.status.learners.iter();
-        // `readers` are the read replicas, which are meant to stay learners.
+        // Readers are meant to stay learners.
         let learners = learners.filter(|(node, _)| !leader.status.readers.contains(node));
         learners
             .filter(move |(node, _)| caught_up(leader, node) && view.report(**node).is_some())

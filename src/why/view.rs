@@ -40,8 +40,8 @@ pub(super) struct ClusterView<'a> {
 }
 
 impl<'a> ClusterView<'a> {
-    /// Returns whether `node_id` is a read replica: a learner that is not awaiting promotion.
-    pub(super) fn is_read_replica(&self, node_id: NodeId) -> bool {
+    /// Returns whether `node_id` is a reader: a learner that is not awaiting promotion.
+    pub(super) fn is_reader(&self, node_id: NodeId) -> bool {
         self.reports.iter().any(|report| report.status.readers.contains(&node_id))
     }
 

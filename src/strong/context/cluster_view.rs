@@ -112,16 +112,14 @@ impl<R: Runtime> NodeContext<R> {
         self.membership().get_joint_config().len() > 1
     }
 
-    /// The IDs of the current read replicas.
-    pub(crate) fn read_replica_ids(&self) -> BTreeSet<NodeId> {
-        let replica_ids = self
-            .state
-            .with_cached_summary(|summary| summary.read_replicas.clone())
-            .unwrap_or_default();
+    /// The IDs of the current readers.
+    pub(crate) fn reader_ids(&self) -> BTreeSet<NodeId> {
+        let replica_ids =
+            self.state.with_cached_summary(|summary| summary.readers.clone()).unwrap_or_default();
         if replica_ids.is_empty() {
             return BTreeSet::new();
         }
-        // A node stays marked as a read replica after a promotion or removal, so check that it is a
+        // A node stays marked as a reader after a promotion or removal, so check that it is a
         // learner.
         self.membership().non_write_voter_ids().filter(|node| replica_ids.contains(node)).collect()
     }
@@ -160,18 +158,18 @@ impl<R: Runtime> NodeContext<R> {
         (recorded != *actual && (is_loopback(&recorded) || !is_loopback(actual))).then_some(actual)
     }
 
-    /// Whether every peer other than a read replica supports this protocol version, or `None` if
+    /// Whether every peer other than a reader supports this protocol version, or `None` if
     /// that is not known yet.
     pub(crate) fn peers_support(&self, protocol_version: u16) -> Option<bool> {
         let node_id = self.identity.node;
         let membership = self.membership();
-        // Skip read replicas. Callers only ask about protocol versions that predate read replicas,
+        // Skip readers. Callers only ask about protocol versions that predate readers,
         // so every replica supports them, even one that is unreachable.
-        let read_replicas = self.read_replica_ids();
+        let readers = self.reader_ids();
         let mut peers = membership
             .nodes()
             .map(|(node, _)| node)
-            .filter(|node| **node != node_id && !read_replicas.contains(node));
+            .filter(|node| **node != node_id && !readers.contains(node));
         self.peer_versions.all_support(&mut peers, protocol_version)
     }
 
@@ -189,7 +187,7 @@ impl<R: Runtime> NodeContext<R> {
     /// Promotion normally follows at once, so a learner stays on this list only if its membership
     /// change was interrupted.
     pub(crate) fn unpromoted_learners(&self) -> Vec<NodeId> {
-        let read_replicas = self.read_replica_ids();
+        let readers = self.reader_ids();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let members = metrics.membership_config.membership();
@@ -203,7 +201,7 @@ impl<R: Runtime> NodeContext<R> {
         };
         let learners = caught_up.map(|(node, _)| *node).filter(is_learner);
         learners
-            .filter(|node| !read_replicas.contains(node) && self.is_responsive(&metrics, *node))
+            .filter(|node| !readers.contains(node) && self.is_responsive(&metrics, *node))
             .collect()
     }
 

@@ -64,14 +64,15 @@ impl<R: Runtime> HealthMonitor<R> {
     pub(crate) fn ready(&self) -> Health {
         let status = self.status();
         let lag = &self.ctx.stats.lag;
-        // `readers` are the read replicas. A learner that awaits promotion is not ready.
+        // A learner that awaits promotion is not ready.
         let is_member =
             status.voters.contains_key(&status.id) || status.readers.contains(&status.id);
         // During joint consensus, the cluster still needs a majority of the old voters. A platform
         // that saw the newcomer ready would stop one of them, or replace its disk.
-        let has_joined = self.ctx.state.with_cached_summary(|state| {
-            has_joined(status.id, state.membership(), &state.read_replicas)
-        });
+        let has_joined = self
+            .ctx
+            .state
+            .with_cached_summary(|state| has_joined(status.id, state.membership(), &state.readers));
         let member_problem = if is_member && has_joined != Ok(false) {
             self.fence.reason()
         } else {

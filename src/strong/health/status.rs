@@ -43,7 +43,7 @@ impl<R: Runtime> HealthMonitor<R> {
             self.ctx.warnings.messages().into_iter().chain(self.ctx.transport.warnings());
         let occupants = self.ctx.occupants().into_iter();
         let warnings = warnings.chain(occupants.map(|(voter, it)| it.describe(voter))).collect();
-        let read_replicas = self.ctx.read_replica_ids();
+        let readers = self.ctx.reader_ids();
         let apply_lag = self.members_apply_lag();
 
         let metrics = self.ctx.raft.metrics();
@@ -85,7 +85,7 @@ impl<R: Runtime> HealthMonitor<R> {
             purged: log_id(&metrics.purged),
             voters,
             learners,
-            readers: read_replicas,
+            readers,
             apply_lag,
             lag: replication
                 .filter(|(node, _)| **node != self.ctx.identity.node)

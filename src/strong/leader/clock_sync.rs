@@ -103,7 +103,7 @@ impl<R: Runtime> ClockSync<R> {
 
         let timeout = self.ctx.config.election_timeout.start;
         let peers = membership.nodes().filter(|(node, _)| **node != node_id);
-        let read_replicas = self.ctx.read_replica_ids();
+        let readers = self.ctx.reader_ids();
         let mut probes: FuturesUnordered<_> = peers
             .map(async |(node, member)| {
                 let probe = R::timeout(timeout, self.prober.probe_member(*node, member)).await;
@@ -111,8 +111,8 @@ impl<R: Runtime> ClockSync<R> {
                 if !supports_time {
                     self.ctx.clock.mark_unreachable(*node);
                 }
-                // Every build that can be a read replica supports cluster time.
-                supports_time || read_replicas.contains(node)
+                // Every build that can be a reader supports cluster time.
+                supports_time || readers.contains(node)
             })
             .collect();
 

@@ -140,7 +140,7 @@ impl<R: Runtime> MembershipService<R> {
                 self.handle_join(node, addr, precondition, deadline).await
             }
             AdminRequest::AddLearner { node, addr } => self
-                .add_learner(node, &addr, JoinRole::ReadReplica, precondition, deadline)
+                .add_learner(node, &addr, JoinRole::Reader, precondition, deadline)
                 .await
                 .map(drop),
             AdminRequest::Remove { node } => {
@@ -289,7 +289,7 @@ impl<R: Runtime> MembershipService<R> {
             )));
         }
 
-        if self.ctx.read_replica_ids().contains(&lost) {
+        if self.ctx.reader_ids().contains(&lost) {
             return Err(Error::invalid(format!(
                 "node {lost} is a learner (`reader`), but its replacement would become a \
                  voter. Instead, add a new learner, then remove node {lost}"

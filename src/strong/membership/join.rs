@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - A join passes the same checks as an operator's request to add the node.
-//! - A join never promotes a read replica, and never undoes the removal of a voter.
+//! - A join never promotes a reader, and never undoes the removal of a voter.
 //! - A node that has applied its promotion sends no requests.
 
 use std::{collections::BTreeSet, time::Duration};
@@ -38,14 +38,14 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) fn has_joined(
     node: NodeId,
     membership: &Membership<u64, Member>,
-    read_replicas: &BTreeSet<NodeId>,
+    readers: &BTreeSet<NodeId>,
 ) -> bool {
     membership.get_joint_config().first().is_some_and(|voters| voters.contains(&node))
-        || (read_replicas.contains(&node) && membership.get_node(&node).is_some())
+        || (readers.contains(&node) && membership.get_node(&node).is_some())
 }
 
 /// Whether a plain `Add` can stand in for a join, judging by the leader's `status`. A leader knows
-/// all read replicas once it has applied an entry of its own term.
+/// all readers once it has applied an entry of its own term.
 fn may_add(node: NodeId, status: &Status) -> bool {
     status.leader == Some(status.id)
         && status.applied.is_some_and(|last| last.term == status.term)
@@ -57,7 +57,7 @@ impl<R: Runtime> MembershipService<R> {
     pub(super) fn has_applied_join(&self) -> Result<bool, Error> {
         self.ctx.ensure_running()?;
         self.ctx.state.with_cached_summary(|state| {
-            has_joined(self.ctx.identity.node, state.membership(), &state.read_replicas)
+            has_joined(self.ctx.identity.node, state.membership(), &state.readers)
         })
     }
 
@@ -77,7 +77,7 @@ impl<R: Runtime> MembershipService<R> {
             result => return result,
         }
 
-        // The leader's build only knows `Add`, which would also promote a read replica.
+        // The leader's build only knows `Add`, which would also promote a reader.
         let (leader, status) =
             Survey::run(transport, cluster_id, vec![leader]).await.into_leader()?;
         if !may_add(node, &status) {
@@ -137,19 +137,17 @@ impl<R: Runtime> MembershipService<R> {
             addr = self.ctx.transport.resolve(node, &member.addr);
         }
 
-        let read_replicas =
-            || self.ctx.state.with_cached_summary(|state| state.read_replicas.clone());
-        let role = if read_replicas()?.contains(&node) && !self.ctx.is_voter(node) {
-            JoinRole::ReadReplica
+        let readers = || self.ctx.state.with_cached_summary(|state| state.readers.clone());
+        let role = if readers()?.contains(&node) && !self.ctx.is_voter(node) {
+            JoinRole::Reader
         } else {
             JoinRole::Voter
         };
         self.add_learner(node, &addr, role, precondition, deadline).await?;
 
         let promote = ChangeMembers::AddVoterIds([node].into());
-        let is_needed = |membership: &Membership<u64, Member>| {
-            Ok(!has_joined(node, membership, &*read_replicas()?))
-        };
+        let is_needed =
+            |membership: &Membership<u64, Member>| Ok(!has_joined(node, membership, &*readers()?));
         self.change_membership_if(
             promote,
             RemovedVoters::Demote,
@@ -167,10 +165,10 @@ mod tests {
 
     #[test]
     fn join_finishes_a_promotion_but_leaves_a_removal_alone() {
-        let joined = |sets: &[&[u64]], read_replicas: &[u64]| {
+        let joined = |sets: &[&[u64]], readers: &[u64]| {
             let sets = sets.iter().map(|set| set.iter().copied().collect()).collect();
             let membership = Membership::new_with_defaults(sets, [1, 2]);
-            has_joined(2, &membership, &read_replicas.iter().copied().collect())
+            has_joined(2, &membership, &readers.iter().copied().collect())
         };
         assert!(!joined(&[&[1]], &[]));
         assert!(!joined(&[&[1], &[1, 2]], &[]));

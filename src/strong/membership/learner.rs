@@ -13,14 +13,14 @@ use crate::{
     runtime::{Instant, Runtime},
     status::strong::Member,
     strong::{addresses::tracker::AddressCheck, shared::POLL_INTERVAL},
-    transport::{protocol_version::READ_REPLICA_PROTOCOL, rpc::NodeInfo},
+    transport::{protocol_version::READER_PROTOCOL, rpc::NodeInfo},
 };
 
 /// The final role of a new member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum JoinRole {
     Voter,
-    ReadReplica,
+    Reader,
 }
 
 /// The result of adding a node as a learner.
@@ -62,7 +62,7 @@ impl<R: Runtime> MembershipService<R> {
                     existing.addr
                 )));
             }
-            Some(_) if self.ctx.is_voter(node) && role == JoinRole::ReadReplica => {
+            Some(_) if self.ctx.is_voter(node) && role == JoinRole::Reader => {
                 return Err(Error::invalid(format!(
                     "node {node} is a voter and cannot be demoted. Instead, remove it, then add \
                      a learner (`reader`) with a new ID"
@@ -71,8 +71,8 @@ impl<R: Runtime> MembershipService<R> {
             Some(_) if self.ctx.is_voter(node) && !self.ctx.in_joint_consensus() => {
                 return Ok(LearnerOutcome::AlreadyVoter);
             }
-            Some(_) if role == JoinRole::ReadReplica => {
-                self.mark_read_replica(node, deadline).await?;
+            Some(_) if role == JoinRole::Reader => {
+                self.mark_reader(node, deadline).await?;
             }
             // An earlier attempt has added the node, so only wait for it to catch up.
             Some(_) => {}
@@ -85,8 +85,8 @@ impl<R: Runtime> MembershipService<R> {
             }
             None => {
                 self.snapshots.prepare_for_new_member(node, deadline).await?;
-                if role == JoinRole::ReadReplica {
-                    self.mark_read_replica(node, deadline).await?;
+                if role == JoinRole::Reader {
+                    self.mark_reader(node, deadline).await?;
                 }
 
                 let learner = ChangeMembers::AddNodes([(node, member.clone())].into());
@@ -183,8 +183,8 @@ impl<R: Runtime> MembershipService<R> {
         let has_tokens_or_key_retention = self.ctx.state.with_cached_summary(|summary| {
             summary.fencing_token > 0 || summary.has_key_retention
         })?;
-        let has_read_replicas = role == JoinRole::ReadReplica
-            || self.ctx.state.with_cached_summary(|summary| !summary.read_replicas.is_empty())?;
+        let has_readers = role == JoinRole::Reader
+            || self.ctx.state.with_cached_summary(|summary| !summary.readers.is_empty())?;
         let cluster_release = self.ctx.state.version().map_or(0, |version| version.app_version);
 
         // Reject a build that cannot decode something that is already in the log. Older builds omit
@@ -200,7 +200,7 @@ impl<R: Runtime> MembershipService<R> {
             _ if probe.moved_peers.is_none() && has_tokens_or_key_retention => {
                 "an older sixbells build".into()
             }
-            _ if probe.protocol_version < READ_REPLICA_PROTOCOL && has_read_replicas => {
+            _ if probe.protocol_version < READER_PROTOCOL && has_readers => {
                 "an older sixbells build".into()
             }
             Some(release) if release < cluster_release => {

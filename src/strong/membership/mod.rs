@@ -1,4 +1,4 @@
-//! Membership changes, learners and read replicas.
+//! Membership changes, learners and readers.
 //!
 //! # Node identity
 //!

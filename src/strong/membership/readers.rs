@@ -1,9 +1,9 @@
-//! Read replicas: learners that are never meant to vote. The public API calls them readers.
+//! Readers: learners that are never meant to vote.
 //!
-//! A marker entry in the log distinguishes a read replica from a learner that is awaiting
-//! promotion. Read replicas serve reads like any follower.
+//! A marker entry in the log distinguishes a reader from a learner that is awaiting
+//! promotion. Readers serve reads like any follower.
 //!
-//! The marker is committed before the node is added, so no member mistakes a read replica for an
+//! The marker is committed before the node is added, so no member mistakes a reader for an
 //! interrupted membership change. It is appended only if every member can decode it.
 
 use futures_util::future::join_all;
@@ -16,13 +16,13 @@ use crate::{
         Runtime,
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
-    transport::protocol_version::READ_REPLICA_PROTOCOL,
+    transport::protocol_version::READER_PROTOCOL,
     types::ids::random_request_id,
 };
 
 impl<R: Runtime> MembershipService<R> {
-    /// Commits the entry that marks `node_id` as a read replica.
-    pub(super) async fn mark_read_replica(
+    /// Commits the entry that marks `node_id` as a reader.
+    pub(super) async fn mark_reader(
         &self,
         node_id: u64,
         deadline: R::Instant,
@@ -35,16 +35,15 @@ impl<R: Runtime> MembershipService<R> {
 
         // Hold the lock so that no member with an older build is added after the check.
         let _guard = self.ctx.membership_change_lock.lock().await;
-        let replica_ids =
-            self.ctx.state.with_cached_summary(|summary| summary.read_replicas.clone())?;
-        // Injected bug `ReaderUnnoted`: do not log that the member is a read replica.
+        let replica_ids = self.ctx.state.with_cached_summary(|summary| summary.readers.clone())?;
+        // Injected bug `ReaderUnnoted`: do not log that the member is a reader.
         if replica_ids.contains(&node_id) || bug_injected(Bug::ReaderUnnoted) {
             return Ok(());
         }
 
         // An earlier marker already proves that all members can decode one.
         if replica_ids.is_empty() {
-            self.check_read_replica_support().await?;
+            self.check_reader_support().await?;
         }
 
         let marker =
@@ -60,12 +59,12 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     /// Checks that every other member is reachable and can decode the marker entry.
-    async fn check_read_replica_support(&self) -> Result<(), Error> {
+    async fn check_reader_support(&self) -> Result<(), Error> {
         let members = self.ctx.membership();
         let peers = members.nodes().filter(|(node, _)| **node != self.ctx.identity.node);
         let checks =
             peers.map(async |(node, member)| match self.prober.probe_member(*node, member).await {
-                Ok(probe) if probe.protocol_version >= READ_REPLICA_PROTOCOL => Ok(()),
+                Ok(probe) if probe.protocol_version >= READER_PROTOCOL => Ok(()),
                 Ok(_) => Err(Error::refused(
                     ErrorCode::OlderBuild,
                     format!(
@@ -76,7 +75,7 @@ impl<R: Runtime> MembershipService<R> {
                 Err(_) => Err(Error::refused(
                     ErrorCode::NotNow,
                     format!(
-                        "node {node} is not responding, and adding the first read replica \
+                        "node {node} is not responding, and adding the first reader \
                          requires every member to be reachable. Start or remove that node"
                     ),
                 )),

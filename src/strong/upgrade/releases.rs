@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - The cluster's version advances only after every member has reported it, except for unreachable
-//!   read replicas.
+//!   readers.
 //! - A member whose version is older than the cluster's stops. See `Applier`.
 //! - Only a node that knows the membership downgrades commands.
 //! - A command that needs a new version is accepted only once that version is in the log, after
@@ -70,7 +70,7 @@ impl<R: Runtime> VersionGate<R> {
 
     /// Polls every member's application version. The value is `None` if a member reports none.
     ///
-    /// Unreachable read replicas are omitted. They stop if they return with an outdated version.
+    /// Unreachable readers are omitted. They stop if they return with an outdated version.
     pub(super) async fn poll_app_versions(&self) -> BTreeMap<NodeId, Option<u32>> {
         let membership = self.ctx.membership();
         let timeout = self.ctx.config.election_timeout.start;
@@ -82,10 +82,10 @@ impl<R: Runtime> VersionGate<R> {
             (*node, probe.ok().and_then(Result::ok).and_then(|probe| probe.app_version))
         });
         let app_versions = join_all(probes).await;
-        let read_replicas = self.ctx.read_replica_ids();
-        // One slow response is not enough to count a read replica as unreachable.
+        let readers = self.ctx.reader_ids();
+        // One slow response is not enough to count a reader as unreachable.
         let is_down_replica = |node| {
-            read_replicas.contains(&node)
+            readers.contains(&node)
                 && self.ctx.warnings.message(WarningKind::Unresponsive(node)).is_some()
         };
         app_versions

@@ -113,7 +113,7 @@ async fn interrupted_promotion_warns_and_then_finishes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn join_does_not_promote_a_read_replica_that_does_not_know_its_role() {
+async fn join_does_not_promote_a_reader_that_does_not_know_its_role() {
     let mut cluster = start(3).await;
     cluster.start_empty_node(4).await;
     let added = eventually("node 4 is added", || cluster.status(1).readers.contains(&4));

@@ -1,4 +1,4 @@
-//! Tests learners (non-voting read replicas, called readers in the API), the preferred leader, and
+//! Tests learners (non-voting readers), the preferred leader, and
 //! conditional membership changes.
 
 use std::time::Duration;

@@ -78,7 +78,7 @@ pub enum OperatorAction {
     Upgrade(Members),
     /// Follows the advice of `sixbells why` until the cluster is available.
     AskWhy,
-    /// Adds a learner (non-voting read replica).
+    /// Adds a learner (non-voting reader).
     AddReader,
     /// Removes two voters concurrently, with both removals conditional on the same membership.
     RemoveTwo(u64),

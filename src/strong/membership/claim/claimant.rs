@@ -73,8 +73,8 @@ impl<R: Runtime> MembershipService<R> {
         self.ctx.ensure_running()?;
         let claim = self.own_claim(replica);
         self.ctx.state.with_cached_summary(|state| {
-            let incumbents = Incumbents::find(&claim, state.membership(), &state.read_replicas);
-            has_joined(claim.node, state.membership(), &state.read_replicas)
+            let incumbents = Incumbents::find(&claim, state.membership(), &state.readers);
+            has_joined(claim.node, state.membership(), &state.readers)
                 && incumbents.learners.is_empty()
         })
     }

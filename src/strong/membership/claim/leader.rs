@@ -45,8 +45,8 @@ impl<R: Runtime> MembershipService<R> {
         let [voters] = &membership.get_joint_config()[..] else {
             return Err(not_now("a membership change is in progress"));
         };
-        let read_replicas = self.ctx.read_replica_ids();
-        let incumbents = Incumbents::find(&claim, &membership, &read_replicas);
+        let readers = self.ctx.reader_ids();
+        let incumbents = Incumbents::find(&claim, &membership, &readers);
         let mut members: BTreeSet<NodeId> = membership.nodes().map(|(node, _)| *node).collect();
 
         if membership.get_node(&claim.node).is_none_or(|member| member.disk != claim.disk) {
@@ -66,7 +66,7 @@ impl<R: Runtime> MembershipService<R> {
             members.remove(&node);
         }
 
-        if voters.contains(&claim.node) || read_replicas.contains(&claim.node) {
+        if voters.contains(&claim.node) || readers.contains(&claim.node) {
             return Ok(None);
         }
 

@@ -53,14 +53,14 @@ pub(super) struct Incumbents {
     pub(super) voter: Option<NodeId>,
     /// What earlier claims have left behind.
     pub(super) learners: Vec<NodeId>,
-    pub(super) read_replica: Option<NodeId>,
+    pub(super) reader: Option<NodeId>,
 }
 
 impl Incumbents {
     pub(super) fn find(
         claim: &PositionClaim,
         membership: &Membership<NodeId, Member>,
-        read_replicas: &BTreeSet<NodeId>,
+        readers: &BTreeSet<NodeId>,
     ) -> Self {
         let mut found = Self::default();
         for (&node, member) in membership.nodes() {
@@ -70,8 +70,8 @@ impl Incumbents {
             }
             if membership.voter_ids().any(|voter| voter == node) {
                 found.voter = Some(node);
-            } else if read_replicas.contains(&node) {
-                found.read_replica = Some(node);
+            } else if readers.contains(&node) {
+                found.reader = Some(node);
             } else {
                 found.learners.push(node);
             }
@@ -120,7 +120,7 @@ pub(super) fn check_admission(
     heal_interval: Duration,
 ) -> Result<(), Error> {
     let PositionClaim { node, addr, list, .. } = claim;
-    if let Some(learner) = incumbents.read_replica {
+    if let Some(learner) = incumbents.reader {
         return Err(not_now(format!(
             "node {learner} at {addr} is a learner (`reader`), which is never replaced \
              automatically. Remove it first"
@@ -184,7 +184,7 @@ mod tests {
                 .map_err(|error| error.to_string())
         };
         let lost = Incumbents { voter: Some(3), ..Incumbents::default() };
-        let learner = Incumbents { read_replica: Some(9), ..Incumbents::default() };
+        let learner = Incumbents { reader: Some(9), ..Incumbents::default() };
 
         assert_eq!(check(&lost, Ok(HealingStatus::default())), Ok(()));
         for (incumbents, second, expected) in [
