@@ -91,7 +91,7 @@ impl<R: Runtime> RelayService<R> {
         let is_first_hop = request.path.is_empty();
         if is_first_hop
             && request.kind == RelayedKind::Sync
-            && !self.store.protocol().has_handshake_with(sender.node, sender)
+            && !self.store.protocol().peers().has_handshake_with(sender.node, sender)
         {
             return Err(Error::Unavailable(format!(
                 "the relay has not reached this process at the address of node {0}. Check that \
@@ -219,8 +219,9 @@ impl<R: Runtime> RelayService<R> {
         let mut peers: Vec<_> = self.ctx.membership().replicators().collect();
         peers.retain(|it| self.ctx.transport.relay_for(&it.peer).is_none());
         let protocol = self.store.protocol();
-        let is_usable =
-            |node: u64| protocol.is_reachable(node) && protocol.peer_supports(node, RELAY_PROTOCOL);
+        let is_usable = |node: u64| {
+            protocol.peers().is_reachable(node) && protocol.peers().supports(node, RELAY_PROTOCOL)
+        };
         peers.iter().filter(|it| is_usable(it.node_id)).map(|it| it.peer.clone()).collect()
     }
 

@@ -40,7 +40,8 @@ impl EventualStatus {
             rollbacks: tentative_log.stats.rollbacks,
             applies: tentative_log.stats.applies,
             heard: protocol
-                .peer_closed_timestamps()
+                .peers()
+                .closed_timestamps()
                 .map(|(node, timestamp)| {
                     (node, timestamp.wall_ms().saturating_sub(protocol.hlc_offset_ms()))
                 })
@@ -61,7 +62,7 @@ impl EventualStatus {
                 .map(|error| error.message_without_outcome()),
             warnings: Vec::new(),
             warning_facts: Vec::new(),
-            left: protocol.drained_peers(),
+            left: protocol.peers().drained(),
             relayed: BTreeMap::new(),
             running_release: Some(tentative_log.current().applier.running_app_version()),
             up_ms: 0,
@@ -112,7 +113,7 @@ impl<R: Runtime> HealthReporter<R> {
         let mut relayed = self.ctx.transport.lasting_routes(self.ctx.wall_clock.uptime_ms());
         let status = {
             let protocol = self.store.protocol();
-            relayed.retain(|node, _| protocol.is_reachable(*node));
+            relayed.retain(|node, _| protocol.peers().is_reachable(*node));
             let stall_times = self.health.stall_times(&protocol);
             EventualStatus::from_protocol(
                 &self.ctx.identity,

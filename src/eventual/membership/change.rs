@@ -102,9 +102,9 @@ impl<R: Runtime> MembershipService<R> {
         let changes_addr =
             self.ctx.membership().members.nodes.get(&node).is_some_and(|known| *known != addr);
         if changes_addr
-            && self
-                .store
-                .inspect(|protocol| node == self.ctx.identity.node || protocol.is_reachable(node))?
+            && self.store.inspect(|protocol| {
+                node == self.ctx.identity.node || protocol.peers().is_reachable(node)
+            })?
         {
             return Err(Error::invalid(format!(
                 "node {node} is already a running member; give the new node a different ID"
@@ -151,7 +151,8 @@ impl<R: Runtime> MembershipService<R> {
             .filter(|(other, other_addr)| **other != node && *other_addr == addr);
         let node_id = self.ctx.identity.node;
         match self.store.inspect(|protocol| {
-            same_addr.find(|(other, _)| **other == node_id || protocol.is_reachable(**other))
+            same_addr
+                .find(|(other, _)| **other == node_id || protocol.peers().is_reachable(**other))
         })? {
             Some((other, _)) => Err(Error::invalid(format!(
                 "node {other} already runs at {addr}; give node {node} its own address"
@@ -169,7 +170,7 @@ impl<R: Runtime> MembershipService<R> {
                  you specified the right node ID"
             )));
         }
-        if self.store.inspect(|protocol| protocol.is_reachable(node))? {
+        if self.store.inspect(|protocol| protocol.peers().is_reachable(node))? {
             return Err(still_running_error(node));
         }
         Ok(())
@@ -198,10 +199,9 @@ impl<R: Runtime> MembershipService<R> {
         change: impl Fn(&EventualMembership) -> Option<EventualMembership>,
     ) -> Result<(), Error> {
         self.ctx.ensure_running()?;
-        if let Some(node) = self
-            .store
-            .inspect(|protocol| protocol.peer_pending_initial_sync().or(protocol.legacy_peer()))?
-        {
+        if let Some(node) = self.store.inspect(|protocol| {
+            protocol.peer_pending_initial_sync().or(protocol.peers().legacy_peer())
+        })? {
             return Err(Error::Unavailable(format!(
                 "the membership cannot change yet. Either node {node} has not been contacted \
                  yet, or it runs an older sixbells build that does not support membership changes"
@@ -295,7 +295,7 @@ impl<R: Runtime> MembershipService<R> {
 
         let (version_vector, drained) = self
             .store
-            .inspect(|protocol| (protocol.version_vector().clone(), protocol.drained_peers()))?;
+            .inspect(|protocol| (protocol.version_vector().clone(), protocol.peers().drained()))?;
         // A new node's configured `peers` are not a previous membership, so infer no removals.
         let previous_ids = if is_new { next.ids() } else { previous_ids };
         let saved = self
@@ -379,7 +379,7 @@ impl<R: Runtime> MembershipService<R> {
                 result.as_ref().is_err_and(|error| error.code() == ErrorCode::NotNow)
                     && nodes_removed_by(&op)
                         .iter()
-                        .any(|node| self.store.protocol().is_peer_draining(*node));
+                        .any(|node| self.store.protocol().peers().is_draining(*node));
             if !should_retry || R::Instant::now() >= deadline {
                 return result;
             }

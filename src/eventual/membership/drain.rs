@@ -44,7 +44,7 @@ impl<R: Runtime> Drainer<R> {
         // Also wait until the peers acknowledge that this node is leaving. If two members drain at
         // once, at least one of them then learns that the other is leaving too.
         self.replicate_until(timeout, |protocol| {
-            protocol.is_safe_to_remove() && protocol.is_leave_acked()
+            protocol.is_safe_to_remove() && protocol.peers().is_leave_acked()
         })
         .await;
         self.store.protocol().is_safe_to_remove()
@@ -59,7 +59,8 @@ impl<R: Runtime> Drainer<R> {
             return;
         }
         if self.replicate_until(self.ctx.config.request_timeout, ProtocolState::is_drained).await {
-            self.replicate_until(LEAVE_ACK_TIMEOUT, ProtocolState::is_leave_acked).await;
+            self.replicate_until(LEAVE_ACK_TIMEOUT, |protocol| protocol.peers().is_leave_acked())
+                .await;
         } else if self.ctx.ensure_running().is_ok() {
             tracing::warn!(
                 node = self.ctx.identity.node,

@@ -152,7 +152,7 @@ impl<R: Runtime> HandshakeService<R> {
 
         let is_second_process = self
             .store
-            .inspect(|r| !r.is_retired(disk_id) && r.runs_on_other_disk(node, disk_id))?;
+            .inspect(|r| !r.is_retired(disk_id) && r.peers().runs_on_other_disk(node, disk_id))?;
         if is_second_process {
             let addr = self.ctx.membership().members.nodes.get(&node).cloned().unwrap_or_default();
             return Err(Error::Unavailable(format!(
@@ -180,7 +180,7 @@ impl<R: Runtime> HandshakeService<R> {
                 app_version: Some(self.ctx.machine.app_version),
                 initial_app_version: log.initial_app_version(),
                 cluster_id: log.cluster_id(),
-                caller_op_counts: protocol.op_counts_of(node),
+                caller_op_counts: protocol.peers().op_counts_of(node),
                 version_vector,
                 protocol_version: PROTOCOL_VERSION,
                 uptime_ms: self.ctx.wall_clock.uptime_ms().unsigned_abs(),
@@ -216,7 +216,10 @@ impl<R: Runtime> HandshakeService<R> {
             )));
         }
 
-        if !self.store.inspect(|protocol| protocol.has_handshake_with(node, response.author))? {
+        if !self
+            .store
+            .inspect(|protocol| protocol.peers().has_handshake_with(node, response.author))?
+        {
             self.fetch_peer_schema(node, peer).await?;
         }
 

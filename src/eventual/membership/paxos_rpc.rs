@@ -180,7 +180,7 @@ impl<R: Runtime> PaxosService<R> {
         // In the prepare phase, veto the removal of a member that this node can still reach.
         if request.proposed.is_none() {
             let running = self.store.inspect(|protocol| {
-                request.removed.iter().copied().find(|node| protocol.is_reachable(*node))
+                request.removed.iter().copied().find(|node| protocol.peers().is_reachable(*node))
             })?;
             if let Some(node) = running {
                 return Ok(PaxosResponse::StillRunning(node));

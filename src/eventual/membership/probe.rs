@@ -97,7 +97,7 @@ impl<R: Runtime> PeerProber<R> {
                 .map(|response| response.version_vector)
         });
         let reported = join_all(requests).await.into_iter().flatten();
-        let known = self.store.inspect(|protocol| protocol.replicated_on(&members.ids()));
+        let known = self.store.inspect(|protocol| protocol.peers().replicated_on(&members.ids()));
         let previously_logged = self.store.log().and_then(|log| log.replicated_at_exclusion());
         let mut replicated = VersionVector::new();
         for (author, sequence) in reported.chain(known).chain(previously_logged).flatten() {

@@ -109,7 +109,7 @@ impl<R: Runtime> VersionNegotiator<R> {
         // application version unset. `propose_app_version_upgrade` raises it later.
         let app_version = self
             .store
-            .inspect(|protocol| protocol.min_app_version(self.ctx.machine.app_version))?;
+            .inspect(|protocol| protocol.peers().min_app_version(self.ctx.machine.app_version))?;
         let version = match app_version {
             Some(app_version) => {
                 ClusterVersion::with_agreed_app_version(self.ctx.machine.encoding, app_version)
@@ -132,7 +132,7 @@ impl<R: Runtime> VersionNegotiator<R> {
     /// Proposes a higher application version once all members run it.
     pub(crate) async fn propose_app_version_upgrade(&self) {
         let upgrade = self.store.with_protocol(|protocol| {
-            let release = protocol.min_app_version(self.ctx.machine.app_version);
+            let release = protocol.peers().min_app_version(self.ctx.machine.app_version);
             let upgrade = release.filter(|release| !protocol.has_agreed_app_version(*release));
             Ok(protocol.cluster_version().zip(upgrade))
         });

@@ -65,7 +65,7 @@ impl ProtocolState {
             // Waiting would not help: `check_writable` rejects every write of a draining node.
             return None;
         }
-        let untried = self.peer_awaiting_first_attempt().map(|node| {
+        let untried = self.peers.awaiting_first_attempt().map(|node| {
             Error::Unavailable(format!(
                 "this node has just started, and accepts writes only after it has tried to \
                  contact node {node}. Retry shortly"
@@ -108,9 +108,9 @@ impl ProtocolState {
     pub(crate) fn read_blocker(&self) -> Option<Error> {
         // A peer's digest may have arrived while its operations or snapshot are still in flight.
         let is_ahead_of_us = |peer: &PeerState| !peer.has_synced && peer.has_sent_digest();
-        let any_synced = self.peers.values().any(|peer| peer.has_synced);
-        let is_caught_up =
-            self.peers.is_empty() || any_synced && !self.peers.values().any(is_ahead_of_us);
+        let any_synced = self.peers.by_id.values().any(|peer| peer.has_synced);
+        let is_caught_up = self.peers.by_id.is_empty()
+            || any_synced && !self.peers.by_id.values().any(is_ahead_of_us);
         let not_caught_up = (self.is_new() && !is_caught_up).then(|| {
             Error::Unavailable(
                 "this node is new and has not caught up with another member yet".into(),
@@ -175,8 +175,8 @@ impl ProtocolState {
         if !self.is_joining() {
             return None;
         }
-        let mut nodes = self.peers.keys().copied();
-        nodes.find(|node| !(self.peers[node].has_synced && self.skew.has_sampled(*node)))
+        let mut nodes = self.peers.by_id.keys().copied();
+        nodes.find(|node| !(self.peers.by_id[node].has_synced && self.skew.has_sampled(*node)))
     }
 
     /// Returns a retryable error while this node is new and has not caught up with every peer.
@@ -184,10 +184,5 @@ impl ProtocolState {
         self.peer_pending_initial_sync().map(|node| {
             Error::Unavailable(format!("this node is new, and has not heard from node {node} yet"))
         })
-    }
-
-    /// Returns a peer that this node has not tried to contact since it started.
-    pub(crate) fn peer_awaiting_first_attempt(&self) -> Option<u64> {
-        self.peers.iter().find(|(_, peer)| !peer.was_attempted()).map(|(node, _)| *node)
     }
 }

@@ -70,7 +70,7 @@ impl Add for Volume {
 impl ProtocolState {
     /// Returns how much one peer may stage. All peers together get as much as the local backlog.
     pub(crate) fn stage_capacity(&self) -> Volume {
-        let peers = self.peers.len().max(1) as u64;
+        let peers = self.peers.by_id.len().max(1) as u64;
         let Volume { count, bytes } = self.config.backlog_max;
         Volume { count: count.div_ceil(peers), bytes: bytes.div_ceil(peers) }
     }
@@ -111,7 +111,7 @@ impl ProtocolState {
     /// The result is never below the oldest tentative operation, so nodes that hold each other
     /// back still make progress.
     pub(super) fn closed_timestamp_cap(&self) -> Option<HlcTimestamp> {
-        let members = self.peers.len() as u64 + 1;
+        let members = self.peers.by_id.len() as u64 + 1;
         let Volume { count, bytes } = self.tentative.backlog();
         let per_member = Volume { count: count / members, bytes: bytes / members };
         if !per_member.reaches(self.config.backlog_max) {

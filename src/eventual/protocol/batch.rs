@@ -9,8 +9,6 @@
 //! - A batch lists what it omits as [`Dependency`]s, and the receiver applies no operation before
 //!   its dependencies. Delivery therefore stays causal, as if every batch were complete.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
 use super::ProtocolState;
@@ -96,30 +94,6 @@ impl OverdueTimer {
 }
 
 impl ProtocolState {
-    /// Records that a sync request from `node` has arrived over the direct link.
-    pub(crate) fn record_direct_request(&mut self, node: NodeId, uptime_ms: i64) {
-        if let Some(peer) = self.peers.get_mut(&node) {
-            peer.last_direct_request_ms = Some(uptime_ms);
-        }
-    }
-
-    /// Returns the members that have sent no direct request since the uptime `since_ms`. This node
-    /// can get their operations only from other members.
-    pub(crate) fn silent_members(&self, since_ms: i64) -> BTreeSet<NodeId> {
-        self.peers
-            .iter()
-            .filter(|(_, peer)| peer.last_direct_request_ms < Some(since_ms))
-            .map(|(node, _)| *node)
-            .collect()
-    }
-
-    /// Records the members whose operations `node` has asked this node to pass on.
-    pub(crate) fn set_wanted_members(&mut self, node: NodeId, members: BTreeSet<NodeId>) {
-        if let Some(peer) = self.peers.get_mut(&node) {
-            peer.wanted_members = members;
-        }
-    }
-
     /// Like [`batch_for`](Self::batch_for), if every operation is overdue.
     #[cfg(test)]
     pub(crate) fn next_batch_for(&mut self, node: NodeId, bytes_max: usize) -> Vec<Operation> {
@@ -137,11 +111,11 @@ impl ProtocolState {
         staged: &VersionVector,
     ) -> Batch {
         let mut batch = Batch::default();
-        let Some(peer) = self.peers.get(&node) else { return batch };
+        let Some(peer) = self.peers.by_id.get(&node) else { return batch };
         // A removed member sends nothing, and a peer may have lost its own operations with a disk.
         let is_sent_by_author = |author: u64| {
             author != node
-                && self.peers.contains_key(&author)
+                && self.peers.by_id.contains_key(&author)
                 && !peer.wanted_members.contains(&author)
                 && !self.is_draining
         };
@@ -185,7 +159,7 @@ impl ProtocolState {
             }
         }
 
-        if let Some(peer) = self.peers.get_mut(&node) {
+        if let Some(peer) = self.peers.by_id.get_mut(&node) {
             peer.send_cursor = cursor;
         }
         batch

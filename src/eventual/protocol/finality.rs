@@ -25,14 +25,14 @@ use crate::{
         types::{HlcTimestamp, digest::contains_op},
     },
     runtime::test_hooks::injected_bugs::{Bug, bug_injected},
-    status::eventual::{ReplicaId, VersionVector},
-    types::ids::{DiskId, NodeId},
+    status::eventual::ReplicaId,
+    types::ids::DiskId,
 };
 
 impl ProtocolState {
     /// Lets each announced closed timestamp take effect if its operations have all arrived.
     pub(super) fn activate_closed_timestamps(&mut self) {
-        for peer in self.peers.values_mut() {
+        for peer in self.peers.by_id.values_mut() {
             peer.activate_closed_timestamps(&self.version_vector);
         }
     }
@@ -53,25 +53,20 @@ impl ProtocolState {
 
     /// Returns a peer that is not known to have stored an operation.
     fn peer_lacking(&self, author: ReplicaId, sequence: u64) -> Option<u64> {
-        let mut stored = self.stored_vectors();
+        let mut stored = self.peers.stored_vectors();
         stored.find(|(_, vector)| !contains_op(vector, author, sequence)).map(|(node, _)| node)
-    }
-
-    /// Returns the operations that each peer is known to have stored.
-    pub(crate) fn stored_vectors(&self) -> impl Iterator<Item = (NodeId, &VersionVector)> {
-        self.peers.iter().map(|(node, peer)| (*node, peer.stored_vector()))
     }
 
     /// Returns a peer for which the oldest tentative operation is waiting.
     pub(super) fn blocking_peer(&self) -> Option<u64> {
         let oldest = self.tentative.iter().next();
         let lacking = oldest.and_then(|op| self.peer_lacking(op.author, op.sequence));
-        lacking.or(self.slowest_peer().map(|(node, _)| node))
+        lacking.or(self.peers.slowest().map(|(node, _)| node))
     }
 
     /// Returns the timestamp up to which the order is complete, and durable on this node.
     fn complete_timestamp(&self) -> HlcTimestamp {
-        let closed_timestamps = self.peers.values().map(|peer| peer.closed_timestamp);
+        let closed_timestamps = self.peers.by_id.values().map(|peer| peer.closed_timestamp);
         // Exclude operations awaiting fsync: a read of the final state must not show what a crash
         // could undo.
         let local = self.clock.closed_timestamp().min(self.arrivals.durable_timestamp());
@@ -86,7 +81,7 @@ impl ProtocolState {
             "only closed timestamps become final"
         );
 
-        let peer_disks = self.peers.iter().map(|(node, peer)| (*node, peer.disk_id));
+        let peer_disks = self.peers.by_id.iter().map(|(node, peer)| (*node, peer.disk_id));
         let mut disks = self.finality.disk_ids.clone();
         let mut retired = self.finality.retired_disk_ids.clone();
         let members = self.members();
@@ -120,20 +115,10 @@ impl ProtocolState {
     /// contact every peer, because the wall clock cannot be trusted before it is compared with
     /// theirs.
     pub(crate) fn close_timestamp(&mut self, wall_ms: u64) {
-        if self.peer_awaiting_first_attempt().is_some() {
+        if self.peers.awaiting_first_attempt().is_some() {
             return;
         }
         self.clock.close_timestamp(self.hlc_physical_ms(wall_ms));
-    }
-
-    /// Returns each peer's effective closed timestamp.
-    pub(crate) fn peer_closed_timestamps(&self) -> impl Iterator<Item = (u64, HlcTimestamp)> + '_ {
-        self.peers.iter().map(|(node, peer)| (*node, peer.closed_timestamp))
-    }
-
-    /// Returns the peer with the lowest closed timestamp, and that timestamp.
-    pub(super) fn slowest_peer(&self) -> Option<(NodeId, HlcTimestamp)> {
-        self.peer_closed_timestamps().min_by_key(|(_, closed)| *closed)
     }
 
     /// Returns the final state and the operations that it includes.

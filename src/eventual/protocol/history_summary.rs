@@ -63,13 +63,13 @@ impl ProtocolState {
     /// cheaper to check, because the other members have finalized it too.
     pub(super) fn fold_history(&mut self) {
         // A summary needs one author for each member, and the author of the cut's last operation.
-        if self.summary.listed.len() <= self.peers.len() + 2 {
+        if self.summary.listed.len() <= self.peers.by_id.len() + 2 {
             return;
         }
         let Some((timestamp, last_author)) = self.tentative.frontier() else { return };
 
         let mut needed: BTreeSet<_> = self.tentative.iter().map(|it| it.author).collect();
-        needed.extend(self.peers.values().map(|peer| peer.author));
+        needed.extend(self.peers.by_id.values().map(|peer| peer.author));
         needed.extend([self.author, last_author]);
         needed.retain(|author| self.version_vector.contains_key(author));
 

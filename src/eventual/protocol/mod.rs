@@ -33,6 +33,7 @@ mod clock_skew;
 mod finality;
 pub(super) mod history_summary;
 pub(super) mod peer;
+mod peer_table;
 mod peer_tracking;
 mod rebuild;
 mod recovery;
@@ -51,7 +52,7 @@ use self::{
     backlog::Volume,
     clock_skew::ClockSkew,
     history_summary::HistorySummary,
-    peer::PeerState,
+    peer_table::PeerTable,
     state_hashes::{PeerStateHashes, tag_state_hash},
     tentative_log::{
         AppliedState, FinalPrefix, TentativeLog, TentativeLogError,
@@ -182,11 +183,19 @@ pub(crate) struct ProtocolState {
     recovered_vector: VersionVector,
     /// How many operations this node's recent incarnations accepted, according to its peers.
     reported_op_counts: BTreeMap<ReplicaId, u64>,
-    peers: BTreeMap<NodeId, PeerState>,
+    peers: PeerTable,
     skew: ClockSkew,
 }
 
 impl ProtocolState {
+    pub(crate) fn peers(&self) -> &PeerTable {
+        &self.peers
+    }
+
+    pub(crate) fn peers_mut(&mut self) -> &mut PeerTable {
+        &mut self.peers
+    }
+
     /// Returns the author and sequence number of the first local operation whose final response
     /// differed in the replay at startup.
     ///
@@ -297,6 +306,7 @@ impl ProtocolState {
         let replicated_upto = |author: &ReplicaId, up_to: u64| {
             let sequences = self
                 .peers
+                .by_id
                 .values()
                 .map(|peer| peer.version_vector.get(author).copied().unwrap_or(0));
             sequences.min().unwrap_or(up_to).min(up_to)
@@ -312,7 +322,7 @@ impl ProtocolState {
 
     /// Returns whether a peer is missing operations that have been compacted here.
     pub(crate) fn needs_snapshot(&self, node: NodeId) -> bool {
-        self.peers.get(&node).is_some_and(|peer| {
+        self.peers.by_id.get(&node).is_some_and(|peer| {
             peer.has_sent_digest()
                 && !covers(&peer.version_vector, self.arrivals.compacted_vector())
         })
@@ -376,7 +386,7 @@ impl ProtocolState {
     /// or much too high. A ceiling that is too high is lowered immediately.
     pub(crate) fn next_ceiling(&mut self, wall_ms: u64, ahead_ms: u64) -> Option<HlcTimestamp> {
         if self.is_draining
-            || self.peer_pending_initial_sync().or(self.peer_awaiting_first_attempt()).is_some()
+            || self.peer_pending_initial_sync().or(self.peers.awaiting_first_attempt()).is_some()
         {
             return None;
         }
@@ -415,14 +425,14 @@ impl ProtocolState {
     }
 
     pub(crate) fn members(&self) -> BTreeSet<NodeId> {
-        self.peers.keys().copied().chain([self.author.node]).collect()
+        self.peers.by_id.keys().copied().chain([self.author.node]).collect()
     }
 
     /// If more members report another state hash than this node's, returns the peers that disagree
     /// and the operation count at which they do.
     pub(crate) fn find_divergence(&mut self) -> Option<(Vec<NodeId>, u64)> {
         let local_hashes = self.tentative.hashes().recent();
-        let members = self.peers.len() + 1;
+        let members = self.peers.by_id.len() + 1;
         self.peer_hashes.find_divergence(&local_hashes, self.author.node, members)
     }
 
@@ -434,14 +444,14 @@ impl ProtocolState {
     /// Ignores a peer's state hashes until it restarts, because it runs another application
     /// version.
     pub(crate) fn ignore_state_hashes_of(&mut self, node: NodeId) {
-        if let Some(peer) = self.peers.get(&node) {
+        if let Some(peer) = self.peers.by_id.get(&node) {
             self.peer_hashes.ignore_peer(node, peer.author);
         }
     }
 
     /// Processes a digest from an incarnation that has responded at the member's address.
     pub(crate) fn on_digest(&mut self, digest: SyncDigest) -> Result<(), ProtocolError> {
-        if let Some(peer) = self.peers.get_mut(&digest.node_id) {
+        if let Some(peer) = self.peers.by_id.get_mut(&digest.node_id) {
             peer.record_stored(&digest);
         }
         self.on_unverified_digest(digest)
@@ -454,7 +464,7 @@ impl ProtocolState {
         }
         // Only a node that has never joined the cluster has no ceiling.
         let is_joining = self.clock.ceiling() == HlcTimestamp(0);
-        let Some(peer) = self.peers.get_mut(&digest.node_id) else { return Ok(()) };
+        let Some(peer) = self.peers.by_id.get_mut(&digest.node_id) else { return Ok(()) };
         if is_joining {
             // A joining node must assign timestamps above everything that is final on the peer, and
             // nothing above the peer's closed timestamp is final there.
@@ -468,7 +478,7 @@ impl ProtocolState {
     /// Like [`on_digest`](Self::on_digest), for a digest in a response. Unlike an incoming request,
     /// a response proves which incarnation owns the member's address.
     pub(crate) fn on_response_digest(&mut self, digest: SyncDigest) -> Result<(), ProtocolError> {
-        if let Some(peer) = self.peers.get_mut(&digest.node_id) {
+        if let Some(peer) = self.peers.by_id.get_mut(&digest.node_id) {
             peer.confirm_author(digest.author());
         }
         self.on_digest(digest)
@@ -503,7 +513,7 @@ impl ProtocolState {
         // that predate version reporting (up to `3820a58`) count as version 0.
         applier.version().map(|version| ClusterVersion {
             app_version: version.agreed_app_version().unwrap_or_else(|| {
-                self.min_app_version(applier.running_app_version()).unwrap_or(0)
+                self.peers.min_app_version(applier.running_app_version()).unwrap_or(0)
             }),
             ..version
         })

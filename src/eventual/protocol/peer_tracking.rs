@@ -118,7 +118,7 @@ impl ProtocolState {
         merge_into(&mut self.reported_op_counts, op_counts);
 
         let members = self.members();
-        if let Some(peer) = self.peers.get_mut(&node) {
+        if let Some(peer) = self.peers.by_id.get_mut(&node) {
             let previous_disk = Some(peer.disk_id).filter(|disk_id| *disk_id != 0).or(self
                 .finality
                 .disk_ids
@@ -138,22 +138,10 @@ impl ProtocolState {
         Ok(())
     }
 
-    /// Returns whether the last handshake with `node` was with the incarnation `author`.
-    pub(crate) fn has_handshake_with(&self, node: NodeId, author: ReplicaId) -> bool {
-        self.peers
-            .get(&node)
-            .is_some_and(|peer| peer.disk_id != 0 && peer.handshake_author == author)
-    }
-
-    /// Returns whether the latest digest from the node of `author` came from that incarnation.
-    pub(crate) fn is_latest_run(&self, author: ReplicaId) -> bool {
-        self.peers.get(&author.node).is_some_and(|peer| peer.author == author)
-    }
-
     /// Returns the disks that peers have replaced since the last call.
     pub(crate) fn take_lost_disks(&mut self) -> Vec<LostDisk> {
         let mut lost_disks = Vec::new();
-        for (node, peer) in &mut self.peers {
+        for (node, peer) in &mut self.peers.by_id {
             if let Some(members) = peer.members_at_disk_loss.take() {
                 let authors = self.version_vector.keys().copied();
                 let earlier = authors.filter(|it| it.node == *node && *it != peer.handshake_author);
@@ -163,47 +151,20 @@ impl ProtocolState {
         lost_disks
     }
 
-    /// Returns whether a peer has announced that it is leaving.
-    pub(crate) fn is_peer_draining(&self, node: NodeId) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.draining_author.is_some())
-    }
-
-    /// Returns the lowest application version among the members, or `None` if any is unknown.
-    pub(crate) fn min_app_version(&self, local: u32) -> Option<u32> {
-        let others = self.peers.values().map(|peer| peer.app_version);
-        others.chain([Some(local)]).min().flatten()
-    }
-
-    /// Returns a peer's application version, if it has reported one.
-    pub(crate) fn app_version_of(&self, node: NodeId) -> Option<u32> {
-        self.peers.get(&node).and_then(|peer| peer.app_version)
-    }
-
     /// Returns whether this node should generate the cluster ID: it has the lowest node ID, and
     /// every peer has reported having no cluster ID.
     pub(crate) fn should_generate_cluster_id(&self) -> bool {
-        self.peers.values().all(|peer| peer.has_cluster_id == Some(false))
-            && self.peers.keys().all(|node| *node > self.author.node)
+        self.peers.by_id.values().all(|peer| peer.has_cluster_id == Some(false))
+            && self.peers.by_id.keys().all(|node| *node > self.author.node)
     }
 
     /// Returns whether this node is new and still needs a first handshake, which supplies the
     /// initial application version and the cluster ID.
     pub(crate) fn awaits_first_handshake(&self) -> bool {
         let is_contacted = |peer: &PeerState| peer.disk_id != 0 || peer.is_reachable();
-        self.is_new() && !self.peers.is_empty() && !self.peers.values().any(is_contacted)
-    }
-
-    /// Returns whether `node` is reachable on a disk other than `disk_id`. If so, the process that
-    /// presented `disk_id` is a second one with that node ID.
-    pub(crate) fn runs_on_other_disk(&self, node: NodeId, disk_id: DiskId) -> bool {
-        let has_other_disk =
-            |peer: &PeerState| peer.is_reachable() && peer.disk_id != 0 && peer.disk_id != disk_id;
-        disk_id != 0 && self.peers.get(&node).is_some_and(has_other_disk)
-    }
-
-    /// Returns how many operations each of a peer's recent incarnations reported accepting.
-    pub(crate) fn op_counts_of(&self, node: NodeId) -> Vec<(ReplicaId, u64)> {
-        self.peers.get(&node).map(PeerState::op_counts).unwrap_or_default()
+        self.is_new()
+            && !self.peers.by_id.is_empty()
+            && !self.peers.by_id.values().any(is_contacted)
     }
 
     /// Returns how many of this node's operations exist on no member because its disk was rolled
@@ -217,7 +178,7 @@ impl ProtocolState {
         // had higher or lower incarnations than this one.
         let since_copy =
             self.previous_incarnation..self.previous_incarnation.saturating_add(SAME_DISK_DISTANCE);
-        let replicated = self.replicated_on(&self.members());
+        let replicated = self.peers.replicated_on(&self.members());
 
         let mut lost = None;
         for (author, announced) in &self.reported_op_counts {
@@ -235,29 +196,11 @@ impl ProtocolState {
         lost
     }
 
-    /// Returns the union of the known version vectors of `members`.
-    pub(crate) fn replicated_on(&self, members: &BTreeSet<NodeId>) -> VersionVector {
-        let mut replicated = VersionVector::new();
-        for (_, peer) in self.peers.iter().filter(|(node, _)| members.contains(node)) {
-            let known = peer.version_vector.iter().chain(&peer.handshake_vector);
-            merge_into(&mut replicated, known.map(|(author, sequence)| (*author, *sequence)));
-        }
-        replicated
-    }
-
-    /// Returns whether `author` differs from the incarnation in the last handshake with `node`.
-    /// Returns `false` if there has been no handshake, as with a build that does not support one.
-    pub(crate) fn needs_handshake(&self, node: NodeId, author: ReplicaId) -> bool {
-        self.peers
-            .get(&node)
-            .is_some_and(|peer| peer.disk_id != 0 && peer.handshake_author != author)
-    }
-
     /// Returns each peer's closed timestamp, and whether finality is waiting for that peer.
     pub(crate) fn peer_progress(&self) -> impl Iterator<Item = (u64, ClosedTimestampSample)> + '_ {
         let blocker =
-            self.slowest_peer().filter(|_| self.tentative.len() > 0).map(|(node, _)| node);
-        self.peers.iter().map(move |(node, peer)| {
+            self.peers.slowest().filter(|_| self.tentative.len() > 0).map(|(node, _)| node);
+        self.peers.by_id.iter().map(move |(node, peer)| {
             (
                 *node,
                 ClosedTimestampSample {
@@ -269,32 +212,12 @@ impl ProtocolState {
         })
     }
 
-    /// Records whether an exchange with a peer succeeded.
-    pub(crate) fn record_reachability(&mut self, node: NodeId, reached: bool) {
-        if let Some(peer) = self.peers.get_mut(&node) {
-            let before = peer.consecutive_failures.unwrap_or(0);
-            peer.consecutive_failures = Some(if reached { 0 } else { before + 1 });
-        }
-    }
-
-    /// Returns whether the last exchange with a peer succeeded.
-    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
-        self.peers.get(&node).is_some_and(PeerState::is_reachable)
-    }
-
-    /// Returns a reachable peer that has reported no disk ID, because its build has no handshake.
-    pub(crate) fn legacy_peer(&self) -> Option<u64> {
-        self.peers
-            .iter()
-            .find(|(_, peer)| peer.is_reachable() && peer.disk_id == 0)
-            .map(|(node, _)| *node)
-    }
-
     /// Returns a peer's highest closed timestamp, including those announced with operations that
     /// have not arrived yet. It is at least the last final timestamp, which every member must have
     /// closed.
     pub(crate) fn highest_closed_by(&self, node: NodeId) -> HlcTimestamp {
         self.peers
+            .by_id
             .get(&node)
             .map_or(HlcTimestamp(0), PeerState::highest_closed)
             .max(self.finality.final_up_to)
@@ -303,13 +226,13 @@ impl ProtocolState {
     /// Sets the membership, and discards the closed timestamps announced under the previous one.
     /// Also lifts a `FenceReason::Contested` fence.
     pub(crate) fn set_members(&mut self, members: &BTreeSet<NodeId>) {
-        self.peers.retain(|node, _| members.contains(node));
-        self.peers.values_mut().for_each(PeerState::reset_closed_timestamp);
+        self.peers.by_id.retain(|node, _| members.contains(node));
+        self.peers.by_id.values_mut().for_each(PeerState::reset_closed_timestamp);
         for node in members.iter().filter(|node| **node != self.author.node) {
-            self.peers.entry(*node).or_insert_with(PeerState::newly_added);
+            self.peers.by_id.entry(*node).or_insert_with(PeerState::newly_added);
         }
         self.write_fence.take_if(|fence| *fence == FenceReason::Contested);
-        self.skew.set_peers(self.peers.keys().copied().collect());
+        self.skew.set_peers(self.peers.by_id.keys().copied().collect());
     }
 
     /// Stops accepting writes. The first call lowers the clock's ceiling, the durable upper bound
@@ -318,7 +241,7 @@ impl ProtocolState {
     pub(crate) fn start_draining(&mut self) -> Option<HlcTimestamp> {
         // Wait for another sync request to reach each peer. It reports which revocation notices the
         // application has acknowledged, and there may be more since the previous call.
-        self.peers.values_mut().for_each(|peer| peer.acked_our_leave = false);
+        self.peers.by_id.values_mut().for_each(|peer| peer.acked_our_leave = false);
         if std::mem::replace(&mut self.is_draining, true) {
             return None;
         }
@@ -347,7 +270,7 @@ impl ProtocolState {
                 .all(|(author, sequence)| contains_op(&peer.version_vector, *author, *sequence))
         };
         let holders =
-            self.peers.iter().filter(|(_, peer)| has_local_ops(peer)).map(|(node, _)| *node);
+            self.peers.by_id.iter().filter(|(_, peer)| has_local_ops(peer)).map(|(node, _)| *node);
         self.is_replicated_to(|peer| peer.draining_author.is_none())
             && is_quorum(&self.members(), &holders.chain([self.author.node]).collect())
     }
@@ -355,11 +278,11 @@ impl ProtocolState {
     /// Returns whether each operation here is also on an eligible peer, or there are no peers.
     fn is_replicated_to(&self, is_eligible: impl Fn(&PeerState) -> bool) -> bool {
         let is_replicated = |(author, sequence): (&ReplicaId, &u64)| {
-            self.peers.values().any(|peer| {
+            self.peers.by_id.values().any(|peer| {
                 is_eligible(peer) && contains_op(&peer.version_vector, *author, *sequence)
             })
         };
-        self.peers.is_empty() || self.version_vector.iter().all(is_replicated)
+        self.peers.by_id.is_empty() || self.version_vector.iter().all(is_replicated)
     }
 
     /// Records that a peer acknowledged our departure. It counts only if the peer is caught up.
@@ -368,17 +291,12 @@ impl ProtocolState {
     pub(crate) fn record_leave_ack(&mut self, node: NodeId, is_relayed: bool) {
         let is_required =
             |(author, _): &(&ReplicaId, &u64)| !is_relayed || author.node == self.author.node;
-        if let Some(peer) = self.peers.get_mut(&node) {
+        if let Some(peer) = self.peers.by_id.get_mut(&node) {
             peer.acked_our_leave =
                 self.version_vector.iter().filter(is_required).all(|(author, sequence)| {
                     contains_op(&peer.version_vector, *author, *sequence)
                 });
         }
-    }
-
-    /// Returns whether every reachable peer is caught up and knows that this node is leaving.
-    pub(crate) fn is_leave_acked(&self) -> bool {
-        self.peers.values().all(|peer| peer.acked_our_leave || !peer.is_reachable())
     }
 
     /// Processes the digest of a sync request after its operations have been applied. `is_draining`
@@ -389,12 +307,12 @@ impl ProtocolState {
         is_draining: bool,
     ) -> Result<(), ProtocolError> {
         let node = digest.node_id;
-        if self.needs_handshake(node, digest.author()) {
+        if self.peers.needs_handshake(node, digest.author()) {
             // The sender may be a second process with the member's ID. Ignore its closed timestamp,
             // which the real member would not honour.
             digest.closed_timestamp = HlcTimestamp(0);
         }
-        if let Some(peer) = self.peers.get_mut(&node) {
+        if let Some(peer) = self.peers.by_id.get_mut(&node) {
             peer.has_sent_request = true;
             // Only a restart ends draining, but a relayed request from before it may arrive late.
             let is_draining = is_draining || peer.draining_author == Some(digest.author());
@@ -402,30 +320,11 @@ impl ProtocolState {
             peer.is_drained = is_draining && digest.is_covered_by(&self.version_vector);
         }
 
-        if self.has_handshake_with(node, digest.author()) {
+        if self.peers.has_handshake_with(node, digest.author()) {
             self.on_digest(digest)
         } else {
             self.on_unverified_digest(digest)
         }
-    }
-
-    /// Returns the draining peers whose operations have all arrived here.
-    pub(crate) fn drained_peers(&self) -> Vec<NodeId> {
-        self.peers.iter().filter(|(_, peer)| peer.is_drained).map(|(node, _)| *node).collect()
-    }
-
-    /// Returns whether, since the last membership change, every peer has sent a sync request and
-    /// this node has caught up with it. A nonzero closed timestamp proves the latter, because it
-    /// takes effect only once the peer's operations have arrived.
-    pub(crate) fn is_synced_with_all(&self) -> bool {
-        self.peers
-            .values()
-            .all(|peer| peer.has_sent_request && peer.closed_timestamp > HlcTimestamp(0))
-    }
-
-    /// Returns whether a peer understands protocol version `version`.
-    pub(crate) fn peer_supports(&self, node: NodeId, version: u16) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.protocol_version >= version)
     }
 
     /// Rejects a digest with a different membership, or from a node that is not a peer. Otherwise
@@ -434,7 +333,7 @@ impl ProtocolState {
         let node = digest.node_id;
         let theirs = &digest.members;
         let ours = self.members();
-        if *theirs == ours && self.peers.contains_key(&node) {
+        if *theirs == ours && self.peers.by_id.contains_key(&node) {
             return Ok(());
         }
         Err(Error::invalid(format!(
@@ -452,7 +351,7 @@ impl ProtocolState {
         operations: &[Operation],
     ) -> Result<(), Error> {
         let node = digest.node_id;
-        if self.peers.get(&node).is_some_and(|peer| peer.is_replaced(digest.author())) {
+        if self.peers.by_id.get(&node).is_some_and(|peer| peer.is_replaced(digest.author())) {
             return Err(Error::refused(ErrorCode::Replaced, format!("{REPLACED} as node {node}")));
         }
         let mut new_operations =

@@ -10,7 +10,7 @@ use super::{
     arrival_log::ArrivalLog,
     clock_skew::ClockSkew,
     history_summary::HistorySummary,
-    peer::PeerState,
+    peer_table::PeerTable,
     state_hashes::PeerStateHashes,
     tentative_log::{AppliedState, FinalPrefix, TentativeLog},
 };
@@ -115,7 +115,7 @@ impl ProtocolState {
             recovered_vector: VersionVector::new(),
             reported_op_counts: BTreeMap::new(),
             skew: ClockSkew::new(config.clock_skew_max_ms, others.clone().collect()),
-            peers: others.map(|member| (member, PeerState::default())).collect(),
+            peers: PeerTable::new(others),
         }
     }
 

@@ -71,7 +71,7 @@ impl ProtocolState {
 
         // Every member must be able to decode the proposal.
         let is_supported = self.cluster_version().is_some()
-            && self.peers.values().all(|peer| peer.protocol_version >= HLC_OFFSET_PROTOCOL);
+            && self.peers.by_id.values().all(|peer| peer.protocol_version >= HLC_OFFSET_PROTOCOL);
         is_supported.then_some(offset_ms)
     }
 }

@@ -85,7 +85,7 @@ impl<R: Runtime> ReceiptService<R> {
         let (status, is_synced) = self.store.inspect(|protocol| {
             (
                 protocol.operation_status(id.author, id.sequence, id.stamp),
-                protocol.is_synced_with_all(),
+                protocol.peers().is_synced_with_all(),
             )
         })?;
         match status {

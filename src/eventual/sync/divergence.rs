@@ -227,7 +227,7 @@ impl<R: Runtime> DivergenceDetector<R> {
     /// Returns whether a peer has our application version and state schema, or `None` if it does
     /// not respond.
     async fn compare_app(&self, node: NodeId) -> Option<PeerVersion> {
-        if self.store.inspect(|protocol| protocol.app_version_of(node)).ok()?
+        if self.store.inspect(|protocol| protocol.peers().app_version_of(node)).ok()?
             != Some(self.ctx.machine.app_version)
         {
             return Some(PeerVersion::Different);

@@ -47,7 +47,7 @@ impl<R: Runtime> Finalizer<R> {
 
             // A client may be waiting for the outcome of a removed member's write. Once this node
             // has synced with every peer, it can tell whether that write was lost.
-            let is_synced = self.store.protocol().is_synced_with_all();
+            let is_synced = self.store.protocol().peers().is_synced_with_all();
             if is_synced && !was_synced {
                 self.ctx.finalized.notify_waiters();
             }
@@ -118,7 +118,7 @@ impl<R: Runtime> Finalizer<R> {
         let mut pending_fsync = None;
         self.store.with_protocol(|protocol| {
             if let Some(log) = self.store.log()
-                && protocol.is_synced_with_all()
+                && protocol.peers().is_synced_with_all()
                 && !protocol.is_draining()
             {
                 for lost in protocol.take_lost_disks() {

@@ -106,7 +106,9 @@ fn check_delivery(
         ));
     }
     // If the sender has lost its disk, the members may finalize without its staged operations.
-    if matches!(source, Source::Stage { .. }) && !protocol.is_latest_run(delivery.digest.author()) {
+    if matches!(source, Source::Stage { .. })
+        && !protocol.peers().is_latest_run(delivery.digest.author())
+    {
         return Err(Error::Unavailable("the sender has restarted".into()));
     }
     protocol.check_same_members(&delivery.digest)?;
@@ -219,9 +221,9 @@ impl<R: Runtime> SyncReceiver<R> {
         };
         let clock = &self.ctx.wall_clock;
         self.store.with_protocol(|protocol| {
-            protocol.set_wanted_members(sender.node, wanted_members);
+            protocol.peers_mut().set_wanted_members(sender.node, wanted_members);
             if !is_relayed {
-                protocol.record_direct_request(sender.node, clock.uptime_ms());
+                protocol.peers_mut().record_direct_request(sender.node, clock.uptime_ms());
             }
             Ok(SyncResponse { digest: protocol.next_digest(clock.now_ms()), staged, is_full })
         })

@@ -91,7 +91,7 @@ fn read_response(reply: &Message, base: Option<&DigestBase>) -> Result<SyncRespo
 /// Returns how many operations in arrival order must be sent to `node` even if another member
 /// wrote them. An older build cannot wait for omitted operations, so it gets all of them.
 fn overdue_count(protocol: &ProtocolState, node: NodeId, timer: &OverdueTimer) -> u64 {
-    if protocol.peer_supports(node, RELAY_PROTOCOL) { timer.overdue_count() } else { u64::MAX }
+    if protocol.peers().supports(node, RELAY_PROTOCOL) { timer.overdue_count() } else { u64::MAX }
 }
 
 /// Runs one replication task for each peer.
@@ -132,7 +132,7 @@ impl<R: Runtime> SyncSender<R> {
         // unreachable peer on every attempt would cost more than the writes themselves.
         let mut is_connected = false;
         let mut retried_mismatch = false;
-        let mut is_first_attempt = self.store.protocol().peer_awaiting_first_attempt().is_some();
+        let mut is_first_attempt = self.store.protocol().peers().awaiting_first_attempt().is_some();
         let mut link = LinkState {
             window: SendWindow::new(&self.ctx.config),
             timer: OverdueTimer::new(self.overdue_ms()),
@@ -208,9 +208,9 @@ impl<R: Runtime> SyncSender<R> {
     fn record_exchange<T>(&self, node: NodeId, result: &Result<T, Error>) {
         // After startup, writes wait until this node has tried to contact every peer once.
         let completed_first_attempts = self.store.with_protocol(|protocol| {
-            let before = protocol.peer_awaiting_first_attempt();
-            protocol.record_reachability(node, result.is_ok());
-            Ok(before.is_some() && protocol.peer_awaiting_first_attempt().is_none())
+            let before = protocol.peers().awaiting_first_attempt();
+            protocol.peers_mut().record_reachability(node, result.is_ok());
+            Ok(before.is_some() && protocol.peers().awaiting_first_attempt().is_none())
         });
         if completed_first_attempts == Ok(true) {
             self.handshakes.detect_disk_rollback();
@@ -236,7 +236,7 @@ impl<R: Runtime> SyncSender<R> {
 
         // Send no data until every peer has had the chance to report that our disk is retired.
         let may_send =
-            is_connected && self.store.protocol().peer_awaiting_first_attempt().is_none();
+            is_connected && self.store.protocol().peers().awaiting_first_attempt().is_none();
         let has_route = || self.ctx.transport.relay_for(peer).is_some();
         let was_relayed = has_route();
         if may_send
@@ -286,7 +286,7 @@ impl<R: Runtime> SyncSender<R> {
         let digest = response.digest;
         *staged = response.staged;
         *is_full = response.is_full;
-        if self.store.inspect(|protocol| protocol.needs_handshake(node, digest.author()))? {
+        if self.store.inspect(|protocol| protocol.peers().needs_handshake(node, digest.author()))? {
             self.handshakes.handshake(node, peer).await?;
         }
 
@@ -351,17 +351,17 @@ impl<R: Runtime> SyncSender<R> {
     ) -> SyncMessage {
         let Batch { operations, dependencies, has_more } = batch;
         let arrivals = protocol.arrivals();
-        let ext = protocol.peer_supports(node, SYNC_EXT_PROTOCOL).then(|| SyncRequestExt {
+        let ext = protocol.peers().supports(node, SYNC_EXT_PROTOCOL).then(|| SyncRequestExt {
             responses: operations.iter().map(|o| arrivals.response_of(o).cloned()).collect(),
             acked_notices: self.store.log().map(|log| log.acked_notices()).unwrap_or_default(),
             is_draining: protocol.is_draining(),
         });
-        let send_once = protocol.peer_supports(node, RELAY_PROTOCOL).then(|| {
+        let send_once = protocol.peers().supports(node, RELAY_PROTOCOL).then(|| {
             let silent_since_ms = self.ctx.wall_clock.uptime_ms() - self.overdue_ms();
-            let wanted_members = protocol.silent_members(silent_since_ms);
+            let wanted_members = protocol.peers().silent_members(silent_since_ms);
             SendOnceExt { dependencies, wanted_members, is_relayed }
         });
-        let staging = protocol.peer_supports(node, STAGING_PROTOCOL).then(|| {
+        let staging = protocol.peers().supports(node, STAGING_PROTOCOL).then(|| {
             let id = self.next_base_id.fetch_add(1, Ordering::Relaxed);
             StagingExt { has_more, vectors: VectorEncoding::NewBase(id) }
         });

@@ -67,6 +67,7 @@ fn restarted_node(wall_ms: u64) -> ProtocolState {
     protocol.raise_ceiling(HlcTimestamp(u64::MAX));
     protocol
         .peers
+        .by_id
         .values_mut()
         .for_each(|peer| (peer.consecutive_failures, peer.protocol_version) = (Some(0), 11));
     protocol
@@ -175,7 +176,7 @@ fn hlc_offset_requires_all_preconditions() {
     );
     let with_legacy_peer = |it: &mut ProtocolState| {
         sample_peers(it, NOW, NOW);
-        it.peers.get_mut(&3).unwrap().protocol_version = 0;
+        it.peers.by_id.get_mut(&3).unwrap().protocol_version = 0;
     };
     assert_eq!(wanted(with_legacy_peer, NOW), None, "a member could not read it");
     let mut near = node_with_hlc_ahead(9_000);

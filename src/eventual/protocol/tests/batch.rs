@@ -69,10 +69,10 @@ fn operations_of_a_silent_member_are_passed_on_at_once() {
     let foreign = accept(&mut one, NOW).unwrap();
     two.receive(vec![foreign.clone()]).unwrap();
     two.arrivals.mark_durable(1);
-    three.record_direct_request(1, 10);
-    three.record_direct_request(2, 20);
+    three.peers_mut().record_direct_request(1, 10);
+    three.peers_mut().record_direct_request(2, 20);
     for (since_ms, expected) in [(10, vec![]), (11, vec![foreign])] {
-        two.set_wanted_members(3, three.silent_members(since_ms));
+        two.peers_mut().set_wanted_members(3, three.peers().silent_members(since_ms));
         assert_eq!(
             two.batch_for(3, usize::MAX, 0, &NONE_STAGED).operations,
             expected,

@@ -158,7 +158,9 @@ impl ModelCluster {
         };
         let mut protocol =
             ProtocolState::open(id, id, &self.members, CONFIG, initial_state(), recovered).unwrap();
-        self.members.iter().for_each(|member| protocol.record_reachability(*member, true));
+        self.members
+            .iter()
+            .for_each(|member| protocol.peers_mut().record_reachability(*member, true));
         self.nodes.insert(id, ModelNode { protocol, disk, skew_ms });
     }
 
@@ -476,7 +478,7 @@ fn nondeterministic_state_machine_is_detected() {
         let initial = (state, FinalPrefix::default());
         let mut protocol =
             ProtocolState::open(node, node, &members, CONFIG, initial, recovered).unwrap();
-        protocol.record_reachability(3 - node, true);
+        protocol.peers_mut().record_reachability(3 - node, true);
         protocol
     });
     let mut fault = None;

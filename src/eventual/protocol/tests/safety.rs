@@ -53,7 +53,7 @@ fn new_node(author: ReplicaId, members: u64, tentative_max: usize) -> ProtocolSt
         recovered,
     )
     .unwrap();
-    members.iter().for_each(|member| protocol.record_reachability(*member, true));
+    members.iter().for_each(|member| protocol.peers_mut().record_reachability(*member, true));
     protocol
 }
 
@@ -167,10 +167,10 @@ fn delayed_request_does_not_end_draining() {
     let delayed = remote.next_digest(NOW);
     local.on_request_digest(remote.next_digest(NOW), true).unwrap();
     local.on_request_digest(delayed, false).unwrap();
-    assert!(local.is_peer_draining(2));
+    assert!(local.peers().is_draining(2));
     let mut restarted = new_node(ReplicaId { node: 2, incarnation: 9 }, 2, 100);
     local.on_request_digest(restarted.next_digest(NOW), false).unwrap();
-    assert!(!local.is_peer_draining(2));
+    assert!(!local.peers().is_draining(2));
 }
 
 /// A client must not spread one node's wrong clock to other nodes. Only replicated operations can
@@ -575,7 +575,7 @@ fn commuting_operations_are_not_replayed() {
         let mut one =
             ProtocolState::open(node, node, &[1, 2].into(), protocol_config, initial, recovered)
                 .unwrap();
-        one.record_reachability(3 - node, true);
+        one.peers_mut().record_reachability(3 - node, true);
         one
     });
     for _ in 0..2 {
@@ -645,7 +645,7 @@ fn rolled_back_disk_reports_lost_operations() {
     };
     // Node 1 announced seven operations, of which only two were replicated.
     deliver_digest(&mut two, digest_with(7));
-    assert!(two.op_counts_of(1).contains(&(lost, 7)));
+    assert!(two.peers().op_counts_of(1).contains(&(lost, 7)));
     let recovered =
         RecoveredLog { incarnation: 9, previous_incarnation: 4, ..RecoveredLog::default() };
     let protocol_config = ProtocolConfig {
