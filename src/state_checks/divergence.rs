@@ -24,7 +24,7 @@ use crate::{
         Lane, Peer, Transport,
         rpc::{self, Rpc},
     },
-    types::ids::NodeId,
+    types::{ids::NodeId, quorum::is_joint_majority},
 };
 
 /// How long to wait for a peer or the disk. It is short because a diverged node keeps serving
@@ -127,7 +127,7 @@ pub(crate) struct Voters {
 
 impl Voters {
     fn is_majority(&self, includes: impl Fn(&u64) -> bool) -> bool {
-        self.sets.iter().all(|set| set.keys().filter(|node| includes(node)).count() * 2 > set.len())
+        is_joint_majority(self.sets.iter().map(BTreeMap::keys), includes)
     }
 }
 

@@ -1,5 +1,5 @@
-//! Small value types used throughout the library: log and request IDs, cluster time, clock offsets
-//! and sanitized text.
+//! Small value types used throughout the library: log and request IDs, cluster time, clock offsets,
+//! quorums and sanitized text.
 
 pub(crate) mod clock_offset;
 pub(crate) mod ids;

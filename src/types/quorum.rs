@@ -6,7 +6,21 @@ use crate::types::ids::NodeId;
 
 /// Whether `nodes` include a majority of every voter set. Joint consensus has two such sets.
 pub(crate) fn is_quorum(voter_sets: &[BTreeSet<NodeId>], nodes: &BTreeSet<NodeId>) -> bool {
-    voter_sets.iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
+    is_joint_majority(voter_sets, |node| nodes.contains(node))
+}
+
+/// Whether `includes` holds for a majority of every voter set. This is true if there is no set.
+pub(crate) fn is_joint_majority<'a>(
+    voter_sets: impl IntoIterator<
+        Item = impl IntoIterator<Item = &'a NodeId, IntoIter: ExactSizeIterator>,
+    >,
+    includes: impl Fn(&NodeId) -> bool,
+) -> bool {
+    voter_sets.into_iter().all(|voters| {
+        let voters = voters.into_iter();
+        let total = voters.len();
+        2 * voters.filter(|node| includes(node)).count() > total
+    })
 }
 
 #[cfg(test)]

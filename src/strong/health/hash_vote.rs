@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::types::ids::NodeId;
+use crate::types::{ids::NodeId, quorum::is_joint_majority};
 
 /// What a member contributes to a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +72,9 @@ impl HashVote {
     }
 
     fn is_majority(&self, hash: u64) -> bool {
-        self.voter_sets.iter().all(|voters| self.votes_for(hash, voters) * 2 > voters.len())
+        is_joint_majority(&self.voter_sets, |node| {
+            self.ballots.get(node) == Some(&Ballot::Hash(hash))
+        })
     }
 
     /// Whether any other member shares the local hash.

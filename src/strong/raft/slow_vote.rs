@@ -35,6 +35,7 @@ use crate::{
     runtime::Runtime,
     storage::Vote,
     transport::{Kind, Lane},
+    types::quorum::is_joint_majority,
 };
 
 /// Requests votes ahead of openraft when disks are slow.
@@ -137,11 +138,7 @@ impl<R: Runtime> SlowDiskElection<R> {
 
         let mut granted = vec![self.shared.node_id];
         loop {
-            // A joint configuration needs a majority in both of its voter sets.
-            let mut voter_sets = members.get_joint_config().iter();
-            if voter_sets
-                .all(|set| granted.iter().filter(|id| set.contains(id)).count() * 2 > set.len())
-            {
+            if is_joint_majority(members.get_joint_config(), |node| granted.contains(node)) {
                 return true;
             }
             let Some(voter_if_granted) = responses.next().await else { return false };

@@ -27,7 +27,10 @@ use crate::{
     runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::strong::Member,
     storage::PreviousCluster,
-    types::ids::{ClusterId, DiskId, NodeId},
+    types::{
+        ids::{ClusterId, DiskId, NodeId},
+        quorum::is_joint_majority,
+    },
 };
 
 /// What a node reported about its cluster.
@@ -215,13 +218,10 @@ pub(crate) fn removal_verdict(
     if claims.values().any(|claim| claim.removed && same_cluster(claim)) {
         return RemovalVerdict::ByOwnCluster;
     }
-    let confirms_membership = |node: &&u64| {
-        **node == node_id || claims.get(node).is_some_and(|c| same_cluster(c) && !c.removed)
+    let confirms_membership = |node: &u64| {
+        *node == node_id || claims.get(node).is_some_and(|c| same_cluster(c) && !c.removed)
     };
-    let has_majority = !voter_sets.is_empty()
-        && voter_sets
-            .iter()
-            .all(|config| config.iter().filter(confirms_membership).count() * 2 > config.len());
+    let has_majority = !voter_sets.is_empty() && is_joint_majority(voter_sets, confirms_membership);
     if !has_leader && !has_majority && claims.values().any(|claim| claim.removed) {
         RemovalVerdict::ByFork
     } else {
