@@ -43,6 +43,15 @@ pub(super) fn write_unsynced<T: Serialize>(
     disk.rename(&temp_name(name), name)
 }
 
+/// Removes the file, if it exists. The removal is durable on return.
+pub(super) fn remove(disk: &dyn Disk, name: &str) -> io::Result<()> {
+    match disk.remove(name) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        // Even a missing file needs the fsync, because an earlier attempt may have failed there.
+        _ => disk.sync_names(),
+    }
+}
+
 fn write_temporary<T: Serialize>(
     disk: &dyn Disk,
     name: &str,

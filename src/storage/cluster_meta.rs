@@ -230,8 +230,7 @@ impl ClusterMeta {
     /// Abandons an unfinished forced recovery, so that the node stays in its cluster. Removes the
     /// file, and fsyncs the directory.
     pub(crate) async fn clear_previous_cluster<R: Runtime>(&self) -> Result<(), Error> {
-        let remove =
-            |disk: &dyn Disk| disk.remove(PREVIOUS_CLUSTER_FILE).and_then(|()| disk.sync_names());
+        let remove = |disk: &dyn Disk| atomic_file::remove(disk, PREVIOUS_CLUSTER_FILE);
         self.update_previous_cluster::<R>(None, remove).await
     }
 
@@ -274,10 +273,7 @@ impl ClusterMeta {
         let Some(disk) = guard.clone() else { return Ok(()) };
         let update = move || match fenced_by {
             Some(node) => atomic_file::write(&*disk, FENCED_FILE, &node),
-            None => match disk.remove(FENCED_FILE) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                _ => disk.sync_names(),
-            },
+            None => atomic_file::remove(&*disk, FENCED_FILE),
         };
         R::blocking(update).await??;
         *self.fenced_by.lock() = fenced_by;

@@ -93,9 +93,6 @@ pub(crate) fn write_skipped(disk: &dyn Disk, commands: &[CommandId]) -> io::Resu
 fn write_or_remove<T: Serialize>(disk: &dyn Disk, name: &str, value: Option<&T>) -> io::Result<()> {
     match value {
         Some(value) => atomic_file::write(disk, name, value),
-        None => match disk.remove(name) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.and_then(|()| disk.sync_names()),
-        },
+        None => atomic_file::remove(disk, name),
     }
 }

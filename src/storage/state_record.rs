@@ -58,8 +58,7 @@ impl StateRecord {
 
     /// Removes the file, and fsyncs the directory.
     pub(crate) fn remove(disk: &dyn Disk) -> io::Result<()> {
-        disk.remove(FILE)?;
-        disk.sync_names()
+        atomic_file::remove(disk, FILE)
     }
 
     /// Returns the path of the innermost field that has the same type in both states, but other

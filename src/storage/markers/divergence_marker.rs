@@ -39,7 +39,6 @@ impl DivergenceMarker {
 
     /// Removes the file, and fsyncs the directory.
     pub(crate) fn remove(disk: &dyn Disk) -> io::Result<()> {
-        disk.remove(FILE)?;
-        disk.sync_names()
+        atomic_file::remove(disk, FILE)
     }
 }

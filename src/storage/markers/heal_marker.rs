@@ -28,8 +28,7 @@ impl HealMarker {
     }
 
     pub(crate) fn remove(disk: &dyn Disk) -> io::Result<()> {
-        disk.remove(FILE)?;
-        disk.sync_names()
+        atomic_file::remove(disk, FILE)
     }
 
     /// The time since the healing. A time in the future counts by its distance too, so that a clock

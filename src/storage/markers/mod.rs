@@ -8,13 +8,24 @@
 //!   rollback that would lose data.
 //! - "restoring" exists while a restore is in progress. After an interrupted restore, the directory
 //!   holds no cluster, and can only be used to complete the restore.
+//!
+//! # Corrupt files
+//!
+//! | File | Module | If it is corrupt |
+//! |---|---|---|
+//! | "machine", "types", "restoring" | This one | The start fails |
+//! | "diverged" | [`divergence_marker`] | The start fails |
+//! | "copied" | [`copy_marker`] | The start fails, as with an intact file |
+//! | "skip-pledge", "skipped" | [`skip_files`](super::skip_files) | The start fails |
+//! | "panicked" | [`skip_files`](super::skip_files) | Ignored: the node has no record of the panic |
+//! | "fenced" | [`cluster_meta`](super::cluster_meta) | Ignored: the node accepts writes |
+//! | "healed" | [`heal_marker`] | Ignored: the disk no longer delays another healing |
+//! | "moved" | [`move_marker`] | Ignored: the move is recorded anew |
 
 pub(crate) mod copy_marker;
 pub(crate) mod divergence_marker;
 pub(crate) mod heal_marker;
 pub(crate) mod move_marker;
-
-use std::io::ErrorKind;
 
 use super::{Disk, atomic_file};
 use crate::{
@@ -123,10 +134,7 @@ pub(crate) fn begin_restore(disk: &dyn Disk, backup: &str) -> Result<(), StartEr
 
 /// Marks the restore as complete: removes the marker, and fsyncs the directory.
 pub(crate) fn end_restore(disk: &dyn Disk) -> std::io::Result<()> {
-    match disk.remove(RESTORING_FILE) {
-        Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| disk.sync_names()),
-    }
+    atomic_file::remove(disk, RESTORING_FILE)
 }
 
 /// Builds the error message for data that a different state machine wrote.

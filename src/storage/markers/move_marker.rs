@@ -40,7 +40,7 @@ pub(crate) fn record(disk: &dyn Disk, from: String, last: Option<LogId>) -> io::
 /// directory would pass for the moved node.
 pub(crate) fn forget(disk: &dyn Disk, addr: &str) {
     if read(disk).is_some_and(|earlier| earlier.from == addr)
-        && let Err(error) = disk.remove(FILE).and_then(|()| disk.sync_names())
+        && let Err(error) = atomic_file::remove(disk, FILE)
     {
         tracing::warn!(%error, "failed to remove the file `{FILE}`");
     }
