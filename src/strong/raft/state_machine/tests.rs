@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use openraft::storage::RaftStateMachine;
+use openraft::{RaftSnapshotBuilder, storage::RaftStateMachine};
 use serde::{Deserialize, Serialize};
 
 use super::*;
