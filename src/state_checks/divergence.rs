@@ -1,4 +1,4 @@
-//! Fetches peers' state hashes to explain a divergence, and to decide whether it is resolved.
+//! Records why a diverged node stops, and keeps it stopped until the divergence is resolved.
 //!
 //! Members compare their state hashes in both strong and eventual mode. A node whose hash is
 //! outvoted writes a [`DivergenceMarker`] before it stops. It starts again only if replaying its

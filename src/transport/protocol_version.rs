@@ -1,4 +1,5 @@
-//! The protocol version, and its negotiation in message headers.
+//! The protocol version, and its negotiation in message headers. A *build* is a version of sixbells
+//! itself, as opposed to the application version.
 //!
 //! Older builds reject replies with unknown fields, so a requester announces its highest protocol
 //! version. The message header has no field for that, so the version reuses the request ID field

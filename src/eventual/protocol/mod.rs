@@ -91,7 +91,7 @@ pub(super) fn ceiling_reached_error() -> Error {
     Error::Overloaded("writes are paused until the node has saved its clock state to disk".into())
 }
 
-/// A fatal error that stops the protocol state.
+/// A fatal error that stops the node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProtocolError {
     #[error(transparent)]

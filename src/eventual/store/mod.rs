@@ -54,7 +54,7 @@ struct EventualStorage {
     snapshot_version: u32,
 }
 
-/// Owns the protocol state and its storage, and keeps the log in step with the protocol state.
+/// Owns the protocol state and its storage, and keeps the two in step.
 pub(crate) struct ProtocolStore<R: Runtime> {
     protocol: Mutex<ProtocolState>,
     /// `None` after shutdown.

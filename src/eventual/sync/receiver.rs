@@ -115,7 +115,7 @@ fn check_delivery(
     protocol.check_sync_sender(&delivery.digest, &delivery.operations)
 }
 
-/// Merges the operations that peers send into the protocol state.
+/// Merges peers' operations into the protocol state.
 pub(crate) struct SyncReceiver<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ProtocolStore<R>>,
