@@ -19,7 +19,7 @@ fn root() -> &'static Path {
 }
 
 fn sources() -> Vec<Source> {
-    let mut pending: Vec<PathBuf> = ["src", "examples", "tests", "benches", "jepsen"]
+    let mut pending: Vec<PathBuf> = ["src", "cli", "examples", "tests", "benches", "jepsen"]
         .iter()
         .map(|dir| root().join(dir))
         .collect();
