@@ -1,10 +1,10 @@
 //! The heartbeat loop, which also feeds the failure detector,
 //! [`LeaderLiveness`](crate::strong::context::liveness::LeaderLiveness).
 //!
-//! openraft sends heartbeats too, but a response is awaited only until the next one is due. If
-//! its interval were `Config::heartbeat`, any longer round trip would time out every response, and
-//! the lease would never be renewed. So openraft gets the longest interval that it allows, and this
-//! loop triggers a leadership check every `Config::heartbeat`.
+//! openraft sends heartbeats too, but our network adapter abandons each after one interval, because
+//! the next waits for it. If that interval were `Config::heartbeat`, any longer round trip would
+//! time out every response, and the lease would never be renewed. So openraft gets the longest
+//! interval that it allows, and this loop triggers a leadership check every `Config::heartbeat`.
 //!
 //! The leader measures its lease from when it sent a heartbeat, and followers from when they
 //! received it. The lease therefore expires on the leader first, whatever the network delay.

@@ -3,8 +3,8 @@
 //! Three choices are fixed:
 //!
 //! - Pre-vote is on, so a partitioned node does not depose the leader when it returns.
-//! - openraft gets the longest heartbeat interval that it accepts, because a heartbeat is abandoned
-//!   after one interval. Our own heartbeat loop sets the actual rate.
+//! - openraft gets the longest heartbeat interval that it accepts, because our network adapter
+//!   abandons a heartbeat after one interval. Our own heartbeat loop sets the actual rate.
 //! - Leader restore is off. It makes a restarted leader campaign at once, without a pre-vote, which
 //!   could depose its successor.
 

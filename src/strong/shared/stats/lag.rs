@@ -1,8 +1,8 @@
 //! Tracks how far this node's applied index lags the leader's commit index, for readiness checks.
 //!
-//! The commit index is taken from `AppendEntries` requests, because openraft caps a follower's
-//! commit index at the end of its own log. Even a lag of a few entries makes the node unready if it
-//! lasts, since one entry can hold thousands of commands.
+//! The commit index is taken from `AppendEntries` requests, so it can be beyond the end of this
+//! node's log. Even a lag of a few entries makes the node unready if it lasts, since one entry can
+//! hold thousands of commands.
 
 use std::sync::{
     OnceLock,
