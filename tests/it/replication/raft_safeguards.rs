@@ -173,3 +173,20 @@ async fn read_does_not_wait_for_the_backlog_behind_its_entry() {
     set_apply_cost_hook(None);
     assert!(matches!(value, Ok(5..20)), "{value:?}");
 }
+
+/// The followers alone can commit an entry that the leader has not fsynced. If the leader resumed
+/// its old term after a power cut, it would give the same term and index to a different command.
+#[tokio::test(start_paused = true)]
+async fn acknowledged_write_survives_without_leader_restore() {
+    let mut cluster = Cluster::start(3, Config::default()).await;
+    let old_leader = cluster.leader().await;
+    cluster.increment(old_leader, 0, 1).await.unwrap();
+
+    cluster.storage[&old_leader].log.pause();
+    cluster.increment(old_leader, 0, 10).await.unwrap();
+    cluster.power_cut();
+    cluster.start_all().await;
+
+    cluster.increment(cluster.leader().await, 0, 100).await.unwrap();
+    assert_eq!(cluster.converged_value(0).await, 111);
+}
