@@ -11,14 +11,15 @@ use std::{
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sixbells::{
-    At, Builder, Config, EventualNode, Handle, Mode, Node, StartError, StateMachine, Table, Why,
+    At, Builder, Config, Mode, Node, StartError, StateMachine, Table, Why,
     runtime::{Runtime, TokioRuntime},
     storage::Disk,
     why::Cause,
 };
 
 use crate::support::{
-    Hosts, IDS, PausedRuntime, addr, eventually, real_time, sleep_secs, with_retries,
+    AnyNode, Hosts, IDS, MODES, PausedRuntime, addr, eventually, on_node, real_time, sleep_secs,
+    with_retries,
 };
 
 /// Defines one build of a shop that sells seats. `sell` returns the price, or why it refuses.
@@ -90,52 +91,23 @@ const UNLUCKY_SEAT: u32 = 13;
 const RECORD_FILE: &str = "state-hash";
 
 /// A node of any build, in either mode.
-enum Member {
-    Strong(Node<original::Shop>),
-    Eventual(EventualNode<original::Shop>),
-}
+type Member = AnyNode<original::Shop>;
 
 impl Member {
-    fn handle(&self) -> Handle<original::Shop> {
-        match self {
-            Self::Strong(node) => node.handle(),
-            Self::Eventual(node) => node.handle(),
-        }
-    }
-
     fn warnings(&self) -> String {
-        match self {
-            Self::Strong(node) => node.status().warnings.concat(),
-            Self::Eventual(node) => node.status().warnings.concat(),
-        }
+        on_node!(self, node => node.status().warnings.concat())
     }
 
     fn fault(&self) -> Option<String> {
-        match self {
-            Self::Strong(node) => node.status().fault,
-            Self::Eventual(node) => node.status().fault,
-        }
+        on_node!(self, node => node.status().fault)
     }
 
     async fn why(&self) -> Why {
-        match self {
-            Self::Strong(node) => node.why().await,
-            Self::Eventual(node) => node.why().await,
-        }
-    }
-
-    async fn shutdown(&self) {
-        match self {
-            Self::Strong(node) => node.shutdown().await,
-            Self::Eventual(node) => node.shutdown().await,
-        }
+        on_node!(self, node => node.why().await)
     }
 
     fn snapshot_release(&self) -> Option<u32> {
-        match self {
-            Self::Strong(node) => node.status().snapshot_release,
-            Self::Eventual(node) => node.status().snapshot_release,
-        }
+        on_node!(self, node => node.status().snapshot_release)
     }
 
     fn strong(&self) -> &Node<original::Shop> {
@@ -168,8 +140,6 @@ enum Stop {
     Killed,
     PowerCut,
 }
-
-const MODES: [Mode; 2] = [Mode::Strong, Mode::Eventual];
 
 fn modes_and_stops() -> impl Iterator<Item = (Mode, Stop)> {
     let stops = [Stop::Graceful, Stop::Killed, Stop::PowerCut];

@@ -11,12 +11,12 @@ use std::{
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sixbells::{
-    Config, ContentHash, EventualNode, Handle, Mode, Node, StartError, StateMachine, Table,
+    Config, ContentHash, Handle, Mode, StartError, StateMachine, Table,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::Disk,
 };
 
-use crate::support::{Hosts, eventually, with_retries};
+use crate::support::{AnyNode, Hosts, MODES, eventually, on_node, with_retries};
 
 #[expect(clippy::disallowed_types, reason = "applications use hash sets")]
 type Set = std::collections::HashSet<u64>;
@@ -101,27 +101,10 @@ impl<const REVERSED: bool> StateMachine for Machine<REVERSED> {
     }
 }
 
-enum AnyNode<const REVERSED: bool> {
-    Strong(Node<Machine<REVERSED>>),
-    Eventual(EventualNode<Machine<REVERSED>>),
-}
-
-/// Evaluates an expression on a node in either mode.
-macro_rules! on_node {
-    ($any:expr, $node:ident => $body:expr) => {
-        match $any {
-            AnyNode::Strong($node) => $body,
-            AnyNode::Eventual($node) => $body,
-        }
-    };
-}
-
-const MODES: [Mode; 2] = [Mode::Strong, Mode::Eventual];
-
 struct Fixture {
     mode: Mode,
     hosts: Hosts,
-    nodes: BTreeMap<u64, AnyNode<false>>,
+    nodes: BTreeMap<u64, AnyNode<Machine<false>>>,
 }
 
 impl Fixture {
@@ -138,7 +121,7 @@ impl Fixture {
     async fn open<const REVERSED: bool>(
         &mut self,
         id: u64,
-    ) -> Result<AnyNode<REVERSED>, StartError> {
+    ) -> Result<AnyNode<Machine<REVERSED>>, StartError> {
         if self.mode == Mode::Strong {
             self.hosts.try_start(id).await.map(AnyNode::Strong)
         } else {
@@ -148,14 +131,14 @@ impl Fixture {
 
     async fn restart(&mut self, id: u64) {
         if let Some(node) = self.nodes.remove(&id) {
-            on_node!(node, node => node.shutdown().await);
+            node.shutdown().await;
         }
         let node = self.open(id).await.unwrap();
         self.nodes.insert(id, node);
     }
 
     fn handle(&self, id: u64) -> Handle<Machine<false>> {
-        on_node!(&self.nodes[&id], node => node.handle())
+        self.nodes[&id].handle()
     }
 
     async fn write(&self, commands: impl IntoIterator<Item = Command>) {
@@ -304,7 +287,7 @@ async fn released_divergence_marker_keeps_a_node_stopped() {
     let marker = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap().stdout;
     for mode in MODES {
         let mut fixture = Fixture::start(mode, 1, 10_000).await;
-        on_node!(fixture.nodes.remove(&1).unwrap(), node => node.shutdown().await);
+        fixture.nodes.remove(&1).unwrap().shutdown().await;
         fixture.hosts.storage[&1].disk.create("diverged").unwrap().write_all(&marker).unwrap();
         let error = fixture.open::<false>(1).await.err().unwrap().to_string();
         assert!(error.contains("`jobs`") && error.contains("can no longer recompute"), "{error}");

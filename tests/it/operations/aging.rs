@@ -14,15 +14,15 @@ use std::{
 };
 
 use sixbells::{
-    Client, ClientConfig, Config, Error, EventualNode, Handle, Mode, Node,
+    Client, ClientConfig, Config, Handle, Mode,
     runtime::{AsyncRuntime, TokioRuntime},
     storage::{Disk, LogStore},
     transport::{Message, RpcError},
 };
 
 use crate::support::{
-    Call, Command, Hosts, IDS, Ledger, NodeStorage, PausedRuntime, addr, intercept, sleep_secs,
-    with_retries,
+    AnyNode, Call, Command, Hosts, IDS, Ledger, NodeStorage, PausedRuntime, addr, intercept,
+    on_node, sleep_secs, with_retries,
 };
 
 /// The age of the old cluster, in rounds. The young cluster has lived through one.
@@ -91,46 +91,11 @@ async fn costs_when_young_and_old(mode: Mode) -> (Costs, Costs) {
     (young, old)
 }
 
-enum AnyNode {
-    Strong(Node<Ledger>),
-    Eventual(EventualNode<Ledger>),
-}
-
-impl AnyNode {
-    fn handle(&self) -> Handle<Ledger> {
-        match self {
-            Self::Strong(node) => node.handle(),
-            Self::Eventual(node) => node.handle(),
-        }
-    }
-
-    async fn add(&self, id: u64) -> Result<(), Error> {
-        match self {
-            Self::Strong(node) => node.add(id, addr(id)).await,
-            Self::Eventual(node) => node.add(id, addr(id)).await,
-        }
-    }
-
-    async fn remove(&self, id: u64) -> Result<(), Error> {
-        match self {
-            Self::Strong(node) => node.remove(id).await,
-            Self::Eventual(node) => node.remove(id).await,
-        }
-    }
-
-    async fn shutdown(&self) {
-        match self {
-            Self::Strong(node) => node.shutdown().await,
-            Self::Eventual(node) => node.shutdown().await,
-        }
-    }
-}
-
 /// Three permanent members, and at times a fourth.
 struct AgingCluster {
     mode: Mode,
     hosts: Hosts,
-    nodes: BTreeMap<u64, AnyNode>,
+    nodes: BTreeMap<u64, AnyNode<Ledger>>,
     bytes_sent: Arc<AtomicU64>,
     /// The last ID that a node or a client has taken.
     last_id: u64,
@@ -206,12 +171,13 @@ impl AgingCluster {
         self.last_id += 1;
         let id = self.last_id;
         self.start_node(id).await;
-        with_retries(async || self.nodes[&1].add(id).await).await;
+        with_retries(async || on_node!(&self.nodes[&1], node => node.add(id, addr(id)).await))
+            .await;
         write(&self.nodes[&id].handle()).await;
 
         self.nodes.remove(&id).unwrap().shutdown().await;
         self.hosts.storage.remove(&id);
-        with_retries(async || self.nodes[&1].remove(id).await).await;
+        with_retries(async || on_node!(&self.nodes[&1], node => node.remove(id).await)).await;
     }
 
     /// Writes through each node in turn, for at least one compaction cycle.

@@ -1,5 +1,6 @@
 //! Harnesses and test doubles that the topics share.
 
+mod any_node;
 mod cluster;
 mod deployment;
 mod errors;
@@ -19,7 +20,7 @@ mod tokio_delegate;
 mod wait;
 
 pub(crate) use self::{
-    cluster::*, deployment::*, errors::*, eventual_cluster::*, faulty_disk::*, hosts::*,
-    intercept::*, ledger::*, paused_runtime::*, real_time::free_ports, recording_transport::*,
-    slow_link::*, tcp_cluster::*, wait::*,
+    any_node::*, cluster::*, deployment::*, errors::*, eventual_cluster::*, faulty_disk::*,
+    hosts::*, intercept::*, ledger::*, paused_runtime::*, real_time::free_ports,
+    recording_transport::*, slow_link::*, tcp_cluster::*, wait::*,
 };
