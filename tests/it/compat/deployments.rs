@@ -4,7 +4,6 @@ use std::{
     collections::BTreeMap,
     io::{Read, Write},
     path::Path,
-    process::Command,
     time::Duration,
 };
 
@@ -19,7 +18,7 @@ use sixbells::{
 
 use crate::support::{
     AnyNode, Hosts, IDS, MODES, PausedRuntime, addr, eventually, on_node, real_time, sleep_secs,
-    with_retries,
+    tar, with_retries,
 };
 
 /// Defines one build of a shop that sells seats. `sell` returns the price, or why it refuses.
@@ -793,17 +792,12 @@ fn corrupt_snapshots(dir: &Path) {
 #[tokio::test]
 async fn recorded_state_of_every_release_is_checked() {
     const FIXTURE: &str = "recorded.tar.gz";
-    let tar = |flags: &str, file: &Path, dir: &Path| {
-        let mut tar = Command::new("tar");
-        tar.arg(flags).arg(file).arg("-C").arg(dir).arg(".");
-        assert!(tar.status().unwrap().success());
-    };
     if let Ok(kept) = std::env::var("SIXBELLS_KEEP") {
         let dir = tempfile::tempdir().unwrap();
         for (mode, seat) in MODES.into_iter().flat_map(|mode| [(mode, 1), (mode, 2)]) {
             run_on_files::<original::Shop>(mode, dir.path(), seat).await.unwrap();
         }
-        tar("czf", &Path::new(&kept).join(FIXTURE), dir.path());
+        tar::pack(Path::new(&kept).join(FIXTURE), dir.path(), ".");
     }
 
     let releases = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data"));
@@ -813,7 +807,7 @@ async fn recorded_state_of_every_release_is_checked() {
 
     for (file, mode) in files.iter().flat_map(|file| MODES.map(|mode| (file, mode))) {
         let dir = tempfile::tempdir().unwrap();
-        tar("xzf", file, dir.path());
+        tar::unpack(file, dir.path());
 
         let refused = run_on_files::<edited::Shop>(mode, dir.path(), 3).await;
         assert!(matches!(refused, Err(StartError::ReplayDiffers { .. })), "{refused:?}");

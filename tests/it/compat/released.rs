@@ -5,7 +5,7 @@
 //! `SIXBELLS_KEEP=$PWD/tests/compat/data/<commit> cargo test --test it -- --ignored
 //! data_of_this_release`.
 
-use std::{future::pending, path::Path, pin::pin, process::Command as Program};
+use std::{future::pending, path::Path, pin::pin};
 
 use futures_util::future::{Either, select};
 use sixbells::{Builder, Handle, LogEngine, Node};
@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use crate::support::{
     eventually,
     fixture_machine::{Command, DATA_DIR_KINDS, EXPECTED, Reply, Shop},
-    free_ports, real_time, with_retries,
+    free_ports, real_time, tar, with_retries,
 };
 
 /// The directory that holds the fixtures of released builds.
@@ -79,9 +79,7 @@ async fn data_of_every_release_is_readable() {
             if name == BACKUP {
                 std::fs::copy(&file, dir.path().join(BACKUP)).unwrap();
             } else if name.ends_with(".tar.gz") {
-                let mut tar = Program::new("tar");
-                let unpacked = tar.arg("xzf").arg(&file).arg("-C").arg(dir.path()).status();
-                assert!(unpacked.unwrap().success(), "{name}");
+                tar::unpack(&file, dir.path());
             }
         }
 
@@ -94,9 +92,7 @@ async fn data_of_every_release_is_readable() {
 #[tokio::test]
 async fn released_data_starts_as_a_replica_and_heals() {
     let dir = tempfile::tempdir().unwrap();
-    let archive = format!("{FIXTURES_DIR}/6b5308b/strong-wal.tar.gz");
-    let unpacked = Program::new("tar").args(["xzf", &archive, "-C"]).arg(dir.path()).status();
-    assert!(unpacked.unwrap().success());
+    tar::unpack(format!("{FIXTURES_DIR}/6b5308b/strong-wal.tar.gz"), dir.path());
     let addrs = free_ports(3);
     let start = async |index: usize, volume: &str| {
         let builder = Node::<Shop>::replica(&addrs).advertise(&addrs[index]);
@@ -161,9 +157,7 @@ async fn data_of_this_release_is_readable() {
         }
 
         if let Ok(save_dir) = std::env::var(SAVE_DIR_VAR) {
-            let mut tar = Program::new("tar");
-            let tar = tar.arg("czf").arg(format!("{save_dir}/{kind}.tar.gz"));
-            assert!(tar.arg("-C").arg(dir.path()).arg(kind).status().unwrap().success());
+            tar::pack(format!("{save_dir}/{kind}.tar.gz"), dir.path(), kind);
             std::fs::copy(dir.path().join(BACKUP), Path::new(&save_dir).join(BACKUP)).unwrap();
         }
     }

@@ -1,11 +1,11 @@
 //! Tests deployments that add a field to the state, and rollbacks that drop one.
 
-use std::{collections::BTreeMap, fmt::Debug, path::Path, process::Command};
+use std::{collections::BTreeMap, fmt::Debug, path::Path};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sixbells::{Config, Node, StartError, StateMachine, Table};
 
-use crate::support::{Hosts, IDS, eventually, logging, real_time, sleep_secs, with_retries};
+use crate::support::{Hosts, IDS, eventually, logging, real_time, sleep_secs, tar, with_retries};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename = "Row")]
@@ -310,11 +310,6 @@ async fn rollback_that_drops_a_zero_is_refused_if_that_is_not_the_default() {
 #[tokio::test]
 async fn defaults_of_every_release_allow_a_rollback() {
     const FIXTURE: &str = "defaults.tar.gz";
-    let tar = |flags: &str, file: &Path, dir: &Path| {
-        let mut tar = Command::new("tar");
-        tar.arg(flags).arg(file).arg("-C").arg(dir).arg("defaults");
-        assert!(tar.status().unwrap().success());
-    };
     if let Ok(kept) = std::env::var("SIXBELLS_KEEP") {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("defaults");
@@ -324,7 +319,7 @@ async fn defaults_of_every_release_allow_a_rollback() {
         node.snapshot().await.unwrap();
         with_retries(async || node.handle().write_once("log", UNSET).await).await;
         node.shutdown().await;
-        tar("czf", &Path::new(&kept).join(FIXTURE), dir.path());
+        tar::pack(Path::new(&kept).join(FIXTURE), dir.path(), "defaults");
     }
 
     let releases = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data"));
@@ -334,7 +329,7 @@ async fn defaults_of_every_release_allow_a_rollback() {
 
     for file in files {
         let dir = tempfile::tempdir().unwrap();
-        tar("xzf", &file, dir.path());
+        tar::unpack(&file, dir.path());
 
         let builder = real_time::single_node::<Till<PlainRow>>(dir.path().join("defaults"));
         let node = builder.start().await.unwrap();

@@ -10,7 +10,7 @@ use sixbells::{
 };
 
 use crate::support::{
-    EventualCluster, Hosts, assert_refused_with, real_time, sleep_secs, with_retries,
+    EventualCluster, Hosts, assert_refused_with, real_time, sleep_secs, tar, with_retries,
 };
 
 const MIB: usize = 1 << 20;
@@ -109,8 +109,7 @@ async fn acknowledged_notices_lose_their_commands_but_stay_revoked() {
 async fn released_log_with_dropped_commands_is_readable() {
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/8bd3e31/notices.tar.gz");
     let dir = tempfile::tempdir().unwrap();
-    let mut tar = std::process::Command::new("tar");
-    assert!(tar.args(["xzf", archive, "-C"]).arg(dir.path()).status().unwrap().success());
+    tar::unpack(archive, dir.path());
     let receipts = std::fs::read(dir.path().join("receipts.json")).unwrap();
     let receipts: Vec<ReceiptId> = serde_json::from_slice(&receipts).unwrap();
 

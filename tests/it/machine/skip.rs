@@ -18,7 +18,7 @@ use sixbells::{
 };
 
 use crate::support::{
-    Cluster, Hosts, addr, assert_refused, eventually, real_time::single_node, sleep_secs,
+    Cluster, Hosts, addr, assert_refused, eventually, real_time::single_node, sleep_secs, tar,
     with_retries,
 };
 
@@ -355,10 +355,6 @@ async fn a_skip_discards_table_changes_and_holds_in_a_backup() {
 #[tokio::test]
 async fn skips_of_every_release_are_readable() {
     const FIXTURE: &str = "skip.tar.gz";
-    let tar = |mode: &str, file: &Path, dir: &Path| {
-        let mut tar = std::process::Command::new("tar");
-        assert!(tar.arg(mode).arg(file).arg("-C").arg(dir).arg("skip").status().unwrap().success());
-    };
 
     if let Ok(kept) = std::env::var("SIXBELLS_KEEP") {
         let dir = tempfile::tempdir().unwrap();
@@ -374,7 +370,7 @@ async fn skips_of_every_release_are_readable() {
             skip = setting(&node.stopped().await);
             node.shutdown().await;
         }
-        tar("czf", &Path::new(&kept).join(FIXTURE), dir.path());
+        tar::pack(Path::new(&kept).join(FIXTURE), dir.path(), "skip");
     }
 
     let releases = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data"));
@@ -384,7 +380,7 @@ async fn skips_of_every_release_are_readable() {
 
     for file in files {
         let dir = tempfile::tempdir().unwrap();
-        tar("xzf", &file, dir.path());
+        tar::unpack(&file, dir.path());
         let builder = single_node::<List>(dir.path().join("skip"));
 
         let reason = match builder.clone().start().await {

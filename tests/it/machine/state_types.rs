@@ -16,7 +16,7 @@ use sixbells::{
     storage::Disk,
 };
 
-use crate::support::{AnyNode, Hosts, MODES, eventually, on_node, with_retries};
+use crate::support::{AnyNode, Hosts, MODES, eventually, on_node, tar, with_retries};
 
 #[expect(clippy::disallowed_types, reason = "applications use hash sets")]
 type Set = std::collections::HashSet<u64>;
@@ -283,8 +283,7 @@ async fn diverged_node_names_the_field_and_stays_stopped_until_it_agrees() {
 /// The marker refers to an index that this node's log cannot reproduce.
 #[tokio::test(start_paused = true)]
 async fn released_divergence_marker_keeps_a_node_stopped() {
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/58f2a0c/marker.tar.gz");
-    let marker = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap().stdout;
+    let marker = tar::read_fixture("58f2a0c/marker.tar.gz");
     for mode in MODES {
         let mut fixture = Fixture::start(mode, 1, 10_000).await;
         fixture.nodes.remove(&1).unwrap().shutdown().await;

@@ -1,6 +1,6 @@
 //! Tests state machines with on-disk tables: migration, catch-up, compatibility and corruption.
 
-use std::{collections::BTreeMap, path::Path, process::Command as Program};
+use std::{collections::BTreeMap, path::Path};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
@@ -12,7 +12,7 @@ use sixbells::{
 use crate::support::{
     Hosts, eventually,
     real_time::{self, single_node},
-    sleep_secs, with_retries,
+    sleep_secs, tar, with_retries,
 };
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -269,10 +269,6 @@ async fn lagging_member_receives_tables_in_snapshot() {
 async fn tables_of_every_release_are_readable() {
     const FIXTURE: &str = "tables.tar.gz";
     let dir = tempfile::tempdir().unwrap();
-    let tar = |args: &[&str], file: &Path, dir: &Path| {
-        let tar = Program::new("tar").args(args).arg(file).arg("-C").arg(dir).arg("shop").status();
-        assert!(tar.unwrap().success(), "{}", file.display());
-    };
     let node = single_node::<after::Shop>(dir.path().join("shop")).start().await.unwrap();
     place_orders(&node.handle(), 0..150).await;
     node.snapshot().await.unwrap();
@@ -280,7 +276,7 @@ async fn tables_of_every_release_are_readable() {
     let expected = node.handle().read(95).await.unwrap();
     node.shutdown().await;
     if let Ok(kept) = std::env::var("SIXBELLS_KEEP") {
-        tar(&["czf"], &Path::new(&kept).join(FIXTURE), dir.path());
+        tar::pack(Path::new(&kept).join(FIXTURE), dir.path(), "shop");
     }
 
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat/data");
@@ -290,7 +286,7 @@ async fn tables_of_every_release_are_readable() {
     assert!(!kept.is_empty());
     for file in kept {
         let dir = tempfile::tempdir().unwrap();
-        tar(&["xzf"], &file, dir.path());
+        tar::unpack(&file, dir.path());
         let node = single_node::<after::Shop>(dir.path().join("shop")).start().await.unwrap();
         assert_eq!(node.handle().read(95).await.unwrap(), expected, "{}", file.display());
         place_orders(&node.handle(), 170..180).await;

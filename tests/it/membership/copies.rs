@@ -4,7 +4,9 @@ use std::{io::Write, sync::Arc};
 
 use sixbells::{ErrorCode, Node, storage::Disk, why::Cause};
 
-use crate::support::{Deployment, DiskFaults, FaultyDisk, Ledger, PEERS, eventually, sleep_secs};
+use crate::support::{
+    Deployment, DiskFaults, FaultyDisk, Ledger, PEERS, eventually, sleep_secs, tar,
+};
 
 const WITH_COPY: [(u64, &str); 3] = [(1, "n1"), (2, "copy"), (3, "n3")];
 
@@ -228,8 +230,7 @@ async fn copy_without_an_address_is_marked() {
 
 #[tokio::test(start_paused = true)]
 async fn released_copy_marker_is_honoured_even_if_corrupt() {
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/8fe0d4b/copied.tar.gz");
-    let marker = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap().stdout;
+    let marker = tar::read_fixture("8fe0d4b/copied.tar.gz");
     let mut deployment = Deployment::start_cluster().await;
     deployment.stop("n2").await;
 
@@ -243,8 +244,7 @@ async fn released_copy_marker_is_honoured_even_if_corrupt() {
 /// The fixture records a move away from "n2", before the last write below.
 #[tokio::test(start_paused = true)]
 async fn released_move_marker_is_honoured() {
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/1d9001d/moved.tar.gz");
-    let marker = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap().stdout;
+    let marker = tar::read_fixture("1d9001d/moved.tar.gz");
     let mut deployment = Deployment::start_cluster().await;
     deployment.increment("n2", 1, 1).await;
     assert_eq!(deployment.nodes["n2"].handle().read(1).await, Ok(2));

@@ -1,6 +1,6 @@
 //! Tests disaster recovery: backup, restore, and forced recovery from a single survivor.
 
-use std::{future::pending, path::Path, process::Command as Program};
+use std::{future::pending, path::Path};
 
 use sixbells::{Config, Encoding, Error, Handle, LogEngine, Node, StartError};
 use tempfile::TempDir;
@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use crate::support::{
     Command, Ledger, TcpCluster, eventually,
     fixture_machine::{self, EXPECTED, Shop},
-    free_ports, real_time, with_retries,
+    free_ports, real_time, tar, with_retries,
 };
 
 /// Starts three members, and waits until they serve reads.
@@ -103,9 +103,7 @@ async fn client_downloads_backup_with_progress() {
 async fn restore_migrates_bincode_data_to_message_pack() {
     let dir = TempDir::new().unwrap();
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat/data/bff0375");
-    let mut tar = Program::new("tar");
-    let tar = tar.arg("xzf").arg(fixtures.join("strong-wal.tar.gz")).arg("-C").arg(dir.path());
-    assert!(tar.status().unwrap().success());
+    tar::unpack(fixtures.join("strong-wal.tar.gz"), dir.path());
     let node = |name: &str| real_time::single_node::<Shop>(dir.path().join(name));
 
     let old = node("strong-wal").log_engine(LogEngine::Wal).start().await.unwrap();

@@ -12,7 +12,7 @@ use sixbells::{
     storage::Disk,
 };
 
-use crate::support::{Command, Deployment, PEERS, eventually, sleep_secs, with_retries};
+use crate::support::{Command, Deployment, PEERS, eventually, sleep_secs, tar, with_retries};
 
 /// The `peers` of a node that forms a cluster alone.
 const ALONE: [(u64, &str); 1] = [(1, "n1")];
@@ -315,8 +315,7 @@ async fn restart_with_fence_marker(marker: &[u8]) -> Deployment {
 
 #[tokio::test(start_paused = true)]
 async fn released_fence_marker_is_honoured_unless_corrupt() {
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/5261c24/fenced.tar.gz");
-    let marker = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap().stdout;
+    let marker = tar::read_fixture("5261c24/fenced.tar.gz");
 
     let intact = restart_with_fence_marker(&marker).await;
     intact.assert_fenced("n1", "has lost its data").await;

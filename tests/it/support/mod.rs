@@ -15,6 +15,7 @@ mod paused_runtime;
 pub(crate) mod real_time;
 mod recording_transport;
 mod slow_link;
+pub(crate) mod tar;
 mod tcp_cluster;
 mod tokio_delegate;
 mod wait;

@@ -5,7 +5,7 @@ use std::{io::Write, time::Duration};
 use sixbells::storage::Disk;
 
 use super::fleet::{Fleet, with_empty_fleet, with_fleet};
-use crate::support::{addr, eventually, sleep_secs};
+use crate::support::{addr, eventually, sleep_secs, tar};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
@@ -52,8 +52,7 @@ fn rollout_with_a_wrong_data_path_stalls_at_the_second_replica() {
 
 #[test]
 fn released_heal_marker_delays_a_healing_unless_the_interval_is_zero() {
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/data/b86122e/healed.tar.gz");
-    let marker = std::process::Command::new("tar").args(["xzOf", archive]).output().unwrap().stdout;
+    let marker = tar::read_fixture("b86122e/healed.tar.gz");
     with_fleet(3, async |fleet| {
         fleet.volumes[&3].disk.create("healed").unwrap().write_all(&marker).unwrap();
         fleet.heal_interval = Duration::MAX;

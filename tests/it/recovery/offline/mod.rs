@@ -11,7 +11,6 @@ use std::{
     fmt::Debug,
     fs,
     path::{Path, PathBuf},
-    process::Command as Program,
     time::Duration,
 };
 
@@ -23,7 +22,7 @@ use sixbells::{
 };
 use tempfile::TempDir;
 
-use crate::support::{Cluster, Hosts, eventually, with_retries};
+use crate::support::{Cluster, Hosts, eventually, tar, with_retries};
 
 thread_local! {
     /// Makes every command panic, as another build might.
@@ -178,9 +177,7 @@ fn fixtures(name: &str) -> Vec<PathBuf> {
 
 fn unpack(archive: &Path) -> TempDir {
     let dir = TempDir::new().unwrap();
-    let mut tar = Program::new("tar");
-    tar.arg("xzf").arg(archive).args(["--strip-components=1", "-C"]).arg(dir.path());
-    assert!(tar.status().unwrap().success());
+    tar::run("xzf", archive, &["--strip-components=1", "-C", dir.path().to_str().unwrap()]);
     dir
 }
 
