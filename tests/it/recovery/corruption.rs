@@ -152,3 +152,22 @@ async fn log_without_identity_is_rejected() {
     let error = cluster.try_start_node(node).await.unwrap_err();
     assert!(matches!(error, StartError::Foreign { .. }), "{error}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn corrupt_marker_fails_the_start_unless_it_is_optional() {
+    let (mut cluster, node) = cluster_with_crashed_follower().await;
+    let disk = cluster.storage[&node].disk.clone();
+    for file in ["diverged", "restoring", "skip-pledge", "skipped"] {
+        disk.create(file).unwrap().write_all(b"corrupt").unwrap();
+        let message = expect_corruption(cluster.try_start_node(node).await);
+        assert!(message.contains(file), "{message}");
+        disk.remove(file).unwrap();
+    }
+
+    for file in ["fenced", "moved", "panicked", "state-hash"] {
+        disk.create(file).unwrap().write_all(b"corrupt").unwrap();
+    }
+    cluster.start_node(node).await;
+    cluster.increment(node, 19, 1).await.unwrap();
+    assert_eq!(cluster.converged_value(19).await, 2);
+}

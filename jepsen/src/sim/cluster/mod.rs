@@ -368,10 +368,11 @@ impl<S: StateMachine> Cluster<S> {
         }
     }
 
-    /// Records that `file` on the node's disk is corrupt. The run fails if the node starts anyway.
+    /// Records that `file` on the node's disk is corrupt. The run fails if the node starts anyway,
+    /// unless the file is a marker that a node can do without.
     pub fn mark_corrupt(&self, node: Host, file: String) {
         if let Some(server) = self.lock().get_mut(&node) {
-            server.corrupt_file = Some(file);
+            server.corrupt_file = (!SimDisk::is_optional(&file)).then_some(file);
         }
     }
 

@@ -12,7 +12,10 @@ use std::{
 use sixbells::{ErrorCode, StartError, StateMachine, inspect};
 
 use super::{Cluster, HostKind, address, process::NodeExit};
-use crate::sim::{Host, Observation, world};
+use crate::sim::{
+    Host, Observation,
+    world::{self, disk::SimDisk},
+};
 
 const ID_STEP: u64 = 100;
 
@@ -89,15 +92,17 @@ impl<S: StateMachine> Cluster<S> {
         self.switch_host(STAGING_HOSTS + position, |host| self.clear_host(host));
     }
 
-    /// Flips a bit on the volume of a running replica, and restarts it. Returns whether it did.
+    /// Flips a bit on the volume of a running replica, and restarts it. Returns whether it must
+    /// heal.
     pub(crate) fn corrupt_volume(&self, host: Host) -> bool {
         if !self.is_up(host) {
             return false;
         }
         self.kill(host, Duration::ZERO);
         let Some(file) = self.disk(host).and_then(|disk| disk.rot()) else { return false };
+        let is_lost = !SimDisk::is_optional(&file);
         self.mark_corrupt(host, file);
-        true
+        is_lost
     }
 
     fn is_corrupt(&self, host: Host) -> bool {

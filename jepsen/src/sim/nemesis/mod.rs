@@ -26,7 +26,7 @@ use super::{
         pair_coverage,
     },
 };
-use crate::{machine::digest::digest, nemesis::Link};
+use crate::{machine::digest::digest, nemesis::Link, sim::world::disk::SimDisk};
 
 #[doc(hidden)]
 pub use super::plan::fault;
@@ -429,10 +429,16 @@ async fn inject_disk_fault<S: StateMachine>(
                 return None;
             }
 
-            cluster.lose(node);
             cluster.expect_exit(node);
             cluster.kill(node, world::now() + duration);
-            match disk.rot() {
+            let file = disk.rot();
+            if file.as_deref().is_some_and(SimDisk::is_optional) {
+                // The node is not lost, so the run fails unless it starts again.
+                return Some(());
+            }
+
+            cluster.lose(node);
+            match file {
                 Some(file) => cluster.mark_corrupt(node, file),
                 None => {
                     // There is no file to corrupt. The node is already marked as lost, so wipe it.

@@ -69,6 +69,18 @@ fn released_heal_marker_delays_a_healing_unless_the_interval_is_zero() {
 }
 
 #[test]
+fn corrupt_heal_marker_is_ignored() {
+    with_fleet(3, async |fleet| {
+        fleet.volumes[&3].disk.create("healed").unwrap().write_all(b"corrupt").unwrap();
+        fleet.heal_interval = Duration::MAX;
+        fleet.restart(1).await;
+        fleet.restart(3).await;
+        fleet.wipe(2).await;
+        fleet.assert_serves(&[1, 102, 3]).await;
+    });
+}
+
+#[test]
 fn only_one_of_two_simultaneous_claims_heals() {
     with_empty_fleet(5, async |fleet| {
         fleet.heal_interval = Duration::from_secs(3_600);

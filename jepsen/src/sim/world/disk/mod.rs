@@ -249,10 +249,12 @@ impl SimDisk {
         self.flip_bit().map(|(file, _)| file)
     }
 
-    pub(crate) fn flip_bit(&self) -> Option<(String, usize)> {
-        // A node can do without these files, so it treats a corrupt one as missing.
-        const OPTIONAL_FILES: [&str; 5] = ["fenced", "healed", "moved", "panicked", "state-hash"];
+    /// Whether a node must start even if `file` is corrupt.
+    pub(crate) fn is_optional(file: &str) -> bool {
+        ["fenced", "healed", "moved", "panicked"].contains(&file)
+    }
 
+    pub(crate) fn flip_bit(&self) -> Option<(String, usize)> {
         let mut state = self.lock();
         // Startup reads only the newest snapshot. The names sort by log position.
         let newest =
@@ -260,10 +262,11 @@ impl SimDisk {
         state.fs.flip_bit(|name| match name.contains('/') {
             // Skip the log's spare files, which are reused without being read.
             true => name.ends_with(".wal") || name.ends_with("/format"),
-            // Table rows and their checksums are read on demand rather than at startup.
+            // Table rows and their checksums are read on demand rather than at startup. The state
+            // hash is optional and nearly always there, so it would waste many faults.
             false => {
                 !name.starts_with(TABLES_FILE)
-                    && !OPTIONAL_FILES.contains(&name)
+                    && name != "state-hash"
                     && !name.starts_with("temporary")
                     && (parse_snapshot_name(name).is_none() || newest.as_deref() == Some(name))
             }
