@@ -264,6 +264,9 @@ async fn snapshot_transfer_backs_off_when_follower_disk_is_full() {
     let files = faults.rejected_writes();
     let tries = files.iter().filter(|name| name.starts_with("temporary-from-")).count();
     assert!((4..9).contains(&tries), "{tries} tries in a minute: {files:?}");
+    // It waits 10 s between attempts, each of which makes two failed writes.
+    let own_tries = (files.len() - tries) / 2;
+    assert!((1..=7).contains(&own_tries), "{own_tries} snapshots in a minute: {files:?}");
 
     faults.set_full(false);
     sleep_secs(60).await;
