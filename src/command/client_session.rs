@@ -35,7 +35,7 @@ use super::{
 use crate::{
     error::{Error, ErrorCode},
     runtime::{
-        BoxFuture, Runtime,
+        Runtime, spawn_joinable,
         sync::{Mutex, MutexGuard},
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
@@ -239,8 +239,7 @@ impl ClientSession {
 
         // Open the session in its own task. Otherwise, a cancelled caller would leave behind a
         // session that the cluster has opened but no client uses.
-        let opened: BoxFuture<'static, _> = Box::pin(opened.in_current_span());
-        let opened = R::spawn(opened).await;
+        let opened = spawn_joinable::<R, _>(opened.in_current_span()).await;
         opened.unwrap_or_else(|_| {
             Err(Error::Unavailable(
                 "the async runtime that submitted the command has shut down".into(),

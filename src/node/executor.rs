@@ -8,7 +8,7 @@ use futures_util::future::{Either, select};
 
 use crate::{
     error::StartError,
-    runtime::{BoxFuture, watchdog::BlockingWatchdog},
+    runtime::{BoxFuture, stealable, watchdog::BlockingWatchdog},
 };
 
 /// The maximum number of threads blocked on slow user code or disk I/O.
@@ -73,7 +73,7 @@ impl NodeRuntime {
 
     /// Spawns `work` on this runtime. The returned future awaits its completion on any executor.
     pub(crate) fn spawn(&self, work: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
-        let task = self.runtime().spawn(work);
+        let task = self.runtime().spawn(stealable::run(work));
         Box::pin(async { drop(task.await) })
     }
 

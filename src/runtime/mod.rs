@@ -14,7 +14,6 @@ pub(crate) mod clock_skew;
 pub mod mpsc;
 pub(crate) mod openraft_bridge;
 pub(crate) mod platform;
-mod spare_worker;
 pub(crate) mod stealable;
 pub(crate) mod supervisor;
 pub(crate) mod sync;
@@ -228,6 +227,13 @@ type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 pub(crate) fn spawn<R: Runtime>(task: impl Future<Output = ()> + Send + 'static) {
     let task: Task = Box::pin(task);
     drop(R::spawn(stealable::run(task)));
+}
+
+/// Like [`spawn`], for a task whose result is needed.
+pub(crate) fn spawn_joinable<R: Runtime, T: Send + 'static>(
+    task: impl Future<Output = T> + Send + 'static,
+) -> R::JoinHandle<T> {
+    R::spawn(stealable::run(Box::pin(task)))
 }
 
 /// Spawns detached tasks on whichever tokio runtime was current at the first spawn.

@@ -25,8 +25,7 @@ use std::{
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::spare_worker::vacate_worker;
-use crate::runtime::{AsyncRuntime, Stopwatch, TokioRuntime, stealable, sync::Mutex};
+use super::{AsyncRuntime, Stopwatch, TokioRuntime, stealable, sync::Mutex, yield_now};
 
 /// The interval between watchdog checks. Must be well below the election timeout.
 const CHECK_INTERVAL: Duration = Duration::from_millis(75);
@@ -150,7 +149,8 @@ impl BlockingWatchdog {
             while self.saw_slow_call.swap(false, Ordering::Relaxed) || self.has_inline_call() {
                 TokioRuntime::sleep(COOLDOWN).await;
             }
-            vacate_worker().await;
+            // This wakes another worker, which takes over the timers and sockets.
+            yield_now().await;
             self.recently_blocked.store(false, Ordering::Relaxed);
         }
     }

@@ -34,7 +34,9 @@ use crate::{
     config::address::is_loopback,
     error::StartError,
     node::executor::NodeRuntime,
-    runtime::{AsyncRuntime, BoxFuture, Runtime, Stopwatch, TokioRuntime, yield_thread},
+    runtime::{
+        AsyncRuntime, BoxFuture, Runtime, Stopwatch, TokioRuntime, spawn_joinable, yield_thread,
+    },
     status::{health::Health, trace::Trace},
     telemetry::trace_context,
     transport::encryption::host,
@@ -138,7 +140,7 @@ pub(crate) async fn serve(
     let (accept_task, threads) = NodeRuntime::launch(1, async move || {
         let listener = TcpListener::from_std(listener);
         let listener = listener.map_err(|error| StartError::io("serve HTTP", error))?;
-        Ok(TokioRuntime::spawn(accept_loop(listener, Arc::new(hosts), node)))
+        Ok(spawn_joinable::<TokioRuntime, _>(accept_loop(listener, Arc::new(hosts), node)))
     })
     .await?;
     Ok(AdminServer { accept_task, _threads: threads })
@@ -155,7 +157,7 @@ async fn accept_loop(listener: TcpListener, hosts: Arc<AllowedHosts>, node: Weak
         };
         let node = node.clone();
         let hosts = hosts.clone();
-        connections.push_back(TokioRuntime::spawn(async move {
+        connections.push_back(spawn_joinable::<TokioRuntime, _>(async move {
             let served =
                 http::serve(stream, async |request| handle_request(&node, &hosts, request).await);
             // A slow or disconnected client simply gets no response.

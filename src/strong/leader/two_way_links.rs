@@ -19,7 +19,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use super::{LeaderService, handover::HandoverBackoff};
 use crate::{
     error::{Error, ErrorCode},
-    runtime::{Instant, Runtime},
+    runtime::{Instant, Runtime, spawn_joinable},
     strong::{context::liveness::leader_timeout, raft::types::to_peer},
     transport::{
         Lane,
@@ -153,7 +153,7 @@ impl<R: Runtime> LeaderService<R> {
                 let peer = to_peer(voter, member);
                 let transport = self.ctx.transport.clone();
                 let question = question.clone();
-                answers.push(R::spawn(async move {
+                answers.push(spawn_joinable::<R, _>(async move {
                     let reply = question.call(&*transport, &peer, Lane::Control, timeout).await;
                     is_yes(&reply.ok()?).then_some(voter)
                 }));

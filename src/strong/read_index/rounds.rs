@@ -21,7 +21,7 @@ use openraft::raft::AppendEntriesRequest;
 
 use crate::{
     encoding::codec,
-    runtime::{BoxFuture, Runtime, sync::Mutex},
+    runtime::{BoxFuture, Runtime, spawn_joinable, sync::Mutex},
     strong::{
         context::NodeContext,
         raft::{
@@ -120,7 +120,7 @@ fn spawn_heartbeat<R: Runtime>(
 ) -> R::JoinHandle<Option<u64>> {
     let transport = ctx.transport.clone();
     let timeout = ctx.config.election_timeout.start;
-    R::spawn(async move {
+    spawn_joinable::<R, _>(async move {
         let reply = transport.call(&peer, Lane::Control, heartbeat, timeout).await.ok()?;
         match rpc::read_reply(&reply) {
             Ok(AppendReply::<R>::Success) => peer.node,
