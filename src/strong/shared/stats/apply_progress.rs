@@ -20,6 +20,10 @@ use crate::{runtime::sync::Mutex, types::ids::NodeId};
 /// How long a peer's applied index counts as current, in microseconds.
 const PEER_TTL_US: u64 = 5_000_000;
 
+/// How long a finished trial counts towards the write delay, in microseconds. By then, an entry that
+/// is still blocked has a long delay of its own.
+const TRIAL_TTL_US: u64 = 3_000_000;
+
 /// How long one call must run before the node can fail its liveness check.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -114,6 +118,8 @@ pub(crate) struct ApplyProgress(Mutex<History>);
 #[derive(Debug, Default)]
 struct History {
     trial_started_us: Option<u64>,
+    longest_trial: Duration,
+    longest_trial_expires_us: u64,
     proposed: IndexAges,
     committed: IndexAges,
     /// The position of the running call, and when it was first seen.
@@ -155,9 +161,18 @@ impl PeerHistory {
 }
 
 impl ApplyProgress {
-    /// Records since when an entry has been waiting for its trial's verdict, if one has.
-    pub(crate) fn set_trial_start(&self, started_us: Option<u64>) {
-        self.0.lock().trial_started_us = started_us;
+    pub(crate) fn on_trial_start(&self, now_us: u64) {
+        self.0.lock().trial_started_us = Some(now_us);
+    }
+
+    pub(crate) fn on_trial_end(&self, now_us: u64) {
+        let mut history = self.0.lock();
+        let started_us = history.trial_started_us.take().unwrap_or(now_us);
+        let elapsed = Duration::from_micros(now_us.saturating_sub(started_us));
+        if elapsed >= history.longest_trial || now_us >= history.longest_trial_expires_us {
+            history.longest_trial = elapsed;
+            history.longest_trial_expires_us = now_us + TRIAL_TTL_US;
+        }
     }
 
     /// Records a peer's applied index. `committed` is this node's commit index when it sent the
@@ -197,7 +212,10 @@ impl ApplyProgress {
         }
         let running_us = history.running.map_or(0, |(_, since_us)| now_us.saturating_sub(since_us));
         let trial_us = now_us.saturating_sub(history.trial_started_us.unwrap_or(now_us));
-        let commit_delay = history.proposed.prune_and_oldest_age(applied, now_us);
+        let mut commit_delay = history.proposed.prune_and_oldest_age(applied, now_us);
+        if proposed > Some(applied) && now_us < history.longest_trial_expires_us {
+            commit_delay = commit_delay.max(history.longest_trial);
+        }
         let peers = history.peers.iter_mut().map(|(node, peer)| {
             peer.lag.ahead_for = peer.ahead.prune_and_oldest_age(applied, now_us);
             peer.lag.next_entry_took = peer.slow_step_after(applied).unwrap_or_default();
