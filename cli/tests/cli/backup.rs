@@ -79,6 +79,7 @@ async fn reports_the_tentative_writes_that_it_omits() {
         nodes.push(cluster.builder(id).start_eventual().await.unwrap());
     }
     eventually(async || nodes.iter().all(|node| node.ready().is_ok())).await;
+    eventually(async || nodes.iter().all(|node| node.status().number != 0)).await;
     nodes[0].handle().write(()).await.unwrap();
     eventually(async || nodes.iter().all(|node| node.status().tentative == 0)).await;
 
