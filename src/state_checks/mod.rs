@@ -11,8 +11,7 @@
 //! | [`clone_check`](crate::machine::clone_check) | Clones that share mutable data | With `state_monitor`, snapshots and hashes | Warns, and switches to deep copies |
 //! | [`value_check`](crate::machine::value_check) | A value that serialization changes | When a table row or message is encoded; plain message types get spot checks | Rejects the value, or warns |
 //!
-//! The last two are in `machine/`, because it runs them itself. Each mode compares the hashes in
-//! its own way, in `strong/health/consistency_check.rs` and `eventual/sync/divergence.rs`.
+//! The last two are in `machine/`, because it runs them itself.
 //!
 //! Each mode decides whether a node has diverged, and shuts it down: see `stop_diverged` in
 //! `strong/health/consistency_check.rs` and `eventual/sync/divergence.rs`.
