@@ -16,6 +16,7 @@
 //! - A command moves to a new session only if no attempt in the old one can have been applied.
 
 use std::{
+    collections::BTreeSet,
     slice,
     sync::{
         Arc,
@@ -29,7 +30,6 @@ use tracing::Instrument;
 use super::{
     applier::Outcome,
     proposal::{Proposal, ProposalKind},
-    seq_map::SeqMap,
     session::SEQUENCE_WINDOW,
 };
 use crate::{
@@ -340,7 +340,7 @@ impl Drop for SequenceGuard {
 #[derive(Debug, Default)]
 struct Sequencer {
     next_sequence: u64,
-    in_flight: SeqMap<()>,
+    in_flight: BTreeSet<u64>,
 }
 
 impl Sequencer {
@@ -352,19 +352,19 @@ impl Sequencer {
         }
         let sequence = self.next_sequence;
         self.next_sequence += 1;
-        self.in_flight.push(sequence, ());
+        self.in_flight.insert(sequence);
         Some(sequence)
     }
 
     /// Marks a command as finished: it will not be retried.
     fn release(&mut self, sequence: u64) {
-        let released = self.in_flight.remove(sequence);
-        debug_assert!(released.is_some(), "a sequence number belongs to one command");
+        let released = self.in_flight.remove(&sequence);
+        debug_assert!(released, "a sequence number belongs to one command");
     }
 
     /// Returns the lowest sequence number that is not finished.
     fn retry_floor(&self) -> u64 {
-        self.in_flight.first_key().unwrap_or(self.next_sequence)
+        self.in_flight.first().copied().unwrap_or(self.next_sequence)
     }
 }
 

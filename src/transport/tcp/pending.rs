@@ -16,7 +16,7 @@
 //! Every request ends with a reply, a timeout or a link failure. [`PendingRequests::timeout_loop`]
 //! uses a single timer, because per-request timers would almost always be cancelled without firing.
 
-use std::{mem, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, oneshot};
 
@@ -25,7 +25,6 @@ use super::{
     slots::{METERED_SLOTS, is_metered, slots_needed},
 };
 use crate::{
-    command::seq_map::SeqMap,
     error::{CodedError, ErrorCode},
     runtime::{
         AsyncRuntime, Instant as _, TokioRuntime,
@@ -108,10 +107,10 @@ struct PendingRequestsState {
 #[derive(Debug, Default)]
 struct Calls {
     /// Requests that have not been written yet, by call ID.
-    queued: SeqMap<QueuedCall>,
+    queued: BTreeMap<u64, QueuedCall>,
     queued_bytes: usize,
     /// Requests that await a reply, by call ID.
-    sent: SeqMap<SentCall>,
+    sent: BTreeMap<u64, SentCall>,
     /// The slots that the sent requests take, if they are metered.
     sent_slots: u32,
 }
@@ -222,7 +221,7 @@ impl PendingRequests {
             if is_metered { (slots_needed(&message), now + timeout / 2) } else { (0, deadline) };
         let (reply_tx, reply) = oneshot::channel();
         calls.queued_bytes = bytes;
-        calls.queued.push(
+        calls.queued.insert(
             call_id,
             QueuedCall { message, cluster_id, slots, hold_until, deadline, reply_tx },
         );
@@ -307,8 +306,8 @@ impl PendingRequests {
 
     /// Removes a sent request, and wakes the writer if it is waiting for that request's slots.
     fn remove_sent(&self, state: &mut PendingRequestsState, call_id: u64) -> Option<SentCall> {
-        let Some(call) = state.metered.sent.remove(call_id) else {
-            return state.unmetered.sent.remove(call_id);
+        let Some(call) = state.metered.sent.remove(&call_id) else {
+            return state.unmetered.sent.remove(&call_id);
         };
         if state.metered.is_out_of_slots() {
             self.request_queued.notify_one();
@@ -363,7 +362,7 @@ impl PendingRequests {
         state.metered.sent_slots = 0;
         let sent = [mem::take(&mut state.unmetered.sent), mem::take(&mut state.metered.sent)];
         drop(state);
-        for call in sent.into_iter().flat_map(SeqMap::into_values) {
+        for call in sent.into_iter().flat_map(BTreeMap::into_values) {
             // Ignore callers that have stopped waiting.
             drop(call.reply_tx.send(Err(CallFailure::lost(metric_label, reason))));
         }
@@ -441,7 +440,7 @@ impl PendingRequests {
             (id, if now < call.hold_until { call.hold_until } else { call.deadline })
         });
         let sent = state.unmetered.sent.iter().chain(state.metered.sent.iter());
-        let sent = sent.map(|(id, call)| (id, call.deadline));
+        let sent = sent.map(|(id, call)| (*id, call.deadline));
         let mut expired = Vec::new();
         let mut next_deadline = None::<Instant>;
         for (id, deadline) in queued.chain(sent) {
@@ -513,7 +512,7 @@ impl PendingRequestsState {
     }
 
     fn queued(&self) -> impl Iterator<Item = (u64, &QueuedCall)> {
-        self.unmetered.queued.iter().chain(self.metered.queued.iter())
+        self.unmetered.queued.iter().chain(&self.metered.queued).map(|(id, call)| (*id, call))
     }
 
     fn remove_queued(&mut self, call_id: u64) -> Option<QueuedCall> {
@@ -537,7 +536,7 @@ impl Calls {
     }
 
     fn remove_queued(&mut self, call_id: u64) -> Option<QueuedCall> {
-        let call = self.queued.remove(call_id)?;
+        let call = self.queued.remove(&call_id)?;
         self.queued_bytes -= call.message.body.len();
         Some(call)
     }
@@ -552,7 +551,7 @@ impl Calls {
             self.sent_slots += slots;
             let remaining = deadline.saturating_duration_since(now);
             batch.push(Frame { call_id, remaining, message });
-            self.sent.push(call_id, SentCall { slots, sent_at: now, deadline, reply_tx });
+            self.sent.insert(call_id, SentCall { slots, sent_at: now, deadline, reply_tx });
         }
     }
 }
