@@ -233,7 +233,7 @@ impl ClusterTracker {
 
     /// Whether the cluster is new to the client, or has taken over all entry addresses.
     fn may_enter(&self, cluster_id: ClusterId, reported: &[ReportedCluster]) -> bool {
-        !self.former_ids.contains(&cluster_id)
+        !self.is_former(cluster_id)
             || self.entry_addrs.iter().all(|addr| {
                 reported.iter().any(|node| node.addr == *addr && node.is_member_of(cluster_id))
             })
@@ -295,6 +295,10 @@ impl ClusterTracker {
             && !status.voters.values().any(|voter| self.member_disks.contains(&voter.disk))
     }
 
+    pub(super) fn is_former(&self, cluster_id: ClusterId) -> bool {
+        self.former_ids.contains(&cluster_id)
+    }
+
     pub(super) fn has_former_cluster(&self) -> bool {
         !self.former_ids.is_empty()
     }
@@ -305,7 +309,7 @@ impl ClusterTracker {
         self.record_entry_addrs(reported);
         let former = reported.iter().find(|node| {
             node.has_leader
-                && self.former_ids.contains(&node.cluster_id)
+                && self.is_former(node.cluster_id)
                 && self.may_enter(node.cluster_id, reported)
         });
         let Some(former) = former else { return false };

@@ -249,6 +249,27 @@ impl<R: Runtime> ClientCore<R> {
         }
     }
 
+    /// Tells the caller of a failed request if a cluster that the client has left still responds.
+    /// Only a person can know whether that cluster is the right one, or an abandoned one.
+    pub(super) fn mention_former_cluster(&self, error: Error) -> Error {
+        if !matches!(error, Error::Unavailable(_)) {
+            return error;
+        }
+        let addrs = self.selector().configured_addrs().to_vec();
+        let former = addrs.iter().find(|addr| {
+            let cluster_id = self.transport.cluster_of(&any_node_at(*addr));
+            self.selector().tracker.is_former(cluster_id)
+        });
+        let Some(addr) = former else { return error };
+
+        let mut reason = error.to_coded();
+        reason.text += &format!(
+            "; {addr} belongs to a cluster that this client has left. If that is the right \
+             cluster, restart the client"
+        );
+        Error::from_coded(Error::Unavailable, reason)
+    }
+
     fn is_at_reused_ip(&self, (reported, status): &(ReportedCluster, Status)) -> bool {
         self.selector().tracker.is_at_reused_ip(reported, status)
     }

@@ -223,8 +223,8 @@ impl<R: Runtime> ClientCore<R> {
         // The loop gives up as much as one backoff before the last possible start.
         let is_out_of_time =
             R::Instant::now() + self.config.backoff_cap + TIMER_RESOLUTION >= start_by;
-        Err(match error {
-            Error::Unknown(_) | Error::Unavailable(_) if is_out_of_time => {
+        Err(match self.mention_former_cluster(error) {
+            error @ (Error::Unknown(_) | Error::Unavailable(_)) if is_out_of_time => {
                 error.or_code(ErrorCode::Deadline)
             }
             error => error,

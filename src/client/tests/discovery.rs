@@ -177,6 +177,27 @@ async fn outage_of_the_restored_cluster_does_not_lead_back_to_the_abandoned_one(
     assert_client_stays_with_restored_cluster("ade").await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn client_that_stays_away_from_a_former_cluster_advises_a_restart() {
+    let net = MockNetwork::new(|sent| match (sent.to.as_str(), sent.at.as_secs()) {
+        ("b" | "c", 1..30) | ("a" | "d" | "e", 45..) => MockAction::NotSent,
+        _ => MockAction::Serve,
+    });
+    net.form_cluster(7, &["b", "a", "c"]);
+    let client = net.fresh_client();
+    assert_eq!(client.write(1).await, Ok(1));
+
+    net.form_cluster(8, &["d", "a", "e"]);
+    while net.elapsed() < ms(60_000) {
+        TokioRuntime::sleep(ms(1_000)).await;
+        drop(client.write(1).await);
+    }
+
+    let error = client.write(1).await.unwrap_err();
+    assert!(error.is_definite() && error.to_string().contains("restart the client"), "{error}");
+    net.fresh_client().write(1).await.unwrap();
+}
+
 /// The abandoned nodes `b` and `c` have the same IDs as the restored nodes `d` and `e`.
 #[tokio::test(start_paused = true)]
 async fn abandoned_nodes_do_not_hide_the_members_with_their_ids() {
