@@ -132,6 +132,11 @@ trait ClientBackend: Backend + CausalSessionBackend + ReceiptBackend {
 /// # }
 /// ```
 ///
+/// # Restored clusters
+/// The client follows a restored or re-created cluster at its addresses. It returns to a cluster
+/// that it has left only if that cluster has a leader, and now responds at every configured address
+/// that led to the current one. Otherwise, an outage could send writes to an abandoned cluster.
+///
 /// # Eventual mode
 /// In eventual mode (see [`ClientConfig::mode`]), any node can serve requests. The client starts
 /// with its first address, and switches only when its current node is unreachable or cannot accept

@@ -2,6 +2,10 @@
 //!
 //! Peers can tell a copy from its original only while both run. Without the file, a restarted copy
 //! would take the member's place as soon as the original is down.
+//!
+//! A directory that has only moved must keep starting. It is therefore not marked if it has
+//! replicated since the move, or once the original reports that its own directory is gone, which
+//! takes up to 5 s.
 
 use std::io;
 
