@@ -28,7 +28,8 @@ def first_table(section: str) -> list[list[str]]:
 def captions(section: str) -> list[str]:
     hardware = [line for line in section.splitlines() if line.startswith("Hardware: ")]
     method = "Three nodes and all clients on one machine; 128-byte values; fsync on."
-    return [method, *hardware]
+    setting = "sixbells ran without catch_panics."
+    return [method, setting, *hardware]
 
 
 def label(x: int, y: int, text: str, weight: str = "normal") -> str:
