@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::shard_name,
-    error::legacy_display::reword,
+    error::{CodedError, ErrorCode, legacy_display::reword},
     status::eventual::EventualStatus,
     types::{
         ids::{ClusterId, NodeId},
@@ -293,7 +293,7 @@ fn drop_minority(
 pub(crate) fn unreachable_from_here(
     diagnosis: &Why,
     reached: &BTreeSet<NodeId>,
-    mut failures: Vec<(&String, String)>,
+    mut failures: Vec<(&String, CodedError)>,
 ) -> Option<Finding> {
     // A member that its peers cannot reach either already has a finding.
     failures.retain(|(addr, _)| diagnosis.silent.values().all(|member| member.addr != **addr));
@@ -304,14 +304,26 @@ pub(crate) fn unreachable_from_here(
         return None;
     }
 
-    let (addrs, mut evidence): (Vec<_>, Vec<_>) = failures.into_iter().unzip();
+    // A member that has rejected the connection is reachable, so the network is not to blame.
+    let is_rejected = failures.iter().all(|(_, error)| {
+        error.code().is_permanent() || error.code() == ErrorCode::CertificateInvalid
+    });
+    let advice = if is_rejected {
+        "Compare the secret or certificates, and the cluster name, on this host and at that \
+         address. Nodes reload changed files within seconds."
+    } else {
+        "Check DNS, firewalls and routes on this host. If an address is out of date, replace it \
+         with the member's current one."
+    };
+
+    let (addrs, mut evidence): (Vec<_>, Vec<_>) =
+        failures.into_iter().map(|(addr, error)| (addr, error.text)).unzip();
     evidence.push(format!("the other members can reach {}", view::format_nodes(&indirect)));
     Some(view::finding(
         Cause::BrokenLink,
         format!("This host cannot reach {}.", format_list(&addrs)),
         evidence,
-        "Check DNS, firewalls and routes on this host. If an address is out of date, replace it \
-         with the member's current one.",
+        advice,
     ))
 }
 

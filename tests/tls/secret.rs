@@ -84,6 +84,20 @@ async fn access_requires_secret_and_matching_rights() {
 }
 
 #[tokio::test]
+async fn why_does_not_blame_the_network_for_a_rejected_secret() {
+    let (secret, other) = (Secret::generate(), Secret::generate());
+    let cluster = start_cluster(&|builder| builder.secret(secret.clone())).await;
+    let stranger = start_cluster(&|builder| builder.secret(other.clone())).await;
+    let client = connect(&cluster, secret.clone().into()).await;
+    with_retries(async || client.read(1).await).await;
+
+    let addrs = vec![cluster.addrs[0].clone(), stranger.addrs[0].clone()];
+    let why = AdminClient::connect_tls(addrs, "sixbells", secret).unwrap().why().await.unwrap();
+
+    assert!(why.findings.iter().any(|it| it.next.contains("Compare the secret")), "{why}");
+}
+
+#[tokio::test]
 async fn running_cluster_migrates_to_tls() {
     let secret = Secret::generate();
     let mut cluster = start_cluster(&|builder| builder).await;
