@@ -27,7 +27,7 @@ from compose.cluster import (
     sh,
     succeeds,
 )
-from compose.limits import run_with_limits
+from compose.limits import outgrow_the_memory, run_with_limits
 from compose.scenarios import run_scenarios
 from support import ROOT
 
@@ -90,8 +90,11 @@ def temporary_project() -> Iterator[None]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--limits", type=int, metavar="SECONDS", help="only run the load, under CPU and memory limits")
-    seconds = parser.parse_args().limits
+    instead = parser.add_mutually_exclusive_group()
+    instead.add_argument("--limits", type=int, metavar="SECONDS", help="run with the memory that the sizing rule gives")
+    instead.add_argument("--low-memory", action="store_true", help="outgrow a memory limit, and expect a warning first")
+    arguments = parser.parse_args()
+    seconds = arguments.limits
 
     # These could redirect the manual's commands to another project, or change the nodes' settings.
     for name in list(os.environ):
@@ -99,13 +102,15 @@ def main() -> None:
             del os.environ[name]
     os.environ["no_proxy"] = f"127.0.0.1,{os.environ.get('no_proxy', '')}"
 
-    if reason := reason_to_skip(needs_limits=seconds is not None):
+    if reason := reason_to_skip(needs_limits=seconds is not None or arguments.low_memory):
         print(f"skipped  Compose procedures: {reason}")
         return
 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     with temporary_project():
-        if seconds is None:
+        if arguments.low_memory:
+            outgrow_the_memory()
+        elif seconds is None:
             run_scenarios()
         else:
             run_with_limits(seconds)

@@ -38,9 +38,9 @@ def sh(script: str, seconds: int = DEADLINE) -> str:
     return output
 
 
-def until(what: str, find: Callable[[], T | None]) -> T:
+def until(what: str, find: Callable[[], T | None], seconds: int = DEADLINE) -> T:
     """Waits until `find` returns a true value."""
-    deadline = time.monotonic() + DEADLINE
+    deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         assert not failed_threads, failed_threads
         try:

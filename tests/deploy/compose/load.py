@@ -1,21 +1,24 @@
 """Sends payments, and checks that each acknowledged one was applied exactly once."""
 
+import asyncio
 import collections
 import contextlib
 import itertools
+import resource
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from http.client import HTTPConnection, HTTPException
 
-from compose.cluster import HTTP_PORT, NODES, balances, wait_until_ready
-from support import until
+from compose.cluster import HTTP_PORT, NODES, address, balances, wait_until_ready
+from support import DEADLINE, until
 
 
 class Load:
     """Clients that pay 1 into a new account each time, so that a balance counts a payment's effects."""
 
-    def __init__(self, clients: int, per_second: int) -> None:
+    def __init__(self, clients: int, per_second: int, name_bytes: int) -> None:
+        self.name_bytes = name_bytes
         self.acknowledged: list[str] = []
         self.errors: collections.Counter[str] = collections.Counter()
         # The acknowledged payments whose loss the manual allows.
@@ -30,7 +33,7 @@ class Load:
         rotation = itertools.cycle(connections)
         for number in itertools.count():
             started = time.monotonic()
-            account = f"{client}-{number}"
+            account = f"{client}-{number}".ljust(self.name_bytes, "x")
             if not self.pay(account, rotation):
                 break
             self.acknowledged.append(account)
@@ -45,10 +48,12 @@ class Load:
 
     def pay(self, account: str, rotation: Iterator[HTTPConnection]) -> bool:
         """Tries one node after another until the payment is acknowledged, or the load is stopped."""
+        # The bank makes the customer part of the key, whose length is limited.
+        headers = {"Idempotency-Key": "1", "X-Customer": account.rstrip("x")}
         while not self.stopped.is_set():
             connection = next(rotation)
             try:
-                connection.request("POST", f"/pay/{account}/1", headers={"Idempotency-Key": "1"})
+                connection.request("POST", f"/pay/{account}/1", headers=headers)
                 answer = connection.getresponse()
                 answer.read()
                 if answer.status == 200:
@@ -59,6 +64,32 @@ class Load:
                 connection.close()
             self.stopped.wait(0.1)
         return False
+
+    def burst(self, node: str, callers: int, payments: int) -> collections.Counter[int]:
+        """Connects many callers, which then all pay at once. Counts the responses by their status."""
+        _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+        # The engine's proxy for published ports would be the bottleneck.
+        host = address(node)
+        statuses: collections.Counter[int] = collections.Counter()
+
+        async def pay(caller: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            for number in range(payments):
+                account = f"burst-{caller}-{number}"
+                writer.write(f"POST /pay/{account}/1 HTTP/1.1\r\nHost: bank\r\nIdempotency-Key: 1\r\n\r\n".encode())
+                status = int((await reader.readuntil(b"\r\n\r\n")).split()[1])
+                await reader.readline()
+                statuses[status] += 1
+                if status == 200:
+                    self.acknowledged.append(account)
+            writer.close()
+
+        async def run() -> None:
+            connections = [await asyncio.open_connection(host, 8080) for _ in range(callers)]
+            await asyncio.gather(*(pay(caller, *streams) for caller, streams in enumerate(connections)))
+
+        asyncio.run(asyncio.wait_for(run(), DEADLINE))
+        return statuses
 
     def mark(self) -> int:
         """The current position in the list of acknowledged payments."""
@@ -99,8 +130,8 @@ class Load:
 
 
 @contextlib.contextmanager
-def paying(clients: int, per_second: int) -> Iterator[Load]:
-    load = Load(clients, per_second)
+def paying(clients: int, per_second: int, name_bytes: int = 0) -> Iterator[Load]:
+    load = Load(clients, per_second, name_bytes)
     for thread in load.threads:
         thread.start()
     try:
