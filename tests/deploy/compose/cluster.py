@@ -103,6 +103,10 @@ def start() -> None:
     (generate_secret,) = Section("Start a cluster", "deploy.md").blocks
     (up,) = Section("Docker Compose", "deploy.md").blocks
     sh(generate_secret)
+    secret = sh("sudo cat cluster.secret")
+    sh(generate_secret)
+    assert sh("sudo cat cluster.secret") == secret, "repeating the command has replaced the secret"
+
     sh(up, seconds=3600)
     wait_until_ready()
 

@@ -1,6 +1,7 @@
 """The procedures of the manual, and container faults."""
 
 import contextlib
+import json
 import os
 import re
 import socket
@@ -25,6 +26,20 @@ from compose.cluster import (
 from compose.load import Load, paying
 from nodes import get
 from support import until
+
+
+def use_the_tools(load: Load) -> None:
+    """The CLI must work as an unprivileged user, on a read-only root file system."""
+    section = procedure("Look at the data")
+    (commands,) = section.blocks
+    list_methods, read, list_commands, inspect_backup = commands.splitlines()
+    account = load.acknowledged[0]
+    load.verify()
+
+    assert all(name in sh(list_methods) for name in ["write pay", "amount: u64", "read balances"])
+    assert json.loads(sh(read))[account] == 1
+    assert account in sh(list_commands)
+    assert json.loads(sh(inspect_backup))["balances"][account] == 1
 
 
 def upgrade(load: Load) -> None:
@@ -118,8 +133,16 @@ def replace_a_volume(load: Load) -> None:
 def back_up_and_restore(load: Load) -> None:
     back_up, restore = procedure("Back up and restore").blocks
     before_backup = load.mark()
+    sh("docker compose stop bank-0")
     sh(back_up)
     (backup,) = Path().glob("*.backup")
+    load.verify(["bank-1", "bank-2"])
+
+    # A backup that fails must not damage the file that `backup` still names.
+    sh("docker compose stop")
+    _choose_name, save = back_up.split("\n", 1)
+    assert not succeeds(f"backup={backup}\n{save}")
+    sh("docker compose start")
     load.verify()
 
     sh(f"backup={backup}\n{restore}")
@@ -172,7 +195,7 @@ def force_a_recovery(load: Load) -> None:
 
     until("`sixbells why` shows a recovery setting", shows_a_value)
     sh(commands.replace("VALUE", values[0]))
-    assert sh("tar tf survivor.tar").count("\n") > 1, "the copy of the survivor's data is empty"
+    assert sh("tar tf survivor-*.tar").count("\n") > 1, "the copy of the survivor's data is empty"
     assert_voters(1, 102, 103)
     load.write_off(since=on_survivor)
 
@@ -187,6 +210,7 @@ def form_while_a_name_does_not_resolve(load: Load) -> None:
 
 # Each scenario starts from the cluster that the previous one leaves.
 SCENARIOS = [
+    use_the_tools,
     upgrade,
     kill_the_leader,
     pause_the_leader,

@@ -275,7 +275,7 @@ def forced_recovery(bank: Bank) -> None:
     why = section.inline("kubectl exec") + " || sleep 2"
     setting = until("`why` shows a setting", lambda: re.search(r"SIXBELLS_RECOVER=([\d,]+@\d+\.\d+)", run(why)))
     run(section.blocks[0].replace("VALUE", setting[1]))
-    assert "identity" in run("tar tf survivor.tar")
+    assert "identity" in run("tar tf survivor-*.tar")
     bank.assert_rolled_back(kept, next_account="recovered")
 
 
