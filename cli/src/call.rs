@@ -3,6 +3,7 @@
 use std::{
     fmt,
     io::{self, ErrorKind, Write},
+    time::Duration,
 };
 
 use sixbells::{Error, ErrorCode, JsonCall, JsonClient, Mode};
@@ -43,6 +44,9 @@ pub(crate) enum Verb {
         /// It does not match an `Idempotency-Key`, because the HTTP API has its own keys.
         #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
         key: Option<String>,
+        /// Wait for a turn, but at most this long, as in `30s`. The method needs `#[waits_for]`.
+        #[arg(long, value_name = "LIMIT", value_parser = JsonClient::parse_wait)]
+        wait: Option<Duration>,
         #[command(flatten)]
         call: Words,
     },
@@ -74,9 +78,12 @@ pub(crate) async fn run(cli: &Cli, verb: &Verb) -> anyhow::Result<u8> {
             let result = if *local { query.read_local().await } else { query.read().await };
             print(result.map_err(classify)?)
         }
-        Verb::Write { key, call } => {
+        Verb::Write { key, wait, call } => {
             let command = client.command(&call.words).map_err(BadCall)?;
             note_if_tentative(&client);
+            if let Some(limit) = wait {
+                command.wait(key.as_deref(), *limit).await.map_err(classify)?;
+            }
             write(&command, key.as_deref()).await
         }
         Verb::Watch(call) => {

@@ -122,6 +122,11 @@ impl Admission {
         self.shard.as_ref().map_or(Ok(()), |shard| shard.check_query(query))
     }
 
+    /// Rejects a command whose key belongs to another shard.
+    pub(crate) fn check_command_shard(&self, command: &[u8]) -> Result<(), Error> {
+        self.shard.as_ref().map_or(Ok(()), |shard| shard.check_command(command))
+    }
+
     /// Rejects a payload that exceeds the command size limit.
     pub(crate) fn check_size(&self, payload_kind: &str, bytes: &[u8]) -> Result<(), Error> {
         check_size(payload_kind, bytes.len(), self.command_bytes_max)
@@ -221,10 +226,7 @@ impl Admission {
         {
             schemas.validate_command(command)?;
         }
-        if let Some(shard) = &self.shard {
-            shard.check_command(command)?;
-        }
-        Ok(())
+        self.check_command_shard(command)
     }
 
     /// The number of requests in flight.

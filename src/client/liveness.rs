@@ -10,13 +10,14 @@
 //!   its verdict reaches the [failure detector](super::detector) even if they are all cancelled.
 //! - A node is not silent while bytes are arriving from it, because the probe's response may be
 //!   queued behind large responses.
+//! - The long polls at a node share one monitor, so a probe does not wake each of them.
 //! - An abandoned command has an unknown outcome.
 
-use std::{mem, time::Duration};
+use std::{mem, pin::pin, time::Duration};
 
 use futures_util::{
     FutureExt,
-    future::{Either, Shared, select},
+    future::{Either, Shared, WeakShared, select},
 };
 use tokio::sync::oneshot;
 
@@ -42,6 +43,9 @@ const QUEUED_TIMEOUTS_MAX: u32 = 10;
 
 /// A node's latest probe, which may still be in flight.
 pub(super) type SharedProbe = Shared<oneshot::Receiver<Probe>>;
+
+/// The task that probes a node for all long polls there. It ends once none of them waits for it.
+pub(super) type PollMonitor = WeakShared<oneshot::Receiver<AttemptFailure>>;
 
 /// A finished probe.
 #[derive(Clone, Debug)]
@@ -129,7 +133,7 @@ impl<R: Runtime> ClientCore<R> {
                 call.await.map_err(AttemptFailure::Transport)
             }
             // Probing is rare, so box it to keep every request's future small.
-            Err(_) => match select(call, Box::pin(self.probe_until_failure(&attempt))).await {
+            Err(_) => match select(call, Box::pin(self.wait_for_failure(&attempt))).await {
                 Either::Left((reply, _)) => reply.map_err(AttemptFailure::Transport),
                 Either::Right((failure, _)) => Err(failure),
             },
@@ -182,6 +186,52 @@ impl<R: Runtime> ClientCore<R> {
             TimeoutPolicy::LongPoll | TimeoutPolicy::Download => self.config.attempt_timeout,
             _ => self.probe_delay(),
         }
+    }
+
+    /// Completes when the attempt should be abandoned.
+    async fn wait_for_failure(&self, attempt: &PendingAttempt<'_>) -> AttemptFailure {
+        if attempt.policy != TimeoutPolicy::LongPoll {
+            return self.probe_until_failure(attempt).await;
+        }
+        loop {
+            // The monitor has no result if the runtime that spawned it has shut down.
+            if let Ok(failure) = self.join_or_spawn_poll_monitor(attempt).await {
+                return failure;
+            }
+        }
+    }
+
+    fn join_or_spawn_poll_monitor(
+        &self,
+        attempt: &PendingAttempt<'_>,
+    ) -> Shared<oneshot::Receiver<AttemptFailure>> {
+        let mut monitors = self.poll_monitors.lock();
+        let latest = monitors.get(&attempt.to.addr).and_then(WeakShared::upgrade);
+        if let Some(monitor) = latest
+            && monitor.peek().is_none()
+        {
+            return monitor;
+        }
+
+        let (mut sender, receiver) = oneshot::channel();
+        let monitor = receiver.shared();
+        monitors.retain(|_, monitor| monitor.upgrade().is_some());
+        monitors.extend(monitor.downgrade().map(|weak| (attempt.to.addr.clone(), weak)));
+        drop(monitors);
+
+        let core = self.weak_self.upgrade().expect("invariant: a request keeps its client alive");
+        let to = attempt.to.clone();
+        let PendingAttempt { kind, id, policy, sent_at, .. } = *attempt;
+        spawn::<R>(async move {
+            let attempt = PendingAttempt { to: &to, kind, id, policy, sent_at };
+            let failure = pin!(core.probe_until_failure(&attempt));
+            let failure = match select(pin!(sender.closed()), failure).await {
+                Either::Left(_) => return,
+                Either::Right((failure, _)) => failure,
+            };
+            drop(sender.send(failure));
+        });
+        monitor
     }
 
     /// Probes a node periodically, and completes when the attempt should be abandoned.

@@ -327,10 +327,15 @@ impl<S: StateMachine> Client<S> {
         self.handle.read_within(age, query).await
     }
 
+    /// Prepares a command that can wait for its turn. See [`Handle::prepare`].
+    pub fn prepare(&self, command: S::Command) -> crate::handle::call::Write<S, S::Response> {
+        self.handle.prepare(command)
+    }
+
     /// Subscribes to the result of a query. See [`Handle::watch`].
     ///
     /// The watch fails over between nodes and never returns an older result. A client and its
-    /// clones can have 512 pending watches; further watches fail with `Overloaded`.
+    /// clones can have 16,384 pending watches and waits; further ones fail with `Overloaded`.
     pub fn watch(&self, query: S::Query) -> Watch<S> {
         self.handle.watch(query)
     }

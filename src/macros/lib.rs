@@ -1,8 +1,10 @@
 //! The `state_machine` attribute. Use it through `sixbells`, which re-exports and documents it.
 //!
-//! `parse` reads the `impl` block, and `expand` writes the code that goes with it.
+//! `parse` reads the `impl` block, and `expand` writes the code that goes with it. `guard` does both
+//! for `#[waits_for]`.
 
 mod expand;
+mod guard;
 mod parse;
 mod second_block;
 

@@ -77,22 +77,23 @@ pub(crate) enum AuditedRequest {
 pub(super) struct AuditClass {
     /// The description of the request, if it is an audited admin operation.
     pub(super) admin_op: Option<String>,
-    /// Whether the request only re-encodes a command for an older application version. That
-    /// requires the write right, but is not logged as a write.
-    pub(super) is_reencode: bool,
+    /// Whether the request only re-encodes a command for an older application version, or waits for
+    /// the command's turn. That requires the write right, but is not logged as a write.
+    pub(super) prepares_write: bool,
 }
 
 impl AuditClass {
     pub(super) fn from_message(message: &Message) -> Self {
         if message.kind != Kind::Admin {
-            return Self::default();
+            // `Turn` is the only status request that requires the write right.
+            return Self { admin_op: None, prepares_write: message.kind == Kind::Status };
         }
         let Ok(request) = codec::decode::<AdminRequest>(&message.body) else {
             return Self::default();
         };
         Self {
             admin_op: request.audit_description(),
-            is_reencode: matches!(request, AdminRequest::Reencode { .. }),
+            prepares_write: matches!(request, AdminRequest::Reencode { .. }),
         }
     }
 }

@@ -69,7 +69,8 @@ pub use crate::deprecated::transport::*;
 /// The cluster ID to pass to an RPC that may go to a node of any cluster.
 pub(crate) const ANY_CLUSTER_ID: u64 = 0;
 
-/// The maximum number of long polls that one client waits for at a time.
+/// The maximum number of long polls that a caller waits for on one connection. Released nodes rely
+/// on it.
 pub(crate) const LONG_POLLS_MAX: usize = 512;
 
 /// Estimates how many hosts have the addresses `ips`. One host may have an address of each family.

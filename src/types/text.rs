@@ -1,6 +1,6 @@
-//! Formats values for messages, and sanitizes untrusted text.
+//! Formats values for messages, and sanitizes and parses untrusted text.
 
-use std::fmt::Display;
+use std::{fmt::Display, time::Duration};
 
 /// Escapes control characters, so that `text` cannot forge log lines or control a terminal.
 pub(crate) fn printable(text: &str) -> String {
@@ -19,6 +19,23 @@ pub(crate) fn format_list(items: impl IntoIterator<Item = impl Display>) -> Stri
         [one] => one.clone(),
         [most @ .., last] => format!("{} and {last}", most.join(", ")),
     }
+}
+
+/// Parses the limit of a waiting command, such as `30s`.
+pub(crate) fn parse_wait(text: &str) -> Result<Duration, String> {
+    let invalid = || format!("{text:?} is not a duration; write it like 500ms, 30s, 2m or 1h");
+    let lowercase = text.trim().to_ascii_lowercase();
+    let number = lowercase.trim_end_matches(char::is_alphabetic);
+    let unit_secs = match &lowercase[number.len()..] {
+        "ms" => 0.001,
+        "s" => 1.0,
+        "m" | "min" => 60.0,
+        "h" => 3_600.0,
+        "" if number == "0" => 0.0,
+        _ => return Err(invalid()),
+    };
+    let count: f64 = number.trim().parse().map_err(|_unparsed| invalid())?;
+    Duration::try_from_secs_f64(count * unit_secs).map_err(|_out_of_range| invalid())
 }
 
 /// Formats an optional value, or returns "none" if it is absent.

@@ -94,7 +94,8 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              hosts, block the connections with a firewall."
         }
         Cause::SlowWatches => {
-            "Make the watched queries cheaper, watch fewer distinct queries, or use a change feed."
+            "Call `at.wake` in the commands that change the watched results, with an argument that \
+             few queries share. Otherwise make the queries cheaper, or use a change feed."
         }
         Cause::TimeAhead => {
             "Make sure that all machines synchronize their clocks with NTP, then \

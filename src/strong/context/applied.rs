@@ -9,8 +9,9 @@ use tokio::sync::Notify;
 
 use super::NodeContext;
 use crate::{
+    error::Error,
     runtime::{Runtime, Select2, watch::RecvError},
-    strong::raft::types::TypeConfig,
+    strong::{raft::types::TypeConfig, shared::change_buffer::end_position},
 };
 
 /// A subscription to the progress of `apply`.
@@ -20,6 +21,12 @@ pub(crate) struct AppliedWatcher<'a, R: Runtime> {
 }
 
 impl<R: Runtime> NodeContext<R> {
+    /// Returns the position of the last command that this node has applied.
+    pub(crate) fn applied_position(&self) -> Result<u64, Error> {
+        let applied = self.state.with_cached_summary(|state| state.applied())?;
+        Ok(applied.map_or(0, |last| end_position(last.index)))
+    }
+
     pub(crate) fn watch_applied(&self) -> AppliedWatcher<'_, R> {
         AppliedWatcher {
             raft: self.raft.watch_apply_progress(),

@@ -27,7 +27,6 @@ use crate::{
         context::{NodeContext, liveness::leader_timeout},
         probe::Prober,
         raft::{errors, types::TypeConfig},
-        requests::watch_registry::WatchRegistry,
         shared::proposal_queue::ProposalQueue,
         split_brain::{
             fence::SplitBrainFence,
@@ -46,7 +45,6 @@ pub(crate) struct Lifecycle<R: Runtime> {
     prober: Arc<Prober<R>>,
     fence: Arc<SplitBrainFence>,
     proposals: Arc<ProposalQueue>,
-    watches: Arc<WatchRegistry>,
     state_hashes: Arc<StateHashes>,
 }
 
@@ -56,7 +54,6 @@ impl<R: Runtime> Lifecycle<R> {
         prober: &Arc<Prober<R>>,
         fence: &Arc<SplitBrainFence>,
         proposals: &Arc<ProposalQueue>,
-        watches: &Arc<WatchRegistry>,
         state_hashes: &Arc<StateHashes>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -64,7 +61,6 @@ impl<R: Runtime> Lifecycle<R> {
             prober: prober.clone(),
             fence: fence.clone(),
             proposals: proposals.clone(),
-            watches: watches.clone(),
             state_hashes: state_hashes.clone(),
         })
     }
@@ -201,7 +197,7 @@ impl<R: Runtime> Lifecycle<R> {
         self.proposals.close();
         self.ctx.compaction.wake();
         self.ctx.liveness.shut_down();
-        self.watches.close();
+        self.ctx.state.watches.close();
         self.ctx.schemas.stop();
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use openraft::{Membership, async_runtime::watch::WatchReceiver};
 
-use super::{watch::WatchService, watch_registry::WatchRegistry};
+use super::watch::WatchService;
 use crate::{
     command::batch::PROPOSALS_MAX,
     error::{Error, ErrorCode},
@@ -44,7 +44,6 @@ const BACKFILL_ATTEMPTS: u32 = 5;
 pub(crate) struct ChangeFeedService<R: Runtime> {
     ctx: Arc<NodeContext<R>>,
     watch_service: Arc<WatchService<R>>,
-    watches: Arc<WatchRegistry>,
     change_buffer: Arc<ChangeBuffer>,
 }
 
@@ -52,13 +51,11 @@ impl<R: Runtime> ChangeFeedService<R> {
     pub(crate) fn new(
         ctx: &Arc<NodeContext<R>>,
         watch_service: &Arc<WatchService<R>>,
-        watches: &Arc<WatchRegistry>,
         change_buffer: &Arc<ChangeBuffer>,
     ) -> Arc<Self> {
         Arc::new(Self {
             ctx: ctx.clone(),
             watch_service: watch_service.clone(),
-            watches: watches.clone(),
             change_buffer: change_buffer.clone(),
         })
     }
@@ -114,7 +111,7 @@ impl<R: Runtime> ChangeFeedService<R> {
         from: u64,
         deadline: R::Instant,
     ) -> Result<Option<Vec<AppliedCommand>>, Error> {
-        let _permit = self.watches.acquire_permit()?;
+        let _permit = self.ctx.state.watches.acquire_permit()?;
         let changes = self
             .watch_service
             .long_poll(request_id, from, self.wait_for_buffered_changes(from), deadline)
@@ -129,7 +126,7 @@ impl<R: Runtime> ChangeFeedService<R> {
         from: u64,
         deadline: R::Instant,
     ) -> Result<Option<Vec<AppliedCommand>>, Error> {
-        let _permit = self.watches.acquire_permit()?;
+        let _permit = self.ctx.state.watches.acquire_permit()?;
         let _charge = reply_budget::reserve::<R>(deadline).await?;
         let now = R::Instant::now();
         let members = self.ctx.state.with_cached_summary(|state| state.membership().clone())?;

@@ -2,9 +2,10 @@
 //!
 //! Each request holds at least one of its connection's slots until its reply is written. A client
 //! does not tell the node when it drops a watch or change feed, so that poll holds its slot until
-//! it expires. A client waits for at most `LONG_POLLS_MAX` polls, so any excess is abandoned. If
-//! the slots run out and there is such an excess, all polls on the connection end early. The client
-//! renews only those that it still needs. Polls also end when their connection closes.
+//! it expires. A caller waits for at most `LONG_POLLS_MAX` polls on one connection, so any excess is
+//! abandoned. If the slots run out and there is such an excess, all polls on the connection end
+//! early. The caller renews only those that it still needs. Polls also end when their connection
+//! closes.
 
 use std::{mem, sync::Arc};
 

@@ -74,6 +74,8 @@ pub(super) struct PendingRequests {
     pub(super) silence_detected: Notify,
     /// Notified when a new request has the earliest deadline, or the link is retired early.
     deadline_changed: Notify,
+    /// Counts the link's long polls, each of which holds a reference.
+    pub(super) polls: Arc<()>,
 }
 
 #[derive(Debug, Default)]
