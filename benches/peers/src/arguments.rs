@@ -2,10 +2,10 @@
 
 use std::{fmt, num::NonZeroU16, path::PathBuf, str::FromStr, time::Duration};
 
-use clap::{Parser, ValueEnum};
+use clap::{Parser, Subcommand, ValueEnum};
 use sixbells_gauge::{Link, OpKind, Plan, StopCondition};
 
-use crate::{MANY, STEADY_IN_FLIGHT, STEADY_RATE, WRITES, comparison::STEADY};
+use crate::{MANY, STEADY_IN_FLIGHT, STEADY_RATE, WRITES, comparison::STEADY, waiting};
 
 const DEFAULT_ROWS: &str = "writes-1,writes-16,writes-256,reads,steady,failover,startup";
 
@@ -60,9 +60,20 @@ impl FromStr for Measurement {
     }
 }
 
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    /// Compare watches or a contended lock with etcd's.
+    Waiting(waiting::Options),
+    #[command(hide = true)]
+    WaitingNode(waiting::node::Spec),
+}
+
 /// Compare sixbells with etcd and, if built with `--features hiqlite`, with hiqlite.
 #[derive(Parser)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Arguments {
+    #[command(subcommand)]
+    pub(crate) command: Option<Command>,
     /// Milliseconds to add to every fsync. Needs `--features fsync-delay`.
     #[arg(long, default_value_t = 0)]
     pub(crate) fsync_ms: u8,

@@ -83,9 +83,13 @@ impl Etcd {
         Ok(cluster)
     }
 
-    async fn status(&self, node_index: usize) -> anyhow::Result<StatusResponse> {
-        let channel = Channel::new(self.clients[node_index].clone());
-        channel.call("/etcdserverpb.Maintenance/Status", &StatusRequest {}).await
+    /// Returns a new connection to the node with index `number % NODES`.
+    pub(crate) fn channel(&self, number: usize) -> Channel {
+        Channel::new(self.clients[number % NODES].clone())
+    }
+
+    pub(crate) async fn status(&self, node_index: usize) -> anyhow::Result<StatusResponse> {
+        self.channel(node_index).call("/etcdserverpb.Maintenance/Status", &StatusRequest {}).await
     }
 
     /// Returns whether all nodes' applied indexes are within a few entries of each other.
@@ -111,7 +115,7 @@ impl System for Etcd {
     }
 
     async fn connect(&self, number: usize) -> anyhow::Result<Client> {
-        Ok(Client::new(vec![Channel::new(self.clients[number % NODES].clone())]))
+        Ok(Client::new(vec![self.channel(number)]))
     }
 
     async fn connect_any(&self) -> anyhow::Result<Client> {

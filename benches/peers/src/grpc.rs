@@ -1,13 +1,16 @@
-//! A minimal gRPC client for unary calls, without retries, streaming, TLS or compression.
+//! A minimal gRPC client, without retries, TLS or compression.
 //!
-//! Concurrent calls share one HTTP/2 connection, and each times out after [`CALL_MAX`]. If the
-//! connection fails, the next call reconnects.
+//! Concurrent calls share one HTTP/2 connection, and by default each times out after [`CALL_MAX`].
+//! If the connection fails, the next call reconnects.
 
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use h2::{RecvStream, client::SendRequest};
+use h2::{
+    RecvStream, SendStream,
+    client::{ResponseFuture, SendRequest},
+};
 use http::{HeaderMap, Request};
 use prost::Message;
 use tokio::{net::TcpStream, sync::Mutex, time::timeout};
@@ -43,10 +46,41 @@ impl Channel {
         message: &impl Message,
     ) -> anyhow::Result<A> {
         let outcome = timeout(CALL_MAX, self.attempt(path, message)).await;
-        match outcome.context("the request timed out") {
-            Ok(Ok(Answer::Message(response))) => Ok(A::decode(response)?),
-            Ok(Ok(Answer::Refusal(status))) => anyhow::bail!("gRPC status {status}"),
-            Ok(Err(error)) | Err(error) => {
+        self.conclude(outcome.context("the request timed out").flatten()).await
+    }
+
+    /// Like [`call`](Self::call), for a method that blocks, such as `Lock`.
+    pub(crate) async fn call_without_timeout<A: Message + Default>(
+        &self,
+        path: &str,
+        message: &impl Message,
+    ) -> anyhow::Result<A> {
+        self.conclude(self.attempt(path, message).await).await
+    }
+
+    /// Calls a streaming method, and sends all of `messages`.
+    pub(crate) async fn stream(
+        &self,
+        path: &str,
+        messages: impl Iterator<Item = impl Message>,
+    ) -> anyhow::Result<Stream> {
+        let (response, mut requests) = self.open(path).await?;
+        for message in messages {
+            requests.send_data(framed(&message), false)?;
+        }
+        let responses = response.await?.into_body();
+        Ok(Stream { _requests: requests, responses, buffer: BytesMut::new() })
+    }
+
+    /// Decodes a response, or discards the connection if it has failed.
+    async fn conclude<A: Message + Default>(
+        &self,
+        outcome: anyhow::Result<Answer>,
+    ) -> anyhow::Result<A> {
+        match outcome {
+            Ok(Answer::Message(response)) => Ok(A::decode(response)?),
+            Ok(Answer::Refusal(status)) => anyhow::bail!("gRPC status {status}"),
+            Err(error) => {
                 *self.sender.lock().await = None;
                 Err(error)
             }
@@ -54,15 +88,19 @@ impl Channel {
     }
 
     async fn attempt(&self, path: &str, message: &impl Message) -> anyhow::Result<Answer> {
+        let (response, mut body) = self.open(path).await?;
+        body.send_data(framed(message), true)?;
+        let (head, body) = response.await?.into_parts();
+        answer(&head.headers, body).await
+    }
+
+    async fn open(&self, path: &str) -> anyhow::Result<(ResponseFuture, SendStream<Bytes>)> {
         let request = Request::post(format!("http://{}{path}", self.addr))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .body(())?;
         let mut sender = self.sender().await?.ready().await?;
-        let (response, mut body) = sender.send_request(request, false)?;
-        body.send_data(framed(message), true)?;
-        let (head, body) = response.await?.into_parts();
-        answer(&head.headers, body).await
+        Ok(sender.send_request(request, false)?)
     }
 
     async fn sender(&self) -> anyhow::Result<SendRequest<Bytes>> {
@@ -80,6 +118,33 @@ impl Channel {
         // The task exits when the last sender is dropped. Errors surface in the individual calls.
         tokio::spawn(async move { drop(connection.await) });
         Ok(sender.insert(new_sender).clone())
+    }
+}
+
+/// The responses to a streaming call.
+pub(crate) struct Stream {
+    /// Keeps the sending half of the call open.
+    _requests: SendStream<Bytes>,
+    responses: RecvStream,
+    buffer: BytesMut,
+}
+
+impl Stream {
+    /// Waits for the next message. Fails if the server ends the stream.
+    pub(crate) async fn next<A: Message + Default>(&mut self) -> anyhow::Result<A> {
+        let mut prefix = self.read(PREFIX_BYTES).await?;
+        let _compression_flag = prefix.get_u8();
+        let length = prefix.get_u32().try_into()?;
+        Ok(A::decode(self.read(length).await?)?)
+    }
+
+    async fn read(&mut self, length: usize) -> anyhow::Result<BytesMut> {
+        while self.buffer.len() < length {
+            let chunk = self.responses.data().await.context("the server ended the stream")??;
+            self.responses.flow_control().release_capacity(chunk.len())?;
+            self.buffer.extend_from_slice(&chunk);
+        }
+        Ok(self.buffer.split_to(length))
     }
 }
 

@@ -8,6 +8,7 @@
 //! cargo run --release -- --quick --systems sixbells --callers remote --rows writes-16,steady
 //! cargo run --release -- --rounds 3 --kills 20 --svg peers.svg
 //! cargo run --release -- --memory    # also measure memory after a million writes
+//! cargo run --release -- waiting watches    # or `lock`; see the module `waiting`
 //! ```
 //!
 //! `etcd` must be on the `PATH`, unless `--systems` omits it. On Debian, install `etcd-server`, and
@@ -58,6 +59,7 @@ mod hiqlite;
 mod limit;
 mod message;
 mod placement;
+mod waiting;
 
 use std::time::Duration;
 
@@ -74,7 +76,7 @@ use tokio::time::Instant;
 #[cfg(feature = "hiqlite")]
 use crate::hiqlite::Hiqlite;
 use crate::{
-    arguments::{Arguments, Callers, Measurement, SystemName},
+    arguments::{Arguments, Callers, Command, Measurement, SystemName},
     comparison::{Column, Comparison, Results},
     etcd::Etcd,
     limit::{Costs, Limit},
@@ -119,7 +121,11 @@ async fn main() -> anyhow::Result<()> {
     if let Some(spec) = &arguments.hiqlite_node {
         return hiqlite::serve(spec).await;
     }
-    until_signal(run(&arguments)).await
+    match &arguments.command {
+        None => until_signal(run(&arguments)).await,
+        Some(Command::Waiting(options)) => until_signal(waiting::run(options)).await,
+        Some(Command::WaitingNode(spec)) => waiting::node::serve(spec).await,
+    }
 }
 
 async fn run(arguments: &Arguments) -> anyhow::Result<()> {
@@ -130,8 +136,7 @@ async fn run(arguments: &Arguments) -> anyhow::Result<()> {
     };
     let systems = &arguments.systems;
     if systems.contains(&SystemName::Etcd) {
-        let missing = || format!("there is no `etcd` on the PATH. {}", how_to_install());
-        comparison.etcd_version = etcd::version().await.with_context(missing)?;
+        comparison.etcd_version = require_etcd().await?;
     }
     if arguments.fsync_ms > 0 {
         #[cfg(feature = "fsync-delay")]
@@ -223,6 +228,12 @@ async fn measure_memory(arguments: &Arguments, comparison: &mut Comparison) -> a
         }
     }
     Ok(())
+}
+
+/// Returns the version of the installed etcd.
+async fn require_etcd() -> anyhow::Result<String> {
+    let missing = || format!("there is no `etcd` on the PATH. {}", how_to_install());
+    etcd::version().await.with_context(missing)
 }
 
 /// Returns installation instructions for etcd. The benchmark never installs anything itself.

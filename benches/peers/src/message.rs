@@ -1,4 +1,4 @@
-//! The subset of etcd's v3 API that the benchmark uses, with field numbers from `rpc.proto`.
+//! The subset of etcd's v3 API that the benchmark uses, with field numbers from its `.proto` files.
 //!
 //! Unused fields are omitted, which protobuf allows in both directions.
 
@@ -56,6 +56,66 @@ pub(crate) struct StatusResponse {
     pub(crate) header: Option<ResponseHeader>,
     #[prost(uint64, tag = "4")]
     pub(crate) leader: u64,
+    #[prost(uint64, tag = "6")]
+    pub(crate) term: u64,
     #[prost(uint64, tag = "7")]
     pub(crate) applied_index: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct WatchCreateRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(crate) key: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct WatchRequest {
+    #[prost(message, optional, tag = "1")]
+    pub(crate) create: Option<WatchCreateRequest>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct WatchEvent {
+    #[prost(message, optional, tag = "2")]
+    pub(crate) kv: Option<KeyValue>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct WatchResponse {
+    #[prost(bool, tag = "3")]
+    pub(crate) created: bool,
+    #[prost(bool, tag = "4")]
+    pub(crate) canceled: bool,
+    #[prost(string, tag = "6")]
+    pub(crate) cancel_reason: String,
+    #[prost(message, repeated, tag = "11")]
+    pub(crate) events: Vec<WatchEvent>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct LeaseGrantRequest {
+    #[prost(uint64, tag = "1")]
+    pub(crate) ttl: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) id: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct LockRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(crate) name: Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub(crate) lease: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct LockResponse {
+    #[prost(bytes = "vec", tag = "2")]
+    pub(crate) key: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct UnlockRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(crate) key: Vec<u8>,
 }

@@ -1,5 +1,6 @@
 //! Decides which nodes the remote clients connect to, in the same way for every system.
 
+use clap::ValueEnum;
 use sixbells_gauge::{Plan, Row, System, measure_on};
 
 pub(crate) const NODES: usize = 3;
@@ -8,7 +9,7 @@ pub(crate) const NODES: usize = 3;
 const CONNECTIONS_MAX: usize = 3 * NODES;
 
 /// Where the requests enter the cluster.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 pub(crate) enum Placement {
     Leader,
     /// Evenly over all nodes. A single client is on the leader.
@@ -37,12 +38,21 @@ impl Placement {
     }
 
     /// Returns the numbers for [`System::connect`], which picks node `number % NODES`.
-    fn connection_numbers(self, leader: usize, clients: usize) -> impl Iterator<Item = usize> {
+    pub(crate) fn connection_numbers(
+        self,
+        leader: usize,
+        clients: usize,
+    ) -> impl Iterator<Item = usize> {
+        self.numbers(leader).take(clients.min(CONNECTIONS_MAX))
+    }
+
+    /// Like [`connection_numbers`](Self::connection_numbers), for any number of connections.
+    pub(crate) fn numbers(self, leader: usize) -> impl Iterator<Item = usize> {
         let step = match self {
             Self::Leader => NODES,
             Self::Spread => 1,
         };
-        (leader..).step_by(step).take(clients.min(CONNECTIONS_MAX))
+        (leader..).step_by(step)
     }
 }
 
