@@ -3,6 +3,7 @@
 //! - `closed_pipe`: exit codes when nobody reads the output.
 //! - `contrast`: the comparison of strong and eventual mode.
 //! - `deleted_guard`: a simulated operator deletes a guard, and then replaces the members.
+//! - `hints`: what the quick run reports about `wake` and `waits_for`.
 //! - `legacy_schema`: schema files in the earliest format.
 //! - `nemesis`: fault schedules, against a fake cluster.
 //! - `processes`: complete runs on real processes.
@@ -15,6 +16,8 @@ mod closed_pipe;
 mod contrast;
 #[cfg(test)]
 mod deleted_guard;
+#[cfg(test)]
+mod hints;
 #[cfg(test)]
 mod legacy_schema;
 #[cfg(test)]

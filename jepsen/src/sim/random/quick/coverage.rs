@@ -17,6 +17,7 @@ pub(crate) struct Coverage {
     pub(crate) calls: BTreeMap<String, u64>,
     pub(crate) ticks: usize,
     pub(crate) has_set_timer: bool,
+    pub(super) wake_warnings: Vec<String>,
     /// The first result of each method whose calls were all refused.
     refusals: BTreeMap<String, String>,
     /// A deadline in the past, and how many consecutive ticks it has survived.
@@ -69,6 +70,9 @@ impl Coverage {
                 f,
                 "  warning: `tick` leaves a past deadline in place, so it runs again and again"
             )?;
+        }
+        for warning in &self.wake_warnings {
+            writeln!(f, "  warning: {warning}")?;
         }
         Ok(())
     }

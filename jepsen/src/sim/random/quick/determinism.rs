@@ -87,6 +87,6 @@ fn is_same_result<S: StateMachine>(one: &OpResult<S>, other: &OpResult<S>) -> bo
 }
 
 /// Like `==`, except that NaN is the same as NaN.
-fn is_same<T: PartialEq + Serialize>(one: &T, other: &T) -> bool {
+pub(super) fn is_same<T: PartialEq + Serialize>(one: &T, other: &T) -> bool {
     one == other || ContentHash::of(one).value() == ContentHash::of(other).value()
 }
