@@ -66,6 +66,10 @@ pub(crate) struct SimArgs {
     /// Enable `catch_panics`, and let some commands panic, on all nodes or on some.
     #[arg(long, conflicts_with_all = ["plant", "case"])]
     panics: bool,
+    /// Use job queues as the workload, with workers that wait for their turn, and with watches that
+    /// commands wake.
+    #[arg(long, conflicts_with_all = ["plant", "case", "workload"])]
+    waiters: bool,
     /// How long to inject faults, in simulated seconds.
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=600))]
     time_limit: u64,
@@ -123,8 +127,8 @@ impl SimArgs {
         let mut kinds = SlowKind::supported(self.mode).to_vec();
         kinds
             .retain(|kind| self.nemesis.is_empty() || self.nemesis.contains(&AnyKind::Slow(*kind)));
-        if self.replicas && !self.panics {
-            // These scenarios end before any volume is lost.
+        if self.waiters || (self.replicas && !self.panics) {
+            // These scenarios end before any worker waits, or any volume is lost.
             kinds.retain(|kind| !matches!(kind, SlowKind::Member | SlowKind::Overload));
         }
         kinds
@@ -133,6 +137,7 @@ impl SimArgs {
     fn draw_case(&self, campaign: &Campaign, seed: u64) -> ExtendedCase {
         let case = campaign.extended_case(seed, &self.slow_kinds());
         let case = if self.panics { case.with_panics() } else { case };
+        let case = if self.waiters { case.with_waiters() } else { case };
         if self.replicas { case.with_replicas() } else { case }
     }
 }
@@ -180,6 +185,9 @@ fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
     if args.panics && args.mode == Mode::Eventual {
         return Err(BadArguments("--panics needs strong mode".into()).into());
     }
+    if args.waiters && args.mode == Mode::Eventual {
+        return Err(BadArguments("--waiters needs strong mode".into()).into());
+    }
     if args.replicas {
         if args.mode == Mode::Eventual || args.nodes.iter().any(|nodes| *nodes < 3) {
             return Err(BadArguments("--replicas needs strong mode and three nodes".into()).into());
@@ -200,6 +208,10 @@ fn build_campaign(args: &SimArgs) -> anyhow::Result<Campaign> {
             match fault {
                 AnyKind::Basic(kind) if supported.contains(kind) => constraints.faults.push(*kind),
                 AnyKind::Slow(kind) if args.slow_kinds().contains(kind) => {}
+                AnyKind::Slow(_) if args.waiters => {
+                    let reason = format!("--waiters does not support the {} fault", fault.name());
+                    return Err(BadArguments(reason).into());
+                }
                 _ if args.replicas => {
                     let reason = format!("--replicas does not support the {} fault", fault.name());
                     return Err(BadArguments(reason).into());
@@ -237,7 +249,7 @@ fn run_case(args: &SimArgs, case: &ExtendedCase) -> anyhow::Result<Exit> {
         Some(_) if args.case.is_some() => report_failure(case, &outcome, None),
         Some(_) => report_failure(case, &outcome, Some(args)),
         None => {
-            outln!("seed {seed}, {}: {}", case.base.workload, styled_verdict("valid"));
+            outln!("seed {seed}, {}: {}", case.workload_name(), styled_verdict("valid"));
             Ok(Exit::Valid)
         }
     }
@@ -350,7 +362,7 @@ fn report_failure(
         outln!("{violation}");
         outln!(
             "seed {seed}, {}: {}, {}",
-            case.base.workload,
+            case.workload_name(),
             styled_verdict("invalid"),
             violation.oracle
         );
@@ -410,7 +422,7 @@ fn report_failure(
     outln!("replay: {replay}");
     outln!(
         "seed {seed}, {}: {}, {}",
-        case.base.workload,
+        case.workload_name(),
         styled_verdict("invalid"),
         violation.oracle
     );
@@ -420,7 +432,11 @@ fn report_failure(
 /// Returns the command line that reruns this seed without shrinking.
 fn replay_command(case: &Case, args: &SimArgs) -> String {
     let mut command = format!("cargo jepsen sim --seed {}", case.plan.seed);
-    command += &format!(" --workload {}", case.workload);
+    if args.waiters {
+        command += " --waiters";
+    } else {
+        command += &format!(" --workload {}", case.workload);
+    }
     let joined = |words: Vec<String>| words.join(",");
     if let Some(bug) = &case.planted {
         // The injected bug determines the mode and the remaining options.

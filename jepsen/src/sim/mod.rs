@@ -18,7 +18,7 @@
 //! | `client` | Sends the generator's operations and records the history |
 //! | `invariants` | Checks safety and liveness |
 //! | `nemesis` | Injects faults |
-//! | `workload` | Tests every request method, leader tasks and change feeds in the background |
+//! | `workload` | Tests every request method, leader tasks, change feeds and waiters in the background |
 //! | `scenarios` | Runs multi-step procedures, such as a restore or a forced recovery |
 //! | `run` | Executes one plan and returns the verdict |
 //! | `summary` | Summarizes what a test's runs covered |

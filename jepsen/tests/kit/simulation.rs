@@ -73,6 +73,8 @@ fn bad_arguments_exit_with_254() {
         &["--seeds", "0"][..],
         &["--nemesis", "fire"],
         &["--nemesis", "slow-member", "--mode", "eventual"],
+        &["--waiters", "--mode", "eventual"],
+        &["--waiters", "--nemesis", "overload"],
         &["--plant", "no-such-bug"],
         &["--workload", "chess"],
         &["--nodes", "0"],
@@ -84,6 +86,19 @@ fn bad_arguments_exit_with_254() {
         let (code, output) = sim(arguments);
         assert_eq!(code, Some(254), "{arguments:?}: {output}");
     }
+}
+
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn waiters_of_every_kind_are_simulated_deterministically() {
+    let run = || sim(&["--waiters", "--seed=1", "--nodes=3", "--nemesis=kill", "--time-limit=8"]);
+    let (code, output) = run();
+    assert_eq!(code, Some(0), "{output}");
+    for event in ["a client took", "a handle took", "a worker died", "a worker cancelled", "a call"]
+    {
+        assert!(output.contains(&format!("waiters: {event}")), "{event}: {output}");
+    }
+    assert_eq!(run().1, output);
 }
 
 #[test]

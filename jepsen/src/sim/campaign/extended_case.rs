@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
-use sixbells::Mode;
+use sixbells::{Mode, StateMachine};
 
-use super::{Campaign, Case};
+use super::{Campaign, Case, waiters};
 use crate::{
+    generator::Suite,
     machine::Workbench,
     sim::{
         Replica,
@@ -69,6 +70,9 @@ pub struct ExtendedCase {
     /// If set, the nodes catch panics, and commands may panic during the safety phase.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) panics: Option<PanicPlan>,
+    /// Whether job queues with waiters take the place of the workload.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) waiters: bool,
 }
 
 /// The part of a saved case that describes its scenarios.
@@ -81,6 +85,8 @@ struct SavedScenarios {
     triggered: Option<TriggeredFault>,
     volumes: Option<VolumePlan>,
     panics: Option<PanicPlan>,
+    #[serde(default)]
+    waiters: bool,
 }
 
 impl Campaign {
@@ -124,6 +130,7 @@ impl Campaign {
             triggered,
             volumes,
             panics,
+            waiters: false,
         }
     }
 }
@@ -143,6 +150,7 @@ impl ExtendedCase {
             triggered,
             volumes,
             panics,
+            waiters,
         } = serde_json::from_slice(json)?;
         Ok(Self {
             base: serde_json::from_slice(json)?,
@@ -154,12 +162,17 @@ impl ExtendedCase {
             triggered,
             volumes,
             panics,
+            waiters,
         })
     }
 
     /// Runs and checks the case. `log` receives the lines of the event trace.
     pub fn run(&self, log: Option<Box<dyn FnMut(String)>>) -> RunResult {
-        self.base.run_with(Some(self), log)
+        if self.waiters { waiters::run(self, log) } else { self.base.run_with(Some(self), log) }
+    }
+
+    pub(crate) fn workload_name(&self) -> String {
+        if self.waiters { "waiters".into() } else { self.base.workload.to_string() }
     }
 
     /// Runs the nodes as replicas. The plan's faults must [suit](volumes::suits_replicas) them.
@@ -169,6 +182,12 @@ impl ExtendedCase {
 
     pub(crate) fn with_panics(self) -> Self {
         Self { panics: Some(PanicPlan::for_seed(self.base.plan.seed)), ..self }
+    }
+
+    pub(crate) fn with_waiters(mut self) -> Self {
+        // A small limit could evict a key while its retry waits, which applies the command twice.
+        self.base.plan.limits.keys_max = 100_000;
+        Self { waiters: true, habits: None, ..self }
     }
 
     pub(crate) fn without_bug(self) -> Self {
@@ -218,14 +237,55 @@ impl ExtendedCase {
     }
 }
 
-impl ExtraSteps<Workbench> for ExtendedCase {
-    fn configure(&self, cluster: &Cluster<Workbench>) {
+/// The steps that work with any state machine.
+impl ExtendedCase {
+    pub(super) fn configure_nodes<S: StateMachine>(&self, cluster: &Cluster<S>) {
         if let Some(volumes) = &self.volumes {
             cluster.use_replicas(volumes.heal_interval);
         }
         if let Some(plan) = self.panics {
             panics::enable(plan);
         }
+    }
+
+    pub(super) async fn start_membership_changes<S: StateMachine>(
+        &self,
+        cluster: &Arc<Cluster<S>>,
+    ) -> Result<(), String> {
+        if let Some(plan) = &self.volumes {
+            volumes::wait_for_full_tolerance(cluster).await?;
+            plan.spawn(cluster, self.base.plan.active);
+        }
+        if let Some(join) = &self.join {
+            join.spawn(cluster, self.base.plan.active);
+        }
+        Ok(())
+    }
+
+    pub(super) fn start_panics_and_slowdowns<S: StateMachine>(&self, cluster: &Arc<Cluster<S>>) {
+        panics::inject_for(self.base.plan.active);
+        nemesis::slow::spawn(cluster, &self.slow.slow_steps, self.base.plan.active);
+    }
+
+    pub(super) async fn roll_out_wrong_path<S: StateMachine>(
+        &self,
+        cluster: &Arc<Cluster<S>>,
+        suite: &Suite<S>,
+        clients: &mut Clients<S>,
+        replicas: &mut Vec<Replica>,
+    ) -> Result<(), String> {
+        if self.volumes.as_ref().is_some_and(|volumes| volumes.rolls_out_wrong_path) {
+            let result = wrong_data_path::run_scenario(cluster, suite, clients).await;
+            result.map_err(|error| format!("with a wrong data path: {error}"))?;
+            *replicas = wait_for_replicas(cluster).await?;
+        }
+        Ok(())
+    }
+}
+
+impl ExtraSteps<Workbench> for ExtendedCase {
+    fn configure(&self, cluster: &Cluster<Workbench>) {
+        self.configure_nodes(cluster);
     }
 
     fn after_setup<'a>(
@@ -259,21 +319,14 @@ impl ExtraSteps<Workbench> for ExtendedCase {
                 result.map_err(|error| format!("with {network}: {error}"))?;
             }
 
-            if let Some(plan) = &self.volumes {
-                volumes::wait_for_full_tolerance(cluster).await?;
-                plan.spawn(cluster, self.base.plan.active);
-            }
-            if let Some(join) = &self.join {
-                join.spawn(cluster, self.base.plan.active);
-            }
+            self.start_membership_changes(cluster).await?;
             if let Some(habits) = &self.habits {
                 callers::spawn(cluster, clients, &self.base.plan, habits);
             }
             if let Some(triggered) = &self.triggered {
                 nemesis::trigger::spawn(cluster, &self.base.plan, triggered);
             }
-            panics::inject_for(self.base.plan.active);
-            nemesis::slow::spawn(cluster, &self.slow.slow_steps, self.base.plan.active);
+            self.start_panics_and_slowdowns(cluster);
             Ok(())
         })
     }
@@ -285,13 +338,7 @@ impl ExtraSteps<Workbench> for ExtendedCase {
         replicas: &'a mut Vec<Replica>,
     ) -> LocalBoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            if self.volumes.as_ref().is_some_and(|volumes| volumes.rolls_out_wrong_path) {
-                let suite = self.base.workload.suite();
-                let result = wrong_data_path::run_scenario(cluster, &suite, clients).await;
-                result.map_err(|error| format!("with a wrong data path: {error}"))?;
-                *replicas = wait_for_replicas(cluster).await?;
-            }
-            Ok(())
+            self.roll_out_wrong_path(cluster, &self.base.workload.suite(), clients, replicas).await
         })
     }
 }
@@ -306,6 +353,12 @@ mod tests {
             Campaign { planted: BugSpec::named("cut-before-kept"), ..Campaign::default() };
         let json = serde_json::to_vec(&campaign.extended_case(0, &[]).without_bug()).unwrap();
         assert!(ExtendedCase::from_json(&json).unwrap().triggered.is_some());
+    }
+
+    #[test]
+    fn saved_case_keeps_its_waiters() {
+        let json = serde_json::to_vec(&Campaign::default().extended_case(0, &[]).with_waiters());
+        assert!(ExtendedCase::from_json(&json.unwrap()).unwrap().waiters);
     }
 
     #[test]

@@ -10,6 +10,7 @@
 pub mod corpus;
 pub mod extended_case;
 pub mod seeds;
+mod waiters;
 
 use std::{
     collections::BTreeMap,

@@ -4,21 +4,22 @@
 
 use std::{sync::Arc, time::Duration};
 
-use sixbells::runtime::AsyncRuntime;
+use sixbells::{StateMachine, runtime::AsyncRuntime};
 
 use super::{links_between, resolve_target};
-use crate::{
-    machine::Workbench,
-    sim::{
-        Host, SimRuntime,
-        cluster::Cluster,
-        plan::slow::{SlowStep, Slowdown},
-        world::{self, pair_coverage},
-    },
+use crate::sim::{
+    Host, SimRuntime,
+    cluster::Cluster,
+    plan::slow::{SlowStep, Slowdown},
+    world::{self, pair_coverage},
 };
 
 /// Injects `steps` in the background, during a safety phase that starts now and lasts for `active`.
-pub(crate) fn spawn(cluster: &Arc<Cluster<Workbench>>, steps: &[SlowStep], active: Duration) {
+pub(crate) fn spawn<S: StateMachine>(
+    cluster: &Arc<Cluster<S>>,
+    steps: &[SlowStep],
+    active: Duration,
+) {
     for &SlowStep { at, lasting, target, slowdown } in steps.iter().filter(|step| step.at < active)
     {
         let cluster = cluster.clone();
@@ -36,8 +37,8 @@ pub(crate) fn spawn(cluster: &Arc<Cluster<Workbench>>, steps: &[SlowStep], activ
 }
 
 /// Slows `node` down until the given time.
-pub(crate) fn inject(
-    cluster: &Cluster<Workbench>,
+pub(crate) fn inject<S: StateMachine>(
+    cluster: &Cluster<S>,
     node: Host,
     slowdown: Slowdown,
     until: Duration,

@@ -99,6 +99,11 @@ pub(crate) trait ExtraSteps<S: StateMachine> {
         Box::pin(async { Ok(()) })
     }
 
+    /// Returns a host of this step's own clients, which link faults then treat like the plan's.
+    fn client_host(&self) -> Option<Host> {
+        None
+    }
+
     /// Runs in strong mode, once the healed cluster has converged. A step that writes must update
     /// `replicas`.
     fn after_healing<'a>(
@@ -155,9 +160,10 @@ pub(crate) async fn run_phases<S: StateMachine>(
 
     let start = world::now();
     let deadline = start + plan.active;
-    let hosts: Vec<Host> = (0..plan.clients)
+    let mut hosts: Vec<Host> = (0..plan.clients)
         .map(|client| clients.spawn_worker(client, (suite.generator)(), plan, deadline))
         .collect();
+    hosts.extend(extra_step.and_then(ExtraSteps::client_host));
     if plan.watched {
         change_feed::spawn(&cluster, &artifacts.node_mirror, plan.nodes, deadline);
         artifacts.leader_tasks.spawn(&cluster, record, &suite.generator, plan.nodes, deadline);

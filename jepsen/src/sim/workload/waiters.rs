@@ -1,0 +1,376 @@
+//! A workload of workers that wait for [`Jobs`], and of watchers that follow the queues.
+//!
+//! Both call through a `Client` or a node's `Handle`. A worker may cancel its call, or die: it then
+//! keeps its place in line, but never uses its turn. The calls go into the run's history, so the
+//! usual oracles find a command that ran twice, or despite a definite error.
+//!
+//! The waits and watches outlast the faults. After healing, [`Waiters::check`] requires that:
+//!
+//! - No job stays waiting beside a live waiter, down to the last one.
+//! - Every watch receives its latest result.
+
+use std::{cell::RefCell, collections::BTreeMap, pin::pin, rc::Rc, sync::Arc, time::Duration};
+
+use futures_util::future::{BoxFuture, Either, select};
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::SliceRandom};
+use sixbells::{Client, Error, Handle, call::Write, runtime::AsyncRuntime};
+use tokio::sync::oneshot;
+
+use crate::{
+    generator::{Op, OpResult},
+    machine::{
+        instrumented::{Answer, Numbered, Question},
+        jobs::{Command, Count, Jobs, QUEUES, Query},
+    },
+    sim::{
+        Host, OpOutcome, SimRuntime,
+        client::Clients,
+        cluster::{Cluster, observer::Subject},
+        invariants::liveness::eventually,
+        plan::{Plan, RoutingPolicy, variation},
+        world,
+    },
+};
+
+/// The most workers per queue. That is more than a process lets poll for one guard at a time.
+const WORKERS_MAX: u64 = 10;
+
+/// A limit that no run reaches, so only a turn can end the wait.
+const LONG_LIMIT: Duration = Duration::from_secs(24 * 3_600);
+
+/// How long a dead worker stays in line, before it starts again.
+const DEAD_TIME: Duration = Duration::from_secs(5);
+
+/// How many jobs each queue gets on the healed cluster, before its workers begin to leave.
+const ROUNDS: u32 = 5;
+
+const CLIENT_DEADLINE: Duration = Duration::from_secs(4);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The first process ID that these calls use in the history.
+const PROCESS_ID_BASE: u64 = 1 << 44;
+
+type Reply = Result<Option<u64>, Error>;
+
+/// Runs and checks the workload. Clones share the same state.
+#[derive(Clone, Default)]
+pub(crate) struct Waiters(Rc<RefCell<Progress>>);
+
+#[derive(Default)]
+struct Progress {
+    /// The host of all workers and watchers.
+    host: Host,
+    /// How many workers each queue has left.
+    workers: [u64; QUEUES],
+    /// Whether the workers of each queue leave after their current call.
+    is_closing: [bool; QUEUES],
+    /// The latest result of each watcher.
+    seen: BTreeMap<(Query, Access), u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Access {
+    Client,
+    Handle,
+}
+
+/// What a caller calls through. A client tries `node` first.
+#[derive(Clone)]
+struct Route {
+    node: Host,
+    client: Option<Client<Subject<Jobs>>>,
+}
+
+/// How a worker behaves in one call.
+#[derive(Clone, Copy)]
+enum Behaviour {
+    WaitsFor(Duration),
+    CancelsAfter(Duration),
+    DiesAfter(Duration),
+}
+
+/// A worker, a watcher, or the producer of the final check.
+struct Caller {
+    cluster: Arc<Cluster<Jobs>>,
+    clients: Clients<Jobs>,
+    waiters: Waiters,
+    rng: SmallRng,
+}
+
+impl Waiters {
+    /// Spawns the workers and watchers, which run until the end of [`check`](Self::check).
+    pub(crate) fn spawn(
+        &self,
+        cluster: &Arc<Cluster<Jobs>>,
+        clients: &mut Clients<Jobs>,
+        plan: &Plan,
+    ) {
+        let host = clients.boot_host();
+        self.0.borrow_mut().host = host;
+        let mut rng = SmallRng::seed_from_u64(variation::root(plan.seed) ^ 0x7761_6974);
+        let faults_end = world::now() + plan.active;
+
+        for queue in 0..QUEUES {
+            let workers = rng.random_range(2..=WORKERS_MAX);
+            self.0.borrow_mut().workers[queue] = workers;
+            for index in 0..workers {
+                let worker = self.new_caller(cluster, clients, rng.random());
+                world::spawn_on(host, worker.work_loop(queue, index == 0, faults_end));
+            }
+        }
+        for key in watchers() {
+            world::spawn_on(host, self.new_caller(cluster, clients, rng.random()).watch_loop(key));
+        }
+    }
+
+    pub(crate) fn host(&self) -> Host {
+        self.0.borrow().host
+    }
+
+    /// Adds jobs one at a time to the healed cluster, until every worker has left.
+    pub(crate) async fn check(
+        &self,
+        cluster: &Arc<Cluster<Jobs>>,
+        clients: &Clients<Jobs>,
+    ) -> Result<(), String> {
+        let producer = self.new_caller(cluster, clients, 0);
+        for queue in 0..QUEUES {
+            for _ in 0..ROUNDS {
+                producer.serve_job(queue).await?;
+            }
+
+            // A waiter that has lost its place would go unnoticed while others take the jobs.
+            self.0.borrow_mut().is_closing[queue] = true;
+            while self.0.borrow().workers[queue] > 0 {
+                producer.serve_job(queue).await?;
+            }
+        }
+
+        world::kill(self.host());
+        Ok(())
+    }
+
+    fn new_caller(
+        &self,
+        cluster: &Arc<Cluster<Jobs>>,
+        clients: &Clients<Jobs>,
+        seed: u64,
+    ) -> Caller {
+        Caller {
+            cluster: cluster.clone(),
+            clients: clients.clone(),
+            waiters: self.clone(),
+            rng: SmallRng::seed_from_u64(seed),
+        }
+    }
+}
+
+fn watchers() -> impl Iterator<Item = (Query, Access)> {
+    Query::all().flat_map(|query| [(query, Access::Client), (query, Access::Handle)])
+}
+
+impl Caller {
+    /// Takes jobs until the queue closes. A reliable worker never cancels or dies.
+    async fn work_loop(mut self, queue: usize, is_reliable: bool, faults_end: Duration) {
+        let mut route = None;
+        while !self.waiters.0.borrow().is_closing[queue] {
+            // From less than a round trip to more than a failover.
+            let time = Duration::from_millis(1 << self.rng.random_range(0..13));
+            let behaviour = match self.rng.random_range(0..6) {
+                _ if is_reliable => Behaviour::WaitsFor(LONG_LIMIT),
+                0 => Behaviour::CancelsAfter(time),
+                1 => Behaviour::DiesAfter(time),
+                // A wait writes at its limit, which would keep the replicas from converging.
+                2 if world::now() < faults_end => Behaviour::WaitsFor(time),
+                _ => Behaviour::WaitsFor(LONG_LIMIT),
+            };
+
+            let access = if self.rng.random() { Access::Client } else { Access::Handle };
+            let current = route.take().unwrap_or_else(|| self.draw_route(access));
+            if self.take(&current, queue, behaviour).await != OpOutcome::Ok {
+                SimRuntime::sleep(RETRY_DELAY).await;
+            } else if self.rng.random_bool(0.7) {
+                route = Some(current);
+            }
+        }
+        self.waiters.0.borrow_mut().workers[queue] -= 1;
+    }
+
+    /// Waits for a job, as one operation of the history.
+    async fn take(&mut self, route: &Route, queue: usize, behaviour: Behaviour) -> OpOutcome {
+        let command = self.invoke(route, Command::Take { queue });
+        let number = command.number;
+        let key = self.rng.random_bool(0.4).then_some(number);
+        let send = |command| move |handle| wait_and_send(handle, command, key, behaviour);
+        let mut reply = self.call(route, send(command.clone())).await;
+
+        // A caller may also repeat a successful call, if it crashed before it saved the job.
+        if key.is_some() && (reply.is_err() || self.rng.random_bool(0.3)) {
+            world::reach("waiters: a call was repeated with its key");
+            let other_route = self.draw_route(Access::Client);
+            reply = match (reply, self.call(&other_route, send(command)).await) {
+                (Err(error), second) if error.is_definite() => second,
+                (_, Ok(job)) => Ok(job),
+                (first, Err(_)) => first,
+            };
+        }
+
+        if let Ok(Some(_)) = reply {
+            world::reach(match route.client {
+                Some(_) => "waiters: a client took a job",
+                None => "waiters: a handle took a job",
+            });
+        }
+        self.complete(number, reply)
+    }
+
+    /// Watches a query, and moves to another route if one keeps failing.
+    async fn watch_loop(mut self, (query, access): (Query, Access)) {
+        loop {
+            let waiters = self.waiters.clone();
+            let follow = async move |handle: Handle<Subject<Jobs>>| {
+                let mut watch = handle.watch(Question::Machine(query));
+                let mut has_failed = false;
+                loop {
+                    match watch.next().await.and_then(Answer::of_machine) {
+                        Ok(count) => {
+                            waiters.0.borrow_mut().seen.insert((query, access), count);
+                            has_failed = false;
+                        }
+                        Err(error) if error.is_retryable() && !has_failed => has_failed = true,
+                        Err(error) => return Err::<(), _>(error),
+                    }
+                }
+            };
+            let route = self.draw_route(access);
+            drop(self.call(&route, follow).await);
+            SimRuntime::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Adds a job. Waits until the workers empty the queue or leave, and the watchers know it.
+    async fn serve_job(&self, queue: usize) -> Result<(), String> {
+        eventually("no job could be added", async || {
+            let route = Route { node: self.cluster.leader()?, client: None };
+            let command = self.invoke(&route, Command::Put { queue, count: 1 });
+            let number = command.number;
+            let reply = self.call(&route, |handle| handle.write(command)).await;
+            (self.complete(number, reply) == OpOutcome::Ok).then_some(())
+        })
+        .await?;
+
+        eventually(
+            &format!("a job still waits beside a live waiter of queue {queue}"),
+            async || {
+                let is_empty = self.read(Query { queue, count: Count::Waiting }).await? == 0;
+                (is_empty || self.waiters.0.borrow().workers[queue] == 0).then_some(())
+            },
+        )
+        .await?;
+
+        for key @ (query, access) in watchers() {
+            let message =
+                format!("a {access:?} has missed the latest result of watching {query:?}");
+            eventually(&message, async || {
+                let count = self.read(query).await?;
+                (self.waiters.0.borrow().seen.get(&key) == Some(&count)).then_some(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn read(&self, query: Query) -> Option<u64> {
+        let route = Route { node: self.cluster.leader()?, client: None };
+        let answer = self.call(&route, |handle| handle.read(Question::Machine(query))).await;
+        answer.and_then(Answer::of_machine).ok()
+    }
+
+    /// Picks a voter, or any node while all are down.
+    fn draw_route(&mut self, access: Access) -> Route {
+        let mut nodes = Vec::from_iter(self.cluster.voters());
+        if nodes.is_empty() {
+            nodes = self.cluster.all();
+        }
+        nodes.shuffle(&mut self.rng);
+
+        let client = match access {
+            Access::Client => {
+                Some(self.clients.connector(self.waiters.host(), CLIENT_DEADLINE)(&nodes))
+            }
+            Access::Handle => None,
+        };
+        Route { node: nodes[0], client }
+    }
+
+    /// Runs `call` on the route's client, or on the host of its node. Unlike [`Cluster::ask`], this
+    /// has no timeout, and cancels the call if it is dropped.
+    async fn call<T: 'static, F: Future<Output = Result<T, Error>> + 'static>(
+        &self,
+        route: &Route,
+        call: impl FnOnce(Handle<Subject<Jobs>>) -> F,
+    ) -> Result<T, Error> {
+        if let Some(client) = &route.client {
+            return call(client.clone().into()).await;
+        }
+
+        let running = self.cluster.running(route.node);
+        let running = running.ok_or_else(|| Error::Unavailable("the node is down".into()))?;
+        let call = world::on(route.node, move || call(running.handle()));
+        let (mut sender, receiver) = oneshot::channel();
+        world::spawn_on(route.node, async move {
+            let result = match select(pin!(call), pin!(sender.closed())).await {
+                Either::Left((result, _)) => result,
+                Either::Right(_) => return,
+            };
+            drop(sender.send(result));
+        });
+        receiver.await.unwrap_or_else(|_| Err(Error::Unknown("the node died".into())))
+    }
+
+    /// Records an invocation as the harness's, because a run waits for the clients to become idle.
+    fn invoke(&self, route: &Route, command: Command) -> Numbered<Jobs> {
+        let record = self.clients.record();
+        let process = PROCESS_ID_BASE + record.next_number();
+        let op = Op::Write(command.clone());
+        let number =
+            record.invoke(world::HARNESS, process, op, (route.node, RoutingPolicy::Roaming));
+        Numbered { number, command }
+    }
+
+    fn complete(&self, number: u64, reply: Reply) -> OpOutcome {
+        self.clients.record().complete(world::HARNESS, number, reply.map(OpResult::Response))
+    }
+}
+
+async fn wait_and_send(
+    handle: Handle<Subject<Jobs>>,
+    command: Numbered<Jobs>,
+    key: Option<u64>,
+    behaviour: Behaviour,
+) -> Reply {
+    let start = |limit| -> BoxFuture<'static, Reply> {
+        let write = Write::new(&handle, command, Some).wait(limit);
+        match key {
+            Some(key) => Box::pin(write.once(key.to_be_bytes())),
+            None => write.into_future(),
+        }
+    };
+    let time = match behaviour {
+        Behaviour::WaitsFor(limit) => return start(limit).await,
+        Behaviour::CancelsAfter(time) | Behaviour::DiesAfter(time) => time,
+    };
+
+    let mut call = start(LONG_LIMIT);
+    if let Ok(reply) = SimRuntime::timeout(time, &mut call).await {
+        return reply;
+    }
+    if let Behaviour::DiesAfter(_) = behaviour {
+        world::reach("waiters: a worker died");
+        // The call stays alive, but is never polled again.
+        SimRuntime::sleep(DEAD_TIME).await;
+    } else {
+        world::reach("waiters: a worker cancelled its call");
+    }
+    Err(Error::Unknown("the call was dropped".into()))
+}
