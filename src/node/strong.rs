@@ -56,7 +56,7 @@ impl<R: Runtime> StrongControl for Strong<R> {
     fn shutdown(self: Arc<Self>, storage: Arc<StorageHandles>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             self.leadership.transfer_leader_before_shutdown().await;
-            self.ctx.unless_disk_stalls(self.snapshots.checkpoint_before_shutdown()).await;
+            // Take no checkpoint here: it would hide recent commands from the next replay check.
             self.stop().await;
             storage.release::<R>().await;
         })

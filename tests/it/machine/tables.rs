@@ -166,26 +166,26 @@ async fn backup_saves_tables_whose_data_directory_was_deleted() {
     assert_eq!(with_retries(async || restored.handle().read(0).await).await, expected);
 }
 
-/// Shutdown writes a checkpoint, so that a rolling upgrade does not spend time replaying the log.
+/// A checkpoint at shutdown would hide recent commands from the next build's replay check.
 #[tokio::test(start_paused = true)]
-async fn graceful_restart_replays_no_entries() {
+async fn graceful_restart_replays_recent_entries() {
     let dir = tempfile::tempdir().unwrap();
     let mut hosts = Hosts::new(1, Config { command_bytes_max: 4 << 20, ..Config::default() });
     hosts.use_real_disks(dir.path());
     let node = hosts.start::<after::Shop>(1).await;
 
-    // Shutdown skips the checkpoint for less than 1 MiB of changes. Use a single write, because a
-    // periodic checkpoint between several writes could leave less than that.
-    let take = Command::Take(0, "x".repeat(2_000_000));
-    with_retries(async || node.handle().write(take.clone()).await).await;
+    // The next periodic checkpoint is due 5 s after this one, so the write stays unflushed.
+    place_orders(&node.handle(), 1..2).await;
+    node.snapshot().await.unwrap();
+    node.handle().write(Command::Take(0, "x".repeat(2_000_000))).await.unwrap();
     let last = node.status().applied;
 
     node.shutdown().await;
     drop(node);
     let node = hosts.start::<after::Shop>(1).await;
 
-    eventually("the node is the leader", || node.ready().is_ok()).await;
-    assert!(node.status().snapshot >= last, "{:?} {last:?}", node.status());
+    assert!(node.status().snapshot < last, "{:?} {last:?}", node.status());
+    assert_eq!(with_retries(async || node.handle().read(2).await).await.0, 2);
     node.shutdown().await;
 }
 

@@ -100,12 +100,6 @@ impl WriteThrottle {
         }
     }
 
-    /// Whether a checkpoint would noticeably speed up the next startup.
-    pub(crate) fn is_worth_checkpointing(&self) -> bool {
-        let WriteThrottleInner { dirty_bytes, flushing_bytes, .. } = *self.lock();
-        dirty_bytes + flushing_bytes >= SMALL_CHECKPOINT_BYTES
-    }
-
     /// Whether applying must wait for a checkpoint.
     pub(crate) fn is_at_dirty_limit(&self) -> bool {
         let WriteThrottleInner { dirty_bytes, flushing_bytes, .. } = *self.lock();
@@ -238,7 +232,6 @@ mod tests {
             throttle.set_state_bytes(state_bytes);
             assert!(!throttle.add_dirty(threshold - 1, 0));
             assert_eq!(throttle.checkpoint_due_in(9 * SECOND), None);
-            assert!(throttle.is_worth_checkpointing(), "a shutdown still saves the changes");
 
             assert!(throttle.add_dirty(1, 0));
             assert_eq!(throttle.checkpoint_due_in(9 * SECOND), Some(Duration::ZERO));
