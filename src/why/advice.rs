@@ -4,7 +4,7 @@
 //! the details. A peer that rejected a request is running and reachable, so the advice for it must
 //! not blame a hung process or a firewall.
 
-use crate::{error::ErrorCode, status::cause::Cause};
+use crate::{error::ErrorCode, status::cause::Cause, types::ids::NodeId};
 
 /// Returns the advice for a warning that a member raised itself.
 pub(super) fn for_cause(cause: Cause) -> &'static str {
@@ -183,4 +183,10 @@ pub(super) fn for_rpc_error(code: ErrorCode) -> Option<&'static str> {
 /// Returns the advice for the first error code that has any.
 pub(super) fn for_rpc_errors(mut codes: impl Iterator<Item = ErrorCode>) -> Option<&'static str> {
     codes.find_map(for_rpc_error)
+}
+
+/// The first advice for a member that has stopped. A node that refuses to start may hold the only
+/// correct state, and only its own error says so.
+pub(super) fn read_own_error(node: NodeId) -> String {
+    format!("First read node {node}'s own error, if it exited with one, and follow that advice.")
 }

@@ -492,6 +492,7 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
 
         let summary = member_down_summary(view, node);
 
+        let read_error = advice::read_own_error(node);
         let next_step = match code {
             // The node may catch up from the leader's snapshot, and so decide the comparison.
             _ if view.undecided_comparison().is_some() => &format!(
@@ -500,19 +501,21 @@ pub(super) fn member_down(view: &ClusterView<'_>) -> Vec<Finding> {
             ),
             // A replacement needs a majority.
             ErrorCode::NotListening if view.live_voter_count() < view.quorum_size() => {
-                "Start the node again."
+                &format!("{read_error} Start the node again.")
             }
             ErrorCode::NotListening if healing::is_replica(view, node) => &format!(
-                "Start node {node} again. If its disk is lost or its data is unusable, {}.",
+                "{read_error} Start node {node} again. If its disk is lost or its data is \
+                 unusable, {}.",
                 healing::remedy(view, node)
             ),
             ErrorCode::NotListening if !view.voters.contains(&node) => &format!(
-                "Start node {node} again. If its disk is lost, remove it with `sixbells members \
-                 remove`."
+                "{read_error} Start node {node} again. If its disk is lost, remove it with \
+                 `sixbells members remove`."
             ),
             ErrorCode::NotListening => &format!(
-                "Start node {node} again. If its disk is lost, replace it with `sixbells members \
-                 replace`, or use `sixbells members remove` if its replacement is already a voter."
+                "{read_error} Start node {node} again. If its disk is lost, replace it with \
+                 `sixbells members replace`, or use `sixbells members remove` if its replacement \
+                 is already a voter."
             ),
             code => advice::for_rpc_error(code).unwrap_or(
                 "Check that the machine is up, and that no firewall blocks the node's port. If the \

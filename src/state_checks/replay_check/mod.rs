@@ -289,6 +289,8 @@ fn refusal(mode: Mode, recorded: &StateRecord, field: &str, build_id: String) ->
     let reason = format!(
         "this build would rewrite history: replaying the log up to index {} changes the state{}. \
          The data is untouched.\n\
+         - If other members already run this build, this node may hold the only correct state. \
+         Keep its data directory.\n\
          - If you changed a rule, return to the previous build. Then raise `RELEASE` above {}, and \
          apply the new rule only once `at.release()` has reached it{or_snapshot}.\n\
          - If you are rolling back a faulty build, restart only this node with \

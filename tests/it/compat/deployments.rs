@@ -545,6 +545,21 @@ async fn only_member_with_an_edited_rule_rolls_back_while_the_others_serve() {
     }
 }
 
+/// The refusing member may be the only one whose log has exercised the edited rule.
+#[tokio::test(start_paused = true)]
+async fn operator_is_told_to_keep_the_data_of_a_member_that_refuses_a_build() {
+    for mode in MODES {
+        let mut cluster = Deployment::with_sales(mode, build::<original::Shop>).await;
+        cluster.stop(3, Stop::Graceful).await;
+        let error = cluster.start(3, build::<edited::Shop>).await.unwrap_err().to_string();
+        assert!(error.contains("only correct state. Keep its data directory"), "{error}");
+
+        sleep_secs(10).await;
+        let why = cluster.members[&1].why().await;
+        assert!(why.findings[0].next.starts_with("First read node 3's own error"), "{why}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn member_rolls_back_before_its_version_is_active() {
     for mode in MODES {
