@@ -8,6 +8,8 @@
 mod cluster;
 #[path = "../../examples/deploy/bank.rs"]
 mod deploy;
+#[path = "../../examples/deploy/tests.rs"]
+mod deploy_tests;
 #[path = "../../examples/groups.rs"]
 mod groups;
 #[path = "../../examples/lock.rs"]
@@ -19,6 +21,7 @@ mod overload;
 #[path = "../../examples/upgrade.rs"]
 mod upgrade;
 
+use deploy as bank;
 use serde::{Deserialize, Serialize};
 use sixbells::StateMachine;
 use sixbells_jepsen::sim::{Op, Test};

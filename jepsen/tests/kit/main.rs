@@ -8,6 +8,7 @@
 //! - `nemesis`: fault schedules, against a fake cluster.
 //! - `processes`: complete runs on real processes.
 //! - `random`: tests without a generator.
+//! - `rules`: the check for a rule that has changed without a guard.
 //! - `simulation`: determinism, detection of injected bugs, and the `Test` API.
 
 #[cfg(test)]
@@ -27,6 +28,8 @@ mod processes;
 #[cfg(test)]
 mod random;
 mod random_reach;
+#[cfg(test)]
+mod rules;
 #[cfg(test)]
 mod simulation;
 

@@ -152,8 +152,9 @@ fn split_container(value: &[u8]) -> Option<(Token<'_>, Vec<&[u8]>)> {
 }
 
 /// A scalar, or the header of a list or map with its length.
+#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Token<'a> {
+pub enum Token<'a> {
     Nil,
     Bool(bool),
     Int(i128),
@@ -176,7 +177,7 @@ impl Token<'_> {
 }
 
 /// Parses the first token and returns the remaining input.
-pub(crate) fn next_token(bytes: &[u8]) -> Option<(Token<'_>, &[u8])> {
+pub fn next_token(bytes: &[u8]) -> Option<(Token<'_>, &[u8])> {
     let (&marker, rest) = bytes.split_first()?;
 
     // The size of the big-endian number after the marker, which is a value or a length.

@@ -18,7 +18,7 @@ pub(crate) fn method_of<S: StateMachine>(op: &Op<S>) -> String {
     })
 }
 
-fn variant_of<T: Serialize + DeserializeOwned>(request: &T) -> Option<Name> {
+pub(super) fn variant_of<T: Serialize + DeserializeOwned>(request: &T) -> Option<Name> {
     let variants = variants::<T>()?;
 
     // The name is written first, so it does not matter if JSON cannot express the rest.

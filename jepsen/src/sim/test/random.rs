@@ -1,6 +1,6 @@
 //! The methods of [`Test`] for a test without a generator.
 
-use std::{fs, process, sync::Arc, time::Duration};
+use std::{fs, path::Path, process, sync::Arc, time::Duration};
 
 use rand::rngs::SmallRng;
 use sixbells::StateMachine;
@@ -10,7 +10,7 @@ use crate::{
     generator::Op,
     platform::set_variable,
     sim::{
-        random::{Options, Random, quick::QuickRun},
+        random::{Options, Random, quick::QuickRun, rules},
         summary::Summary,
     },
 };
@@ -93,6 +93,35 @@ impl<S: StateMachine> Test<S> {
         let random = self.prepare_generator();
         let summary = self.check_quickly(&random, env_u64("SIXBELLS_SEED").unwrap_or(seed));
         announce(&format!("tested {}\n{summary}", test_name()));
+    }
+
+    /// Checks that no rule has changed without an `at.release()` guard.
+    ///
+    /// The first run records short sequences of commands, and the states that they lead to, in a
+    /// file in `folder`. The file is named after [`RELEASE`](StateMachine::RELEASE). Commit it.
+    /// Every later run replays each file under its release, and must reach the same states. A
+    /// higher `RELEASE` or a new command gets a new file, once the existing ones pass.
+    ///
+    /// [`setup`](Self::setup), [`arguments`](Self::arguments), [`exclude`](Self::exclude) and
+    /// [`without_extremes`](Self::without_extremes) affect only what is recorded. Invariants,
+    /// queries and responses are not checked. A pass is not proof, because no sequence may reach
+    /// the changed rule. [`docs/upgrades.md`] lists what the check misses.
+    ///
+    /// # Panics
+    ///
+    /// Panics with the shortest failing sequence if a state differs, or if a recorded call now
+    /// panics or hangs. Also panics after it has written a file, as a reminder to commit it.
+    ///
+    /// [`docs/upgrades.md`]: https://docs.rs/crate/sixbells/latest/source/docs/upgrades.md
+    #[doc(alias("golden test", "snapshot test", "guard"))]
+    #[track_caller]
+    pub fn check_rules(mut self, folder: impl AsRef<Path>) {
+        let setup = std::mem::take(&mut self.suite.setup);
+        let random = Random::new(self.options(), &setup);
+        match rules::check(folder.as_ref(), random, setup) {
+            Ok(summary) => announce(&format!("checked the rules in {}\n{summary}", test_name())),
+            Err(message) => panic!("{message}"),
+        }
     }
 
     fn options(&mut self) -> &mut Options<S> {
