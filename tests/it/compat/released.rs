@@ -84,7 +84,9 @@ async fn data_of_every_release_is_readable() {
         }
 
         let opened = std::fs::read_dir(dir.path()).unwrap().count();
-        assert!(opened > 0, "{}: there is nothing to open", release.display());
+        // The test kit's own tests replay the recorded rules.
+        let has_rules = release.join("rules").is_dir();
+        assert!(opened > 0 || has_rules, "{}: there is nothing to open", release.display());
         check_fixtures(dir.path()).await;
     }
 }

@@ -1,6 +1,7 @@
 //! Tests `Test::check_rules`: what it catches, what it lets pass, and the life of its files.
 
 mod builds;
+mod fixtures;
 mod options;
 
 use std::{
