@@ -35,7 +35,7 @@ use crate::{
     error::Error,
     machine::{StateMachine, erased::TypedMachine},
     node::offline::inspect::BackupSummary,
-    schema::Schema,
+    schema::{Schema, json::UnsafeIntegers},
     status::{
         strong::Status,
         watch::{AppliedCommand, ChangeBackfill, WatchEvent},
@@ -482,7 +482,10 @@ fn inspect_state(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut input = &contents[..];
     Applier::read_file_header(&mut input).ok()?;
     let mut json = Vec::new();
-    summary.schema.write_json(&mut TokenReader::new(&mut input), &mut json).ok()?;
+    summary
+        .schema
+        .write_json(&mut TokenReader::new(&mut input), UnsafeIntegers::Quoted, &mut json)
+        .ok()?;
     Some(json)
 }
 

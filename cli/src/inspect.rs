@@ -12,12 +12,14 @@ use crate::{
     render::{Progress, one_line, table},
 };
 
-pub(crate) fn print_state(file: &Path) -> anyhow::Result<()> {
+pub(crate) fn print_state(file: &Path, quotes_unsafe_integers: bool) -> anyhow::Result<()> {
+    let write_json =
+        if quotes_unsafe_integers { offline::write_quoted_json } else { offline::write_json };
     let progress = Progress::default();
     // The progress line would overwrite the JSON on a terminal.
     let shows_progress = !io::stdout().is_terminal();
     output::stream(|out| {
-        offline::write_json(file, out, &|done, total| {
+        write_json(file, out, &|done, total| {
             if shows_progress {
                 progress.update(done, total);
             }

@@ -9,7 +9,10 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use sixbells::{At, Builder, Node, Table};
+use sixbells::{
+    At, Builder, Node, Table,
+    offline::{self, BackupState},
+};
 use tempfile::TempDir;
 
 use crate::cluster::{Cluster, assert_exit, eventually, sixbells};
@@ -84,6 +87,42 @@ async fn inspect_shows_the_sizes_and_the_state() {
 
     let state = json!({"texts": {"[1,2]": HOSTILE}, "totals": {"7": 7}});
     assert_eq!(run_json(&["inspect", &file, "--state"]), [state]);
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Numbers {
+    ids: BTreeMap<u64, u64>,
+    balances: Vec<i64>,
+    wide: (u128, i128, u128),
+}
+
+#[sixbells::state_machine]
+impl Numbers {
+    pub(crate) fn clear(&mut self) {
+        self.ids.clear();
+    }
+}
+
+#[test]
+fn inspect_can_quote_the_integers_that_jq_would_round() {
+    const SAFE: i64 = (1 << 53) - 1;
+    let dir = TempDir::new().unwrap();
+    let file = path(&dir, "backup");
+    let numbers = Numbers {
+        ids: [(1 << 53, 1 << 53)].into(),
+        balances: vec![SAFE, -SAFE, -SAFE - 1],
+        wide: (1 << 53, -1 << 53, 7),
+    };
+    offline::save(BackupState::new(numbers), &file).unwrap();
+
+    let expected = json!({
+        "ids": {"9007199254740992": "9007199254740992"},
+        "balances": [SAFE, -SAFE, "-9007199254740992"],
+        "wide": ["9007199254740992", "-9007199254740992", 7],
+    });
+    assert_eq!(run_json(&["inspect", &file, "--state", "--quote-unsafe-integers"]), [expected]);
+    assert_eq!(run_json(&["inspect", &file, "--state"])[0]["balances"][2], -SAFE - 1);
+    assert_exit(sixbells(&["inspect", &file, "--quote-unsafe-integers"]), 2);
 }
 
 #[tokio::test]

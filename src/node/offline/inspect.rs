@@ -15,7 +15,7 @@ use crate::{
     command::{applier::Applier, trailer::SavedTrailer},
     encoding::payload::{Encoding, Token, token_reader::TokenReader},
     error::StartError,
-    schema::Schema,
+    schema::{Schema, json::UnsafeIntegers},
     storage::{Backup, DiskReader, backup},
     transport::transfer::backup::Progress,
     types::time::Time,
@@ -85,6 +85,24 @@ pub fn write_json(
     out: &mut dyn Write,
     progress: Progress<'_>,
 ) -> Result<(), StartError> {
+    write_state(path, UnsafeIntegers::Plain, out, progress)
+}
+
+/// Like [`write_json`], but writes the integers that JavaScript would round as strings.
+pub fn write_quoted_json(
+    path: &Path,
+    out: &mut dyn Write,
+    progress: Progress<'_>,
+) -> Result<(), StartError> {
+    write_state(path, UnsafeIntegers::Quoted, out, progress)
+}
+
+fn write_state(
+    path: &Path,
+    integers: UnsafeIntegers,
+    out: &mut dyn Write,
+    progress: Progress<'_>,
+) -> Result<(), StartError> {
     let mut file = TrackedFile::open(path, 3, progress)?;
     let summary = file.summarize()?;
     if summary.state.is_none() {
@@ -96,7 +114,7 @@ pub fn write_json(
 
     let written = backup::read_state(&mut file, &summary.backup, |input| {
         Applier::read_file_header(input)?;
-        summary.schema.write_json(&mut TokenReader::new(input), out)
+        summary.schema.write_json(&mut TokenReader::new(input), integers, out)
     });
     written.map_err(|e| StartError::io(format!("print the state of {}", path.display()), e))?;
     progress(file.len, file.len);
