@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use serde::Serialize;
-use serde_json::value::RawValue;
+use serde_json::{Value, value::RawValue};
 use sixbells::offline::{LogReader, LoggedCommand};
 
 use crate::{Cli, output, render::one_line};
@@ -19,6 +19,8 @@ struct Line {
     #[serde(skip_serializing_if = "Option::is_none")]
     arguments: Option<Box<RawValue>>,
     request: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
     known_committed: bool,
 }
 
@@ -44,19 +46,27 @@ impl Line {
             method: command.method,
             arguments: command.arguments.map(RawValue::from_string).transpose()?,
             request: format!("{:032x}", command.request),
+            key: command.key.map(key_text),
             known_committed: command.is_committed,
         })
     }
 
     fn to_text(&self) -> String {
+        let key = self.key.as_deref().map(|key| format!("  key={}", Value::from(key)));
         format!(
-            "{}  {}  {}  {}  {}{}",
+            "{}  {}  {}  {}  {}{}{}",
             self.position,
             self.time.as_deref().unwrap_or("-"),
             one_line(self.method.as_deref().unwrap_or("-")),
             self.arguments.as_deref().map_or("-", RawValue::get),
             self.request,
+            key.unwrap_or_default(),
             if self.known_committed { "" } else { "  (not known to be committed)" }
         )
     }
+}
+
+/// Returns a key as text. A binary key is escaped, so that different keys look different.
+fn key_text(key: Vec<u8>) -> String {
+    String::from_utf8(key).unwrap_or_else(|error| error.as_bytes().escape_ascii().to_string())
 }

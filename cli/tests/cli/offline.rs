@@ -163,6 +163,7 @@ async fn log_lists_the_commands_of_a_running_or_stopped_node() {
     assert_eq!([&note["method"], &clear["method"]], ["add_note", "clear"]);
     assert_eq!(note["arguments"], json!({"text": HOSTILE, "total": 7}));
     assert_eq!(note["request"].as_str().unwrap().len(), 32);
+    assert_eq!((&note["key"], clear.get("key")), (&json!("k".repeat(200)), None));
     assert_eq!([&note["known_committed"], &clear["known_committed"]], [true, false]);
     assert!(run(&["log", "--data-dir", &data]).ends_with("(not known to be committed)\n"));
 
@@ -170,8 +171,23 @@ async fn log_lists_the_commands_of_a_running_or_stopped_node() {
     let before = contents(dir.path());
     let text = run(&["log", "--data-dir", &data]);
     assert!(text.starts_with(&format!("{position}  {}  add_note", note["time"].as_str().unwrap())));
+    assert!(text.contains(&format!("  key=\"{}\"\n", "k".repeat(200))), "{text}");
     assert!(text.lines().count() == 2 && !text.contains("committed"), "{text}");
     assert!(contents(dir.path()) == before, "the directory has changed");
+}
+
+#[tokio::test]
+async fn log_escapes_hostile_and_binary_keys() {
+    let dir = TempDir::new().unwrap();
+    let (node, _) = start_with_note(&dir).await;
+    let notes = NotesHandle::from(node.handle());
+    notes.clear().once(HOSTILE).await.unwrap();
+    notes.clear().once(b"a\xff").await.unwrap();
+
+    let data = path(&dir, "data");
+    let lines = run_json(&["log", "--data-dir", &data, "--json"]);
+    assert_eq!([&lines[1]["key"], &lines[2]["key"]], [HOSTILE, "a\\xff"]);
+    assert_eq!(run(&["log", "--data-dir", &data]).lines().count(), 3);
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use std::{io, path::Path};
 
 use crate::{
-    command::batch::position,
+    command::{batch::position, proposal::ProposalKind},
     error::StartError,
     runtime::TokioRuntime,
     schema::Schema,
@@ -25,6 +25,8 @@ pub struct LoggedCommand {
     pub arguments: Option<String>,
     /// The request ID.
     pub request: u128,
+    /// The idempotency key, which a retry shares with its original.
+    pub key: Option<Vec<u8>>,
     /// Whether the directory records the command as committed.
     pub is_committed: bool,
 }
@@ -73,12 +75,17 @@ impl LogReader {
         let commands = batch.proposals().enumerate().filter(|(_, proposal)| proposal.is_command());
         let commands = commands.map(|(nth, proposal)| {
             let (method, arguments) = self.schema.describe_command(proposal.command());
+            let key = match proposal.kind() {
+                ProposalKind::Keyed { key, .. } => Some(key.to_vec()),
+                _ => None,
+            };
             LoggedCommand {
                 position: position(index, nth),
                 time: batch.time(),
                 method,
                 arguments,
                 request: proposal.request_id(),
+                key,
                 is_committed: self.wal.state.is_committed(index),
             }
         });
