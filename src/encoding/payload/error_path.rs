@@ -1,11 +1,14 @@
-//! Finds the path to the field at which decoding a MessagePack state failed.
+//! Finds the path to the field at which decoding a MessagePack state failed, or changed a value.
 //!
 //! [`PathTracker`] follows the bytes that the decoder consumes. Wrapping the deserializer instead
 //! would compile a second decoder for every state type, only to improve an error message.
 
-use std::io;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
-use super::msgpack::{Token, next_token};
+use super::msgpack::{Token, next_token, skip_first_value, split_container};
 
 /// The number of characters of a map key that a path shows.
 const KEY_CHARS_MAX: usize = 40;
@@ -61,12 +64,21 @@ impl<'a> PathTracker<'a> {
         self.partial_token.push(byte);
         let Some((token, _)) = next_token(&self.partial_token) else { return };
 
-        // A map alternates keys and values, so its first, third, fifth... item is a key.
-        if let Some(Container { key: Some(key), items_started: started, .. }) =
-            self.containers.last_mut()
-            && *started % 2 == 1
-        {
-            *key = display_key(token);
+        // A map alternates keys and values, so its first, third, fifth... item is a key. The parts
+        // of a key such as a tuple are listed with commas.
+        let is_in_key = |it: &Container| it.key.is_some() && it.items_started % 2 == 1;
+        if let Some(depth) = self.containers.iter().position(is_in_key) {
+            let starts_key = depth + 1 == self.containers.len();
+            let key = self.containers[depth].key.get_or_insert_default();
+            if starts_key {
+                key.clear();
+            }
+            if !matches!(token, Token::List(_) | Token::Map(_)) && key.len() <= KEY_CHARS_MAX {
+                if !key.is_empty() {
+                    key.push(',');
+                }
+                key.push_str(&display_key(token));
+            }
         }
 
         match token {
@@ -88,6 +100,44 @@ impl io::Read for PathTracker<'_> {
         let count = self.input.read(buffer)?;
         buffer[..count].iter().for_each(|byte| self.on_byte(*byte));
         Ok(count)
+    }
+}
+
+/// Returns the path of the first value in the state `saved` that `reencoded` does not have. Other
+/// data may follow the state. The order of maps and lists is ignored, because a hash map or a hash
+/// set has another in every copy.
+pub(crate) fn changed_path(saved: &[u8], reencoded: &[u8]) -> Option<String> {
+    let saved = &saved[..saved.len() - skip_first_value(saved)?.len()];
+    let changed = first_change(saved, reencoded)?;
+
+    // Track the input through the first token of the changed value.
+    let start = changed.as_ptr().addr() - saved.as_ptr().addr();
+    let (_, rest) = next_token(&saved[start..])?;
+    let mut input = &saved[..saved.len() - rest.len()];
+    let mut tracker = PathTracker::new(&mut input);
+    io::copy(&mut tracker, &mut io::sink()).ok()?;
+    Some(tracker.path(usize::MAX))
+}
+
+/// Returns the innermost part of `old` that differs in `new`.
+fn first_change<'a>(old: &'a [u8], new: &[u8]) -> Option<&'a [u8]> {
+    if old == new {
+        return None;
+    }
+    match (split_container(old), split_container(new)) {
+        (Some((Token::Map(_), old)), Some((Token::Map(_), new))) => {
+            let new = BTreeMap::from_iter(new.chunks_exact(2).map(|entry| (entry[0], entry[1])));
+            old.chunks_exact(2).find_map(|entry| match new.get(entry[0]) {
+                Some(value) => first_change(entry[1], value),
+                None => Some(entry[1]),
+            })
+        }
+        (Some((Token::List(len), old)), Some((Token::List(new_len), new))) if len == new_len => {
+            let kept = BTreeSet::from_iter(new.iter().copied());
+            let mut changed = old.into_iter().zip(new).filter(|(old, _)| !kept.contains(old));
+            changed.find_map(|(old, new)| first_change(old, new))
+        }
+        _ => Some(old),
     }
 }
 

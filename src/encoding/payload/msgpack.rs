@@ -138,7 +138,7 @@ pub(super) fn schema_tolerant_hash(bytes: &[u8], depth_left: usize) -> Option<(u
 }
 
 /// Splits a list or map into its header and items. A map's keys and values alternate.
-fn split_container(value: &[u8]) -> Option<(Token<'_>, Vec<&[u8]>)> {
+pub(super) fn split_container(value: &[u8]) -> Option<(Token<'_>, Vec<&[u8]>)> {
     let (header @ (Token::List(_) | Token::Map(_)), mut rest) = next_token(value)? else {
         return None;
     };

@@ -9,6 +9,7 @@ use crate::{
     command::{
         applier::Applier, backup::ExportedState, batch::POSITION_BITS, version::ClusterVersion,
     },
+    encoding::payload::{Encoding, changed_path},
     error::StartError,
     machine::erased::{DynStateMachine, MachineVtable, catch_panic},
     storage::{Backup, backup::NewBackup},
@@ -69,9 +70,39 @@ fn write(
     // The log did not have this state at `index`. Term 0 keeps a rewind from continuing from it.
     let last = LogId { term: 0, index };
     let encoding = applier.version().unwrap_or(ClusterVersion::LEGACY).encoding;
+    let initial = applier.machine().initial_state();
+    let locate = |input: &mut dyn io::Read| locate_bad_value(&*initial, encoding, input);
+
     // A table panics if one of its rows is unreadable.
-    let written = catch_panic(|| out.write(cluster, last, encoding, ExportedState(applier)));
+    let written =
+        catch_panic(|| out.write(cluster, last, encoding, ExportedState(applier), locate));
     written.map_err(io::Error::other).flatten().map_err(write_error)
+}
+
+/// Returns the path, such as `users.7.email`, of a value in a saved state that `machine` rejects or
+/// changes when it reads it. The path has the row's key, so only an offline tool may show it.
+fn locate_bad_value(
+    machine: &dyn DynStateMachine,
+    encoding: Encoding,
+    input: &mut dyn io::Read,
+) -> Option<String> {
+    // Bincode has neither field names nor a structure to follow.
+    if encoding != Encoding::MessagePack {
+        return None;
+    }
+    let mut saved = Vec::new();
+    Applier::read_file_header(input).ok()?;
+    input.read_to_end(&mut saved).ok()?;
+
+    let path = match machine.read(encoding, &mut &saved[..]) {
+        Ok(copy) => {
+            let mut reencoded = Vec::new();
+            copy.save(encoding, &mut reencoded).ok()?;
+            changed_path(&saved, &reencoded)?
+        }
+        Err(_) => machine.decode_error_path(encoding, &mut &saved[..]),
+    };
+    (!path.is_empty()).then_some(path)
 }
 
 fn write_error(error: io::Error) -> StartError {

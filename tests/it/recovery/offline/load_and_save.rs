@@ -1,10 +1,13 @@
 //! Tests exporting a state from a backup, and importing one.
 
-use std::fs;
+use std::{
+    collections::{HashMap, HashSet},
+    fs,
+};
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    Config, StateMachine,
+    Config, StateMachine, Table,
     offline::{self, BackupState},
 };
 use tempfile::TempDir;
@@ -102,4 +105,59 @@ fn failed_save_changes_no_file() {
     fs::write(&file, "precious").unwrap();
     assert_fails(offline::save(BackupState::new(Ambiguous::default()), &file), "already exists");
     assert_eq!(fs::read_to_string(&file).unwrap(), "precious");
+}
+
+/// An address that is rejected without an `@`, and is changed to lower case, when it is read.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+struct Email(String);
+
+impl TryFrom<String> for Email {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        if text.contains('@') { Ok(Self(text.to_lowercase())) } else { Err("not an address") }
+    }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct User {
+    /// Has another order in each copy, which is no change.
+    roles: HashSet<u8>,
+    email: Email,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Directory {
+    guests: HashMap<(u64, String), User>,
+    users: Table<u64, User>,
+}
+
+#[sixbells::state_machine]
+impl Directory {
+    pub(crate) fn clear(&mut self) {
+        self.users.clear();
+    }
+}
+
+#[test]
+fn failed_save_names_the_field_and_the_key() {
+    let dir = TempDir::new().unwrap();
+    let save = |state| offline::save(BackupState::new(state), dir.path().join("backup"));
+    let user = |email: &str| User { roles: (0..9).collect(), email: Email(email.into()) };
+    let valid = Directory {
+        guests: (0..50).map(|id| ((id, "eu".into()), user("a@b"))).collect(),
+        users: (0..50).map(|id| (id, user("a@b"))).collect(),
+    };
+
+    for email in ["nobody", "A@b"] {
+        let mut state = valid.clone();
+        state.users.insert(37, user(email));
+        assert_fails(save(state), "`users.37.email`");
+
+        let mut state = valid.clone();
+        state.guests.insert((37, "eu".into()), user(email));
+        assert_fails(save(state), "`guests.37,eu.email`");
+    }
+    save(valid).unwrap();
 }
