@@ -51,14 +51,16 @@ async fn main() -> anyhow::Result<()> {
     users.add(4, "Di".into()).await?;
     println!("after the mistake: {:?}", users.all().await?);
 
-    // Copy the data directory while its node is not running.
+    // Copy the data directory. The manual shows how to do that while the node is running.
     node.shutdown().await;
     let copied = std::process::Command::new("cp").arg("-R").args([&data, &copy]).status()?;
     anyhow::ensure!(copied.success(), "cannot copy the data directory");
     let node = builder.start().await?;
 
     // Undo: rebuild the state before the mistake, and send its rows to the live cluster.
-    offline::rewind::<Users>(copy, mistake, None, &rewound)?;
+    if let Some(reason) = offline::rewind::<Users>(copy, mistake, None, &rewound)?.unverified {
+        println!("the rewind is unverified, because {reason}");
+    }
     let users = UsersHandle::from(node.handle());
     for (id, name) in offline::load::<Users>(rewound)?.state.names {
         users.add(id, name).await?;

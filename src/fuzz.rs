@@ -476,6 +476,7 @@ fn inspect_state(bytes: &[u8]) -> Option<Vec<u8>> {
         last: LogId::default(),
         encoding: Encoding::default(),
         bytes: 0,
+        unverified: None,
     };
     let summary = BackupSummary::read(info, &mut &contents[..]).ok()?;
 

@@ -344,7 +344,13 @@ pub(crate) fn backup_seeds() -> Vec<Vec<u8>> {
     let wrap = |snapshot: Vec<u8>| {
         let last = LogId { term: 2, index: 9 };
         let bytes = snapshot.len() as u64;
-        let info = Backup { cluster: "c".into(), last, encoding: Encoding::Bincode, bytes };
+        let info = Backup {
+            cluster: "c".into(),
+            last,
+            encoding: Encoding::Bincode,
+            bytes,
+            unverified: None,
+        };
         let trailer = backup::encode_trailer(&info).expect("the info's length fits in a u32");
         [snapshot, trailer].concat()
     };

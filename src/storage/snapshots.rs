@@ -830,7 +830,7 @@ fn read_header(reader: &mut dyn DiskReader) -> io::Result<(SnapshotLayout, u32)>
 }
 
 /// Reads the metadata. `body_len` is the snapshot's length without the trailer.
-fn read_meta(reader: &mut dyn DiskReader, body_len: u64) -> io::Result<SnapshotMeta> {
+pub(super) fn read_meta(reader: &mut dyn DiskReader, body_len: u64) -> io::Result<SnapshotMeta> {
     let (_, length) = read_header(reader)?;
     if HEADER_BYTES + u64::from(length) > body_len {
         let reason = format!("the metadata ({length} bytes) extends past the end of the file");

@@ -57,8 +57,10 @@ pub(crate) fn rewind(
     // Create the file first, so that a bad path fails before a long replay.
     let out = NewBackup::create(file).map_err(write_error)?;
     let copy = DataCopy::open(machine, dir)?;
+    let unverified = copy.verify(position, base)?;
     let applier = copy.state_before(position, base)?;
-    write(out, copy.identity.cluster.clone(), position >> POSITION_BITS, applier)
+    let info = write(out, copy.identity.cluster.clone(), position >> POSITION_BITS, applier)?;
+    Ok(Backup { unverified, ..info })
 }
 
 fn write(

@@ -17,6 +17,7 @@
 //! - The check precedes every write that could keep the previous build from starting again.
 //! - If the check cannot be made, the node starts. The exception is a [`RebuildCheck`].
 
+mod offline;
 mod rebuild;
 mod recorder;
 mod running_build;
@@ -41,7 +42,11 @@ use crate::{
     types::ids::LogId,
 };
 
-pub(crate) use self::{rebuild::RebuildCheck, recorder::LiveState};
+pub(crate) use self::{
+    offline::{Comparison, compare_with_record},
+    rebuild::RebuildCheck,
+    recorder::LiveState,
+};
 
 /// The environment variable that lists the builds whose replay is accepted.
 const ACCEPT_ENV: &str = "SIXBELLS_ACCEPT_REPLAY";

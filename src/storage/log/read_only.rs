@@ -113,8 +113,8 @@ fn allow_for_running_node(dir: &Path, error: StartError) -> StartError {
         }
         error => return error,
     };
-    let advice = "a running node may be changing the log. Read a copy of the data directory that \
-                  was taken while its node was stopped. If this is such a copy, use another \
-                  member's";
+    let advice = "a running node may be changing the log. Read a copy of the data directory. If \
+                  this is a copy, copy the directory again, and if this error repeats, copy \
+                  another member's";
     StartError::io(context, io::Error::other(advice))
 }

@@ -149,6 +149,7 @@ impl<R: Runtime> SnapshotService<R> {
                 last: meta.last.unwrap_or_default(),
                 encoding: self.ctx.state.version().unwrap_or(ClusterVersion::LEGACY).encoding,
                 bytes: *bytes,
+                unverified: None,
             };
             match R::blocking(move || file.reader()).await.and_then(|opened| opened) {
                 Ok(reader) => return Ok((info, reader)),

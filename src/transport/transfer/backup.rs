@@ -298,8 +298,13 @@ mod tests {
             .build(SnapshotMeta { last: Some(last), membership: Bytes::new() }, state)
             .unwrap();
         let content = file.reader().unwrap().read_chunk(usize::MAX).unwrap();
-        let meta =
-            Backup { cluster: String::new(), last, encoding: Encoding::Bincode, bytes: file.bytes };
+        let meta = Backup {
+            cluster: String::new(),
+            last,
+            encoding: Encoding::Bincode,
+            bytes: file.bytes,
+            unverified: None,
+        };
 
         // The request for offset 3 is repeated, and the rest of that chunk follows in parts.
         let streams = BackupStreams::<TokioRuntime>::default();

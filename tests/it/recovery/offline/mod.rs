@@ -3,13 +3,16 @@
 mod inspect;
 mod load_and_save;
 mod log;
+mod random_rewinds;
 mod rewind;
+mod rewind_builds;
+mod torn_copies;
 
 use std::{
     cell::Cell,
     collections::BTreeMap,
     fmt::Debug,
-    fs,
+    fs, mem,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -17,7 +20,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use sixbells::{
     At, Config, LogEngine, StartError, StateMachine, Table, Time,
-    offline::{LogReader, LoggedCommand},
+    offline::{self, LogReader, LoggedCommand},
     storage::{Disk, LogId, LogStore, OsDisk, open_log},
 };
 use tempfile::TempDir;
@@ -27,6 +30,8 @@ use crate::support::{Cluster, Hosts, eventually, tar, with_retries};
 thread_local! {
     /// Makes every command panic, as another build might.
     static PANICS: Cell<bool> = const { Cell::new(false) };
+    /// Makes every timer count twice, as a build with an edited rule might.
+    static HAS_EDITED_RULE: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Counts the leases on each key, until the latest one expires.
@@ -74,7 +79,7 @@ impl<const RELEASE: u32> StateMachine for Leases<RELEASE> {
     }
 
     fn tick(&mut self, at: &At) {
-        self.ticks += 1;
+        self.ticks += if HAS_EDITED_RULE.get() { 2 } else { 1 };
         self.expiry.retain(|_, expiry| *expiry > at.time());
         self.counts.retain(|key, _| self.expiry.contains_key(key));
     }
@@ -84,28 +89,71 @@ impl<const RELEASE: u32> StateMachine for Leases<RELEASE> {
     }
 }
 
+/// A build that lacks the fields of [`Leases`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Forgetful {
+    ticks: u64,
+}
+
+impl StateMachine for Forgetful {
+    const RELEASE: u32 = 1;
+
+    type Command = (u64, u64);
+    type Response = ();
+    type Query = ();
+    type Answer = ();
+
+    fn data_name() -> &'static str {
+        "Leases"
+    }
+
+    fn apply(&mut self, _: (u64, u64)) {}
+    fn query(&self, (): ()) {}
+}
+
 const HOUR_MS: u64 = 3_600_000;
 
 /// Three nodes with real files. Their logs are in memory, so that the clock can be paused.
-struct Production {
-    cluster: Cluster<Leases>,
+struct Production<S: StateMachine = Leases> {
+    name: String,
+    cluster: Cluster<S>,
     dir: TempDir,
 }
 
 impl Production {
     async fn start(name: &str) -> Self {
-        let dir = TempDir::new().unwrap();
-        let mut cluster = Cluster::on(Hosts::new(3, Config::default()));
-        cluster.use_real_disks(dir.path());
-        for id in 1..=3 {
-            cluster.start_with(id, cluster.builder(id).cluster(name)).await.unwrap();
-        }
-        with_retries(async || cluster.node(1).handle().read(()).await).await;
-        Self { cluster, dir }
+        Self::start_build(name).await
     }
 
     async fn write(&self, key: u64) -> Seen {
         self.cluster.node(1).handle().write((key, HOUR_MS)).await.unwrap()
+    }
+}
+
+impl<S: StateMachine> Production<S> {
+    async fn start_build(name: &str) -> Self {
+        let dir = TempDir::new().unwrap();
+        let mut hosts = Hosts::new(3, Config::default());
+        hosts.use_real_disks(dir.path());
+        Self::start_on(hosts, dir, name).await
+    }
+
+    async fn start_on(hosts: Hosts, dir: TempDir, name: &str) -> Self {
+        let mut cluster = Cluster::on(hosts);
+        for id in 1..=3 {
+            cluster.start_with(id, cluster.builder(id).cluster(name)).await.unwrap();
+        }
+        with_retries(async || cluster.node(1).read_with(|_| ()).await).await;
+        Self { name: name.into(), cluster, dir }
+    }
+
+    /// Stops any running nodes, and starts all of them with the build `T`.
+    async fn deploy<T: StateMachine>(mut self) -> Production<T> {
+        if !self.cluster.nodes.is_empty() {
+            self.stop().await;
+        }
+        let hosts = mem::replace(&mut *self.cluster, Hosts::new(0, Config::default()));
+        Production::start_on(hosts, self.dir, &self.name).await
     }
 
     /// Takes a backup on node `id`, which also moves that node's snapshot.
@@ -141,6 +189,45 @@ impl Production {
         log.save_committed(original.state().committed.unwrap());
         copy
     }
+}
+
+/// The outcome of a rewind that has written its backup.
+#[derive(Debug)]
+struct Rewound<S> {
+    state: S,
+    unverified: Option<String>,
+}
+
+fn try_rewind<S: StateMachine>(
+    copy: &TempDir,
+    position: u64,
+    base: Option<&Path>,
+) -> Result<Rewound<S>, StartError> {
+    let dir = TempDir::new().unwrap();
+    let file = dir.path().join("rewound");
+    let result = offline::rewind::<S>(copy, position, base, &file);
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), usize::from(result.is_ok()));
+    let unverified = result?.unverified;
+    Ok(Rewound { state: offline::load::<S>(file).unwrap().state, unverified })
+}
+
+/// Returns the state before `position`, and asserts that the rewind has verified it.
+fn rewind<const RELEASE: u32>(
+    copy: &TempDir,
+    position: u64,
+    base: Option<&Path>,
+) -> Result<String, StartError> {
+    let rewound = try_rewind::<Leases<RELEASE>>(copy, position, base)?;
+    assert_eq!(rewound.unverified, None);
+    Ok(rewound.state.query(()))
+}
+
+/// Asserts that a rewind is unverified because of `cause`, and returns its state.
+#[track_caller]
+fn assert_unverified<S>(result: Result<Rewound<S>, StartError>, cause: &str) -> S {
+    let Rewound { state, unverified } = result.unwrap();
+    assert!(unverified.as_ref().is_some_and(|reason| reason.contains(cause)), "{unverified:?}");
+    state
 }
 
 fn index_of(position: u64) -> u64 {

@@ -1,97 +1,15 @@
 //! Tests that a rewind yields a state that the cluster had, or fails.
 
-use std::{env, fs, path::Path, time::Duration};
+use std::fs;
 
-use rand::{RngExt, SeedableRng, rngs::StdRng};
-use serde::{Deserialize, Serialize};
-use sixbells::{
-    Config, LogEngine, StartError, StateMachine, offline,
-    runtime::{AsyncRuntime, TokioRuntime},
-};
+use sixbells::{Config, LogEngine, StartError, StateMachine, offline};
 use tempfile::TempDir;
 
 use super::{
-    HOUR_MS, Leases, PANICS, Production, Seen, assert_fails, edit_log, index_of, logged_commands,
-    purge_through,
+    Forgetful, HAS_EDITED_RULE, HOUR_MS, Leases, PANICS, Production, Seen, assert_fails,
+    assert_unverified, edit_log, index_of, logged_commands, purge_through, rewind, try_rewind,
 };
-use crate::support::{Cluster, Hosts, real_time, sleep_secs, with_retries};
-
-fn rewind<const RELEASE: u32>(
-    copy: &TempDir,
-    position: u64,
-    base: Option<&Path>,
-) -> Result<String, StartError> {
-    let dir = TempDir::new().unwrap();
-    let file = dir.path().join("rewound");
-    let result = offline::rewind::<Leases<RELEASE>>(copy, position, base, &file);
-    assert_eq!(fs::read_dir(&dir).unwrap().count(), usize::from(result.is_ok()));
-    result.map(|_| offline::load::<Leases<RELEASE>>(file).unwrap().state.query(()))
-}
-
-/// Runs batches, retries, pauses and leader changes, and returns what each command saw.
-async fn run_random_steps(cluster: &Cluster<Leases>, rng: &mut StdRng) -> Vec<Seen> {
-    let client = cluster.client::<Leases>();
-    let mut history = Vec::new();
-    for _ in 0..4 {
-        let count = rng.random_range(2..4);
-        let batch = (0..count).map(|_| (rng.random_range(0..6), rng.random_range(0..4) * 300));
-        history.extend(client.write_many(batch).await.into_iter().map(Result::unwrap));
-
-        let key = rng.random::<u64>().to_string();
-        let command = (rng.random_range(0..9), HOUR_MS);
-        let seen = client.write_once(&key, command).await.unwrap();
-
-        let leader = cluster.leader().await;
-        let successor = cluster.others(leader)[rng.random_range(0..2)];
-        match rng.random_range(0..3) {
-            0 => TokioRuntime::sleep(Duration::from_millis(rng.random_range(0..900))).await,
-            1 => cluster.node(leader).transfer_leadership(successor).await.unwrap(),
-            _ => {
-                // The old leader logs a command, which its successor truncates.
-                cluster.isolate(leader);
-                cluster.node(leader).handle().write((99, HOUR_MS)).await.unwrap_err();
-                cluster.network.heal();
-                with_retries(async || cluster.node(leader).handle().read(()).await).await;
-            }
-        }
-        assert_eq!(client.write_once(&key, command).await.unwrap(), seen);
-        history.push(seen);
-    }
-    history
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "slow: run by .ci/run"]
-async fn random_histories_rewind_to_the_states_that_the_cluster_had() {
-    let first = env::var("SIXBELLS_FIRST_SEED").map_or(0, |seed| seed.parse().unwrap());
-    let count = if env::var("SIXBELLS_LONG").is_ok_and(|value| value == "1") { 30 } else { 2 };
-    for seed in first..first + count {
-        println!("SIXBELLS_FIRST_SEED={seed} cargo test --test it -- --ignored random_histories");
-        let mut rng = StdRng::seed_from_u64(seed);
-        let mut production = Production::start("sixbells").await;
-        let early = run_random_steps(&production.cluster, &mut rng).await;
-        let base = production.backup(1, "base").await;
-        let late = run_random_steps(&production.cluster, &mut rng).await;
-        production.backup(2, "too new").await;
-        assert!(production.cluster.node(1).read_with(|leases| leases.ticks).await.unwrap() > 0);
-        production.stop().await;
-
-        // Start from the initial state, from a checkpoint, and from a backup.
-        let copies = [1, 2, 3].map(|id| production.copy(id));
-        for seen in &early {
-            assert_eq!(rewind::<1>(&copies[2], seen.position, None).unwrap(), seen.state);
-        }
-        let logged = logged_commands(copies[0].path()).unwrap();
-        assert!(logged.len() > early.len() + late.len(), "the log has no retries");
-        for (copy, base) in copies.iter().zip([None, Some(&*base)]) {
-            purge_through(copy, index_of(early[rng.random_range(0..early.len())].position));
-            for seen in &late {
-                assert!(logged.iter().any(|command| command.position == seen.position));
-                assert_eq!(rewind::<1>(copy, seen.position, base).unwrap(), seen.state);
-            }
-        }
-    }
-}
+use crate::support::{Cluster, Hosts, real_time, sleep_secs};
 
 #[tokio::test(start_paused = true)]
 async fn rewind_cuts_inside_a_batch_and_fires_no_later_timer() {
@@ -174,6 +92,106 @@ async fn base_of_another_cluster_is_refused() {
     }
 }
 
+/// The log has no entry of the base left to compare, and no record could expose the difference.
+#[tokio::test(start_paused = true)]
+async fn foreign_base_is_refused_even_if_it_ends_at_the_purge_point() {
+    let other = Production::start("sixbells").await;
+    other.write(9).await;
+    let foreign = other.backup(1, "base").await;
+
+    let mut production = Production::start("sixbells").await;
+    production.write(1).await;
+    let base = production.backup(1, "base").await;
+    let Seen { position, state } = production.write(2).await;
+    production.stop().await;
+
+    let [last, foreign_last] =
+        [&base, &foreign].map(|file| offline::summarize(file, &|_, _| {}).unwrap().backup.last);
+    assert_eq!(last, foreign_last);
+    let copy = production.copy(1);
+    purge_through(&copy, last.index);
+    assert_eq!(rewind::<1>(&copy, position, Some(&base)).unwrap(), state);
+
+    fs::remove_file(copy.path().join("state-hash")).unwrap();
+    assert_fails(rewind::<1>(&copy, position, Some(&foreign)), "with the same name");
+}
+
+#[tokio::test(start_paused = true)]
+async fn base_needs_neither_the_snapshot_nor_the_tables() {
+    let mut production = Production::start("sixbells").await;
+    production.write(1).await;
+    let base = production.backup(1, "base").await;
+    let Seen { position, state } = production.write(2).await;
+    production.stop().await;
+
+    let copy = production.copy(1);
+    fs::write(copy.path().join("tables"), [1; 9_000]).unwrap();
+    assert_fails(rewind::<1>(&copy, position, None), "copy the directory again");
+    assert_eq!(rewind::<1>(&copy, position, Some(&base)).unwrap(), state);
+}
+
+#[tokio::test(start_paused = true)]
+async fn position_of_a_retry_is_refused() {
+    let mut production = Production::start("sixbells").await;
+    let client = production.cluster.client::<Leases>();
+    let original = client.write_once("job-7", (1, HOUR_MS)).await.unwrap();
+    client.write_once("job-7", (1, HOUR_MS)).await.unwrap();
+    production.write(2).await;
+    production.stop().await;
+
+    let copy = production.copy(1);
+    let [first, retry, unkeyed] = &logged_commands(copy.path()).unwrap()[..] else { panic!() };
+    assert_eq!(first.key.as_deref(), Some(&b"job-7"[..]));
+    assert_eq!((&retry.key, &unkeyed.key), (&first.key, &None));
+    assert_eq!(rewind::<1>(&copy, first.position, None).unwrap(), original.state);
+    assert_fails(rewind::<1>(&copy, retry.position, None), "it is a retry");
+}
+
+#[tokio::test(start_paused = true)]
+async fn edited_rule_is_refused_until_the_record_is_deleted() {
+    let mut production = Production::start("sixbells").await;
+    let base = production.backup(1, "base").await;
+    production.cluster.node(1).handle().write((1, 0)).await.unwrap();
+    let position = production.write(2).await.position;
+    production.stop().await;
+    let copy = production.copy(2);
+
+    HAS_EDITED_RULE.set(true);
+    for base in [None, Some(&*base)] {
+        assert_fails(rewind::<1>(&copy, position, base), "in the field `ticks`");
+        assert_fails(rewind::<1>(&copy, position, base), "delete `state-hash` from the copy");
+    }
+
+    fs::remove_file(copy.path().join("state-hash")).unwrap();
+    let file = production.dir.path().join("rewound");
+    let backup = offline::rewind::<Leases>(&copy, position, None, file).unwrap();
+    assert!(backup.to_string().contains("unverified because the copy has no"), "{backup}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn record_must_lie_between_the_command_and_the_end_of_the_log() {
+    let mut production = Production::start("sixbells").await;
+    let first = production.write(1).await;
+    production.stop().await;
+    let early_copy = production.copy(1);
+
+    let mut production = production.deploy::<Leases>().await;
+    let second = production.write(2).await;
+    production.stop().await;
+    let late_copy = production.copy(1);
+
+    let [early, late] = [&early_copy, &late_copy].map(|copy| copy.path().join("state-hash"));
+    let [early_record, late_record] = [&early, &late].map(|file| fs::read(file).unwrap());
+    fs::write(&early, &late_record).unwrap();
+    fs::write(&late, early_record).unwrap();
+
+    let rewound = try_rewind::<Leases>(&late_copy, second.position, None);
+    assert_eq!(assert_unverified(rewound, "precedes the command").query(()), second.state);
+    let rewound = try_rewind::<Leases>(&early_copy, first.position, None);
+    assert_eq!(assert_unverified(rewound, "log does not reach").query(()), first.state);
+    assert_eq!(fs::read(early).unwrap(), late_record);
+}
+
 #[tokio::test(start_paused = true)]
 async fn rewind_fails_unless_it_can_reproduce_the_state() {
     let mut production = Production::start("sixbells").await;
@@ -195,28 +213,6 @@ async fn rewind_fails_unless_it_can_reproduce_the_state() {
 
     edit_log(&copy, index_of(first), |log, id| log.save_committed(id));
     assert_fails(rewind::<1>(&copy, position, None), "not known to be committed");
-}
-
-/// A build that lacks the fields of [`Leases`].
-#[derive(Clone, Default, Serialize, Deserialize)]
-struct Forgetful {
-    ticks: u64,
-}
-
-impl StateMachine for Forgetful {
-    const RELEASE: u32 = 1;
-
-    type Command = (u64, u64);
-    type Response = ();
-    type Query = ();
-    type Answer = ();
-
-    fn data_name() -> &'static str {
-        "Leases"
-    }
-
-    fn apply(&mut self, _: (u64, u64)) {}
-    fn query(&self, (): ()) {}
 }
 
 #[tokio::test(start_paused = true)]
