@@ -35,7 +35,7 @@ use std::{env, io::IsTerminal, process::ExitCode, time::Duration};
 use anyhow::Context;
 use futures_util::StreamExt;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use sixbells::{Builder, Handle, Lead};
+use sixbells::{Builder, Config, Handle, Lead};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
@@ -47,6 +47,10 @@ use self::{
     bank::{Answer, Bank, Command, Query},
     log_writer::LogWriter,
 };
+
+/// Three hours of log at 100 writes per second: one since the last backup, and two in which to
+/// notice a mistake and undo it. See `docs/recovery.md`.
+const LOG_KEEP_ENTRIES: u64 = 1_100_000;
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -70,7 +74,8 @@ async fn run(log: LogWriter) -> anyhow::Result<()> {
     // Install the recorder before starting the node, so that it receives the node's metrics.
     let metrics = PrometheusBuilder::new().install_recorder()?;
 
-    let builder = Builder::<Bank>::from_env()?;
+    let config = Config { log_keep_entries: LOG_KEEP_ENTRIES, ..Config::default() };
+    let builder = Builder::<Bank>::from_env()?.config(config);
     let http = env_var("HTTP")?.unwrap_or_else(|| "127.0.0.1:8080".into());
     let http = TcpListener::bind(&http).await.with_context(|| format!("HTTP is {http}"))?;
 
