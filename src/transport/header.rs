@@ -25,6 +25,7 @@ use crate::{
 // echo the request's header, which would then read as flags.
 const APPLY_BACKLOG_FLAG: u128 = 1 << 127;
 const GROUP_COMMIT_FLAG: u128 = 1 << 126;
+const WATCHERS_FLAG: u128 = 1 << 125;
 
 // `FollowerFlags::log_end` has its index in the low 64 bits. Its term is stored plus one in the bits
 // between those of `RaftHeader` and the flags, so that 0 there means "not specified".
@@ -39,6 +40,8 @@ pub(crate) struct FollowerFlags {
     pub(crate) has_apply_backlog: bool,
     /// The follower does not wait for one request's fsync before it starts the next request.
     pub(crate) group_commits: bool,
+    /// Callers on the follower watch its state.
+    pub(crate) has_watchers: bool,
     /// With a conflict, the last entry in the follower's log.
     pub(crate) log_end: Option<LogId>,
 }
@@ -77,6 +80,7 @@ impl Message {
         FollowerFlags {
             has_apply_backlog: self.request & APPLY_BACKLOG_FLAG != 0,
             group_commits: self.request & GROUP_COMMIT_FLAG != 0,
+            has_watchers: self.request & WATCHERS_FLAG != 0,
             log_end: term.map(|term| LogId { term, index: low_bits(self.request) }),
         }
     }
@@ -85,11 +89,12 @@ impl Message {
     pub(crate) fn with_follower_flags(self, flags: FollowerFlags) -> Self {
         let apply_backlog = if flags.has_apply_backlog { APPLY_BACKLOG_FLAG } else { 0 };
         let group_commit = if flags.group_commits { GROUP_COMMIT_FLAG } else { 0 };
+        let watchers = if flags.has_watchers { WATCHERS_FLAG } else { 0 };
         let log_end = flags
             .log_end
             .filter(|end| end.term < TERM_MASK)
             .map_or(0, |end| u128::from(end.term + 1) << TERM_SHIFT | u128::from(end.index));
-        Self { request: apply_backlog | group_commit | log_end, ..self }
+        Self { request: apply_backlog | group_commit | watchers | log_end, ..self }
     }
 
     /// Returns the metadata of a Raft RPC.
@@ -139,10 +144,19 @@ mod tests {
     #[test]
     fn follower_log_end_layout() {
         let log_end = Some(LogId { term: 2, index: 7 });
-        let flags = FollowerFlags { has_apply_backlog: true, group_commits: false, log_end };
+        let flags = FollowerFlags {
+            has_apply_backlog: true,
+            group_commits: false,
+            has_watchers: false,
+            log_end,
+        };
         let reply = Message { kind: Kind::Reply, request: 0, body: bytes::Bytes::new() };
         let reply = reply.with_follower_flags(flags);
         assert_eq!(reply.request, 0x8000_0000_0000_0006_0000_0000_0000_0007);
         assert_eq!(reply.follower_flags().log_end, log_end);
+
+        let reply = reply.with_follower_flags(FollowerFlags { has_watchers: true, ..flags });
+        assert_eq!(reply.request, 0xa000_0000_0000_0006_0000_0000_0000_0007);
+        assert!(reply.follower_flags().has_watchers && reply.follower_flags().log_end == log_end);
     }
 }

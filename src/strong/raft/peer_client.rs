@@ -72,6 +72,8 @@ pub(crate) struct RaftPeerClient<R: Runtime> {
     pub(super) append_lane: Lane,
     pub(super) window: Mutex<SendWindow>,
     group_commits: AtomicBool,
+    /// Whether the follower's last reply said that it has watchers.
+    pub(super) has_watchers: AtomicBool,
     /// Whether the last replication request got no reply.
     pub(super) is_failing: AtomicBool,
     /// Whether the previous replication stream sent requests.
@@ -93,6 +95,7 @@ impl<R: Runtime> RaftPeerClient<R> {
             append_lane,
             window,
             group_commits: AtomicBool::new(false),
+            has_watchers: AtomicBool::new(false),
             is_failing: AtomicBool::new(false),
             has_just_streamed: false,
             shared,
@@ -243,6 +246,7 @@ impl<R: Runtime> RaftPeerClient<R> {
         let flags = message.follower_flags();
         self.shared.compaction.backpressure.set_full(self.target_id, flags.has_apply_backlog);
         self.group_commits.store(flags.group_commits, Relaxed);
+        self.has_watchers.store(flags.has_watchers, Relaxed);
 
         let mut reply = self.read_reply(message)?;
         if let AppendReply::Conflict { log_end } = &mut reply {

@@ -6,7 +6,8 @@
 //!
 //! An empty request only carries the commit index. It is deferred for [`COMMIT_UPDATE_DELAY`], in
 //! case a request with entries can carry the index instead. Otherwise every write would cost two
-//! messages per follower.
+//! messages per follower. A follower's watchers would notice that delay, so such a follower gets one
+//! update per delay at once.
 //!
 //! On a slow link, a request is truncated to the [send
 //! window](crate::transport::transfer::send_window), and ends the stream. openraft treats the reply
@@ -117,6 +118,8 @@ pub(super) struct ReplicationPipeline<'a, R: Runtime, S> {
     input: Option<S>,
     deferred: Option<DeferredAppend<R>>,
     commit_update_delay: Duration,
+    /// When a commit index update was last sent without a delay.
+    prompt_update_at: Option<R::Instant>,
     /// The timer for deferred requests. Most are superseded before their deadline, so the timer is
     /// reused rather than reset for each batch. It may therefore fire early.
     timer: Option<Timer<R>>,
@@ -132,6 +135,7 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
             input: Some(input),
             deferred: None,
             commit_update_delay: COMMIT_UPDATE_DELAY,
+            prompt_update_at: None,
             timer: None,
             in_flight: FuturesOrdered::new(),
             bytes_in_flight: 0,
@@ -162,6 +166,13 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
             }
             let departure = if is_paused { Departure::AfterPause } else { Departure::Now };
             return self.send(request, departure);
+        }
+
+        if self.client.has_watchers.load(Relaxed)
+            && self.prompt_update_at.is_none_or(|at| at.elapsed() >= self.commit_update_delay)
+        {
+            self.prompt_update_at = Some(R::Instant::now());
+            return self.send(request, Departure::Now);
         }
 
         // Keep the earlier deadline, so that a series of empty requests cannot delay the update

@@ -88,7 +88,9 @@ impl<R: Runtime> RaftRpcHandler<R> {
                     Ok(AppendReply::Conflict { log_end }) => log_end,
                     _ => None,
                 };
-                let flags = FollowerFlags { has_apply_backlog, group_commits, log_end };
+                let has_watchers = !self.ctx.state.watches.is_idle();
+                let flags =
+                    FollowerFlags { has_apply_backlog, group_commits, has_watchers, log_end };
                 rpc::reply(0, &result).with_follower_flags(flags)
             }
             Kind::Vote | Kind::PreVote => {
