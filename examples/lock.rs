@@ -9,7 +9,7 @@
 //! (Kleppmann, "How to do distributed locking", 2016).
 //!
 //! Leases expire automatically. All nodes see the same cluster time ([`At::time`]), and the state
-//! machine schedules its next expiry with `due`.
+//! machine schedules its next expiry with `due`. Contenders wait in line until `is_free` returns true.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -32,6 +32,7 @@ struct Grant {
 impl Locks {
     /// Acquires a lock for the duration of `lease`. Returns a fencing token, or the grant of the
     /// current holder.
+    #[waits_for(is_free)]
     pub fn acquire(
         &mut self,
         lock: &str,
@@ -47,16 +48,22 @@ impl Locks {
         let token = at.order();
         let grant = Grant { holder: holder.to_owned(), token, ends: at.time() + lease };
         self.held.insert(lock.to_owned(), grant);
+        at.wake(lock);
         Ok(token)
     }
 
     /// Releases a lock. Returns `false` if the token is stale.
-    pub fn release(&mut self, lock: &str, token: u64) -> bool {
+    pub fn release(&mut self, lock: &str, token: u64, at: &At) -> bool {
         let is_current = self.held.get(lock).is_some_and(|grant| grant.token == token);
         if is_current {
             self.held.remove(lock);
+            at.wake(lock);
         }
         is_current
+    }
+
+    pub fn is_free(&self, lock: &str) -> bool {
+        !self.held.contains_key(lock)
     }
 
     pub fn grant(&self, lock: &str) -> Option<Grant> {
@@ -68,7 +75,9 @@ impl Locks {
     }
 
     fn tick(&mut self, at: &At) {
-        self.held.retain(|_, grant| grant.ends > at.time());
+        for (lock, _) in self.held.extract_if(.., |_, grant| grant.ends <= at.time()) {
+            at.wake(lock);
+        }
     }
 }
 
@@ -101,10 +110,8 @@ async fn main() -> anyhow::Result<()> {
     println!("bob requests the lock: {:?}", locks.acquire("report", "bob", lease).await?);
 
     println!("(ada is paused, and her lease expires)");
-    let mut grant = locks.grant("report").watch();
-    while grant.next().await?.is_some() {}
-    let second = locks.acquire("report", "bob", lease).await?;
-    println!("bob retries:           {second:?}");
+    let second = locks.acquire("report", "bob", lease).wait(Duration::from_secs(60)).await?;
+    println!("bob waits for it:      {second:?}");
 
     let (Ok(ada), Ok(bob)) = (first, second) else {
         anyhow::bail!("expected both lock requests to be granted");

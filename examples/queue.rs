@@ -1,7 +1,7 @@
 //! A job queue: `cargo run --example queue`.
 //!
 //! Workers lease jobs. If a worker does not finish in time, its lease expires and another worker
-//! can take the job. Idle workers watch the queue instead of polling it.
+//! can take the job. Idle workers wait in line, so each job costs only one `take`.
 //!
 //! The example runs one node, two workers and an HTTP API for external workers, until Ctrl-C. With
 //! `SIXBELLS_DATA_DIR`, it instead runs one member of a cluster, configured by the environment, for
@@ -48,6 +48,7 @@ impl Queue {
     }
 
     /// Leases the oldest waiting job.
+    #[waits_for(waiting)]
     pub fn take(&mut self, lease: Duration, at: &At) -> Option<Job> {
         let (id, mut job) = self.waiting.pop_first()?;
         job.attempt += 1;
@@ -63,6 +64,11 @@ impl Queue {
             self.done += 1;
         }
         is_current
+    }
+
+    /// Returns how many jobs can be taken.
+    pub fn waiting(&self) -> usize {
+        self.waiting.len()
     }
 
     /// Returns the ID and attempt of the next job. The attempt lets a watcher distinguish a
@@ -83,11 +89,8 @@ impl Queue {
 
 /// Waits for a job and leases it.
 async fn take(queue: &QueueHandle, lease: Duration) -> Result<Job, Error> {
-    let mut watch = queue.peek().watch();
     loop {
-        if watch.next().await?.is_some()
-            && let Some(job) = queue.take(lease).await?
-        {
+        if let Some(job) = queue.take(lease).wait(Duration::from_secs(60)).await? {
             return Ok(job);
         }
     }

@@ -9,13 +9,15 @@ import time
 import uuid
 from typing import Any
 
+WAIT_SECS = 10
+
 
 def call(nodes: list[str], method: str, **arguments: object) -> Any:
     """Calls a method exactly once, by resending it with the same key until a node has the result."""
     headers = {"Idempotency-Key": str(uuid.uuid4())}
     deadline = time.monotonic() + 50  # By default, the cluster keeps a key for at least a minute.
     while time.monotonic() < deadline:
-        connection = http.client.HTTPConnection(random.choice(nodes), timeout=10)
+        connection = http.client.HTTPConnection(random.choice(nodes), timeout=WAIT_SECS + 10)
         with contextlib.closing(connection), contextlib.suppress(OSError, http.client.HTTPException):
             connection.request("POST", f"/api/{method}", json.dumps(arguments), headers)
             response = connection.getresponse()
@@ -30,8 +32,6 @@ def call(nodes: list[str], method: str, **arguments: object) -> Any:
 if __name__ == "__main__":
     addrs = sys.argv[1:] or ["127.0.0.1:8031"]
     while True:
-        if job := call(addrs, "take", lease={"secs": 300, "nanos": 0}):
+        if job := call(addrs, f"take?wait={WAIT_SECS}s", lease={"secs": 300, "nanos": 0}):
             is_finished = call(addrs, "finish", id=job["id"], attempt=job["attempt"])
             print(json.dumps({**job, "finished": is_finished}), flush=True)
-        else:
-            time.sleep(0.2)

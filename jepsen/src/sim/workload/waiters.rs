@@ -32,7 +32,7 @@ use crate::{
     },
 };
 
-/// The most workers per queue. That is more than a process lets poll for one guard at a time.
+/// The most workers per queue.
 const WORKERS_MAX: u64 = 10;
 
 /// A limit that no run reaches, so only a turn can end the wait.
