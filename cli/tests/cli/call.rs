@@ -258,3 +258,39 @@ async fn a_credential_limits_the_verbs() {
         cluster.call(&format!("write reserve seat:=1 customer=a {option}"), exit_code);
     }
 }
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Jobs(u64);
+
+#[sixbells::state_machine]
+impl Jobs {
+    pub(crate) fn put(&mut self) {
+        self.0 += 1;
+    }
+
+    #[waits_for(waiting)]
+    pub(crate) fn take(&mut self) -> bool {
+        std::mem::take(&mut self.0) > 0
+    }
+
+    pub(crate) fn waiting(&self) -> u64 {
+        self.0
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn write_waits_for_its_turn() {
+    let cluster = Cluster::new(1);
+    let node = cluster.builder_of::<Jobs>(1).start().await.unwrap();
+    eventually(async || node.ready().is_ok()).await;
+
+    let mut waiter = cluster.spawn_call("write --wait 5m --key first take");
+    assert_eq!(cluster.call("write --wait 500ms take", 0), "false");
+    assert!(waiter.try_wait().unwrap().is_none());
+    cluster.call("write put", 0);
+    assert_eq!(assert_exit(waiter, 0).trim(), "true");
+
+    assert_eq!(cluster.call("write --wait 5m --key first take", 0), "true");
+    let refused = cluster.spawn_call("write --wait 5m put").wait_with_output().unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("has no guard"), "{refused:?}");
+}

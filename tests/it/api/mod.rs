@@ -15,4 +15,5 @@ mod sessions;
 mod sharding;
 mod stale_reads;
 mod traces;
+mod waiting;
 mod watch;

@@ -71,6 +71,11 @@ fn each_mistake_is_reported_once_on_its_line() {
     assert_diagnostics("signatures.rs");
 }
 
+#[test]
+fn misused_guard_is_reported_at_its_attribute() {
+    assert_diagnostics("guards.rs");
+}
+
 /// Lints run only on a program without errors.
 #[test]
 fn unawaited_call_warns_and_generated_code_does_not() {
