@@ -99,9 +99,9 @@ impl DataCopy {
             Comparison::Impossible(reason) => Ok(Some(reason)),
             Comparison::Differs { field } => Err(refusal(format!(
                 "replaying the log up to index {} gives another state than the node recorded{}. \
-                 Use the build that ran the commands, and a base that this cluster took since its \
-                 rules last changed. If they changed only after the command, delete `state-hash` \
-                 from the copy, which skips this comparison",
+                 If a rule changed after the command, keep the original build, and delete \
+                 `state-hash` from the copy, which skips this comparison. Otherwise, use the build \
+                 that ran the commands, and a base from after the last change of a rule",
                 recorded.position.index,
                 in_field(&field)
             ))),
@@ -175,6 +175,10 @@ impl DataCopy {
                 "the command at position {position} is not known to be committed. A node records \
                  that with its next entry, so send any write to the cluster, then copy the \
                  directory again"
+            ))),
+            None if index < self.log.state().first_index() => Err(refusal(format!(
+                "the log has no command at position {position}, because this member has purged \
+                 that part of its log. Try a copy of another member's directory"
             ))),
             None => Err(refusal(format!(
                 "the log has no command at position {position}. Use a position that `sixbells log` \
