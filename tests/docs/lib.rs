@@ -59,6 +59,8 @@ mod pages {
     #[doc = include_str!("../../docs/upgrades.md")]
     mod upgrades {}
 
+    #[doc = include_str!("../../docs/waiting.md")]
+    mod waiting {}
     #[doc = include_str!("../../docs/watches.md")]
     mod watches {}
 }
