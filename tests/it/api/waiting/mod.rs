@@ -105,7 +105,7 @@ impl App {
     }
 
     /// Takes `cost_ms` on the paused clock.
-    pub(crate) fn get(&self, key: u32, cost_ms: String) -> bool {
+    pub(crate) fn get(&self, key: u32, cost_ms: &str) -> bool {
         GETS.set(GETS.get() + 1);
         if let Ok(cost_ms) = cost_ms.parse() {
             // The first poll advances the clock.

@@ -17,7 +17,7 @@ use crate::support::{Cluster, Hosts, TcpCluster, real_time, sleep_secs, with_ret
 type Now = <TokioRuntime as AsyncRuntime>::Instant;
 
 async fn watch(app: &AppHandle, key: u32, cost_ms: &str) -> Watch<App, bool> {
-    let mut watch = app.get(key, cost_ms.into()).watch();
+    let mut watch = app.get(key, cost_ms).watch();
     assert_eq!(watch.next().await, Ok(false));
     watch
 }

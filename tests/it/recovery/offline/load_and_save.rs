@@ -1,5 +1,7 @@
 //! Tests exporting a state from a backup, and importing one.
 
+#![expect(clippy::disallowed_types, reason = "an application may use unordered collections")]
+
 use std::{
     collections::{HashMap, HashSet},
     fs,
