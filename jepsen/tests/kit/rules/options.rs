@@ -111,10 +111,13 @@ fn overflow_that_a_release_build_recorded_is_skipped_only_by_a_debug_build() {
 
     let folder = Folder::empty();
     assert_fails(folder.run(Test::<Total>::random()), &[RECORDED]);
-    folder.write("0.txt", &folder.read("0.txt").replace(r#""debug":true"#, r#""debug":false"#));
+    // The kit may be built with other settings than this test.
+    let recorded = folder.read("0.txt");
+    let is_debug_kit = recorded.contains(r#""debug":true"#);
+    folder.write("0.txt", &recorded.replace(r#""debug":true"#, r#""debug":false"#));
 
     CHECKS_OVERFLOW.store(true, Relaxed);
-    assert_eq!(folder.run(Test::<Total>::random()).is_ok(), cfg!(debug_assertions));
+    assert_eq!(folder.run(Test::<Total>::random()).is_ok(), is_debug_kit);
 }
 
 #[test]
