@@ -155,6 +155,12 @@ fn simulator_calls_every_public_request_method() {
     uncalled.retain(|method| !constructors.contains(&method.as_str()));
     assert!(uncalled.len() >= 30, "only these methods were found: {uncalled:?}");
 
+    // Waiting commands have a workload of their own.
+    let waiters = ["--waiters", "--seed=1", "--nodes=3", "--nemesis=kill", "--time-limit=8"];
+    let (code, coverage) = sim(&waiters);
+    assert_eq!(code, Some(0), "{coverage}");
+    uncalled.retain(|method| !coverage.split_whitespace().any(|point| point == method));
+
     for (seed, mode) in (0..100).zip([Mode::Strong, Mode::Eventual].into_iter().cycle()) {
         let frame = PlanConstraints {
             nodes: vec![3],

@@ -201,14 +201,17 @@ impl Caller {
         let command = self.invoke(route, Command::Take { queue });
         let number = command.number;
         let key = self.rng.random_bool(0.4).then_some(number);
-        let send = |command| move |handle| wait_and_send(handle, command, key, behaviour);
-        let mut reply = self.call(route, send(command.clone())).await;
+        let send = |route: &Route, command| {
+            let client = route.client.clone();
+            move |handle| wait_and_send(prepare(client.as_ref(), &handle, command), key, behaviour)
+        };
+        let mut reply = self.call(route, send(route, command.clone())).await;
 
         // A caller may also repeat a successful call, if it crashed before it saved the job.
         if key.is_some() && (reply.is_err() || self.rng.random_bool(0.3)) {
             world::reach("waiters: a call was repeated with its key");
             let other_route = self.draw_route(Access::Client);
-            reply = match (reply, self.call(&other_route, send(command)).await) {
+            reply = match (reply, self.call(&other_route, send(&other_route, command)).await) {
                 (Err(error), second) if error.is_definite() => second,
                 (_, Ok(job)) => Ok(job),
                 (first, Err(_)) => first,
@@ -344,13 +347,12 @@ impl Caller {
 }
 
 async fn wait_and_send(
-    handle: Handle<Subject<Jobs>>,
-    command: Numbered<Jobs>,
+    write: Write<Subject<Jobs>, Option<u64>>,
     key: Option<u64>,
     behaviour: Behaviour,
 ) -> Reply {
     let start = |limit| -> BoxFuture<'static, Reply> {
-        let write = Write::new(&handle, command, Some).wait(limit);
+        let write = write.wait(limit);
         match key {
             Some(key) => Box::pin(write.once(key.to_be_bytes())),
             None => write.into_future(),
@@ -373,4 +375,22 @@ async fn wait_and_send(
         world::reach("waiters: a worker cancelled its call");
     }
     Err(Error::Unknown("the call was dropped".into()))
+}
+
+/// Prepares `command` on the route's client if it has one, and otherwise on its node's handle.
+fn prepare(
+    client: Option<&Client<Subject<Jobs>>>,
+    handle: &Handle<Subject<Jobs>>,
+    command: Numbered<Jobs>,
+) -> Write<Subject<Jobs>, Option<u64>> {
+    match client {
+        Some(client) => {
+            world::reach("Client::prepare");
+            client.prepare(command)
+        }
+        None => {
+            world::reach("Handle::prepare");
+            handle.prepare(command)
+        }
+    }
 }
