@@ -99,7 +99,8 @@ pub enum Error {
     /// The node is shutting down or has stopped after a fault. The fault is logged and reported in
     /// `Status`.
     ///
-    /// The command **may have been executed**.
+    /// The command **may have been executed**, unless it was still [waiting for its
+    /// turn](crate::call::Write::wait). The error then [is definite](Self::is_definite).
     #[error("the node has stopped: {}", suffix::text(.0))]
     Stopped(String),
 
@@ -123,7 +124,8 @@ impl Error {
             | Error::TooLarge(_)
             | Error::NotYet(_)
             | Error::Refused(_) => true,
-            Error::Unknown(_) | Error::SessionExpired | Error::Stopped(_) => false,
+            Error::Stopped(coded) => suffix::has_unsent_marker(coded),
+            Error::Unknown(_) | Error::SessionExpired => false,
         }
     }
 
@@ -251,6 +253,19 @@ impl Error {
         let Error::Stopped(string) = &self else { return self };
         let text = suffix::join_read_marker(suffix::split(string).0);
         Error::from_coded(Error::Stopped, self.code().with_message(text))
+    }
+
+    /// Records that the failed request only waited for a turn, and so makes the error definite.
+    pub(crate) fn of_wait(self) -> Self {
+        match &self {
+            // `Stopped` tells a worker to end its loop, whereas `Unavailable` would make it retry.
+            Error::Stopped(string) => {
+                let text = suffix::join_unsent_marker(suffix::split(string).0);
+                Error::from_coded(Error::Stopped, self.code().with_message(text))
+            }
+            _ if self.is_definite() => self,
+            _ => Error::from_coded(Error::Unavailable, self.to_coded()),
+        }
     }
 
     /// Creates the rejection of a read whose query or closure panicked.

@@ -62,6 +62,18 @@ pub(crate) fn has_read_marker(coded: &str) -> bool {
     split(coded).0.ends_with(READ_MARKER)
 }
 
+/// Ends the message of a wait whose node stopped before the command had its turn.
+const UNSENT_MARKER: &str = "; this call did not send its command";
+
+/// Marks a message that has no code yet as the error of a wait.
+pub(crate) fn join_unsent_marker(text: &str) -> String {
+    format!("{text}{UNSENT_MARKER}")
+}
+
+pub(crate) fn has_unsent_marker(coded: &str) -> bool {
+    split(coded).0.ends_with(UNSENT_MARKER)
+}
+
 /// Returns the message without its code. It may come from a peer, so control characters are
 /// escaped.
 pub(crate) fn text(coded: &str) -> String {

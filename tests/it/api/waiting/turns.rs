@@ -236,7 +236,10 @@ async fn shutdown_ends_a_wait() {
             service.cluster.node(service.ids[nth]).shutdown().await;
         };
         let (result, ()) = tokio::join!(service.on(nth).take().wait(HOUR), shut_down);
-        assert!(matches!(result, Err(Error::Stopped(_))), "{result:?}");
+        let error = result.unwrap_err();
+        assert!(matches!(error, Error::Stopped(_)), "{error}");
+        assert!(error.is_definite() && !error.is_retryable(), "{error}");
+        assert!(!error.to_string().contains("read"), "{error}");
     }
 }
 
