@@ -8,6 +8,7 @@ mod access;
 #[path = "../it/bad_input/fuzz_corpus.rs"]
 mod fuzz_corpus;
 mod secret;
+mod waiting;
 
 #[expect(dead_code, reason = "shared with tests/it")]
 #[path = "../it/support"]

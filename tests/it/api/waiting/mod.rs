@@ -13,7 +13,7 @@ use std::{
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize, Serializer};
 use sixbells::{
-    At, ClientConfig, Config, Time,
+    At, ClientConfig, Config, Table, Time,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::{Kind, Lane},
 };
@@ -31,7 +31,7 @@ thread_local! {
 struct App {
     jobs: u64,
     takes: u64,
-    held: BTreeSet<String>,
+    held: Table<String, ()>,
     values: BTreeSet<u32>,
     timer: Option<(Time, u32)>,
 }
@@ -60,7 +60,9 @@ impl App {
 
     #[waits_for(is_free)]
     pub(crate) fn acquire(&mut self, _holder: u8, lock: &str) -> bool {
-        self.held.insert(lock.to_owned())
+        let is_free = self.is_free(lock);
+        self.held.insert(lock.to_owned(), ());
+        is_free
     }
 
     pub(crate) fn release(&mut self, lock: &str) {
@@ -97,7 +99,7 @@ impl App {
     }
 
     pub(crate) fn is_free(&self, lock: &str) -> bool {
-        !self.held.contains(lock)
+        !self.held.contains_key(lock)
     }
 
     pub(crate) fn panics(&self) -> bool {

@@ -205,6 +205,37 @@ async fn client_of_an_old_node_sends_after_about_a_second() {
     assert!((500..1_600).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
 }
 
+/// A follower relays 4,096 polls, and keeps the others in a line of its own.
+#[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
+async fn follower_serves_more_waiters_than_it_relays() {
+    const WAITERS: u64 = 4_200;
+    let service = Service::start().await;
+    let worker = async || {
+        let app = service.on(1);
+        loop {
+            match app.take().wait(HOUR).await {
+                Ok(true) => break,
+                Ok(false) | Err(Error::Overloaded(_)) => sleep_ms(10).await,
+                Err(error) => panic!("{error}"),
+            }
+        }
+    };
+    let producer = async {
+        sleep_secs(1).await;
+        for _ in 0..WAITERS / 200 {
+            service.on(0).put(200).await.unwrap();
+            sleep_ms(50).await;
+        }
+    };
+
+    let started = Now::now();
+    tokio::join!(join_all((0..WAITERS).map(|_| worker())), producer);
+    assert!(started.elapsed() < Duration::from_secs(30), "{:?}", started.elapsed());
+    let takes = service.on(0).takes().await.unwrap();
+    assert!(takes <= WAITERS * 11 / 10, "{takes} commands");
+}
+
 #[tokio::test(start_paused = true)]
 async fn guard_that_panics_only_delays_its_command() {
     let service = Service::start().await;
