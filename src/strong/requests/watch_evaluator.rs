@@ -1,7 +1,9 @@
 //! Evaluates the watched queries, and notifies the watchers whose result has changed.
 //!
 //! After a state change, a *round* evaluates every watched query in turn. The queries that a
-//! command has [woken](crate::At::wake) do not wait for the round.
+//! command has [woken](crate::At::wake) do not wait for the round. While the wakes find every
+//! change, the rounds are *relaxed*: they start later and use less of the CPU, so that they do not
+//! delay the notifications of woken queries.
 //!
 //! # Invariants
 //!
@@ -36,6 +38,12 @@ const TIME_SLICE: Duration = Duration::from_micros(250);
 /// The ratio of sleep time to evaluation time in a round.
 const ROUND_SLEEP_RATIO: u32 = 15;
 
+/// The same ratio for a relaxed round.
+const RELAXED_SLEEP_RATIO: u32 = 63;
+
+/// How many rounds in a row must find no change before the next ones are relaxed.
+const ROUNDS_UNTIL_RELAXED: u32 = 4;
+
 /// The same ratio for woken queries.
 const WAKE_SLEEP_RATIO: u32 = 3;
 
@@ -69,6 +77,8 @@ struct Rounds {
     slept: Duration,
     /// Whether the round directly before it was slow.
     was_slow: bool,
+    /// How many rounds have ended since one found a change.
+    ended_since_change: u32,
 }
 
 impl Rounds {
@@ -83,6 +93,7 @@ impl Rounds {
     fn finish(&mut self) {
         self.current = None;
         self.was_slow = self.slept >= SLOW_ROUND;
+        self.ended_since_change = self.ended_since_change.saturating_add(1);
     }
 }
 
@@ -141,7 +152,9 @@ impl<R: Runtime> WatchEvaluator<R> {
             }
 
             if has_worked || started.elapsed() >= TIME_SLICE {
-                let sleep = (started.elapsed() * ROUND_SLEEP_RATIO).clamp(SLEEP_MIN, SLEEP_MAX);
+                let ratio =
+                    if self.is_relaxed(&rounds) { RELAXED_SLEEP_RATIO } else { ROUND_SLEEP_RATIO };
+                let sleep = (started.elapsed() * ratio).clamp(SLEEP_MIN, SLEEP_MAX);
                 rounds.slept += sleep;
                 R::sleep(sleep).await;
                 continue;
@@ -156,7 +169,16 @@ impl<R: Runtime> WatchEvaluator<R> {
             {
                 return;
             }
+
+            // Let the response to the write and the woken notifications leave first.
+            if self.is_relaxed(&rounds) {
+                R::sleep(SLEEP_MIN).await;
+            }
         }
+    }
+
+    fn is_relaxed(&self, rounds: &Rounds) -> bool {
+        rounds.ended_since_change >= ROUNDS_UNTIL_RELAXED && self.watches().uses_wakes()
     }
 
     /// Evaluates one query that is due and one of the round, so that neither kind can starve the
@@ -181,8 +203,11 @@ impl<R: Runtime> WatchEvaluator<R> {
 
         let query = evaluation.query.clone();
         let found = self.evaluate(evaluation).await;
-        if found == Found::Change && is_late && !self.watches().is_woken_since(&query, round) {
-            self.warn_of_late_notification(&query);
+        if found == Found::Change && !self.watches().is_woken_since(&query, round) {
+            rounds.ended_since_change = 0;
+            if is_late {
+                self.warn_of_late_notification(&query);
+            }
         }
         true
     }

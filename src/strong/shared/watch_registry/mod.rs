@@ -300,6 +300,10 @@ impl WatchRegistry {
         !self.has_queries.load(SeqCst)
     }
 
+    pub(crate) fn uses_wakes(&self) -> bool {
+        self.queries.lock().uses_wakes
+    }
+
     pub(crate) fn query_count(&self) -> usize {
         self.queries.lock().groups.len()
     }

@@ -71,6 +71,31 @@ async fn wake_overtakes_the_round_and_a_wrong_one_only_delays() {
     assert!(delay_of(watch(&app, 204, "").await, app.set_with_broken_wake(204)).await > prompt);
 }
 
+#[tokio::test(start_paused = true)]
+async fn rounds_slow_down_until_a_wake_is_forgotten() {
+    let service = Service::start().await;
+    let app = service.on(0);
+    // A round takes 160 ms at its usual speed.
+    let _idle = idle_watches(&app, 10, "1").await;
+    let evaluations_while_writing = async |count| {
+        let gets = GETS.get();
+        for _ in 0..count {
+            app.set(100, Some(100)).await.unwrap();
+            sleep_ms(20).await;
+        }
+        GETS.get() - gets
+    };
+
+    let usual = evaluations_while_writing(15).await;
+    evaluations_while_writing(50).await;
+    let relaxed = evaluations_while_writing(15).await;
+    assert!(relaxed < usual / 2, "{relaxed} evaluations instead of {usual}");
+
+    delay_of(watch(&app, 200, "").await, app.set(200, None)).await;
+    let after_miss = evaluations_while_writing(15).await;
+    assert!(after_miss > 2 * relaxed, "{after_miss} evaluations instead of {relaxed}");
+}
+
 /// The leader usually defers the commit index, in case it has entries to send with it.
 #[tokio::test(start_paused = true)]
 async fn watcher_on_a_follower_does_not_wait_for_a_deferred_commit_index() {
