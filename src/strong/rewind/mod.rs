@@ -198,8 +198,8 @@ impl DataCopy {
             if let Some(version) = other_version(state.applier(), &batch) {
                 return Err(io::Error::other(format!(
                     "it ran under application version {version}, but this build is version {} \
-                     (`StateMachine::RELEASE`). Use the build that ran it, or a later backup as \
-                     the base",
+                     (`StateMachine::RELEASE`). A rewind cannot cross an upgrade, so use the build \
+                     that ran the mistake, and a base that was taken while that version ran",
                     state.applier().running_app_version()
                 )));
             }
@@ -264,7 +264,8 @@ impl DataCopy {
 }
 
 /// Returns the application version under which a timer or a command of `batch` ran, unless it is
-/// this build's. The build may no longer have the rules of another version.
+/// this build's, or a newer version that `batch` activates. A build may lack the rules of any other
+/// version.
 fn other_version(applier: &Applier, batch: &ProposalBatch) -> Option<u32> {
     let running = applier.running_app_version();
     let mut active = applier.active_app_version();
@@ -276,7 +277,8 @@ fn other_version(applier: &Applier, batch: &ProposalBatch) -> Option<u32> {
     for proposal in batch.proposals() {
         if let ProposalKind::SetVersion(version) = proposal.kind() {
             active = active.max(version.app_version);
-        } else if proposal.is_command() && active != running {
+        }
+        if active > running || (proposal.is_command() && active != running) {
             return Some(active);
         }
     }

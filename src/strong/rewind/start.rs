@@ -5,7 +5,7 @@
 
 use std::{io, path::Path};
 
-use super::{DataCopy, State, advise_new_copy, refusal};
+use super::{COPY_AGAIN, DataCopy, State, advise_new_copy, refusal};
 use crate::{
     command::{applier::Applier, backup::decode_backup},
     error::StartError,
@@ -49,7 +49,8 @@ impl DataCopy {
         }
 
         // The values are checked only for an upgrade, and the node has already made that check.
-        let loaded = saved.load::<TokioRuntime>(applier.trusting_stored_values())?;
+        let loaded = saved.load::<TokioRuntime>(applier.trusting_stored_values());
+        let loaded = loaded.map_err(advise_base)?;
         let state = loaded.capture().map_err(|e| StartError::io("load the snapshot", e))?;
 
         // Hashing reads every row. A torn one would otherwise look like a panic in a command.
@@ -124,4 +125,13 @@ impl DataCopy {
         })?;
         Ok(logged_id == Some(last) && (time.is_none() || time == base.time()))
     }
+}
+
+/// Replaces the advice of a failed load, which is meant for a node that starts.
+fn advise_base(error: StartError) -> StartError {
+    let StartError::Io { source, .. } = error else { return error };
+    refusal(format!(
+        "this build cannot load the directory's snapshot. If a later deployment has changed the \
+         state's types, pass an earlier backup as the base. {COPY_AGAIN}. Cause: {source}"
+    ))
 }

@@ -56,6 +56,28 @@ macro_rules! build_with_notes {
     };
 }
 
+/// Defines a build that stores IDs in a map of the given type.
+macro_rules! build_with_map {
+    ($name:ident, $map:ty) => {
+        mod $name {
+            #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+            pub(crate) struct Shop {
+                pub(crate) ids: $map,
+            }
+
+            #[sixbells::state_machine]
+            impl Shop {
+                pub(crate) fn put(&mut self, id: u64, at: &sixbells::At) -> u64 {
+                    self.ids.insert(id, id);
+                    at.order()
+                }
+            }
+        }
+    };
+}
+
+build_with_map!(in_memory, std::collections::BTreeMap<u64, u64>);
+build_with_map!(in_table, sixbells::Table<u64, u64>);
 plain_build!(plain, may_lose = &[]);
 plain_build!(lossy, may_lose = &["Shop.notes", "Command::Put.note"]);
 build_with_notes!(notes, release = 1);
@@ -185,4 +207,39 @@ async fn old_build_rewinds_a_mistake_after_an_upgrade() {
     }
     let rewound = try_rewind::<plain::Shop>(&copy, mistake, None);
     assert_eq!(assert_unverified(rewound, "application version 2").ids, [1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn both_builds_refuse_a_base_from_before_the_upgrade_with_the_same_advice() {
+    let production = Production::<plain::Shop>::start_build("shop").await;
+    let base = production.backup(1, "base").await;
+    production.put(1).await;
+
+    let mut production = production.deploy::<upgraded::Shop>().await;
+    let shop = upgraded::ShopHandle::from(production.cluster.node(1).handle());
+    let mistake = write_when_upgraded(async || shop.put(2, Some(7)).await).await;
+    production.stop().await;
+    let copy = production.copy(1);
+
+    let advice = "a base that was taken while that version ran";
+    assert_fails(try_rewind::<upgraded::Shop>(&copy, mistake, Some(&base)), advice);
+    assert_fails(try_rewind::<plain::Shop>(&copy, mistake, Some(&base)), advice);
+}
+
+#[tokio::test(start_paused = true)]
+async fn build_from_before_a_move_to_a_table_is_told_to_pass_a_base() {
+    let production = Production::<in_memory::Shop>::start_build("shop").await;
+    let shop = in_memory::ShopHandle::from(production.cluster.node(1).handle());
+    shop.put(1).await.unwrap();
+    let base = production.backup(1, "base").await;
+    let mistake = shop.put(2).await.unwrap();
+    drop(shop);
+
+    let mut production = production.deploy::<in_table::Shop>().await;
+    production.stop().await;
+    let copy = production.copy(1);
+
+    assert_fails(try_rewind::<in_memory::Shop>(&copy, mistake, None), "earlier backup as the base");
+    let rewound = try_rewind::<in_memory::Shop>(&copy, mistake, Some(&base)).unwrap();
+    assert_eq!(Vec::from_iter(rewound.state.ids.into_keys()), [1]);
 }
