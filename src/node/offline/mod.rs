@@ -73,20 +73,23 @@ fn write(
     let last = LogId { term: 0, index };
     let encoding = applier.version().unwrap_or(ClusterVersion::LEGACY).encoding;
     let initial = applier.machine().initial_state();
-    let locate = |input: &mut dyn io::Read| locate_bad_value(&*initial, encoding, input);
+    let explain = |input: &mut dyn io::Read, error: &io::Error| {
+        explain_bad_value(&*initial, encoding, input, error)
+    };
 
     // A table panics if one of its rows is unreadable.
     let written =
-        catch_panic(|| out.write(cluster, last, encoding, ExportedState(applier), locate));
+        catch_panic(|| out.write(cluster, last, encoding, ExportedState(applier), explain));
     written.map_err(io::Error::other).flatten().map_err(write_error)
 }
 
-/// Returns the path, such as `users.7.email`, of a value in a saved state that `machine` rejects or
-/// changes when it reads it. The path has the row's key, so only an offline tool may show it.
-fn locate_bad_value(
+/// Names the value, such as `users.7.email`, that `machine` rejects or changes when it reads a saved
+/// state. The path has the row's key, so only an offline tool may show it.
+fn explain_bad_value(
     machine: &dyn DynStateMachine,
     encoding: Encoding,
     input: &mut dyn io::Read,
+    error: &io::Error,
 ) -> Option<String> {
     // Bincode has neither field names nor a structure to follow.
     if encoding != Encoding::MessagePack {
@@ -96,15 +99,16 @@ fn locate_bad_value(
     Applier::read_file_header(input).ok()?;
     input.read_to_end(&mut saved).ok()?;
 
-    let path = match machine.read(encoding, &mut &saved[..]) {
+    let (path, cause) = match machine.read(encoding, &mut &saved[..]) {
         Ok(copy) => {
             let mut reencoded = Vec::new();
             copy.save(encoding, &mut reencoded).ok()?;
-            changed_path(&saved, &reencoded)?
+            let cause = "`Deserialize` changes it. Normalize the value before you save it";
+            (changed_path(&saved, &reencoded)?, cause.to_owned())
         }
-        Err(_) => machine.decode_error_path(encoding, &mut &saved[..]),
+        Err(_) => (machine.decode_error_path(encoding, &mut &saved[..]), error.to_string()),
     };
-    (!path.is_empty()).then_some(path)
+    (!path.is_empty()).then(|| format!("the value at `{path}` does not read back: {cause}"))
 }
 
 fn write_error(error: io::Error) -> StartError {

@@ -152,10 +152,11 @@ fn failed_save_names_the_field_and_the_key() {
         users: (0..50).map(|id| (id, user("a@b"))).collect(),
     };
 
-    for email in ["nobody", "A@b"] {
+    for (email, cause) in [("nobody", "not an address"), ("A@b", "Normalize the value before")] {
         let mut state = valid.clone();
         state.users.insert(37, user(email));
-        assert_fails(save(state), "`users.37.email`");
+        assert_fails(save(state.clone()), "`users.37.email`");
+        assert_fails(save(state), cause);
 
         let mut state = valid.clone();
         state.guests.insert((37, "eu".into()), user(email));
