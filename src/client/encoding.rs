@@ -15,10 +15,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{
-    FutureExt,
-    future::{Shared, WeakShared},
-};
+use futures_util::{FutureExt, future::Shared};
+use tokio::sync::oneshot;
 
 use super::{
     backend::ClientCore,
@@ -31,7 +29,7 @@ use crate::{
     config::mode::Mode,
     encoding::payload::{Encoding, Payload, downgrade::DowngradedCommand},
     error::{Error, ErrorCode},
-    runtime::{BoxFuture, Instant, Runtime, spawn, sync::Mutex},
+    runtime::{Instant, Runtime, spawn, sync::Mutex},
     transport::rpc,
     types::ids::random_request_id,
 };
@@ -63,12 +61,12 @@ impl EncodingCache {
     }
 }
 
-type Discovery = BoxFuture<'static, Result<Option<Encoding>, Error>>;
+type Discovery = oneshot::Receiver<Result<Option<Encoding>, Error>>;
 
 /// A discovery that requests can join. It runs to completion even if they are all cancelled.
 #[derive(Debug)]
 struct PendingDiscovery {
-    future: WeakShared<Discovery>,
+    result: Shared<Discovery>,
     /// Its deadline, as the client's uptime.
     ends_at: Duration,
 }
@@ -165,17 +163,20 @@ impl<R: Runtime> ClientCore<R> {
             }
 
             let (discovery, ends_at) = self.join_or_start_discovery(new_deadline);
-            if ends_at > self.uptime(deadline) {
-                return R::timeout_at(deadline, discovery).await.unwrap_or_else(|_elapsed| {
+            // A discovery that ends in time reports the cause of its failure, so wait for that. Its
+            // runtime may be blocked, however.
+            let is_late = ends_at > self.uptime(deadline);
+            let limit = if is_late { deadline } else { deadline + self.config.attempt_timeout };
+            match R::timeout_at(limit, discovery).await {
+                Ok(Ok(Err(error))) if ends_at < self.uptime(deadline) => last_error = Some(error),
+                Ok(Ok(result)) => return result,
+                // The runtime that ran the discovery has ended. It may be this one.
+                Ok(Err(_closed)) if R::Instant::now() < deadline => R::yield_now().await,
+                Ok(Err(_)) | Err(_) => {
                     let reason = format!("cluster discovery {TIMEOUT_PREFIX}deadline");
-                    Err(last_error
-                        .unwrap_or(Error::Unavailable(reason))
-                        .or_code(ErrorCode::Deadline))
-                });
-            }
-            match discovery.await {
-                Err(error) if ends_at < self.uptime(deadline) => last_error = Some(error),
-                result => return result,
+                    let error = last_error.unwrap_or(Error::Unavailable(reason));
+                    return Err(error.or_code(ErrorCode::Deadline));
+                }
             }
 
             // This request has more time than the failed discovery had. Give the next one a full
@@ -188,17 +189,19 @@ impl<R: Runtime> ClientCore<R> {
     fn join_or_start_discovery(&self, deadline: R::Instant) -> (Shared<Discovery>, Duration) {
         let mut pending = self.encoding.pending.lock();
         if let Some(pending) = &*pending
-            && let Some(discovery) = pending.future.upgrade()
-            && discovery.peek().is_none()
+            && pending.result.clone().now_or_never().is_none()
         {
-            return (discovery, pending.ends_at);
+            return (pending.result.clone(), pending.ends_at);
         }
 
-        let core = self.weak_self.upgrade().expect("invariant: a request keeps its client alive");
-        let discovery = async move { core.fetch_encoding(deadline).await }.boxed().shared();
+        let (sender, receiver) = oneshot::channel();
+        let discovery = receiver.shared();
         let ends_at = self.uptime(deadline);
-        *pending = discovery.downgrade().map(|future| PendingDiscovery { future, ends_at });
-        spawn::<R>(discovery.clone().map(drop));
+        *pending = Some(PendingDiscovery { result: discovery.clone(), ends_at });
+        drop(pending);
+
+        let core = self.weak_self.upgrade().expect("invariant: a request keeps its client alive");
+        spawn::<R>(async move { drop(sender.send(core.fetch_encoding(deadline).await)) });
         (discovery, ends_at)
     }
 

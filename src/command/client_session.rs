@@ -25,6 +25,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use tokio::sync::{Notify, oneshot};
 use tracing::Instrument;
 
 use super::{
@@ -35,7 +36,7 @@ use super::{
 use crate::{
     error::{Error, ErrorCode},
     runtime::{
-        Runtime, spawn_joinable,
+        BoxFuture, Runtime,
         sync::{Mutex, MutexGuard},
         test_hooks::injected_bugs::{Bug, bug_injected},
     },
@@ -47,9 +48,27 @@ use crate::{
 pub(crate) struct ClientSession {
     current: Arc<Mutex<Option<Arc<ActiveSession>>>>,
     /// Held by the task that opens a session.
-    open_lock: Arc<tokio::sync::Mutex<()>>,
+    open_lock: Arc<OpenLock>,
     /// Incremented by [`Self::reset`], to invalidate a session that is still being opened.
     generation: Arc<AtomicU64>,
+}
+
+/// A lock that is never handed to a waiter, unlike tokio's. A waiter that is no longer polled would
+/// hold it forever.
+#[derive(Debug, Default)]
+struct OpenLock {
+    is_held: AtomicBool,
+    released: Notify,
+}
+
+/// Releases the lock when dropped.
+struct OpenPermit(Arc<OpenLock>);
+
+impl Drop for OpenPermit {
+    fn drop(&mut self) {
+        self.0.is_held.store(false, Ordering::SeqCst);
+        self.0.released.notify_waiters();
+    }
 }
 
 /// A session that the cluster has opened.
@@ -165,13 +184,14 @@ impl ClientSession {
     /// `open` must propose an [`ProposalKind::OpenSession`]. It runs if there is no session, or if
     /// the next sequence number would be `SEQUENCE_WINDOW` above the floor. Opening a new session
     /// then keeps one stuck command from blocking later ones. Concurrent callers wait for the same
-    /// new session.
+    /// new session. `spawn` starts the task that opens it.
     ///
     /// # Errors
     /// The command has not been sent yet, so every error except `Stopped` is definite.
     pub(crate) async fn reserve<R: Runtime, F>(
         &self,
         deadline: R::Instant,
+        spawn: impl FnOnce(BoxFuture<'static, ()>) + Send,
         open: impl FnOnce() -> F,
     ) -> Result<SequenceGuard, Error>
     where
@@ -181,7 +201,7 @@ impl ClientSession {
             return Ok(guard);
         }
         // Boxed, because it is rare and would make every command's future larger.
-        let opened = Box::pin(R::timeout_at(deadline, self.open_and_reserve::<R>(open())));
+        let opened = Box::pin(R::timeout_at(deadline, self.open_and_reserve(spawn, open())));
         match opened.await {
             Ok(Err(Error::Unknown(reason))) => {
                 Err(Error::Unavailable(format!("could not open a session: {reason}")))
@@ -198,11 +218,18 @@ impl ClientSession {
 
     /// Opens a session with `open`, unless a concurrent caller has just opened one, and reserves a
     /// sequence number in it.
-    async fn open_and_reserve<R: Runtime>(
+    async fn open_and_reserve(
         &self,
+        spawn: impl FnOnce(BoxFuture<'static, ()>),
         open: impl Future<Output = Result<Outcome, Error>> + Send + 'static,
     ) -> Result<SequenceGuard, Error> {
-        let open_permit = self.open_lock.clone().lock_owned().await;
+        let open_permit = loop {
+            let released = self.open_lock.released.notified();
+            if !self.open_lock.is_held.swap(true, Ordering::SeqCst) {
+                break OpenPermit(self.open_lock.clone());
+            }
+            released.await;
+        };
         if let Some(guard) = self.try_reserve() {
             return Ok(guard);
         }
@@ -239,10 +266,11 @@ impl ClientSession {
 
         // Open the session in its own task. Otherwise, a cancelled caller would leave behind a
         // session that the cluster has opened but no client uses.
-        let opened = spawn_joinable::<R, _>(opened.in_current_span()).await;
-        opened.unwrap_or_else(|_| {
+        let (sender, receiver) = oneshot::channel();
+        spawn(Box::pin(async move { drop(sender.send(opened.await)) }.in_current_span()));
+        receiver.await.unwrap_or_else(|_closed| {
             Err(Error::Unavailable(
-                "the async runtime that submitted the command has shut down".into(),
+                "the async runtime that was opening a session has shut down".into(),
             ))
         })
     }
@@ -376,7 +404,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::runtime::{AsyncRuntime, Instant, TokioRuntime};
+    use crate::runtime::{AsyncRuntime, Instant, TokioRuntime, spawn};
 
     #[test]
     fn floor_advances_past_finished_commands() {
@@ -418,7 +446,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn concurrent_commands_share_one_session() {
         let (client, opened) = (ClientSession::default(), Arc::<AtomicU64>::default());
-        let reserve = || client.reserve::<TokioRuntime, _>(far_deadline(), || open(opened.clone()));
+        let reserve = || {
+            client.reserve::<TokioRuntime, _>(far_deadline(), spawn::<TokioRuntime>, || {
+                open(opened.clone())
+            })
+        };
         let (a, b) = tokio::join!(reserve(), reserve());
         let (a, b) = (a.unwrap(), b.unwrap());
         assert_eq!(
@@ -441,7 +473,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cancelled_callers_do_not_leak_sessions() {
         let (client, opened) = (ClientSession::default(), Arc::<AtomicU64>::default());
-        let guard = || client.reserve::<TokioRuntime, _>(far_deadline(), || open(opened.clone()));
+        let guard = || {
+            client.reserve::<TokioRuntime, _>(far_deadline(), spawn::<TokioRuntime>, || {
+                open(opened.clone())
+            })
+        };
         for _ in 0..100 {
             let cancelled = TokioRuntime::timeout(Duration::from_millis(5), guard()).await;
             assert!(cancelled.is_err(), "there is no session yet");

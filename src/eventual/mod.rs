@@ -159,7 +159,7 @@ pub(crate) struct Eventual<R: Runtime> {
     handshakes: Arc<HandshakeService<R>>,
     replay_check: Arc<ReplayCheck>,
     snapshots: Arc<SnapshotService<R>>,
-    backups: BackupService<R>,
+    backups: Arc<BackupService<R>>,
     sender: Arc<SyncSender<R>>,
     receiver: Arc<SyncReceiver<R>>,
     relay: Arc<RelayService<R>>,
@@ -271,7 +271,7 @@ impl<R: Runtime> Eventual<R> {
             health.clone(),
             snapshot_receiver,
         ));
-        let backups = BackupService::new(ctx.clone(), store.clone());
+        let backups = Arc::new(BackupService::new(ctx.clone(), store.clone()));
 
         let receiver = Arc::new(SyncReceiver::new(ctx.clone(), store.clone()));
         let relay = Arc::new(RelayService::new(ctx.clone(), store.clone()));
@@ -445,7 +445,7 @@ impl<R: Runtime> Eventual<R> {
         &self.membership
     }
 
-    pub(crate) fn backups(&self) -> &BackupService<R> {
+    pub(crate) fn backups(&self) -> &Arc<BackupService<R>> {
         &self.backups
     }
 

@@ -30,7 +30,7 @@ use crate::{
     },
     machine::StateMachine,
     node::admin::{self, AdminSource},
-    runtime::{BoxFuture, Runtime},
+    runtime::{BoxFuture, Runtime, spawner::NodeSpawner},
     status::{eventual::EventualStatus, health::Health},
     storage::Backup,
     transport::{rpc::AdminRequest, transfer::backup::Progress},
@@ -73,6 +73,10 @@ impl<R: Runtime> EventualControl for Eventual<R> {
 }
 
 impl<R: Runtime> NodeControl for Eventual<R> {
+    fn spawner(&self) -> &NodeSpawner {
+        &self.context().spawner
+    }
+
     fn execute_admin(&self, op: AdminRequest) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(self.membership().run_admin_op(op))
     }
@@ -257,7 +261,7 @@ impl<S: StateMachine> EventualNode<S> {
 
     /// Diagnoses the cluster and suggests remedies. See [`Node::why`](crate::Node::why).
     pub async fn why(&self) -> Why {
-        self.running.control.diagnose().await
+        self.running.diagnose().await
     }
 
     /// Writes a backup of the final state to a file. It excludes tentative operations, which

@@ -153,7 +153,7 @@ impl<S: StateMachine> Node<S> {
     /// result, which may be up to half a second old.
     #[doc(alias = "diagnose")]
     pub async fn why(&self) -> Why {
-        self.running.control.diagnose().await
+        self.running.diagnose().await
     }
 
     /// Adds a voter to the cluster, or promotes a learner. This operation is idempotent.

@@ -21,10 +21,11 @@ use crate::{
         admin::{self, AdminListener, AdminServer, AdminSource},
         executor::NodeRuntime,
     },
-    runtime::{BoxFuture, Runtime, Stopwatch, TokioRuntime},
+    runtime::{BoxFuture, Runtime, Stopwatch, TokioRuntime, spawner::NodeSpawner},
     status::health::DISK_STALL_TIMEOUT,
     storage::Backup,
     transport::{audit, rpc::AdminRequest, transfer::backup::Progress},
+    why::Why,
 };
 
 /// How long a timed-out shutdown waits for the `tracing` subscriber to write its warning.
@@ -41,6 +42,7 @@ const DRAIN_POLLS_MAX: u32 = 50;
 
 /// Node operations common to both modes, with the runtime type erased.
 pub(crate) trait NodeControl: Backend + AdminSource {
+    fn spawner(&self) -> &NodeSpawner;
     fn execute_admin(&self, op: AdminRequest) -> BoxFuture<'_, Result<(), Error>>;
     fn backup<'a>(
         &'a self,
@@ -79,7 +81,7 @@ pub(crate) struct RunningNode<C: NodeControl + ?Sized, H> {
     fault_before_shutdown: OnceLock<Option<CodedError>>,
 }
 
-impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
+impl<C: NodeControl + ?Sized + 'static, H> RunningNode<C, H> {
     pub(crate) fn new(control: Arc<C>, storage: H) -> Self {
         Self {
             control,
@@ -176,9 +178,21 @@ impl<C: NodeControl + ?Sized, H> RunningNode<C, H> {
     /// Executes an admin operation for the local application, and records it in the audit log.
     pub(super) async fn execute_admin(&self, op: AdminRequest) -> Result<(), Error> {
         let description = op.audit_description();
-        let result = self.control.execute_admin(op).await;
+        // The operation takes node-wide locks, and may spawn tasks that must outlive the caller.
+        let control = self.control.clone();
+        let result = self.control.spawner().run(async move { control.execute_admin(op).await });
+        let result = result.await.unwrap_or_else(|_closed| Err(Error::shut_down()));
         description.inspect(|description| audit::log_local_op(description, &result));
         result.map_err(|error| self.control.annotate_if_stopped(error))
+    }
+
+    /// Diagnoses the cluster on the node's runtime, because concurrent callers share the result.
+    pub(super) async fn diagnose(&self) -> Why {
+        let control = self.control.clone();
+        match self.control.spawner().run(async move { control.diagnose().await }).await {
+            Ok(why) => why,
+            Err(_closed) => self.control.diagnose().await,
+        }
     }
 
     /// Writes a backup, and records it in the audit log.

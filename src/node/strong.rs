@@ -7,7 +7,7 @@ use crate::{
     error::{CodedError, Error, StartError},
     handle::leadership::LeadershipBackend,
     node::admin::{self, AdminSource},
-    runtime::{BoxFuture, Instant, Runtime},
+    runtime::{BoxFuture, Instant, Runtime, spawner::NodeSpawner},
     status::{health::Health, strong::Status, trace::Trace},
     storage::{Backup, data_dir::StorageHandles},
     strong::{Strong, ignore_never_member, metrics},
@@ -64,6 +64,10 @@ impl<R: Runtime> StrongControl for Strong<R> {
 }
 
 impl<R: Runtime> NodeControl for Strong<R> {
+    fn spawner(&self) -> &NodeSpawner {
+        &self.ctx.spawner
+    }
+
     fn execute_admin(&self, op: AdminRequest) -> BoxFuture<'_, Result<(), Error>> {
         let is_removal = matches!(op, AdminRequest::Remove { .. });
         let result =

@@ -14,6 +14,7 @@ pub(crate) mod clock_skew;
 pub mod mpsc;
 pub(crate) mod openraft_bridge;
 pub(crate) mod platform;
+pub(crate) mod spawner;
 pub(crate) mod stealable;
 pub(crate) mod supervisor;
 pub(crate) mod sync;
@@ -28,7 +29,6 @@ use std::{
     io, mem,
     panic::resume_unwind,
     pin::Pin,
-    sync::OnceLock,
     task::Poll,
     thread,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -234,22 +234,6 @@ pub(crate) fn spawn_joinable<R: Runtime, T: Send + 'static>(
     task: impl Future<Output = T> + Send + 'static,
 ) -> R::JoinHandle<T> {
     R::spawn(stealable::run(Box::pin(task)))
-}
-
-/// Spawns detached tasks on whichever tokio runtime was current at the first spawn.
-#[derive(Debug, Default)]
-pub(crate) struct Spawner(OnceLock<tokio::runtime::Handle>);
-
-impl Spawner {
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        drop(self.0.get_or_init(tokio::runtime::Handle::current).spawn(task));
-    }
-
-    /// Whether the caller is running on this spawner's runtime.
-    pub(crate) fn is_current_runtime(&self) -> bool {
-        let runtime_id = self.0.get().map(tokio::runtime::Handle::id);
-        runtime_id == tokio::runtime::Handle::try_current().ok().map(|current| current.id())
-    }
 }
 
 /// Lets other ready tasks run. Unlike tokio's version, this is independent of the executor.

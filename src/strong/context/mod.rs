@@ -49,7 +49,7 @@ use crate::{
     encoding::payload::Encoding,
     error::Error,
     machine::erased::MachineVtable,
-    runtime::Runtime,
+    runtime::{Runtime, spawner::NodeSpawner},
     status::health::DISK_STALL_TIMEOUT,
     storage::{ClusterMeta, Disk, Identity, LogStore},
     transport::{Peer, peer_versions::PeerVersions},
@@ -97,6 +97,8 @@ pub(crate) struct NodeContext<R: Runtime> {
     /// Weak, because the log closes when its last owner drops it, and handles can keep this struct
     /// alive after shutdown.
     pub(super) log: Weak<dyn LogStore>,
+    /// Runs the work that several callers wait for.
+    pub(crate) spawner: NodeSpawner,
     /// Set once the node has stopped serving.
     pub(super) closing: AtomicBool,
 }

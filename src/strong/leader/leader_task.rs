@@ -17,7 +17,10 @@
 //!   elected. Tasks can overlap only if the old leader is paused or its clock is slow, and their
 //!   terms then tell them apart.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -44,7 +47,7 @@ const PEER_CONNECT_GRACE: Duration = Duration::from_secs(3);
 impl<R: Runtime> LeaderService<R> {
     /// Waits until this node is the leader, and starts a leader task. Returns `None` once the node
     /// has stopped.
-    pub(crate) async fn wait_for_leadership(&self) -> Option<LeaderTaskRun> {
+    pub(crate) async fn wait_for_leadership(self: &Arc<Self>) -> Option<LeaderTaskRun> {
         self.task_gate.ever_used_leader_tasks.store(true, Ordering::Relaxed);
         let mut metrics = self.ctx.raft.server_metrics();
         // Since when this node has been allowed to run a leader task, or `None` while it is not.
@@ -58,11 +61,14 @@ impl<R: Runtime> LeaderService<R> {
             if let Some(term) = self.leader_task_term()
                 && self.barrier.read_barrier(random_request_id::<R>(), deadline).await.is_ok()
             {
-                let run =
-                    R::timeout_at(deadline, self.start_leader_task(term, wait_for_peers, deadline))
-                        .await;
+                // A caller that is no longer polled must not hold the membership change lock.
+                let leadership = self.clone();
+                let run = self.ctx.spawner.run(async move {
+                    leadership.start_leader_task(term, wait_for_peers, deadline).await
+                });
+                let run = R::timeout_at(deadline, run).await;
                 if self.leader_task_term() == Some(term)
-                    && let Ok(Ok(run)) = run
+                    && let Ok(Ok(Ok(run))) = run
                 {
                     return Some(run);
                 }

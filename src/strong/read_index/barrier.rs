@@ -163,8 +163,8 @@ impl<R: Runtime> ReadBarrier<R> {
 
         match select(from_raft, self.rounds.read_index(&self.ctx)).await {
             Either::Left((result, _)) => result,
-            Either::Right((Some(read_index), _)) => Ok(read_index),
-            Either::Right((None, from_raft)) => from_raft.await,
+            Either::Right((Ok(Some(read_index)), _)) => Ok(read_index),
+            Either::Right((_, from_raft)) => from_raft.await,
         }
     }
 

@@ -18,10 +18,11 @@ use futures_util::{
     stream::FuturesUnordered,
 };
 use openraft::raft::AppendEntriesRequest;
+use tokio::sync::oneshot;
 
 use crate::{
     encoding::codec,
-    runtime::{BoxFuture, Runtime, spawn_joinable, sync::Mutex},
+    runtime::{Runtime, spawn_joinable, sync::Mutex},
     strong::{
         context::NodeContext,
         raft::{
@@ -40,7 +41,7 @@ pub(super) const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(10);
 const ROUND_DELAY: Duration = Duration::from_millis(1);
 
 /// Yields the read index, or `None` if the round did not confirm this node's leadership.
-type Round = BoxFuture<'static, Option<LogId>>;
+type Round = oneshot::Receiver<Option<LogId>>;
 
 /// Shares rounds of heartbeats among concurrent reads.
 #[derive(Default)]
@@ -50,8 +51,8 @@ pub(super) struct ReadRounds {
 }
 
 impl ReadRounds {
-    /// Joins the next round. Any of its reads drives it, because the first may leave early, when
-    /// it is cancelled or confirmed by openraft.
+    /// Joins the next round. It runs on the node's runtime until its last read has left, because
+    /// any read may be cancelled or confirmed by openraft, and its caller's runtime may end.
     pub(super) fn read_index<R: Runtime>(&self, ctx: &Arc<NodeContext<R>>) -> Shared<Round> {
         let mut next = self.next.lock();
         if let Some(round) = next.as_ref().and_then(WeakShared::upgrade) {
@@ -59,13 +60,13 @@ impl ReadRounds {
         }
 
         let slot = self.next.clone();
-        let ctx = ctx.clone();
+        let node = ctx.clone();
         let round = async move {
             R::sleep(ROUND_DELAY).await;
             *slot.lock() = None;
-            run_round(&ctx).await
+            run_round(&node).await
         };
-        let round = round.boxed().shared();
+        let round = ctx.spawner.run(round).shared();
         *next = round.downgrade();
         round
     }

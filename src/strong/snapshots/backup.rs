@@ -3,7 +3,7 @@
 //! A backup is a snapshot taken after a read barrier, so it includes every write that was
 //! acknowledged before it was requested.
 
-use std::{io, path::PathBuf};
+use std::{io, path::PathBuf, sync::Arc};
 
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -31,13 +31,18 @@ use crate::{
 impl<R: Runtime> SnapshotService<R> {
     /// Writes a backup of the current state to `path`.
     pub(crate) async fn backup(
-        &self,
+        self: &Arc<Self>,
         path: PathBuf,
         progress: Progress<'_>,
     ) -> Result<Backup, Error> {
         let download_id = random_request_id::<R>();
-        let read_chunk =
-            |offset| -> BoxFuture<'_, _> { Box::pin(self.backup_chunk(download_id, offset, None)) };
+        let read_chunk = |offset| -> BoxFuture<'_, _> {
+            // Reading a chunk takes locks that the caller's future must not hold.
+            let service = self.clone();
+            let chunk = async move { service.backup_chunk(download_id, offset, None).await };
+            let chunk = self.ctx.spawner.run(chunk);
+            Box::pin(async { chunk.await.unwrap_or_else(|_closed| Err(Error::shut_down())) })
+        };
         let info = save::<R>(&path, progress, &read_chunk).await?;
         tracing::info!(path = %path.display(), backup = %info, "backup written");
         Ok(info)

@@ -12,6 +12,8 @@
 //! - A cluster whose first command was logged without a version keeps [`ClusterVersion::LEGACY`]'s
 //!   encoding.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::VersionGate;
@@ -49,7 +51,7 @@ impl<R: Runtime> VersionGate<R> {
     ///
     /// If there is no version yet, the leader negotiates one, and other nodes return `NotLeader`.
     pub(crate) async fn check_fence_and_ensure_version(
-        &self,
+        self: &Arc<Self>,
         deadline: R::Instant,
     ) -> Result<ClusterVersion, Error> {
         self.fence.check_write()?;
@@ -68,9 +70,16 @@ impl<R: Runtime> VersionGate<R> {
     /// If a member's build does not support versions, proposes nothing and returns
     /// `ClusterVersion::LEGACY`.
     pub(crate) async fn negotiate_version(
-        &self,
+        self: &Arc<Self>,
         deadline: R::Instant,
     ) -> Result<ClusterVersion, Error> {
+        // A caller that is no longer polled must not hold the lock.
+        let gate = self.clone();
+        let version = self.ctx.spawner.run(async move { gate.negotiate_in_turn(deadline).await });
+        version.await.unwrap_or_else(|_closed| Err(Error::shut_down()))
+    }
+
+    async fn negotiate_in_turn(&self, deadline: R::Instant) -> Result<ClusterVersion, Error> {
         let _guard = self.version_lock.lock().await;
         // The callers that waited for the lock must not each run a barrier in turn.
         if let Some(version) = self.ctx.state.version() {

@@ -14,7 +14,7 @@ use std::{
 
 use tokio::sync::Notify;
 
-use crate::runtime::{BoxFuture, Spawner, stealable};
+use crate::runtime::{BoxFuture, spawner::Spawner, stealable};
 
 #[derive(Debug, Default)]
 pub(super) struct TaskGroup {
@@ -23,7 +23,7 @@ pub(super) struct TaskGroup {
     stop_signal: Notify,
     /// Notified when the last task ends.
     all_ended: Notify,
-    /// Keeps tasks on the node's runtime, even if they are spawned from another one.
+    /// Keeps tasks on one runtime while it lives, even if they are spawned from another one.
     spawner: Spawner,
 }
 

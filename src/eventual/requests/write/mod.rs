@@ -125,7 +125,7 @@ impl<R: Runtime> WriteService<R> {
                 Ok(outcome)
             }
         };
-        self.session.reserve::<R, _>(deadline, open).await
+        self.session.reserve::<R, _>(deadline, |task| self.ctx.spawner.spawn(task), open).await
     }
 
     /// Handles a remote client's write, and returns its outcome and the updated token.

@@ -144,7 +144,7 @@ impl<R: Runtime> WriteService<R> {
             );
             async move { writes.propose_with_retry(|| open.clone(), Ok, None, deadline).await }
         };
-        self.session.reserve::<R, _>(deadline, open).await
+        self.session.reserve::<R, _>(deadline, |task| self.ctx.spawner.spawn(task), open).await
     }
 
     /// Proposes on the current leader, and retries if leadership changes.
