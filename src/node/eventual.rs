@@ -242,8 +242,8 @@ impl<S: StateMachine> EventualNode<S> {
         )
     }
 
-    /// Returns this process's sixbells metrics in the Prometheus text format. No metrics recorder
-    /// is required.
+    /// Returns this node's gauges and the process's other sixbells metrics, in the Prometheus text
+    /// format. No metrics recorder is required.
     pub fn metrics(&self) -> String {
         self.running.control.metrics()
     }

@@ -138,8 +138,8 @@ impl<S: StateMachine> Node<S> {
         self.running.control.readiness()
     }
 
-    /// Returns this process's sixbells metrics in the Prometheus text format. No metrics recorder
-    /// is required. See [`docs/monitoring.md`].
+    /// Returns this node's gauges and the process's other sixbells metrics, in the Prometheus text
+    /// format. No metrics recorder is required. See [`docs/monitoring.md`].
     ///
     /// [`docs/monitoring.md`]: https://docs.rs/crate/sixbells/latest/source/docs/monitoring.md
     #[doc(alias = "prometheus")]

@@ -1,9 +1,12 @@
 //! The registry of all metrics that the library emits.
 //!
 //! Each metric is a static, used as in `PROPOSALS.add(1)`. An update goes to the built-in registry,
-//! which [`render`] formats for Prometheus, and to any recorder that the application has installed
+//! which is rendered for Prometheus, and to any recorder that the application has installed
 //! for `metrics` 0.24 or 0.25. Supporting only one version would silently lose all metrics in
 //! applications that use the other.
+//!
+//! The registry is shared by the whole process. A gauge that describes one node is therefore set
+//! through that node's [`NodeMetrics`], which renders its own value in place of the shared one.
 //!
 //! `metrics_next` is this crate's name for `metrics` 0.25.
 //!
@@ -11,14 +14,16 @@
 //! update costs a few atomic operations, and takes no lock unless it has labels.
 
 use std::{
+    collections::BTreeMap,
     fmt::Write,
     sync::{
         Arc, PoisonError, RwLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
-use crate::runtime::{Runtime, TokioRuntime};
+use crate::runtime::{Runtime, TokioRuntime, sync::Mutex};
 
 /// Bucket bounds for latencies. Most fall between the duration of an fsync and of an election.
 const LATENCY_BOUNDS: [f64; BUCKETS] = [
@@ -42,6 +47,8 @@ const NANOS_PER_SECOND: f64 = 1e9;
 enum MetricKind {
     Counter,
     Gauge,
+    /// A gauge that a node renders only with its own value.
+    NodeGauge,
     /// A histogram of durations in seconds.
     Seconds,
     /// A histogram of counts.
@@ -158,7 +165,7 @@ impl Series {
         let value = self.value.load(Relaxed);
         match kind {
             MetricKind::Counter => writeln!(out, "{name}{} {value}", self.format_labels(None)),
-            MetricKind::Gauge => match decode_gauge(value) {
+            MetricKind::Gauge | MetricKind::NodeGauge => match decode_gauge(value) {
                 Some(value) => writeln!(out, "{name}{} {value}", self.format_labels(None)),
                 None => Ok(()),
             },
@@ -236,7 +243,7 @@ impl Metric {
     }
 
     /// Sets a labelled gauge.
-    pub(crate) fn set_labelled(&self, labels: Labels<'_>, value: f64) {
+    fn set_labelled(&self, labels: Labels<'_>, value: f64) {
         self.with_series(labels, |series| series.set(value));
     }
 
@@ -276,14 +283,22 @@ impl Metric {
         emit(&series);
     }
 
-    fn render(&self, out: &mut String) -> std::fmt::Result {
+    /// Renders the `own` values of a node, or else the shared ones.
+    fn render(&self, own: Option<&PeerValues>, out: &mut String) -> std::fmt::Result {
         let kind = match self.kind {
             MetricKind::Counter => "counter",
-            MetricKind::Gauge => "gauge",
+            MetricKind::Gauge | MetricKind::NodeGauge => "gauge",
             MetricKind::Seconds | MetricKind::Numbers => "histogram",
         };
         let Self { name, help, .. } = self;
         writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}")?;
+        if own.is_some() || self.kind == MetricKind::NodeGauge {
+            return own.into_iter().flatten().try_for_each(|(peer, value)| match peer {
+                Some(peer) => writeln!(out, "{name}{{peer=\"{peer}\"}} {value}"),
+                None => writeln!(out, "{name} {value}"),
+            });
+        }
+
         let labelled = self.labelled.read().unwrap_or_else(PoisonError::into_inner).clone();
         if labelled.is_empty() {
             return self.unlabelled.render(self.kind, name, out);
@@ -302,7 +317,7 @@ impl Metric {
                 metrics::with_recorder(|r| r.describe_counter(name_v24, None, help_v24));
                 metrics_next::with_recorder(|r| r.describe_counter(name_v25, None, help_v25));
             }
-            MetricKind::Gauge => {
+            MetricKind::Gauge | MetricKind::NodeGauge => {
                 metrics::with_recorder(|r| r.describe_gauge(name_v24, None, help_v24));
                 metrics_next::with_recorder(|r| r.describe_gauge(name_v25, None, help_v25));
             }
@@ -326,18 +341,18 @@ macro_rules! table {
 
 #[rustfmt::skip]
 table! {
-    HAS_LEADER Gauge "sixbells_raft_has_leader" "Whether this node knows of a live leader that has a majority (1 or 0)";
-    IS_LEADER Gauge "sixbells_raft_is_leader" "Whether this node is the leader (1 or 0)";
-    TERM Gauge "sixbells_raft_term" "Current Raft term";
-    LAST_LOG_INDEX Gauge "sixbells_raft_last_log_index" "Index of the last log entry";
-    COMMITTED_INDEX Gauge "sixbells_raft_committed_index" "Index of the last entry known to be committed";
-    APPLIED_INDEX Gauge "sixbells_raft_applied_index" "Index of the last entry applied to the state machine";
-    SNAPSHOT_INDEX Gauge "sixbells_raft_snapshot_index" "Index of the last entry included in the latest snapshot";
-    QUORUM_ACK_AGE Gauge "sixbells_raft_quorum_ack_age_seconds" "Time since a majority last acknowledged the leader; -1 if this node is not the leader";
-    REPLICATION_LAG Gauge "sixbells_raft_replication_lag_entries" "Number of log entries by which each peer lags the leader; -1 if this node is not the \
+    HAS_LEADER NodeGauge "sixbells_raft_has_leader" "Whether this node knows of a live leader that has a majority (1 or 0)";
+    IS_LEADER NodeGauge "sixbells_raft_is_leader" "Whether this node is the leader (1 or 0)";
+    TERM NodeGauge "sixbells_raft_term" "Current Raft term";
+    LAST_LOG_INDEX NodeGauge "sixbells_raft_last_log_index" "Index of the last log entry";
+    COMMITTED_INDEX NodeGauge "sixbells_raft_committed_index" "Index of the last entry known to be committed";
+    APPLIED_INDEX NodeGauge "sixbells_raft_applied_index" "Index of the last entry applied to the state machine";
+    SNAPSHOT_INDEX NodeGauge "sixbells_raft_snapshot_index" "Index of the last entry included in the latest snapshot";
+    QUORUM_ACK_AGE NodeGauge "sixbells_raft_quorum_ack_age_seconds" "Time since a majority last acknowledged the leader; -1 if this node is not the leader";
+    REPLICATION_LAG NodeGauge "sixbells_raft_replication_lag_entries" "Number of log entries by which each peer lags the leader; -1 if this node is not the \
          leader";
-    APPLY_LAG Gauge "sixbells_raft_apply_lag_entries" "Number of committed log entries that this node has received but not applied";
-    APPLY_DELAY Gauge "sixbells_raft_apply_lag_seconds" "How long the oldest committed log entry has been waiting for `apply` on this node";
+    APPLY_LAG NodeGauge "sixbells_raft_apply_lag_entries" "Number of committed log entries that this node has received but not applied";
+    APPLY_DELAY NodeGauge "sixbells_raft_apply_lag_seconds" "How long the oldest committed log entry has been waiting for `apply` on this node";
     LEADER_CHANGES Counter "sixbells_raft_leader_changes_total" "Number of leader changes seen by this node";
     SLOW_CODE Counter "sixbells_slow_code_total" "Calls to the state machine's `apply` or `query` that took over 200 ms, by `op`";
     PROPOSALS Counter "sixbells_raft_proposals_total" "Commands proposed by this node";
@@ -346,15 +361,15 @@ table! {
     DEDUP_HITS Counter "sixbells_session_dedup_hits_total" "Retries that were deduplicated and received the original response";
     OVERLOADED Counter "sixbells_overloaded_total" "Requests rejected with Overloaded, by reason";
     SHED Counter "sixbells_shed_total" "Deprecated alias of sixbells_overloaded_total";
-    IN_FLIGHT Gauge "sixbells_requests_in_flight" "Requests currently in flight on this node";
+    IN_FLIGHT NodeGauge "sixbells_requests_in_flight" "Requests currently in flight on this node";
     LOG_BYTES Counter "sixbells_log_bytes_total" "Bytes written to the log";
     LOG_SYNCS Counter "sixbells_log_syncs_total" "Number of log fsyncs";
     LOG_SYNC Seconds "sixbells_log_sync_seconds" "Latency of log fsyncs";
-    LOG_SYNC_WAITING Gauge "sixbells_log_sync_waiting_seconds" "How long the pending log fsync has been in progress";
+    LOG_SYNC_WAITING NodeGauge "sixbells_log_sync_waiting_seconds" "How long the pending log fsync has been in progress";
     LOG_GROUP_WRITES Numbers "sixbells_log_group_writes" "Number of writes per log fsync (group commit size)";
     LOG_CUT_TAILS Counter "sixbells_log_cut_tails_total" "Startups that truncated a torn write at the end of the log";
     SNAPSHOT Seconds "sixbells_snapshot_seconds" "Time taken to build a snapshot";
-    DISK_FREE Gauge "sixbells_disk_free_bytes" "Free disk space for the data directory";
+    DISK_FREE NodeGauge "sixbells_disk_free_bytes" "Free disk space for the data directory";
     CONNECTIONS Gauge "sixbells_connections" "Open inbound connections";
     CONNECTIONS_REFUSED Counter "sixbells_connections_refused_total" "Inbound connections rejected, by reason";
     CERTIFICATE_EXPIRY Gauge "sixbells_certificate_expiry_time_seconds" "Earliest expiry of the node's certificate and its intermediates, as Unix time";
@@ -367,19 +382,19 @@ table! {
     CLIENT_RETRIES Counter "sixbells_client_retries_total" "Client retries";
     CLIENT_BUDGET_EXHAUSTED Counter "sixbells_client_retry_budget_exhausted_total" "Requests not retried because the client's retry budget was exhausted";
     BREAKER_OPEN Counter "sixbells_breaker_open_total" "Number of times a client opened its circuit breaker for a node";
-    TENTATIVE Gauge "sixbells_eventual_tentative_operations" "Operations whose order is not yet final (eventual mode)";
+    TENTATIVE NodeGauge "sixbells_eventual_tentative_operations" "Operations whose order is not yet final (eventual mode)";
     REVOKED Counter "sixbells_eventual_revoked_answers_total" "Tentative responses from this node that were later revoked (eventual mode)";
-    CLOSED_TIMESTAMP_AGE Gauge "sixbells_eventual_promise_age_seconds" "Time spent waiting for each peer to report progress or store a write; the longest delays finality \
+    CLOSED_TIMESTAMP_AGE NodeGauge "sixbells_eventual_promise_age_seconds" "Time spent waiting for each peer to report progress or store a write; the longest delays finality \
          (eventual mode)";
-    RELEASE_RUNNING Gauge "sixbells_release_running" "Application version (RELEASE) that this node runs";
-    RELEASE_ACTIVE Gauge "sixbells_release_active" "Application version that the cluster has activated; lower than the running one during an upgrade";
-    WARNINGS Gauge "sixbells_warnings" "Number of active warnings in the node's status";
-    ALIVE Gauge "sixbells_alive" "Whether the node passes its liveness check (1 or 0)";
-    READY Gauge "sixbells_ready" "Whether the node is ready to serve requests (1 or 0)";
-    REPLICA_WAITING Gauge "sixbells_replica_waiting" "Whether this node is, or knows of, an empty replica that cannot heal (1 or 0)";
+    RELEASE_RUNNING NodeGauge "sixbells_release_running" "Application version (RELEASE) that this node runs";
+    RELEASE_ACTIVE NodeGauge "sixbells_release_active" "Application version that the cluster has activated; lower than the running one during an upgrade";
+    WARNINGS NodeGauge "sixbells_warnings" "Number of active warnings in the node's status";
+    ALIVE NodeGauge "sixbells_alive" "Whether the node passes its liveness check (1 or 0)";
+    READY NodeGauge "sixbells_ready" "Whether the node is ready to serve requests (1 or 0)";
+    REPLICA_WAITING NodeGauge "sixbells_replica_waiting" "Whether this node is, or knows of, an empty replica that cannot heal (1 or 0)";
     COMMAND_PANICS Counter "sixbells_command_panics_total" "Commands that the leader refused because they panicked";
-    MEMORY_LOW Gauge "sixbells_memory_low" "Whether a snapshot could exceed the memory limit (1 or 0)";
-    STARTED Gauge "sixbells_start_time_seconds" "Start time of the node, as Unix time";
+    MEMORY_LOW NodeGauge "sixbells_memory_low" "Whether a snapshot could exceed the memory limit (1 or 0)";
+    STARTED NodeGauge "sixbells_start_time_seconds" "Start time of the node, as Unix time";
     BUILD_INFO Gauge "sixbells_build_info" "Always 1, labelled with the sixbells version";
 }
 
@@ -398,14 +413,55 @@ pub(crate) fn describe() {
     TABLE.iter().for_each(|metric| metric.describe());
 }
 
-/// Renders all metrics in the Prometheus text format.
-pub(crate) fn render() -> String {
-    let mut out = String::new();
-    for metric in TABLE {
-        // Writing to a `String` cannot fail.
-        let _ = metric.render(&mut out);
+/// The values of one gauge, by their `peer` label if they have one.
+type PeerValues = BTreeMap<Option<u64>, f64>;
+
+/// The gauges of one node, by name. Updates also reach the application's recorders.
+#[derive(Debug)]
+pub(crate) struct NodeMetrics(Mutex<BTreeMap<&'static str, PeerValues>>);
+
+impl NodeMetrics {
+    /// `started_at` is the time since the Unix epoch.
+    pub(crate) fn new(started_at: Duration) -> Self {
+        let metrics = Self(Mutex::default());
+        metrics.store(&STARTED, None, started_at.as_secs_f64());
+        metrics
     }
-    out
+
+    pub(crate) fn set(&self, gauge: &Metric, value: f64) {
+        self.store(gauge, None, value);
+        gauge.set(value);
+    }
+
+    pub(crate) fn set_for_peer(&self, gauge: &Metric, peer: u64, value: f64) {
+        self.store(gauge, Some(peer), value);
+        gauge.set_labelled(&[("peer", &peer.to_string())], value);
+    }
+
+    fn store(&self, gauge: &Metric, peer: Option<u64>, value: f64) {
+        self.0.lock().entry(gauge.name).or_default().insert(peer, value);
+    }
+
+    /// Renders all metrics in the Prometheus text format. The arguments come from components that
+    /// set only the shared gauge. A custom transport may not report its `certificate_expiry`.
+    pub(crate) fn render(
+        &self,
+        is_memory_low: bool,
+        certificate_expiry: Option<Duration>,
+    ) -> String {
+        self.store(&MEMORY_LOW, None, u8::from(is_memory_low).into());
+        if let Some(expiry) = certificate_expiry {
+            self.store(&CERTIFICATE_EXPIRY, None, expiry.as_secs_f64());
+        }
+
+        let own = self.0.lock().clone();
+        let mut out = String::new();
+        for metric in TABLE {
+            // Writing to a `String` cannot fail.
+            let _ = metric.render(own.get(metric.name), &mut out);
+        }
+        out
+    }
 }
 
 #[cfg(test)]
@@ -416,7 +472,7 @@ mod tests {
     fn renders_prometheus_text_format() {
         let show = |metric: &Metric| {
             let mut out = String::new();
-            metric.render(&mut out).unwrap();
+            metric.render(None, &mut out).unwrap();
             out
         };
         let count = Metric::new(MetricKind::Counter, "c_total", "Counts");

@@ -9,6 +9,7 @@ use std::{
     io,
     pin::Pin,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use tokio::{
@@ -49,6 +50,9 @@ pub(crate) trait Encryption: Send + Sync + fmt::Debug + 'static {
 
     /// Whether plaintext is also allowed, during a migration to or from TLS.
     fn allows_plaintext(&self) -> bool;
+
+    /// Returns when the certificate or an intermediate expires, as the time since the Unix epoch.
+    fn certificate_expiry(&self) -> Option<Duration>;
 
     /// Returns warnings about invalid or expiring credentials and insecure settings.
     fn warnings(&self) -> Vec<String>;

@@ -501,6 +501,12 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// [`StartError::Bind`] if the node cannot listen on the address.
     fn listen(&self, service: Arc<dyn Service>) -> BoxFuture<'_, Result<(), StartError>>;
 
+    /// Returns when the certificate of this node expires, as the time since the Unix epoch.
+    #[doc(hidden)]
+    fn certificate_expiry(&self) -> Option<Duration> {
+        None
+    }
+
     /// Returns transport-wide warnings, such as an unusable certificate, as one sentence each.
     fn warnings(&self) -> Vec<String> {
         Vec::new()

@@ -108,6 +108,10 @@ impl<W: Wrapper> Transport for W {
         self.inner().listen(service)
     }
 
+    fn certificate_expiry(&self) -> Option<Duration> {
+        self.inner().certificate_expiry()
+    }
+
     fn warnings(&self) -> Vec<String> {
         self.inner().warnings()
     }

@@ -36,7 +36,7 @@ impl<R: Runtime> HealthReporter<R> {
             match sample.free_bytes {
                 Some(free_bytes) => {
                     has_measured = true;
-                    metric::DISK_FREE.set(free_bytes as f64);
+                    self.gauges.set(&metric::DISK_FREE, free_bytes as f64);
                     let warning =
                         (free_bytes < LOW_DISK_BYTES || space::is_short(room)).then(|| {
                             format!(

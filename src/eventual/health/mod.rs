@@ -20,6 +20,7 @@ use crate::{
     machine::erased::catch_panic,
     runtime::Runtime,
     state_checks::{replay_check::ReplayCheck, state_monitor::StateMonitor},
+    telemetry::metric::NodeMetrics,
     transport::loopback::LoopbackCheck,
     types::ids::NodeId,
     why::warnings::{WarningKind, Warnings},
@@ -33,6 +34,7 @@ pub(crate) struct HealthReporter<R: Runtime> {
     ctx: Arc<EventualContext<R>>,
     store: Arc<ProtocolStore<R>>,
     health: Arc<EventualHealth<R>>,
+    gauges: NodeMetrics,
 }
 
 impl<R: Runtime> HealthReporter<R> {
@@ -41,7 +43,7 @@ impl<R: Runtime> HealthReporter<R> {
         store: Arc<ProtocolStore<R>>,
         health: Arc<EventualHealth<R>>,
     ) -> Self {
-        Self { ctx, store, health }
+        Self { ctx, store, health, gauges: NodeMetrics::new(R::wall()) }
     }
 
     /// Reports a final response that the replay at startup has changed, unless `check` covers the

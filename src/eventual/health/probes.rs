@@ -14,6 +14,7 @@ use crate::{
         health::{DISK_LIVENESS_TIMEOUT, DISK_STALL_TIMEOUT, Health, disk_stall_message},
     },
     telemetry::{metric, process},
+    transport::Transport,
     why::warnings::WarningKind,
 };
 
@@ -71,11 +72,13 @@ impl<R: Runtime> HealthReporter<R> {
             .with_note("finality", blocked_on)
     }
 
-    /// Renders all metrics of this process.
+    /// Renders this node's gauges, and the metrics that the process shares.
     pub(crate) fn metrics(&self) -> String {
         let to_gauge = |is_ok: bool| f64::from(u8::from(is_ok));
-        metric::ALIVE.set(to_gauge(self.liveness().is_ok()));
-        metric::READY.set(to_gauge(self.readiness().is_ok()));
-        metric::render() + &process::render()
+        self.gauges.set(&metric::ALIVE, to_gauge(self.liveness().is_ok()));
+        self.gauges.set(&metric::READY, to_gauge(self.readiness().is_ok()));
+        let is_memory_low = self.health.warnings.message(WarningKind::LowMemory).is_some();
+        let certificate_expiry = self.ctx.transport.certificate_expiry();
+        self.gauges.render(is_memory_low, certificate_expiry) + &process::render()
     }
 }

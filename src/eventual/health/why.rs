@@ -63,22 +63,23 @@ impl<R: Runtime> HealthReporter<R> {
     pub(crate) fn update_gauges(&self) {
         self.update_timer_warning();
         let fsync_wait_secs = self.health.pending_fsync_duration().as_secs_f64();
-        metric::LOG_SYNC_WAITING.set(fsync_wait_secs);
+        self.gauges.set(&metric::LOG_SYNC_WAITING, fsync_wait_secs);
         let warnings = self.health.warnings().count() + self.ctx.transport.warnings().len();
-        metric::WARNINGS.set(warnings as f64);
+        self.gauges.set(&metric::WARNINGS, warnings as f64);
         // `CLOSED_TIMESTAMP_AGE` is how long a peer has made no progress towards finality. Reset it
         // for removed members, which no longer block finality.
         for node in self.ctx.membership().members.removed.keys() {
-            metric::CLOSED_TIMESTAMP_AGE.set_labelled(&[("peer", &node.to_string())], 0.0);
+            self.gauges.set_for_peer(&metric::CLOSED_TIMESTAMP_AGE, *node, 0.0);
         }
         let protocol = self.store.protocol();
-        metric::RELEASE_RUNNING.set(self.ctx.machine.app_version.into());
-        metric::RELEASE_ACTIVE
-            .set(protocol.tentative().current().applier.effective_app_version().into());
-        metric::TENTATIVE.set(protocol.tentative().len() as f64);
+        self.gauges.set(&metric::RELEASE_RUNNING, self.ctx.machine.app_version.into());
+        self.gauges.set(
+            &metric::RELEASE_ACTIVE,
+            protocol.tentative().current().applier.effective_app_version().into(),
+        );
+        self.gauges.set(&metric::TENTATIVE, protocol.tentative().len() as f64);
         for (node, stalled) in self.health.stall_times(&protocol) {
-            metric::CLOSED_TIMESTAMP_AGE
-                .set_labelled(&[("peer", &node.to_string())], stalled.as_secs_f64());
+            self.gauges.set_for_peer(&metric::CLOSED_TIMESTAMP_AGE, node, stalled.as_secs_f64());
         }
     }
 }

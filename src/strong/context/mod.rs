@@ -52,6 +52,7 @@ use crate::{
     runtime::{Runtime, spawner::NodeSpawner},
     status::health::DISK_STALL_TIMEOUT,
     storage::{ClusterMeta, Disk, Identity, LogStore},
+    telemetry::metric::NodeMetrics,
     transport::{Peer, peer_versions::PeerVersions},
     why::warnings::Warnings,
 };
@@ -83,6 +84,7 @@ pub(crate) struct NodeContext<R: Runtime> {
     pub(super) warnings: Arc<Warnings<R>>,
     pub(super) uptime: Uptime<R::Instant>,
     pub(super) stats: Arc<NodeStats<R>>,
+    pub(super) gauges: Arc<NodeMetrics>,
     /// The source of the timestamps that the leader assigns to log entries.
     pub(super) clock: Arc<ClusterClock>,
     /// The protocol version of each peer.

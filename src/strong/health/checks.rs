@@ -20,7 +20,7 @@ use crate::{
         shared::stats::{SAMPLE_POLL_INTERVAL, SampleInputs},
     },
     telemetry::{metric, process},
-    transport::loopback::LoopbackCheck,
+    transport::{Transport, loopback::LoopbackCheck},
     why::warnings::WarningKind,
 };
 
@@ -39,7 +39,7 @@ impl<R: Runtime> HealthMonitor<R> {
             self.update_health_gauges();
             let leader = self.ctx.live_leader();
             let term = self.ctx.raft.metrics().borrow_watched().current_term;
-            metric::IN_FLIGHT.set(self.admission.in_flight() as f64);
+            self.ctx.gauges.set(&metric::IN_FLIGHT, self.admission.in_flight() as f64);
             let duplicates = self.ctx.state.duplicates();
             let rejected = self.admission.rejected_count();
             SampleInputs { term, leader, duplicates, rejected }
@@ -109,28 +109,32 @@ impl<R: Runtime> HealthMonitor<R> {
             .with_check("caught up", behind.map(|behind| behind.to_string()))
     }
 
-    /// Renders all metrics of this process.
+    /// Renders this node's gauges, and the metrics that the process shares.
     pub(crate) fn metrics(&self) -> String {
         self.update_health_gauges();
-        metric::render() + &process::render()
+        let is_memory_low = self.ctx.warnings.message(WarningKind::LowMemory).is_some();
+        let certificate_expiry = self.ctx.transport.certificate_expiry();
+        self.ctx.gauges.render(is_memory_low, certificate_expiry) + &process::render()
     }
 
     /// Exports the health checks as gauges for alerting. This also runs periodically, because an
     /// application with its own recorder never calls `metrics`.
     fn update_health_gauges(&self) {
         let flag = |is_ok: bool| f64::from(u8::from(is_ok));
-        metric::ALIVE.set(flag(self.alive().is_ok()));
-        metric::READY.set(flag(self.ready().is_ok()));
-        metric::REPLICA_WAITING.set(flag(self.ctx.knows_of_waiting_replica()));
-        metric::LOG_SYNC_WAITING.set(self.ctx.log_stall_time().as_secs_f64());
+        self.ctx.gauges.set(&metric::ALIVE, flag(self.alive().is_ok()));
+        self.ctx.gauges.set(&metric::READY, flag(self.ready().is_ok()));
+        self.ctx.gauges.set(&metric::REPLICA_WAITING, flag(self.ctx.knows_of_waiting_replica()));
+        self.ctx.gauges.set(&metric::LOG_SYNC_WAITING, self.ctx.log_stall_time().as_secs_f64());
         let lag = self.ctx.apply_lag();
-        metric::APPLY_LAG.set(lag.entries as f64);
-        metric::APPLY_DELAY.set(lag.delay.as_secs_f64());
+        self.ctx.gauges.set(&metric::APPLY_LAG, lag.entries as f64);
+        self.ctx.gauges.set(&metric::APPLY_DELAY, lag.delay.as_secs_f64());
         let status = self.status();
-        metric::WARNINGS.set(status.warnings.len() as f64);
-        metric::RELEASE_RUNNING.set(self.ctx.machine.app_version.into());
+        self.ctx.gauges.set(&metric::WARNINGS, status.warnings.len() as f64);
+        self.ctx.gauges.set(&metric::RELEASE_RUNNING, self.ctx.machine.app_version.into());
         // A cluster has no active version before its first command.
-        metric::RELEASE_ACTIVE.set(status.encoding.map_or(-1.0, |_| status.release.into()));
+        self.ctx
+            .gauges
+            .set(&metric::RELEASE_ACTIVE, status.encoding.map_or(-1.0, |_| status.release.into()));
     }
 
     /// Warns while `apply` is blocked or behind.

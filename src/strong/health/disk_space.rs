@@ -30,7 +30,7 @@ impl<R: Runtime> HealthMonitor<R> {
             match sample.free_bytes {
                 Some(free_bytes) => {
                     self.ctx.stats.set_disk_free(free_bytes);
-                    metric::DISK_FREE.set(free_bytes as f64);
+                    self.ctx.gauges.set(&metric::DISK_FREE, free_bytes as f64);
                 }
                 // An in-memory disk has no capacity to report.
                 None if !sample.is_deleted && self.ctx.stats.disk_free_bytes().is_none() => return,

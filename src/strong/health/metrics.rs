@@ -21,7 +21,7 @@ use crate::{
         context::liveness::{LeaderLiveness, last_quorum_ack},
         raft::{errors, state::SharedState, types::TypeConfig},
     },
-    telemetry::metric,
+    telemetry::metric::{self, NodeMetrics},
     types::{
         ids::{LogIndex, NodeId, Term},
         text::format_optional,
@@ -59,6 +59,7 @@ pub(crate) async fn metrics_loop<R: Runtime>(
     node_id: NodeId,
     mut metrics: RaftMetricsReceiver<R>,
     liveness: Arc<LeaderLiveness<R>>,
+    gauges: Arc<NodeMetrics>,
     state: Weak<SharedState<R>>,
 ) {
     let mut previous = None;
@@ -70,8 +71,9 @@ pub(crate) async fn metrics_loop<R: Runtime>(
             .and_then(|state| state.with_cached_summary(|summary| summary.applied()).ok()?);
         let current = {
             let metrics = metrics.borrow_watched();
-            publish_lag::<R>(&metrics, &mut followers);
+            publish_lag::<R>(&gauges, &metrics, &mut followers);
             publish_raft_gauges::<R>(
+                &gauges,
                 &metrics,
                 liveness.live_leader(&metrics),
                 applied.map(|id| id.index),
@@ -127,12 +129,13 @@ fn log_state_change(node: NodeId, previous: Option<&LoggedRaftState>, current: &
 /// Updates the Raft gauges, and returns the state whose changes are logged.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
 fn publish_raft_gauges<R: Runtime>(
+    gauges: &NodeMetrics,
     metrics: &RaftMetrics<TypeConfig<R>>,
     leader: Option<u64>,
     applied_index: Option<LogIndex>,
 ) -> LoggedRaftState {
     let gauge = |gauge: &metric::Metric, value: Option<u64>| {
-        gauge.set(value.map_or(-1.0, |value| value as f64));
+        gauges.set(gauge, value.map_or(-1.0, |value| value as f64));
     };
     gauge(&metric::HAS_LEADER, Some(u64::from(leader.is_some())));
     gauge(&metric::IS_LEADER, Some(u64::from(leader == Some(metrics.id))));
@@ -142,7 +145,7 @@ fn publish_raft_gauges<R: Runtime>(
     gauge(&metric::APPLIED_INDEX, applied_index.or(metrics.last_applied.map(|id| id.index)));
     gauge(&metric::SNAPSHOT_INDEX, metrics.snapshot.as_ref().map(|id| id.index));
     let age = last_quorum_ack(metrics).map(|acked| (R::Instant::now() - acked).as_secs_f64());
-    metric::QUORUM_ACK_AGE.set(age.unwrap_or(-1.0));
+    gauges.set(&metric::QUORUM_ACK_AGE, age.unwrap_or(-1.0));
     LoggedRaftState {
         term: metrics.current_term,
         leader,
@@ -156,9 +159,13 @@ fn publish_raft_gauges<R: Runtime>(
 
 /// Publishes each follower's replication lag, and resets the gauges of former followers.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point")]
-fn publish_lag<R: Runtime>(metrics: &RaftMetrics<TypeConfig<R>>, followers: &mut BTreeSet<NodeId>) {
+fn publish_lag<R: Runtime>(
+    gauges: &NodeMetrics,
+    metrics: &RaftMetrics<TypeConfig<R>>,
+    followers: &mut BTreeSet<NodeId>,
+) {
     let gauge = |peer: u64, lag: f64| {
-        metric::REPLICATION_LAG.set_labelled(&[("peer", &peer.to_string())], lag);
+        gauges.set_for_peer(&metric::REPLICATION_LAG, peer, lag);
     };
     let next_index = metrics.last_log_index.map_or(0, |last_index| last_index + 1);
     let former_followers = std::mem::take(followers);

@@ -479,6 +479,10 @@ impl Encryption for Tls {
         self.allow_plaintext
     }
 
+    fn certificate_expiry(&self) -> Option<Duration> {
+        self.state().validity.first().map(|validity| validity.end)
+    }
+
     fn warnings(&self) -> Vec<String> {
         let state = self.state();
         let now = TokioRuntime::wall();
