@@ -5,11 +5,7 @@
 //! timeout. If application code panics while admitting a request, that request is dropped without a
 //! response, and the rest of the batch continues.
 
-use std::{
-    panic::{AssertUnwindSafe, catch_unwind},
-    pin::pin,
-    time::Duration,
-};
+use std::{pin::pin, time::Duration};
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -17,7 +13,7 @@ use serde::Serialize;
 use super::AdmissionPermit;
 use crate::{
     error::Error,
-    runtime::{Instant, Runtime},
+    runtime::{Instant, Runtime, panics::catch_unwind},
     transport::{Message, Request, rpc},
 };
 
@@ -72,7 +68,7 @@ pub(crate) fn admit_batch<'a, R: Runtime, T>(
 /// Runs application code for one request. Returns `None` after a panic, which the panic hook has
 /// already reported.
 fn isolate_panic<T>(work: impl FnOnce() -> T) -> Option<T> {
-    catch_unwind(AssertUnwindSafe(work)).ok()
+    catch_unwind(work).ok()
 }
 
 /// Awaits `future`, passing each request that times out to `on_timeout` along with its index.

@@ -13,7 +13,6 @@
 use std::{
     collections::BTreeSet,
     io::{self, Read},
-    panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
 };
 
@@ -24,6 +23,7 @@ use crate::{
         payload::{Encoding, with_msgpack_prefix},
     },
     machine::{erased::DynStateMachine, table},
+    runtime::panics::catch_unwind,
     schema::{
         Schema,
         app_schema::{StateCompatibility, WriterSchema, from_bytes, to_bytes},
@@ -167,8 +167,7 @@ impl StateTrailer {
                 "a table's row type has changed; scanning all rows to check that they are readable"
             );
             // Hashing visits every row, and panics if one cannot be decoded.
-            catch_unwind(AssertUnwindSafe(|| machine.digest()))
-                .map_err(|_panic| incompatible(row_error))??;
+            catch_unwind(|| machine.digest()).map_err(|_panic| incompatible(row_error))??;
         }
 
         if !is_comparable && let Some(sample) = sample {

@@ -13,6 +13,7 @@ mod async_runtime;
 pub(crate) mod clock_skew;
 pub mod mpsc;
 pub(crate) mod openraft_bridge;
+pub(crate) mod panics;
 pub(crate) mod platform;
 pub(crate) mod spawner;
 pub(crate) mod stealable;
@@ -119,7 +120,10 @@ pub(crate) fn low_priority<R: Runtime, T: Send + 'static>(
 type BlockingWork = Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>;
 
 fn erase_work<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BlockingWork {
-    Box::new(move || Box::new(work()))
+    // The caller receives a panic as an error, so the panic hook must treat it as caught.
+    Box::new(move || {
+        Box::new(panics::catch_unwind(work).unwrap_or_else(|panic| resume_unwind(panic)))
+    })
 }
 
 fn downcast_result<T: 'static>(result: Box<dyn Any + Send>) -> T {

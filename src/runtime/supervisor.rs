@@ -12,7 +12,7 @@ use std::{
 
 use futures_util::FutureExt;
 
-use super::{BoxFuture, Runtime, sync::Mutex};
+use super::{BoxFuture, Runtime, panics::catch_unwind, sync::Mutex};
 
 tokio::task_local! {
     /// Reaches the tasks that openraft spawns, which cannot be given an argument. A task-local
@@ -79,7 +79,7 @@ impl fmt::Debug for Supervisor {
 /// Runs `log` on the way to a stop. A subscriber whose pipe is closed panics on every line, and must
 /// not keep the node from stopping.
 pub(crate) fn log_without_panic(log: impl FnOnce()) {
-    drop(std::panic::catch_unwind(AssertUnwindSafe(log)));
+    drop(catch_unwind(log));
 }
 
 /// Puts `task` under the supervisor of the current [`scope`](Supervisor::scope), if there is one.

@@ -6,12 +6,9 @@
 
 pub(super) mod snapshot_file;
 
-use std::{
-    panic::{self, AssertUnwindSafe},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use tokio::sync::oneshot;
@@ -31,6 +28,7 @@ use crate::{
     },
     runtime::{
         Runtime,
+        panics::catch_unwind,
         sync::{Mutex, MutexGuard},
     },
     storage::{FlushCallback, SnapshotFile, SnapshotStore},
@@ -102,10 +100,10 @@ impl<R: Runtime> ProtocolStore<R> {
         self.ctx.ensure_running()?;
         protocol.arrivals_mut().mark_durable(self.durable_count.load(Ordering::Acquire));
 
-        let result = panic::catch_unwind(AssertUnwindSafe(|| {
+        let result = catch_unwind(|| {
             let value = change(&mut protocol)?;
             self.rebuild_if_needed(&mut protocol).map(|()| value)
-        }));
+        });
 
         let reason = match result {
             Ok(Ok(value)) => {

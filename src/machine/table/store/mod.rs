@@ -32,7 +32,6 @@ use std::{
     collections::BTreeMap,
     fmt, io, mem,
     ops::Bound,
-    panic::{self, AssertUnwindSafe},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -54,7 +53,10 @@ use super::{
 use crate::{
     encoding::{codec, payload::NestingLimit},
     error::CodedError,
-    runtime::sync::{Mutex, MutexGuard},
+    runtime::{
+        panics::catch_unwind,
+        sync::{Mutex, MutexGuard},
+    },
     storage::{Disk, SnapshotMeta, SnapshotState},
 };
 
@@ -137,7 +139,7 @@ pub(super) type OpenedStore = (Arc<TableStore>, Option<StoredCheckpoint>);
 fn catch_redb_panic<T, E: Into<redb::Error>>(
     operation: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, redb::Error> {
-    match panic::catch_unwind(AssertUnwindSafe(operation)) {
+    match catch_unwind(operation) {
         Ok(result) => result.map_err(Into::into),
         Err(_panic) => Err(redb::Error::Corrupted(
             "a page is corrupt; replace this member, and move its data directory aside".into(),
@@ -307,9 +309,9 @@ impl TableStore {
         let table_id = *self.table_versions().range(start_id..).next()?.0;
         let start_key = if table_id == start_id { start_key } else { EncodedKey::default() };
         // Reading a corrupt row records a fatal error and then panics, so catch the panic.
-        let result = self.open_table(table_id, NO_CHECKPOINT).map(|rows| {
-            panic::catch_unwind(AssertUnwindSafe(|| rows.scrub(start_key, budget_bytes)))
-        });
+        let result = self
+            .open_table(table_id, NO_CHECKPOINT)
+            .map(|rows| catch_unwind(|| rows.scrub(start_key, budget_bytes)));
         match result {
             Ok(Ok(Some(last_key))) => Some(ScrubCursor(table_id, successor(&last_key))),
             _ if self.fatal_error.get().is_some() => None,
