@@ -11,7 +11,7 @@ pub(crate) mod mode;
 pub(crate) mod replicas;
 pub(crate) mod shard_name;
 
-use std::{ops::Range, time::Duration};
+use std::{ops::Range, path::PathBuf, time::Duration};
 
 use crate::error::StartError;
 
@@ -394,6 +394,14 @@ impl Config {
             max => format!("{name} is {value}; it must be between 1 and {max}"),
         })
     }
+}
+
+/// Makes a configured path independent of the working directory, which the application may change.
+///
+/// Symbolic links stay unresolved, because Kubernetes renews a certificate by replacing one. If the
+/// path is invalid, it is kept, so that opening it reports the error.
+pub(crate) fn absolute_path(path: PathBuf) -> PathBuf {
+    std::path::absolute(&path).unwrap_or(path)
 }
 
 #[cfg(test)]

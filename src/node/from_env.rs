@@ -347,7 +347,7 @@ mod tests {
             ("CLUSTER", ""),
         ]);
 
-        assert_eq!((setup.id, setup.data_dir), (2, Some("my data/2".into())));
+        assert_eq!((setup.id, setup.data_dir), (2, std::path::absolute("my data/2").ok()));
         assert_eq!(setup.peers, [(1, "a:7001".into()), (2, "[::1]:7002".into())].into());
         assert_eq!((setup.seeds, setup.cluster.as_str()), (None, "sixbells"));
     }

@@ -45,6 +45,7 @@ use super::{
     encryption::{Encryption, PeerStream, ReadHalf, StreamHalves, WriteHalf, host},
 };
 use crate::{
+    config::absolute_path,
     error::{CodedError, ErrorCode, StartError},
     runtime::{
         AsyncRuntime, BoxFuture, Instant as _, Runtime, TokioRuntime,
@@ -168,7 +169,7 @@ impl Tls {
     ///
     /// `certificate` holds this node's or client's certificate and any intermediates, `key` its
     /// private key, and `authority` the trusted CA certificates. The files are reloaded when they
-    /// change.
+    /// change. This call resolves relative paths.
     ///
     /// A node's certificate needs two names: the host of its address, and `node-ID.CLUSTER`, such
     /// as `node-3.bank`. Any other certificate belongs to a client, which is identified by its
@@ -179,9 +180,9 @@ impl Tls {
         authority: impl Into<PathBuf>,
     ) -> Self {
         Self::new(CredentialSource::Files {
-            certificate: certificate.into(),
-            key: key.into(),
-            authority: authority.into(),
+            certificate: absolute_path(certificate.into()),
+            key: absolute_path(key.into()),
+            authority: absolute_path(authority.into()),
         })
     }
 

@@ -28,7 +28,7 @@ use super::{
     authority::{self, CaKeys, CaPublicKey, Seed},
     configs::{CaRole, TlsConfigs},
 };
-use crate::{error::StartError, transport::Rights};
+use crate::{config::absolute_path, error::StartError, transport::Rights};
 
 /// The minimum length of a secret, in bytes.
 const BYTES_MIN: usize = 32;
@@ -87,7 +87,7 @@ impl Secret {
             .map_err(|reason| StartError::Config(format!("secret {}: {reason}", path.display())))?;
         super::files::warn_if_world_accessible(path);
         let text = String::from_utf8_lossy(&bytes).into_owned();
-        Ok(Self { text, file: Some(path.to_owned()) })
+        Ok(Self { text, file: Some(absolute_path(path.to_owned())) })
     }
 
     /// Generates a random secret. Use [`to_text`](Self::to_text) to save it.
