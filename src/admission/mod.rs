@@ -288,12 +288,15 @@ impl Admission {
 
 /// Returns `TooLarge` if `size` exceeds `limit`.
 pub(crate) fn check_size(payload_kind: &str, size: usize, limit: usize) -> Result<(), Error> {
-    match size <= limit {
-        true => Ok(()),
-        false => Err(Error::TooLarge(format!(
-            "{payload_kind} of {size} bytes exceeds the limit of {limit} bytes"
-        ))),
+    if size <= limit {
+        return Ok(());
     }
+    let mut reason = format!("{payload_kind} of {size} bytes exceeds the limit of {limit} bytes");
+    // A key is not encoded, and halving a larger payload would not be enough.
+    if payload_kind != "key" && size / 2 <= limit {
+        reason += ". A `&[u8]` or `Vec<u8>` can take twice its size, so use `bytes::Bytes` instead";
+    }
+    Err(Error::TooLarge(reason))
 }
 
 /// Builds the error for a payload that is not in the cluster's `encoding`.
