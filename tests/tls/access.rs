@@ -249,13 +249,48 @@ async fn a_read_only_client_does_not_advance_the_clock() {
 }
 
 #[tokio::test]
+async fn each_node_reports_the_expiry_of_its_own_certificate() {
+    let dir = TempDir::new().unwrap();
+    let mut nodes = Vec::new();
+    for year in [2100, 2200] {
+        let names = ["node-1.sixbells".into(), "127.0.0.1".into()];
+        let mut params = rcgen::CertificateParams::new(names).unwrap();
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
+        let key = rcgen::KeyPair::generate().unwrap();
+        let certificate = pem("CERTIFICATE", params.self_signed(&key).unwrap().der());
+        let file = dir.path().join(format!("{year}.pem"));
+        fs::write(&file, certificate + &pem("PRIVATE KEY", &key.serialize_der())).unwrap();
+
+        let builder = real_time::single_node::<Ledger>(dir.path().join(year.to_string()));
+        nodes.push(builder.tls(Tls::files(&file, &file, &file)).start().await.unwrap());
+    }
+
+    for (node, expiry) in nodes.iter().zip([4_102_444_800_u64, 7_258_118_400]) {
+        let line = format!("\nsixbells_certificate_expiry_time_seconds {expiry}\n");
+        assert!(node.metrics().contains(&line), "{}", node.metrics());
+        node.shutdown().await;
+    }
+}
+
+/// The application may change its working directory before the files are reloaded.
+#[tokio::test]
+async fn relative_certificate_path_is_resolved() {
+    let tls = Tls::files("missing.crt", "missing.key", "missing.ca");
+    let client = Client::<Ledger>::connect_tls(free_ports(1), ClientConfig::default(), tls).await;
+    let error = client.unwrap_err().to_string();
+    let path = std::env::current_dir().unwrap().join("missing.crt");
+    assert!(error.contains(path.to_str().unwrap()), "{error}");
+}
+
+#[tokio::test]
 async fn a_secret_given_as_a_file_name_is_not_repeated() {
     let secret = Secret::generate();
     let credential = secret.credential(Rights::Write).unwrap();
     let key = pem("PRIVATE KEY", secret.to_text().as_bytes());
+    let key_in_base64 = pem("", key.as_bytes()).lines().nth(1).unwrap().to_owned();
     let addrs = free_ports(1);
 
-    for value in [secret.to_text(), &secret.to_text()[1..], &credential, &key] {
+    for value in [secret.to_text(), &secret.to_text()[1..], &credential, &key, &key_in_base64] {
         let tls = Tls::files(value, value, value);
         let client = Client::<Ledger>::connect_tls(&addrs, ClientConfig::default(), tls).await;
         for error in [Secret::from_file(value).unwrap_err(), client.unwrap_err()] {

@@ -4,6 +4,7 @@ mod clients;
 mod definite_errors;
 mod embedding;
 mod failover;
+mod guest;
 mod http;
 mod json_oracle;
 mod leader_tasks;
