@@ -10,7 +10,6 @@ use std::{
     any::type_name,
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
-    panic::{AssertUnwindSafe, catch_unwind},
 };
 
 use serde::{Serialize, de::DeserializeOwned};
@@ -23,6 +22,7 @@ use super::{
         TypeProbeResult,
     },
 };
+use crate::runtime::panics::catch_unwind;
 
 /// A name that no real field or variant has.
 pub(super) const UNKNOWN_NAME: &str = "\0";
@@ -198,11 +198,7 @@ impl<'a> SchemaTracer<'a> {
             self.state.depth = 0;
             self.state.sample_stack.clear();
 
-            if catch_unwind(AssertUnwindSafe(|| {
-                (self.deserialize_root)(&mut self.state, &self.path);
-            }))
-            .is_err()
-            {
+            if catch_unwind(|| (self.deserialize_root)(&mut self.state, &self.path)).is_err() {
                 tracing::info!(
                     "an application type panicked on a synthetic value during schema detection; \
                      the panic was caught and can be ignored"
