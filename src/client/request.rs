@@ -1,6 +1,8 @@
 //! The types that describe a [`ClientRequest`] and the [`AttemptFailure`] of an attempt, and
 //! address validation.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use crate::{
@@ -82,6 +84,8 @@ pub(super) struct ClientRequest<'a, T> {
     /// Decodes a response.
     pub(super) decode: &'a (dyn Fn(&Message) -> Result<T, Error> + Send + Sync),
     pub(super) timeout_policy: TimeoutPolicy,
+    /// Added to the timeout of the first attempt. This time does not count towards the deadline.
+    pub(super) extra_time: Duration,
 }
 
 pub(super) enum Body<'a> {
@@ -104,9 +108,7 @@ pub(super) fn eventual_status_request(
 impl<'a, T> ClientRequest<'a, T> {
     /// Creates a request with [`TimeoutPolicy::Fixed`].
     pub(super) fn from_rpc<Q: Rpc<Reply = T>>(rpc: Q, id: RequestId, target: RouteTarget) -> Self {
-        let body = Body::Fixed(rpc.body());
-        let decode = &Q::read_reply;
-        Self { kind: Q::KIND, id, target, body, decode, timeout_policy: TimeoutPolicy::Fixed }
+        Self::with_body(Q::KIND, id, target, Body::Fixed(rpc.body()), &Q::read_reply)
     }
 
     /// Like [`from_rpc`](Self::from_rpc), for a `body` that is built for each attempt.
@@ -117,8 +119,18 @@ impl<'a, T> ClientRequest<'a, T> {
         body: &'a (dyn Fn() -> Bytes + Send + Sync),
         decode: &'a (dyn Fn(&Message) -> Result<T, Error> + Send + Sync),
     ) -> Self {
-        let body = Body::PerAttempt(body);
-        Self { kind, id, target, body, decode, timeout_policy: TimeoutPolicy::Fixed }
+        Self::with_body(kind, id, target, Body::PerAttempt(body), decode)
+    }
+
+    fn with_body(
+        kind: Kind,
+        id: RequestId,
+        target: RouteTarget,
+        body: Body<'a>,
+        decode: &'a (dyn Fn(&Message) -> Result<T, Error> + Send + Sync),
+    ) -> Self {
+        let timeout_policy = TimeoutPolicy::Fixed;
+        Self { kind, id, target, body, decode, timeout_policy, extra_time: Duration::ZERO }
     }
 
     pub(super) fn with_timeout(self, timeout_policy: TimeoutPolicy) -> Self {

@@ -162,7 +162,7 @@ impl<R: Runtime> ClientCore<R> {
         &self,
         request: &ClientRequest<'_, T>,
         resend: Option<&ResendPermit>,
-        deadline: R::Instant,
+        mut deadline: R::Instant,
     ) -> Result<(T, String), Error> {
         let mut route = RouteState::new(request.target);
         let mut retry_state: Option<Box<RetryState>> = None;
@@ -187,11 +187,15 @@ impl<R: Runtime> ClientCore<R> {
             };
             self.spawn_probes(due_probes);
 
-            let attempt = self.send(&to, cluster_id, request, route.delivery, now, deadline);
+            let extra_time =
+                if retry_state.is_none() { request.extra_time } else { Duration::ZERO };
+            let timeout = self.timeout_of(request.timeout_policy, now, deadline) + extra_time;
+            let attempt = self.send(&to, cluster_id, request, route.delivery, now, timeout);
             let failure = match attempt.await {
                 Ok(response) => return Ok((response, to.addr)),
                 Err(failure) => failure,
             };
+            deadline += now.elapsed().min(extra_time);
 
             // Failures are rare, so box this path to keep every request's future small.
             let retry_state =
@@ -376,7 +380,18 @@ impl<R: Runtime> ClientCore<R> {
         now: R::Instant,
         deadline: R::Instant,
     ) -> Result<T, AttemptFailure> {
-        self.send(to, cluster_id, request, Delivery::Direct, now, deadline).await
+        let timeout = self.timeout_of(request.timeout_policy, now, deadline);
+        self.send(to, cluster_id, request, Delivery::Direct, now, timeout).await
+    }
+
+    /// Returns the timeout of an attempt that starts `now`.
+    fn timeout_of(&self, policy: TimeoutPolicy, now: R::Instant, deadline: R::Instant) -> Duration {
+        let remaining = deadline.saturating_duration_since(now);
+        match policy {
+            TimeoutPolicy::LongPoll => remaining.min(self.config.deadline),
+            TimeoutPolicy::Fixed => remaining.min(self.config.attempt_timeout),
+            _ => remaining,
+        }
     }
 
     /// Like [`attempt`](Self::attempt), but can ask the node to forward a command to the
@@ -388,15 +403,9 @@ impl<R: Runtime> ClientCore<R> {
         request: &ClientRequest<'_, T>,
         delivery: Delivery,
         now: R::Instant,
-        deadline: R::Instant,
+        timeout: Duration,
     ) -> Result<T, AttemptFailure> {
-        let remaining = deadline.saturating_duration_since(now);
         let policy = request.timeout_policy;
-        let timeout = match policy {
-            TimeoutPolicy::LongPoll => remaining.min(self.config.deadline),
-            TimeoutPolicy::Fixed => remaining.min(self.config.attempt_timeout),
-            _ => remaining,
-        };
         // The simulator sometimes shortens the timeout, to exercise retries.
         let timeout = buggify::maybe_shorten::<R>(BuggifyPoint::ClientGivesUp, timeout);
 

@@ -1,8 +1,18 @@
 //! Tests commands that wake their watches, and nodes and clients with many watches.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::{
+    StreamExt,
+    future::{join_all, try_join_all},
+    stream::FuturesUnordered,
+};
 use sixbells::{
     Client, ClientConfig, Config, Error,
     call::Watch,
@@ -11,8 +21,10 @@ use sixbells::{
 };
 use tokio::task::JoinSet;
 
-use super::{App, AppHandle, GETS, Service, sleep_ms};
-use crate::support::{Cluster, Hosts, TcpCluster, real_time, sleep_secs, with_retries};
+use super::{App, AppHandle, GETS, HOUR, Service, sleep_ms};
+use crate::support::{
+    Cluster, Hosts, TcpCluster, addr, intercept, real_time, sleep_secs, with_retries,
+};
 
 type Now = <TokioRuntime as AsyncRuntime>::Instant;
 
@@ -179,4 +191,43 @@ async fn one_client_holds_ten_thousand_watches() {
         TokioRuntime::timeout(Duration::from_secs(120), async { tokio::join!(events, write) });
     assert_eq!(both.await.unwrap().0, Ok(vec![true; 10_000]));
     cluster.shut_down(1).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "slow: run by .ci/run"]
+async fn client_with_many_watches_renews_them_seldom_and_still_leaves_a_stale_node() {
+    const WATCHES: u32 = 4_200;
+    let service = Service::start().await;
+    let calls = Arc::new(AtomicU32::new(0));
+    let counter = calls.clone();
+    let config = ClientConfig::default();
+    let transport = service.cluster.network.client::<TokioRuntime>("client", &config.cluster);
+    let transport = intercept(transport, move |call| {
+        counter.fetch_add(1, Relaxed);
+        async move { call.send().await }
+    });
+    let addrs = [1, 2, 0].map(|nth| addr(service.ids[nth]));
+    let client = Client::<App>::with_transport::<TokioRuntime>(transport, addrs, config);
+    let app = AppHandle::from(client.unwrap());
+
+    let mut watches = Vec::new();
+    for _ in 0..WATCHES {
+        watches.push(watch(&app, 1, "").await);
+    }
+    let events = FuturesUnordered::from_iter(watches.iter_mut().map(Watch::next));
+    let write = async {
+        // Polls of the usual length would be renewed four times.
+        sleep_secs(1).await;
+        calls.store(0, Relaxed);
+        sleep_secs(16).await;
+        assert!(calls.load(Relaxed) < 2 * WATCHES, "{calls:?} calls");
+
+        // The client's node still answers probes, but applies nothing.
+        service.faults.lock().unwrap().log_delay = Some((Some(service.ids[1]), HOUR));
+        service.on(0).set(1, Some(1)).await.unwrap();
+        Now::now()
+    };
+    let (events, written) = tokio::join!(events.collect::<Vec<_>>(), write);
+    assert!(events.iter().all(|event| *event == Ok(true)));
+    assert!(written.elapsed() < Duration::from_secs(10), "{:?}", written.elapsed());
 }
