@@ -39,6 +39,9 @@ pub enum Incompatibility {
     Key,
     /// One of the two types is opaque to the tracer, so they could not be compared.
     Unseen,
+    /// The writer lacks this field, and a [thorough](Schema::thorough) reader could not tell whether
+    /// it has a default.
+    Undecided,
 }
 
 impl Schema {
@@ -386,11 +389,16 @@ impl SchemaComparison<'_> {
             }
         }
 
-        for (name, _) in added.iter().filter(|(_, field)| !field.optional) {
-            self.record_unreadable(
-                &field_path(reader_name, name),
-                format!("this field is missing and has no default. {MISSING_FIELD_ADVICE}"),
-            );
+        for (name, field) in added {
+            let path = field_path(reader_name, name);
+            if field.is_undecided {
+                self.record(&path, Incompatibility::Undecided);
+            } else if !field.optional {
+                self.record_unreadable(
+                    &path,
+                    format!("this field is missing and has no default. {MISSING_FIELD_ADVICE}"),
+                );
+            }
         }
     }
 

@@ -35,8 +35,15 @@ pub(crate) const TABLE_EXPECTING: &str = "the rows of a table";
 /// The depth at which a sample is abandoned, because its type may recurse forever.
 const SAMPLE_DEPTH_MAX: usize = 48;
 
+/// How many of the [`SAMPLE_STRINGS`] a stored schema is traced with. Neither this number nor those
+/// strings may change, or an unchanged application would get another fingerprint.
+const STORED_STRINGS: usize = 9;
+
+/// How many variants of an enum with `tag` are tried as a sample.
+const TAGGED_VARIANTS_MAX: usize = 32;
+
 /// Candidate strings for types that parse their input, such as addresses, IDs and dates.
-const SAMPLE_STRINGS: [&str; 9] = [
+const SAMPLE_STRINGS: [&str; 21] = [
     "a",
     "1",
     "127.0.0.1",
@@ -46,6 +53,18 @@ const SAMPLE_STRINGS: [&str; 9] = [
     "2000-01-01",
     "http://a.example/",
     "a@a.example",
+    "1.0.0",
+    "::1",
+    "[::1]:1",
+    "10.0.0.0/8",
+    "::/0",
+    "2000-01-01T00:00:00",
+    "00:00:00",
+    "0x1",
+    "USD",
+    "US",
+    "/a",
+    "+12025550100",
 ];
 
 /// The crates and modules whose hand-written `Deserialize` reads back whatever was serialized.
@@ -179,6 +198,9 @@ impl de::Error for TracerError {
 /// Identifies a field or variant by its Rust type, enclosing variant (or `""`) and name.
 type FieldOrVariantId = (Name, Name, Name);
 
+/// Identifies the place of a sample by its innermost field or variant, and by its visitor.
+type ChoiceId = (Option<FieldOrVariantId>, Name);
+
 /// The current probe, and what earlier probes have revealed about valid samples.
 #[derive(Debug, Default)]
 pub(super) struct TracerState {
@@ -186,6 +208,11 @@ pub(super) struct TracerState {
     pub(super) result: Option<TypeProbeResult>,
     /// Whether a panic would abort the process. If so, user code never receives a sample.
     pub(super) panic_aborts: bool,
+    /// Whether to try more samples than a stored schema may depend on: more strings, other strings
+    /// after a failed conversion, and values for opaque types.
+    pub(super) is_thorough: bool,
+    /// The name of the Rust type at the target of the latest `Kind` probe.
+    pub(super) target_type: Name,
     /// Whether the probe targets a table key in its stored form, which is not human-readable.
     pub(super) is_in_stored_key: bool,
     /// Whether this attempt has changed how samples are built, by choosing another string or
@@ -201,8 +228,10 @@ pub(super) struct TracerState {
     excluded: BTreeSet<FieldOrVariantId>,
     /// The fields that each struct has reported as missing, by Rust type and variant.
     required: BTreeMap<(Name, Name), Vec<Name>>,
-    /// The index into `SAMPLE_STRINGS` to use for each field and visitor.
-    string_choices: BTreeMap<(Option<FieldOrVariantId>, Name), usize>,
+    /// The index of the candidate to use as each sample.
+    choices: BTreeMap<ChoiceId, usize>,
+    /// The choice to make if the current sample is rejected.
+    next_choice: Option<(ChoiceId, usize)>,
 }
 
 impl TracerState {
@@ -213,6 +242,22 @@ impl TracerState {
             && !self.should_retry
         {
             self.should_retry = self.excluded.insert(part);
+        }
+    }
+
+    /// Returns which of `count` candidates to offer to `visitor`.
+    fn choose(&mut self, visitor: Name, count: usize) -> usize {
+        let id = (self.sample_stack.last().copied(), visitor);
+        let index = self.choices.get(&id).copied().unwrap_or(0);
+        self.next_choice = (index + 1 < count).then_some((id, index + 1));
+        index
+    }
+
+    /// Retries the probe with the next candidate, if there is one.
+    fn reject_choice(&mut self) {
+        if let Some((id, index)) = self.next_choice.take() {
+            self.choices.insert(id, index);
+            self.should_retry = true;
         }
     }
 
@@ -241,12 +286,19 @@ impl TracerState {
         path: Option<&[PathStep]>,
     ) -> Result<S::Value, TracerError> {
         self.depth += 1;
+        self.next_choice = None;
         let result = if self.depth > SAMPLE_DEPTH_MAX && path.is_none() {
             Err(TracerError::Other)
         } else {
             seed.deserialize(TracingDeserializer::new(self, path, type_name::<S::Value>()))
         };
         self.depth -= 1;
+
+        // A conversion such as `try_from` rejects a sample after its visitor has accepted it.
+        if self.is_thorough && path.is_none() && result.is_err() {
+            self.reject_choice();
+        }
+        self.next_choice = None;
         result
     }
 
@@ -338,6 +390,7 @@ impl<'a> TracingDeserializer<'a> {
         VisitorTypeNames { visitor, output_type }: VisitorTypeNames,
     ) -> Result<(), TracerError> {
         if matches!(self.probe_at_target(), Some(TypeProbe::Kind)) {
+            self.state.target_type = self.rust_type;
             // serde's derive calls its visitors `__Visitor`.
             let is_hand_written = !is_lossless(output_type) && !visitor.contains("__Visitor");
             let is_converted = !is_lossless(self.rust_type) && self.rust_type != output_type;
@@ -369,6 +422,23 @@ impl<'a> TracingDeserializer<'a> {
         };
         let trailing = if self.state.is_minimal() { count.saturating_sub(leading) } else { 0 };
         ElementSupplier { state: self.state, remaining: leading + trailing, trailing, path }
+    }
+
+    /// Offers the current candidate to a type that accepts several forms.
+    fn opaque_sample<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TracerError> {
+        if is_tag_visitor::<V>() {
+            // serde also takes a list that starts with the variant's index, which needs no names.
+            let index = self.state.choose(type_name::<V>(), TAGGED_VARIANTS_MAX);
+            return visitor.visit_seq(de::value::SeqDeserializer::new([index].into_iter()));
+        }
+        match self.state.choose(type_name::<V>(), 5 + SAMPLE_STRINGS.len()) {
+            0 => visitor.visit_u64(1),
+            1 => visitor.visit_unit(),
+            2 => visitor.visit_bool(true),
+            3 => visitor.visit_seq(self.elements(0)),
+            4 => visitor.visit_map(self.elements(0)),
+            index => visitor.visit_str(SAMPLE_STRINGS[index - 5]),
+        }
     }
 
     /// Builds a struct for a [`TypeProbe::Minimal`] probe. If that reveals another required field,
@@ -404,8 +474,13 @@ impl<'a> TracingDeserializer<'a> {
     }
 }
 
+/// Whether `V` is serde's own visitor for an enum with `tag`, whose behaviour is known.
+fn is_tag_visitor<V>() -> bool {
+    type_name::<V>().contains("TaggedContentVisitor")
+}
+
 /// Returns the name of `T`, given the name of `Option<T>`.
-fn option_content(rust_type: Name) -> Option<Name> {
+pub(super) fn option_content(rust_type: Name) -> Option<Name> {
     rust_type.strip_prefix("core::option::Option<")?.strip_suffix('>')
 }
 
@@ -458,12 +533,12 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
 
     fn deserialize_str<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, TracerError> {
         self.on_kind(SerdeKind::Primitive("text"), visitor_type_names::<V>())?;
-        let choice_key = (self.state.sample_stack.last().copied(), type_name::<V>());
-        let choice_index = self.state.string_choices.get(&choice_key).copied().unwrap_or(0);
-        let result = visitor.visit_str(SAMPLE_STRINGS[choice_index]);
-        if result.is_err() && choice_index + 1 < SAMPLE_STRINGS.len() {
-            self.state.string_choices.insert(choice_key, choice_index + 1);
-            self.state.should_retry = true;
+        let count = if self.state.is_thorough { SAMPLE_STRINGS.len() } else { STORED_STRINGS };
+        let index = self.state.choose(type_name::<V>(), count);
+        // A visitor may also have been offered opaque samples, of which there are more.
+        let result = visitor.visit_str(SAMPLE_STRINGS[index.min(count - 1)]);
+        if result.is_err() {
+            self.state.reject_choice();
         }
         result
     }
@@ -639,8 +714,11 @@ impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
 
     fn deserialize_any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, TracerError> {
         self.on_kind(SerdeKind::Any, visitor_type_names::<V>())?;
-        // Probe for a tag only in serde's own visitor, whose behaviour is known.
-        let is_tagged = type_name::<V>().contains("TaggedContentVisitor");
+        if self.path.is_none() && self.state.is_thorough && !self.state.panic_aborts {
+            return self.opaque_sample(visitor);
+        }
+
+        let is_tagged = is_tag_visitor::<V>();
         let Some(TypeProbe::Tag(tag)) = self.probe_at_target().filter(|_| is_tagged) else {
             return Err(TracerError::Other);
         };

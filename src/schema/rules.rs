@@ -52,7 +52,10 @@ impl Difference {
                 "{} would lose values that are on disk: {reason}. Keep its type, or {may_lose_hint}",
                 self.subject()
             )),
-            Incompatibility::Unreadable(_) | Incompatibility::Key | Incompatibility::Unseen => None,
+            Incompatibility::Unreadable(_)
+            | Incompatibility::Key
+            | Incompatibility::Unseen
+            | Incompatibility::Undecided => None,
         }
     }
 

@@ -3,6 +3,9 @@
 //! [`Schema::of`] visits each struct and enum once, and runs a few [probes](super::probe) on each
 //! field and variant. The probes are independent, so an opaque field does not hide its siblings.
 //!
+//! Nodes store and exchange the result of [`Schema::of`], so it must not change for an unchanged type,
+//! even where it is wrong. Improvements belong in [`Schema::thorough`].
+//!
 //! User code may panic on a synthetic value, and the tracer catches that panic. With
 //! `panic = "abort"`, it passes no synthetic values to user code.
 
@@ -19,7 +22,7 @@ use super::{
     app_schema::to_bytes,
     probe::{
         PathStep, SerdeKind, TracerError, TracerState, TracingDeserializer, TypeProbe,
-        TypeProbeResult,
+        TypeProbeResult, option_content,
     },
 };
 use crate::runtime::panics::catch_unwind;
@@ -61,11 +64,16 @@ impl Schema {
         Self::trace::<T>(cfg!(not(panic = "unwind")))
     }
 
-    /// Like [`of`](Self::of), but tells [`SystemTime` from `Duration`](super::std_time). The result
-    /// must not be compared with a stored schema.
+    /// Like [`of`](Self::of), but tries more samples to find the required fields, and marks those
+    /// that stay undecided. A node must not store the result.
+    pub fn thorough<T: DeserializeOwned>() -> Self {
+        SchemaTracer::thorough(&probe_at::<T>).trace()
+    }
+
+    /// Like [`thorough`](Self::thorough), but tells [`SystemTime` from `Duration`](super::std_time).
+    /// The result must not be compared with a stored schema.
     pub(super) fn exact<T: DeserializeOwned>() -> Self {
-        let mut tracer = SchemaTracer::new(&probe_at::<T>);
-        tracer.state.panic_aborts = cfg!(not(panic = "unwind"));
+        let mut tracer = SchemaTracer::thorough(&probe_at::<T>);
         tracer.is_exact = true;
         tracer.trace()
     }
@@ -181,6 +189,14 @@ impl<'a> SchemaTracer<'a> {
             structs_with_defaults: Vec::new(),
             schema: Schema::default(),
         }
+    }
+
+    fn thorough(deserialize_root: &'a dyn Fn(&mut TracerState, &[PathStep])) -> Self {
+        let mut tracer = Self::new(deserialize_root);
+        tracer.state.panic_aborts = cfg!(not(panic = "unwind"));
+        tracer.state.is_thorough = true;
+        tracer.schema.is_thorough = true;
+        tracer
     }
 
     fn trace(&mut self) -> Schema {
@@ -378,11 +394,16 @@ impl<'a> SchemaTracer<'a> {
 
     fn trace_fields(&mut self, owner: &str, names: &[Name]) -> Type {
         let by_index = self.index_names(owner, names);
-        let required = self.required_fields(names);
+        let (mut required, is_complete) = self.required_fields(names);
         let mut fields = BTreeMap::new();
         for names in by_index.into_values() {
             let field_type = self.trace_child(PathStep::Field(names[0]), "");
-            let required_name = names.iter().copied().find(|name| required.contains(name));
+            let required_name = names.iter().find_map(|name| required.take(name));
+
+            // serde looks for missing fields in declaration order, so it has passed those before
+            // the last required one.
+            let is_reached = is_complete || required_name.is_some() || !required.is_empty();
+            let is_undecided = self.state.is_thorough && !is_reached && !self.is_option(names[0]);
 
             // `names` holds one field's name and aliases. serde's errors use the canonical name, so
             // take it from the missing-field error, or supply two of the names to provoke a
@@ -406,6 +427,7 @@ impl<'a> SchemaTracer<'a> {
                     Field {
                         value_type: field_type.clone(),
                         optional: required_name.is_none(),
+                        is_undecided,
                         alias,
                     },
                 );
@@ -418,17 +440,30 @@ impl<'a> SchemaTracer<'a> {
         Type::Fields(fields)
     }
 
+    /// Whether `field` is an `Option` that may be omitted, unlike one with `deserialize_with`.
+    fn is_option(&mut self, field: Name) -> bool {
+        self.path.push(PathStep::Field(field));
+        let kind = self.run_probe(TypeProbe::Kind);
+        self.path.pop();
+        kind.is_some() && option_content(self.state.target_type).is_some()
+    }
+
     /// Finds a struct's required fields by supplying each one that it reports missing. Stops at the
-    /// first field for which no sample can be built.
-    fn required_fields(&mut self, names: &[Name]) -> BTreeSet<Name> {
+    /// first field for which no sample can be built. Also returns whether it has found them all.
+    fn required_fields(&mut self, names: &[Name]) -> (BTreeSet<Name>, bool) {
         let mut supplied = Vec::new();
-        while let Some(TypeProbeResult::Rejected(TracerError::MissingField(name))) =
-            self.run_probe(TypeProbe::Fields(supplied.clone()))
-            && names.contains(&name)
-            && !supplied.contains(&name)
-        {
-            supplied.push(name);
+        loop {
+            match self.run_probe(TypeProbe::Fields(supplied.clone())) {
+                Some(TypeProbeResult::Rejected(TracerError::MissingField(name)))
+                    if names.contains(&name) && !supplied.contains(&name) =>
+                {
+                    supplied.push(name);
+                }
+                result => {
+                    let is_complete = result == Some(TypeProbeResult::Accepted);
+                    return (supplied.into_iter().collect(), is_complete);
+                }
+            }
         }
-        supplied.into_iter().collect()
     }
 }

@@ -23,15 +23,18 @@
 //! would break an upgrade from that version. It also prints the changes that only work once all
 //! members are upgraded.
 //!
-//! The check uses the same schema detection and comparison as a node does at startup.
+//! The check compares schemas as a node does at startup, but tries harder to find required fields.
 //!
 //! # Limitations
 //!
 //! The check cannot detect that the meaning of a field has changed. It also cannot inspect types
 //! that use `#[serde(untagged)]`, `#[serde(flatten)]` or a custom `Deserialize` implementation, and
 //! sees only the variant names of a `#[serde(tag = "...")]` enum. It prints the types that it could
-//! not compare. It misses a new field that lacks a default if an earlier required field of the
-//! struct has such a type, as with a `Decimal`.
+//! not compare.
+//!
+//! To see whether a field has a default, the check must invent a value for each required field
+//! before it. If it cannot, as with a string in your own format, it fails for a new field. Declare
+//! that field first, so that the check can confirm its default.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -65,11 +68,11 @@ impl SchemaFile {
         Self {
             release: S::RELEASE,
             data_name: S::data_name().to_owned(),
-            command: Schema::of::<S::Command>(),
-            response: Schema::of::<S::Response>(),
-            query: Schema::of::<S::Query>(),
-            answer: Schema::of::<S::Answer>(),
-            state: Schema::of::<S>(),
+            command: Schema::thorough::<S::Command>(),
+            response: Schema::thorough::<S::Response>(),
+            query: Schema::thorough::<S::Query>(),
+            answer: Schema::thorough::<S::Answer>(),
+            state: Schema::thorough::<S>(),
         }
     }
 
@@ -196,6 +199,15 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
                     "the current types cannot decode every {what} from version {old_version}: {why}"
                 )
             }));
+
+            if difference.harm == Incompatibility::Undecided {
+                errors.push(format!(
+                    "{} is new, and may lack a default. The check cannot tell, because it cannot \
+                     invent a value for an earlier field. Give the new field `#[serde(default)]` and \
+                     declare it first, or make it an `Option`",
+                    difference.subject()
+                ));
+            }
 
             if what == "command"
                 && matches!(difference.harm, Incompatibility::Gone(_))

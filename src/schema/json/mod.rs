@@ -22,7 +22,7 @@ use serde_json::{json, value::RawValue};
 
 use self::arguments::{Argument, Format, parse_object};
 pub(crate) use self::shape::Listing;
-use super::{NameIndex, Schema, Type, value::sanitize_name};
+use super::{Field, NameIndex, Schema, Type, display_name, value::sanitize_name};
 use crate::encoding::payload::to_msgpack;
 
 /// The commands of a state machine, or its queries. The default stands for unknown types.
@@ -196,11 +196,18 @@ impl Schema {
     /// as a struct with an opaque field, and with a tag whose type repeats the struct's name.
     fn content_field<'a>(&self, ty: &'a Type) -> Option<&'a str> {
         let Type::Fields(fields) = ty else { return None };
+        if fields.len() != 2 {
+            return None;
+        }
         let (content, _) = fields.iter().find(|(_, field)| field.value_type == Type::Any)?;
         let has_tag = fields.values().any(|field| {
-            matches!(self.resolve(&field.value_type, ""), (Type::Variants(_), name) if name.contains('#'))
+            let (Type::Variants(_), tag) = self.resolve(&field.value_type, "") else {
+                return false;
+            };
+            let is_namesake = |name| display_name(name) == display_name(tag);
+            self.types.iter().any(|(name, other)| other == ty && is_namesake(name))
         });
-        (has_tag && fields.len() == 2).then_some(content)
+        has_tag.then_some(content)
     }
 
     /// Whether `word`, from a map's key or a query string, is a string even if it is valid JSON.
@@ -219,6 +226,13 @@ impl Schema {
             Type::Map(_, value) | Type::Table(_, value, _) => value,
             _ => &Type::Any,
         }
+    }
+}
+
+impl Field {
+    /// Whether the field is known to be optional.
+    fn has_default(&self) -> bool {
+        self.optional && !self.is_undecided
     }
 }
 

@@ -132,15 +132,17 @@ impl<'a> ShapeWriter<'a> {
     }
 
     fn fields(&mut self, fields: &'a BTreeMap<String, Field>, content: Option<&str>) -> String {
-        // The tracer cannot get past a required opaque field, and marks the later ones as optional.
-        let knows_defaults = fields.values().all(|field| {
-            let ty = self.schema.definition(&field.value_type);
-            field.optional || !ty.contains(|ty| matches!(ty, Type::Any | Type::Tagged(..)))
-        });
+        // An older node does not mark undecided fields, which follow a required opaque field.
+        let knows_defaults = self.schema.is_thorough
+            || fields.values().all(|field| {
+                let ty = self.schema.definition(&field.value_type);
+                field.optional || !ty.contains(|ty| matches!(ty, Type::Any | Type::Tagged(..)))
+            });
 
         let fields = fields.iter().filter(|(_, field)| field.alias.is_none());
-        let fields = join(fields, ", ", |(name, Field { value_type, optional, .. })| {
-            let has_default = *optional && (knows_defaults || matches!(value_type, Type::Maybe(_)));
+        let fields = join(fields, ", ", |(name, field @ Field { value_type, .. })| {
+            let has_default =
+                field.has_default() && (knows_defaults || matches!(value_type, Type::Maybe(_)));
             let mark = if has_default || content == Some(name) { "?" } else { "" };
             format!("{name}{mark}: {}", self.shape(value_type))
         });

@@ -162,7 +162,7 @@ async fn serves_commands_and_queries_through_a_node_or_a_client() {
 #[tokio::test(start_paused = true)]
 async fn bad_input_gets_its_cause_and_changes_nothing() {
     let (_cluster, api) = start().await;
-    let deep = format!(r#"{{"value":{}{}}}"#, "[".repeat(2_000), "]".repeat(2_000));
+    let deep = format!(r#"{{"copies":1,"value":{}{}}}"#, "[".repeat(2_000), "]".repeat(2_000));
     let large = format!(r#"{{"text":"{}"}}"#, "x".repeat(Config::default().command_bytes_max));
 
     for (head, body, status, cause) in [
