@@ -146,7 +146,7 @@ async fn serves_commands_and_queries_through_a_node_or_a_client() {
 
     let like_curl = "POST /add\ncontent-type: application/x-www-form-urlencoded";
     assert_eq!(send(&api, like_curl, NOTE).await, ok("1"));
-    assert_eq!(send(&gateway, "POST /Add/", &format!("\u{feff}{NOTE}\r\n")).await, ok("2"));
+    assert_eq!(send(&gateway, "POST /Add", &format!("\u{feff}{NOTE}\r\n")).await, ok("2"));
 
     assert_eq!(send(&api, "GET /note_count?prefix=7", "").await, ok("2"));
     assert_eq!(send(&api, "GET /NoteCount?prefix=7+d", "").await, ok("0"));
@@ -190,6 +190,19 @@ async fn bad_input_gets_its_cause_and_changes_nothing() {
         assert_fails(&send(&api, head, body).await, status, Some(false), cause);
     }
     assert_eq!(send(&api, "GET /note_count", "").await, ok("0"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_undocumented_spelling_gets_the_right_path() {
+    let (_cluster, api) = start().await;
+    for name in
+        "noteCount Note_Count note__count _note_count note_count_ /note_count NoteCount/".split(' ')
+    {
+        let response = send(&api, &format!("POST /{name}"), "").await;
+        assert_fails(&response, 404, Some(false), "as `/note_count`");
+    }
+    let watch = send(&api, "GET /note_count/watch/", "").await;
+    assert_fails(&watch, 404, Some(false), "as `/note_count/watch`");
 }
 
 #[tokio::test(start_paused = true)]
