@@ -1,9 +1,9 @@
 //! What only the HTTP API asks of a method's schema.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, iter};
 
 use serde::de::DeserializeOwned;
-use serde_json::{json, value::RawValue};
+use serde_json::{Number, json, value::RawValue};
 
 use super::{
     Method,
@@ -13,7 +13,7 @@ use super::{
 use crate::{
     encoding::{
         bounded_de,
-        payload::{self, Encoding},
+        payload::{self, Encoding, Token, next_token},
     },
     schema::{Schema, Type},
 };
@@ -28,6 +28,14 @@ impl Method<'_> {
         match bounded_de::deserialize(&mut serde_json::Deserializer::from_slice(&json)) {
             // It can misread the last bit of a float, though, so prefer the other decoder's value.
             Ok(request) => Ok(payload::read(&msgpack).unwrap_or(request)),
+            // With `arbitrary_precision`, it gives an opaque type a map in place of each fraction.
+            Err(_)
+                if has_arbitrary_precision()
+                    && floats(&msgpack).next().is_some()
+                    && let Ok(request) = payload::read(&msgpack) =>
+            {
+                Ok(request)
+            }
             Err(error) => {
                 let mut input = payload::strip_msgpack_prefix(&msgpack).unwrap_or_default();
                 let path = payload::decode_error_path::<T>(Encoding::MessagePack, &mut input);
@@ -87,6 +95,18 @@ impl Method<'_> {
         has_compound_key(&self.methods.requests, self.parameters())
             || has_compound_key(&self.methods.replies, self.result().0)
     }
+}
+
+/// Whether any crate in the build enables serde_json's feature `arbitrary_precision`.
+fn has_arbitrary_precision() -> bool {
+    serde_json::from_str::<Number>("1e999").is_ok()
+}
+
+/// Returns all floats in a value that is encoded as MessagePack.
+pub(crate) fn floats(msgpack: &[u8]) -> impl Iterator<Item = f64> {
+    let first = payload::strip_msgpack_prefix(msgpack).and_then(next_token);
+    let tokens = iter::successors(first, |(_, rest)| next_token(rest));
+    tokens.filter_map(|(token, _)| if let Token::Float(value) = token { Some(value) } else { None })
 }
 
 /// Whether `word` is a number with more digits than a 64-bit integer or float keeps.

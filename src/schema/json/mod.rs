@@ -13,9 +13,9 @@ mod stored;
 
 use std::collections::BTreeMap;
 
-#[cfg(feature = "http")]
-pub(crate) use self::results::SAFE_INTEGER_MAX;
 pub(crate) use self::results::UnsafeIntegers;
+#[cfg(feature = "http")]
+pub(crate) use self::{http::floats, results::SAFE_INTEGER_MAX};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{json, value::RawValue};

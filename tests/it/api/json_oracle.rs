@@ -68,6 +68,7 @@ enum Level {
 enum Internal {
     Idle,
     Job { id: i64, steps: Ordered },
+    Rate { rate: f64 },
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -99,6 +100,17 @@ struct Flattened<T> {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Fraction {
+    Plain(f64),
+    Tagged(Internal),
+    Flattened {
+        #[serde(flatten)]
+        rest: BTreeMap<String, f64>,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Sample {
     Empty,
     Small(u8, i16, bool),
@@ -120,6 +132,7 @@ enum Sample {
     Flattened(Flattened<i64>),
     FlattenedWidest(Flattened<(u128, Level)>),
     Value(Value),
+    Fraction(Fraction),
 }
 
 impl Sample {
@@ -130,6 +143,13 @@ impl Sample {
             Self::Adjacent(_) => json.contains(r#"{"Low":{}}"#),
             _ => false,
         }
+    }
+
+    /// Whether serde_json misreads numbers in this value, as it does with `arbitrary_precision`.
+    /// `tests/types` runs this test with that feature.
+    fn lacks_oracle(&self) -> bool {
+        let has_feature = serde_json::from_str::<Value>("1e999").is_ok();
+        has_feature && matches!(self, Self::Value(_) | Self::Fraction(_))
     }
 }
 
@@ -187,6 +207,9 @@ fn samples(rng: &mut StdRng) -> Vec<Sample> {
         Sample::Flattened(Flattened { own: integer!(rng, i64), rest: ordered.clone() }),
         Sample::FlattenedWidest(Flattened { own: (integer!(rng, u128), level), rest: ordered }),
         Sample::Value(json!({ "1": [integer!(rng, u64), 0.5, null], "b": pick(rng, &texts) })),
+        Sample::Fraction(Fraction::Plain(1.5)),
+        Sample::Fraction(Fraction::Tagged(Internal::Rate { rate: -0.25 })),
+        Sample::Fraction(Fraction::Flattened { rest: [("lat".into(), 9.99)].into() }),
     ]
 }
 
@@ -292,7 +315,8 @@ async fn arguments_and_results_agree_with_serde_json() {
     for sample in Vec::from_iter((0..rounds).flat_map(|_| samples(rng))) {
         let json = serde_json::to_string(&sample).unwrap();
         let mut cases = vec![(json.clone(), Some(sample.clone()))];
-        for _ in 0..10 {
+        let mutations = if sample.lacks_oracle() { 0 } else { 10 };
+        for _ in 0..mutations {
             let mutated = mutate(rng, &json);
             // serde_json lets a lone surrogate into `Bytes`, but we reject it everywhere.
             let is_unicode = !mutated.contains(r"\ud800");
