@@ -86,7 +86,10 @@ impl<'a> Argument<'a> {
             ty if self.format == Format::MessagePack => {
                 self.schema.content_field(ty).and_then(|content| tag_or_content(content, &entries))
             }
-            _ => None,
+            // Content that precedes its tag is buffered, and then cannot be a 128-bit integer.
+            ty => self.schema.content_field(ty).and_then(|content| {
+                entries.iter().map(|(name, _)| name).find(|name| *name != content).cloned()
+            }),
         };
         entries.sort_by_key(|(name, _)| first.as_ref() != Some(name));
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, iter};
 
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Number, json, value::RawValue};
 
 use super::{
@@ -68,8 +68,12 @@ impl Method<'_> {
         }
     }
 
-    /// Converts a query string to arguments. A value is JSON, unless its parameter takes text.
-    pub(crate) fn query_string_to_json(self, query: &str) -> Result<String, String> {
+    /// Converts a query string to the arguments of a `T`. A value is JSON, unless its parameter takes
+    /// text.
+    pub(crate) fn query_string_to_json<T: Serialize + DeserializeOwned>(
+        self,
+        query: &str,
+    ) -> Result<String, String> {
         // The parser replaces invalid UTF-8 by U+FFFD.
         let is_lossy =
             form_urlencoded::parse(query.as_bytes()).any(|(_, value)| value.contains('\u{fffd}'));
@@ -79,12 +83,33 @@ impl Method<'_> {
             );
         }
 
+        // A decimal type is opaque, and reads all digits only from a string.
+        let exact = self.convert_query_string(query, would_be_rounded)?;
+        let with_floats = self.convert_query_string(query, is_longer_than_a_float)?;
+        if with_floats == exact {
+            return Ok(exact);
+        }
+
+        // C prints the float 0.1 as 0.10000000000000001. That is a number if `T` keeps it as a float.
+        let decoded = self.decode::<T>(&with_floats).and_then(|query| payload::to_msgpack(&query));
+        let kept = Vec::from_iter(floats(&decoded.unwrap_or_default()));
+        self.convert_query_string(query, |word| {
+            let is_kept = word.parse().is_ok_and(|float| kept.contains(&float));
+            is_longer_than_a_float(word) || (would_be_rounded(word) && !is_kept)
+        })
+    }
+
+    /// `needs_quotes` selects the numbers that an opaque type gets as strings.
+    fn convert_query_string(
+        self,
+        query: &str,
+        needs_quotes: impl Fn(&str) -> bool,
+    ) -> Result<String, String> {
         let schema = &self.methods.requests;
         object(form_urlencoded::parse(query.as_bytes()).map(|(name, value)| {
             let ty = schema.without_option(schema.member(self.parameters(), &name));
-            // A decimal type is opaque, and reads all digits only from a string.
             let is_text = schema.takes_text(ty, &value)
-                || (*ty == Type::Any && would_be_rounded(&value))
+                || (*ty == Type::Any && needs_quotes(&value))
                 || serde_json::from_str::<&RawValue>(&value).is_err();
             (name.into_owned(), if is_text { json!(value).to_string() } else { value.into_owned() })
         }))
@@ -114,6 +139,11 @@ fn would_be_rounded(word: &str) -> bool {
     let Ok(float) = word.parse::<f64>() else { return false };
     let is_integer = word.parse::<u64>().is_ok() || word.parse::<i64>().is_ok();
     !is_integer && significant_digits(word) != significant_digits(&format!("{float:e}"))
+}
+
+/// Whether `word` would be rounded, and has more digits than any `f64` needs.
+fn is_longer_than_a_float(word: &str) -> bool {
+    would_be_rounded(word) && significant_digits(word).len() > 17
 }
 
 fn significant_digits(number: &str) -> String {

@@ -338,6 +338,8 @@ async fn arguments_and_results_agree_with_serde_json() {
     assert!(differences.is_empty(), "{}", String::from_iter(differences));
 
     for (_, converter) in &converters {
+        let content_first = r#"{"TagSortsFirst":{"value":7,"kind":"Paid"}}"#;
+        assert_eq!(converter.echo(content_first).await.unwrap().0, "TagSortsFirst(Paid(7))");
         for negative in
             [r#"{"Widest":[-1,1,1]}"#, r#"{"TagSortsFirst":{"kind":"Paid","value":-1}}"#]
         {
