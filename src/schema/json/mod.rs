@@ -105,10 +105,24 @@ impl<'a> Method<'a> {
             Type::Variants(variants)
                 if let Some(name) = names.iter().find(|name| variants.contains_key(**name)) =>
             {
-                (replies.definition(&variants[*name]), replies.names_of_variant(name))
+                (&variants[*name], replies.names_of_variant(name))
             }
             Type::Any => (&Type::Any, names),
-            root => (root, Vec::new()),
+            _ => (&replies.root, Vec::new()),
+        }
+    }
+
+    /// Returns the type of a successful result, and that of the error if the result is a `Result`.
+    fn outcomes(self) -> (&'a Type, Option<&'a Type>) {
+        let (result, _) = self.result();
+        match self.methods.replies.definition(result) {
+            Type::Variants(variants)
+                if variants.len() == 2
+                    && let Some((ok, error)) = variants.get("Ok").zip(variants.get("Err")) =>
+            {
+                (ok, Some(error))
+            }
+            _ => (result, None),
         }
     }
 
@@ -148,9 +162,9 @@ impl<'a> Method<'a> {
 
     /// Takes the method's result out of a reply in compact JSON. Its `Err` becomes the error.
     pub(crate) fn unwrap_reply(self, reply: &str) -> Result<&str, &str> {
-        let (result_type, names) = self.result();
+        let (_, names) = self.result();
         let result = names.iter().find_map(|name| variant_content(reply, name)).unwrap_or(reply);
-        if result_variants(result_type).is_none() && self.methods.replies.root != Type::Any {
+        if self.outcomes().1.is_none() && self.methods.replies.root != Type::Any {
             return Ok(result);
         }
         match variant_content(result, "Err") {
@@ -248,16 +262,6 @@ impl Type {
     /// Returns the name of a primitive, or an empty string.
     fn primitive(&self) -> &str {
         if let Type::Plain(name) = self { name.trim_start_matches("nonzero ") } else { "" }
-    }
-}
-
-/// Returns the types of `Ok` and `Err` if `ty` is a `Result`.
-fn result_variants(ty: &Type) -> Option<(&Type, &Type)> {
-    match ty {
-        Type::Variants(variants) if variants.len() == 2 => {
-            variants.get("Ok").zip(variants.get("Err"))
-        }
-        _ => None,
     }
 }
 

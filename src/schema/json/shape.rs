@@ -5,18 +5,21 @@ use std::{collections::BTreeMap, fmt};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Method, result_variants};
+use super::{Method, Methods};
 use crate::schema::{Field, Schema, Type};
 
 const NOTATION: &str = "Shapes are JSON, without the quotes around names. `a | b` is a choice, \
-    `name?` may be left out, `[a, ...]` is a list, and `{[key]: value}` is a map. Only the service's \
-    source describes `any`, or `...` in an object. Send a decimal as a string, or it may be rounded.";
+    `name?` may be left out, `[a, ...]` is a list, and `{[key]: value}` is a map. A type's name is \
+    defined under `types`, or after `where`. Only the service's source describes `any`, or `...` in \
+    an object. Send a decimal as a string, or it may be rounded.";
 
 /// What the methods of a state machine take and return.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub(crate) struct Listing {
     commands: BTreeMap<String, MethodShapes>,
     queries: BTreeMap<String, MethodShapes>,
+    /// The shape of each struct and enum that the methods refer to.
+    types: BTreeMap<String, String>,
     notation: &'static str,
     usage: &'static str,
 }
@@ -31,15 +34,45 @@ struct MethodShapes {
 
 impl Listing {
     pub(crate) fn new(usage: &'static str) -> Self {
-        Self { commands: BTreeMap::new(), queries: BTreeMap::new(), notation: NOTATION, usage }
+        Self { notation: NOTATION, usage, ..Self::default() }
     }
 
     pub(crate) fn add_command(&mut self, name: String, method: Method<'_>) {
-        self.commands.insert(name, method.shapes());
+        let shapes = self.method_shapes(method);
+        self.commands.insert(name, shapes);
     }
 
     pub(crate) fn add_query(&mut self, name: String, method: Method<'_>) {
-        self.queries.insert(name, method.shapes());
+        let shapes = self.method_shapes(method);
+        self.queries.insert(name, shapes);
+    }
+
+    fn method_shapes(&mut self, method: Method<'_>) -> MethodShapes {
+        let Methods { requests, replies, .. } = method.methods;
+        let (result, error) = method.outcomes();
+        MethodShapes {
+            arguments: match method.parameters() {
+                unit if unit.primitive() == "nothing" => "{}".into(),
+                parameters => self.shape(requests, parameters),
+            },
+            result: self.shape(replies, result),
+            error: error.map(|error| self.shape(replies, error)),
+        }
+    }
+
+    /// Describes `ty`, and adds the types that the description refers to.
+    fn shape(&mut self, schema: &Schema, ty: &Type) -> String {
+        let writer = ShapeWriter { schema, references: Vec::new(), inlines_types: false };
+        let (shape, types) = writer.shape_with_types(ty);
+
+        // Each schema names its types separately, so another may use a name for a different type.
+        for (name, definition) in &types {
+            if self.types.get(name).is_some_and(|known| known != definition) {
+                return schema.shape(ty);
+            }
+        }
+        self.types.extend(types);
+        shape
     }
 }
 
@@ -54,6 +87,12 @@ impl fmt::Display for Listing {
                 }
             }
         }
+        if !self.types.is_empty() {
+            writeln!(f, "types")?;
+        }
+        for (name, shape) in &self.types {
+            writeln!(f, "  {name} = {shape}")?;
+        }
         writeln!(f, "\n{}\n\n{}", self.notation, self.usage)
     }
 }
@@ -65,26 +104,15 @@ impl Method<'_> {
             parameters => self.methods.requests.shape(parameters),
         }
     }
-
-    fn shapes(self) -> MethodShapes {
-        let schema = &self.methods.replies;
-        let (returned, _) = self.result();
-        let (result, error) = match result_variants(returned) {
-            Some((ok, error)) => (schema.shape(ok), Some(schema.shape(error))),
-            None => (schema.shape(returned), None),
-        };
-        MethodShapes { arguments: self.arguments_shape(), result, error }
-    }
 }
 
 impl Schema {
     /// Describes `ty` in the [`NOTATION`], followed by the types that the description refers to.
     pub(super) fn shape(&self, ty: &Type) -> String {
-        let mut writer = ShapeWriter { schema: self, references: Vec::new() };
-        let mut shape = writer.shape(self.definition(ty));
-        for index in 0.. {
-            let Some(&(name, definition)) = writer.references.get(index) else { break };
-            shape += &format!(", where {name} = {}", writer.shape(definition));
+        let writer = ShapeWriter { schema: self, references: Vec::new(), inlines_types: true };
+        let (mut shape, types) = writer.shape_with_types(self.definition(ty));
+        for (name, definition) in types {
+            shape += &format!(", where {name} = {definition}");
         }
         shape
     }
@@ -93,9 +121,21 @@ impl Schema {
 struct ShapeWriter<'a> {
     schema: &'a Schema,
     references: Vec<(&'a str, &'a Type)>,
+    /// Whether to write a struct or enum in place of its name, where that is possible.
+    inlines_types: bool,
 }
 
 impl<'a> ShapeWriter<'a> {
+    /// Returns the shape of `ty`, and the name and shape of each type that it refers to.
+    fn shape_with_types(mut self, ty: &'a Type) -> (String, Vec<(String, String)>) {
+        let shape = self.shape(ty);
+        let mut types = Vec::new();
+        while let Some(&(name, definition)) = self.references.get(types.len()) {
+            types.push((name.to_owned(), self.shape(definition)));
+        }
+        (shape, types)
+    }
+
     fn shape(&mut self, ty: &'a Type) -> String {
         match ty {
             Type::Any => "any".into(),
@@ -122,7 +162,7 @@ impl<'a> ShapeWriter<'a> {
 
     /// Writes a type in place only if it names no other, because that could recurse.
     fn named(&mut self, name: &'a str, definition: &'a Type) -> String {
-        if !definition.contains(is_reference) {
+        if self.inlines_types && !definition.contains(is_reference) {
             return self.shape(definition);
         }
         if !self.references.iter().any(|(known, _)| *known == name) {

@@ -267,16 +267,15 @@ async fn the_root_describes_the_listed_methods_only() {
     assert!(queries.keys().eq(["document", "echo", "is_once", "note_count"]));
     assert_eq!(queries["note_count"]["arguments"], "{prefix?: string | null}");
     assert_eq!(queries["document"]["arguments"], "{copies: u8, value: any}");
-    assert_eq!(
-        queries["echo"]["result"],
-        r#"{by_id: {[i64]: u128}, id: u64, opaque?: {type: "Job", ...} | null, small: u32}"#
-    );
-    assert_eq!(
-        queries["is_once"]["arguments"],
-        "{plan: Plan}, where Plan = \"1\" | {All: [Plan, ...]} | {Ping: [string, u8]} | \
-         {Report: Status} | {Wait: {nanos: u32, secs: u64}}, \
-         where Status = {data?: any, type: \"Failed\" | \"Queued\"}"
-    );
+    assert_eq!(queries["echo"], json!({ "arguments": "{numbers: Numbers}", "result": "Numbers" }));
+    let types = json!({
+        "Duration": "{nanos: u32, secs: u64}",
+        "Numbers": r#"{by_id: {[i64]: u128}, id: u64, opaque?: {type: "Job", ...} | null, small: u32}"#,
+        "Plan": "\"1\" | {All: [Plan, ...]} | {Ping: [string, u8]} | {Report: Status} | {Wait: Duration}",
+        "Status": "{data?: any, type: Status#2}",
+        "Status#2": r#""Failed" | "Queued""#,
+    });
+    assert_eq!(listing["types"], types);
     assert_eq!(send(&api, "POST /", "").await.0, 404);
 }
 
