@@ -126,17 +126,21 @@ pub fn samples<T: DeserializeOwned>() -> Vec<T> {
         let value = deserialize_at::<T>(state, path);
         values.borrow_mut().extend(value);
     };
-    let mut tracer = SchemaTracer::new(&deserialize_root);
-    match tracer.run_probe(TypeProbe::Kind) {
-        Some(TypeProbeResult::Kind(SerdeKind::Enum(_, variants), ..)) => {
-            variants.iter().for_each(|name| {
-                tracer.path = vec![PathStep::Variant(name)];
-                tracer.run_probe(TypeProbe::Sample);
-            });
-        }
-        _ => drop(tracer.run_probe(TypeProbe::Sample)),
-    }
+    SchemaTracer::new(&deserialize_root).sample_variants();
     values.into_inner()
+}
+
+/// Returns the variants of `T` whose sample matches. The name is empty if `T` is not an enum.
+pub(super) fn matching_variants<T: DeserializeOwned>(is_match: fn(&T) -> bool) -> BTreeSet<String> {
+    let names = RefCell::new(BTreeSet::new());
+    let deserialize_root = |state: &mut TracerState, path: &[PathStep]| {
+        if deserialize_at::<T>(state, path).is_some_and(|value| is_match(&value)) {
+            let name = if let [PathStep::Variant(name)] = path { name } else { "" };
+            names.borrow_mut().insert(name.to_owned());
+        }
+    };
+    SchemaTracer::thorough(&deserialize_root).sample_variants();
+    names.into_inner()
 }
 
 /// An encoded root value, in which the struct `owner` at `path` got only its `required` fields.
@@ -202,6 +206,19 @@ impl<'a> SchemaTracer<'a> {
     fn trace(&mut self) -> Schema {
         let root = self.trace_current("");
         Schema { root, ..std::mem::take(&mut self.schema) }
+    }
+
+    /// Builds a sample of each variant of the root, or one sample if the root is not an enum.
+    fn sample_variants(&mut self) {
+        match self.run_probe(TypeProbe::Kind) {
+            Some(TypeProbeResult::Kind(SerdeKind::Enum(_, variants), ..)) => {
+                for name in variants {
+                    self.path = vec![PathStep::Variant(name)];
+                    self.run_probe(TypeProbe::Sample);
+                }
+            }
+            _ => drop(self.run_probe(TypeProbe::Sample)),
+        }
     }
 
     /// Runs a probe at the current path, retrying with different samples while the type rejects

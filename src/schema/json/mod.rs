@@ -11,7 +11,7 @@ mod results;
 mod shape;
 mod stored;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use self::results::UnsafeIntegers;
 #[cfg(feature = "http")]
@@ -22,7 +22,9 @@ use serde_json::{json, value::RawValue};
 
 use self::arguments::{Argument, Format, parse_object};
 pub(crate) use self::shape::Listing;
-use super::{Field, NameIndex, Schema, Type, display_name, value::sanitize_name};
+use super::{
+    Field, NameIndex, Schema, Type, display_name, trace::matching_variants, value::sanitize_name,
+};
 use crate::encoding::payload::to_msgpack;
 
 /// The commands of a state machine, or its queries. The default stands for unknown types.
@@ -30,7 +32,14 @@ use crate::encoding::payload::to_msgpack;
 pub(crate) struct Methods {
     requests: Schema,
     replies: Schema,
+    /// The variants that can wait for their turn. An older node does not send them.
+    #[serde(default)]
+    waiting: BTreeSet<String>,
 }
+
+/// What `state_machine` records about each method, in declaration order: its doc comment, and whether
+/// it has a guard. Empty for a hand-written state machine.
+type Notes = &'static [(&'static str, bool)];
 
 /// What a caller needs to know about a state machine.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -48,7 +57,26 @@ pub(crate) struct Method<'a> {
 
 impl Methods {
     pub(crate) fn of<Request: DeserializeOwned, Reply: DeserializeOwned>() -> Self {
-        Self { requests: Schema::exact::<Request>(), replies: Schema::exact::<Reply>() }
+        Self::new(Schema::exact::<Request>(), Schema::exact::<Reply>())
+    }
+
+    fn new(requests: Schema, replies: Schema) -> Self {
+        Self { requests, replies, waiting: BTreeSet::new() }
+    }
+
+    /// Records which commands can wait. Without `notes`, asks `has_guard` about a sample of each.
+    pub(crate) fn find_guards<Command: DeserializeOwned>(
+        &mut self,
+        notes: Notes,
+        has_guard: fn(&Command) -> bool,
+    ) {
+        if notes.is_empty() {
+            self.waiting = matching_variants(has_guard);
+            return;
+        }
+        let mut variants = self.variants();
+        variants.retain(|name| matches!(self.method(Some(name)).note(notes), Some((_, true))));
+        self.waiting = variants.into_iter().map(str::to_owned).collect();
     }
 
     pub(crate) fn variants(&self) -> Vec<&str> {
@@ -87,6 +115,18 @@ impl Methods {
 }
 
 impl<'a> Method<'a> {
+    pub(crate) fn can_wait(self) -> bool {
+        self.methods.waiting.contains(self.variant.unwrap_or_default())
+    }
+
+    /// Returns this method's entry in `notes`.
+    pub(crate) fn note(self, notes: Notes) -> Option<(&'static str, bool)> {
+        let schema = &self.methods.requests;
+        let (_, root) = schema.resolve(&schema.root, "");
+        let index = schema.name_indexes.get(root)?.indexes.get(self.variant?)?;
+        notes.get(usize::try_from(*index).ok()?).copied()
+    }
+
     /// Returns the type of the arguments.
     pub(crate) fn parameters(self) -> &'a Type {
         let schema = &self.methods.requests;
@@ -99,7 +139,7 @@ impl<'a> Method<'a> {
     /// Returns the type of the result, and the names of the variant that encloses it, if one is
     /// named like the method. A schema does not tell which of them is written.
     fn result(self) -> (&'a Type, Vec<&'a str>) {
-        let Methods { requests, replies } = self.methods;
+        let Methods { requests, replies, .. } = self.methods;
         let names = self.variant.map(|name| requests.names_of_variant(name)).unwrap_or_default();
         match replies.definition(&replies.root) {
             Type::Variants(variants)

@@ -1,6 +1,6 @@
 //! Describes the JSON form of a type, for error messages and for the listing of methods.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, ops::Not};
 
 use serde::Serialize;
 use serde_json::json;
@@ -30,6 +30,8 @@ struct MethodShapes {
     result: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
+    #[serde(skip_serializing_if = "Not::not")]
+    can_wait: bool,
 }
 
 impl Listing {
@@ -57,6 +59,7 @@ impl Listing {
             },
             result: self.shape(replies, result),
             error: error.map(|error| self.shape(replies, error)),
+            can_wait: method.can_wait(),
         }
     }
 
@@ -79,11 +82,14 @@ impl Listing {
 impl fmt::Display for Listing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (verb, methods) in [("write", &self.commands), ("read", &self.queries)] {
-            for (name, MethodShapes { arguments, result, error }) in methods {
+            for (name, MethodShapes { arguments, result, error, can_wait }) in methods {
                 writeln!(f, "{}", format!("{verb} {name}").trim_end())?;
                 writeln!(f, "  arguments  {arguments}\n  result     {result}")?;
                 if let Some(error) = error {
                     writeln!(f, "  error      {error}")?;
+                }
+                if *can_wait {
+                    writeln!(f, "  can wait   yes")?;
                 }
             }
         }
