@@ -39,6 +39,19 @@ const TUPLE_LEN_MAX: usize = 32;
 /// The maximum number of attempts at one probe if the type keeps rejecting its samples.
 const PROBE_ATTEMPTS_MAX: usize = 1_000;
 
+/// The JSON Schema format of each well-known type that is written as a string, by its crate and name.
+const STRING_FORMATS: [(&str, &str, &str); 9] = [
+    ("uuid", "Uuid", "uuid"),
+    ("url", "Url", "uri"),
+    ("chrono", "DateTime", "date-time"),
+    ("chrono", "NaiveDate", "date"),
+    ("jiff", "Timestamp", "date-time"),
+    ("jiff", "Date", "date"),
+    ("core", "IpAddr", "ip"),
+    ("core", "Ipv4Addr", "ipv4"),
+    ("core", "Ipv6Addr", "ipv6"),
+];
+
 type Name = &'static str;
 
 /// Walks a type depth-first, and builds its schema from the results of probes.
@@ -53,6 +66,8 @@ struct SchemaTracer<'a> {
     schema_names: BTreeMap<(Name, Name), String>,
     /// See [`Schema::exact`].
     is_exact: bool,
+    /// Whether to name a string's format, as in `text uuid`. No other build would understand that.
+    has_formats: bool,
     /// The name of each struct that has an optional field, and a path to it.
     structs_with_defaults: Vec<(String, Vec<PathStep>)>,
     schema: Schema,
@@ -76,6 +91,26 @@ impl Schema {
         let mut tracer = SchemaTracer::thorough(&probe_at::<T>);
         tracer.is_exact = true;
         tracer.trace()
+    }
+
+    /// Like [`exact`](Self::exact), but names the formats of strings, and gives each type the same
+    /// name in all four schemas.
+    #[cfg(feature = "http")]
+    pub(super) fn for_openapi<A, B, C, D>() -> [Self; 4]
+    where
+        A: DeserializeOwned,
+        B: DeserializeOwned,
+        C: DeserializeOwned,
+        D: DeserializeOwned,
+    {
+        let probes = [probe_at::<A>, probe_at::<B>, probe_at::<C>, probe_at::<D>];
+        let mut tracer = SchemaTracer::thorough(&probes[0]);
+        tracer.is_exact = true;
+        tracer.has_formats = true;
+        probes.each_ref().map(|probe| {
+            tracer.deserialize_root = probe;
+            Self { root: tracer.trace_current(""), ..tracer.schema.clone() }
+        })
     }
 
     pub(super) fn trace<T: DeserializeOwned>(panic_aborts: bool) -> Self {
@@ -108,6 +143,13 @@ impl Transparency {
             Self::Plain
         }
     }
+}
+
+fn string_format(rust_type: &str) -> Option<&'static str> {
+    let (package, _) = rust_type.split_once("::")?;
+    let (_, name) = rust_type.rsplit_once("::")?;
+    let (.., format) = STRING_FORMATS.iter().find(|known| (known.0, known.1) == (package, name))?;
+    Some(format)
 }
 
 fn probe_at<T: DeserializeOwned>(state: &mut TracerState, path: &[PathStep]) {
@@ -190,6 +232,7 @@ impl<'a> SchemaTracer<'a> {
             visitors: Vec::new(),
             schema_names: BTreeMap::new(),
             is_exact: false,
+            has_formats: false,
             structs_with_defaults: Vec::new(),
             schema: Schema::default(),
         }
@@ -283,6 +326,13 @@ impl<'a> SchemaTracer<'a> {
     /// `NonZero`, so they are recognized by `output_type`, the Rust type name.
     fn trace_kind(&mut self, kind: SerdeKind, output_type: Name, variant: &str) -> Type {
         let outermost = output_type.split('<').next().unwrap_or(output_type);
+        if self.has_formats
+            && kind == SerdeKind::Primitive("text")
+            && let Some(format) = string_format(outermost)
+        {
+            return Type::Plain(format!("text {format}"));
+        }
+
         let mut nth = |nth| Box::new(self.trace_child(PathStep::Nth(nth), ""));
         match kind {
             SerdeKind::Any => self.trace_tagged(),

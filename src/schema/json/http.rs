@@ -173,9 +173,15 @@ fn has_compound_key(schema: &Schema, root: &Type) -> bool {
 }
 
 fn is_simple_key(ty: &Type) -> bool {
-    match ty {
-        Type::Any => true,
-        Type::Variants(variants) => variants.values().all(|ty| ty.primitive() == "nothing"),
-        ty => !matches!(ty.primitive(), "" | "bytes" | "nothing"),
+    *ty == Type::Any || ty.is_scalar()
+}
+
+impl Type {
+    /// Whether every value is a string, a number or a boolean in JSON.
+    pub(super) fn is_scalar(&self) -> bool {
+        match self {
+            Type::Variants(variants) => variants.values().all(|ty| ty.primitive() == "nothing"),
+            ty => !matches!(ty.primitive(), "" | "bytes" | "nothing"),
+        }
     }
 }

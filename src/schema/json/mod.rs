@@ -7,6 +7,8 @@
 mod arguments;
 #[cfg(feature = "http")]
 mod http;
+#[cfg(feature = "http")]
+mod json_schema;
 mod results;
 mod shape;
 mod stored;
@@ -15,7 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use self::results::UnsafeIntegers;
 #[cfg(feature = "http")]
-pub(crate) use self::{http::floats, results::SAFE_INTEGER_MAX};
+pub(crate) use self::{
+    http::floats,
+    json_schema::{Components, Integers},
+    results::SAFE_INTEGER_MAX,
+};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{json, value::RawValue};
@@ -129,11 +135,13 @@ impl<'a> Method<'a> {
 
     /// Returns the type of the arguments.
     pub(crate) fn parameters(self) -> &'a Type {
+        self.methods.requests.definition(self.declared_parameters())
+    }
+
+    /// Like `parameters`, but a struct or enum is still a reference to its name.
+    fn declared_parameters(self) -> &'a Type {
         let schema = &self.methods.requests;
-        match self.variant {
-            Some(variant) => schema.definition(schema.member(&schema.root, variant)),
-            None => schema.definition(&schema.root),
-        }
+        self.variant.map_or(&schema.root, |variant| schema.member(&schema.root, variant))
     }
 
     /// Returns the type of the result, and the names of the variant that encloses it, if one is

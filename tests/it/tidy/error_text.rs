@@ -29,6 +29,7 @@ const TEXT_PARSERS: &[(&str, &str)] = &[
     ("src/strong/context/cluster_view.rs", "addresses"),
     ("src/transport/tls/files.rs", "PEM"),
     ("src/schema/json/mod.rs", "JSON"),
+    ("src/schema/json/json_schema.rs", "names of types"),
 ];
 
 /// The `str` methods that inspect a string's content.
