@@ -126,8 +126,8 @@ fn request_body(components: &mut Components, method: Method<'_>) -> Value {
 fn into_watch(mut query: Value, name: &str) -> Value {
     query["operationId"] = json!(format!("{name}.watch"));
     query["tags"] = json!(["watches"]);
-    let content = json!({ "text/event-stream": { "schema": { "type": "string" } } });
-    let events = json!({ "description": EVENTS, "content": content });
+    // Tools disagree on whether a schema would describe the stream or each event.
+    let events = json!({ "description": EVENTS, "content": { "text/event-stream": {} } });
     query["responses"] = json!({ "200": events, "default": query["responses"]["default"] });
     query
 }

@@ -66,8 +66,9 @@ struct SchemaTracer<'a> {
     schema_names: BTreeMap<(Name, Name), String>,
     /// See [`Schema::exact`].
     is_exact: bool,
-    /// Whether to name a string's format, as in `text uuid`. No other build would understand that.
-    has_formats: bool,
+    /// Whether to name enums with `tag`, and the formats of strings, as in `text uuid`. No other
+    /// build would understand the result.
+    is_for_openapi: bool,
     /// The name of each struct that has an optional field, and a path to it.
     structs_with_defaults: Vec<(String, Vec<PathStep>)>,
     schema: Schema,
@@ -106,7 +107,7 @@ impl Schema {
         let probes = [probe_at::<A>, probe_at::<B>, probe_at::<C>, probe_at::<D>];
         let mut tracer = SchemaTracer::thorough(&probes[0]);
         tracer.is_exact = true;
-        tracer.has_formats = true;
+        tracer.is_for_openapi = true;
         probes.each_ref().map(|probe| {
             tracer.deserialize_root = probe;
             Self { root: tracer.trace_current(""), ..tracer.schema.clone() }
@@ -143,6 +144,13 @@ impl Transparency {
             Self::Plain
         }
     }
+}
+
+/// serde does not pass on the name of an enum with `tag`, but the type of its tag contains it, as in
+/// `<impl Deserialize for shop::Payment>::deserialize::__Field`.
+fn tagged_enum_name(tag_type: Name) -> Option<Name> {
+    let (_, rest) = tag_type.split_once(" for ")?;
+    rest.split(['<', '>']).next()?.rsplit("::").next()
 }
 
 fn string_format(rust_type: &str) -> Option<&'static str> {
@@ -232,7 +240,7 @@ impl<'a> SchemaTracer<'a> {
             visitors: Vec::new(),
             schema_names: BTreeMap::new(),
             is_exact: false,
-            has_formats: false,
+            is_for_openapi: false,
             structs_with_defaults: Vec::new(),
             schema: Schema::default(),
         }
@@ -326,7 +334,7 @@ impl<'a> SchemaTracer<'a> {
     /// `NonZero`, so they are recognized by `output_type`, the Rust type name.
     fn trace_kind(&mut self, kind: SerdeKind, output_type: Name, variant: &str) -> Type {
         let outermost = output_type.split('<').next().unwrap_or(output_type);
-        if self.has_formats
+        if self.is_for_openapi
             && kind == SerdeKind::Primitive("text")
             && let Some(format) = string_format(outermost)
         {
@@ -335,7 +343,15 @@ impl<'a> SchemaTracer<'a> {
 
         let mut nth = |nth| Box::new(self.trace_child(PathStep::Nth(nth), ""));
         match kind {
-            SerdeKind::Any => self.trace_tagged(),
+            SerdeKind::Any => match self.trace_tagged() {
+                tagged @ Type::Tagged(..)
+                    if self.is_for_openapi
+                        && let Some(name) = tagged_enum_name(output_type) =>
+                {
+                    self.trace_named(name, output_type, |_, _| tagged)
+                }
+                ty => ty,
+            },
             SerdeKind::Primitive(name) if outermost.contains("NonZero") => {
                 Type::Plain(format!("nonzero {name}"))
             }

@@ -8,12 +8,12 @@ use http::{Request, Response};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sixbells::{
-    Config, EventualNode, Grouped, MemoryCluster, Node, StateMachine,
+    AdminClient, Config, EventualNode, Grouped, JsonClient, MemoryCluster, Node, StateMachine,
     http::{Api, Caller},
 };
 use tower_service::Service;
 
-use crate::support::{Hosts, sleep_secs};
+use crate::support::{Hosts, TcpCluster, sleep_secs};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Notes(Vec<String>);
@@ -54,6 +54,11 @@ enum Plan {
 
 #[sixbells::state_machine]
 impl Notes {
+    /// Not compiled, so its comment must not become that of the next method.
+    #[cfg(false)]
+    pub(crate) fn absent(&mut self) {}
+
+    /// Adds a note.
     #[serde(alias = "Append")]
     pub(crate) fn add(&mut self, text: String) -> Result<usize, String> {
         assert_ne!(text, "secret");
@@ -72,6 +77,7 @@ impl Notes {
         Some(1.0 / x)
     }
 
+    /// Counts notes.
     #[serde(rename = "NoteCount")]
     pub(crate) fn count(&self, prefix: Option<String>) -> usize {
         let prefix = prefix.unwrap_or_default();
@@ -280,6 +286,28 @@ async fn the_root_describes_the_listed_methods_only() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn openapi_describes_the_listed_methods_under_their_listed_names() {
+    let (cluster, _) = start().await;
+    let api = Api::new(cluster.client(), ["append", "note_count"]).unwrap();
+    let (_, document) = send(&api, "GET /openapi.json", "").await;
+    let paths = &serde_json::from_str::<Value>(&document).unwrap()["paths"];
+
+    assert!(paths.as_object().unwrap().keys().eq(["/append", "/note_count", "/note_count/watch"]));
+    assert_eq!(paths["/append"]["post"]["description"], "Adds a note.");
+    assert_eq!(paths["/note_count"]["get"]["description"], "Counts notes.");
+    assert!(!document.contains("Plan"), "{document}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn openapi_names_an_enum_with_a_tag() {
+    let (_cluster, api) = start().await;
+    let document: Value =
+        serde_json::from_str(&send(&api, "GET /openapi.json", "").await.1).unwrap();
+    let tag = &document["components"]["schemas"]["Opaque"]["properties"]["type"];
+    assert_eq!(tag["enum"], json!(["Job"]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn each_caller_has_its_own_idempotency_keys() {
     let (_cluster, api) = start().await;
     for _ in 0..2 {
@@ -479,6 +507,10 @@ impl StateMachine for ByHand {
     fn query(&self, Opaque::Job { id }: Opaque) -> Option<i64> {
         self.0.get(&id).copied()
     }
+
+    fn waits_for(command: &Command) -> Option<Opaque> {
+        Self::key(command).map(|id| Opaque::Job { id })
+    }
 }
 
 impl Grouped for ByHand {
@@ -491,6 +523,22 @@ impl Grouped for ByHand {
     fn asked(Opaque::Job { id }: &Opaque) -> Option<u64> {
         Some(*id)
     }
+}
+
+#[tokio::test]
+async fn both_listings_mark_the_commands_that_can_wait() {
+    let cluster = TcpCluster::<ByHand>::new(1);
+    let node = cluster.builder(1).start().await.unwrap();
+    let api = Api::new(node.handle(), ["set_value", "clear"]).unwrap();
+    let listing: Value = serde_json::from_str(&send(&api, "GET /", "").await.1).unwrap();
+    assert_eq!(listing["commands"]["set_value"]["can_wait"], true);
+    assert_eq!(listing["commands"]["clear"].get("can_wait"), None);
+
+    let admin = AdminClient::connect(&cluster.addrs, "").unwrap();
+    let text = JsonClient::connect(&admin).await.unwrap().list().unwrap().to_string();
+    let commands = "write clear\n  arguments  {}\n  result     null\n\
+                    write set_value\n  arguments  [u64, i64]\n  result     null\n  can wait   yes\n";
+    assert!(text.starts_with(commands), "{text}");
 }
 
 #[tokio::test(start_paused = true)]
