@@ -1,13 +1,8 @@
 //! Takes the types through a cluster of three nodes.
 
-use axum::{
-    body::{Body, to_bytes},
-    http::Request,
-};
 use rust_decimal::Decimal;
 use serde_json::{Value, json};
 use sixbells::{Config, ErrorCode, MemoryCluster, Node, StateMachine, http::Api};
-use tower_service::Service;
 use uuid::Uuid;
 
 use crate::{
@@ -15,6 +10,7 @@ use crate::{
         Account, account_json, new,
         old::{Billing, BillingHandle},
     },
+    http::send,
     support::{Hosts, Wait, with_retries},
 };
 
@@ -82,15 +78,14 @@ async fn caught_overflow_changes_nothing() {
 #[tokio::test(start_paused = true)]
 async fn http_api_uses_the_json_of_serde() {
     let cluster = MemoryCluster::<Billing>::start().await.unwrap();
-    let mut api = Api::new(cluster.client(), ["open", "account"]).unwrap();
+    let api = Api::new(cluster.client(), ["open", "account"]).unwrap();
     let open = json!({"id": ID, "account": account_json()}).to_string();
 
-    for (request, expected) in [
-        (Request::post("/open").body(open), Value::Null),
-        (Request::get(format!("/account?id={ID}")).body(String::new()), account_json()),
+    for (head, body, expected) in [
+        ("POST /open".to_owned(), open, Value::Null),
+        (format!("GET /account?id={ID}"), String::new(), account_json()),
     ] {
-        let response = api.call(request.unwrap()).await.unwrap();
-        let body = to_bytes(Body::new(response.into_body()), usize::MAX).await.unwrap();
-        assert_eq!(serde_json::from_slice::<Value>(&body).unwrap(), expected);
+        let (_, result) = send(&api, &head, &body).await;
+        assert_eq!(serde_json::from_str::<Value>(&result).unwrap(), expected);
     }
 }

@@ -2,7 +2,11 @@
 
 mod billing;
 mod cluster;
+mod http;
+mod orders;
 mod random;
+mod schemas;
+mod signatures;
 
 #[path = "../it/support"]
 #[expect(dead_code, reason = "these tests need only a part of the harness")]
