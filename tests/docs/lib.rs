@@ -29,6 +29,9 @@ mod pages {
     #[doc = include_str!("../../docs/monitoring.md")]
     mod monitoring {}
 
+    #[doc = include_str!("../../docs/openapi.md")]
+    mod openapi {}
+
     #[doc = include_str!("../../docs/recovery.md")]
     mod recovery {}
 
