@@ -1,8 +1,9 @@
 """Runs the queue example as three processes, and calls it from Python and from a browser.
 
-Usage: queue_test.py QUEUE_BINARY KILLS BROWSER NGINX
+Usage: queue_test.py QUEUE_BINARY KILLS BROWSER NGINX TOOLS
 
-An empty BROWSER or NGINX skips the checks that need it.
+TOOLS is the folder of the programs in requirements.txt, whose Python must run this script. An empty
+BROWSER, NGINX or TOOLS skips the checks that need it.
 """
 
 import concurrent.futures
@@ -10,6 +11,7 @@ import contextlib
 import functools
 import http.client
 import http.server
+import importlib
 import json
 import os
 import runpy
@@ -22,8 +24,9 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
-QUEUE, KILLS, BROWSER, NGINX = sys.argv[1:]
+QUEUE, KILLS, BROWSER, NGINX, TOOLS = sys.argv[1:]
 ROOT = Path(__file__).resolve().parents[2]
 WORKER = ROOT / "examples/queue_worker.py"
 RPC, ADMIN, HTTP = ([f"127.0.0.1:{base + node}" for node in range(3)] for base in (3710, 3720, 3730))
@@ -99,6 +102,17 @@ def wait_until_ready() -> None:
     until("all nodes are ready", lambda: all("sixbells_ready 1" in metrics(node) for node in range(3)))
 
 
+def find_leader() -> int:
+    leaders: list[int] = []
+
+    def has_leader() -> bool:
+        leaders.extend(node for node in range(3) if "sixbells_raft_is_leader 1" in metrics(node))
+        return bool(leaders)
+
+    until("a node leads", has_leader)
+    return leaders[0]
+
+
 def wait_for_progress() -> None:
     wait_until_ready()
     goal = len(finished_jobs()) + 50
@@ -124,13 +138,12 @@ def no_job_is_claimed_twice_or_lost(nodes: "list[subprocess.Popen[bytes]]", kill
     with concurrent.futures.ThreadPoolExecutor() as pool, contextlib.ExitStack() as on_exit:
         on_exit.callback(stop.set)
         producers = [pool.submit(produce) for _ in range(2)]
-        while kills:
+        for _ in range(kills):
             wait_for_progress()
-            for leader in [node for node in range(3) if "sixbells_raft_is_leader 1" in metrics(node)][:1]:
-                nodes[leader].kill()
-                nodes[leader].wait()
-                nodes[leader] = start(leader)
-                kills -= 1
+            leader = find_leader()
+            nodes[leader].kill()
+            nodes[leader].wait()
+            nodes[leader] = start(leader)
         for node in range(3):  # a rolling restart
             wait_for_progress()
             nodes[node].terminate()
@@ -148,6 +161,46 @@ def no_job_is_claimed_twice_or_lost(nodes: "list[subprocess.Popen[bytes]]", kill
     for worker in workers:
         worker.kill()
         worker.wait()
+
+
+def a_generated_client_survives_the_leader(nodes: "list[subprocess.Popen[bytes]]") -> None:
+    (work / "openapi.json").write_text(get(HTTP[0], "/api/openapi.json"))
+    run = functools.partial(subprocess.run, cwd=work, env={"PATH": TOOLS, "LANG": "C.UTF-8"}, check=True)
+    run(["openapi-spec-validator", "openapi.json"])
+    run(["openapi-python-client", "generate", "--path=openapi.json", "--meta=none", "--fail-on-warning"])
+    sys.path.append(str(work))
+    manual: dict[str, Any] = {}
+    exec((ROOT / "docs/openapi.md").read_text().split("```python")[1].split("```")[0], manual)  # noqa: S102
+
+    jobs: list[int] = []
+    stop = threading.Event()
+
+    def run_jobs() -> None:
+        while not stop.is_set():
+            jobs.append(manual["run_one_job"](HTTP))
+
+    def wait_for_jobs() -> None:
+        goal = len(jobs) + 5
+        until("the generated client makes progress", lambda: len(jobs) >= goal or worker.done())
+
+    with concurrent.futures.ThreadPoolExecutor() as pool, contextlib.ExitStack() as on_exit:
+        on_exit.callback(stop.set)
+        worker = pool.submit(run_jobs)
+        wait_for_jobs()
+        leader = find_leader()
+        nodes[leader].kill()
+        nodes[leader].wait()
+        wait_for_jobs()
+        nodes[leader] = start(leader)
+    worker.result()
+    wait_until_ready()
+
+    # A repeated `put` would leave a job in the queue, and a repeated `take` would lose one.
+    assert jobs == list(range(jobs[0], jobs[0] + len(jobs))), jobs
+    client = manual["Client"](f"http://{HTTP[0]}/api")
+    response = importlib.import_module("queue_client.api.queries.peek").sync_detailed(client=client)
+    assert (response.status_code, response.parsed) == (200, None)
+    print(f"a generated client ran {len(jobs)} jobs across a leader kill")
 
 
 def a_foreign_page_cannot_write() -> None:
@@ -241,6 +294,8 @@ with cleanup:
     if NGINX:
         start_nginx()
     no_job_is_claimed_twice_or_lost(cluster, int(KILLS))
+    if TOOLS:
+        a_generated_client_survives_the_leader(cluster)
     if NGINX:
         nginx_passes_events_and_limits_only_the_named_query()
     if BROWSER:
