@@ -291,6 +291,15 @@ fn fingerprint(
 pub(crate) enum Fidelity {
     Exact,
     Inexact,
+    /// The copy was not [compared](Compare) with the state.
+    Unknown,
+}
+
+/// When a [`round_trip`] compares the copy with the state, which takes another pass over it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Compare {
+    Always,
+    IfSmall,
 }
 
 /// Like [`round_trip`], but returns only an exact copy.
@@ -298,7 +307,9 @@ pub(crate) fn deep_copy(
     machine: &dyn DynStateMachine,
     encoding: Encoding,
 ) -> Option<Box<dyn DynStateMachine>> {
-    let (copy, Fidelity::Exact) = round_trip(machine, encoding)? else { return None };
+    let (copy, Fidelity::Exact) = round_trip(machine, encoding, Compare::Always)? else {
+        return None;
+    };
     Some(copy)
 }
 
@@ -307,6 +318,7 @@ pub(crate) fn deep_copy(
 pub(crate) fn round_trip(
     machine: &dyn DynStateMachine,
     encoding: Encoding,
+    compare: Compare,
 ) -> Option<(Box<dyn DynStateMachine>, Fidelity)> {
     // Hash first, to catch nesting that would overflow the encoder's stack.
     let original = fingerprint(machine, ListOrder::Ignored, ANY_SIZE)?;
@@ -316,6 +328,9 @@ pub(crate) fn round_trip(
         machine.read(encoding, &mut &bytes[..])
     };
     let copy = catch_panic(|| table::with_cloned_tables(round_trip)).ok()?.ok()?;
+    if compare == Compare::IfSmall && original.bytes > SMALL_STATE_BYTES {
+        return Some((copy, Fidelity::Unknown));
+    }
     let is_exact = fingerprint(&*copy, ListOrder::Ignored, ANY_SIZE)?.hash == original.hash;
     Some((copy, if is_exact { Fidelity::Exact } else { Fidelity::Inexact }))
 }
