@@ -6,12 +6,12 @@
 use std::{collections::BTreeSet, fs, path::Path};
 
 use metrics_exporter_prometheus::PrometheusBuilder;
-use sixbells::why::Cause;
+use sixbells::{Config, why::Cause};
 use tempfile::TempDir;
 
 use crate::{
     operations::admin,
-    support::{Command, eventually, with_retries},
+    support::{Cluster, Command, eventually, with_retries},
 };
 
 fn read_repo_file(path: &str) -> String {
@@ -80,6 +80,27 @@ async fn alerts_and_dashboard_use_existing_metrics() {
         let unknown: Vec<_> = named.difference(&emitted).collect();
         assert!(unknown.is_empty(), "{path} names metrics that no node has: {unknown:?}");
     }
+}
+
+/// The write alerts divide the failed proposals by all proposals.
+#[tokio::test(start_paused = true)]
+async fn each_command_of_a_failed_batch_counts_as_a_failed_proposal() {
+    let cluster = Cluster::start(3, Config::default()).await;
+    let leader = cluster.leader().await;
+    cluster.increment(leader, 1, 1).await.unwrap();
+    let failures = || -> u64 {
+        let metrics = cluster.node(leader).metrics();
+        let name = "sixbells_raft_proposals_failed_total";
+        let series = metrics.lines().filter(|line| line.starts_with(name));
+        series.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    };
+
+    let before = failures();
+    cluster.isolate(leader);
+    cluster.node(leader).handle().write_many((0..16).map(|_| Command::Add(1, 1))).await;
+
+    // Other tests share the counter.
+    assert!(failures() - before >= 16);
 }
 
 /// Alerts must also fire for a service that installs its own metrics recorder. Most recorders
