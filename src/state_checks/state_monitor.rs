@@ -54,7 +54,7 @@ impl<R: Runtime> StateMonitor<R> {
     /// Runs or starts a check if one is due, and raises the warnings. `progress` must change
     /// whenever a command is applied. No command may be applied during the call.
     pub(crate) fn poll(&mut self, live: &Applier, progress: u64, warnings: &Warnings<R>) {
-        self.memory.poll(live.clone_check().state_bytes(), warnings);
+        self.memory.poll(live.clone_check().state_bytes(), live.sessions().keys_bytes(), warnings);
         if self.checked_progress != Some(progress) && self.is_due(live) {
             self.checked_progress = Some(progress);
             self.check(live, warnings);

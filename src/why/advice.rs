@@ -54,7 +54,7 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
             "Find the panic message in that node's log, and deploy a fix that is guarded by \
              `at.release()`. The command has not changed the state."
         }
-        Cause::LowMemory => "Raise the memory limit of all members, one at a time.",
+        Cause::LowMemory => "Give all members more memory, one at a time.",
         Cause::ChangeWaiting => "Fix the reported cause. The node retries by itself.",
         Cause::FullDisk => {
             "Enlarge the volume of that node, which stops if it cannot write to its log."
