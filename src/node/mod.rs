@@ -231,8 +231,8 @@ impl<S: StateMachine> Node<S> {
     /// Takes a snapshot of this node's state, and waits until it is durable.
     ///
     /// # Errors
-    /// Returns `Overloaded` if there is not enough disk space, or `Stopped` if the node has
-    /// stopped.
+    /// Returns `Overloaded` if there is not enough disk space, `Unavailable` if the state cannot be
+    /// saved for another reason, or `Stopped` if the node has stopped.
     pub async fn snapshot(&self) -> Result<(), Error> {
         let control = &self.running.control;
         control.snapshot().await.map_err(|error| control.annotate_if_stopped(error))

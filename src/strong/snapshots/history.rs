@@ -58,12 +58,16 @@ impl<R: Runtime> SnapshotService<R> {
         };
         *self.awaited_snapshot.lock() = None;
 
-        match taken {
-            Ok(()) => self.purge_start_of_log().await,
-            Err(Error::Overloaded(reason)) => Err(Error::Overloaded(format!(
+        let explain = |reason| {
+            format!(
                 "node {node} was not added, because the leader {reason}. A new member starts from \
                  that snapshot. Fix the cause or transfer leadership, and then retry"
-            ))),
+            )
+        };
+        match taken {
+            Ok(()) => self.purge_start_of_log().await,
+            Err(Error::Overloaded(reason)) => Err(Error::Overloaded(explain(reason))),
+            Err(Error::Unavailable(reason)) => Err(Error::Unavailable(explain(reason))),
             Err(error) => Err(error),
         }
     }

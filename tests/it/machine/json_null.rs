@@ -32,6 +32,7 @@ async fn failed_snapshot_is_explained_and_resumes_once_the_null_is_overwritten()
         device.report(field, row).await.unwrap();
         let error = node.snapshot().await.unwrap_err().to_string();
         assert!(error.contains("JSON's null") && !error.contains("Bincode"), "{error}");
+        assert!(!error.contains("overloaded"), "{error}");
         wait_for_why(async || node.why().await, |why| why.to_string().contains("JSON's")).await;
 
         device.report(1.into(), 1.into()).await.unwrap();

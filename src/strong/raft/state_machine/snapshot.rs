@@ -191,7 +191,7 @@ impl<R: Runtime> StateMachineStore<R> {
             ),
         };
         self.shared.warnings.raise(kind, text);
-        self.shared.compaction.on_snapshot_failed(last_index, error.to_string());
+        self.shared.compaction.on_snapshot_failed(last_index, CodedError::from_io(error));
         SnapshotOf::<TypeConfig<R>, _> {
             meta: Default::default(),
             snapshot: self.snapshots.placeholder(),
