@@ -164,10 +164,16 @@ impl<S: StateMachine> Builder<S> {
 
     #[cfg(feature = "tls")]
     fn with_secret_file(self, file: &std::path::Path) -> Result<Self, StartError> {
-        file.metadata()
-            .map_err(|error| SECRET.error(format!("its value is not a file: {error}")))?;
-        let secret = crate::transport::tls::Secret::from_file(file);
-        Ok(self.secret(secret.map_err(|error| SECRET.error(error))?))
+        if let Err(error) = file.metadata()
+            && error.kind() != std::io::ErrorKind::PermissionDenied
+        {
+            return Err(SECRET.error(format!("its value is not a file: {error}")));
+        }
+
+        // The path may well be right, so give no advice about it.
+        let secret = crate::transport::tls::Secret::from_file(file)
+            .map_err(|error| StartError::Config(format!("{}: {error}", SECRET.name)))?;
+        Ok(self.secret(secret))
     }
 
     /// Fails, because ignoring the secret would leave the node open to anyone.
@@ -463,6 +469,15 @@ mod tests {
         let expected = if cfg!(feature = "tls") { "is not a file" } else { "`tls` feature" };
         assert!(error.contains("SIXBELLS_SECRET") && error.contains(expected), "{error}");
         assert!(!error.contains("hunter2"), "{error}");
+    }
+
+    /// Tests may run as root, who can read every file, so this one is empty instead.
+    #[cfg(feature = "tls")]
+    #[test]
+    fn unusable_secret_file_gets_no_advice_about_its_path() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let error = read(&[("SECRET", file.path().to_str().unwrap())]).unwrap_err().to_string();
+        assert!(error.contains("SIXBELLS_SECRET") && !error.contains("Set it to"), "{error}");
     }
 
     #[cfg(feature = "tls")]
