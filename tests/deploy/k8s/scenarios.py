@@ -14,13 +14,14 @@ from urllib.error import HTTPError
 from k8s.control_plane import CORE, ControlPlane, Object
 from k8s.kubectl import run
 from k8s.kubelet import Kubelet, PodWorker
-from k8s.load import Load
+from k8s.load import Load, request
 from manual import Section
 from support import until
 
 MANIFEST = Path("kubernetes.yaml")
 # Longer than a rollout waits between two pods.
 STALL_SECONDS = 20
+UPGRADE_FIRST, UPGRADE_OTHERS, UPGRADE_ALL_AT_ONCE = Section("Upgrade").blocks
 
 
 class Bank:
@@ -107,27 +108,52 @@ def edit_manifest(pattern: str, replacement: str) -> None:
     MANIFEST.write_text(text)
 
 
-def apply() -> None:
-    run(Section("Upgrade").blocks[0])
-
-
-def upgrade(tag: str) -> None:
+def set_image(tag: str) -> None:
     Path("images", f"bank:{tag}").symlink_to("bank")
     edit_manifest(r"&image \S+", f"&image bank:{tag}")
-    apply()
 
 
-def apply_mistake(pattern: str, replacement: str) -> None:
+@contextlib.contextmanager
+def mistake(pattern: str, replacement: str) -> Iterator[None]:
     correct = MANIFEST.read_text()
     edit_manifest(pattern, replacement)
-    apply()
+    yield
     MANIFEST.write_text(correct)
+
+
+def stall_on_a_refused_build(bank: Bank) -> PodWorker:
+    """Starts an upgrade that cannot pass its first pod, and returns that pod."""
+    # This build has another cluster name, so the library refuses to open the data directory.
+    run("""
+        rm -rf images/refused && cp -al images/bank images/refused && cd images/refused && mv bank real
+        printf '#!/bin/sh\\nSIXBELLS_CLUSTER=other exec real' > bank && chmod +x bank
+    """)
+    first = bank.pod("bank-2")
+    with mistake(r"&image \S+", "&image refused"):
+        run(UPGRADE_FIRST)
+        stalled = bank.successor(first)
+        until("the build refuses to start", lambda: stalled.failures)
+        assert '"other"' in stalled.log.read_text()
+        assert run(UPGRADE_OTHERS.replace("10m", "5s") + "echo $?").endswith("1\n"), "the upgrade has continued"
+    return stalled
+
+
+def delete_outdated_unready_pods(bank: Bank) -> None:
+    """Does what the controller does from Kubernetes 1.37 on, however many pods are unavailable."""
+    stateful_set = json.loads(run("kubectl get statefulset bank -o json"))
+    partition = stateful_set["spec"]["updateStrategy"]["rollingUpdate"]["partition"]
+    for ordinal in range(partition, stateful_set["spec"]["replicas"]):
+        pod = bank.pod(f"bank-{ordinal}")
+        revision = pod.pod["metadata"]["labels"]["controller-revision-hash"]
+        if revision != stateful_set["status"]["updateRevision"] and not bank.is_ready(pod.name):
+            run(f"kubectl delete pod {pod.name}")
 
 
 def rollout(bank: Bank) -> None:
     voters = bank.voters()
     with bank.no_failed_write():
-        upgrade("rollout")
+        set_image("rollout")
+        run(UPGRADE_FIRST + UPGRADE_OTHERS)
     assert bank.pod("bank-0").pod["spec"]["containers"][0]["image"] == "bank:rollout"
     assert bank.voters() == voters
 
@@ -137,33 +163,37 @@ def rollout_with_a_pod_down(bank: Bank) -> None:
     bank.load.wait_for_writes()
     first = bank.pod("bank-2")
     with bank.no_failed_write():
-        upgrade("pod-down")
+        set_image("pod-down")
+        run(UPGRADE_FIRST)
         until("the hook waits", lambda: "a majority only with this node" in first.log.read_text())
         bank.load.wait_for_writes(50)
         assert bank.pod("bank-2") is first
         bank.kubelet.down.clear()
+        run(UPGRADE_OTHERS)
 
 
 def refused_build(bank: Bank) -> None:
-    # This build has another cluster name, so the library refuses to open the data directory.
-    run("""
-        cp -al images/bank images/refused && cd images/refused && mv bank real
-        printf '#!/bin/sh\\nSIXBELLS_CLUSTER=other exec real' > bank && chmod +x bank
-    """)
-    *others, first = (bank.pod(f"bank-{ordinal}") for ordinal in range(3))
+    others = [bank.pod("bank-0"), bank.pod("bank-1")]
     with bank.no_failed_write():
-        apply_mistake(r"&image \S+", "&image refused")
-        stalled = bank.successor(first)
-        until("the build refuses to start", lambda: stalled.failures)
-        assert '"other"' in stalled.log.read_text()
-        bank.assert_stalled(stalled, untouched=others)
+        bank.assert_stalled(stall_on_a_refused_build(bank), untouched=others)
         run(Section("Undo a rollout").blocks[0])
+
+
+def crash_during_a_stalled_rollout(bank: Bank) -> None:
+    stall_on_a_refused_build(bank)
+    bank.take_down("bank-1")
+    until("the quorum is lost", lambda: not bank.is_ready("bank-0"))
+    delete_outdated_unready_pods(bank)
+    bank.kubelet.down.clear()
+    bank.load.wait_for_writes()
+    run(Section("Undo a rollout").blocks[0])
 
 
 def wrong_data_path(bank: Bank) -> None:
     last, second = bank.pod("bank-0"), bank.pod("bank-1")
     voters = bank.voters()
-    apply_mistake(r"( +)- name: HTTP\n", r"\1- { name: SIXBELLS_DATA_DIR, value: /tmp/data }\n\g<0>")
+    with mistake(r"( +)- name: HTTP\n", r"\1- { name: SIXBELLS_DATA_DIR, value: /tmp/data }\n\g<0>"):
+        run(UPGRADE_FIRST + UPGRADE_OTHERS)
     bank.assert_stalled(bank.successor(second), untouched=[last])
     assert len(voters & bank.voters()) == 2, "the real volumes must keep a majority"
 
@@ -206,7 +236,7 @@ def scale(bank: Bank) -> None:
     edit_manifest("replicas: 3", "replicas: 5")
     edit_manifest("bank-2.bank:7001", r"\g<0>,bank-3.bank:7001,bank-4.bank:7001")
     with bank.no_failed_write():
-        apply()
+        run("kubectl apply -f kubernetes.yaml")
     assert bank.voters() == voters | {4, 5}
 
     MANIFEST.write_text(three)
@@ -219,10 +249,19 @@ def fix_during_an_outage(bank: Bank) -> None:
     bank.take_down("bank-0")
     bank.take_down("bank-1")
     old = [bank.pod(f"bank-{ordinal}") for ordinal in range(3)]
-    upgrade("fix")
-    run(Section("Upgrade").blocks[1])
+    set_image("fix")
+    run(UPGRADE_ALL_AT_ONCE)
     bank.kubelet.down.clear()
     assert all(bank.successor(pod).pod["spec"]["containers"][0]["image"] == "bank:fix" for pod in old)
+
+
+def copy_a_data_directory(bank: Bank) -> None:
+    request(bank.api, "POST", "/pay/before-the-copy/1")
+    # By then, bank-0 has logged that payment, and that it is committed.
+    bank.load.wait_for_writes()
+    run(Section("Copy a data directory").blocks[0])
+    assert Path("copy/identity").exists()
+    assert "before-the-copy" in run("images/bank/sixbells log --data-dir copy")
 
 
 def backup_and_restore(bank: Bank) -> None:
@@ -283,11 +322,13 @@ SCENARIOS = [
     rollout,
     rollout_with_a_pod_down,
     refused_build,
+    crash_during_a_stalled_rollout,
     wrong_data_path,
     two_evictions,
     deleted_volume,
     scale,
     fix_during_an_outage,
+    copy_a_data_directory,
     backup_and_restore,
     forced_recovery,
 ]
