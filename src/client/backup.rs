@@ -4,7 +4,11 @@
 //! offset. If the node fails, the download starts over with a new backup from the next node. The
 //! file format is defined in `storage::backup`.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::PathBuf,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
 
 use super::{
     backend::ClientCore,
@@ -42,19 +46,26 @@ impl<R: Runtime> ClientCore<R> {
         progress: Progress<'_>,
     ) -> Result<Backup, Error> {
         let mut last_error = Error::Unavailable("no address was given".into());
+        let mut is_from_node = false;
         let addrs = self.addrs_by_health();
         for addr in &addrs {
             self.skip_useless_hosts(addr).await;
             let backup_id = random_request_id::<R>();
             let is_last_node = addrs.last() == Some(addr);
+            let has_replied = AtomicBool::new(false);
             let fetch = |offset| -> BoxFuture<'_, _> {
-                Box::pin(self.fetch_chunk(addr, backup_id, offset, is_last_node))
+                Box::pin(self.fetch_chunk(addr, backup_id, offset, is_last_node, &has_replied))
             };
             match save::<R>(&path, progress, &fetch).await {
                 // The local file cannot be written, or the node rejected the request. Give up.
                 Err(error @ Error::Refused(_)) => return Err(error),
                 Err(error) if is_less_specific(&error, &last_error) => {}
-                Err(error) => last_error = error,
+                // A node's own explanation, such as a lost quorum, covers the unreachable nodes.
+                Err(_) if is_from_node && !has_replied.load(Relaxed) => {}
+                Err(error) => {
+                    last_error = error;
+                    is_from_node = has_replied.load(Relaxed);
+                }
                 Ok(saved) => return Ok(saved),
             }
         }
@@ -62,13 +73,14 @@ impl<R: Runtime> ClientCore<R> {
     }
 
     /// Fetches the chunk at `offset`, retrying if the connection fails. A silent node is retried
-    /// only if no other node is left.
+    /// only if no other node is left. Sets `has_replied` once the node replies.
     async fn fetch_chunk(
         &self,
         addr: &str,
         backup_id: u128,
         offset: u64,
         is_last_node: bool,
+        has_replied: &AtomicBool,
     ) -> Result<BackupChunk, Error> {
         let request = rpc::Backup { id: backup_id, offset }.with_header(backup_id);
         // The node takes a snapshot before it sends the first chunk.
@@ -89,7 +101,10 @@ impl<R: Runtime> ClientCore<R> {
                 timeout,
             );
             let error = match reply.await {
-                Ok(reply) => return rpc::Backup::read_reply(&reply),
+                Ok(reply) => {
+                    has_replied.store(true, Relaxed);
+                    return rpc::Backup::read_reply(&reply);
+                }
                 Err(failure) => Error::from(failure),
             };
 

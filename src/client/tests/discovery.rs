@@ -260,6 +260,19 @@ async fn failed_backup_reports_cause() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn backup_without_a_quorum_reports_the_answer_of_the_survivor() {
+    let dir = tempfile::TempDir::new().unwrap();
+    for survivor in ["a", "b", "c"] {
+        let net = MockNetwork::new(move |sent| {
+            let no_quorum = MockAction::Fail(Error::Unavailable("no quorum".into()));
+            if sent.to == survivor { no_quorum } else { MockAction::NotSent }
+        });
+        let error = net.client().backup(dir.path().join("b"), |_, _| ()).await.unwrap_err();
+        assert!(error.to_string().contains("no quorum"), "{survivor}: {error}");
+    }
+}
+
 /// A service that restarts under traffic must not multiply that traffic.
 #[tokio::test(start_paused = true)]
 async fn concurrent_first_requests_share_one_discovery() {
