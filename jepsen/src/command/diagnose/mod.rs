@@ -109,7 +109,7 @@ pub(crate) fn run(args: &DiagnoseArgs) -> anyhow::Result<Exit> {
             .or_default()
             .record(&format!("real run {number}"), &verdict);
     }
-    Ok(print_report(&rows))
+    Ok(report(&rows, |line| outln!("{line}")))
 }
 
 /// The kind of cluster on which a case ran.
@@ -142,15 +142,12 @@ impl DiagnosisStats {
     }
 }
 
-fn print_report(rows: &BTreeMap<(ClusterKind, AnyCase), DiagnosisStats>) -> Exit {
-    outln!(
+/// Passes each line of the report to `print`, and returns the command's exit status.
+fn report(rows: &BTreeMap<(ClusterKind, AnyCase), DiagnosisStats>, print: fn(String)) -> Exit {
+    print(format!(
         "{:<22} {:<10} {:>5} {:>12} {:>7}  expected cause",
-        "fault",
-        "cluster",
-        "runs",
-        "diagnosed",
-        "fixed"
-    );
+        "fault", "cluster", "runs", "diagnosed", "fixed"
+    ));
 
     let mut runs = 0;
     let mut diagnosed = 0;
@@ -162,13 +159,11 @@ fn print_report(rows: &BTreeMap<(ClusterKind, AnyCase), DiagnosisStats>) -> Exit
             ClusterKind::Real => "real",
         };
         let expected = case.cause().map_or("none".into(), |cause| cause.to_string());
-        outln!(
+        print(format!(
             "{case:<22} {cluster:<10} {:>5} {:>12} {:>7}  {expected}",
-            row.runs,
-            row.diagnosed,
-            row.fixed
-        );
-        row.failures.iter().for_each(|wrong| outln!("    {wrong}"));
+            row.runs, row.diagnosed, row.fixed
+        ));
+        row.failures.iter().for_each(|wrong| print(format!("    {wrong}")));
         unfixed += row.runs - row.fixed;
         match case.cause() {
             None => false_alarms += row.runs - row.diagnosed,
@@ -180,15 +175,15 @@ fn print_report(rows: &BTreeMap<(ClusterKind, AnyCase), DiagnosisStats>) -> Exit
     }
 
     let percent = (diagnosed * 100).checked_div(runs).unwrap_or(100);
-    outln!(
+    print(format!(
         "`why` listed the correct cause first in {percent} % of {runs} runs, with {false_alarms} false \
          alarms; the runbook's remedy failed in {unfixed} runs"
-    );
+    ));
     let never_diagnosed = rows.iter().filter(|(_, row)| row.diagnosed == 0);
     let never_diagnosed: Vec<String> =
         never_diagnosed.map(|((_, case), _)| case.to_string()).collect();
     if !never_diagnosed.is_empty() {
-        outln!("never diagnosed correctly: {}", never_diagnosed.join(", "));
+        print(format!("never diagnosed correctly: {}", never_diagnosed.join(", ")));
     }
 
     if percent >= ACCURACY_PERCENT_MIN
@@ -252,7 +247,8 @@ mod tests {
                 ((ClusterKind::Simulated, AnyCase::Basic(DiagnosisCase::Down)), row(99, 99)),
                 ((ClusterKind::Simulated, AnyCase::Basic(case)), row(runs, diagnosed)),
             ];
-            print_report(&rows.into())
+            // These rows are invented, so they must not appear in a log beside real results.
+            report(&rows.into(), drop)
         };
         assert_eq!(exit_code(DiagnosisCase::Mute, 2, 1), Exit::Valid);
         assert_eq!(exit_code(DiagnosisCase::Mute, 1, 0), Exit::Invalid);
