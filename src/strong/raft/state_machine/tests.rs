@@ -9,13 +9,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use openraft::{RaftSnapshotBuilder, storage::RaftStateMachine};
+use openraft::{EntryPayload, RaftSnapshotBuilder, storage::RaftStateMachine};
 use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::{
-    Config,
-    command::proposal::{Proposal, ProposalKind},
+    Config, ErrorCode,
+    command::{
+        batch::ProposalBatch,
+        proposal::{Proposal, ProposalKind},
+    },
     encoding::{codec, payload::Encoding},
     machine::{
         StateMachine,
