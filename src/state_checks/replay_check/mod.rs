@@ -147,7 +147,7 @@ impl ReplayCheck {
 
         tracing::info!(index, "checking that this build replays the log as the previous one did");
         let started = R::Instant::now();
-        let (data, first) = self.trial::<R, T>(data, replay, recorded.position).await?;
+        let (data, first) = self.replay_on_copy::<R, T>(data, replay, recorded.position).await?;
         let Some(first) = first else { return Ok(data) };
         let Some(field) = recorded.differing_field(&first) else {
             let elapsed = R::Instant::now() - started;
@@ -169,7 +169,7 @@ impl ReplayCheck {
         };
 
         R::sleep(REPLAY_PAUSE).await;
-        let (data, second) = self.trial::<R, T>(data, replay, recorded.position).await?;
+        let (data, second) = self.replay_on_copy::<R, T>(data, replay, recorded.position).await?;
         let Some(second) = second else { return Ok(data) };
         if let Some(field) = first.differing_field(&second) {
             self.warn_of_nondeterminism(field);
@@ -189,7 +189,7 @@ impl ReplayCheck {
 
     /// Replays the log on a copy, and hashes the result. A replay that panics has no result, so the
     /// ordinary start gets to report the panic.
-    async fn trial<R: Runtime, T: Send + 'static>(
+    async fn replay_on_copy<R: Runtime, T: Send + 'static>(
         self: &Arc<Self>,
         data: T,
         replay: Replay<T>,
@@ -197,8 +197,8 @@ impl ReplayCheck {
     ) -> Result<(T, Option<StateRecord>), StartError> {
         let check = self.clone();
         let finished = R::blocking(move || {
-            let trial = || check.build.record_of(position, &replay(&data, position)?).ok();
-            let record = as_trial_replay(|| catch_panic(trial)).ok().flatten();
+            let run = || check.build.record_of(position, &replay(&data, position)?).ok();
+            let record = as_trial_replay(|| catch_panic(run)).ok().flatten();
             // Writes to the copy's tables must not count towards the next checkpoint.
             take_dirty_bytes();
             (data, record)
@@ -220,7 +220,7 @@ impl ReplayCheck {
     }
 
     /// Returns the position at which the ordinary replay must call [`on_replayed`]. A build needs
-    /// no trial for a record of its own, because it starts whatever the result.
+    /// no replay on a copy for a record of its own, because it starts whatever the result.
     ///
     /// [`on_replayed`]: Self::on_replayed
     #[inline]

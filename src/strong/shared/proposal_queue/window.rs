@@ -14,7 +14,7 @@
 //!
 //! Rejections do not show whether the overload lasts, because a fixed number of callers who could
 //! all be served in time keep coming back too. So the leader regularly stops shedding for a
-//! [`Trial`].
+//! [`SheddingPause`].
 
 use std::{
     ops::{Add, AddAssign, SubAssign},
@@ -43,8 +43,8 @@ const SHEDDING_US: u64 = 1_000_000;
 /// The period within which losses add up to a proof of overload, in microseconds.
 const LOSS_PERIOD_US: u64 = 2_000_000;
 
-/// How long shedding continues before a [`Trial`], and its minimum length, in microseconds.
-const TRIAL_US: u64 = 5_000_000;
+/// How long shedding continues before a [`SheddingPause`], and its minimum length, in microseconds.
+const PAUSE_US: u64 = 5_000_000;
 
 /// How long a queue counts as growing after its latest peak, in microseconds.
 const GROWTH_US: u64 = 500_000;
@@ -116,16 +116,16 @@ pub(crate) enum Limit {
 enum Overload {
     /// Writes wait until they expire. Enough expiries start the shedding.
     Normal,
-    /// Excess writes are rejected. Each rejection postpones `until_us`, up to `trial_at_us`.
-    Shedding { until_us: u64, trial_at_us: u64 },
+    /// Excess writes are rejected. Each rejection postpones `until_us`, up to `pause_at_us`.
+    Shedding { until_us: u64, pause_at_us: u64 },
     /// Writes wait again, to show whether the overload lasts.
-    Trial(Trial),
+    Paused(SheddingPause),
 }
 
 /// A pause in the shedding, in which the queue may grow. Shedding resumes as soon as the queue is
 /// too long to clear in half a deadline, because waiting for expiries would delay the rejections.
 #[derive(Debug, Default)]
-struct Trial {
+struct SheddingPause {
     started_us: u64,
     /// Since when the queue has been behind, and how many commands had completed then.
     behind_since: Option<(u64, u64)>,
@@ -144,13 +144,13 @@ pub(super) struct Backlog {
     pub(super) hold_time_left: Duration,
 }
 
-impl Trial {
+impl SheddingPause {
     fn is_growing(&self, now_us: u64) -> bool {
         now_us < self.growing_until_us
     }
 
     fn has_passed(&self, now_us: u64) -> bool {
-        now_us >= self.started_us + TRIAL_US && !self.is_growing(now_us)
+        now_us >= self.started_us + PAUSE_US && !self.is_growing(now_us)
     }
 
     /// Whether `backlog` is too long for the pace that the queue has had. The window is no measure
@@ -313,8 +313,8 @@ impl Window {
     pub(super) fn order(&self, now_us: u64) -> Order {
         if self.is_shedding(now_us) {
             Order::Shedding
-        } else if let Overload::Trial(trial) = &self.overload
-            && trial.is_growing(now_us)
+        } else if let Overload::Paused(pause) = &self.overload
+            && pause.is_growing(now_us)
         {
             Order::NewestFirst
         } else if now_us < self.cancelling_until_us {
@@ -331,21 +331,24 @@ impl Window {
             self.progress_us = now_us;
         }
 
-        if let Overload::Shedding { until_us, trial_at_us } = self.overload
+        if let Overload::Shedding { until_us, pause_at_us } = self.overload
             && now_us >= until_us
         {
-            self.overload = if until_us < trial_at_us {
+            self.overload = if until_us < pause_at_us {
                 // The rejections have stopped by themselves, so a new overload needs a new proof.
                 Overload::Normal
             } else {
-                Overload::Trial(Trial { started_us: trial_at_us, ..Trial::default() })
+                Overload::Paused(SheddingPause {
+                    started_us: pause_at_us,
+                    ..SheddingPause::default()
+                })
             };
         }
 
-        if let Overload::Trial(trial) = &mut self.overload {
-            if trial.has_passed(now_us) {
+        if let Overload::Paused(pause) = &mut self.overload {
+            if pause.has_passed(now_us) {
                 self.overload = Overload::Normal;
-            } else if trial.fails(backlog, self.in_flight, self.completed, now_us) {
+            } else if pause.fails(backlog, self.in_flight, self.completed, now_us) {
                 self.start_shedding(now_us);
             }
         }
@@ -354,7 +357,7 @@ impl Window {
     fn start_shedding(&mut self, now_us: u64) {
         self.expired = Losses::default();
         self.overload =
-            Overload::Shedding { until_us: now_us + SHEDDING_US, trial_at_us: now_us + TRIAL_US };
+            Overload::Shedding { until_us: now_us + SHEDDING_US, pause_at_us: now_us + PAUSE_US };
     }
 
     pub(super) fn on_queue_drained(&mut self) {
@@ -366,11 +369,11 @@ impl Window {
     }
 
     /// Decides whether to reject a submission because `others` are waiting too. Each rejection
-    /// prolongs the shedding, until the next trial.
+    /// prolongs the shedding, until the next pause.
     pub(super) fn sheds(&mut self, others: Work, now_us: u64) -> bool {
         let sheds = self.is_shedding(now_us) && (others + others).fills(self.size);
-        if sheds && let Overload::Shedding { until_us, trial_at_us } = &mut self.overload {
-            *until_us = (now_us + SHEDDING_US).min(*trial_at_us);
+        if sheds && let Overload::Shedding { until_us, pause_at_us } = &mut self.overload {
+            *until_us = (now_us + SHEDDING_US).min(*pause_at_us);
         }
         sheds
     }
@@ -439,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn trial_follows_only_shedding_that_lasts() {
+    fn pause_follows_only_shedding_that_lasts() {
         let overload_at = |end_us: u64, waiting: Work| {
             let mut window = Window::default();
             window.start_shedding(0);
@@ -451,10 +454,10 @@ mod tests {
         };
         let excess = Work { commands: 1, bytes: MIB };
 
-        assert!(matches!(overload_at(TRIAL_US, Work::default()), Overload::Normal));
-        assert!(matches!(overload_at(TRIAL_US - 1, excess), Overload::Shedding { .. }));
-        assert!(matches!(overload_at(TRIAL_US, excess), Overload::Trial(_)));
-        assert!(matches!(overload_at(2 * TRIAL_US, excess), Overload::Normal));
+        assert!(matches!(overload_at(PAUSE_US, Work::default()), Overload::Normal));
+        assert!(matches!(overload_at(PAUSE_US - 1, excess), Overload::Shedding { .. }));
+        assert!(matches!(overload_at(PAUSE_US, excess), Overload::Paused(_)));
+        assert!(matches!(overload_at(2 * PAUSE_US, excess), Overload::Normal));
     }
 
     #[test]
