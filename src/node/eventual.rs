@@ -37,7 +37,7 @@ use crate::{
     why::Why,
 };
 
-/// A type-erased [`EventualNode`]. It holds no storage handles, because the replica releases the
+/// A type-erased [`EventualNode`]. It holds no storage handles, because the node releases the
 /// data directory itself.
 pub(crate) type RunningEventual = RunningNode<dyn EventualControl, ()>;
 

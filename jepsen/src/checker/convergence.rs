@@ -1,4 +1,4 @@
-//! Checks that all replicas converge to the same state.
+//! Checks that all members converge to the same state.
 //!
 //! A linearizable history does not rule out a diverged follower, which may go unnoticed until it
 //! becomes leader. This module therefore reads the local state and command order from every node of
@@ -43,24 +43,24 @@ pub struct Convergence {
     /// Whether the nodes have the same state.
     pub verdict: Verdict,
     /// The first node's state, or `None` if the nodes did not reach the same position.
-    replica: Option<ReplicaSummary>,
+    member: Option<MemberSummary>,
 }
 
 impl Convergence {
     /// Whether all nodes reached the same position.
     pub fn reached(&self) -> bool {
-        self.replica.is_some()
+        self.member.is_some()
     }
 
     /// Returns the numbers of all commands, including probes, in the first node's order. Empty if
     /// the nodes did not reach the same position.
     pub fn all(&self) -> &[u64] {
-        self.replica.as_ref().map_or(&[], |replica| &replica.order)
+        self.member.as_ref().map_or(&[], |member| &member.order)
     }
 
     /// Like [`all`](Self::all), but without the harness's probes.
     pub fn order(&self) -> Vec<u64> {
-        let order = self.replica.iter().flat_map(|replica| &replica.order).copied();
+        let order = self.member.iter().flat_map(|member| &member.order).copied();
         order.filter(|number| *number < PROBES).collect()
     }
 
@@ -70,7 +70,7 @@ impl Convergence {
     /// Histories with leases are not replayed, because leases depend on cluster time, which only
     /// the log records.
     pub fn replayed(&self, operations: &[Typed<Workbench>]) -> Verdict {
-        let Some(ReplicaSummary { commands, state_hash: state, order, .. }) = &self.replica else {
+        let Some(MemberSummary { commands, state_hash: state, order, .. }) = &self.member else {
             return self.verdict.clone();
         };
         let acquires_lease =
@@ -105,19 +105,19 @@ impl Convergence {
     }
 }
 
-/// How far a replica has progressed.
+/// How far a member has progressed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum ReplicaPosition {
+enum MemberPosition {
     /// In strong mode, the applied log index.
     Log(u64),
-    /// In eventual mode, the version vector of the replica's operations, all of which are final.
+    /// In eventual mode, the version vector of the member's operations, all of which are final.
     Final(VersionVector),
 }
 
-/// A summary of a replica's state at a given position.
+/// A summary of a member's state at a given position.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct ReplicaSummary {
-    position: ReplicaPosition,
+struct MemberSummary {
+    position: MemberPosition,
     commands: u64,
     /// A hash of all commands and their responses, in order.
     chain: u64,
@@ -136,13 +136,13 @@ pub async fn compare(cluster: &Cluster, within: Duration) -> anyhow::Result<Conv
         if all_at_same_position(&cluster.nodes(), &places) || started.elapsed() >= within {
             let standings = fetch_summaries(cluster).await?;
             if let Some(verdict) = compare_summaries(&cluster.nodes(), &standings) {
-                return Ok(Convergence { verdict, replica: standings.into_values().next() });
+                return Ok(Convergence { verdict, member: standings.into_values().next() });
             }
         }
         if started.elapsed() >= within {
             let limit = within.as_secs();
             let why = format!("the nodes did not converge within {limit} s: {places:?}");
-            return Ok(Convergence { verdict: Verdict::Unknown { why }, replica: None });
+            return Ok(Convergence { verdict: Verdict::Unknown { why }, member: None });
         }
         sleep(Duration::from_millis(100)).await;
     }
@@ -166,17 +166,17 @@ pub async fn at_rest(cluster: &Cluster, within: Duration) -> anyhow::Result<()> 
 }
 
 /// Whether all nodes have reported the same position.
-fn all_at_same_position(nodes: &[u64], positions: &BTreeMap<u64, ReplicaPosition>) -> bool {
+fn all_at_same_position(nodes: &[u64], positions: &BTreeMap<u64, MemberPosition>) -> bool {
     let first = positions.values().next();
     nodes.iter().all(|node| positions.get(node).is_some_and(|position| Some(position) == first))
 }
 
 /// Returns the position of each node that responds and has no tentative operations.
-async fn fetch_positions(cluster: &Cluster) -> BTreeMap<u64, ReplicaPosition> {
+async fn fetch_positions(cluster: &Cluster) -> BTreeMap<u64, MemberPosition> {
     let position = |(node, state): (u64, State)| {
         let position = match state {
-            State::Strong(status) => ReplicaPosition::Log(status.applied?.index),
-            State::Eventual(status) if status.tentative == 0 => ReplicaPosition::Final(status.have),
+            State::Strong(status) => MemberPosition::Log(status.applied?.index),
+            State::Eventual(status) if status.tentative == 0 => MemberPosition::Final(status.have),
             State::Eventual(_) => return None,
         };
         Some((node, position))
@@ -185,22 +185,22 @@ async fn fetch_positions(cluster: &Cluster) -> BTreeMap<u64, ReplicaPosition> {
 }
 
 /// Reads each node's local state, and discards it if the node's position changed meanwhile.
-async fn fetch_summaries(cluster: &Cluster) -> anyhow::Result<BTreeMap<u64, ReplicaSummary>> {
+async fn fetch_summaries(cluster: &Cluster) -> anyhow::Result<BTreeMap<u64, MemberSummary>> {
     let before = fetch_positions(cluster).await;
     let mut summaries = BTreeMap::new();
-    for (node, replica_position) in &before {
+    for (node, member_position) in &before {
         let client = cluster.client_of(*node).await?;
         let summary = client.read_local(Question::Summary).await;
         let order = client.read_local(Question::Order).await;
         if let (Ok(Answer::Summary { position, chain, machine }), Ok(Answer::Order(order))) =
             (summary, order)
         {
-            let replica_position = replica_position.clone();
+            let member_position = member_position.clone();
             let state_hash = digest(machine);
             summaries.insert(
                 *node,
-                ReplicaSummary {
-                    position: replica_position,
+                MemberSummary {
+                    position: member_position,
                     commands: position,
                     chain,
                     state_hash,
@@ -210,12 +210,12 @@ async fn fetch_summaries(cluster: &Cluster) -> anyhow::Result<BTreeMap<u64, Repl
         }
     }
     let after = fetch_positions(cluster).await;
-    summaries.retain(|node, replica| after.get(node) == Some(&replica.position));
+    summaries.retain(|node, member| after.get(node) == Some(&member.position));
     Ok(summaries)
 }
 
 /// Compares the states, or returns `None` if the nodes are not all at the same position.
-fn compare_summaries(nodes: &[u64], summaries: &BTreeMap<u64, ReplicaSummary>) -> Option<Verdict> {
+fn compare_summaries(nodes: &[u64], summaries: &BTreeMap<u64, MemberSummary>) -> Option<Verdict> {
     let positions = summaries.iter().map(|(node, summary)| (*node, summary.position.clone()));
     let (first, summary) = summaries.first_key_value()?;
     if !all_at_same_position(nodes, &positions.collect()) {
@@ -237,7 +237,7 @@ fn compare_summaries(nodes: &[u64], summaries: &BTreeMap<u64, ReplicaSummary>) -
             let operations = summaries
                 .iter()
                 .map(|(node, summary)| {
-                    let ReplicaSummary { commands, chain, state_hash: state, .. } = summary;
+                    let MemberSummary { commands, chain, state_hash: state, .. } = summary;
                     format!(
                         "node {node}: {commands} commands, hash {chain:016x}, state {state:016x}"
                     )
@@ -249,11 +249,11 @@ fn compare_summaries(nodes: &[u64], summaries: &BTreeMap<u64, ReplicaSummary>) -
     })
 }
 
-impl fmt::Display for ReplicaPosition {
+impl fmt::Display for MemberPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ReplicaPosition::Log(index) => write!(f, "the log up to index {index}"),
-            ReplicaPosition::Final(_) => f.write_str("the same operations, all of them final"),
+            MemberPosition::Log(index) => write!(f, "the log up to index {index}"),
+            MemberPosition::Final(_) => f.write_str("the same operations, all of them final"),
         }
     }
 }
@@ -262,10 +262,10 @@ impl fmt::Display for ReplicaPosition {
 mod tests {
     use super::*;
 
-    fn summary(position: u64, commands: u64, state: u64) -> ReplicaSummary {
+    fn summary(position: u64, commands: u64, state: u64) -> MemberSummary {
         let order = (0..commands).collect();
-        ReplicaSummary {
-            position: ReplicaPosition::Log(position),
+        MemberSummary {
+            position: MemberPosition::Log(position),
             commands,
             chain: 7,
             state_hash: state,
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn compares_only_states_at_same_position() {
-        let judge = |summaries: &[(u64, ReplicaSummary)]| {
+        let judge = |summaries: &[(u64, MemberSummary)]| {
             compare_summaries(&[1, 2], &summaries.iter().cloned().collect())
                 .map(|verdict| verdict.word())
         };
@@ -286,11 +286,11 @@ mod tests {
         assert_eq!(judge(&with(summary(9, 5, 78))), Some("invalid"));
         assert_eq!(judge(&with(summary(9, 4, 77))), Some("invalid"));
         let order = vec![1, 0, 2, 3, 4];
-        assert_eq!(judge(&with(ReplicaSummary { order, ..summary(9, 5, 77) })), Some("invalid"));
+        assert_eq!(judge(&with(MemberSummary { order, ..summary(9, 5, 77) })), Some("invalid"));
         assert_eq!(judge(&[one]), None, "node 2 did not respond");
     }
 
-    /// Replicas can agree on a wrong state, for example if all of them applied a command twice.
+    /// Members can agree on a wrong state, for example if all of them applied a command twice.
     #[test]
     fn state_that_differs_from_replay_is_invalid() {
         let write = |number| Typed {
@@ -308,9 +308,9 @@ mod tests {
             }
             machine.apply(Command::Nothing);
             let state = digest(sixbells::encode(&machine));
-            let replica = ReplicaSummary { order: order.to_vec(), ..summary(9, 3, state) };
+            let member = MemberSummary { order: order.to_vec(), ..summary(9, 3, state) };
             let verdict = Verdict::Valid { operations: 3, partitions: 1 };
-            Convergence { verdict, replica: Some(replica) }.replayed(&[write(1), write(2)]).word()
+            Convergence { verdict, member: Some(member) }.replayed(&[write(1), write(2)]).word()
         };
         assert_eq!(verdict_for(&[2, 1, PROBES], 2), "valid");
         assert_eq!(verdict_for(&[2, 1, PROBES], 3), "invalid");

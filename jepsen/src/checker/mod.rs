@@ -3,7 +3,7 @@
 //! This module re-exports the general-purpose checkers of [`sixbells_checker`] and adds three for
 //! sixbells. [`replay`] checks typed operations by replaying them on a
 //! [`StateMachine`](sixbells::StateMachine) in log order. [`eventual`] checks the guarantees of
-//! eventual mode. [`convergence`] compares the final states of the replicas.
+//! eventual mode. [`convergence`] compares the final states of the members.
 
 pub mod convergence;
 mod encoded_state;

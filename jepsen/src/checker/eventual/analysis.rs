@@ -1,6 +1,6 @@
 //! The checks that apply to every workload in eventual mode.
 //!
-//! Given the clients' operations and the final order that the replicas agreed on, this module
+//! Given the clients' operations and the final order that the members agreed on, this module
 //! reports:
 //!
 //! 1. The mode's guarantees: [`DURABILITY`] and [`EXACTLY_ONCE`].
@@ -36,7 +36,7 @@ pub const REVOCATION: &str = "revocation";
 /// The maximum number of revocations listed in a report.
 const LISTED_MAX: usize = 20;
 
-/// Checks the operations against the final order that the replicas agreed on.
+/// Checks the operations against the final order that the members agreed on.
 pub fn checks(operations: &[Typed<Workbench>], order: &[u64], clock: Clock) -> Vec<Check> {
     let mut checks = check_guarantees(operations, order);
     checks.push(check_revocations(operations, order, clock));

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sixbells::StateMachine;
 
-/// The guarantee that all replicas reach the state that results from applying all commands.
+/// The guarantee that all members reach the state that results from applying all commands.
 pub const CONVERGENCE: &str = "convergence";
 /// The guarantee that no acknowledged command is lost.
 pub const DURABILITY: &str = "durability";

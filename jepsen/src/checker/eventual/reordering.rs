@@ -4,7 +4,7 @@
 //! an append that arrives late can be inserted before elements that a client has already read.
 //!
 //! This module compares successive, non-overlapping reads on the same node. Reads on different
-//! nodes are not compared, because replicas are expected to disagree temporarily.
+//! nodes are not compared, because members are expected to disagree temporarily.
 
 use std::collections::BTreeMap;
 

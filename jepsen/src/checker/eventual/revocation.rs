@@ -1,6 +1,6 @@
 //! Finds revocations: commands whose final response differs from the one the client received.
 //!
-//! Checking the final state alone would miss them. Replicas reject conflicting commands when they
+//! Checking the final state alone would miss them. Members reject conflicting commands when they
 //! reapply them in the final order, so the state's invariants still hold. The client, however, may
 //! already have acted on the tentative response.
 //!

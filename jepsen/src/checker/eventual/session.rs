@@ -10,7 +10,7 @@
 //! - A process's write to a register is overwritten by a write that comes later in the order.
 //! - A conditional write is not visible, because a tentative order may have rejected it.
 //! - A write is overwritten by an earlier one that its client retried on another node. Until the
-//!   replicas learn of the first attempt, the retry occupies a later position in the order.
+//!   members learn of the first attempt, the retry occupies a later position in the order.
 //!
 //! Only clients that use a session token have these guarantees, so the caller selects the processes
 //! to check.

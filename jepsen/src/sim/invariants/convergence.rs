@@ -1,4 +1,4 @@
-//! Detects whether the replicas have converged after writes have stopped.
+//! Detects whether the members have converged after writes have stopped.
 //!
 //! A node's status is trusted for its progress, but the resulting state is read from its state
 //! machine. Each function samples the cluster once, so callers poll until it succeeds.
@@ -10,9 +10,9 @@ use crate::{
     sim::{Replica, cluster::Cluster},
 };
 
-/// Eventual mode: returns the final command order and each replica's state, provided that all
-/// replicas have the same operations and none is tentative.
-pub(crate) async fn eventual_replicas<S: StateMachine>(
+/// Eventual mode: returns the final command order and each member's state, provided that all
+/// members have the same operations and none is tentative.
+pub(crate) async fn eventual_members<S: StateMachine>(
     cluster: &Cluster<S>,
 ) -> Option<(Vec<u64>, Vec<Replica>)> {
     let statuses = || {
@@ -23,22 +23,22 @@ pub(crate) async fn eventual_replicas<S: StateMachine>(
         progress.iter().all(|(tentative, have)| *tentative == 0 && *have == first).then_some(first)
     };
     let before = statuses()?;
-    let mut replicas = Vec::new();
+    let mut members = Vec::new();
     let mut order = Vec::new();
     for node in cluster.active_nodes() {
         let (position, chain, machine) = cluster.summary(node).await?;
         let state = digest(&machine);
-        replicas.push(Replica { node, position, chain, state, applied: None });
+        members.push(Replica { node, position, chain, state, applied: None });
         order = cluster.order(node).await?;
     }
     // A request that a client abandoned may have arrived while the states were being read.
-    (statuses()? == before).then_some((order, replicas))
+    (statuses()? == before).then_some((order, members))
 }
 
 /// Strong mode: returns each voter's state, provided that all voters have applied their entire log
 /// and are at the same entry.
-pub(crate) async fn strong_replicas<S: StateMachine>(cluster: &Cluster<S>) -> Option<Vec<Replica>> {
-    let mut replicas = Vec::new();
+pub(crate) async fn strong_members<S: StateMachine>(cluster: &Cluster<S>) -> Option<Vec<Replica>> {
+    let mut members = Vec::new();
     for node in cluster.voters() {
         let Status { applied, last_log_index, .. } = cluster.status(node)?;
         // A removed member may still be the leader, and may have acknowledged entries that no voter
@@ -52,20 +52,20 @@ pub(crate) async fn strong_replicas<S: StateMachine>(cluster: &Cluster<S>) -> Op
             return None;
         }
         let state = digest(machine);
-        replicas.push(Replica { node, position, chain, state, applied });
+        members.push(Replica { node, position, chain, state, applied });
     }
-    let first = replicas.first()?.applied;
-    replicas.iter().all(|replica| replica.applied == first).then_some(replicas)
+    let first = members.first()?.applied;
+    members.iter().all(|member| member.applied == first).then_some(members)
 }
 
-/// Checks that quiescent replicas have identical states.
+/// Checks that quiescent members have identical states.
 ///
 /// # Errors
-/// Fails if two replicas differ, or if there are none.
-pub(crate) fn check_identical(replicas: &[Replica]) -> Result<(), String> {
-    let Some(first) = replicas.first() else { return Err("there are no replicas".to_owned()) };
-    let fingerprint = |replica: &Replica| (replica.position, replica.chain, replica.state);
-    match replicas.iter().find(|other| fingerprint(other) != fingerprint(first)) {
+/// Fails if two members differ, or if there are none.
+pub(crate) fn check_identical(members: &[Replica]) -> Result<(), String> {
+    let Some(first) = members.first() else { return Err("there are no replicas".to_owned()) };
+    let fingerprint = |member: &Replica| (member.position, member.chain, member.state);
+    match members.iter().find(|other| fingerprint(other) != fingerprint(first)) {
         None => Ok(()),
         Some(other) => Err(format!(
             "nodes {} and {} have the same final operations, but diverged: after {} and {} \
@@ -80,13 +80,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_replica_difference_is_detected() {
-        let replica =
+    fn any_member_difference_is_detected() {
+        let member =
             |node, position, chain, state| Replica { node, position, chain, state, applied: None };
-        assert!(check_identical(&[replica(1, 5, 6, 7), replica(2, 5, 6, 7)]).is_ok());
-        for other in [replica(2, 4, 6, 7), replica(2, 5, 0, 7), replica(2, 5, 6, 0)] {
+        assert!(check_identical(&[member(1, 5, 6, 7), member(2, 5, 6, 7)]).is_ok());
+        for other in [member(2, 4, 6, 7), member(2, 5, 0, 7), member(2, 5, 6, 0)] {
             assert!(
-                check_identical(&[replica(1, 5, 6, 7), other])
+                check_identical(&[member(1, 5, 6, 7), other])
                     .unwrap_err()
                     .contains("nodes 1 and 2")
             );

@@ -6,7 +6,7 @@
 //! - has fewer final operations than before, even across a restart;
 //! - has received a closed timestamp that is far in the future.
 //!
-//! Replica states are compared separately, at the end of the run.
+//! Member states are compared separately, at the end of the run.
 
 use sixbells::StateMachine;
 

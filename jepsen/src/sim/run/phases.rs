@@ -139,7 +139,7 @@ pub(crate) async fn run_phases<S: StateMachine>(
     set_up(&mut clients, suite, plan).await?;
     if plan.mode == Mode::Eventual {
         eventually("the replicas have not converged after setup", async || {
-            convergence::eventual_replicas(&cluster).await
+            convergence::eventual_members(&cluster).await
         })
         .await?;
     }
@@ -381,7 +381,7 @@ async fn eventual_liveness_phase<S: StateMachine>(
     .await?;
 
     let not_converged = "the replicas have not converged";
-    eventually(not_converged, async || convergence::eventual_replicas(cluster).await).await?;
+    eventually(not_converged, async || convergence::eventual_members(cluster).await).await?;
     let converged = world::now() - healed_at;
     let statuses =
         cluster.active_nodes().into_iter().filter_map(|node| cluster.eventual_status(node));
@@ -392,7 +392,7 @@ async fn eventual_liveness_phase<S: StateMachine>(
     for node in 1..=plan.nodes {
         wait_for_write_via(suite, clients, &[node]).await?;
     }
-    eventually(not_converged, async || convergence::eventual_replicas(cluster).await).await?;
+    eventually(not_converged, async || convergence::eventual_members(cluster).await).await?;
 
     let mut notices = std::mem::take(&mut clients.notices);
     for fault in &plan.calm {
@@ -429,7 +429,7 @@ async fn eventual_liveness_phase<S: StateMachine>(
     }
 
     let (order, replicas) =
-        eventually(not_converged, async || convergence::eventual_replicas(cluster).await).await?;
+        eventually(not_converged, async || convergence::eventual_members(cluster).await).await?;
     // A node delivers the notices that it took over only after all members have contacted it.
     SimRuntime::sleep(Duration::from_secs(1)).await;
     notices.collect(cluster, &cluster.active_nodes()).await;
@@ -500,7 +500,7 @@ pub(crate) async fn wait_for_replicas<S: StateMachine>(
     cluster: &Cluster<S>,
 ) -> Result<Vec<Replica>, String> {
     eventually("the replicas have not converged", async || {
-        convergence::strong_replicas(cluster).await
+        convergence::strong_members(cluster).await
     })
     .await
 }

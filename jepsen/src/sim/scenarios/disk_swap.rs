@@ -117,7 +117,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
 pub(crate) async fn wait_for_convergence<S: StateMachine>(
     cluster: &Arc<Cluster<S>>,
 ) -> Result<(), String> {
-    let converged = async || convergence::eventual_replicas(cluster).await;
+    let converged = async || convergence::eventual_members(cluster).await;
     eventually("the replicas have not converged", converged).await.map(drop)
 }
 

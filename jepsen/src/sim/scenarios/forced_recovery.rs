@@ -19,7 +19,7 @@ use crate::{
         client::Clients,
         cluster::{Cluster, replicas::position_of},
         invariants::{
-            convergence::strong_replicas,
+            convergence::strong_members,
             liveness::{eventually, wait_for_write},
         },
         plan::Kind,
@@ -52,7 +52,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     .await?;
 
     let after =
-        eventually("the surviving node does not respond", async || strong_replicas(cluster).await)
+        eventually("the surviving node does not respond", async || strong_members(cluster).await)
             .await?;
     // A timer that has fired in the meantime changes the state, but not the applied commands.
     let is_preserved = if has_ticked.get() { same_commands } else { same_state };
@@ -86,7 +86,7 @@ pub(crate) async fn run_scenario<S: StateMachine>(
     }
     eventually("a new member has not converged with the surviving node", async || {
         // More than one node may have joined, if a lost response caused a retry.
-        let after = strong_replicas(cluster).await?;
+        let after = strong_members(cluster).await?;
         (after.len() > 1 && after.iter().all(|other| same_state(&after[0], other))).then_some(())
     })
     .await?;

@@ -15,7 +15,7 @@ use crate::{
         client::{Clients, history::Record},
         cluster::{BootstrapOptions, Cluster, backups::BackupFile},
         invariants::{
-            convergence::strong_replicas,
+            convergence::strong_members,
             liveness::{eventually, wait_for_write},
         },
         plan::{Plan, PlanConstraints},
@@ -82,7 +82,7 @@ impl BackupFile {
 
         // Compare the members at the same entry, because timer ticks may be changing the state.
         let members = eventually("a node does not have the backup's state", async || {
-            let members = strong_replicas(&cluster).await?;
+            let members = strong_members(&cluster).await?;
             let all = members.len() == cluster.all().len();
             let restored = members.iter().all(|member| member.applied > Some(self.last));
             (all && restored).then_some(members)

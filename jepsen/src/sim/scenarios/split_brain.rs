@@ -25,7 +25,7 @@ use crate::{
         client::Clients,
         cluster::Cluster,
         invariants::{
-            convergence::strong_replicas,
+            convergence::strong_members,
             liveness::{eventually, wait_for_write, wait_for_write_via},
             split_brain_fence::SplitBrainCheck,
         },
@@ -227,7 +227,7 @@ async fn wait_until_healthy<S: StateMachine>(
     clients: &mut Clients<S>,
 ) -> Result<(), String> {
     wait_for_write(cluster, suite, clients).await?;
-    eventually("the replicas have not converged", async || strong_replicas(cluster).await)
+    eventually("the replicas have not converged", async || strong_members(cluster).await)
         .await
         .map(drop)
 }

@@ -2,7 +2,7 @@
 //!
 //! Two kinds of acknowledgement are checked. Votes and entries that the log reported as durable
 //! must be present after a restart. Writes that were acknowledged to a client must be in every
-//! replica's final state.
+//! member's final state.
 //!
 //! Data that a node recovers at startup counts as acknowledged, because the node relies on it.
 //! Entries that the node itself truncates or purges are exempt, as is everything on a wiped disk.
@@ -50,7 +50,7 @@ impl Oracle for Durability {
         }
     }
 
-    fn finish(&mut self, replicas: &[Replica], model: &ClusterModel) -> Result<(), String> {
+    fn finish(&mut self, members: &[Replica], model: &ClusterModel) -> Result<(), String> {
         for operation in &self.acknowledged {
             self.checks += 1;
             let Some(position) = model.order().position(*operation) else {
@@ -58,7 +58,7 @@ impl Oracle for Durability {
                     "operation {operation} was acknowledged, but no node applied it"
                 ));
             };
-            if let Some(lagging) = replicas.iter().find(|replica| replica.position < position) {
+            if let Some(lagging) = members.iter().find(|member| member.position < position) {
                 return Err(format!(
                     "operation {operation} was acknowledged and applied at position {position}, \
                      but node {} had applied only {} commands by the end of the run",
@@ -241,11 +241,11 @@ mod tests {
     }
 
     #[test]
-    fn accepts_write_applied_by_all_replicas() {
+    fn accepts_write_applied_by_all_members() {
         let mut fixture = with_acknowledged_write();
         fixture.assert_accepts(&invoked(71));
         fixture.assert_accepts(&completed(71, OpOutcome::Info));
-        assert_eq!(fixture.finish(&[replica(1, 1, 0, 0), replica(2, 1, 0, 0)]), Ok(()));
+        assert_eq!(fixture.finish(&[member(1, 1, 0, 0), member(2, 1, 0, 0)]), Ok(()));
         assert_eq!(fixture.checks(), 1);
     }
 
@@ -254,14 +254,14 @@ mod tests {
         let mut fixture = with_acknowledged_write();
         fixture.assert_accepts(&invoked(71));
         fixture.assert_accepts(&completed(71, OpOutcome::Ok));
-        let message = fixture.finish(&[replica(1, 1, 0, 0)]).unwrap_err();
+        let message = fixture.finish(&[member(1, 1, 0, 0)]).unwrap_err();
         assert!(message.contains("operation 71 was acknowledged, but no node"), "{message}");
     }
 
     #[test]
-    fn detects_acknowledged_write_missing_from_replica() {
+    fn detects_acknowledged_write_missing_from_member() {
         let mut fixture = with_acknowledged_write();
-        let message = fixture.finish(&[replica(1, 1, 0, 0), replica(2, 0, 0, 0)]).unwrap_err();
+        let message = fixture.finish(&[member(1, 1, 0, 0), member(2, 0, 0, 0)]).unwrap_err();
         assert!(message.contains("node 2 had applied only 0 commands"), "{message}");
     }
 }

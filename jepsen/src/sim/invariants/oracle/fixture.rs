@@ -94,7 +94,7 @@ pub(super) fn completed(operation: u64, end: OpOutcome) -> Observation {
     Observation::Completed { client: 100, operation, end }
 }
 
-pub(super) fn replica(node: Host, position: u64, chain: u64, state: u64) -> Replica {
+pub(super) fn member(node: Host, position: u64, chain: u64, state: u64) -> Replica {
     Replica { node, position, chain, state, applied: None }
 }
 
@@ -157,8 +157,8 @@ impl OracleFixture {
         self.model.account(node).map(|node_model| *node_model.log().state()).unwrap_or_default()
     }
 
-    pub(super) fn finish(&mut self, replicas: &[Replica]) -> Result<(), String> {
-        self.oracle.finish(replicas, &self.model)
+    pub(super) fn finish(&mut self, members: &[Replica]) -> Result<(), String> {
+        self.oracle.finish(members, &self.model)
     }
 
     pub(super) fn checks(&self) -> u64 {

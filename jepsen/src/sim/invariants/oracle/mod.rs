@@ -65,7 +65,7 @@ pub trait Oracle: fmt::Debug {
     ///
     /// # Errors
     /// Returns a description of the violation.
-    fn finish(&mut self, _replicas: &[Replica], _model: &ClusterModel) -> Result<(), String> {
+    fn finish(&mut self, _members: &[Replica], _model: &ClusterModel) -> Result<(), String> {
         Ok(())
     }
 
@@ -138,12 +138,12 @@ impl OracleSet {
     }
 
     /// Runs every oracle's final check, unless there has already been a violation.
-    pub fn finish(&mut self, at: Duration, replicas: &[Replica]) {
+    pub fn finish(&mut self, at: Duration, members: &[Replica]) {
         if self.violation.is_some() {
             return;
         }
         for oracle in &mut self.oracles {
-            if let Err(sentence) = oracle.finish(replicas, &self.model) {
+            if let Err(sentence) = oracle.finish(members, &self.model) {
                 self.violation = Some(Violation { oracle: oracle.name(), at, sentence });
                 return;
             }
@@ -226,7 +226,7 @@ mod tests {
     #[test]
     fn valid_run_passes_and_exercises_every_oracle() {
         let mut oracles = observe_all(&valid_run());
-        oracles.finish(AT, &[replica(1, 1, 1_070, 9), replica(2, 1, 1_070, 9)]);
+        oracles.finish(AT, &[member(1, 1, 1_070, 9), member(2, 1, 1_070, 9)]);
         assert_eq!(oracles.violation(), None);
         assert_eq!(oracles.coverage().len(), 8);
         for (oracle, checks) in oracles.coverage() {
@@ -239,7 +239,7 @@ mod tests {
         let mut oracles = observe_all(&valid_run());
         oracles.observe(AT, &voted(3, elected(2, 3)));
         oracles.observe(2 * AT, &applied(1, 5, 71));
-        oracles.finish(2 * AT, &[replica(1, 0, 0, 0)]);
+        oracles.finish(2 * AT, &[member(1, 0, 0, 0)]);
         let violation = oracles.violation().unwrap();
         assert_eq!((violation.oracle, violation.at), ("election safety", AT));
         assert!(violation.to_string().contains("at 3s: term 2 has two leaders"), "{violation}");
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn final_check_reports_violation() {
         let mut oracles = observe_all(&valid_run());
-        oracles.finish(AT, &[replica(1, 1, 1_070, 9), replica(2, 1, 1_070, 8)]);
+        oracles.finish(AT, &[member(1, 1, 1_070, 9), member(2, 1, 1_070, 8)]);
         assert_eq!(oracles.violation().unwrap().oracle, "state machine safety");
     }
 

@@ -4,7 +4,7 @@
 //! commands and responses so far. A match at one position thus implies a match at all earlier ones.
 //!
 //! A snapshot depends only on the state, so snapshots at the same log ID must be byte-identical. At
-//! the end of the run, all replicas must have the same state. Snapshots of a user's state machine
+//! the end of the run, all members must have the same state. Snapshots of a user's state machine
 //! are exempt, because it may contain hash maps; their hash is reported as 0.
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ pub(crate) const NOT_DETERMINISTIC: &str = "`apply` is not deterministic, or equ
      that modifies the state. After an upgrade, check for a behaviour change that is not gated on `At::release`, \
      or a `RELEASE` that was not incremented";
 
-/// Detects replicas that diverge.
+/// Detects members that diverge.
 #[derive(Debug, Default)]
 pub(super) struct StateMachineSafety {
     snapshots: BTreeMap<LogId, (Host, u64)>,
@@ -66,17 +66,17 @@ impl Oracle for StateMachineSafety {
         }
     }
 
-    fn finish(&mut self, replicas: &[Replica], model: &ClusterModel) -> Result<(), String> {
-        let Some(first) = replicas.first() else { return Ok(()) };
-        for replica in replicas {
+    fn finish(&mut self, members: &[Replica], model: &ClusterModel) -> Result<(), String> {
+        let Some(first) = members.first() else { return Ok(()) };
+        for member in members {
             self.checks += 1;
-            check_history_hash(replica.node, replica.position, replica.chain, model)?;
+            check_history_hash(member.node, member.position, member.chain, model)?;
             let final_state = |r: &Replica| (r.position, r.chain, r.state);
-            if final_state(replica) != final_state(first) {
+            if final_state(member) != final_state(first) {
                 return Err(format!(
                     "{} and {}; {NOT_DETERMINISTIC}",
-                    describe_replica(first),
-                    describe_replica(replica)
+                    describe_member(first),
+                    describe_member(member)
                 ));
             }
         }
@@ -104,8 +104,8 @@ fn check_history_hash(
     }
 }
 
-fn describe_replica(replica: &Replica) -> String {
-    let Replica { node, position, chain, state, .. } = replica;
+fn describe_member(member: &Replica) -> String {
+    let Replica { node, position, chain, state, .. } = member;
     format!(
         "node {node} ends with {position} commands (history hash {chain:x}, state hash {state:x})"
     )
@@ -125,13 +125,13 @@ mod tests {
     }
 
     #[test]
-    fn accepts_identical_replicas() {
+    fn accepts_identical_members() {
         let mut fixture = with_two_commands();
         fixture.assert_accepts(&applied(2, 1, 70));
         fixture.assert_accepts(&restored(3, 2, 2_071));
         fixture.assert_accepts(&snapshot(1, id(1, 4), 5));
         fixture.assert_accepts(&snapshot(2, id(1, 4), 5));
-        assert_eq!(fixture.finish(&[replica(1, 2, 2_071, 9), replica(3, 2, 2_071, 9)]), Ok(()));
+        assert_eq!(fixture.finish(&[member(1, 2, 2_071, 9), member(3, 2, 2_071, 9)]), Ok(()));
         assert_eq!(fixture.checks(), 8);
     }
 
@@ -174,8 +174,8 @@ mod tests {
     fn detects_different_final_states() {
         for (position, chain, state) in [(1, 1_070, 9), (2, 2_071, 8)] {
             let mut fixture = with_two_commands();
-            let replicas = [replica(1, 2, 2_071, 9), replica(2, position, chain, state)];
-            let message = fixture.finish(&replicas).unwrap_err();
+            let members = [member(1, 2, 2_071, 9), member(2, position, chain, state)];
+            let message = fixture.finish(&members).unwrap_err();
             assert!(message.contains("and node 2 ends with"), "{message}");
         }
     }
@@ -184,7 +184,7 @@ mod tests {
     fn detects_final_states_that_contradict_applied_order() {
         let mut fixture = with_two_commands();
         let message =
-            fixture.finish(&[replica(1, 2, 0xbad, 9), replica(2, 2, 0xbad, 9)]).unwrap_err();
+            fixture.finish(&[member(1, 2, 0xbad, 9), member(2, 2, 0xbad, 9)]).unwrap_err();
         assert!(message.contains("node 1 has history hash bad after 2 commands"), "{message}");
     }
 }

@@ -34,7 +34,7 @@ use crate::{
         Host, SimRuntime,
         client::Clients,
         cluster::{Cluster, backups::BackupFile, observer::Subject, upgrade::AppVersion},
-        invariants::{convergence::strong_replicas, liveness::eventually},
+        invariants::{convergence::strong_members, liveness::eventually},
         nemesis::links_between,
         plan::{Kind, Members, OperatorAction, Peers},
         world::{self, Stream, pair_coverage},
@@ -588,7 +588,7 @@ impl<S: StateMachine> OperatorScenario<'_, S> {
 
         let commands = eventually("the replicas have not converged", async || {
             self.remove_member_that_diverged_in_rollback().await;
-            let states = strong_replicas(cluster).await?;
+            let states = strong_members(cluster).await?;
             states
                 .iter()
                 .all(|other| (other.position, other.chain) == (states[0].position, states[0].chain))
