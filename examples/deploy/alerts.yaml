@@ -291,8 +291,8 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A node is reporting warnings.
-          description: '{{ $labels.instance }} lists {{ $value }} warnings in `/status`. A common cause is too little disk space for a snapshot.'
-          runbook: docs/runbook.md#full-disk
+          description: '{{ $labels.instance }} lists {{ $value }} warnings in `/status`. `sixbells why` names the next step for each.'
+          runbook: docs/runbook.md#other
 
       - alert: SixbellsCallersRefused
         expr: sum by (job, instance) (rate(sixbells_connections_refused_total{reason="unproven"}[5m])) > 0.1

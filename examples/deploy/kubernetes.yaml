@@ -60,9 +60,9 @@ spec:
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
-    # With an explicit partition, every deleted pod returns with the latest template. Without it, a
-    # fix might not reach the pods while a rollout is stalled. A broken build can reach them in the
-    # same way, so raise the partition for the first step of an upgrade; see docs/containers.md.
+    # With an explicit partition of 0, every deleted pod returns with the latest template. Without
+    # it, a fix might not reach the pods while a rollout is stalled. A broken build can reach them
+    # too, so raise the partition for the first step of an upgrade; see docs/containers.md.
     rollingUpdate: { partition: 0 }
   minReadySeconds: 10 # Stalls the rollout of a build that fails soon after it starts.
   selector:
