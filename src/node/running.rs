@@ -131,10 +131,28 @@ impl<C: NodeControl + ?Sized + 'static, H> RunningNode<C, H> {
     /// Stops the node by running `work`, and then stops the admin server.
     pub(super) async fn shut_down(&self, work: BoxFuture<'static, ()>) {
         self.fault_before_shutdown.get_or_init(|| self.control.fault());
-        let mut admin_server = self.admin_server.lock().await;
+
+        // The future of an earlier call may hold the lock although nobody polls it.
+        let mut lock = pin!(self.admin_server.lock());
+        let mut polls = 0;
+        let mut admin_server = loop {
+            match select(&mut lock, self.shutdown_tick()).await {
+                Either::Left((admin_server, _)) => break admin_server,
+                Either::Right(_) if polls == SHUTDOWN_POLLS_MAX => return self.control.close(),
+                Either::Right(_) => polls += 1,
+            }
+        };
+
         self.stop_node(work).await;
         if let Some(server) = admin_server.take() {
             server.close().await;
+        }
+    }
+
+    fn shutdown_tick(&self) -> BoxFuture<'_, ()> {
+        match &self.threads {
+            Some(_) => real_sleep(SHUTDOWN_POLL_INTERVAL),
+            None => self.control.sleep(SHUTDOWN_POLL_INTERVAL),
         }
     }
 
@@ -149,14 +167,12 @@ impl<C: NodeControl + ?Sized + 'static, H> RunningNode<C, H> {
         let started = Stopwatch::start();
         let timeout = SHUTDOWN_POLL_INTERVAL * SHUTDOWN_POLLS_MAX;
         for _ in 0..SHUTDOWN_POLLS_MAX {
-            let tick = match &self.threads {
-                // On a busy machine, each poll takes longer than its interval, so counting polls is
-                // not enough to bound the time.
-                Some(_) if started.elapsed_secs() >= timeout.as_secs_f64() => break,
-                Some(_) => real_sleep(SHUTDOWN_POLL_INTERVAL),
-                None => self.control.sleep(SHUTDOWN_POLL_INTERVAL),
-            };
-            if let Either::Left(_) = select(&mut work, tick).await {
+            // On a busy machine, each poll takes longer than its interval, so counting polls is not
+            // enough to bound the time.
+            if self.threads.is_some() && started.elapsed_secs() >= timeout.as_secs_f64() {
+                break;
+            }
+            if let Either::Left(_) = select(&mut work, self.shutdown_tick()).await {
                 return;
             }
             if self.control.shutdown_stall_time() >= DISK_STALL_TIMEOUT {

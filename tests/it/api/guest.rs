@@ -333,7 +333,10 @@ async fn relative_data_dir_survives_a_change_of_directory() {
         let node = real_time::single_node::<Ledger>("data").start().await.unwrap();
         env::set_current_dir("other").unwrap();
         node.handle().write(ADD).await.unwrap();
-        return finishes(node.snapshot()).await.unwrap();
+        finishes(node.snapshot()).await.unwrap();
+
+        let leave = |_, _| env::set_current_dir(env::temp_dir()).unwrap();
+        return drop(finishes(node.backup_with("backup", leave)).await.unwrap());
     }
 
     let dir = tempfile::tempdir().unwrap();
@@ -342,4 +345,16 @@ async fn relative_data_dir_survives_a_change_of_directory() {
     child.arg("relative_data_dir_survives").env(IS_CHILD, "1").current_dir(dir.path());
     let output = child.output().unwrap();
     assert!(output.status.success() && dir.path().join("data").exists(), "{output:?}");
+    assert!(dir.path().join("other/backup").exists());
+}
+
+#[tokio::test(start_paused = true)]
+async fn neglected_shutdown_does_not_hold_up_another() {
+    let mut cluster = Cluster::<Ledger>::on(Hosts::new(1, Config::default()));
+    cluster.start_all().await;
+
+    let mut neglected = Box::pin(cluster.node(1).shutdown());
+    assert!(neglected.as_mut().now_or_never().is_none());
+    finishes(cluster.node(1).shutdown()).await;
+    assert!(matches!(cluster.node(1).handle().write(ADD).await, Err(Error::Stopped(_))));
 }
