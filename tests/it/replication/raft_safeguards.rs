@@ -1,17 +1,17 @@
 //! Tests the safeguards that sixbells adds to openraft for rare schedules.
 
-use std::{pin::pin, time::Duration};
+use std::time::Duration;
 
-use futures_util::{FutureExt, future::join};
+use futures_util::future::join;
 use sixbells::{
     Config, Error, Role,
-    plant::set_apply_cost_hook,
+    plant::{Bug, inject_bug, set_apply_cost_hook, set_query_cost_hook},
     runtime::{AsyncRuntime, TokioRuntime},
     storage::{LogStore, MemoryLog},
     transport::Kind,
 };
 
-use crate::support::{Cluster, Traffic, eventually, sleep_secs};
+use crate::support::{Cluster, Command, Ledger, Traffic, eventually, sleep_secs};
 
 /// Starts three nodes that purge their logs after each snapshot. Node 2 is the leader.
 async fn start_cluster() -> (Cluster, Traffic) {
@@ -37,15 +37,31 @@ async fn reelect_leader(cluster: &Cluster) {
 #[tokio::test(start_paused = true)]
 async fn membership_change_does_not_continue_in_later_term() {
     let (cluster, _) = start_cluster().await;
+    let client = cluster.client::<Ledger>();
+    client.write(Command::Add(0, 0)).await.unwrap();
     let last_index = cluster.status(2).last_log_index;
-    // The caller's future proposes both steps, so stop polling it after the first.
-    let mut removal = pin!(cluster.node(2).remove(3));
-    while cluster.status(2).last_log_index == last_index {
-        assert_eq!(removal.as_mut().now_or_never(), None);
-        TokioRuntime::sleep(Duration::from_millis(1)).await;
-    }
-    reelect_leader(&cluster).await;
-    let result = removal.await;
+
+    // The second step follows once the first is applied, so a blocked query holds it back.
+    set_query_cost_hook(Some(|_| Duration::MAX));
+    let removal = async {
+        TokioRuntime::sleep(Duration::from_millis(20)).await;
+        cluster.node(2).remove(3).await
+    };
+    let reelection = async {
+        let is_joint = || cluster.status(2).last_log_index > last_index;
+        eventually("the first step is in the log", is_joint).await;
+        cluster.node(1).transfer_leadership(1).await.unwrap();
+
+        // An election can choose a node with an apply backlog, but a transfer would not.
+        inject_bug(Some(Bug::IgnoreApplyBacklog));
+        cluster.node(2).transfer_leadership(2).await.unwrap();
+        inject_bug(None);
+        TokioRuntime::sleep(Duration::from_millis(50)).await;
+        assert_eq!(cluster.status(2).role, Role::Leader);
+        set_query_cost_hook(None);
+    };
+    let (read, result, ()) = tokio::join!(client.read(0), removal, reelection);
+    assert_eq!(read, Ok(0));
     assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
     assert!(cluster.status(2).voters.contains_key(&3));
 
