@@ -55,7 +55,7 @@ pub(crate) struct Options {
     /// Numbers of watches or contenders.
     #[arg(long, value_delimiter = ',')]
     sizes: Vec<NonZeroUsize>,
-    /// Seconds per sample. At least 5, because long polls are renewed every 4 s. Default: 6, or 20
+    /// Seconds per sample. At least 5, because long polls last at least 4 s. Default: 6, or 20
     /// for embedded watches.
     #[arg(long, value_parser = clap::value_parser!(u64).range(5..=3_600))]
     seconds: Option<u64>,
