@@ -493,6 +493,11 @@ impl EndpointSelector {
                 self.clear_preferred(addr);
                 RetryAction::Backoff
             }
+            // The node did not catch up in time, and any other node can serve a read or a long poll.
+            Error::Unavailable(_) if error.code() == ErrorCode::Deadline => {
+                self.clear_preferred(addr);
+                RetryAction::Backoff
+            }
             Error::Overloaded(_)
             | Error::Unavailable(_)
             | Error::NotYet(_)

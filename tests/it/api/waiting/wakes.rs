@@ -228,6 +228,21 @@ async fn client_with_many_watches_renews_them_seldom_and_still_leaves_a_stale_no
         Now::now()
     };
     let (events, written) = tokio::join!(events.collect::<Vec<_>>(), write);
-    assert!(events.iter().all(|event| *event == Ok(true)));
+    let wrong: Vec<_> = events.iter().filter(|event| **event != Ok(true)).collect();
+    assert!(wrong.is_empty(), "{} wrong events, such as {:?}", wrong.len(), wrong[0]);
     assert!(written.elapsed() < Duration::from_secs(10), "{:?}", written.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_moves_its_watch_off_a_node_that_applies_nothing() {
+    let service = Service::start().await;
+    let config = ClientConfig::default();
+    let transport = service.cluster.network.client::<TokioRuntime>("client", &config.cluster);
+    let addrs = [1, 2, 0].map(|nth| addr(service.ids[nth]));
+    let client = Client::<App>::with_transport::<TokioRuntime>(transport, addrs, config);
+    let watch = watch(&AppHandle::from(client.unwrap()), 1, "").await;
+
+    service.faults.lock().unwrap().log_delay = Some((Some(service.ids[1]), HOUR));
+    let delay = delay_of(watch, service.on(0).set(1, Some(1))).await;
+    assert!(delay < Duration::from_secs(10), "{delay:?}");
 }
