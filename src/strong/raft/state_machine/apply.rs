@@ -25,6 +25,7 @@ use crate::{
     strong::{
         raft::{
             read_ahead,
+            state::EntryResult,
             types::{RaftPayload, TypeConfig, log_id_from_raft},
         },
         shared::slow_code::{self, ApplyTiming},
@@ -88,6 +89,9 @@ impl<R: Runtime> StateMachineStore<R> {
             let id = log_id_from_raft::<R>(&entry.log_id);
             let is_proposer = responder.is_some();
             let is_covered = self.state.skip_if_covered(id);
+
+            // A large entry arrives as a placeholder. Even if it is skipped, its proposer needs one
+            // outcome for each of its commands.
             if !is_covered || is_proposer {
                 entry = read_ahead::reload::<R>(entry, &self.log, &self.shared.stats).await?;
             }
@@ -139,23 +143,22 @@ impl<R: Runtime> StateMachineStore<R> {
 
         // The closure runs after the entry, while the state is still locked.
         let previous_time = self.state.cluster_time();
-        let mut state_to_hash = None;
-        let result = self.state.apply(id, payload, |applier, timing| {
+        let result = self.state.apply(id, payload, |applier, outcomes, timing| {
             if let Some(journal) = &self.panic_journal {
                 journal.on_applied(id.index)?;
             }
             self.record_activation(id, applier);
             self.hash_if_due(id, previous_time, applier);
-            if self.shared.state_hashes.try_claim(id.index) {
-                state_to_hash = Some(applier.capture().guarded());
-            }
-            Ok((applier.take_duplicate_positions(), take_dirty_bytes(), timing))
+            let is_hash_claimed = self.shared.state_hashes.try_claim(id.index);
+            let state_to_hash = is_hash_claimed.then(|| applier.capture().guarded());
+
+            let duplicates = applier.take_duplicate_positions();
+            let dirty_bytes = take_dirty_bytes();
+            Ok((Applied { outcomes, duplicates, dirty_bytes, timing }, state_to_hash))
         });
-        let applied = match result {
-            Ok(Ok((outcomes, (duplicates, dirty_bytes, timing)))) => {
-                Applied { outcomes, duplicates, dirty_bytes, timing }
-            }
-            Ok(Err(undecodable)) => {
+        let (applied, state_to_hash) = match result {
+            Ok(EntryResult::Applied(applied)) => applied,
+            Ok(EntryResult::Undecodable(undecodable)) => {
                 self.install_peer_snapshot(id, undecodable).await?;
                 return Ok(None);
             }
@@ -172,7 +175,8 @@ impl<R: Runtime> StateMachineStore<R> {
         Ok(Some(applied))
     }
 
-    /// Does the bookkeeping for an entry with commands, and yields if `slice` is used up.
+    /// Does the bookkeeping for an entry with commands. Then it loads the leader's snapshot if that
+    /// shortens a long backlog, and yields if `slice` is used up.
     async fn after_batch(
         &mut self,
         id: LogId,
@@ -212,8 +216,9 @@ impl<R: Runtime> StateMachineStore<R> {
         Ok(())
     }
 
-    /// Hashes the state after entry `id` in the background if that is the recorded entry, or the
-    /// first of a minute. `previous_time` is the cluster time before the entry.
+    /// Hashes the state after entry `id` in the background, if the replay check has recorded a hash
+    /// for that entry, or if it is the first entry of a minute. `previous_time` is the cluster time
+    /// before the entry.
     fn hash_if_due(&self, id: LogId, previous_time: Option<Time>, applier: &Applier) {
         if let Some(check) = &self.replay_check
             && check.own_position() == Some(id)

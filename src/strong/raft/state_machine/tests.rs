@@ -236,7 +236,8 @@ async fn apply_forces_checkpoint_at_dirty_limit() {
 #[tokio::test]
 async fn panic_has_its_code_before_it_is_recorded() {
     let state = SharedState::<R>::open(TypedMachine::<Large>::boxed(), None).unwrap();
-    let applied = state.apply::<()>(LogId::default(), EntryPayload::Blank, |_, _| panic!("a bug"));
+    let applied =
+        state.apply::<()>(LogId::default(), EntryPayload::Blank, |_, _, _| panic!("a bug"));
     assert!(applied.is_err());
     assert_eq!(state.fault_code(), Some(ErrorCode::Panicked));
 }
