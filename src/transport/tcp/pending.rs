@@ -16,12 +16,13 @@
 //! Every request ends with a reply, a timeout or a link failure. [`PendingRequests::timeout_loop`]
 //! uses a single timer, because per-request timers would almost always be cancelled without firing.
 
-use std::{collections::BTreeMap, mem, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{mem, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use tokio::sync::{Notify, oneshot};
 
 use super::{
     frame_batch::FrameBatch,
+    seq_map::SeqMap,
     slots::{METERED_SLOTS, is_metered, slots_needed},
 };
 use crate::{
@@ -109,10 +110,10 @@ struct PendingRequestsState {
 #[derive(Debug, Default)]
 struct Calls {
     /// Requests that have not been written yet, by call ID.
-    queued: BTreeMap<u64, QueuedCall>,
+    queued: SeqMap<QueuedCall>,
     queued_bytes: usize,
     /// Requests that await a reply, by call ID.
-    sent: BTreeMap<u64, SentCall>,
+    sent: SeqMap<SentCall>,
     /// The slots that the sent requests take, if they are metered.
     sent_slots: u32,
 }
@@ -223,7 +224,7 @@ impl PendingRequests {
             if is_metered { (slots_needed(&message), now + timeout / 2) } else { (0, deadline) };
         let (reply_tx, reply) = oneshot::channel();
         calls.queued_bytes = bytes;
-        calls.queued.insert(
+        calls.queued.push(
             call_id,
             QueuedCall { message, cluster_id, slots, hold_until, deadline, reply_tx },
         );
@@ -308,8 +309,8 @@ impl PendingRequests {
 
     /// Removes a sent request, and wakes the writer if it is waiting for that request's slots.
     fn remove_sent(&self, state: &mut PendingRequestsState, call_id: u64) -> Option<SentCall> {
-        let Some(call) = state.metered.sent.remove(&call_id) else {
-            return state.unmetered.sent.remove(&call_id);
+        let Some(call) = state.metered.sent.remove(call_id) else {
+            return state.unmetered.sent.remove(call_id);
         };
         if state.metered.is_out_of_slots() {
             self.request_queued.notify_one();
@@ -364,7 +365,7 @@ impl PendingRequests {
         state.metered.sent_slots = 0;
         let sent = [mem::take(&mut state.unmetered.sent), mem::take(&mut state.metered.sent)];
         drop(state);
-        for call in sent.into_iter().flat_map(BTreeMap::into_values) {
+        for call in sent.into_iter().flat_map(SeqMap::into_values) {
             // Ignore callers that have stopped waiting.
             drop(call.reply_tx.send(Err(CallFailure::lost(metric_label, reason))));
         }
@@ -442,7 +443,7 @@ impl PendingRequests {
             (id, if now < call.hold_until { call.hold_until } else { call.deadline })
         });
         let sent = state.unmetered.sent.iter().chain(state.metered.sent.iter());
-        let sent = sent.map(|(id, call)| (*id, call.deadline));
+        let sent = sent.map(|(id, call)| (id, call.deadline));
         let mut expired = Vec::new();
         let mut next_deadline = None::<Instant>;
         for (id, deadline) in queued.chain(sent) {
@@ -514,7 +515,7 @@ impl PendingRequestsState {
     }
 
     fn queued(&self) -> impl Iterator<Item = (u64, &QueuedCall)> {
-        self.unmetered.queued.iter().chain(&self.metered.queued).map(|(id, call)| (*id, call))
+        self.unmetered.queued.iter().chain(self.metered.queued.iter())
     }
 
     fn remove_queued(&mut self, call_id: u64) -> Option<QueuedCall> {
@@ -538,7 +539,7 @@ impl Calls {
     }
 
     fn remove_queued(&mut self, call_id: u64) -> Option<QueuedCall> {
-        let call = self.queued.remove(&call_id)?;
+        let call = self.queued.remove(call_id)?;
         self.queued_bytes -= call.message.body.len();
         Some(call)
     }
@@ -553,7 +554,7 @@ impl Calls {
             self.sent_slots += slots;
             let remaining = deadline.saturating_duration_since(now);
             batch.push(Frame { call_id, remaining, message });
-            self.sent.insert(call_id, SentCall { slots, sent_at: now, deadline, reply_tx });
+            self.sent.push(call_id, SentCall { slots, sent_at: now, deadline, reply_tx });
         }
     }
 }
