@@ -17,7 +17,7 @@ screenshot() {
 }
 
 cargo jepsen contrast --store "$work"
-screenshot "$work/latest/contrast.html" contrast.png 1200,1384
+screenshot "$work/latest/contrast.html" contrast.png 1200,1410
 
 # The history contains a stale read, so the checker must exit with 1.
 status=0
