@@ -6,7 +6,7 @@
 //! no findings. [`docs/runbook.md`] has a section for each [`Cause`].
 //!
 //! Diagnosis does not change the cluster. The findings are a pure function of the collected data,
-//! and are based on error codes ([`ErrorCode`](crate::ErrorCode)) rather than on message text.
+//! and are based on error codes ([`ErrorCode`]) rather than on message text.
 //!
 //! [`docs/runbook.md`]: https://docs.rs/crate/sixbells/latest/source/docs/runbook.md
 
