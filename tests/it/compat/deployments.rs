@@ -160,7 +160,7 @@ impl Deployment {
             election_timeout: Duration::from_secs(1)..Duration::from_secs(2),
             ..Config::default()
         };
-        let hosts = Hosts::new(3, config);
+        let hosts = Hosts::at_start_of_minute(3, config).await;
         let mut cluster = Self { mode, hosts, members: BTreeMap::new() };
         for id in IDS {
             cluster.start(id, build).await.unwrap();

@@ -60,7 +60,7 @@ async fn write_and_kill<S: StateMachine<Command = ()>>(hosts: &mut Hosts) -> Vec
 
 #[tokio::test(start_paused = true)]
 async fn why_reports_a_changed_apply_until_the_change_is_reverted() {
-    let mut hosts = Hosts::new(3, Config::default());
+    let mut hosts = Hosts::at_start_of_minute(3, Config::default()).await;
     let others = write_and_kill::<Fees<1>>(&mut hosts).await;
 
     let changed = hosts.start_eventual::<Fees<5>>(1).await;

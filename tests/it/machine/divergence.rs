@@ -41,7 +41,9 @@ struct DivergentCluster {
 
 impl DivergentCluster {
     async fn start_with_leader(leader: u64) -> Self {
-        let mut hosts = Hosts::new(3, Config { state_hash_entries: 10, ..Config::default() });
+        let mut hosts =
+            Hosts::at_start_of_minute(3, Config { state_hash_entries: 10, ..Config::default() })
+                .await;
         let correct = [hosts.start(1).await, hosts.start(2).await];
         let cluster = Self { correct, divergent: hosts.start(3).await };
         cluster.write(1).await;
@@ -95,7 +97,7 @@ async fn divergent_leader_stops() {
 /// tie.
 #[tokio::test(start_paused = true)]
 async fn correct_follower_survives_a_hash_that_the_leader_skips() {
-    let mut hosts = hosts(3);
+    let mut hosts = hosts(3).await;
     let leader = hosts.start(1).await;
     hosts.config.state_hash_entries = 10;
     let correct = [leader, hosts.start(2).await];
@@ -178,8 +180,8 @@ impl<const FEE: u64, const RELEASE: u32> StateMachine for Fees<FEE, RELEASE> {
 
 type Correct = Fees<0, 0>;
 
-fn hosts(voters: u64) -> Hosts {
-    Hosts::new(voters, Config { state_hash_entries: 20, ..Config::default() })
+async fn hosts(voters: u64) -> Hosts {
+    Hosts::at_start_of_minute(voters, Config { state_hash_entries: 20, ..Config::default() }).await
 }
 
 async fn start_as<S: StateMachine>(hosts: &mut Hosts, id: u64) -> Node<Correct> {
@@ -200,7 +202,7 @@ async fn stopped_by_comparison(nodes: &[Node<Correct>], leader: u64) -> Vec<u64>
 
 #[tokio::test(start_paused = true)]
 async fn wrong_learners_do_not_outvote_correct_voters() {
-    let mut hosts = hosts(3);
+    let mut hosts = hosts(3).await;
     let nodes = [
         hosts.start(1).await,
         hosts.start(2).await,
@@ -218,7 +220,7 @@ async fn wrong_learners_do_not_outvote_correct_voters() {
 
 #[tokio::test(start_paused = true)]
 async fn equal_hash_from_another_version_counts() {
-    let mut hosts = hosts(3);
+    let mut hosts = hosts(3).await;
     let nodes = [
         hosts.start(1).await,
         start_as::<Fees<0, 1>>(&mut hosts, 2).await,
@@ -229,7 +231,7 @@ async fn equal_hash_from_another_version_counts() {
 
 #[tokio::test(start_paused = true)]
 async fn tie_that_the_leader_cannot_break_is_diagnosed() {
-    let mut hosts = hosts(3);
+    let mut hosts = hosts(3).await;
     let nodes = [
         hosts.start(1).await,
         start_as::<Fees<1, 1>>(&mut hosts, 2).await,
@@ -243,7 +245,7 @@ async fn tie_that_the_leader_cannot_break_is_diagnosed() {
 /// Node 3 is outvoted by a leader that is wrong too, and that is down during the rollback.
 #[tokio::test(start_paused = true)]
 async fn rollback_to_the_state_of_a_majority_clears_the_marker() {
-    let mut hosts = hosts(3);
+    let mut hosts = hosts(3).await;
     let nodes = [
         hosts.start(1).await,
         start_as::<Fees<1, 1>>(&mut hosts, 2).await,
@@ -261,7 +263,7 @@ async fn rollback_to_the_state_of_a_majority_clears_the_marker() {
 
 #[tokio::test(start_paused = true)]
 async fn wrong_member_does_not_readmit_its_twin() {
-    let mut hosts = hosts(5);
+    let mut hosts = hosts(5).await;
     let nodes = [
         hosts.start(1).await,
         hosts.start(2).await,
@@ -278,7 +280,7 @@ async fn wrong_member_does_not_readmit_its_twin() {
 /// The leader was wrong too, so it has the correct hash only if its replay computes it.
 #[tokio::test(start_paused = true)]
 async fn rollback_of_every_member_clears_the_marker() {
-    let mut hosts = hosts(2);
+    let mut hosts = hosts(2).await;
     let nodes =
         [start_as::<Fees<1, 0>>(&mut hosts, 1).await, start_as::<Fees<2, 0>>(&mut hosts, 2).await];
     nodes[0].transfer_leadership(1).await.unwrap();
@@ -302,7 +304,8 @@ async fn rollback_of_every_member_clears_the_marker() {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: run by .ci/run"]
 async fn correct_follower_outlasts_a_wrong_leader_while_a_voter_is_down() {
-    let mut hosts = Hosts::new(3, Config { state_hash_entries: 2, ..Config::default() });
+    let mut hosts =
+        Hosts::at_start_of_minute(3, Config { state_hash_entries: 2, ..Config::default() }).await;
     let nodes =
         [start_as::<Fees<1, 0>>(&mut hosts, 1).await, hosts.start(2).await, hosts.start(3).await];
     nodes[0].transfer_leadership(1).await.unwrap();
@@ -328,7 +331,7 @@ async fn moving_leadership_first_lets_the_correct_state_win_an_undecided_vote() 
         log_keep_entries: 1,
         ..Config::default()
     };
-    let mut hosts = Hosts::new(3, config);
+    let mut hosts = Hosts::at_start_of_minute(3, config).await;
     let nodes =
         [start_as::<Fees<1, 0>>(&mut hosts, 1).await, hosts.start(2).await, hosts.start(3).await];
     nodes[0].transfer_leadership(1).await.unwrap();
@@ -366,7 +369,7 @@ async fn cluster_without_a_majority_state(hosts: &mut Hosts) -> [Node<Correct>; 
 
 #[tokio::test(start_paused = true)]
 async fn why_leads_to_a_forced_recovery_if_no_state_has_a_majority() {
-    let mut hosts = hosts(3);
+    let mut hosts = hosts(3).await;
     let nodes = cluster_without_a_majority_state(&mut hosts).await;
     let fault = nodes[1].status().fault.unwrap();
     assert!(fault.contains("an upgrade") && fault.contains("`RELEASE`"), "{fault}");
@@ -396,7 +399,7 @@ async fn empty_replica_does_not_heal_while_the_states_differ() {
         let builder = Node::replica((1..=3).map(addr)).advertise(addr(position));
         builder.config(hosts.config.clone()).start_on(hosts.environment(position))
     }
-    let hosts = &mut hosts(3);
+    let hosts = &mut hosts(3).await;
     let (first, second, third) = futures_util::future::try_join3(
         start::<Correct>(hosts, 1),
         start::<Fees<1, 0>>(hosts, 2),
@@ -422,7 +425,7 @@ async fn empty_replica_does_not_heal_while_the_states_differ() {
 
 #[tokio::test(start_paused = true)]
 async fn forced_recovery_can_keep_the_state_of_a_stopped_member() {
-    let mut hosts = hosts(3);
+    let mut hosts = hosts(3).await;
     let nodes = cluster_without_a_majority_state(&mut hosts).await;
     for node in &nodes {
         node.shutdown().await;

@@ -14,12 +14,12 @@ use std::{
 use sixbells::{
     Builder, Client, ClientConfig, Config, Environment, EventualNode, Node, StartError,
     StateMachine,
-    runtime::TokioRuntime,
+    runtime::{Runtime, TokioRuntime},
     storage::{Disk, MemoryDisk, MemoryLog, OsDisk},
     transport::{Transport, memory::MemoryNetwork},
 };
 
-use crate::support::PausedRuntime;
+use crate::support::{PausedRuntime, sleep_secs};
 
 /// A node's files and log, which outlive its process. Clones share the same storage.
 #[derive(Clone, Default)]
@@ -105,6 +105,15 @@ impl Hosts {
             wrap_disk: Box::new(|_, disk| Arc::new(disk)),
             size,
         }
+    }
+
+    /// Like [`Self::new`], for a test whose members diverge. Needs tokio's clock paused.
+    ///
+    /// Members compare their states after the first entry of each minute, so a minute that began
+    /// during the test would stop a diverged member earlier than the test expects.
+    pub(crate) async fn at_start_of_minute(size: u64, config: Config) -> Self {
+        sleep_secs(60 - TokioRuntime::wall().as_secs() % 60).await;
+        Self::new(size, config)
     }
 
     /// Returns a builder, which lists the peers only if `id` is an initial member.
