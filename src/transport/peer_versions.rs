@@ -27,11 +27,19 @@ impl PeerVersions {
     /// Whether all `nodes` support protocol version `version`, or `None` if that is not yet known.
     pub(crate) fn all_support<'a>(
         &self,
-        mut nodes: impl Iterator<Item = &'a u64>,
+        nodes: impl Iterator<Item = &'a u64>,
         version: u16,
     ) -> Option<bool> {
         let versions = self.0.lock();
-        nodes.try_fold(true, |all, node| Some(all && *versions.get(node)? >= version))
+        let mut all = Some(true);
+        for node in nodes {
+            match versions.get(node) {
+                Some(supported) if *supported < version => return Some(false),
+                Some(_) => {}
+                None => all = None,
+            }
+        }
+        all
     }
 }
 
@@ -48,5 +56,6 @@ mod tests {
         assert_eq!(versions.all_support([1, 2].iter(), 4), Some(true));
         assert_eq!(versions.all_support([1, 2].iter(), 5), Some(false));
         assert_eq!(versions.all_support([1, 3].iter(), 4), None);
+        assert_eq!(versions.all_support([3, 2].iter(), 5), Some(false));
     }
 }

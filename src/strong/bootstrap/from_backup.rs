@@ -46,7 +46,8 @@ impl<R: Runtime> Bootstrap<R> {
     /// Bootstraps the cluster with these members and the state from the backup.
     ///
     /// `all_support_fencing` is whether every member's build supports fencing tokens. If so, tokens
-    /// continue from the new log index, above any that the old cluster issued.
+    /// continue from the new log index, above any that the old cluster issued. Such a build also
+    /// retains idempotency keys by age, so the keys keep their ages.
     pub(super) async fn bootstrap_from_backup(
         &self,
         members: BTreeMap<NodeId, Member>,
@@ -86,6 +87,8 @@ impl<R: Runtime> Bootstrap<R> {
         let last = first_log_id_after_restore(backup_last, applier.time(), wall_clock_ms::<R>());
         if all_support_fencing {
             applier.raise_fencing_token(last.index);
+        } else {
+            applier.forget_key_ages();
         }
 
         let io_error = |e: io::Error| Error::Unavailable(e.to_string());

@@ -1,7 +1,7 @@
 //! Tests exactly-once semantics with sessions and idempotency keys. A retry never takes effect
 //! twice, regardless of the client, the node or the fault.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use futures_util::future::{join, join_all};
 use sixbells::{
@@ -347,4 +347,50 @@ async fn key_memory_limit_rejects_writes_instead_of_evicting_recent_keys() {
 
     sleep_secs(150).await;
     assert_eq!(ledger.write_once("later", Command::Add(1, 1)).await.unwrap(), sent + 1);
+}
+
+/// Keeps every key for a day, but only two by count.
+fn few_keys() -> Config {
+    Config { keys_max: 2, keys_time: Duration::from_secs(24 * 3_600), ..Config::default() }
+}
+
+/// Sends each payment through node 1, and returns the balance.
+async fn pay(cluster: &Cluster, payments: Range<u64>) -> i64 {
+    let ledger = cluster.node(1).handle();
+    for payment in payments {
+        ledger.write_once(format!("payment {payment}"), Command::Add(1, 1)).await.unwrap();
+    }
+    ledger.read(1).await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn young_keys_are_retained_after_a_restore() {
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("ledger.backup");
+    let old = Cluster::start(1, few_keys()).await;
+    pay(&old, 0..5).await;
+    old.node(1).backup(&backup).await.unwrap();
+
+    let mut new = Cluster::new(1, few_keys());
+    new.start_with(1, new.builder(1).restore(&backup)).await.unwrap();
+    new.leader().await;
+
+    assert_eq!(pay(&new, 5..6).await, 6);
+    assert_eq!(pay(&new, 0..6).await, 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn young_keys_are_retained_if_first_used_while_a_member_is_down() {
+    let mut cluster = Cluster::start(3, few_keys()).await;
+    cluster.increment(cluster.leader().await, 2, 1).await.unwrap();
+    cluster.converged_value(2).await;
+
+    // The leader has not heard from node 3 since it started.
+    cluster.power_cut();
+    cluster.start_node(1).await;
+    cluster.start_node(2).await;
+    cluster.leader().await;
+
+    assert_eq!(pay(&cluster, 0..5).await, 5);
+    assert_eq!(pay(&cluster, 0..5).await, 5);
 }
