@@ -13,9 +13,9 @@
 //! - A task's writes are logged before the next task's start entry, or not at all. Across terms,
 //!   openraft checks the term when it appends. Within a term, the proposal queue rejects the writes
 //!   of an ended task.
-//! - A leader that loses its quorum or transfers leadership ends its task before a successor is
-//!   elected. Tasks can overlap only if the old leader is paused or its clock is slow, and their
-//!   terms then tell them apart.
+//! - A leader that loses its quorum, transfers leadership or is removed ends its task before a
+//!   successor is elected. Tasks can overlap only if the old leader is paused or its clock is slow,
+//!   and their terms then tell them apart.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -154,8 +154,8 @@ impl<R: Runtime> LeaderService<R> {
         transfer
     }
 
-    /// The current term, if a leader task may run in it: this node is the leader, its lease is
-    /// valid, and no leadership transfer is pending or has started in this term.
+    /// The current term, if a leader task may run in it: this node is the leader and a voter,
+    /// its lease is valid, and no leadership transfer is pending or has started in this term.
     pub(crate) fn leader_task_term(&self) -> Option<u64> {
         let metrics = self.ctx.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -164,7 +164,11 @@ impl<R: Runtime> LeaderService<R> {
         // the interval at which a running task checks the lease, so that the task ends in time.
         let lease = self.ctx.config.election_timeout.end - self.ctx.config.heartbeat / 2;
         let cutoff = R::Instant::now() - lease;
-        let has_lease = metrics.current_leader == Some(self.ctx.identity.node)
+        // A leader whose removal is committed transfers leadership from within openraft, which
+        // bypasses the task gate. Its removal shows in the membership before that.
+        let node_id = self.ctx.identity.node;
+        let has_lease = metrics.current_leader == Some(node_id)
+            && metrics.membership_config.voter_ids().any(|voter| voter == node_id)
             && self.task_gate.allows_leader_task(metrics.current_term)
             && last_quorum_ack(&metrics).is_some_and(|acked| acked > cutoff);
         has_lease.then_some(metrics.current_term)

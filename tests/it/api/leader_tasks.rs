@@ -244,6 +244,16 @@ async fn with_leader_task(
     assert!(matches!(select(pin!(task), pin!(scenario)).await, Either::Right(_)));
 }
 
+/// Once its removal is committed, the leader hands over without waiting for its lease to expire.
+#[tokio::test(start_paused = true)]
+async fn leader_task_ends_before_removal_of_its_node_is_committed() {
+    with_leader_task(Config::default(), async |_, leader, guard| {
+        leader.remove(leader.status().id).await.unwrap();
+        assert!(guard.check().is_err());
+    })
+    .await;
+}
+
 /// A restarted follower has forgotten the lease that it granted. If it voted at once, the new
 /// leader's task could overlap the old leader's.
 #[tokio::test(start_paused = true)]
