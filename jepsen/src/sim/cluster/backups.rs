@@ -5,12 +5,9 @@
 
 use std::{
     env, fs,
+    hash::{BuildHasher, RandomState},
     path::{Path, PathBuf},
-    process,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
@@ -49,8 +46,8 @@ impl Drop for TempBackupFile {
 
 impl TempBackupFile {
     pub(crate) fn new() -> Self {
-        static COUNT: AtomicU64 = AtomicU64::new(0);
-        let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        Self(env::temp_dir().join(format!("sixbells-sim-{}-{count}.backup", process::id())))
+        // Containers may share the directory, and their processes may have the same ID.
+        let unique = RandomState::new().hash_one(());
+        Self(env::temp_dir().join(format!("sixbells-sim-{unique:016x}.backup")))
     }
 }
