@@ -71,7 +71,8 @@ impl OpenFiles {
     /// delete.
     pub(super) fn retire(&self, disk: &dyn Disk, name: &str) -> io::Result<()> {
         let counts = self.counts();
-        let bytes = disk.open(name)?.seek(SeekFrom::End(0))?;
+        // A corrupt file may not even open, and must still make way for its replacement.
+        let bytes = disk.open(name).and_then(|mut file| file.seek(SeekFrom::End(0))).unwrap_or(0);
         if bytes <= TRUNCATE_STEP_BYTES || counts.contains_key(name) {
             return disk.remove(name);
         }

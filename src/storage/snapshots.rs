@@ -19,13 +19,14 @@
 //!   renamed, and then the directory is fsynced.
 //! - An old snapshot is deleted only after a newer one is durable. Large files are deleted
 //!   gradually where possible (see [`snapshot_gc`]).
+//! - A snapshot that the disk cannot read is corrupt, just as one that fails its checksum is.
 //! - A format 2 snapshot replaces its predecessor only after its state has been read back.
 //! - A *built* snapshot covers only entries that were durable in the local log, whereas a
 //!   *received* one may be ahead of it. This lets the node detect that it has lost its log.
 
 use std::{
     io::{self, Read, Seek, SeekFrom, Write},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering},
@@ -47,7 +48,7 @@ use crate::{
     encoding::codec,
     error::{CodedError, Corruption, ErrorCode},
     runtime::{
-        Runtime, low_priority, spawn,
+        Runtime, low_priority, platform, spawn,
         sync::{Mutex, MutexGuard},
         test_hooks::injected_bugs::{Bug, bug_injected},
         yield_thread,
@@ -226,7 +227,7 @@ impl SnapshotStore {
         let mut numbers = name.split('-').skip(1).map(|part| u64::from_str_radix(part, 16).ok());
         let last = numbers.next().flatten().zip(numbers.next().flatten());
         let Some((term, index)) = last else { return Ok((this, None)) };
-        let meta = read_meta(&mut *this.disk.open(&name)?, u64::MAX).ok();
+        let meta = this.disk.open(&name).and_then(|mut file| read_meta(&mut *file, u64::MAX)).ok();
         let is_corrupt = match SnapshotFile::verify(&this, name.clone(), ReadPacing::FullSpeed) {
             Err(error) if ErrorCode::from_io(&error) != ErrorCode::Damaged => return Err(error),
             verified => verified.is_err(),
@@ -480,6 +481,16 @@ pub(crate) fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     }
 }
 
+/// Converts a bad sector's read error into [`Corruption`], so that the file is replaced. Errors such
+/// as a lack of permission or of file descriptors say nothing about the file, and are unchanged.
+fn media_error_as_corruption(file: &Path, error: io::Error) -> io::Error {
+    if !platform::is_media_error(&error) {
+        return error;
+    }
+    let reason = format!("the disk cannot read the file: {error}");
+    Corruption { file: file.to_owned(), offset: 0, reason }.into()
+}
+
 /// Returns a snapshot's final file name. Names sort by log position, so the newest comes last.
 fn file_name(file: &SnapshotFile) -> String {
     let origin = match file.origin {
@@ -564,7 +575,7 @@ impl SnapshotFile {
                     reason: "the file is missing".into(),
                 }
                 .into(),
-                false => error,
+                false => media_error_as_corruption(&path, error),
             }
         })?;
         let body_len = self.bytes.saturating_sub(TRAILER_BYTES);
@@ -587,9 +598,10 @@ impl SnapshotFile {
             offset,
             reason: reason.to_owned(),
         };
-        let mut reader = disk.open(&name)?;
+        let read_error = |error| media_error_as_corruption(&disk.path(&name), error);
+        let mut reader = disk.open(&name).map_err(read_error)?;
         let length = reader.seek(SeekFrom::End(0))?;
-        let meta = self::verify(&mut *reader, length, pacing, &corrupt)?;
+        let meta = self::verify(&mut *reader, length, pacing, &corrupt).map_err(read_error)?;
         let origin =
             if name.ends_with("-built") { SnapshotOrigin::Built } else { SnapshotOrigin::Received };
         Ok(Self {
@@ -645,7 +657,8 @@ impl SnapshotReader {
         let chunk_len = self.remaining_bytes.min(bytes_max as u64);
         let mut chunk = Vec::new();
         chunk.reserve_exact(usize::try_from(chunk_len).unwrap_or(0));
-        (&mut self.file).take(chunk_len).read_to_end(&mut chunk)?;
+        let read = (&mut self.file).take(chunk_len).read_to_end(&mut chunk);
+        read.map_err(|error| media_error_as_corruption(&self.path, error))?;
         let body_remaining = usize::try_from(self.remaining_bytes.saturating_sub(TRAILER_BYTES))
             .unwrap_or(usize::MAX);
         let (body, trailer) = chunk.split_at(body_remaining.min(chunk.len()));

@@ -61,6 +61,11 @@ pub(crate) fn is_out_of_descriptors(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
+/// Whether a read failed because of the medium. Some file systems report a bad checksum as `EBADMSG`.
+pub(crate) fn is_media_error(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG))
+}
+
 pub(crate) fn is_running(pid: u32) -> bool {
     let pid = i32::try_from(pid).ok().and_then(process::Pid::from_raw);
     // `EPERM` means that the process exists but belongs to another user.

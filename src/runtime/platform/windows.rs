@@ -71,6 +71,12 @@ pub(crate) fn is_out_of_descriptors(_: &io::Error) -> bool {
     false
 }
 
+pub(crate) fn is_media_error(error: &io::Error) -> bool {
+    const CRC: i32 = 23;
+    const IO_DEVICE: i32 = 1_117;
+    matches!(error.raw_os_error(), Some(CRC | IO_DEVICE))
+}
+
 /// A lock is mandatory here, so nobody can read its owner's ID in the first place.
 pub(crate) fn is_running(_: u32) -> bool {
     false

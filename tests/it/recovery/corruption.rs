@@ -69,6 +69,25 @@ async fn purged_log_without_snapshot_is_corruption() {
     assert!(message.contains("latest snapshot covers nothing"), "{message}");
 }
 
+/// Only corruption is repaired from peers. A repair would not help against the other errors.
+#[tokio::test(start_paused = true)]
+async fn bad_sector_in_snapshot_is_corruption_but_denied_access_is_not() {
+    const EIO: i32 = 5;
+    const EACCES: i32 = 13;
+    let (mut cluster, node) = cluster_with_crashed_follower().await;
+    let names = cluster.storage[&node].disk.names().unwrap();
+    let snapshot = names.iter().find(|name| name.starts_with("snapshot-")).unwrap();
+    let faults = cluster.use_faulty_disks();
+
+    faults.fail_reads(snapshot, EACCES);
+    let denied = cluster.try_start_node(node).await;
+    assert!(matches!(denied, Err(StartError::Io { .. })), "{denied:?}");
+
+    faults.fail_reads(snapshot, EIO);
+    let message = expect_corruption(cluster.try_start_node(node).await);
+    assert!(message.contains(snapshot), "{message}");
+}
+
 /// Loading a snapshot with a flipped bit would make this node's state diverge.
 #[tokio::test(start_paused = true)]
 async fn bit_flip_in_snapshot_is_reported_with_file_name() {

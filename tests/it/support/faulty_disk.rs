@@ -1,7 +1,8 @@
-//! A disk wrapper that lets a test stall fsyncs or simulate a full disk.
+//! A disk wrapper that lets a test stall fsyncs, fail reads or simulate a full disk.
 
 use std::{
-    io::{self, Write},
+    collections::BTreeMap,
+    io::{self, Read, Seek, Write},
     path::PathBuf,
     sync::{Arc, Condvar, Mutex, MutexGuard},
 };
@@ -24,6 +25,8 @@ struct FaultState {
     free: Option<u64>,
     /// The file name of each write that failed because the disk was full.
     rejected_writes: Vec<String>,
+    /// The operating system's error for every read of a file, until the file is replaced.
+    read_errors: BTreeMap<String, i32>,
 }
 
 impl DiskFaults {
@@ -43,6 +46,10 @@ impl DiskFaults {
     /// Sets whether writes fail with `StorageFull`.
     pub(crate) fn set_full(&self, full: bool) {
         self.state().full = full;
+    }
+
+    pub(crate) fn fail_reads(&self, name: &str, os_error: i32) {
+        self.state().read_errors.insert(name.into(), os_error);
     }
 
     pub(crate) fn report_free(&self, bytes: u64) {
@@ -113,6 +120,23 @@ impl DiskFile for FaultyFile {
     }
 }
 
+/// A file whose reads fail with an error of the operating system.
+struct UnreadableFile(Box<dyn DiskReader>, i32);
+
+impl Read for UnreadableFile {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        Err(io::Error::from_raw_os_error(self.1))
+    }
+}
+
+impl Seek for UnreadableFile {
+    fn seek(&mut self, to: io::SeekFrom) -> io::Result<u64> {
+        self.0.seek(to)
+    }
+}
+
+impl DiskReader for UnreadableFile {}
+
 impl Disk for FaultyDisk {
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let file = self.0.create(name)?;
@@ -120,10 +144,15 @@ impl Disk for FaultyDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskReader>> {
-        self.0.open(name)
+        let file = self.0.open(name)?;
+        Ok(match self.1.state().read_errors.get(name) {
+            Some(os_error) => Box::new(UnreadableFile(file, *os_error)),
+            None => file,
+        })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.1.state().read_errors.remove(to);
         self.0.rename(from, to)
     }
 
