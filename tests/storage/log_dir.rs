@@ -115,6 +115,40 @@ fn unknown_format_or_wrong_engine_is_rejected() {
     }
 }
 
+/// Without the watermark, a torn write cannot be told from lost data, so only a log that has neither
+/// is accepted.
+#[test]
+fn corrupt_watermark_is_replaced_only_if_every_record_is_intact() {
+    let dir = tempfile::tempdir().unwrap();
+    let watermark_file = dir.path().join("wal/witness");
+    let append = Step::Append(vec![record(1, 0, 10), record(1, 1, 10)]);
+    append.apply(&*open(LogEngine::Wal, dir.path()).unwrap());
+    let intact = fs::read(&watermark_file).unwrap();
+
+    for corrupt in [&[0; 12][..], &[], &[7; 40]] {
+        fs::write(&watermark_file, corrupt).unwrap();
+        assert_eq!(open(LogEngine::Wal, dir.path()).unwrap().state().last, Some(id(1, 1)));
+        assert_eq!(fs::read(&watermark_file).unwrap(), intact);
+    }
+
+    let segment = wal_segments(dir.path()).pop().unwrap();
+    let records = record_bytes(&segment);
+    fs::write(&segment, &records[..records.len() - 1]).unwrap();
+    fs::write(&watermark_file, [0; 12]).unwrap();
+    assert_eq!(expect_corruption(open(LogEngine::Wal, dir.path()), "a torn record").file, segment);
+}
+
+/// sled hides a lost suffix, which only the watermark exposes.
+#[test]
+fn sled_log_is_rejected_with_corrupt_watermark() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(open(LogEngine::Sled, dir.path()).unwrap());
+    let watermark_file = dir.path().join("sled/witness");
+    fs::write(&watermark_file, [0; 12]).unwrap();
+    let corruption = expect_corruption(open(LogEngine::Sled, dir.path()), "no watermark");
+    assert_eq!(corruption.file, watermark_file);
+}
+
 /// A crash during creation leaves files but no acknowledged data, so the log is created again.
 #[test]
 fn interrupted_creation_is_retried() {

@@ -13,6 +13,10 @@
 //! The watermark is written after each fsync of the log and before the callbacks run, but is not
 //! itself fsynced. After a power failure it may be a few seconds old. That weakens the check but is
 //! safe, because the watermark never runs ahead of the durable log.
+//!
+//! If the file is corrupt, the watermark is [unknown](UNKNOWN_WATERMARK). A write-ahead log then opens
+//! only if no record is torn or corrupt, but the loss of its last records, whole, goes undetected.
+//! sled does not reveal torn records, so its log does not open.
 
 use std::{
     io,
@@ -36,6 +40,10 @@ pub(crate) const FORMAT_FILE: &str = "format";
 const CREATING_FILE: &str = "creating";
 const WATERMARK_FILE: &str = "witness";
 pub(super) const ENGINE_DIR: &str = "log";
+
+/// Stands for the watermark of a corrupt file. Any record may have been acknowledged, so none can be
+/// discarded as a torn write.
+pub(super) const UNKNOWN_WATERMARK: u64 = u64::MAX;
 
 /// An open log directory, with its lock and durable watermark.
 #[derive(Debug)]
@@ -84,14 +92,14 @@ impl LogDir {
         }
         let mode = if is_new { OpenMode::Created } else { OpenMode::Existing };
         let (watermark_file, watermark) =
-            Self::open_watermark(&*fs, &dir.join(WATERMARK_FILE), mode)?;
+            Self::open_watermark(&*fs, &dir.join(WATERMARK_FILE), engine, mode)?;
         Ok(Self { fs, dir: dir.to_owned(), engine, watermark_file, watermark, is_new, _lock })
     }
 
     /// Checks the format of an existing log and returns its watermark, without writing or locking.
     pub(super) fn peek_watermark(dir: &Path, engine: LogEngine) -> Result<u64, StartError> {
         Self::check_existing_log(&OsFiles, dir, engine)?;
-        Ok(Self::open_watermark(&OsFiles, &dir.join(WATERMARK_FILE), OpenMode::Whole)?.1)
+        Ok(Self::open_watermark(&OsFiles, &dir.join(WATERMARK_FILE), engine, OpenMode::Whole)?.1)
     }
 
     /// Fails if `dir`, the directory of an engine other than `configured`, contains a log.
@@ -140,12 +148,34 @@ impl LogDir {
             let creating = self.dir.join(CREATING_FILE);
             write_and_sync(fs, &creating, format_line(self.engine).as_bytes())?;
             fs.rename(&creating, &self.dir.join(FORMAT_FILE))?;
-            fs.sync_names(&self.dir)?;
-            self.dir.parent().map_or(Ok(()), |parent| fs.sync_names(parent))
+            self.sync_dir_and_parent()
         };
         write().map_err(context)?;
         self.is_new = false;
         Ok(())
+    }
+
+    /// Completes the opening of an existing log, which is verified and durable up to `watermark`.
+    pub(crate) fn finish_recovery(&self, watermark: u64) -> io::Result<()> {
+        if self.watermark == UNKNOWN_WATERMARK {
+            let file = self.dir.join(WATERMARK_FILE);
+            tracing::warn!(
+                file = %file.display(),
+                "the file that records the log's durable offset was corrupt, and has been rewritten \
+                 because every log record is intact; check this disk"
+            );
+            self.watermark_file.set_length(0)?;
+        }
+        self.set_watermark(watermark)?;
+
+        // The last process may have been killed between a rename and its fsync. This one relies on
+        // the names that it finds: the format file's, and those in the data directory.
+        self.sync_dir_and_parent()
+    }
+
+    fn sync_dir_and_parent(&self) -> io::Result<()> {
+        self.fs.sync_names(&self.dir)?;
+        self.dir.parent().map_or(Ok(()), |parent| self.fs.sync_names(parent))
     }
 
     /// Records that the log is durable up to `watermark`.
@@ -233,6 +263,7 @@ impl LogDir {
     fn open_watermark(
         fs: &dyn FileSystem,
         path: &Path,
+        engine: LogEngine,
         mode: OpenMode,
     ) -> Result<(Arc<dyn RandomAccessFile>, u64), StartError> {
         let corrupt = |reason: &str| {
@@ -258,6 +289,7 @@ impl LogDir {
         let watermark = bytes.first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
         match watermark.filter(|watermark| bytes == encode_watermark(*watermark)) {
             Some(watermark) => Ok((file, watermark)),
+            None if engine == LogEngine::Wal => Ok((file, UNKNOWN_WATERMARK)),
             None => Err(corrupt("checksum does not match")),
         }
     }

@@ -22,6 +22,7 @@ use std::{
 
 use super::{
     file_system::{self, FileSystem, OpenMode},
+    log_dir::UNKNOWN_WATERMARK,
     records::{
         DecodedRecord, HEADER_BYTES, RecordLocation, WalRecord, checkpoint_position, declared_len,
         decode, plausible_record_len,
@@ -106,7 +107,7 @@ pub(super) fn scan_with(
 
     let end = scanned.last().map_or(0, |file| file.end);
     // Injected bug: accept a log that has lost acknowledged data.
-    if end < watermark && !bug_injected(Bug::DamageCut) {
+    if end < watermark && watermark != UNKNOWN_WATERMARK && !bug_injected(Bug::DamageCut) {
         let reason = format!(
             "acknowledged data is missing. The log was acknowledged up to byte {watermark}, but \
              ends at byte {end}"
@@ -219,6 +220,13 @@ impl InvalidRecord<'_> {
         if bug_injected(Bug::DamageCut) {
             // Injected bug: treat all corruption as a torn tail.
             return None;
+        }
+        if watermark == UNKNOWN_WATERMARK {
+            return Some(
+                "acknowledged data may be affected, because the file `witness`, which records how \
+                 much had been acknowledged, is corrupt too"
+                    .into(),
+            );
         }
         if position < watermark {
             return Some(format!(
