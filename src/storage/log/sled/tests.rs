@@ -93,7 +93,7 @@ fn detects_missing_or_corrupt_metadata() {
     assert!(reopen_after(flip).unwrap_err().contains("checksum"));
 }
 
-/// A large group is split into batches, each of which is atomic.
+/// A large group is split into batches. Each is atomic, and is durable before the next one starts.
 #[test]
 fn large_group_is_split_into_batches() {
     let dir = tempfile::tempdir().unwrap();
@@ -110,6 +110,7 @@ fn large_group_is_split_into_batches() {
     opened.engine.write_ops(&ops).unwrap();
     let batches = opened.engine.lock().meta.batch_seq;
     assert!(batches > 3, "{batches}");
+    assert_eq!(LogDir::peek_watermark(dir.path(), LogEngine::Sled).unwrap(), batches - 1);
     let found = opened.engine.read(14..99, u64::MAX).unwrap();
     assert_eq!(
         found.iter().map(|r| (r.id.term, r.id.index)).collect::<Vec<_>>(),
