@@ -28,12 +28,12 @@ use crate::{
             errors,
             state::ReplicatedState,
             state_machine::to_snapshot,
-            types::{TypeConfig, log_id_to_raft},
+            types::{FICTITIOUS_LEADER, TypeConfig, log_id_to_raft},
         },
         shared::clock::wall_clock_ms,
         snapshots::index_bump::first_log_id_after_restore,
     },
-    types::ids::NodeId,
+    types::ids::{NodeId, Term},
     why::warnings::WarningKind,
 };
 
@@ -109,9 +109,10 @@ impl<R: Runtime> Bootstrap<R> {
         });
         let file = built.await.and_then(|built| built).map_err(io_error)?;
 
-        // Install the snapshot as if a fictitious leader with ID `u64::MAX` had sent it and then
-        // died. The members then elect a real leader.
-        let vote = VoteOf::<TypeConfig<R>>::new_committed(last.term + 1, u64::MAX);
+        // Install the snapshot as if a leader had sent it and then died. The members then elect a
+        // real leader.
+        let term = (last.term + 1).max(self.term_of_interrupted_restore().unwrap_or(0));
+        let vote = VoteOf::<TypeConfig<R>>::new_committed(term, FICTITIOUS_LEADER);
         let snapshot = to_snapshot::<R>(file).map_err(io_error)?;
         let installed = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
         let installed = installed.map_err(|e| errors::stopped(&e))?;
@@ -129,6 +130,13 @@ impl<R: Runtime> Bootstrap<R> {
             data_dir::remove_staged_backup::<R>(Some(&path), &disk).await;
         }
         Ok(())
+    }
+
+    /// Returns the term of the vote that an earlier attempt has stored, perhaps for another backup.
+    /// Raft would reject a snapshot from an earlier term.
+    fn term_of_interrupted_restore(&self) -> Option<Term> {
+        let vote = self.ctx.log.upgrade()?.state().vote?;
+        (vote.voted_for == FICTITIOUS_LEADER).then_some(vote.term)
     }
 
     /// Warns if this node has a backup, although the cluster has formed without it. A probe does not

@@ -27,6 +27,9 @@ use crate::{
     types::ids::LogId,
 };
 
+/// The node ID in a vote that only advances the term, without any election.
+pub(crate) const FICTITIOUS_LEADER: u64 = u64::MAX;
+
 /// The content of a log entry.
 pub(crate) type RaftPayload = EntryPayload<ProposalBatch, openraft::Membership<u64, Member>>;
 

@@ -2,11 +2,14 @@
 
 use std::{future::pending, path::Path};
 
-use sixbells::{Config, Encoding, Error, Handle, LogEngine, Node, StartError};
+use sixbells::{
+    Config, Encoding, Error, Handle, LogEngine, Node, StartError,
+    storage::{LogStore, Vote},
+};
 use tempfile::TempDir;
 
 use crate::support::{
-    Command, Ledger, TcpCluster, eventually,
+    Cluster, Command, Ledger, TcpCluster, eventually,
     fixture_machine::{self, EXPECTED, Shop},
     free_ports, real_time, tar, with_retries,
 };
@@ -225,6 +228,26 @@ async fn node_refuses_to_start_without_backup_after_interrupted_restore() {
     new_nodes.remove(0).shutdown().await;
     let restarted = new.builder(1).start().await.unwrap();
     assert_eq!(with_retries(async || restarted.handle().read(7).await).await, 6);
+}
+
+/// A restore stores a vote before its snapshot, and the vote's term depends on the backup.
+#[tokio::test(start_paused = true)]
+async fn interrupted_restore_can_be_repeated_with_backup_of_earlier_term() {
+    let dir = TempDir::new().unwrap();
+    let file = dir.path().join("ledger.backup");
+    let old = Cluster::start(1, Config::default()).await;
+    old.increment(old.leader().await, 7, 5).await.unwrap();
+    old.node(1).backup(&file).await.unwrap();
+
+    let mut new = Cluster::new(2, Config::default());
+    new.start_with(1, new.builder(1).restore(&file)).await.unwrap();
+    new.shut_down(1).await;
+    let interrupted = Vote { term: 9, voted_for: u64::MAX, committed: true };
+    new.storage[&1].log.save_vote(interrupted, Box::new(|_| {}));
+
+    new.start_with(1, new.builder(1).restore(&file)).await.unwrap();
+    new.start_node(2).await;
+    assert_eq!(new.increment(new.leader().await, 7, 1).await, Ok(6));
 }
 
 #[tokio::test]
