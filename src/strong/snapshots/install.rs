@@ -10,7 +10,7 @@
 
 use std::io;
 
-use openraft::alias::VoteOf;
+use openraft::{alias::VoteOf, async_runtime::watch::WatchReceiver, raft::AppendEntriesRequest};
 
 use super::SnapshotService;
 use crate::{
@@ -84,6 +84,7 @@ impl<R: Runtime> SnapshotService<R> {
             ChunkOutcome::Complete(file) => file,
         };
 
+        self.follow_sender(vote).await?;
         let file = self.prepare_install(from, file).await.map_err(reject)?;
         let compaction = &self.ctx.compaction;
         let has_backlog = || compaction.unapplied.is_full() && self.ctx.ensure_running().is_ok();
@@ -106,6 +107,25 @@ impl<R: Runtime> SnapshotService<R> {
         discarded.and_then(|discarded| discarded).map_err(stopped)?;
         let response = installed.map_err(|e| errors::stopped(&e))?;
         Ok(SnapshotReply::Done(response.vote))
+    }
+
+    /// Passes the sender's vote to openraft as a heartbeat, in case no real one has arrived.
+    ///
+    /// From then on, only leaders that have the snapshot's entries can append. A deposed leader could
+    /// otherwise add a conflicting entry after [`prepare_install`](Self::prepare_install) found none.
+    async fn follow_sender(&self, vote: VoteOf<TypeConfig<R>>) -> Result<(), Error> {
+        if self.ctx.raft.metrics().borrow_watched().vote >= vote {
+            return Ok(());
+        }
+        let heartbeat = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        // A rejection means that this node is in a later term, which serves as well.
+        let reply = self.ctx.raft.append_entries(heartbeat).await;
+        reply.map(drop).map_err(|e| errors::stopped(&errors::into_fatal(e)))
     }
 
     /// Decodes a snapshot ahead of openraft, for which a decode error is fatal, and persists it

@@ -3,6 +3,7 @@
 mod backup;
 mod corruption;
 mod crashes;
+mod deposed_leader;
 mod disk_rollback;
 mod faults;
 mod lost_disk;
