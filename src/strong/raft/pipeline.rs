@@ -13,7 +13,8 @@
 //! window](crate::transport::transfer::send_window), and ends the stream. openraft treats the reply
 //! as a partial success, and starts a new stream with the remaining entries. A follower with too
 //! many unapplied entries is *paused*: its next request is held back until it has applied them, and
-//! also ends the stream.
+//! also ends the stream. So does a request that waits out the leader's
+//! [silence](crate::strong::shared::leader_silence).
 //!
 //! # Invariants
 //!
@@ -199,6 +200,15 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
             // A later request would leave a gap in the log, or overtake this one.
             self.input = None;
         }
+
+        let silence = &client.shared.store.shared.leader_silence;
+        let term = request.vote.leader_id.term;
+        let is_silent = silence.is_silent(term);
+        if is_silent {
+            // When the silence ends, a later request could leave before this one has been woken.
+            self.input = None;
+        }
+
         self.bytes_in_flight += bytes;
         let queued_bytes = self.bytes_in_flight;
         let prev_log_id = request.prev_log_id;
@@ -210,8 +220,9 @@ impl<'a, R: Runtime, S> ReplicationPipeline<'a, R, S> {
             let mut resends = 0;
             loop {
                 // Wait instead of failing, which would count against the link.
-                let silence = &client.shared.store.shared.leader_silence;
-                silence.wait_for_end(request.vote.leader_id.term).await;
+                if is_silent || resends > 0 {
+                    silence.wait_for_end(term).await;
+                }
 
                 let sent_at = is_large.then(R::Instant::now);
                 let reply = match window {

@@ -295,3 +295,24 @@ fn byte_limit_follows_throughput_within_bounds() {
     assert_eq!([limit_mib(1, 80), limit_mib(4, 80), limit_mib(16, 80)], [4, 16, 16]);
     assert_eq!([limit_mib(16, 1_000), limit_mib(1, 1_000)], [8, 1]);
 }
+
+/// When a silence ends, its waiters are woken one moment after a new request could already pass.
+#[tokio::test(start_paused = true)]
+async fn no_request_follows_one_that_waits_out_a_silence() {
+    let transport = Arc::new(ManualTransport::default());
+    let client = peer_client(&transport).await;
+    let silence = &client.shared.store.shared.leader_silence;
+    let input = stream::iter([request(0, 1), request(1, 1)]);
+    let mut outcomes = ReplicationPipeline::new(&client, input);
+
+    silence.start(1);
+    assert!(outcomes.next().now_or_never().is_none());
+    assert!(transport.in_flight().is_empty());
+
+    silence.end();
+    assert!(outcomes.next().now_or_never().is_none());
+    assert_eq!(transport.in_flight(), [1]);
+    transport.respond(0, AppendReply::Success);
+    assert_eq!(match_index(outcomes.next().await), Ok(1));
+    assert!(outcomes.next().await.is_none(), "openraft sends the rest in a new stream");
+}
