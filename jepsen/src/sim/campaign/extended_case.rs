@@ -29,6 +29,7 @@ use crate::{
             phases::{ExtraSteps, wait_for_replicas},
         },
         scenarios::{
+            disk_faults::DiskFaultPlan,
             join::JoinPlan,
             large_values::{self, LargeValues},
             overload,
@@ -37,7 +38,7 @@ use crate::{
             volumes::{self, VolumePlan},
             wrong_data_path,
         },
-        workload::callers,
+        workload::{callers, key_replays::KeyReplays},
         world::panics::{self, PanicPlan},
     },
 };
@@ -61,6 +62,12 @@ pub struct ExtendedCase {
     /// How the application calls the cluster, in addition to the plan's clients.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) habits: Option<Habits>,
+    /// If set, a client retries its finished calls, and the nodes keep few keys by count.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) key_replays: Option<KeyReplays>,
+    /// The read errors, and the kills between two disk operations.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) disk_faults: Option<DiskFaultPlan>,
     /// The fault that follows each step of the plan.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) triggered: Option<TriggeredFault>,
@@ -82,6 +89,8 @@ struct SavedScenarios {
     join: Option<JoinPlan>,
     large_values: Option<LargeValues>,
     partial_network: Option<PartialNetwork>,
+    key_replays: Option<KeyReplays>,
+    disk_faults: Option<DiskFaultPlan>,
     triggered: Option<TriggeredFault>,
     volumes: Option<VolumePlan>,
     panics: Option<PanicPlan>,
@@ -110,6 +119,8 @@ impl Campaign {
         let is_default_mix = self.planted.is_none() && !kinds.is_empty() && !self.frame.insist;
         let large_values = if is_default_mix { LargeValues::draw(&base.plan) } else { None };
         let join = if is_default_mix { JoinPlan::draw(&base.plan) } else { None };
+        let key_replays = if is_default_mix { KeyReplays::draw(&base.plan) } else { None };
+        let disk_faults = if is_default_mix { DiskFaultPlan::draw(&base.plan) } else { None };
         let has_habits = is_default_mix || self.planted.is_some_and(BugSpec::needs_habits);
         let habits = has_habits.then(|| Habits::draw(&mut base.plan));
         let triggered = self.planted.and_then(BugSpec::triggered_fault);
@@ -127,6 +138,8 @@ impl Campaign {
             partial_network,
             join,
             habits,
+            key_replays,
+            disk_faults,
             triggered,
             volumes,
             panics,
@@ -147,6 +160,8 @@ impl ExtendedCase {
             join,
             large_values,
             partial_network,
+            key_replays,
+            disk_faults,
             triggered,
             volumes,
             panics,
@@ -159,6 +174,8 @@ impl ExtendedCase {
             partial_network,
             join,
             habits,
+            key_replays,
+            disk_faults,
             triggered,
             volumes,
             panics,
@@ -177,7 +194,9 @@ impl ExtendedCase {
 
     /// Runs the nodes as replicas. The plan's faults must [suit](volumes::suits_replicas) them.
     pub(crate) fn with_replicas(self) -> Self {
-        Self { volumes: Some(VolumePlan::draw(&self.base.plan)), join: None, ..self }
+        // The volume plan interrupts disk operations itself, and moves disks between hosts.
+        let volumes = Some(VolumePlan::draw(&self.base.plan));
+        Self { volumes, join: None, disk_faults: None, ..self }
     }
 
     pub(crate) fn with_panics(self) -> Self {
@@ -187,7 +206,7 @@ impl ExtendedCase {
     pub(crate) fn with_waiters(mut self) -> Self {
         // A small limit could evict a key while its retry waits, which applies the command twice.
         self.base.plan.limits.keys_max = 100_000;
-        Self { waiters: true, habits: None, ..self }
+        Self { waiters: true, habits: None, key_replays: None, disk_faults: None, ..self }
     }
 
     pub(crate) fn without_bug(self) -> Self {
@@ -210,6 +229,8 @@ impl ExtendedCase {
         };
 
         try_change(&|case| case.habits = None);
+        try_change(&|case| case.key_replays = None);
+        try_change(&|case| case.disk_faults = None);
         try_change(&|case| case.join = None);
         try_change(&|case| case.panics = None);
         try_change(&|case| case.large_values = None);
@@ -286,6 +307,12 @@ impl ExtendedCase {
 impl ExtraSteps<Workbench> for ExtendedCase {
     fn configure(&self, cluster: &Cluster<Workbench>) {
         self.configure_nodes(cluster);
+        if self.key_replays.is_some() {
+            cluster.configure(KeyReplays::set_limits);
+        }
+        if let Some(faults) = &self.disk_faults {
+            faults.configure(cluster);
+        }
     }
 
     fn after_setup<'a>(
@@ -294,6 +321,10 @@ impl ExtraSteps<Workbench> for ExtendedCase {
         clients: &'a mut Clients<Workbench>,
     ) -> LocalBoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
+            if let Some(faults) = &self.disk_faults {
+                faults.run_opening(cluster, &self.base.workload.suite(), clients).await?;
+            }
+
             if let Some(scenario) = self.slow.slow_member
                 && SlowMember::can_run(&self.base.plan)
             {
@@ -322,6 +353,12 @@ impl ExtraSteps<Workbench> for ExtendedCase {
             self.start_membership_changes(cluster).await?;
             if let Some(habits) = &self.habits {
                 callers::spawn(cluster, clients, &self.base.plan, habits);
+            }
+            if let Some(replays) = self.key_replays {
+                replays.spawn(cluster, &self.base.workload.suite(), clients, &self.base.plan);
+            }
+            if let Some(faults) = &self.disk_faults {
+                faults.spawn(cluster, self.base.plan.active);
             }
             if let Some(triggered) = &self.triggered {
                 nemesis::trigger::spawn(cluster, &self.base.plan, triggered);

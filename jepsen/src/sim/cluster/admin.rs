@@ -7,15 +7,15 @@
 //! - A node that lost its disk is replaced by a node with a new ID.
 //! - An upgraded node is not rolled back, and new nodes run the new application version.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use sixbells::{Error, StateMachine, storage::Backup};
+use sixbells::{Error, StateMachine, runtime::AsyncRuntime, storage::Backup};
 
 use super::{
     Cluster, HostKind,
     backups::{BackupFile, TempBackupFile},
 };
-use crate::sim::{Host, world};
+use crate::sim::{Host, SimRuntime, world};
 
 /// The outcome of one step of a rolling upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,6 +129,10 @@ impl<S: StateMachine> Cluster<S> {
         let removed =
             self.ask(leader, move |running| async move { running.remove(node).await }).await;
         if matches!(removed, Some(Ok(()))) {
+            if node == leader && self.is_watched() {
+                // Let it hand over, so that its leader task could overlap its successor's.
+                SimRuntime::sleep(Duration::from_secs(1)).await;
+            }
             self.retire(node);
         }
         removed

@@ -100,6 +100,15 @@ impl<S: StateMachine> Default for BootstrapOptions<S> {
     }
 }
 
+/// A write with an idempotency key that is retried later.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AcknowledgedKey {
+    /// The operation number, which determines the key.
+    pub(crate) number: u64,
+    /// When the write was acknowledged.
+    pub(crate) at: Duration,
+}
+
 /// The hosts and node processes of a simulation.
 pub struct Cluster<S: StateMachine> {
     /// The network that connects nodes and clients.
@@ -117,6 +126,7 @@ pub struct Cluster<S: StateMachine> {
     replicas: Mutex<Option<ReplicaSettings>>,
     bootstrap: BootstrapOptions<S>,
     backups: Mutex<Vec<BackupFile>>,
+    acknowledged_keys: Mutex<Vec<AcknowledgedKey>>,
     /// The backup that node 1 restores when it starts.
     restore_from: Mutex<Option<PathBuf>>,
     /// The node that starts with forced recovery, and the members that it declares lost.
@@ -161,6 +171,7 @@ impl<S: StateMachine> Cluster<S> {
             restore_from: Mutex::new(bootstrap.backup.clone()),
             bootstrap,
             backups: Mutex::default(),
+            acknowledged_keys: Mutex::default(),
             forced_recovery: Mutex::default(),
             hosts: Mutex::default(),
             lost_node: Mutex::default(),
@@ -251,6 +262,11 @@ impl<S: StateMachine> Cluster<S> {
     /// Locks the list of backups taken so far.
     pub(crate) fn backups(&self) -> MutexGuard<'_, Vec<BackupFile>> {
         self.backups.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the list of keys that a later backup must contain.
+    pub(crate) fn acknowledged_keys(&self) -> MutexGuard<'_, Vec<AcknowledgedKey>> {
+        self.acknowledged_keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the backup that node 1 restores when it next starts.
@@ -500,6 +516,7 @@ impl<S: StateMachine> Cluster<S> {
         incarnation: u64,
         result: Option<Result<RunningNode<S>, StartError>>,
     ) {
+        let mut died = false;
         let running = {
             let mut servers = self.lock();
             let Some(server) = servers.get_mut(&node) else { return };
@@ -523,10 +540,17 @@ impl<S: StateMachine> Cluster<S> {
                         }
                         Some(Err(error))
                     }
-                    None => None,
+                    None => {
+                        died = true;
+                        None
+                    }
                 }
             }
         };
+        if died {
+            // The process may already have been listening.
+            self.network.unplug(node);
+        }
 
         let corrupt_file = self.lock().get(&node).and_then(|server| server.corrupt_file.clone());
         if let (Some(Ok(_)), Some(file)) = (&running, corrupt_file) {
@@ -565,7 +589,7 @@ impl<S: StateMachine> Cluster<S> {
     /// Handles a node that stopped itself or refused to start.
     fn on_node_exit(&self, node: Host, exit: &NodeExit) {
         if !world::is_alive(node) {
-            // The host lost power during a disk operation, so the error is not the node's fault.
+            // The host died during a disk operation, so the error is not the node's fault.
             return self.on_power_failure(node);
         }
 

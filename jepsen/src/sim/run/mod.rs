@@ -441,13 +441,12 @@ fn check_run<S: StateMachine>(
     inputs: &CheckInputs,
 ) -> FinalCheckResult {
     let CheckInputs { contexts, artifacts } = inputs;
-    let RunArtifacts { backups, client_mirror, node_mirror, leader_tasks, embedded_reads } =
-        artifacts;
+    let RunArtifacts { client_mirror, node_mirror, leader_tasks, embedded_reads, .. } = artifacts;
     let RunRecord { entries, order, rest: final_state, .. } = run_record;
     let operations = typed(entries);
     if plan.mode == Mode::Eventual {
         let (failure, check_counts) = check_eventual_run(suite, run_record, &operations);
-        let backup_error = || check_backups(plan, suite, run_record, contexts, backups).err();
+        let backup_error = || check_backups(plan, suite, run_record, contexts, artifacts).err();
         return (failure.or_else(|| Some(("backup", backup_error()?))), check_counts);
     }
 
@@ -472,7 +471,7 @@ fn check_run<S: StateMachine>(
         Err(message) => return (Some(("duty", message)), Vec::new()),
     };
 
-    if let Err(message) = check_backups(plan, suite, run_record, contexts, backups) {
+    if let Err(message) = check_backups(plan, suite, run_record, contexts, artifacts) {
         return (Some(("backup", message)), Vec::new());
     }
 
@@ -503,10 +502,11 @@ fn check_backups<S: StateMachine>(
     suite: &Suite<S>,
     run_record: &RunRecord<S>,
     contexts: &ApplyTimeline,
-    backups: &[BackupFile],
+    RunArtifacts { backups, keys, .. }: &RunArtifacts,
 ) -> Result<(), String> {
     for (index, backup) in backups.iter().rev().take(BACKUPS_MAX).enumerate() {
-        let restored = backup.restore(plan.seed ^ index as u64, suite);
+        let included_keys = &keys[..keys.partition_point(|key| key.at < backup.asked)];
+        let restored = backup.restore(plan.seed ^ index as u64, suite, included_keys);
         let result =
             restored.and_then(|state| check_restored_state(run_record, contexts, backup, state));
         result.map_err(|message| format!("after restoring a backup: {message}"))?;

@@ -26,7 +26,8 @@ use crate::{
             history::{CLIENT_ID_BASE, Record},
         },
         cluster::{
-            BootstrapOptions, Cluster, admin::UpgradeStep, backups::BackupFile, upgrade::OldVersion,
+            AcknowledgedKey, BootstrapOptions, Cluster, admin::UpgradeStep, backups::BackupFile,
+            upgrade::OldVersion,
         },
         invariants::{
             convergence,
@@ -77,6 +78,8 @@ pub struct FinalState {
 pub(crate) struct RunArtifacts {
     /// The backups taken during the run.
     pub(crate) backups: Vec<BackupFile>,
+    /// The idempotency keys to retry after a restore.
+    pub(crate) keys: Vec<AcknowledgedKey>,
     /// The states and changes that a remote client received.
     pub(crate) client_mirror: Mirror,
     /// The changes that the consumers on the nodes received.
@@ -217,6 +220,7 @@ pub(crate) async fn run_phases<S: StateMachine>(
     run_operator_actions(&cluster, plan, suite, &clients, &mut final_state).await?;
 
     artifacts.backups = cluster.backups().clone();
+    artifacts.keys = cluster.acknowledged_keys().clone();
     for node in cluster.all() {
         world::kill(node);
         cluster.network.unplug(node);

@@ -7,6 +7,7 @@ pub(crate) mod address_change;
 pub(crate) mod clock_skew;
 pub(crate) mod conflicting_removals;
 pub(crate) mod decommission;
+pub(crate) mod disk_faults;
 pub(crate) mod disk_swap;
 pub(crate) mod forced_recovery;
 pub(crate) mod join;

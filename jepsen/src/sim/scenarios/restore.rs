@@ -13,12 +13,13 @@ use crate::{
     sim::{
         Observation, SimRuntime,
         client::{Clients, history::Record},
-        cluster::{BootstrapOptions, Cluster, backups::BackupFile},
+        cluster::{AcknowledgedKey, BootstrapOptions, Cluster, backups::BackupFile},
         invariants::{
             convergence::strong_members,
             liveness::{eventually, wait_for_write},
         },
         plan::{Plan, PlanConstraints},
+        workload::key_replays::{KeyReplays, replay_after_restore},
         world::{Settings, World},
     },
 };
@@ -34,11 +35,13 @@ impl BackupFile {
     /// Starts a three-node cluster from this backup, and returns its initial state.
     ///
     /// # Errors
-    /// Fails if the new cluster does not start, converge and accept a write.
+    /// Fails if the new cluster does not start, converge and accept a write, or if it applies a
+    /// retry with one of `keys`.
     pub(crate) fn restore<S: StateMachine>(
         &self,
         seed: u64,
         suite: &Suite<S>,
+        keys: &[AcknowledgedKey],
     ) -> Result<RestoredState, String> {
         let constraints =
             PlanConstraints { nodes: vec![3], faults: Vec::new(), ..Default::default() };
@@ -59,7 +62,7 @@ impl BackupFile {
             ..Settings::default()
         };
 
-        let (result, traces) = World::run(settings, self.run_restored_cluster(&plan, suite));
+        let (result, traces) = World::run(settings, self.run_restored_cluster(&plan, suite, keys));
         if let Some((host, message)) = traces.panics.first() {
             return Err(format!("a task on host {host} panicked: {message}"));
         }
@@ -70,10 +73,14 @@ impl BackupFile {
         &self,
         plan: &Plan,
         suite: &Suite<S>,
+        keys: &[AcknowledgedKey],
     ) -> Result<RestoredState, String> {
         let bootstrap =
             BootstrapOptions { backup: Some(self.path().to_owned()), old_version: None };
         let cluster = Cluster::<S>::with_bootstrap(plan, None, bootstrap);
+        if !keys.is_empty() {
+            cluster.configure(KeyReplays::set_limits);
+        }
         for node in cluster.all() {
             let cluster = cluster.clone();
             drop(SimRuntime::spawn(async move { cluster.start(node).await }));
@@ -98,6 +105,9 @@ impl BackupFile {
 
         let mut clients = Clients::new(cluster.clone(), Record::default(), plan.mode);
         wait_for_write(&cluster, suite, &mut clients).await?;
+        if !keys.is_empty() {
+            replay_after_restore(&cluster, suite, &mut clients, keys).await?;
+        }
         Ok(states[0])
     }
 }

@@ -1,14 +1,17 @@
 //! A workload of leader tasks that checks their fencing tokens.
 //!
 //! During the safety phase, each node runs a task under `while_leading` that writes periodically.
-//! [`LeaderTaskWorkload`] records the fencing token of every task and write, and checks two
+//! [`LeaderTaskWorkload`] records the fencing token of every task and write, and checks three
 //! properties:
 //!
+//! - `Lead::check` never succeeds on two nodes at once, unless a clock drifts or jumps. This holds
+//!   even for a paused process, whose next call fails.
 //! - Every task has a unique token, which is higher than those of earlier tasks on the same node.
 //! - Tokens never decrease in apply order, so a deposed leader cannot write after its successor.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -46,6 +49,29 @@ struct FencingTokenLog {
     task_tokens: Vec<(Host, u64)>,
     /// The token of each write, by operation number.
     write_tokens: BTreeMap<u64, u64>,
+    /// The running tasks by node. Each function calls `Lead::check`.
+    running: BTreeMap<Host, LeadCheck>,
+    /// The first two nodes whose tasks were valid at once, with the earlier task's first.
+    overlap: Option<(Host, Host)>,
+}
+
+#[derive(Clone)]
+struct LeadCheck(Arc<dyn Fn() -> bool + Send + Sync>);
+
+impl fmt::Debug for LeadCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LeadCheck")
+    }
+}
+
+/// Unregisters a node's task when the task ends, or its process dies.
+struct RunningTask<'a>(&'a LeaderTaskWorkload, Host);
+
+impl Drop for RunningTask<'_> {
+    fn drop(&mut self) {
+        // Drop the `Lead` after the lock is released.
+        let _check = self.0.lock().running.remove(&self.1);
+    }
 }
 
 impl LeaderTaskWorkload {
@@ -71,9 +97,13 @@ impl LeaderTaskWorkload {
                         let workload = workload.clone();
                         let record = record.clone();
                         let generator = generator.clone();
+                        let has_steady_clocks = cluster.has_steady_clocks();
                         world::spawn_on(node, async move {
-                            let work = |lead| {
-                                workload.write_loop(node, lead, &record, &generator, deadline)
+                            let (workload, record, generator) = (&workload, &record, &generator);
+                            let work = move |lead: Lead<Subject<S>>| async move {
+                                let _running =
+                                    has_steady_clocks.then(|| workload.register(node, &lead));
+                                workload.write_loop(node, lead, record, generator, deadline).await;
                             };
                             strong.while_leading(work).await;
                             drop(done_tx);
@@ -85,6 +115,21 @@ impl LeaderTaskWorkload {
                 }
             });
         }
+    }
+
+    /// Registers a task that has just started, and looks for another that is still valid. A deposed
+    /// leader's `Lead` never becomes valid again, so an overlap can only begin here.
+    fn register<S: StateMachine>(&self, node: Host, lead: &Lead<Subject<S>>) -> RunningTask<'_> {
+        let others = self.lock().running.clone();
+        for (other, LeadCheck(is_valid)) in others {
+            if world::is_alive(other) && world::on(other, &*is_valid) && lead.check().is_ok() {
+                self.lock().overlap.get_or_insert((other, node));
+            }
+        }
+
+        let lead = lead.clone();
+        self.lock().running.insert(node, LeadCheck(Arc::new(move || lead.check().is_ok())));
+        RunningTask(self, node)
     }
 
     async fn write_loop<S: StateMachine>(
@@ -116,10 +161,17 @@ impl LeaderTaskWorkload {
     /// Checks the fencing tokens against the apply order. Returns the number of writes checked.
     ///
     /// # Errors
-    /// Fails if a task got a reused or stale token, or if a write was applied after one with a
-    /// higher token.
+    /// Fails if two tasks overlapped, if a task got a reused or stale token, or if a write was
+    /// applied after one with a higher token.
     pub(crate) fn check(&self, order: &[u64]) -> Result<u64, String> {
-        let FencingTokenLog { task_tokens, write_tokens } = &*self.lock();
+        let FencingTokenLog { task_tokens, write_tokens, overlap, .. } = &*self.lock();
+        if let Some((earlier, later)) = overlap {
+            return Err(format!(
+                "a leader task started on node {later} while `Lead::check` still succeeded on node \
+                 {earlier}"
+            ));
+        }
+
         let mut tokens = BTreeSet::new();
         let mut last_by_node = BTreeMap::new();
         for (node, token) in task_tokens {

@@ -6,6 +6,7 @@
 pub(crate) mod callers;
 pub(crate) mod change_feed;
 pub(crate) mod embedded_reads;
+pub(crate) mod key_replays;
 pub(crate) mod leader_tasks;
 pub(crate) mod stale_reads;
 pub(crate) mod waiters;

@@ -1,4 +1,4 @@
-//! A simulated disk that models crashes, failed fsyncs, exhausted space and bit rot.
+//! A simulated disk that models crashes, failed fsyncs, exhausted space, read errors and bit rot.
 //!
 //! [`SimDisk`] implements the library's [`Disk`] for one host, and outlives that host's processes.
 //! Its root directory holds snapshots and metadata, and a subdirectory holds the write-ahead log. A
@@ -12,7 +12,9 @@
 //! - A failed fsync persists an arbitrary subset of the dirty sectors, although reads still return
 //!   all of them ("fsyncgate"). A later fsync succeeds without rewriting the lost sectors.
 //! - Truncation is durable immediately.
-//! - After a power loss, every operation fails until [`boot`](SimDisk::boot) is called.
+//! - After a power loss, or a kill during an operation, every operation fails until
+//!   [`boot`](SimDisk::boot) is called.
+//! - A read error is `EIO`. It affects one read, or every read of one file.
 //! - Bit rot affects only fsynced data, so a node can tell it from a torn write.
 //!
 //! Operations take no simulated time. The simulated log and blocking tasks add the latency.
@@ -58,13 +60,24 @@ pub struct SimDisk {
 struct DiskState {
     fs: FsState,
     latency_factor: u32,
-    power_fails_after: Option<u32>,
+    /// What interrupts an operation, and how many others complete first.
+    interruption: Option<(Interruption, u32)>,
+    /// How many reads succeed before one fails.
+    read_fails_after: Option<u32>,
+    /// The inode number of a file whose reads all fail.
+    unreadable_file: Option<u64>,
     /// The injected bug, which suppresses one kind of error.
     bug: Option<InjectedDiskBug>,
     /// Whether an error was suppressed, so that data reported as durable may not be.
     error_suppressed: bool,
     /// The number of processes that have opened the log.
     generation: u64,
+}
+
+#[derive(Clone, Copy)]
+enum Interruption {
+    PowerLoss,
+    Kill,
 }
 
 /// An injected bug that hides disk errors from the log.
@@ -79,6 +92,9 @@ pub(crate) enum InjectedDiskBug {
 fn power_failure() -> io::Error {
     io::Error::other("the power failed")
 }
+
+/// What the operating system reports for a bad sector: `EIO`, or `ERROR_CRC` on Windows.
+const READ_ERROR: i32 = if cfg!(windows) { 23 } else { 5 };
 
 impl SimDisk {
     /// Creates an empty disk whose fsync latency is drawn from `sync`.
@@ -100,7 +116,7 @@ impl SimDisk {
         if state.fs.powered_off { Err(power_failure()) } else { Ok(state) }
     }
 
-    /// Runs one mutating operation. If a power failure is due, runs only the partial form of the
+    /// Runs one mutating operation. If an interruption is due, runs only the partial form of the
     /// operation and then kills the host.
     fn run_op<T>(
         &self,
@@ -108,19 +124,31 @@ impl SimDisk {
         complete: impl FnOnce(&mut FsState) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut state = self.lock_powered()?;
-        match state.power_fails_after {
+        let interruption = match &mut state.interruption {
             None => return complete(&mut state.fs),
-            Some(0) => {}
-            Some(remaining) => {
-                state.power_fails_after = Some(remaining - 1);
+            Some((interruption, 0)) => *interruption,
+            Some((_, remaining)) => {
+                *remaining -= 1;
                 return complete(&mut state.fs);
             }
-        }
+        };
+
         partial(&mut state.fs);
-        state.lose_power();
         drop(state);
-        world::trace("power", self.node, || format!("fails on node {}", self.node));
-        world::reach("power failed during a disk operation");
+        match interruption {
+            Interruption::PowerLoss => {
+                self.crash();
+                world::trace("power", self.node, || format!("fails on node {}", self.node));
+                world::reach("power failed during a disk operation");
+            }
+            Interruption::Kill => {
+                self.exit();
+                // The process runs on until its task yields, and must not reach the disk meanwhile.
+                self.lock().fs.powered_off = true;
+                world::trace("kill", self.node, || format!("hits node {}", self.node));
+                world::reach("a process was killed during a disk operation");
+            }
+        }
         world::kill(self.node);
         Err(power_failure())
     }
@@ -173,13 +201,31 @@ impl SimDisk {
     /// is opened. The log must drop the cache of its own files.
     pub fn exit(&self) {
         let mut state = self.lock();
-        state.power_fails_after = None;
+        state.interruption = None;
         state.fs.drop_cache("");
     }
 
     /// Schedules a power failure that interrupts the operation after the next `operations`.
     pub fn crash_after(&self, operations: u32) {
-        self.lock().power_fails_after = Some(operations);
+        self.lock().interruption = Some((Interruption::PowerLoss, operations));
+    }
+
+    /// Like [`crash_after`](Self::crash_after), but only kills the process.
+    pub(crate) fn kill_after(&self, operations: u32) {
+        self.lock().interruption = Some((Interruption::Kill, operations));
+    }
+
+    /// Makes the read after the next `reads` fail.
+    pub(crate) fn fail_read_after(&self, reads: u32) {
+        self.lock().read_fails_after = Some(reads);
+    }
+
+    /// Makes every read of the newest snapshot fail, if there is one.
+    pub(crate) fn make_snapshot_unreadable(&self) {
+        let mut state = self.lock();
+        let newest =
+            state.fs.names().filter(|name| parse_snapshot_name(name).is_some()).max().cloned();
+        state.unreadable_file = newest.and_then(|name| Some(state.fs.file(&name).ok()?.0));
     }
 
     /// Makes the next fsync fail, which may lose any of the file's dirty sectors.
@@ -216,15 +262,17 @@ impl SimDisk {
     pub fn heal(&self) {
         let mut state = self.lock();
         state.latency_factor = 1;
-        state.power_fails_after = None;
+        state.interruption = None;
+        state.read_fails_after = None;
+        state.unreadable_file = None;
         state.fs.fail_next_sync = false;
         state.fs.free_bytes = None;
     }
 
-    /// Whether an fsync failure is pending or disk space is limited.
+    /// Whether an fsync failure or a read error is pending, or disk space is limited.
     pub fn is_failing(&self) -> bool {
         let state = self.lock();
-        state.fs.fail_next_sync || state.fs.free_bytes.is_some()
+        state.fs.fail_next_sync || state.read_fails_after.is_some() || state.fs.free_bytes.is_some()
     }
 
     /// Returns the same disk, attached to another host.
@@ -306,7 +354,9 @@ impl DiskState {
         Self {
             fs,
             latency_factor: 1,
-            power_fails_after: None,
+            interruption: None,
+            read_fails_after: None,
+            unreadable_file: None,
             bug: None,
             error_suppressed: false,
             generation: 0,
@@ -314,8 +364,19 @@ impl DiskState {
     }
 
     fn lose_power(&mut self) {
-        self.power_fails_after = None;
+        self.interruption = None;
         self.fs.lose_power();
+    }
+
+    /// Counts a read of `file`, and returns its error if one is due.
+    fn check_read(&mut self, file: u64) -> io::Result<()> {
+        let is_due = self.read_fails_after == Some(0);
+        self.read_fails_after = self.read_fails_after.and_then(|reads| reads.checked_sub(1));
+        if is_due || self.unreadable_file == Some(file) {
+            world::reach("a read failed");
+            return Err(io::Error::from_raw_os_error(READ_ERROR));
+        }
+        Ok(())
     }
 }
 
@@ -351,17 +412,22 @@ impl DiskFile for SimFile {
 }
 
 /// Reads a copy of the file that was taken when it was opened.
-struct SimReader(Cursor<Vec<u8>>);
+struct SimReader {
+    disk: SimDisk,
+    file: u64,
+    copy: Cursor<Vec<u8>>,
+}
 
 impl Read for SimReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer)
+        self.disk.lock().check_read(self.file)?;
+        self.copy.read(buffer)
     }
 }
 
 impl Seek for SimReader {
     fn seek(&mut self, to: io::SeekFrom) -> io::Result<u64> {
-        self.0.seek(to)
+        self.copy.seek(to)
     }
 }
 
@@ -378,8 +444,10 @@ impl Disk for SimDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskReader>> {
-        let bytes = self.lock_powered()?.fs.file(name)?.1.bytes.clone();
-        Ok(Box::new(SimReader(Cursor::new(bytes))))
+        let mut state = self.lock_powered()?;
+        let (file, content) = state.fs.file(name)?;
+        let copy = Cursor::new(content.bytes.clone());
+        Ok(Box::new(SimReader { disk: self.clone(), file, copy }))
     }
 
     fn open_in_place(&self, name: &str) -> io::Result<Option<Arc<dyn RandomAccessFile>>> {
