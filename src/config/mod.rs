@@ -124,7 +124,7 @@ pub struct Config {
     /// is evicted, unless it is younger than [`keys_time`](Self::keys_time). Default: 100,000.
     ///
     /// A retry is deduplicated only while its key is retained. Each entry stores the key and the
-    /// response, plus about 130 bytes of overhead.
+    /// response, plus about 400 bytes of overhead.
     pub keys_max: u64,
 
     /// The minimum retention time of an idempotency key, regardless of
