@@ -182,7 +182,7 @@ fn find_cycle_of_class(
         };
 
         let length = |path: &[Edge]| path.iter().filter(|(.., label)| *label != LINK).count();
-        if rule == CycleRule::Atomic && length(&path) > 1 {
+        if cycle == Cycle::Single && rule == CycleRule::Atomic && length(&path) > 1 {
             continue;
         }
         path.insert(0, *edge);

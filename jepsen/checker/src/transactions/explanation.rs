@@ -263,7 +263,11 @@ fn explain_edge(
         let key = history.format_key(a.key);
         let [seen, written] = [a, b].map(|op| history.value(op.value));
         match label {
-            WR if a.kind.is_write() && !b.kind.is_write() && a.value == b.value => {
+            WR if a.kind.is_write()
+                && !b.kind.is_write()
+                && a.value == b.value
+                && (!is_list || b.length > 0) =>
+            {
                 Some(format!("{other} read {seen} from {key}, which {one} wrote"))
             }
             RW if !a.kind.is_write()

@@ -1,12 +1,14 @@
 //! Parses transactions into a compact history.
 //!
 //! Storing every list read would take quadratic space. Each read is instead compared with the key's
-//! longest read so far, and only its length and last element are kept. Anomalies within a single
-//! transaction are detected here too.
+//! longest read so far, and only its length and last element are kept, unless the two disagree.
+//! Anomalies within a single transaction are detected here too.
 //!
 //! Only the reads of `ok` transactions are used, because an aborted transaction may have read
 //! anything. Each value must be written to a key at most once. Otherwise the checker cannot tell
 //! which write a read observed, and the verdict is unknown.
+
+use std::collections::BTreeMap;
 
 use super::level::Fault;
 use crate::collection::Map;
@@ -92,7 +94,7 @@ pub(super) struct DirectAnomaly {
     pub(super) template: String,
 }
 
-/// The longest read of a list.
+/// The longest of several reads of a list, which are all prefixes of it.
 #[derive(Clone, Debug)]
 pub(super) struct LongestRead {
     pub(super) elements: Vec<Datum>,
@@ -117,9 +119,11 @@ pub(super) struct TxnHistory {
     pub(super) keys: Vec<Datum>,
     pub(super) writers: Map<(u32, Datum), ValueWriter>,
     pub(super) longest_reads: Vec<LongestRead>,
-    /// The elements that a read returned after diverging from the longest read. Maps each key and
-    /// element to its first such reader.
-    pub(super) divergent: Map<(u32, Datum), u32>,
+    /// For each key, the reads that disagree with its longest read.
+    pub(super) forks: BTreeMap<u32, Vec<LongestRead>>,
+    /// The first reads of a list that follow the transaction's own append to it, as `(transaction,
+    /// key, length)`. They add no dependency, but show which transactions were visible.
+    pub(super) reads_after_append: Vec<(u32, u32, u32)>,
     pub(super) anomalies: Vec<DirectAnomaly>,
     /// The reason why the history cannot be checked, if there is one.
     pub(super) uncheckable: Option<String>,
@@ -136,7 +140,8 @@ impl TxnHistory {
             keys: Vec::new(),
             writers: Map::default(),
             longest_reads: Vec::new(),
-            divergent: Map::default(),
+            forks: BTreeMap::new(),
+            reads_after_append: Vec::new(),
             anomalies: Vec::new(),
             uncheckable: None,
         }
@@ -370,12 +375,14 @@ impl TxnHistory {
         }
 
         let is_first = access.read.is_none() && access.last_written.is_none();
+        let length = u32::try_from(list.len()).unwrap_or(NO_INDEX);
         if is_first || !is_consistent {
             let kind =
                 if is_first { AccessKind::ExternalRead } else { AccessKind::InconsistentRead };
             let value = list.last().copied().unwrap_or(Datum::NIL);
-            let length = u32::try_from(list.len()).unwrap_or(NO_INDEX);
             self.ops.push(MicroOp { key, kind, length, value });
+        } else if access.read.is_none() {
+            self.reads_after_append.push((txn_id, key, length));
         }
 
         self.merge_into_longest(txn_id, key, &list);
@@ -401,14 +408,31 @@ impl TxnHistory {
                 index + 1
             );
             self.report(Fault::IncompatibleOrder, vec![reader, txn_id], text);
-            // Later checks scan only the longest read, so keep the divergent elements for them.
-            for element in &list[index..] {
-                self.divergent.entry((key_id, *element)).or_insert(txn_id);
-            }
+            self.add_fork(txn_id, key_id, list);
         } else if list.len() > common {
             longest.elements.extend_from_slice(&list[common..]);
             longest.reader = txn_id;
         }
+    }
+
+    /// Keeps a read that disagrees with the longest one. Successive reads of one fork are merged,
+    /// so that a list that forks early does not take quadratic space.
+    fn add_fork(&mut self, reader: u32, key: u32, list: &[Datum]) {
+        let forks = self.forks.entry(key).or_default();
+        if forks.last().is_some_and(|last| last.elements.starts_with(list)) {
+            return;
+        }
+        forks.pop_if(|last| list.starts_with(&last.elements));
+        forks.push(LongestRead { elements: list.to_vec(), reader });
+    }
+
+    /// Iterates over the key, element and reader of every element of the [`forks`](Self::forks).
+    pub(super) fn forked_elements(&self) -> impl Iterator<Item = (u32, Datum, u32)> {
+        self.forks.iter().flat_map(|(key, forks)| {
+            forks
+                .iter()
+                .flat_map(|fork| fork.elements.iter().map(|element| (*key, *element, fork.reader)))
+        })
     }
 }
 

@@ -21,6 +21,7 @@ use crate::plural::counted;
 /// allow such reads.
 pub(super) fn analyse(history: &mut TxnHistory) -> (EdgeList, Vec<bool>, Vec<Edge>) {
     assign_positions(history);
+    report_forked_elements(history);
     let committed = infer_committed(history);
     report_anomalies(history, &committed);
     report_reordered_appends(history, &committed);
@@ -100,36 +101,43 @@ fn assign_positions(history: &mut TxnHistory) {
         let key_id = u32::try_from(key).unwrap_or(NO_INDEX);
         let list = std::mem::take(&mut history.longest_reads[key]);
         for (position, element) in (0..).zip(&list.elements) {
-            let shown = history.value(*element);
-            let key_name = history.format_key(key_id);
             match history.writers.get_mut(&(key_id, *element)) {
                 Some(writer) if writer.position == NO_INDEX => writer.position = position,
-                Some(writer) => {
-                    let writer = writer.txn;
-                    let text = format!(
-                        "{{0}} read {shown} twice in {key_name}, but {{1}} appended it only once"
-                    );
-                    history.report(Fault::DuplicateElements, vec![list.reader, writer], text);
-                }
-                None => {
-                    let text =
-                        format!("{{0}} read {shown} in {key_name}, but no transaction appended it");
-                    history.report(Fault::GarbageRead, vec![list.reader], text);
-                }
+                _ => report_extra_element(history, key_id, *element, list.reader),
             }
         }
         history.longest_reads[key] = list;
     }
+}
 
-    let divergent: Vec<(u32, Datum, u32)> = history
-        .divergent
-        .iter()
-        .map(|((key, element), reader)| (*key, *element, *reader))
-        .collect();
-    for (key, element, reader) in divergent {
-        if !history.writers.contains_key(&(key, element)) {
-            let shown = history.value(element);
-            let key_name = history.format_key(key);
+/// Reports duplicate and garbage elements in the reads that disagree with the longest one.
+fn report_forked_elements(history: &mut TxnHistory) {
+    let forks = std::mem::take(&mut history.forks);
+    for (key, forks) in &forks {
+        for fork in forks {
+            let mut seen: Map<Datum, ()> = Map::default();
+            for element in &fork.elements {
+                let is_repeated = seen.insert(*element, ()).is_some();
+                if is_repeated || !history.writers.contains_key(&(*key, *element)) {
+                    report_extra_element(history, *key, *element, fork.reader);
+                }
+            }
+        }
+    }
+    history.forks = forks;
+}
+
+/// Reports that `reader` saw `element` more often than it was appended.
+fn report_extra_element(history: &mut TxnHistory, key: u32, element: Datum, reader: u32) {
+    let shown = history.value(element);
+    let key_name = history.format_key(key);
+    match history.writers.get(&(key, element)) {
+        Some(writer) => {
+            let text =
+                format!("{{0}} read {shown} twice in {key_name}, but {{1}} appended it only once");
+            history.report(Fault::DuplicateElements, vec![reader, writer.txn], text);
+        }
+        None => {
             let text = format!("{{0}} read {shown} in {key_name}, but no transaction appended it");
             history.report(Fault::GarbageRead, vec![reader], text);
         }
@@ -141,9 +149,10 @@ fn assign_positions(history: &mut TxnHistory) {
 fn infer_committed(history: &TxnHistory) -> Vec<bool> {
     let mut committed: Vec<bool> =
         history.txns.iter().map(|txn| txn.outcome == Outcome::Ok).collect();
-    let divergent = history.divergent.keys().filter_map(|element| history.writers.get(element));
+    let forked = history.forked_elements();
+    let forked = forked.filter_map(|(key, element, _)| history.writers.get(&(key, element)));
     let placed = history.writers.values().filter(|writer| writer.position != NO_INDEX);
-    for writer in placed.chain(divergent) {
+    for writer in placed.chain(forked) {
         let crashed = history.txns[writer.txn as usize].outcome == Outcome::Info;
         committed[writer.txn as usize] |= crashed;
     }
@@ -241,14 +250,14 @@ fn report_anomalies(history: &mut TxnHistory, committed: &[bool]) {
         }
     }
 
-    for ((key, element), reader) in &history.divergent {
-        let Some(writer) = history.writers.get(&(*key, *element)) else { continue };
+    for (key, element, reader) in history.forked_elements() {
+        let Some(writer) = history.writers.get(&(key, element)) else { continue };
         if failed(writer.txn) {
-            let value = history.value(*element);
-            let key_name = history.format_key(*key);
+            let value = history.value(element);
+            let key_name = history.format_key(key);
             let text =
                 format!("{{0}} read {value} in {key_name}, which {{1}} appended before aborting");
-            found.push((Fault::G1a, vec![*reader, writer.txn], text));
+            found.push((Fault::G1a, vec![reader, writer.txn], text));
         }
     }
 

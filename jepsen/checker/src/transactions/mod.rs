@@ -21,6 +21,7 @@
 
 mod causal;
 mod cycles;
+mod dirty_writes;
 mod edges;
 mod explanation;
 mod graph;
@@ -37,7 +38,7 @@ use crate::history::{Clock, Operation, Outcome};
 use crate::{Explanation, OpError, Verdict};
 
 use self::causal::VisibilityResult;
-use self::cycles::{DependencyCycle, find_cycles};
+use self::cycles::{DependencyCycle, StepLimitReached, find_cycles};
 use self::edges::{EdgeList, WR};
 pub use self::explanation::{CycleExplanation, StepExplanation};
 use self::graph::{Edge, Graph};
@@ -213,6 +214,10 @@ impl TxnAnalysis {
     /// Builds the graph for `level` and looks for anomalies. If there are none, tries to prove that
     /// the level holds.
     fn check_level(&self, history: &mut TxnHistory, level: &Level) -> LevelResult {
+        if history.workload == Workload::ListAppend && level.cycles == Cycle::G0 {
+            return check_dirty_writes(history, level);
+        }
+
         let anomaly_count = history.anomalies.len();
         // If the level allows internally inconsistent reads, they create dependencies like any
         // other read.
@@ -249,16 +254,10 @@ impl TxnAnalysis {
 
         let graph = Graph::new(edges.node_count as usize, &edges.edges);
         let (cycles, is_conclusive) = find_cycles(&graph, level);
-        let mut anomalies: Vec<Anomaly> = Vec::new();
-        for direct in history.anomalies.iter().filter(|direct| level.forbids(direct.fault)) {
-            anomalies.push(Anomaly::Fault(direct.fault));
-        }
-        anomalies.extend(cycles.iter().map(|found| found.anomaly));
+        let mut anomalies = forbidden_anomalies(history, level, &cycles);
         // Anomalies derived from this level's assumptions must not leak into other levels.
         let direct = history.anomalies.clone();
         history.anomalies.truncate(anomaly_count);
-        anomalies.sort_unstable();
-        anomalies.dedup();
 
         let mut unknown = None;
         let mut unorderable = None;
@@ -267,11 +266,17 @@ impl TxnAnalysis {
                 VisibilityResult::Holds => {}
                 VisibilityResult::Violated(txns) => {
                     anomalies.push(Anomaly::Cycle(Cycle::Single, Order::None));
-                    unorderable = Some((
-                        txns,
-                        "the last of these transactions observed the first, but also read a \
-                         value that the first had overwritten",
-                    ));
+                    let text = match history.workload {
+                        Workload::ListAppend => {
+                            "the last of these transactions observed the first, but missed one of \
+                             its appends"
+                        }
+                        Workload::RwRegister => {
+                            "the last of these transactions observed the first, but also read a \
+                             value that the first had overwritten"
+                        }
+                    };
+                    unorderable = Some((txns, text));
                 }
                 VisibilityResult::TooLarge => {
                     unknown = Some(
@@ -380,6 +385,35 @@ impl TxnAnalysis {
             order => order,
         }
     }
+}
+
+/// Checks lists at a level that allows aborted reads.
+fn check_dirty_writes(history: &TxnHistory, level: &Level) -> LevelResult {
+    let (cycles, unknown) = match dirty_writes::find(history, level) {
+        Ok(cycles) => (cycles, None),
+        Err(StepLimitReached) => {
+            let why = "the reads disagree on the order of too many lists to rule out a dirty \
+                       write. Check `read-committed` to see where they disagree";
+            (Vec::new(), Some(why.to_owned()))
+        }
+    };
+    let anomalies = forbidden_anomalies(history, level, &cycles);
+    LevelResult { anomalies, cycles, direct: history.anomalies.clone(), unorderable: None, unknown }
+}
+
+/// Returns the distinct anomalies of `cycles`, and those of `history` that `level` forbids.
+fn forbidden_anomalies(
+    history: &TxnHistory,
+    level: &Level,
+    cycles: &[DependencyCycle],
+) -> Vec<Anomaly> {
+    let faults = history.anomalies.iter().map(|direct| direct.fault);
+    let faults = faults.filter(|fault| level.forbids(*fault)).map(Anomaly::Fault);
+    let mut anomalies: Vec<Anomaly> =
+        faults.chain(cycles.iter().map(|found| found.anomaly)).collect();
+    anomalies.sort_unstable();
+    anomalies.dedup();
+    anomalies
 }
 
 impl LevelResult {
