@@ -28,6 +28,10 @@ use crate::collection::{Map, sort_by_u64_key};
 const BASE_ROUNDS: usize = 64;
 /// One extra round is allowed per this many ticks with ties.
 const TICKS_PER_EXTRA_ROUND: usize = 16;
+/// Up to [`CHEAP_ROUNDS_FACTOR`] times as many rounds are allowed, as long as they visit no more
+/// than this many calls in total. The order within drains can take that many to satisfy.
+const CHEAP_CALLS_MAX: usize = 10_000_000;
+const CHEAP_ROUNDS_FACTOR: usize = 4;
 
 /// The invocation and return times of a call.
 type TimeSpan = (u64, u64);
@@ -56,7 +60,8 @@ pub(super) fn decide(
 
     let spans = calls.iter().map(|call| (call.invoked, call.returned)).collect();
     let mut ticks = TiedTicks::new(spans, tie_predecessors);
-    for _ in 0..BASE_ROUNDS + ticks.ties.len() / TICKS_PER_EXTRA_ROUND {
+    let rounds = BASE_ROUNDS + ticks.ties.len() / TICKS_PER_EXTRA_ROUND;
+    for _ in 0..(CHEAP_CALLS_MAX / calls.len()).clamp(rounds, CHEAP_ROUNDS_FACTOR * rounds) {
         budget.check_deadline().ok()?;
         let spans = ticks.refined_spans(&ticks.sequences);
         match run(&spans)? {

@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 
 use rand::RngExt;
 use rand::rngs::StdRng;
-use sixbells_checker::datum::Datum;
-use sixbells_checker::history::{Outcome, Value};
+use sixbells_checker::datum::{Datum, Dictionary};
+use sixbells_checker::history::{Operation, Outcome, Value};
 use sixbells_checker::linearizable::{Decision, NEVER};
 use sixbells_checker::model::{Action, HistoryModel, Model, Queue, QueueInput, QueueOutput};
 
@@ -87,6 +87,75 @@ fn queue_case(rng: &mut StdRng) -> TestCase<Queue> {
 fn queue_procedure_matches_oracle() {
     let tally = compare_with_oracle(queue_case);
     println!("queue: {tally:?}");
+    tally.assert_balanced();
+}
+
+/// Generates a history in which up to two drains take the place of some dequeues.
+fn drain_case(rng: &mut StdRng) -> TestCase<Queue> {
+    let shape = Shape { calls: rng.random_range(3..=7), ..Shape::small(rng) };
+    let mut calls = valid_history(rng, shape, 0.55);
+    if rng.random_bool(0.3) {
+        mutate(rng, &mut calls);
+    }
+
+    let value = |element| Dictionary::default().value(element);
+    let mut operations: Vec<Operation> = Vec::new();
+    let mut drains: [Option<usize>; 2] = [None; 2];
+    for call in calls {
+        let (f, value) = match (call.input, call.output) {
+            (QueueInput::Enqueue(element), _) => ("enqueue", value(element)),
+            (_, Some(QueueOutput::Element(element))) => ("dequeue", value(element)),
+            _ => ("dequeue", Value::Nil),
+        };
+        let mut operation = Operation {
+            index: operations.len(),
+            process: operations.len() as u64,
+            f: f.into(),
+            input: if f == "enqueue" { value.clone() } else { Value::Nil },
+            value,
+            invoked: call.invoked,
+            returned: call.completed().then_some(call.returned),
+            outcome: if call.completed() { Outcome::Ok } else { Outcome::Info },
+            log_index: None,
+            details: None,
+        };
+
+        if f == "dequeue"
+            && call.completed()
+            && operation.value != Value::Nil
+            && rng.random_bool(0.8)
+        {
+            let index = *drains[rng.random_range(0..2)].get_or_insert(operations.len());
+            let element = std::mem::replace(&mut operation.value, Value::Vector(Vec::new()));
+            if index == operations.len() {
+                operations.push(Operation { f: "drain".into(), ..operation });
+            }
+            let drain = &mut operations[index];
+            drain.invoked = drain.invoked.min(call.invoked);
+            drain.returned = drain.returned.max(Some(call.returned + rng.random_range(0..8)));
+            let Value::Vector(elements) = &mut drain.value else { unreachable!() };
+            elements.insert(if rng.random_bool(0.3) { 0 } else { elements.len() }, element);
+        } else {
+            operations.push(operation);
+        }
+    }
+
+    operations.sort_by_key(|operation| operation.invoked);
+    let mut model = Queue::new();
+    let operations = Queue::expand_drains(&operations, false).expect("drains return lists");
+    let (calls, _) = model.calls(&operations).expect("queue operations");
+    let calls = calls.into_iter().map(|call| {
+        let returned = call.returned.unwrap_or(NEVER);
+        TestCall { input: call.input, output: call.output, invoked: call.invoked, returned }
+    });
+    TestCase { model, calls: calls.collect(), must_decide: true }
+}
+
+#[test]
+#[ignore = "slow: run by .ci/run"]
+fn queue_procedure_matches_oracle_with_drains() {
+    let tally = compare_with_oracle(drain_case);
+    println!("drains: {tally:?}");
     tally.assert_balanced();
 }
 

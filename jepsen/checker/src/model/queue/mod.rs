@@ -10,14 +10,17 @@
 //! concurrency and crashes.
 
 mod drain;
+mod drain_order;
 mod persistent;
 mod violations;
 mod witness;
 
+use self::drain::DrainStep;
 use super::{Action, HistoryModel, Model, Read, Words};
+use crate::collection::Map;
 use crate::datum::{Datum, Dictionary};
 use crate::history::{Outcome, Value};
-use crate::linearizable::{Decision, Object};
+use crate::linearizable::{Decision, Object, ObjectCall};
 
 pub use persistent::Line;
 
@@ -31,6 +34,9 @@ const SHOWN_MAX: usize = 8;
 #[derive(Clone, Debug, Default)]
 pub struct Queue {
     dictionary: Dictionary,
+    /// The step and result of each dequeue of an overlapped drain. [`QueueOutput`] has no room for
+    /// the step, so such a dequeue returns a placeholder element, which is its key in this map.
+    drain_steps: Map<Datum, (DrainStep, QueueOutput)>,
 }
 
 /// An operation on a [`Queue`].
@@ -60,6 +66,33 @@ impl Queue {
     fn format_element(&self, element: Datum) -> String {
         self.dictionary.value(element).to_string()
     }
+
+    /// Returns the drain step that `output` stands for, if any, and the real result.
+    fn resolve<'a>(
+        &'a self,
+        output: Option<&'a QueueOutput>,
+    ) -> (Option<DrainStep>, Option<&'a QueueOutput>) {
+        if let Some(QueueOutput::Element(element)) = output
+            && let Some((step, result)) = self.drain_steps.get(element)
+        {
+            return (Some(*step), Some(result));
+        }
+        (None, output)
+    }
+
+    fn parse_dequeue_result(&mut self, action: &Action<'_>) -> QueueOutput {
+        let value = action.value.untagged();
+        let result = if is_empty_marker(value) {
+            QueueOutput::Empty
+        } else {
+            QueueOutput::Element(self.dictionary.datum(value))
+        };
+
+        let Some(step) = DrainStep::from_argument(action.input) else { return result };
+        let placeholder = self.dictionary.datum(&step.with_result(value));
+        self.drain_steps.insert(placeholder, (step, result));
+        QueueOutput::Element(placeholder)
+    }
 }
 
 /// Whether a dequeue result denotes an empty queue.
@@ -86,22 +119,38 @@ impl Model for Queue {
     }
 
     fn step(&self, state: &Line, input: &QueueInput, output: Option<&QueueOutput>) -> Option<Line> {
-        match (input, output) {
-            (QueueInput::Enqueue(element), _) => Some(state.with(*element)),
-            (QueueInput::Dequeue, None) => Some(state.without_first()),
+        let (step, output) = self.resolve(output);
+        let mut next = match (input, output) {
+            (QueueInput::Enqueue(element), _) => state.with(*element),
+            (QueueInput::Dequeue, None) => {
+                let mut next = state.without_first();
+                next.drains.may_skip = !self.drain_steps.is_empty();
+                next
+            }
             (QueueInput::Dequeue, Some(QueueOutput::Empty)) => {
-                (state.len() == 0).then(|| state.clone())
+                (state.len() == 0).then(|| state.clone())?
             }
             (QueueInput::Dequeue, Some(QueueOutput::Element(element))) => {
-                (state.first() == Some(*element)).then(|| state.without_first())
+                (state.first() == Some(*element)).then(|| state.without_first())?
             }
+        };
+        if let Some(step) = step {
+            next.drains = state.drains.after(step)?;
         }
+        Some(next)
     }
 
     fn key(&self, _input: &QueueInput) {}
 
     fn decide(&self, object: &Object<'_, QueueInput, QueueOutput>) -> Option<Decision> {
-        violations::decide(object)
+        let mut calls = Vec::with_capacity(object.calls.len());
+        let mut steps = Vec::new();
+        for (index, call) in (0..).zip(&object.calls) {
+            let (step, output) = self.resolve(call.output);
+            calls.push(ObjectCall { output, ..*call });
+            steps.extend(step.map(|step| (step, index)));
+        }
+        violations::decide(&Object { calls }, steps)
     }
 
     fn state_bytes(&self, state: &Line) -> usize {
@@ -119,7 +168,7 @@ impl Model for Queue {
     }
 
     fn words(&self, input: &QueueInput, output: Option<&QueueOutput>) -> Words {
-        let (verb, noun) = match (input, output) {
+        let (verb, noun) = match (input, self.resolve(output).1) {
             (QueueInput::Enqueue(element), _) => {
                 let element = self.format_element(*element);
                 (format!("enqueued {element}"), format!("enqueue of {element}"))
@@ -153,14 +202,8 @@ impl HistoryModel for Queue {
                 Ok((QueueInput::Enqueue(self.dictionary.datum(element)), None))
             }
             "dequeue" | "deq" | "poll" | "pop" | "take" | "receive" => {
-                let value = action.value.untagged();
-                let output = (action.outcome == Outcome::Ok).then(|| {
-                    if is_empty_marker(value) {
-                        QueueOutput::Empty
-                    } else {
-                        QueueOutput::Element(self.dictionary.datum(value))
-                    }
-                });
+                let output =
+                    (action.outcome == Outcome::Ok).then(|| self.parse_dequeue_result(action));
                 Ok((QueueInput::Dequeue, output))
             }
             "drain" => {

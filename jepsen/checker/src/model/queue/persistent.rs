@@ -3,13 +3,14 @@
 //! Every step of the model creates a new state, so it must not copy all the elements. They are
 //! stored in shared chunks, and an update copies only the chunk list and at most one chunk.
 //!
-//! Every chunk has at least one element that is still queued. Equality and hashing depend only on
-//! the queued elements, not on chunk boundaries.
+//! Every chunk has at least one element that is still queued. Equality and hashing do not depend on
+//! chunk boundaries.
 
 use std::hash::{Hash, Hasher};
 use std::mem::take;
 use std::sync::Arc;
 
+use super::drain::DrainProgress;
 use crate::datum::Datum;
 use crate::linearizable::ALLOCATION_BYTES;
 
@@ -27,6 +28,7 @@ pub struct Line {
     /// The number of elements already removed from the first chunk.
     gone: usize,
     len: usize,
+    pub(super) drains: DrainProgress,
 }
 
 impl Line {
@@ -41,7 +43,7 @@ impl Line {
             size_of::<Vec<Datum>>() + last.capacity() * size_of::<Datum>() + 3 * ALLOCATION_BYTES
         });
         let list = self.chunks.capacity() * size_of::<Arc<Vec<Datum>>>() + ALLOCATION_BYTES;
-        size_of::<Self>() + list + chunk
+        size_of::<Self>() + list + chunk + self.drains.bytes()
     }
 
     /// Returns the element at the front.
@@ -91,7 +93,7 @@ impl Line {
 
 impl PartialEq for Line {
     fn eq(&self, other: &Self) -> bool {
-        self.len == other.len && self.iter().eq(other.iter())
+        self.len == other.len && self.drains == other.drains && self.iter().eq(other.iter())
     }
 }
 
@@ -100,6 +102,7 @@ impl Eq for Line {}
 impl Hash for Line {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         self.len.hash(hasher);
+        self.drains.hash(hasher);
         let ends = self.iter().take(HASHED_PER_END).chain(self.iter().rev().take(HASHED_PER_END));
         ends.for_each(|element| element.hash(hasher));
     }

@@ -16,6 +16,9 @@
 //! `O(n log n)`. A counterexample has one to four calls, unless it has to count crashed dequeues,
 //! or several successive elements kept the queue from being empty.
 //!
+//! Overlapped drains also order dequeues that are concurrent in time. [`super::drain_order`] checks
+//! that last, and then constructs the linearization.
+//!
 //! # Crashed calls
 //!
 //! A crashed enqueue is included only if a completed dequeue returned its element. Otherwise it can
@@ -35,11 +38,16 @@
 //! The pairing does not depend on the choice of `p`, so it reduces the problem to a history without
 //! crashed calls.
 
+use super::drain::DrainStep;
 use super::witness::{self, CRASHED_RETURN, NEVER_DEQUEUED, QueueElement};
-use super::{QueueInput, QueueOutput};
+use super::{QueueInput, QueueOutput, drain_order};
 use crate::collection::sort_by_u64_key;
 use crate::datum::Datum;
 use crate::linearizable::{Contradiction, Decision, Object, Piece};
+
+const OUT_OF_DRAIN_ORDER: &str = " as part of a drain, but the drain cannot have dequeued its \
+    elements in the order that it lists them, and then found the queue empty: an element was lost \
+    or overtaken";
 
 /// The calls of a queue, grouped by kind.
 struct QueueCalls<'a, 'b> {
@@ -56,13 +64,20 @@ struct QueueCalls<'a, 'b> {
     unmatched: Vec<u32>,
 }
 
-/// Checks a queue. Returns `None` if the algorithm does not apply.
-pub(super) fn decide(object: &Object<'_, QueueInput, QueueOutput>) -> Option<Decision> {
+/// Checks a queue. `steps` lists the dequeues of overlapped drains. Returns `None` if the algorithm
+/// does not apply.
+pub(super) fn decide(
+    object: &Object<'_, QueueInput, QueueOutput>,
+    steps: Vec<(DrainStep, u32)>,
+) -> Option<Decision> {
     let mut calls = QueueCalls::new(object)?;
     let decision = calls.match_elements().and_then(|elements| {
         calls.check_fifo(&elements)?;
         let points = calls.empty_points(&elements)?;
-        Ok(witness::linearize(elements, points))
+        if steps.is_empty() {
+            return Ok(witness::linearize(elements, points));
+        }
+        calls.linearize_drains(elements, steps)
     });
     Some(match decision {
         Ok(order) => Decision::Order(order),
@@ -162,6 +177,38 @@ impl<'a, 'b> QueueCalls<'a, 'b> {
             dequeued: (dequeue_start.max(invoked), dequeue_end),
             unmatched,
         }
+    }
+
+    fn linearize_drains(
+        &self,
+        mut elements: Vec<QueueElement>,
+        steps: Vec<(DrainStep, u32)>,
+    ) -> Result<Vec<u32>, Contradiction> {
+        let mut is_step = vec![false; self.object.calls.len()];
+        steps.iter().for_each(|(_, call)| is_step[*call as usize] = true);
+        for call in &self.empty_dequeues {
+            let interval = (self.invoked(*call), self.returned(*call));
+            elements.push(self.element(*call, Some(*call), interval, None));
+        }
+
+        drain_order::linearize(&elements, steps).map_err(|culprits| {
+            let mut calls = Vec::new();
+            for element in culprits {
+                calls.push(element.enqueue);
+                calls.extend(element.dequeue);
+                if element.unmatched.is_some() {
+                    self.explain_unmatched(&element, &mut calls);
+                }
+            }
+            calls.sort_unstable();
+            calls.dedup();
+
+            let mut argument = Vec::new();
+            if let Some(step) = calls.iter().rfind(|call| is_step[**call as usize]) {
+                argument.extend([Piece::Subject(*step), OUT_OF_DRAIN_ORDER.into()]);
+            }
+            Contradiction { calls, argument }
+        })
     }
 
     /// Checks rule 3. Compares each element's dequeue with the earliest dequeue return among the

@@ -146,7 +146,7 @@ fn time_sum(element: &QueueElement) -> u64 {
 }
 
 /// Interleaves the enqueues and dequeues of the sorted elements, each as early as possible.
-fn interleave(sorted: &[QueueElement], order: &mut Vec<u32>) {
+pub(super) fn interleave(sorted: &[QueueElement], order: &mut Vec<u32>) {
     let mut enqueued = 0;
     let enqueues = sorted.iter().map(|element| {
         enqueued = element.enqueued.0.max(enqueued);
