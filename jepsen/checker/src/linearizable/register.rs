@@ -9,6 +9,7 @@
 //! Every linearization is verified by replay.
 
 use std::collections::BTreeMap;
+use std::iter::successors;
 
 use super::frontier::SearchResult;
 use super::machine::{self, ClassifiedCalls, Machine, collect_map, to_u32};
@@ -61,9 +62,12 @@ pub(super) fn decide_repeated(
     let kept = relevant_ops(ops);
     let kept_ops: Vec<RegisterOp> = kept.iter().map(|index| ops[*index as usize]).collect();
     let position = |index: &u32| kept.binary_search(index).ok().map(to_u32);
+    // A dropped call, such as a read of an unknown value, still orders its neighbours.
+    let kept_predecessor =
+        |first| successors(Some(first), |call| tie_predecessors.get(*call)).find_map(position);
     let pairs = tie_predecessors
         .iter()
-        .filter_map(|(second, first)| Some((position(second)?, position(first)?)));
+        .filter_map(|(second, first)| Some((position(second)?, kept_predecessor(first)?)));
     let tie_predecessors = collect_map(pairs);
 
     let ClassifiedCalls { effects, calls } = machine::classify_register_ops(&kept_ops, initial);
