@@ -1,59 +1,87 @@
-//! Chooses between string and register semantics for `--model kv`.
+//! Chooses the semantics of `--model kv` from what the history contains.
 //!
 //! A history with appends uses strings, as in MIT's 6.5840 labs and Porcupine's examples. Any other
 //! history uses registers, which are faster to check and support `--follow`.
+//!
+//! A missing key may read as `""` or nil. But a history that both writes `""` and reads nil tells
+//! the two apart, and then only nil means that the key is missing.
 
-use super::offline::{ModelConfig, ModelName};
+use super::existence::Existence;
+use super::offline::{ModelConfig, ModelVisitor};
 use crate::OpError;
 use crate::history::{Operation, Outcome, Value};
-use crate::model::{Action, Keyed, Text};
+use crate::model::{Action, KeyValue, Keyed, Register, Text};
 
-/// Returns the string model if the history has appends. Otherwise, sets the initial register value
-/// in `config` to `""` if the history appears to return that for a missing key.
+/// How a history uses `""` and nil.
+#[derive(Default)]
+struct EmptyValues {
+    writes_empty: bool,
+    reads_empty: bool,
+    reads_nil: bool,
+    has_put_if_absent: bool,
+}
+
+impl EmptyValues {
+    fn of(config: &ModelConfig, operations: &[Operation]) -> Self {
+        let is_empty =
+            |value: &Value| matches!(value.untagged(), Value::Text(text) if text.is_empty());
+        let mut found = Self::default();
+        for operation in operations {
+            let action = config.action(operation);
+            match (action.f, action.input.as_pair()) {
+                ("get" | "read" | "r", _) if action.outcome == Outcome::Ok => {
+                    found.reads_empty |= is_empty(action.value);
+                    found.reads_nil |= *action.value == Value::Nil && !config.nil_unknown;
+                }
+                ("put" | "write" | "w" | "append", _) => {
+                    found.writes_empty |= is_empty(action.input);
+                }
+                ("cas", Some((expected, new))) => {
+                    found.writes_empty |= is_empty(new);
+                    found.has_put_if_absent |= *expected == Value::Nil;
+                }
+                _ => {}
+            }
+        }
+        found
+    }
+}
+
+/// Passes the model for `operations` to `visitor`.
 ///
 /// # Errors
-/// Fails if the string model is needed, but register-only options were given.
-pub(super) fn select_string_model(
-    config: &mut ModelConfig,
+/// Fails if the history has appends, but register-only options were given.
+pub(super) fn with_model<V: ModelVisitor>(
+    mut config: ModelConfig,
     operations: &[Operation],
-) -> Result<Option<Keyed<Text>>, OpError> {
-    if config.name != ModelName::Kv {
-        return Ok(None);
-    }
+    visitor: V,
+) -> Result<V::Result, OpError> {
+    let values = EmptyValues::of(&config, operations);
+    let tells_apart = values.writes_empty && values.reads_nil;
 
     if let Some(append) = operations.iter().find(|operation| operation.f == "append") {
-        if [Value::from(""), Value::Nil].contains(&config.initial) && !config.nil_unknown {
-            return Ok(Some(Keyed::of("kv", Text::new())));
+        if ![Value::from(""), Value::Nil].contains(&config.initial) || config.nil_unknown {
+            let reason = "--initial and --nil-unknown cannot be used with `append` operations, \
+                          because every key starts empty";
+            return Err(OpError { index: append.index, reason: reason.to_owned() });
         }
-        let reason = "--initial and --nil-unknown cannot be used with `append` operations, \
-                      because every key starts empty";
-        return Err(OpError { index: append.index, reason: reason.to_owned() });
+        if tells_apart && config.initial == Value::Nil {
+            return Ok(visitor.visit(Keyed::of("kv", Existence::shown_by_reads(Text::new()))));
+        }
+        return Ok(visitor.visit(Keyed::of("kv", Text::new())));
     }
 
-    let reads_empty_string = |operation: &Operation| {
-        operation.f == "get"
-            && matches!(strip_key(&operation.value), Value::Text(text) if text.is_empty())
-    };
-    // A history that both stores and reads nil distinguishes it from the empty string.
-    let uses_nil = |operation: &Operation| {
-        let argument = strip_key(&operation.input);
-        let has_nil =
-            argument.as_pair().is_some_and(|(from, to)| [from, to].contains(&&Value::Nil));
-        !matches!(&*operation.f, "get" | "read" | "r") && (has_nil || *argument == Value::Nil)
-    };
-    let reads_nil = |operation: &Operation| {
-        operation.f == "get"
-            && operation.outcome == Outcome::Ok
-            && *strip_key(&operation.value) == Value::Nil
-    };
-
-    if config.initial == Value::Nil
-        && operations.iter().any(reads_empty_string)
-        && !(operations.iter().any(uses_nil) && operations.iter().any(reads_nil))
-    {
+    if config.initial == Value::Nil && values.reads_empty && !tells_apart {
         config.initial = Value::from("");
+        // A read cannot tell a stored `""` from a missing key, but a put-if-absent can.
+        if values.writes_empty && values.has_put_if_absent {
+            let register = Register::with_cas().with_initial(&config.initial);
+            let register = if config.nil_unknown { register.with_nil_unknown() } else { register };
+            let key = Existence::hidden_from_reads(KeyValue::new(register));
+            return Ok(visitor.visit(Keyed::of("kv", key)));
+        }
     }
-    Ok(None)
+    Ok(config.with_model(visitor))
 }
 
 /// Whether the history has no delete, and no compare-and-set with a boolean result.
@@ -63,8 +91,4 @@ pub(super) fn is_plain_register(config: &ModelConfig, operations: &[Operation]) 
         action.is_delete()
             || action.f == "cas" && config.action(operation).condition_held().is_some()
     })
-}
-
-fn strip_key(value: &Value) -> &Value {
-    value.as_pair().map_or(value, |(_, value)| value)
 }

@@ -15,6 +15,7 @@ mod annotation;
 mod check;
 mod counter;
 mod evidence;
+mod existence;
 mod external;
 mod follow;
 mod generate;

@@ -266,9 +266,6 @@ impl OfflineCheck<'_> {
 
     /// Checks `operations` for linearizability. A grow-only set is also checked for lost elements.
     pub(super) fn run(mut self, operations: &[Operation]) -> Result<CheckResults, OpError> {
-        if let Some(strings) = super::kv::select_string_model(&mut self.model, operations)? {
-            return CheckVisitor { check: self, operations }.visit(strings);
-        }
         if self.model.name == ModelName::Queue {
             let operations = &Queue::expand_drains(operations, self.model.keyed)?;
             return self.model.clone().with_model(CheckVisitor { check: self, operations });
@@ -276,6 +273,14 @@ impl OfflineCheck<'_> {
 
         self.model.reads_whole_set = operations.iter().any(|operation| operation.f == "read");
         self.model.is_plain_register = super::kv::is_plain_register(&self.model, operations);
+        if self.model.name == ModelName::Kv {
+            let config = self.model.clone();
+            return super::kv::with_model(
+                config,
+                operations,
+                CheckVisitor { check: self, operations },
+            )?;
+        }
         self.model.add_returns_total = self.model.name == ModelName::Counter
             && operations.iter().any(AddAndGetCounter::is_answer);
 
