@@ -22,7 +22,6 @@ use super::records::{OperationRecord, RecordConverter};
 use super::skipped::Skipped;
 use super::timestamp::{RawTimestamp, TIME_FIELD};
 use super::value::Value;
-use crate::collection::Map;
 
 /// The position of a chunk in the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -191,32 +190,17 @@ impl Batch {
             self.time_field = TimeField::Nowhere;
             self.hints.has_records = true;
         }
-        let mut crashes = Map::default();
         for record in records {
             let line = record.line;
-            self.push_operation(record, &mut crashes)
-                .map_err(|reason| ParseError { line, reason })?;
+            self.push_operation(record).map_err(|reason| ParseError { line, reason })?;
         }
         Ok(())
     }
 
-    /// Appends the invocation and completion. `crashes` counts each client's unknown outcomes,
-    /// after each of which the client needs a new process.
-    fn push_operation(
-        &mut self,
-        record: OperationRecord,
-        crashes: &mut Map<RawProcess, u32>,
-    ) -> Result<(), String> {
+    /// Appends the invocation and completion of a record.
+    fn push_operation(&mut self, record: OperationRecord) -> Result<(), String> {
         let OperationRecord { line, mut completion, input, invoked, returned, .. } = record;
         if completion.raw_process != RawProcess::Resolved(Process::Nemesis) {
-            let crashes = crashes.entry(completion.raw_process.clone()).or_default();
-            if *crashes > 0 {
-                completion.raw_process = RawProcess::Named(
-                    format!("{}#{}", completion.raw_process, *crashes + 1).into(),
-                );
-            }
-            *crashes += u32::from(completion.event.event_type == EventType::Info);
-
             let mut event =
                 Event::new(Process::Nemesis, EventType::Invoke, &completion.event.f, input);
             let negative_time;

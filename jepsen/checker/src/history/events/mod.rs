@@ -8,6 +8,7 @@
 
 pub(super) mod aliases;
 pub(super) mod batch;
+mod clients;
 pub(super) mod decimal;
 pub(super) mod event;
 pub(super) mod flags;

@@ -13,20 +13,21 @@
 //! - A record with no return time, or with an error but no explicit outcome, has an unknown
 //!   outcome. So does one that returns at 2^63-1. Its client continues as a new process.
 //! - A field that could affect the outcome or result is interpreted or rejected, never ignored.
-//! - Records with start and end times may appear in any order.
+//! - Records with start and end times may appear in any order. Those with equal times keep their
+//!   order, and a missing return time counts as the call time.
 //!
 //! These files are parsed sequentially. They cannot be followed, because an operation in flight has
 //! no record yet.
 
 use smol_str::SmolStr;
 
-use super::aliases;
 use super::flags::{TimeoutColumn, parse_flag};
 use super::hints::InputHints;
 use super::parse_error::ParseError;
 use super::parsed_event::{self, Fields, ParsedEvent};
 use super::process_names::RawProcess;
 use super::timestamp::{RawTimestamp, TIME_FIELD, is_infinite, numeric_value};
+use super::{aliases, clients};
 use crate::history::{Details, Event, EventType, Process, Value};
 
 // Accepted field names, which are matched ignoring case, `_` and `-`.
@@ -219,7 +220,8 @@ struct RawRecord {
     line: usize,
     /// The number of operations before this one in the file.
     sequence: u64,
-    raw_process: RawProcess,
+    /// The client, unless the record is anonymous.
+    raw_process: Option<RawProcess>,
     fields: Fields,
 }
 
@@ -229,6 +231,8 @@ pub(crate) struct OperationRecord {
     pub(crate) line: usize,
     /// The number of operations before this one in the file.
     sequence: u64,
+    /// Whether the record has no client. Its process is then only a suggestion.
+    pub(super) is_anonymous: bool,
     /// The completion, which carries all remaining fields of the record.
     pub(crate) completion: ParsedEvent,
     pub(crate) input: Value,
@@ -280,7 +284,6 @@ impl RecordConverter {
             };
         }
 
-        let raw_process = raw_process.unwrap_or(RawProcess::from_id(self.count));
         let record = RawRecord { line, sequence: self.count, raw_process, fields };
         self.count += 1;
         let timeout = get_field(&record.fields, &["timeout"]);
@@ -366,6 +369,8 @@ impl RecordConverter {
         }
 
         let has_value = output.is_some() || input.is_some() && !is_read;
+        let is_anonymous = raw_process.is_none();
+        let raw_process = raw_process.unwrap_or(RawProcess::from_id(sequence));
         let mut completion = build_event(raw_process, outcome, fields, has_value)?;
         let value = &mut completion.event.value;
         // The result of a read is not copied to its invocation, unless it is a pair or a
@@ -379,6 +384,7 @@ impl RecordConverter {
         self.pending.push(OperationRecord {
             line,
             sequence,
+            is_anonymous,
             completion,
             input,
             is_delta_only,
@@ -410,6 +416,7 @@ impl RecordConverter {
         self.pending.push(OperationRecord {
             line,
             sequence: self.count,
+            is_anonymous: false,
             completion,
             input: Value::Nil,
             is_delta_only: false,
@@ -461,7 +468,7 @@ impl RecordConverter {
         Ok(())
     }
 
-    /// Returns the buffered operations, sorted by invocation time.
+    /// Returns the buffered operations with their processes, sorted by invocation time.
     pub(crate) fn finish(mut self) -> Result<Vec<OperationRecord>, ParseError> {
         self.convert_deferred()?;
         if let RecordLayout::Intervals(call, end) = self.layout
@@ -481,8 +488,9 @@ impl RecordConverter {
             record.completion.event.value = Value::Nil;
         }
         self.pending.sort_by_cached_key(|record| {
-            (record.invoked.sort_key(), record.returned.map_or(i128::MAX, RawTimestamp::sort_key))
+            (record.invoked.sort_key(), record.returned.unwrap_or(record.invoked).sort_key())
         });
+        clients::assign_processes(&mut self.pending);
         Ok(self.pending)
     }
 }
