@@ -121,13 +121,59 @@ fn parse_collection(text: &str) -> Option<Value> {
     if !text.starts_with(['[', '(', '{']) && !text.starts_with("#{") {
         return None;
     }
-    let value = match serde_json::from_str::<serde_json::Value>(text) {
-        Ok(_) => exact::parse(text),
-        // EDN ignores commas, so Python's lists and tuples differ only in their quotes.
-        Err(_) if !text.contains('"') => parse_embedded_edn(&text.replace('\'', "\"")),
-        Err(_) => parse_embedded_edn(text),
+    // EDN ignores commas, so Python's lists and tuples differ only in their quotes.
+    let text = if text.contains('"') { text.to_owned() } else { text.replace('\'', "\"") };
+    let text = quote_unusual_numbers(&text);
+    let value = match serde_json::from_str::<serde_json::Value>(&text) {
+        Ok(_) => exact::parse(&text),
+        Err(_) => parse_embedded_edn(&text),
     };
     value.ok().map(normalize_elements)
+}
+
+/// Quotes the elements that start like numbers, but are strings in a cell of their own, such as
+/// `10.50` and `007`. Parsing them as numbers would lose their spelling. Maps are left as they are.
+fn quote_unusual_numbers(collection: &str) -> String {
+    let is_delimiter = |symbol: char| symbol.is_whitespace() || ",\"[](){}".contains(symbol);
+    let mut quoted = String::with_capacity(collection.len());
+    // For each open brace, whether it starts a map rather than a set.
+    let mut braces = Vec::new();
+    let mut rest = collection;
+    while let Some(first) = rest.chars().next() {
+        let length = match first {
+            '"' => string_length(rest),
+            _ if is_delimiter(first) => first.len_utf8(),
+            _ => rest.find(is_delimiter).unwrap_or(rest.len()),
+        };
+        let token;
+        (token, rest) = rest.split_at(length);
+        match first {
+            '{' => braces.push(!quoted.ends_with('#')),
+            '}' => drop(braces.pop()),
+            _ => {}
+        }
+
+        let is_numeric =
+            token.trim_start_matches(['+', '-']).starts_with(|first: char| first.is_ascii_digit());
+        if is_numeric && !braces.contains(&true) && parse_number(token).is_none() {
+            quoted += &Value::from(token).to_string();
+        } else {
+            quoted += token;
+        }
+    }
+    quoted
+}
+
+/// Returns the length of the quoted string at the start of `text`, including its quotes.
+fn string_length(text: &str) -> usize {
+    let mut is_escaped = false;
+    for (index, byte) in text.bytes().enumerate().skip(1) {
+        if byte == b'"' && !is_escaped {
+            return index + 1;
+        }
+        is_escaped = byte == b'\\' && !is_escaped;
+    }
+    text.len()
 }
 
 /// Gives each element of a list or set the type that it would have in a cell of its own.
