@@ -23,6 +23,7 @@ use super::{Explanation, OpError, Verdict};
 use crate::collection::sort_by_u64_key;
 use crate::history::{Operation, Outcome, Value};
 use crate::linearizable::Anomaly;
+use crate::model::Action;
 
 /// The maximum number of lost elements, and of unexpected ones, that an explanation lists.
 const LISTED_ELEMENTS_MAX: usize = 5;
@@ -59,7 +60,7 @@ pub fn check(operations: &[Operation]) -> Result<SetReport, OpError> {
         let op_error = |reason| OpError { index: operation.index, reason };
         match (operation.f.as_str(), operation.outcome) {
             ("add", _) => {
-                let element = operation.argument().map_err(op_error)?;
+                let element = Action::of(operation).argument().map_err(op_error)?.untagged();
                 let add = adds.entry(element).or_insert(operation);
                 // Of duplicate adds, keep the one most certain to have succeeded, then the
                 // earliest.
@@ -69,7 +70,9 @@ pub fn check(operations: &[Operation]) -> Result<SetReport, OpError> {
                 }
             }
             ("read", Outcome::Ok) => match operation.value.items() {
-                Some(items) => reads.push((operation, items.into_iter().collect())),
+                Some(items) => {
+                    reads.push((operation, items.into_iter().map(Value::untagged).collect()));
+                }
                 None => {
                     let value = &operation.value;
                     let reason = format!("a set read must return a collection, not {value}");

@@ -166,6 +166,7 @@ impl<M: HistoryModel> HistoryModel for Keyed<M> {
         let (completed, value) = match action.value {
             Value::Nil => (key, &Value::Nil),
             Value::Bool(_) if action.f == "cas" => (key, action.value),
+            ack if action.is_ack() => (key, ack),
             value => self.split_key(value)?,
         };
         if key != completed {

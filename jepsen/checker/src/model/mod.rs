@@ -261,7 +261,12 @@ impl<'a> Action<'a> {
 
     /// Whether the result only reports success.
     fn is_ack(&self) -> bool {
-        *self.value == Value::Bool(true) || self.value.to_name().eq_ignore_ascii_case("ok")
+        match self.value {
+            Value::Text(name) | Value::Keyword(name) | Value::Symbol(name) => {
+                name.eq_ignore_ascii_case("ok")
+            }
+            value => *value == Value::Bool(true),
+        }
     }
 
     /// Rejects a delete that may have been conditional on a value, or may have had no effect.

@@ -43,7 +43,7 @@ impl Register {
 
     /// Sets the initial value.
     pub fn with_initial(mut self, initial: &Value) -> Self {
-        self.initial = self.dictionary.datum(initial);
+        self.initial = self.dictionary.datum(initial.untagged());
         self
     }
 
@@ -190,7 +190,7 @@ impl Register {
                  this is [key value], use `--keyed` or the model `kv`"
             )),
             // A write of nil must match a read of nil.
-            Value::Nil if !self.nil_unknown => Ok(self.initial),
+            Value::Nil if !self.nil_unknown || self.starts_with_empty_string() => Ok(self.initial),
             value => Ok(self.dictionary.datum(value)),
         }
     }

@@ -1,6 +1,6 @@
 //! The model of a counter whose updates return the new total, like `INCR` or `incrementAndGet`.
 //!
-//! The operations are those of [`Counter`], but an update completes with the new total or with nil.
+//! The operations are those of [`Counter`], but an update may complete with the new total.
 //!
 //! If every completion just echoes its argument, the history has no totals and belongs to a plain
 //! [`Counter`]. A single different result selects this model (see [`AddAndGetCounter::is_answer`]).
@@ -18,8 +18,8 @@ impl AddAndGetCounter {
         Self
     }
 
-    /// Whether `operation` is an add whose result differs from its argument. Values may be
-    /// `[key value]`.
+    /// Whether `operation` is an add whose result is neither its argument nor an acknowledgement.
+    /// Values may be `[key value]`.
     pub fn is_answer(operation: &Operation) -> bool {
         let Operation { f, input, value, outcome, .. } = operation;
         let is_update = !matches!(&**f, "read" | "r" | "get");
@@ -27,8 +27,7 @@ impl AddAndGetCounter {
             (Some((_, input)), Some((_, value))) => (input, value),
             _ => (input, value),
         };
-        let echoes_argument = value.untagged() == input.untagged();
-        is_update && *outcome == Outcome::Ok && *value != Value::Nil && !echoes_argument
+        is_update && Action { f, input, value, outcome: *outcome }.argument().is_err()
     }
 }
 
@@ -78,7 +77,7 @@ impl HistoryModel for AddAndGetCounter {
         let (input, seen) =
             Counter.read(&Action { value: &Value::Nil, outcome: Outcome::Info, ..*action })?;
         let has_result = action.outcome == Outcome::Ok
-            && (input == CounterInput::Read || *action.value != Value::Nil);
+            && (input == CounterInput::Read || *action.value != Value::Nil && !action.is_ack());
         let sum = has_result.then(|| parse_integer(action.value)).transpose()?;
         Ok((input, seen.or(sum)))
     }

@@ -113,12 +113,12 @@ impl Set {
     /// result: `7` or `[7 nil]`.
     fn parse_contains(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
         let element = match action.input.as_pair() {
-            Some((element, Value::Nil | Value::Bool(_))) => element,
+            Some((element, Value::Nil | Value::Bool(_))) => element.untagged(),
             _ => action.input.untagged(),
         };
         let result = match (action.outcome, action.value.as_pair()) {
             (Outcome::Ok, None) => Some(action.value.untagged()),
-            (Outcome::Ok, Some((same, result))) if same == element => Some(result),
+            (Outcome::Ok, Some((same, result))) if same.untagged() == element => Some(result),
             (Outcome::Ok, Some((other, _))) => {
                 return Err(format!(
                     "the invocation has element {element}, but its completion has {other}"
@@ -270,7 +270,7 @@ impl HistoryModel for Set {
                     let value = action.value;
                     return Err(format!("a set read must return a collection, not {value}"));
                 };
-                let elements = items.into_iter().map(|item| self.dictionary.datum(item));
+                let elements = items.into_iter().map(|item| self.dictionary.datum(item.untagged()));
                 Ok((SetInput::Read, Some(SetOutput::all(elements))))
             }
             other => Err(format!("the model `set` has no operation `{other}`")),
