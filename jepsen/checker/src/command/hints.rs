@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::evidence::Access;
 use super::offline::{ModelConfig, ModelName};
 use super::versions;
-use crate::abbreviate::{PHRASE_CHARS_MAX, abbreviate};
+use crate::abbreviate::{PHRASE_CHARS_MAX, VALUE_CHARS_MAX, abbreviate};
 use crate::history::{Clock, FieldKind, Operation, Outcome, SmolStr, Value, matches_name};
 use crate::model::AddAndGetCounter;
 use crate::report::Check;
@@ -83,8 +83,8 @@ impl Hints<'_> {
                 _ => self.value_hint(culprit).or_else(|| self.initial_hint(culprit)),
             });
         let hint = hint.map(|hint| abbreviate(hint, PHRASE_CHARS_MAX));
-        let hints =
-            [hint, self.key_hint(), self.skipped_result_hint(), outcome_hint(self.unknown_fields)];
+        let key_hint = self.key_hint().or_else(|| self.lock_name_hint());
+        let hints = [hint, key_hint, self.skipped_result_hint(), outcome_hint(self.unknown_fields)];
         for check in checks {
             append_ignored_fields(check, self.unknown_fields);
             for hint in hints.iter().flatten() {
@@ -230,6 +230,23 @@ impl Hints<'_> {
         Some(format!(
             "the field `{field}` was skipped, and all operations were checked as one object; if it \
              holds the key, rename it to `key`"
+        ))
+    }
+
+    /// Points out arguments of a lock that may be the names of several locks.
+    fn lock_name_hint(&self) -> Option<String> {
+        if self.model.name != ModelName::Mutex || self.model.has_keys() {
+            return None;
+        }
+        let arguments = self.operations.iter().map(|operation| &operation.input);
+        let mut names = arguments.filter(|name| !matches!(name, Value::Nil | Value::Bool(_)));
+        let first = names.next()?;
+        let second = names.find(|name| *name != first)?;
+        let [first, second] =
+            [first, second].map(|name| abbreviate(name.to_string(), VALUE_CHARS_MAX));
+        Some(format!(
+            "the values {first} and {second} were ignored, and all operations were checked as one \
+             lock; if they name different locks, record them in the field `key`"
         ))
     }
 
