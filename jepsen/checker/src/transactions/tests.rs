@@ -1,5 +1,5 @@
 //! Tests with known verdicts, and differential tests of small random histories against brute-force
-//! oracles.
+//! oracles. The tests of `command::check` cover every level, starting from a file.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -282,6 +282,15 @@ fn satisfies_snapshot_isolation(
         })
 }
 
+/// Returns the verdict for `all`, given whether an oracle found an order. A history without a
+/// successful transaction proves nothing.
+fn expected_verdict(all: &[TestTxn], has_order: bool) -> &'static str {
+    if all.iter().all(|txn| txn.outcome != Outcome::Ok) {
+        return "unknown";
+    }
+    if has_order { "valid" } else { "invalid" }
+}
+
 /// Builds a history with one concurrent transaction per line. Lines that start with `then` run
 /// sequentially afterwards.
 fn concurrent_history(lines: &str) -> String {
@@ -377,112 +386,6 @@ fn write_skews_do_not_hide_read_skew() {
     lines += "[:append a 1] [:append b 1]\n[:r a []] [:r b [1]]\n";
     let found = check_text(&concurrent_history(&lines), Workload::ListAppend, level);
     assert_eq!(found.anomalies, [Anomaly::Cycle(Cycle::Single, Order::None)], "{found:?}");
-}
-
-/// The oracle for read atomic and causal consistency: tries every order that puts writers before
-/// their readers. A transaction that observed a writer of a key, directly or (if `is_causal`)
-/// transitively, must not read an earlier version of that key.
-fn satisfies_weak_level(all: &[TestTxn], is_causal: bool) -> bool {
-    let count = all.len();
-    let wrote = |index: usize, key: usize| {
-        all[index].ops.iter().rev().find_map(|(k, access)| match access {
-            TestOp::Write(value) if *k == key => Some(*value),
-            _ => None,
-        })
-    };
-    // If a transaction's first access to a key is a read, returns the writer that it observed.
-    let read = |index: usize, key: usize| {
-        let (_, access) = all[index].ops.iter().find(|(k, _)| *k == key)?;
-        let TestOp::Read(seen) = access else { return None };
-        Some(
-            seen.last()
-                .map(|value| (0..count).find(|from| wrote(*from, key) == Some(*value)).unwrap()),
-        )
-    };
-    let mut sees = vec![vec![false; count]; count];
-    for (index, sees) in sees.iter_mut().enumerate() {
-        (0..KEYS).filter_map(|key| read(index, key)?).for_each(|from| sees[from] = true);
-        let session = |other: &usize| {
-            is_causal
-                && all[*other].process == all[index].process
-                && all[*other].invoked < all[index].invoked
-        };
-        (0..count).filter(session).for_each(|other| sees[other] = true);
-    }
-    let direct = sees.clone();
-    if is_causal {
-        for (via, one, other) in
-            (0..count).flat_map(|via| (0..count * count).map(move |n| (via, n / count, n % count)))
-        {
-            sees[one][other] |= sees[one][via] && sees[via][other];
-        }
-    }
-    let mut orders = vec![Vec::new()];
-    for _ in 0..count {
-        let extend = |order: &Vec<usize>| {
-            let free = (0..count).filter(|index| !order.contains(index)).collect::<Vec<_>>();
-            free.into_iter()
-                .map(|index| order.iter().copied().chain([index]).collect())
-                .collect::<Vec<Vec<usize>>>()
-        };
-        orders = orders.iter().flat_map(extend).collect();
-    }
-    orders.iter().any(|order| {
-        let position = |index: usize| order.iter().position(|other| *other == index).unwrap();
-        (0..count).all(|index| {
-            let comes_after =
-                |from: usize| !direct[index][from] || position(from) < position(index);
-            (0..count).all(comes_after)
-                && (0..KEYS).all(|key| {
-                    let Some(from) = read(index, key) else { return true };
-                    let is_missed = |other: usize| {
-                        sees[index][other]
-                            && wrote(other, key).is_some()
-                            && Some(other) != from
-                            && other != index
-                            && from.is_none_or(|from| position(from) < position(other))
-                    };
-                    !(0..count).any(is_missed)
-                })
-        })
-    })
-}
-
-/// Compares the read atomic and causal verdicts for registers with the oracle.
-#[test]
-#[ignore = "slow: run by .ci/run"]
-fn weak_levels_agree_with_brute_force() {
-    let fixed_seed = std::env::var("SIXBELLS_SEED").ok().map(|seed| seed.parse().unwrap());
-    let seeds = fixed_seed
-        .map_or(0..crate::test_scale::case_count(4_000, 100_000), |seed: u64| seed..seed + 1);
-    let mut counts = [[0; 2]; 2];
-    for seed in seeds {
-        println!(
-            "replay: SIXBELLS_SEED={seed} cargo test -p sixbells-checker --lib weak_levels -- --ignored"
-        );
-        let mut all = random_txns(&mut SmallRng::seed_from_u64(seed), Workload::RwRegister);
-        all.iter_mut().for_each(|txn| txn.outcome = Outcome::Ok);
-        let text = to_edn(&all, Workload::RwRegister);
-        // The oracle does not model other anomalies, so skip histories that have them.
-        let read_committed =
-            check_text(&text, Workload::RwRegister, "read-committed".parse().unwrap());
-        let has_faults = |found: &Judgement| {
-            found.anomalies.iter().any(|anomaly| matches!(anomaly, Anomaly::Fault(_)))
-        };
-        if read_committed.verdict.word() != "valid" {
-            continue;
-        }
-        for (index, level) in ["read-atomic", "causal"].iter().enumerate() {
-            let found = check_text(&text, Workload::RwRegister, level.parse().unwrap());
-            if has_faults(&found) {
-                continue;
-            }
-            let expected = if satisfies_weak_level(&all, index == 1) { "valid" } else { "invalid" };
-            assert_eq!(found.verdict.word(), expected, "{level}: {found:?}\n{text}");
-            counts[index][usize::from(expected == "valid")] += 1;
-        }
-    }
-    assert!(fixed_seed.is_some() || counts.iter().flatten().all(|count| *count > 50), "{counts:?}");
 }
 
 /// The parallel snapshot isolation oracle: tries every order and visibility relation. Visibility
@@ -603,14 +506,10 @@ fn parallel_snapshot_isolation_agrees_with_brute_force() {
             0 | 1 => random_txns(rng, workload),
             _ => forking_txns(rng, workload, 3 + usize::try_from(seed / 6 % 3).unwrap(), false),
         };
-        if all.iter().all(|txn| txn.outcome != Outcome::Ok) {
-            continue;
-        }
         let text = to_edn(&all, workload);
         let exists = satisfies_psi(&all, &[], workload);
         let found = check_text(&text, workload, "parallel-snapshot-isolation".parse().unwrap());
-        let expected = if exists { "valid" } else { "invalid" };
-        assert_eq!(found.verdict.word(), expected, "{found:?}\n{text}");
+        assert_eq!(found.verdict.word(), expected_verdict(&all, exists), "{found:?}\n{text}");
         let found = check_text(&text, workload, "snapshot-isolation".parse().unwrap());
         let has_fork = exists && found.verdict.word() == "invalid";
         if has_fork {
@@ -745,15 +644,8 @@ fn verdict_is_valid_iff_an_order_exists() {
                 None => satisfies_snapshot_isolation(&all, &[], &initial, workload),
             };
             let found = check_text(&text, workload, level.parse().unwrap());
-            match &found.verdict {
-                Verdict::Valid { .. } => assert!(exists, "{level}: no order exists\n{text}"),
-                Verdict::Invalid { explanation } => {
-                    assert!(!exists, "{level}: {explanation}\n{text}");
-                }
-                Verdict::Unknown { why } => {
-                    assert!(why.contains("is known to have"), "{level}: {why}\n{text}");
-                }
-            }
+            let expected = expected_verdict(&all, exists);
+            assert_eq!(found.verdict.word(), expected, "{level}: {found:?}\n{text}");
             valid[index] += u32::from(exists);
         }
     }

@@ -8,6 +8,7 @@
 //! - `inputs`: histories as other tools export them.
 //! - `key_value`: deletes, refusals and versions.
 //! - `values`: numbers and text reach the models unchanged.
+//! - `verdicts`: small histories that defeat a careless shortcut.
 
 #[cfg(test)]
 mod check_options;
@@ -27,3 +28,5 @@ mod key_value;
 #[cfg(test)]
 #[cfg(unix)]
 mod values;
+#[cfg(test)]
+mod verdicts;

@@ -49,6 +49,8 @@ mod isolation;
 mod merge;
 mod options;
 mod progress;
+#[cfg(test)]
+mod tests;
 mod time_scale;
 mod unsupported;
 
