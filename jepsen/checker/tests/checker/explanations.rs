@@ -113,10 +113,12 @@ fn search_explanation_lists_reachable_states() {
         let calls: Vec<Add> = (0..6).map(call).collect();
         let model = Spec::new(0, sum).reading(|step| *step == 0);
         let Verdict::Violation { explanation, .. } = check(&calls, &model, &mut budget()) else {
+            // Only a violation has an explanation. Other tests compare the verdicts.
             continue;
         };
         violations += 1;
         let Some((claim, states)) = explanation.sentence.split_once("led to the state ") else {
+            // An explanation that lists no states makes no claim to compare.
             continue;
         };
         explained += 1;

@@ -98,7 +98,11 @@ fn streaming_verdict_matches_batch_verdict() {
         let expected = match check(&calls, &model, &mut budget()) {
             Verdict::Linearizable { .. } => true,
             Verdict::Violation { .. } => false,
-            Verdict::Unknown { .. } => continue,
+            // Without a completed call there is nothing to check, so nothing may be rejected.
+            Verdict::Unknown { why } => {
+                assert!(calls.iter().all(|call| call.returned.is_none()), "{why}; {replay}");
+                true
+            }
         };
         invalid += u64::from(!expected);
         for batch in [1, 5, 1000] {

@@ -107,7 +107,9 @@ fn string_model_matches_oracle() {
                 assert!(!is_linearizable("", &rest), "seed {seed}: {explanation:?}: {all:#?}");
                 refuted += 1;
             }
-            Verdict::Unknown { why } => assert!(why.contains("no operation"), "seed {seed}: {why}"),
+            Verdict::Unknown { why } => {
+                assert!(all.iter().all(|o| o.returned.is_none()), "seed {seed}: {why}");
+            }
         }
     }
     assert!(valid > 500 && refuted > 500, "{valid} valid, {refuted} invalid");

@@ -191,8 +191,8 @@ fn check_store(store: Store, seed: u64, level: &str) -> Judgement {
     transactions.check(level.parse::<Level>().unwrap(), Clock::Nanoseconds)
 }
 
-/// Each bug produces the anomalies that the literature predicts, and no violation is reported at
-/// the strongest level that the store still provides.
+/// Each bug produces the anomalies that the literature predicts, and the history is valid at the
+/// strongest level that the store still provides.
 #[test]
 #[ignore = "slow: run by .ci/run"]
 fn each_bug_yields_expected_anomalies_without_false_positives() {
@@ -213,7 +213,7 @@ fn each_bug_yields_expected_anomalies_without_false_positives() {
             if !holds.is_empty() {
                 let Judgement { verdict, .. } = check_store(store, seed, holds);
                 assert!(
-                    !matches!(verdict, Verdict::Invalid { .. }),
+                    matches!(verdict, Verdict::Valid { .. }),
                     "{store:?}, seed {seed}: {verdict:?}"
                 );
             }

@@ -124,7 +124,8 @@ fn random_history(rng: &mut SmallRng) -> KvCalls {
 }
 
 /// Runs each search separately on a single object. A verdict is `None` if the frontier search
-/// ignored a crashed call's tie and so returned an invalid linearization.
+/// ignored a crashed call's tie and so returned an invalid linearization. The checker discards such
+/// a result, and [`assert_verdict`] covers what it does instead.
 fn search_verdicts(calls: &KvCalls, replay: &str) -> [(&'static str, Option<bool>); 2] {
     let model = Keyed::kv();
     let (typed, partitions) = TypedHistory::new(calls, &model).unwrap();
@@ -222,8 +223,11 @@ fn tied_timestamps_agree_with_brute_force() {
         if seed % 4 == 0 {
             assert_verdict(&calls, &opaque_model(), expected, &replay);
         }
-        if calls.iter().all(|call| call.input.key == calls[0].input.key) {
-            for (name, actual) in search_verdicts(&calls, &replay) {
+        for key in calls.iter().map(|call| call.input.key).collect::<BTreeSet<Datum>>() {
+            let of_key: KvCalls =
+                calls.iter().filter(|call| call.input.key == key).cloned().collect();
+            let expected = oracle_accepts(&of_key);
+            for (name, actual) in search_verdicts(&of_key, &replay) {
                 assert!(actual.is_none_or(|actual| actual == expected), "{name}; {replay}");
             }
         }

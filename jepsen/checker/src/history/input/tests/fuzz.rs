@@ -131,24 +131,24 @@ fn format_error(InputError { line, reason, .. }: InputError) -> String {
 
 /// Asserts that the reference, sequential, parallel and incremental parsers agree on `text`.
 fn assert_parsers_agree(rng: &mut SmallRng, text: &str, format: Format) {
-    if format == Format::Jsonl && text.trim_start().starts_with('[') {
-        return;
-    }
     let bytes = text.as_bytes();
     let sequential = history(bytes, format, SEQUENTIAL).map_err(format_error);
-    let reference = match format {
-        Format::Jsonl => reference_json(text),
-        _ => reference_edn(text),
-    };
-    match (&sequential, reference) {
-        (Ok(sequential), Ok((events, skipped))) => {
-            assert_eq!(sequential.events, events, "{text}");
-            assert_eq!(sequential.skipped.unknown_keys, skipped.unknown_keys, "{text}");
-            assert_eq!(sequential.skipped.early_times, skipped.early_times, "{text}");
-            assert_eq!(sequential.skipped.other_processes, skipped.other_processes, "{text}");
+    // The reference parser reads JSON Lines, and has no result for a JSON array.
+    if format != Format::Jsonl || !text.trim_start().starts_with('[') {
+        let reference = match format {
+            Format::Jsonl => reference_json(text),
+            _ => reference_edn(text),
+        };
+        match (&sequential, reference) {
+            (Ok(sequential), Ok((events, skipped))) => {
+                assert_eq!(sequential.events, events, "{text}");
+                assert_eq!(sequential.skipped.unknown_keys, skipped.unknown_keys, "{text}");
+                assert_eq!(sequential.skipped.early_times, skipped.early_times, "{text}");
+                assert_eq!(sequential.skipped.other_processes, skipped.other_processes, "{text}");
+            }
+            (Err(error), Err(reference)) => assert_eq!(*error, reference, "{text}"),
+            (sequential, reference) => panic!("{sequential:?}, but {reference:?}: {text}"),
         }
-        (Err(error), Err(reference)) => assert_eq!(*error, reference, "{text}"),
-        (sequential, reference) => panic!("{sequential:?}, but {reference:?}: {text}"),
     }
     let config = parallel_config(rng.random_range(20..400));
     let chunked = history(bytes, format, config).map_err(format_error);
@@ -157,6 +157,7 @@ fn assert_parsers_agree(rng: &mut SmallRng, text: &str, format: Format) {
     let direct = operations(bytes, format, config).map_err(format_error);
     let direct = direct.map(|direct| (direct.clock, direct.operations));
     assert_eq!(direct, sequential.as_ref().map_err(String::clone).and_then(paired), "{text}");
+    // Events in one vector or array cannot be followed.
     if Syntax::detect(text, format).closing_bracket(text).is_some() {
         return;
     }
