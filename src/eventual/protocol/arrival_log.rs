@@ -108,7 +108,8 @@ impl ArrivalLog {
                 contains_op(&self.durable_vector, author, sequence),
                 "only durable operations are compacted"
             );
-            self.compacted_vector.insert(author, sequence);
+            // An installed snapshot may already cover more.
+            merge_into(&mut self.compacted_vector, [(author, sequence)]);
             self.responses.remove(&(author, sequence));
             self.compacted_count += 1;
         }
@@ -181,5 +182,30 @@ impl ArrivalLog {
 
     pub(super) fn responses(&self) -> &LoggedResponses {
         &self.responses
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn compaction_keeps_what_an_installed_snapshot_covers() {
+        let author = ReplicaId { node: 1, incarnation: 7 };
+        let mut log = ArrivalLog::default();
+        log.push(Operation {
+            author,
+            sequence: 1,
+            timestamp: HlcTimestamp(1),
+            payload: Bytes::new(),
+        });
+        log.mark_durable(1);
+
+        let snapshot = VersionVector::from([(author, 5)]);
+        log.add_snapshot(&snapshot);
+        log.compact(&snapshot, 10);
+        assert_eq!((log.compacted_count(), log.compacted_vector()), (1, &snapshot));
     }
 }
