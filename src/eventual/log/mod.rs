@@ -171,7 +171,7 @@ pub(crate) struct LogMetadata {
     pub(crate) finality: FinalityRecord,
     /// The upper bound on all issued timestamps. After a restart, the HLC resumes above it.
     pub(crate) ceiling: HlcTimestamp,
-    /// The membership, if it has changed since the cluster was created.
+    /// The membership, once it has changed, or all founders have confirmed it.
     pub(super) members: Option<EventualMembership>,
     /// The application version for operations that precede the first agreed version, if known.
     pub(crate) initial_app_version: Option<u32>,
@@ -321,11 +321,14 @@ struct PurgePoint {
 }
 
 impl OperationLogState {
-    /// Records an entry as a possible purge point, and counts the size of its `record`.
+    /// Accounts for an appended or recovered entry, and records it as a possible purge point.
     fn track_entry(&mut self, record: &Record, entry: &OperationLogEntry) {
         self.end_offset += record.payload.len() as u64;
         if matches!(entry, OperationLogEntry::Ceiling(_)) {
             self.ceiling_count += 1;
+        }
+        if let OperationLogEntry::RemoteOperation(operation, _) = entry {
+            self.outbox.on_remote_response(operation.author, operation.sequence);
         }
 
         let operation = entry.operation();
@@ -514,6 +517,14 @@ impl OperationLog {
     pub(super) fn save_metadata(&self, entry: OperationLogEntry, on_durable: FlushCallback) {
         self.state().metadata.apply(&entry);
         self.append_entries(&[entry], on_durable);
+    }
+
+    /// Logs the founders' membership, unless a membership is logged already. From then on, editing
+    /// `peers` cannot change it.
+    pub(crate) fn save_initial_members(&self, members: EventualMembership) {
+        if self.state().metadata.members.is_none() {
+            self.save_metadata(OperationLogEntry::Members(members), ignore_flush_result());
+        }
     }
 
     /// Returns the cluster ID, or 0 if none is known yet.

@@ -118,11 +118,22 @@ pub(crate) struct RevocationOutbox {
     /// For each command, the attempt that has the notice.
     by_command: BTreeMap<Bytes, OperationId>,
     payload_bytes: usize,
+    /// For each of this node's incarnations, the first response that came back from a peer.
+    first_returned: VersionVector,
 }
 
 impl RevocationOutbox {
     pub(super) fn new(node: NodeId) -> Self {
         Self { node_id: node, ..Self::default() }
+    }
+
+    /// Records that a peer has supplied an operation's response. If it is this node's own, the node
+    /// gave it on a disk that it has lost, and may have delivered its notice then. It keeps the
+    /// response for its successor, but delivers no notice.
+    pub(super) fn on_remote_response(&mut self, author: ReplicaId, sequence: u64) {
+        if author.node == self.node_id {
+            self.first_returned.entry(author).or_insert(sequence);
+        }
     }
 
     /// Records the revocations of newly final operations. Returns those that were not known yet,
@@ -152,7 +163,8 @@ impl RevocationOutbox {
             revoked.is_duplicate &= earlier_attempt
                 .is_some_and(|it| it.notice.outcome == revoked.notice.outcome)
                 && !bug_injected(Bug::LetterTwice);
-            if author.node == self.node_id && !revoked.is_duplicate {
+            let was_returned = self.first_returned.get(&author).is_some_and(|it| *it <= sequence);
+            if author.node == self.node_id && !was_returned && !revoked.is_duplicate {
                 notices.push(revoked.notice.clone());
             }
             added.extend(self.insert(revoked.clone()).then_some(revoked));

@@ -12,11 +12,13 @@
 //!   await their fsync, and an unverified incarnation may be a clone with another disk.
 //! - The caller persists a [`FinalityRecord`] before any read observes its state, so final
 //!   operations stay final across restarts.
-//! - The record lists the participating disks. Once the frontier advances without a disk, that disk
-//!   is retired and can never rejoin, because its operations might belong below the frontier.
+//! - The record lists the participating disks. A disk is retired once its member is removed, or
+//!   has another disk in use. It can never rejoin, because its operations might belong below the
+//!   frontier of some member, even if this node's frontier has not moved.
 
 use super::{
     ProtocolError, ProtocolState,
+    peer::PeerState,
     tentative_log::{AppliedState, FinalPrefix},
 };
 use crate::{
@@ -26,7 +28,7 @@ use crate::{
     },
     runtime::test_hooks::injected_bugs::{Bug, bug_injected},
     status::eventual::ReplicaId,
-    types::ids::DiskId,
+    types::ids::{DiskId, NodeId},
 };
 
 impl ProtocolState {
@@ -73,30 +75,54 @@ impl ProtocolState {
         closed_timestamps.fold(local, HlcTimestamp::min)
     }
 
-    /// Returns the record to persist if more operations can become final.
+    /// Returns the record to persist if more operations can become final, or the disks have changed.
     pub(crate) fn next_finality(&self) -> Option<FinalityRecord> {
-        let up_to = self.finality_frontier()?;
+        let frontier = self.finality_frontier();
         debug_assert!(
-            up_to <= self.clock.closed_timestamp(),
+            frontier <= Some(self.clock.closed_timestamp()),
             "only closed timestamps become final"
         );
-
-        let peer_disks = self.peers.by_id.iter().map(|(node, peer)| (*node, peer.disk_id));
-        let mut disks = self.finality.disk_ids.clone();
-        let mut retired = self.finality.retired_disk_ids.clone();
-        let members = self.members();
-        // Retire the disks of removed members, and those that a member has replaced. A disk ID
-        // identifies a data directory, and is 0 while unknown.
-        retired.extend(
-            disks.extract_if(.., |node, _| !members.contains(node)).map(|(_, disk_id)| disk_id),
-        );
-        for (node, disk_id) in peer_disks
-            .chain([(self.author.node, self.disk_id)])
-            .filter(|(_, disk_id)| *disk_id != 0)
-        {
-            retired.extend(disks.insert(node, disk_id).filter(|old| *old != disk_id));
+        if frontier.is_none() && !self.has_unrecorded_disks() {
+            return None;
         }
-        Some(FinalityRecord { final_up_to: up_to, disk_ids: disks, retired_disk_ids: retired })
+
+        let mut record = self.finality.clone();
+        record.final_up_to = frontier.unwrap_or(record.final_up_to);
+        let FinalityRecord { disk_ids: disks, retired_disk_ids: retired, .. } = &mut record;
+        disks.insert(self.author.node, self.disk_id);
+
+        // Retire the disks of removed members, and those that a member has replaced.
+        let removed = disks.extract_if(.., |node, _| !self.is_member(*node));
+        retired.extend(removed.map(|(_, disk_id)| disk_id));
+        for (node, peer) in &self.peers.by_id {
+            if peer.disk_id == 0 || (frontier.is_none() && !peer.is_disk_in_use()) {
+                continue;
+            }
+            let recorded = disks.entry(*node).or_insert(peer.disk_id);
+            if *recorded != peer.disk_id {
+                retired.insert(*recorded);
+            }
+            // Until its notices have a successor, the lost disk must be noticed again by a restart.
+            if peer.members_at_disk_loss.is_none() {
+                *recorded = peer.disk_id;
+            }
+        }
+        (frontier.is_some() || record != self.finality).then_some(record)
+    }
+
+    /// Returns whether the record lists a removed member, or lacks a disk that is in use.
+    fn has_unrecorded_disks(&self) -> bool {
+        let recorded = &self.finality.disk_ids;
+        let is_unrecorded = |(node, peer): (&NodeId, &PeerState)| {
+            recorded.get(node) != Some(&peer.disk_id) && peer.is_disk_in_use()
+        };
+        !self.is_joining()
+            && (recorded.keys().any(|node| !self.is_member(*node))
+                || self.peers.by_id.iter().any(is_unrecorded))
+    }
+
+    fn is_member(&self, node: NodeId) -> bool {
+        node == self.author.node || self.peers.by_id.contains_key(&node)
     }
 
     /// Applies a finality record, which must already be durable.
@@ -106,7 +132,7 @@ impl ProtocolState {
         self.fold_history();
     }
 
-    /// Returns whether operations have become final without this former member's disk.
+    /// Returns whether a disk belongs to a removed member, or has been replaced.
     pub(crate) fn is_retired(&self, disk_id: DiskId) -> bool {
         self.finality.retired_disk_ids.contains(&disk_id)
     }

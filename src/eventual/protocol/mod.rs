@@ -24,6 +24,8 @@
 //!   crash.
 //! - A new node accepts no writes until it has caught up with every peer. Otherwise it could
 //!   assign a timestamp below a finality frontier that it does not know about.
+//! - A new node takes no operations until every peer has responded. Otherwise it could take those
+//!   of a removed node, which belong below that frontier.
 
 mod accept;
 mod arrival_log;

@@ -55,6 +55,8 @@ pub(crate) struct PeerState {
     pub(crate) handshake_vector: VersionVector,
     /// The effective closed timestamp: no new operation at or below it will come from this peer.
     pub(crate) closed_timestamp: HlcTimestamp,
+    /// The first value that `closed_timestamp` was given since it was last discarded.
+    first_closed_timestamp: Option<HlcTimestamp>,
     /// The oldest and the newest digest whose operations have not all arrived. Keeping the oldest
     /// ensures progress for a node that always lags slightly.
     pending_digests: VecDeque<SyncDigest>,
@@ -66,6 +68,8 @@ pub(crate) struct PeerState {
     pub(crate) consecutive_failures: Option<u32>,
     /// Whether this node has caught up with at least one of the peer's digests.
     pub(crate) has_synced: bool,
+    /// Whether the peer has responded to a sync request, and so has confirmed the membership.
+    pub(crate) has_responded: bool,
     /// The highest protocol version that the peer understands, or 0 if unknown.
     pub(crate) protocol_version: u16,
     /// Whether the peer has sent a sync request since the last membership change.
@@ -107,6 +111,7 @@ impl PeerState {
 
     /// Records that `author` responded at the member's address.
     pub(crate) fn confirm_author(&mut self, author: ReplicaId) {
+        self.has_responded = true;
         // A request from the real member may have arrived between a clone's request and this
         // response, so checking only the latest digest would miss the clone.
         if let Some(previous) = self.previous_author.take().filter(|previous| *previous != author) {
@@ -121,6 +126,14 @@ impl PeerState {
     /// Returns the operations that are known to be on the member's disk.
     pub(super) fn stored_vector(&self) -> &VersionVector {
         &self.stored_vector
+    }
+
+    /// Returns whether the disk in the latest handshake holds operations and closes new timestamps.
+    /// A new disk does so once it has joined, and an old one once no peer has reported it retired.
+    pub(super) fn is_disk_in_use(&self) -> bool {
+        self.verified_author == self.handshake_author
+            && !self.stored_vector.is_empty()
+            && self.first_closed_timestamp.is_some_and(|first| first < self.closed_timestamp)
     }
 
     /// Forgets what other incarnations have stored, because `author` may run on another disk.
@@ -176,6 +189,7 @@ impl PeerState {
     /// Discards the effective and pending closed timestamps.
     pub(crate) fn reset_closed_timestamp(&mut self) {
         self.closed_timestamp = HlcTimestamp(0);
+        self.first_closed_timestamp = None;
         self.has_sent_request = false;
         self.pending_digests.clear();
     }
@@ -196,6 +210,7 @@ impl PeerState {
         };
         while let Some(digest) = self.pending_digests.pop_front_if(is_ready) {
             self.closed_timestamp = self.closed_timestamp.max(digest.closed_timestamp);
+            self.first_closed_timestamp.get_or_insert(self.closed_timestamp);
             self.activated_digests += 1;
             self.has_synced = true;
         }

@@ -132,6 +132,11 @@ impl PeerTable {
         self.by_id.iter().find(|(_, peer)| !peer.was_attempted()).map(|(node, _)| *node)
     }
 
+    /// Returns a peer that has not responded to a sync request since this node started.
+    pub(crate) fn awaiting_first_response(&self) -> Option<NodeId> {
+        self.by_id.iter().find(|(_, peer)| !peer.has_responded).map(|(node, _)| *node)
+    }
+
     /// Records that a sync request from `node` has arrived over the direct link.
     pub(crate) fn record_direct_request(&mut self, node: NodeId, uptime_ms: i64) {
         if let Some(peer) = self.by_id.get_mut(&node) {

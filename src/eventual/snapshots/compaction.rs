@@ -312,6 +312,7 @@ impl<R: Runtime> SnapshotService<R> {
         &self,
         chunk: SnapshotChunk,
     ) -> Result<SnapshotReply<()>, Error> {
+        self.store.inspect(|protocol| protocol.ensure_members_confirmed())??;
         let from = chunk.from;
         let received = self.snapshot_receiver.receive_chunk::<R>(chunk).await;
         let file =

@@ -105,6 +105,9 @@ fn check_delivery(
             "this node is new and has not heard from its peers yet".into(),
         ));
     }
+    if !delivery.operations.is_empty() {
+        protocol.ensure_members_confirmed()?;
+    }
     // If the sender has lost its disk, the members may finalize without its staged operations.
     if matches!(source, Source::Stage { .. })
         && !protocol.peers().is_latest_run(delivery.digest.author())
@@ -225,6 +228,8 @@ impl<R: Runtime> SyncReceiver<R> {
             if !is_relayed {
                 protocol.peers_mut().record_direct_request(sender.node, clock.uptime_ms());
             }
+            // The exchange must succeed meanwhile, or the sender would not use this node as a relay.
+            let is_full = is_full || protocol.ensure_members_confirmed().is_err();
             Ok(SyncResponse { digest: protocol.next_digest(clock.now_ms()), staged, is_full })
         })
     }
@@ -376,14 +381,11 @@ impl<R: Runtime> SyncReceiver<R> {
             let mut received = Vec::new();
             for operation in protocol.receive_with_replay(operations, replayed)? {
                 let id = (operation.author, operation.sequence);
-                let mut logged =
+                let logged =
                     responses.find(|(other, _)| *other == id).and_then(|(_, logged)| logged);
                 if operation.author.node == node {
-                    // This node accepted the operation on an earlier disk, and may have delivered
-                    // its revocation notice then. Drop the response, so that the notice is not
-                    // repeated.
+                    // This node accepted the operation on an earlier disk.
                     log.mark_responses_incomplete();
-                    logged = None;
                 }
                 if let Some(logged) = &logged {
                     protocol.arrivals_mut().record_response(id, logged.clone());

@@ -187,7 +187,12 @@ impl<R: Runtime> SyncSender<R> {
                 // The peer has finalized the order past our operations, so they can never be
                 // merged.
                 Err(error) if error.code() == ErrorCode::TooLate => {
-                    return self.ctx.halt(error.to_coded());
+                    return self.ctx.halt(ErrorCode::TooLate.with_message(format!(
+                        "{}. Node {node} can never accept it. Move this node's data directory \
+                         aside, and start the node on an empty directory. To list the writes that \
+                         may be lost, run `sixbells unreplicated` on the old directory",
+                        error.to_coded().text
+                    )));
                 }
                 Err(error) => {
                     is_connected = false;
@@ -241,6 +246,7 @@ impl<R: Runtime> SyncSender<R> {
         let was_relayed = has_route();
         if may_send
             && !was_relayed
+            && !*is_full
             && self.store.inspect(|protocol| protocol.needs_snapshot(node))?
         {
             self.snapshots.send_snapshot(peer).await?;
@@ -303,6 +309,8 @@ impl<R: Runtime> SyncSender<R> {
             timer.on_reconnect(sent_uptime_ms, durable_count);
         }
 
+        // A first response, which may confirm the founders' membership, follows a handshake.
+        let members = (!is_connected).then(|| self.ctx.membership().members.clone());
         let has_more = self.store.with_protocol(|protocol| {
             if let Err(refused) = protocol.check_same_members(&digest) {
                 return Ok(Err(refused));
@@ -314,6 +322,12 @@ impl<R: Runtime> SyncSender<R> {
             protocol.on_response_digest(digest)?;
 
             self.clear_exclusion(protocol);
+            if let Some(members) = members
+                && protocol.peers().awaiting_first_response().is_none()
+                && let Some(log) = self.store.log()
+            {
+                log.save_initial_members(members);
+            }
 
             if is_draining {
                 protocol.record_leave_ack(node, is_relayed);

@@ -81,7 +81,8 @@ pub(crate) struct SyncResponse {
     pub(crate) digest: SyncDigest,
     /// The sender's operations that the receiver has staged. They are not durable.
     pub(crate) staged: VersionVector,
-    /// Whether the receiver takes no more operations until it has merged the staged ones.
+    /// Whether the receiver takes no operations for now, because it must first merge the staged
+    /// ones, or is new and must first hear from every member.
     pub(crate) is_full: bool,
 }
 

@@ -345,7 +345,7 @@ async fn requested_shutdown_logs_no_warning() {
     assert!(text.contains("shut down") && !text.contains("WARN"), "{text}");
 }
 
-/// The new node has every write, but cannot know which are final while node 1 is down.
+/// The new node gets no writes while node 1 is down.
 #[tokio::test(start_paused = true)]
 async fn new_node_refuses_to_take_an_empty_backup() {
     let mut cluster = EventualCluster::start_paused().await;
@@ -356,7 +356,6 @@ async fn new_node_refuses_to_take_an_empty_backup() {
     }
     cluster.storage.insert(3, NodeStorage::default());
     cluster.start_node(3).await;
-    assert_eq!(cluster.funds(3).await, 90);
     let dir = tempfile::TempDir::new().unwrap();
     let path = dir.path().join("backup");
     let error = cluster.nodes[&3].backup(&path).await.unwrap_err();

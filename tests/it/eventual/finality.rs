@@ -55,7 +55,7 @@ async fn new_node_serves_no_stable_read_until_it_has_heard_from_every_member() {
     }
     cluster.storage.insert(2, NodeStorage::default());
     cluster.start_node(2).await;
-    eventually("node 2 has the write", || cluster.nodes[&2].status().tentative > 0).await;
+    eventually("node 1 has responded", || cluster.nodes[&2].status().waits_for == Some(3)).await;
     let error = cluster.nodes[&2].read_stable(&()).unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)) && error.is_retryable(), "{error}");
 

@@ -352,14 +352,12 @@ async fn retired_disk_that_drains_at_startup_sends_no_writes() {
     let retired_disk = cluster.storage.insert(3, NodeStorage::default()).unwrap();
     cluster.start_node(3).await;
     pay_everywhere(&cluster).await;
-    for id in [3, 2] {
-        cluster.shut_down(id).await;
-    }
-    cluster.storage.extend([(2, NodeStorage::default()), (3, retired_disk)]);
-    cluster.start_node(2).await;
+    cluster.restart_on(2, NodeStorage::default()).await;
     let have = |cluster: &EventualCluster, id: u64| cluster.nodes[&id].status().have;
     eventually("the hub has caught up", || have(&cluster, 2) == have(&cluster, 1)).await;
 
+    cluster.shut_down(3).await;
+    cluster.storage.insert(3, retired_disk);
     cluster.traffic.delays.lock().unwrap().insert((3, 1), Duration::from_millis(400));
     cluster.start_node(3).await;
     assert!(!cluster.nodes[&3].hand_over(Duration::from_secs(5)).await);

@@ -161,6 +161,8 @@ impl ModelCluster {
         self.members
             .iter()
             .for_each(|member| protocol.peers_mut().record_reachability(*member, true));
+        // The model has no responses, and its membership never changes.
+        protocol.peers.by_id.values_mut().for_each(|peer| peer.has_responded = true);
         self.nodes.insert(id, ModelNode { protocol, disk, skew_ms });
     }
 
