@@ -12,6 +12,7 @@ mod idle;
 mod merge;
 mod new_node;
 mod notices;
+mod operator;
 mod panics;
 mod receipts;
 mod relay;
