@@ -10,6 +10,9 @@ pub(super) struct Existence<M> {
     inner: M,
     /// Whether a read returns nil if and only if the key is missing.
     is_shown_by_reads: bool,
+    /// Whether a compare-and-set expects `""`. It has the same [`ValueAccess`] as a put-if-absent, so
+    /// the shortcuts that merge equal accesses would confuse the two.
+    has_cas_from_empty: bool,
 }
 
 /// An operation of the inner model, and what it has to do with the key's existence.
@@ -24,11 +27,11 @@ pub(super) struct ExistenceInput<I> {
 
 impl<M> Existence<M> {
     pub(super) fn shown_by_reads(inner: M) -> Self {
-        Self { inner, is_shown_by_reads: true }
+        Self { inner, is_shown_by_reads: true, has_cas_from_empty: false }
     }
 
     pub(super) fn hidden_from_reads(inner: M) -> Self {
-        Self { inner, is_shown_by_reads: false }
+        Self { inner, is_shown_by_reads: false, has_cas_from_empty: false }
     }
 }
 
@@ -70,6 +73,9 @@ impl<M: Model> Model for Existence<M> {
     }
 
     fn value_access(&self, input: &Self::Input, output: Option<&M::Output>) -> Option<ValueAccess> {
+        if self.has_cas_from_empty {
+            return None;
+        }
         self.inner.value_access(&input.inner, output)
     }
 
@@ -123,6 +129,7 @@ impl<M: HistoryModel> HistoryModel for Existence<M> {
                 ((!exists(expected)).then_some(true), None)
             }
             ("cas", Some((expected, new))) => {
+                self.has_cas_from_empty |= *expected.untagged() == Value::from("");
                 ((!exists(expected)).then_some(false), Some(exists(new)))
             }
             _ => (None, Some(!action.is_delete() && exists(action.input))),

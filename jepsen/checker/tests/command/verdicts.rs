@@ -152,6 +152,7 @@ fn stored_empty_string_is_not_a_missing_key() {
         (r#"get nil; put ""; get ""; append "a"; delete nil; get nil"#, VALID),
         (r#"get ""; get nil; cas [nil 1]; get 1"#, VALID),
         (r#"get ""; cas [nil ""]; get """#, VALID),
+        (r#"cas [nil 1]; put ""; get ""; cas ["" 2]"#, VALID),
     ] {
         check(&on_one_key(history), "kv").assert_verdict(code, "");
     }
