@@ -9,7 +9,8 @@
 //! We look for such sequences by iterative refinement, starting with none. If the algorithm returns
 //! a linearization that violates process order, the affected ticks get a sequence. If it returns a
 //! contradiction, either the contradiction is real or it shows which ties to reorder. Each round
-//! runs the algorithm once or twice. After a bounded number of rounds we give up, and the caller
+//! runs the algorithm once or twice. If a contradiction keeps returning, the repairs are undoing each
+//! other, so its ticks are shuffled. After a bounded number of rounds we give up, and the caller
 //! falls back to the general searches.
 //!
 //! Both results are sound. A returned linearization respects process order. A returned
@@ -17,6 +18,9 @@
 //! of only one process per tick, whose order is known.
 
 use std::collections::{BTreeMap, BTreeSet};
+
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 
 use super::erased::{CallSpan, ErasedHistory};
 use super::machine::{collect_map, to_u32};
@@ -32,6 +36,9 @@ const TICKS_PER_EXTRA_ROUND: usize = 16;
 /// than this many calls in total. The order within drains can take that many to satisfy.
 const CHEAP_CALLS_MAX: usize = 10_000_000;
 const CHEAP_ROUNDS_FACTOR: usize = 4;
+
+/// The number of repairs of one contradiction after which its ticks are shuffled.
+const REPAIRS_MAX: usize = 2;
 
 /// The invocation and return times of a call.
 type TimeSpan = (u64, u64);
@@ -60,6 +67,9 @@ pub(super) fn decide(
 
     let spans = calls.iter().map(|call| (call.invoked, call.returned)).collect();
     let mut ticks = TiedTicks::new(spans, tie_predecessors);
+    let mut repairs: Map<Vec<u32>, usize> = Map::default();
+    // A fixed seed keeps the verdict reproducible.
+    let mut rng = SmallRng::seed_from_u64(0);
     let rounds = BASE_ROUNDS + ticks.ties.len() / TICKS_PER_EXTRA_ROUND;
     for _ in 0..(CHEAP_CALLS_MAX / calls.len()).clamp(rounds, CHEAP_ROUNDS_FACTOR * rounds) {
         budget.check_deadline().ok()?;
@@ -68,6 +78,13 @@ pub(super) fn decide(
             Decision::Order(order) if ticks.sequence_violated_ticks(&order) => {}
             Decision::Contradiction(_) if ticks.sequences.is_empty() => return run(&spans),
             Decision::Contradiction(Contradiction { calls, .. }) => {
+                let count = repairs.entry(calls.clone()).or_default();
+                *count += 1;
+                if *count > REPAIRS_MAX {
+                    *count = 0;
+                    ticks.shuffle(&calls, &mut rng);
+                    continue;
+                }
                 if ticks.reorder_conflicting_ties(&calls, &spans) {
                     continue;
                 }
@@ -177,13 +194,7 @@ impl<'a> TiedTicks<'a> {
     /// Reorders ties so that `calls` are invoked as early, and return as late, as their ticks
     /// allow.
     fn widen_intervals(&mut self, calls: &[u32]) {
-        let if_tied = |call: &u32| self.tie_predecessors.contains_key(call).then_some(*call);
-        let affected =
-            calls.iter().flat_map(|call| [if_tied(call), self.tie_successors.get(call).copied()]);
-        let affected: BTreeSet<u64> =
-            affected.flatten().map(|second| self.spans[second as usize].0).collect();
-
-        for tick in affected {
+        for tick in self.ticks_of(calls) {
             let Some(sequence) = self.sequences.remove(&tick) else { continue };
             let mut early = Vec::new();
             let mut late = Vec::new();
@@ -210,6 +221,29 @@ impl<'a> TiedTicks<'a> {
             sort_by_u64_key(&mut keyed, |(index, _)| *index as u64);
             sequence = keyed.into_iter().map(|(_, tie)| tie).collect();
             self.sequences.insert(tick, sequence);
+        }
+    }
+
+    /// Returns the ticks in which any of `calls` is tied.
+    fn ticks_of(&self, calls: &[u32]) -> BTreeSet<u64> {
+        let if_tied = |call: &u32| self.tie_predecessors.contains_key(call).then_some(*call);
+        let seconds =
+            calls.iter().flat_map(|call| [if_tied(call), self.tie_successors.get(call).copied()]);
+        seconds.flatten().map(|second| self.spans[second as usize].0).collect()
+    }
+
+    /// Gives the ticks of `calls` random sequences, which keep the order within each process.
+    fn shuffle(&mut self, calls: &[u32], rng: &mut SmallRng) {
+        for tick in self.ticks_of(calls) {
+            let mut latest: Map<u32, u64> = Map::default();
+            let mut keyed = Vec::new();
+            for tie in &self.ties[&tick] {
+                let key = latest.entry(self.chain_start(tie.0)).or_default();
+                *key += u64::from(rng.random::<u16>());
+                keyed.push((*key, *tie));
+            }
+            sort_by_u64_key(&mut keyed, |(key, _)| *key);
+            self.sequences.insert(tick, keyed.into_iter().map(|(_, tie)| tie).collect());
         }
     }
 
