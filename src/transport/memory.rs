@@ -5,6 +5,8 @@
 //! - A cut link drops messages in one direction, and the caller waits until its timeout.
 //! - The cluster name, node ID and disk ID (which identifies a data directory) are checked as in
 //!   the TCP handshake.
+//! - As with TCP, a node admits a caller once per connection, and not for every message. A caller
+//!   has one connection per peer and lane, which lasts until either side closes.
 //! - A closed transport neither sends nor serves, and its in-flight calls fail.
 //! - Ordering and timing depend only on the runtime, so a deterministic runtime gives a
 //!   deterministic cluster.
@@ -97,6 +99,7 @@ impl MemoryNetwork {
             identity,
             close_signal,
             turns: Mutex::default(),
+            connections: Mutex::default(),
             runtime: PhantomData,
         })
     }
@@ -150,6 +153,8 @@ struct MemoryTransport<R> {
     close_signal: CloseSignal,
     /// One permit for each destination address and ordered lane.
     turns: Mutex<BTreeMap<(String, Lane), Arc<Semaphore>>>,
+    /// The close signal of the listener that has admitted each connection, by peer and lane.
+    connections: Mutex<BTreeMap<Peer, BTreeMap<Lane, CloseSignal>>>,
     runtime: PhantomData<fn() -> R>,
 }
 
@@ -221,6 +226,26 @@ impl<R: Runtime> MemoryTransport<R> {
         Caller::new(self.identity.as_ref().map(|identity| identity.node), info, to)
     }
 
+    /// Asks `listener` to admit this transport, unless the connection is already open.
+    async fn connect(
+        &self,
+        listener: &MemoryListener,
+        to: &Peer,
+        lane: Lane,
+    ) -> Result<(), CodedError> {
+        let MemoryListener { identity, service, close_signal } = listener;
+        if let Some(open) = self.connections.lock().get(to).and_then(|lanes| lanes.get(&lane))
+            && Arc::ptr_eq(open, close_signal)
+        {
+            return Ok(());
+        }
+
+        let admitted = service.admit_explained(self.caller(to)).await;
+        admitted.map_err(|reason| reason.with_prefix(format!("node {} ", identity.node)))?;
+        self.connections.lock().entry(to.clone()).or_default().insert(lane, close_signal.clone());
+        Ok(())
+    }
+
     /// Delivers a request and awaits its reply. An error means that the request was not served.
     async fn exchange(
         &self,
@@ -230,11 +255,10 @@ impl<R: Runtime> MemoryTransport<R> {
         request: Message,
         timeout: Duration,
     ) -> Result<Message, CodedError> {
-        if let MemoryRoute::To(MemoryListener { identity, service, .. }) = route {
+        if let MemoryRoute::To(listener) = route {
+            let service = &listener.service;
             let arrival = async {
-                let admitted = service.admit_explained(self.caller(to)).await;
-                admitted
-                    .map_err(|reason| reason.with_prefix(format!("node {} ", identity.node)))?;
+                self.connect(&listener, to, lane).await?;
                 self.simulate_latency().await;
                 Ok::<_, CodedError>(())
             };

@@ -3,6 +3,7 @@
 mod address_change;
 mod bootstrap;
 mod changes;
+mod connections;
 mod copies;
 mod join;
 mod join_faults;

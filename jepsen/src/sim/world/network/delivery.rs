@@ -2,8 +2,9 @@
 //!
 //! # Invariants
 //!
-//! - The cluster name, node ID, disk ID and [`HandshakeInfo`] are checked on arrival, as in the
-//!   real handshake.
+//! - The cluster name, node ID and disk ID are checked on arrival, as in the real handshake.
+//! - As with TCP, the caller's [`HandshakeInfo`] is checked once per [`Connection`], and not for
+//!   every message. A connection lasts until it is reset, or either side closes.
 //! - A caller's requests on an ordered lane start one [`Turn`] at a time. Spawning them in
 //!   order would not suffice, because the scheduler runs ready tasks in random order.
 //! - Client requests that are buffered when the host reads are served as one batch, if the service
@@ -51,12 +52,23 @@ const RESUME_READ_DELAY: Range<Duration> = Duration::ZERO..Duration::from_millis
 /// How long client requests are buffered before they are served as a batch.
 const BATCH_DELAY: Range<Duration> = Duration::ZERO..Duration::from_millis(1);
 
+/// Identifies a connection to a listener. As with TCP, a transport has one per peer and lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Connection {
+    pub(super) from: Host,
+    transport_id: u64,
+    expected_node: Option<u64>,
+    expected_disk: Option<u64>,
+    lane: Lane,
+}
+
 /// A request in flight.
 #[derive(Clone)]
 pub(super) struct Envelope {
     /// The ID of the call that awaits the response, or `None` if the response is to be discarded.
     pub(super) call: Option<u64>,
     pub(super) link: Link,
+    pub(super) transport_id: u64,
     pub(super) to: Peer,
     pub(super) cluster: String,
     pub(super) caller: Caller,
@@ -66,6 +78,18 @@ pub(super) struct Envelope {
     pub(super) timeout: Duration,
     /// Whether this is a late duplicate.
     pub(super) late: bool,
+}
+
+impl Envelope {
+    fn connection(&self) -> Connection {
+        Connection {
+            from: self.link.from,
+            transport_id: self.transport_id,
+            expected_node: self.to.node,
+            expected_disk: self.to.disk,
+            lane: self.lane,
+        }
+    }
 }
 
 /// The outcome of a call.
@@ -104,7 +128,15 @@ impl SimNetwork {
     fn on_request_arrival(&self, envelope: Envelope) {
         let service =
             self.lock().listeners.get(&envelope.to.addr).map(|service| service.service.clone());
-        let server_passport = service.as_ref().map(|service| service.passport());
+        let is_connected = self.lock().is_connected(&envelope);
+        // A batch bypasses `admit`, so the client lane checks the cluster ID here. On the other lanes,
+        // the service decides first, because an empty node may adopt the caller's ID.
+        let server_passport = match &service {
+            Some(service) if !is_connected && envelope.lane == Lane::Client => {
+                Some(service.passport())
+            }
+            _ => None,
+        };
         let arrival = self.lock().admit(&envelope, server_passport);
         if let (Some(service), Arrival::Rejected(reason)) = (service, &arrival) {
             // The node reads its own clock, which may differ from that of the harness.
@@ -259,12 +291,20 @@ impl SimNetwork {
         let network = self.clone();
         let host = envelope.link.to;
         let serve = async move {
-            let Envelope { call, link, caller, request, sent, timeout, .. } = envelope;
+            let is_connected = network.lock().is_connected(&envelope);
+            let connection = envelope.connection();
+            let Envelope { call, link, to, caller, request, sent, timeout, .. } = envelope;
             let remaining = timeout.saturating_sub(world::now().saturating_sub(sent));
             let closed = pin!(close_signal.acquire());
             let served = async {
-                if let Err(reason) = service.admit_explained(caller).await {
-                    return CallOutcome::Rejected(reason);
+                if !is_connected {
+                    if let Err(reason) = service.admit_explained(caller).await {
+                        network.lock().conditions.record_fault(MessageFault::Refused);
+                        return CallOutcome::Rejected(reason);
+                    }
+                    if let Some(listener) = network.lock().listeners.get_mut(&to.addr) {
+                        listener.connections.insert(connection);
+                    }
                 }
                 let reply = match turn {
                     Some(turn) => service.serve_in_turn(request, remaining, turn),
@@ -328,6 +368,12 @@ impl SimNetwork {
 }
 
 impl NetworkState {
+    /// Whether the listener has already admitted the connection that carries `envelope`.
+    fn is_connected(&self, envelope: &Envelope) -> bool {
+        let listener = self.listeners.get(&envelope.to.addr);
+        listener.is_some_and(|listener| listener.connections.contains(&envelope.connection()))
+    }
+
     /// Returns the time until a request arrives, or `None` if it is dropped.
     fn request_delay(&mut self, envelope: &Envelope) -> Option<Duration> {
         let Envelope { link, lane, sent, timeout, .. } = *envelope;

@@ -24,7 +24,7 @@ mod tests;
 mod transport;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
     num::NonZeroU32,
     ops::Range,
@@ -44,7 +44,7 @@ pub use self::conditions::{Links, MessageFault};
 use self::{
     bandwidth::BandwidthLimits,
     conditions::{LinkConditions, chance, reverse},
-    delivery::{CallOutcome, Envelope},
+    delivery::{CallOutcome, Connection, Envelope},
     transport::SimTransport,
 };
 use crate::{
@@ -72,6 +72,7 @@ struct NetworkState {
     /// The calls that await a response, by ID. The code that removes a call decides its outcome.
     pending_calls: BTreeMap<u64, PendingCall>,
     last_call_id: u64,
+    last_transport_id: u64,
     /// The arrival time of the latest request on each ordered lane.
     last_arrival: BTreeMap<(Link, Lane), Duration>,
     /// When a call on each link last reached its intended node, regardless of cluster ID.
@@ -89,6 +90,8 @@ struct Listener {
     identity: Identity,
     service: Arc<dyn Service>,
     close_signal: CloseSignal,
+    /// The connections that the service has admitted.
+    connections: BTreeSet<Connection>,
     /// The queued requests on ordered lanes, by caller. They need no limit, because callers limit
     /// their requests in flight.
     queues: BTreeMap<(Host, Lane), LaneQueue>,
@@ -151,9 +154,12 @@ impl SimNetwork {
         let transports = state.transports.entry(host).or_default();
         transports.retain(|transport| !transport.is_closed());
         transports.push(Arc::clone(&close_signal));
+        state.last_transport_id += 1;
+        let id = state.last_transport_id;
         drop(state);
         Arc::new(SimTransport {
             network: self.clone(),
+            id,
             host,
             addr,
             cluster,
@@ -283,6 +289,14 @@ impl SimNetwork {
             })
             .collect();
         broken.iter().for_each(|_| state.conditions.record_fault(MessageFault::Reset));
+
+        for listener in state.listeners.values_mut() {
+            let to = listener.host;
+            listener.connections.retain(|connection| {
+                let link = Link { from: connection.from, to };
+                link != between && link != reverse(between)
+            });
+        }
         drop(state);
         drop(broken);
     }

@@ -3,6 +3,7 @@
 //! Host 1 is the caller and host 2 is the server. Each test runs in a separate simulation.
 
 mod batching;
+mod connections;
 mod duplicates;
 mod pause;
 

@@ -3,7 +3,12 @@
 //! Call timeouts are measured on the caller's clock. Closing the transport fails its calls in
 //! flight immediately, cancels the requests that it is serving, and prevents further use.
 
-use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt, io,
+    sync::Arc,
+    time::Duration,
+};
 
 use sixbells::{
     ErrorCode, StartError,
@@ -28,6 +33,7 @@ use crate::{
 
 pub(super) struct SimTransport {
     pub(super) network: SimNetwork,
+    pub(super) id: u64,
     pub(super) host: Host,
     pub(super) addr: String,
     pub(super) cluster: String,
@@ -87,6 +93,7 @@ impl SimTransport {
         let envelope = Envelope {
             call: Some(call),
             link,
+            transport_id: self.id,
             to: to.clone(),
             cluster: self.cluster.clone(),
             caller,
@@ -120,10 +127,15 @@ impl SimTransport {
         let identity =
             self.identity.clone().ok_or_else(|| config_error("a client does not listen"))?;
         let close_signal = Arc::clone(&self.close_signal);
-        let queues = BTreeMap::new();
-        let batches = BTreeMap::new();
-        let listener =
-            Listener { host: self.host, identity, service, close_signal, queues, batches };
+        let listener = Listener {
+            host: self.host,
+            identity,
+            service,
+            close_signal,
+            connections: BTreeSet::new(),
+            queues: BTreeMap::new(),
+            batches: BTreeMap::new(),
+        };
         let mut state = self.network.lock();
         let error = if self.close_signal.is_closed() {
             Some(config_error("closed"))
