@@ -206,13 +206,14 @@ impl ClusterMeta {
 
     /// Returns the cluster that this one was force-recovered from, if any.
     pub(crate) fn previous_cluster(&self) -> Option<PreviousCluster> {
-        // A stored cluster with our own ID is an unfinished recovery; see `is_recovery_pending`.
+        // A stored cluster with our own ID is an unfinished recovery; see `pending_recovery`.
         self.lock_previous().clone().filter(|previous| previous.cluster != self.cluster_id())
     }
 
-    /// Returns whether a forced recovery has started but has not yet stored the new cluster ID.
-    pub(crate) fn is_recovery_pending(&self) -> bool {
-        self.lock_previous().as_ref().is_some_and(|previous| previous.cluster == self.cluster_id())
+    /// Returns the original cluster if a forced recovery has started, but has not yet stored the new
+    /// cluster ID.
+    pub(crate) fn pending_recovery(&self) -> Option<PreviousCluster> {
+        self.lock_previous().clone().filter(|previous| previous.cluster == self.cluster_id())
     }
 
     /// Durably records the cluster that this one was, or is about to be, force-recovered from.

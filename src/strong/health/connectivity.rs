@@ -32,7 +32,7 @@ use crate::{
         },
     },
     transport::{Peer, RpcError},
-    types::ids::NodeId,
+    types::ids::{LogId, NodeId},
     why::warnings::WarningKind,
 };
 
@@ -159,17 +159,12 @@ impl<R: Runtime> HealthMonitor<R> {
             missing.join("; ")
         );
 
-        if let Some(addr) = self.find_other_cluster(&rtts).await {
-            let advice = format!(
-                "a member of another cluster with the same name runs at {addr}. If that cluster has \
-                 replaced this one, as after a restore, stop this node. To continue from this \
-                 node's data instead, stop that cluster first, and disable its services"
-            );
+        let last = self.ctx.log.upgrade().and_then(|log| log.state().last);
+        if let Some(advice) = self.find_recovery_obstacle(&rtts, last).await {
             self.report_cache.set_suggested_recovery(None);
             return self.ctx.warnings.raise_with_advice(WarningKind::NoLeader, text, Some(advice));
         }
 
-        let last = self.ctx.log.upgrade().and_then(|log| log.state().last);
         let has_moved = self.ctx.changed_address().is_some() || self.has_stale_address().await;
         let recovery = presumed_lost(&rtts, has_moved).zip(last);
         let recovery = recovery.map(|(lost, last)| Recovery { lost, last });
@@ -198,8 +193,13 @@ impl<R: Runtime> HealthMonitor<R> {
         self.ctx.warnings.raise_with_advice(WarningKind::NoLeader, text, advice);
     }
 
-    /// Returns the address of a voter at which a member of another cluster responds instead.
-    async fn find_other_cluster(&self, rtts: &BTreeMap<NodeId, RttResult>) -> Option<String> {
+    /// Returns advice if the node that responds instead of a voter rules out a forced recovery of this
+    /// node, whose log ends at `last`.
+    async fn find_recovery_obstacle(
+        &self,
+        rtts: &BTreeMap<NodeId, RttResult>,
+        last: Option<LogId>,
+    ) -> Option<String> {
         let cluster_id = self.ctx.cluster_meta.cluster_id();
         let probes = rtts.iter().map(async |(node, rtt)| {
             let code = rtt.as_ref().err()?.code();
@@ -209,8 +209,18 @@ impl<R: Runtime> HealthMonitor<R> {
             let member = self.ctx.voter(*node)?;
             let addr = self.ctx.transport.resolve(*node, &member.addr);
             let probe = probe_lost_member::<R>(&*self.ctx.transport, *node, &addr).await;
-            let obstacle = recovery_obstacle(cluster_id, &member, &probe, false);
-            (obstacle == Some(RecoveryObstacle::OtherCluster)).then_some(addr)
+            match recovery_obstacle(cluster_id, last?, &member, &probe, false)? {
+                RecoveryObstacle::OtherCluster => Some(format!(
+                    "a member of another cluster with the same name runs at {addr}. If that cluster \
+                     has replaced this one, as after a restore, stop this node. To continue from \
+                     this node's data instead, stop that cluster first, and disable its services"
+                )),
+                RecoveryObstacle::Successor => Some(format!(
+                    "a newer member of this cluster runs at {addr}, and has entries that this node \
+                     lacks. Run `sixbells why` against that member"
+                )),
+                _ => None,
+            }
         });
         join_all(probes).await.into_iter().flatten().next()
     }

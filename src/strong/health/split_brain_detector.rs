@@ -24,6 +24,7 @@ use crate::{
         split_brain::{
             fence::{KnownFork, SplitBrainFence},
             guard::SplitBrainGuard,
+            identify::identify,
             rules::{ClusterReport, SplitBrainAction},
         },
     },
@@ -115,12 +116,15 @@ impl<R: Runtime> SplitBrainDetector<R> {
             for (node, ForeignNode { addr, status, .. }) in &polled {
                 let known_addr =
                     status.voters.get(&self.ctx.identity.node).map(|member| &member.addr);
-                if known_addr.is_some() && known_addr != self.ctx.cluster_meta.addr.as_ref() {
+                if status.id == *node
+                    && known_addr.is_some()
+                    && known_addr != self.ctx.cluster_meta.addr.as_ref()
+                {
                     self.addresses.announce_address_to(*node, &original.members[node], addr).await;
                 }
             }
 
-            let responders = format_list(polled.keys());
+            let responders = format_list(polled.values().map(|polled| polled.status.id));
             let voters = self.ctx.membership().voter_ids().count();
             let reports = polled.into_iter().map(|(node, polled)| (node, polled.report)).collect();
             match original.split_brain_action(self.ctx.cluster_meta.cluster_id(), &reports, voters)
@@ -164,8 +168,10 @@ impl<R: Runtime> SplitBrainDetector<R> {
         let members =
             forked.iter().filter_map(|node| Some((*node, members.get_node(node)?.clone())));
         let polled = self.poll_foreign_nodes(&members.collect()).await.into_iter();
-        let polled = polled
-            .filter(|(_, polled)| polled.report.cluster_id != self.ctx.cluster_meta.cluster_id());
+        let polled = polled.filter(|(node, polled)| {
+            polled.status.id == *node
+                && polled.report.cluster_id != self.ctx.cluster_meta.cluster_id()
+        });
         let mut forks: BTreeMap<_, _> =
             polled.map(|(node, polled)| (node, (polled.report.disk_id, polled))).collect();
 
@@ -255,13 +261,14 @@ impl<R: Runtime> SplitBrainDetector<R> {
         };
         let calls = status.voters.iter().map(async |(node, voter)| {
             let addr = if *node == status.id { addr } else { &voter.addr };
-            let fenced = self.call_foreign_node(*node, addr, notice.clone()).await;
+            let fenced = self.call_foreign_node(Some(*node), addr, notice.clone()).await;
             fenced == Some(true) && status.leader == Some(*node)
         });
         join_all(calls).await.contains(&true)
     }
 
-    /// Asks each of `members` which cluster it is in and whether that cluster has a leader.
+    /// Asks the node at the address of each of `members` which cluster it is in, and whether that
+    /// cluster has a leader.
     async fn poll_foreign_nodes(
         &self,
         members: &BTreeMap<NodeId, Member>,
@@ -272,13 +279,9 @@ impl<R: Runtime> SplitBrainDetector<R> {
             let configured =
                 self.ctx.cluster_meta.peers.get(node).filter(|configured| **configured != addr);
             for addr in [Some(&addr), configured].into_iter().flatten() {
-                let Ok(NodeInfo { disk_id: disk, cluster_id: cluster, recovered_from, .. }) =
-                    self.prober.probe_node(*node, addr).await
-                else {
-                    continue;
-                };
+                let Some((info, status)) = self.poll_address(*node, addr).await else { continue };
+                let NodeInfo { disk_id: disk, cluster_id: cluster, recovered_from, .. } = info;
                 let recovered_from = recovered_from.map(|recovered_from| recovered_from.cluster);
-                let Some(status) = self.fetch_foreign_status(*node, addr).await else { continue };
 
                 // A follower may still name a dead leader, so ask that leader whether it has a
                 // quorum.
@@ -312,6 +315,19 @@ impl<R: Runtime> SplitBrainDetector<R> {
         join_all(calls).await.into_iter().flatten().collect()
     }
 
+    /// Polls the member `node_id` at `addr`, or else the node that has taken its place. A replica
+    /// that has healed has another ID.
+    async fn poll_address(&self, node_id: NodeId, addr: &str) -> Option<(NodeInfo, Status)> {
+        let status = self.call_foreign_node(None, addr, rpc::Status).await?;
+        let info = if status.id == node_id {
+            self.prober.probe_node(node_id, addr).await.ok()?
+        } else {
+            let timeout = self.ctx.config.append_timeout;
+            identify(&*self.ctx.transport, Some(status.id), addr, timeout).await.ok()?
+        };
+        Some((info, status))
+    }
+
     /// Whether `node_id` leads `cluster_id` with a quorum. The cluster ID is checked because the
     /// node may have been recovered since, and may even be this node.
     async fn verify_foreign_leader(&self, cluster_id: u64, node_id: u64, addr: &str) -> bool {
@@ -325,17 +341,17 @@ impl<R: Runtime> SplitBrainDetector<R> {
 
     /// Fetches the status of a node in any cluster.
     async fn fetch_foreign_status(&self, node_id: NodeId, addr: &str) -> Option<Status> {
-        self.call_foreign_node(node_id, addr, rpc::Status).await
+        self.call_foreign_node(Some(node_id), addr, rpc::Status).await
     }
 
     /// Sends a request without a disk ID, so that a node in another cluster accepts it.
     async fn call_foreign_node<Q: Rpc>(
         &self,
-        node_id: NodeId,
+        node: Option<NodeId>,
         addr: &str,
         request: Q,
     ) -> Option<Q::Reply> {
-        let peer = Peer { addr: addr.to_owned(), node: Some(node_id), disk: None };
+        let peer = Peer { addr: addr.to_owned(), node, disk: None };
         let timeout = self.ctx.config.append_timeout;
         request.call(&*self.ctx.transport, &peer, Lane::Client, timeout).await.ok()?.ok()
     }

@@ -7,8 +7,11 @@
 //! # Invariants
 //!
 //! - Recovery is rejected if a member that was declared lost responds, even by rejecting the
-//!   connection, or if a member of another cluster has its address. If a majority later turns out
-//!   to be alive, split-brain detection takes over.
+//!   connection. It is also rejected if the node at that member's address belongs to another
+//!   cluster, or to this one and has applied entries that the survivor lacks. If a majority later
+//!   turns out to be alive, split-brain detection takes over.
+//! - An interrupted recovery counts as finished only if the snapshot marks the other members as
+//!   removed. Otherwise the survivor stays in its cluster.
 //! - Recovery is idempotent: afterwards, the lost nodes are not members and there is nothing to do.
 //! - The new cluster has a new ID and marks all other members as removed, so an old disk that
 //!   reappears is rejected.
@@ -113,6 +116,8 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
         )));
     }
 
+    // The old cluster's log ends at `ended`, as far as this node knows.
+    let ended = replayed.applied().unwrap_or_default();
     let probes = lost_members.into_iter().map(async |(node, member)| {
         // Also try the address in the configured `peers`, which may be newer.
         let configured =
@@ -121,7 +126,7 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
             let probe = probe_lost_member::<R>(transport, *node, addr).await;
             let is_reassigned = reassigned.contains(node);
             if let Some(obstacle) =
-                recovery_obstacle(cluster_meta.cluster_id(), member, &probe, is_reassigned)
+                recovery_obstacle(cluster_meta.cluster_id(), ended, member, &probe, is_reassigned)
             {
                 return Some(describe_obstacle(obstacle, *node, addr));
             }
@@ -132,11 +137,11 @@ pub(crate) async fn force_new_cluster<R: Runtime>(
         return Err(StartError::Config(format!("recover: {obstacle}")));
     }
 
-    let local = members.get(&identity.node).cloned().unwrap_or_default();
-    let local = Member { disk: identity.disk, ..local };
-    // The old cluster's log ends at `ended`. The new cluster's log continues from `last`, which is
-    // far enough ahead that no index is reused.
-    let ended = replayed.applied().unwrap_or_default();
+    // A survivor that has applied its own removal is no longer among the members.
+    let recorded_addr = members.get(&identity.node).map(|member| member.addr.clone());
+    let addr = recorded_addr.or_else(|| cluster_meta.addr.clone()).unwrap_or_default();
+    let local = Member { addr, disk: identity.disk };
+    // The new cluster's log continues from `last`, which is far enough ahead that no index is reused.
     let last = first_log_id_after_restore(ended, replayed.cluster_time(), wall_clock_ms::<R>());
     let membership = vec![BTreeSet::from([identity.node])];
     let membership = Membership::new(membership, BTreeMap::from([(identity.node, local)]));
@@ -174,15 +179,15 @@ pub(crate) async fn finish_forced_recovery<R: Runtime>(
     cluster_meta: &ClusterMeta,
     state: &SharedState<R>,
 ) -> Result<(), StartError> {
-    let is_sole_voter = state.with_state(|state| {
-        let mut voters = state.membership().voter_ids();
-        voters.next() == Some(identity.node) && voters.next().is_none()
-    });
-    if !cluster_meta.is_recovery_pending() {
-        return Ok(());
-    }
+    let Some(original) = cluster_meta.pending_recovery() else { return Ok(()) };
     let write_error = |e: Error| StartError::Config(e.message_without_outcome());
-    if !is_sole_voter.unwrap_or(false) {
+
+    // One voter alone proves nothing, because the snapshot may be from before the cluster grew.
+    let has_new_snapshot = state.with_cached_summary(|state| {
+        state.membership().voter_ids().eq([identity.node])
+            && original.members.keys().all(|node| *node == identity.node || state.is_removed(*node))
+    });
+    if !has_new_snapshot.map_err(write_error)? {
         // The recovery was interrupted before its snapshot was durable, so stay in the original
         // cluster.
         return cluster_meta.clear_previous_cluster::<R>().await.map_err(write_error);
@@ -212,6 +217,12 @@ fn describe_obstacle(obstacle: RecoveryObstacle, node: NodeId, addr: &str) -> St
             "node {node} may not be lost: connections to {addr} are accepted and then closed. A \
              proxy or sidecar does that for a dead node, but so does an overloaded node. If you \
              are sure that the node is permanently lost, append `!` to its ID, as in `{node}!`"
+        ),
+        RecoveryObstacle::Successor => format!(
+            "another member of this cluster runs at {addr}, the address of node {node}, and has \
+             applied entries that this node lacks. This data directory is out of date. Run \
+             `sixbells why` against that member. To discard those entries and recover from this \
+             node anyway, stop that member permanently first"
         ),
         RecoveryObstacle::OtherCluster => format!(
             "a member of another cluster with the same name runs at {addr}, the address of node \

@@ -80,6 +80,6 @@ pub(crate) async fn probe_lost_member<R: Runtime>(
 }
 
 fn responded(info: &NodeInfo) -> LostMemberProbe {
-    let cluster_id = info.initialized.then_some(info.cluster_id);
-    LostMemberProbe::Responded { disk_id: info.disk_id, cluster_id }
+    let cluster_id = (info.initialized || info.cluster_id != 0).then_some(info.cluster_id);
+    LostMemberProbe::Responded { disk_id: info.disk_id, cluster_id, applied: info.applied }
 }

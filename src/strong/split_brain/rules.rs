@@ -8,9 +8,10 @@
 //!
 //! - A member that rejects a connection counts as alive and blocks a forced recovery, unless the
 //!   operator states that another node now has its address. So does a member of another cluster
-//!   at that address, but not an empty node.
-//! - The original is serving if one of its members, still on the same disk, belongs to it and
-//!   follows a leader with a quorum. The fork polls those members and they notify the fork, because
+//!   at that address, but not an empty node. So does the member's successor, if it has applied
+//!   entries that the survivor lacks.
+//! - The original is serving if a node at one of its members' addresses belongs to it and follows a
+//!   leader with a quorum. The fork polls those addresses and the members notify the fork, because
 //!   the network may work in only one direction.
 //! - If a poll shows that the original is serving, a single-node fork stops, and a fork that has
 //!   added voters rejects writes. A notification only makes a fork reject writes.
@@ -28,7 +29,7 @@ use crate::{
     status::strong::Member,
     storage::PreviousCluster,
     types::{
-        ids::{ClusterId, DiskId, NodeId},
+        ids::{ClusterId, DiskId, LogId, NodeId},
         quorum::is_joint_majority,
     },
 };
@@ -64,10 +65,11 @@ impl PreviousCluster {
         reported: &BTreeMap<u64, ClusterReport>,
         voter_count: usize,
     ) -> SplitBrainAction {
-        // Keep the original members that still have the same disk and follow a leader.
+        // Keep the nodes that follow a leader. A member may have healed since, so its disk must
+        // match only in a cluster that predates cluster IDs.
         let serving = reported.iter().filter(|(node, reported)| {
             let disk = self.members.get(node).map(|member| member.disk);
-            disk == Some(reported.disk_id) && reported.has_leader
+            reported.has_leader && (reported.cluster_id != 0 || disk == Some(reported.disk_id))
         });
         let serving: Vec<&ClusterReport> = serving.map(|(_, reported)| reported).collect();
         let original_serves = serving.iter().any(|reported| reported.cluster_id == self.cluster);
@@ -131,8 +133,8 @@ impl AccidentalBootstrap {
 /// The result of probing a member that the operator has declared lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LostMemberProbe {
-    /// A node responded. It has no `cluster_id` if it is not initialized.
-    Responded { disk_id: DiskId, cluster_id: Option<ClusterId> },
+    /// A node responded. It has no `cluster_id` if it is empty, and has not committed to a cluster.
+    Responded { disk_id: DiskId, cluster_id: Option<ClusterId>, applied: Option<LogId> },
     /// The probe failed with this error code.
     Failed(ErrorCode),
 }
@@ -148,13 +150,17 @@ pub(crate) enum RecoveryObstacle {
     HangsUp,
     /// A member of another cluster runs at that address.
     OtherCluster,
+    /// Another member of this cluster runs at that address, and is ahead of the survivor.
+    Successor,
 }
 
 /// Decides whether `probe` rules out a forced recovery of cluster `cluster_id` without `member`.
 ///
-/// `is_addr_reassigned` means that the operator knows that the node at this address is unrelated.
+/// The survivor's log ends at `last`. `is_addr_reassigned` means that the operator knows that the
+/// node at this address is unrelated.
 pub(crate) fn recovery_obstacle(
     cluster_id: ClusterId,
+    last: LogId,
     member: &Member,
     probe: &LostMemberProbe,
     is_addr_reassigned: bool,
@@ -162,6 +168,11 @@ pub(crate) fn recovery_obstacle(
     match *probe {
         LostMemberProbe::Responded { disk_id, .. } if disk_id == member.disk => {
             Some(RecoveryObstacle::Responds)
+        }
+        LostMemberProbe::Responded { cluster_id: Some(other @ 1..), applied, .. }
+            if other == cluster_id && applied > Some(last) =>
+        {
+            Some(RecoveryObstacle::Successor)
         }
         _ if is_addr_reassigned => None,
         // Clusters that predate cluster IDs all have ID 0, so it does not identify this one.
@@ -235,6 +246,7 @@ mod tests {
 
     const ORIGINAL: u64 = 7;
     const FORK: u64 = 8;
+    const LAST: LogId = LogId { term: 2, index: 20 };
 
     fn original_cluster() -> PreviousCluster {
         let member = |node: u64| (node, Member { addr: format!("n{node}"), disk: 10 + node });
@@ -271,7 +283,7 @@ mod tests {
                 3,
                 ClusterReport {
                     disk_id: 99,
-                    cluster_id: ORIGINAL,
+                    cluster_id: 99,
                     recovered_from: None,
                     has_leader: true,
                 },
@@ -294,6 +306,19 @@ mod tests {
             ),
             SplitBrainAction::FenceWrites
         );
+    }
+
+    #[test]
+    fn healed_member_shows_that_the_original_serves() {
+        let healed = |cluster_id| {
+            let (node, report) = report(2, cluster_id, true);
+            BTreeMap::from([(node, ClusterReport { disk_id: 99, ..report })])
+        };
+        let action = original_cluster().split_brain_action(FORK, &healed(ORIGINAL), 1);
+        assert_eq!(action, SplitBrainAction::Stop);
+
+        let without_id = PreviousCluster { cluster: 0, ..original_cluster() };
+        assert_eq!(without_id.split_brain_action(FORK, &healed(0), 1), SplitBrainAction::Continue);
     }
 
     /// Two operators may each recover a different node across a partition. Both forks must not keep
@@ -357,7 +382,7 @@ mod tests {
     fn member_that_rejects_connections_is_not_lost() {
         let member = &original_cluster().members[&2];
         let is_lost = |probe, is_addr_reassigned| {
-            recovery_obstacle(ORIGINAL, member, &probe, is_addr_reassigned).is_none()
+            recovery_obstacle(ORIGINAL, LAST, member, &probe, is_addr_reassigned).is_none()
         };
         for rejection in [
             ErrorCode::Refused,
@@ -387,8 +412,8 @@ mod tests {
     fn operator_can_override_another_cluster_but_not_the_member_itself() {
         let member = &original_cluster().members[&2];
         let obstacle = |disk_id, cluster_id, is_addr_reassigned| {
-            let probe = LostMemberProbe::Responded { disk_id, cluster_id };
-            recovery_obstacle(ORIGINAL, member, &probe, is_addr_reassigned)
+            let probe = LostMemberProbe::Responded { disk_id, cluster_id, applied: Some(LAST) };
+            recovery_obstacle(ORIGINAL, LAST, member, &probe, is_addr_reassigned)
         };
 
         assert_eq!(obstacle(99, Some(FORK), false), Some(RecoveryObstacle::OtherCluster));

@@ -11,4 +11,5 @@ mod offline;
 mod older_build;
 mod repair;
 mod split_brain;
+mod survivors;
 mod two_clusters;

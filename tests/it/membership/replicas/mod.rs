@@ -3,5 +3,6 @@
 mod fleet;
 mod guards;
 mod healing;
+mod old_volumes;
 mod on_disk;
 mod recent_disks;
