@@ -4,15 +4,19 @@
 //! understands every record that this sixbells build writes, and returns an error for anything
 //! else. Application commands are not decoded.
 
-use std::io;
+use std::{io, time::Duration};
 
 use crate::{
     encoding::codec,
     runtime::TokioRuntime,
-    storage::{Disk, Identity, Record},
+    storage::{ClusterMeta, Disk, Identity, Record},
     strong,
-    transport::{Kind, Message, rpc::AdminRequest},
+    transport::{
+        Kind, Lane, Message, Peer, Transport,
+        rpc::{self, AdminRequest, Rpc},
+    },
     types::ids::LogId,
+    why::Why,
 };
 
 pub use crate::command::entry_content::Content;
@@ -44,4 +48,18 @@ pub fn undecodable_entry(request: &Message) -> Option<LogId> {
 #[doc(hidden)]
 pub fn node_id(disk: &dyn Disk) -> Option<u64> {
     Some(Identity::read(disk).ok()??.node)
+}
+
+/// Returns the cluster ID that a data directory has stored, if it is readable. For the simulator.
+#[doc(hidden)]
+pub fn cluster_id(disk: &dyn Disk) -> Option<u64> {
+    Some(ClusterMeta::read_id_and_boot_count(disk).ok()?.0)
+}
+
+/// Asks the node at `addr` for its diagnosis, as `sixbells why` does. For the simulator, because an
+/// empty replica has no [`Node`](crate::Node) until it has joined.
+#[doc(hidden)]
+pub async fn why(transport: &dyn Transport, addr: String, timeout: Duration) -> Option<Why> {
+    let peer = Peer { addr, node: None, disk: None };
+    rpc::Diagnose.call(transport, &peer, Lane::Client, timeout).await.ok()?.ok()
 }

@@ -7,24 +7,25 @@
 //! - The *incarnation* identifies one run of the node. It is the boot counter, followed by 16
 //!   random bits. The node presents it and the cluster ID in every handshake (see `HandshakeInfo`).
 //! - The *bootstrap commitment* is the node's promise to form a new cluster with certain peers.
+//!   `strong::bootstrap` decides when it is made and released.
 //!
-//! Two further files exist only on nodes that need them. "former" describes the cluster from before
-//! a forced recovery, and "fenced" keeps a sole founder's split-brain fence up across restarts.
+//! Three further files exist only on nodes that need them. "attempt" names the coordinator of the
+//! commitment, "former" describes the cluster from before a forced recovery, and "fenced" keeps a
+//! sole founder's split-brain fence up across restarts.
 //!
 //! # Invariants
 //!
 //! - The incarnation is durable before a peer sees it, and increases with every boot from this
 //!   disk. Peers can thus tell a data directory from an older copy of it.
 //! - If the disk is full, the boot is not counted and the incarnation is 0 (unknown).
-//! - A commitment to bootstrap a cluster is durable before it is acknowledged, and applies to one
-//!   cluster only. Until that cluster forms, the commitment may move to another cluster ID with the
-//!   same peers, which happens when the node that initiated the bootstrap loses its disk.
+//! - A commitment is durable before it is acknowledged. "attempt" is written first, and counts only
+//!   while "belonging" has the same cluster ID.
 //! - Builds that predate cluster IDs did not write the file, so a directory without it has
 //!   cluster ID 0.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{Disk, atomic_file, markers::move_marker};
 use crate::{
@@ -34,10 +35,16 @@ use crate::{
         sync::{Mutex, MutexGuard},
     },
     status::strong::Member,
-    types::ids::{ClusterId, NodeId},
+    types::{
+        affiliation::{Affiliation, Attempt},
+        ids::{ClusterId, NodeId},
+    },
 };
 
 const CLUSTER_META_FILE: &str = "belonging";
+/// The file that holds the `Attempt` to which this node last committed. It is separate, so that
+/// older builds can still read `CLUSTER_META_FILE`.
+const ATTEMPT_FILE: &str = "attempt";
 /// The file that holds the `PreviousCluster`.
 const PREVIOUS_CLUSTER_FILE: &str = "former";
 /// The file that holds the ID of the node whose contact fenced this one.
@@ -72,6 +79,8 @@ pub(crate) struct ClusterMeta {
     /// This node's advertised address, if known.
     pub(crate) addr: Option<String>,
     stored: Mutex<StoredClusterMeta>,
+    /// The contents of `ATTEMPT_FILE`, if it exists.
+    attempt: Mutex<Option<Attempt>>,
     previous: Mutex<Option<PreviousCluster>>,
     /// The contents of `FENCED_FILE`, if it exists.
     fenced_by: Mutex<Option<u64>>,
@@ -104,11 +113,10 @@ impl ClusterMeta {
         let mut stored: StoredClusterMeta =
             atomic_file::read(&*disk, CLUSTER_META_FILE)?.unwrap_or_default();
         let previous = Mutex::new(atomic_file::read(&*disk, PREVIOUS_CLUSTER_FILE)?);
-        let fenced_by = atomic_file::read(&*disk, FENCED_FILE).unwrap_or_else(|error| {
-            // The next contact raises the fence again, so the file is not worth a failed start.
-            tracing::warn!(%error, "ignoring the file `{FENCED_FILE}`, which can be deleted");
-            None
-        });
+        // The next contact raises the fence again, and the attempt matters only until the node has a
+        // log, so neither file is worth a failed start.
+        let fenced_by = Mutex::new(read_optional(&*disk, FENCED_FILE));
+        let attempt = Mutex::new(read_optional(&*disk, ATTEMPT_FILE));
 
         if let Some(addr) = &addr {
             move_marker::forget(&*disk, addr);
@@ -122,8 +130,8 @@ impl ClusterMeta {
             Err(error) => return Err(atomic_file::write_error(&*disk, CLUSTER_META_FILE, error)),
         };
         let disk = tokio::sync::Mutex::new(Some(disk));
-        let fenced_by = Mutex::new(fenced_by);
-        Ok(Self { peers, addr, stored: Mutex::new(stored), previous, fenced_by, disk, incarnation })
+        let stored = Mutex::new(stored);
+        Ok(Self { peers, addr, stored, attempt, previous, fenced_by, disk, incarnation })
     }
 
     /// Reads the cluster ID and the boot counter, without counting a boot.
@@ -158,42 +166,47 @@ impl ClusterMeta {
         self.lock_stored().cluster_id
     }
 
-    /// Durably commits to bootstrapping `cluster_id` with exactly these peers.
+    /// Returns how this node got its cluster ID.
+    pub(crate) fn affiliation(&self) -> Affiliation {
+        let stored = self.lock_stored();
+        match (&stored.bootstrap_peers, *self.attempt.lock()) {
+            _ if stored.cluster_id == 0 => Affiliation::None,
+            (None, _) => Affiliation::Joined,
+            (Some(_), Some(attempt)) if attempt.cluster_id == stored.cluster_id => {
+                Affiliation::Committed(attempt)
+            }
+            (Some(peers), _) => {
+                Affiliation::CommittedToUnknown { founders: peers.keys().copied().collect() }
+            }
+        }
+    }
+
+    /// Returns the peers with which this node agreed to bootstrap, if it did.
+    pub(crate) fn founders(&self) -> Option<Peers> {
+        self.lock_stored().bootstrap_peers.clone()
+    }
+
+    /// Durably commits to `attempt`, whose founders are `peers`.
     ///
     /// # Errors
-    /// Fails if the node is committed to another cluster, or the file cannot be written.
+    /// Fails if a file cannot be written.
     pub(crate) async fn commit_to_bootstrap<R: Runtime>(
         &self,
-        cluster_id: ClusterId,
+        attempt: Attempt,
         peers: Peers,
     ) -> Result<(), Error> {
         let disk = self.disk.lock().await;
-        let stored = self.lock_stored().clone();
-        match &stored.bootstrap_peers {
-            _ if stored.cluster_id == cluster_id => return Ok(()),
-            // This node has neither committed to a cluster nor joined one.
-            None if stored.cluster_id == 0 => {}
-            // The initiating node lost its disk, and is retrying with a new cluster ID.
-            Some(agreed) if *agreed == peers => {}
-            Some(agreed) => {
-                let others = format_peers(agreed);
-                return Err(Error::invalid(format!(
-                    "has already agreed to bootstrap a cluster with {others}. Check that the \
-                     address leads to the right node. To abandon that agreement, stop the node \
-                     that agreed, move its data directory aside, and restart it"
-                )));
-            }
-            None => return Err(Error::invalid("is already part of a cluster")),
-        }
-        self.persist::<R>(
-            &disk,
-            StoredClusterMeta { cluster_id, bootstrap_peers: Some(peers), ..stored },
-        )
-        .await
+        write_file::<R, _>(disk.clone(), ATTEMPT_FILE, attempt).await?;
+        *self.attempt.lock() = Some(attempt);
+
+        let boot_count = self.lock_stored().boot_count;
+        let cluster_id = attempt.cluster_id;
+        let stored = StoredClusterMeta { cluster_id, boot_count, bootstrap_peers: Some(peers) };
+        self.persist::<R>(&disk, stored).await
     }
 
     /// Durably adopts the ID of the cluster that this node has joined, or has formed by a forced
-    /// recovery. This discards any bootstrap commitment.
+    /// recovery, or 0 for none. This discards any bootstrap commitment.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
@@ -292,15 +305,7 @@ impl ClusterMeta {
         disk: &Option<Arc<dyn Disk>>,
         stored: StoredClusterMeta,
     ) -> Result<(), Error> {
-        let disk = disk.clone().ok_or_else(Error::shut_down)?;
-        let next = stored.clone();
-        let written = R::blocking(move || atomic_file::write(&*disk, CLUSTER_META_FILE, &next));
-        let written = written.await.and_then(|written| written);
-        written.map_err(|e| {
-            Error::Unavailable(format!(
-                "failed to write the metadata file `{CLUSTER_META_FILE}`: {e}"
-            ))
-        })?;
+        write_file::<R, _>(disk.clone(), CLUSTER_META_FILE, stored.clone()).await?;
         *self.lock_stored() = stored;
         Ok(())
     }
@@ -308,6 +313,26 @@ impl ClusterMeta {
     fn lock_stored(&self) -> MutexGuard<'_, StoredClusterMeta> {
         self.stored.lock()
     }
+}
+
+/// Reads a file that the node can do without.
+fn read_optional<T: DeserializeOwned>(disk: &dyn Disk, name: &str) -> Option<T> {
+    atomic_file::read(disk, name).unwrap_or_else(|error| {
+        tracing::warn!(%error, "ignoring the file `{name}`, which can be deleted");
+        None
+    })
+}
+
+/// Replaces a file durably. `disk` is `None` once the node has stopped.
+async fn write_file<R: Runtime, T: Serialize + Send + 'static>(
+    disk: Option<Arc<dyn Disk>>,
+    name: &'static str,
+    value: T,
+) -> Result<(), Error> {
+    let disk = disk.ok_or_else(Error::shut_down)?;
+    let written = R::blocking(move || atomic_file::write(&*disk, name, &value)).await.flatten();
+    written
+        .map_err(|e| Error::Unavailable(format!("failed to write the metadata file `{name}`: {e}")))
 }
 
 /// Formats `peers` for a message.
@@ -331,30 +356,33 @@ mod tests {
         ClusterMeta::open::<TokioRuntime>(disk, Peers::new(), None).await.unwrap()
     }
 
+    const ATTEMPT: Attempt = Attempt { cluster_id: 7, coordinator: 1, coordinator_disk: 11 };
+
     #[tokio::test]
     async fn boot_count_and_commitment_survive_restart() {
         let disk = MemoryDisk::default();
         let first = boot(&disk).await;
-        assert_eq!((first.incarnation() >> 16, first.cluster_id()), (1, 0));
-        first.commit_to_bootstrap::<TokioRuntime>(7, peers(&["a", "x"])).await.unwrap();
+        assert_eq!((first.incarnation() >> 16, first.affiliation()), (1, Affiliation::None));
+        first.commit_to_bootstrap::<TokioRuntime>(ATTEMPT, peers(&["a", "x"])).await.unwrap();
+
         let second = boot(&disk).await;
         assert_eq!((second.incarnation() >> 16, second.cluster_id()), (2, 7));
-        let error =
-            second.commit_to_bootstrap::<TokioRuntime>(8, peers(&["b", "x"])).await.unwrap_err();
-        assert!(error.to_string().contains("1 at a"), "{error}");
-        assert_eq!(boot(&disk).await.cluster_id(), 7);
+        assert_eq!(second.affiliation(), Affiliation::Committed(ATTEMPT));
+
+        second.join::<TokioRuntime>(0).await.unwrap();
+        assert_eq!(boot(&disk).await.affiliation(), Affiliation::None);
     }
 
-    /// The initiating node loses its disk during bootstrap, and retries with a new cluster ID.
+    /// An older build changes the cluster ID without rewriting the attempt.
     #[tokio::test]
-    async fn commitment_moves_to_cluster_with_same_peers() {
-        let meta = boot(&MemoryDisk::default()).await;
-        meta.commit_to_bootstrap::<TokioRuntime>(7, peers(&["a", "x"])).await.unwrap();
-        meta.commit_to_bootstrap::<TokioRuntime>(8, peers(&["a", "x"])).await.unwrap();
-        assert_eq!(meta.cluster_id(), 8);
-        meta.join::<TokioRuntime>(9).await.unwrap();
-        let error =
-            meta.commit_to_bootstrap::<TokioRuntime>(8, peers(&["a", "x"])).await.unwrap_err();
-        assert!(error.to_string().contains("part of a cluster"), "{error}");
+    async fn attempt_of_another_cluster_id_is_ignored() {
+        let disk = MemoryDisk::default();
+        let meta = boot(&disk).await;
+        meta.commit_to_bootstrap::<TokioRuntime>(ATTEMPT, peers(&["a", "x"])).await.unwrap();
+        let moved = StoredClusterMeta { cluster_id: 8, ..meta.lock_stored().clone() };
+        atomic_file::write(&disk, CLUSTER_META_FILE, &moved).unwrap();
+
+        let expected = Affiliation::CommittedToUnknown { founders: [1, 2].into() };
+        assert_eq!(boot(&disk).await.affiliation(), expected);
     }
 }

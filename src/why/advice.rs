@@ -18,6 +18,10 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              data directories, replace the others with `sixbells members replace`. Otherwise, \
              restore the backup into a new cluster."
         }
+        Cause::BootstrapStalled => {
+            "Check that every node runs on its own volume. If a volume is permanently lost, restart \
+             each node that reports this on an empty data directory."
+        }
         Cause::BootstrapForbidden => {
             "Check the data path, and that the volumes are mounted. If all disks are lost, restore \
              a backup into new directories. For a first start, unset SIXBELLS_BOOTSTRAP until the \

@@ -18,6 +18,7 @@
 //! | "copied" | [`copy_marker`] | The start fails, as with an intact file |
 //! | "skip-pledge", "skipped" | [`skip_files`](super::skip_files) | The start fails |
 //! | "panicked" | [`skip_files`](super::skip_files) | Ignored: the node has no record of the panic |
+//! | "attempt" | [`cluster_meta`](super::cluster_meta) | Ignored: the commitment counts as one of an older build |
 //! | "fenced" | [`cluster_meta`](super::cluster_meta) | Ignored: the node accepts writes |
 //! | "healed" | [`heal_marker`] | Ignored: the disk no longer delays another healing |
 //! | "moved" | [`move_marker`] | Ignored: the move is recorded anew |

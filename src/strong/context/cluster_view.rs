@@ -73,6 +73,7 @@ impl<R: Runtime> NodeContext<R> {
         let mut causes =
             [WarningKind::NoLeader, WarningKind::HighLatency, WarningKind::LeaderUnreachable]
                 .into_iter()
+                .chain([WarningKind::BootstrapStalled, WarningKind::BootstrapBlocked])
                 .chain(peers);
         let reason = causes.find_map(|cause| self.warnings.message(cause));
         reason.unwrap_or_else(|| match self.live_leader() {
@@ -89,6 +90,23 @@ impl<R: Runtime> NodeContext<R> {
             }
             _ => "this node is not in contact with a leader that has a quorum".into(),
         })
+    }
+
+    /// Whether this node has a log entry or a snapshot. A node that has shut down counts as having
+    /// one.
+    pub(crate) fn has_log(&self) -> bool {
+        // The metrics are cheaper to read, but are empty for a moment after startup.
+        let has_entry = self.raft.metrics().borrow_watched().last_log_index.is_some();
+        has_entry || self.log.upgrade().is_none_or(|log| log.state().last.is_some())
+    }
+
+    /// The cluster ID to show to clients and operators. It is 0 while this node has only committed
+    /// to a bootstrap, because the next attempt would have another ID.
+    pub(crate) fn formed_cluster_id(&self) -> u64 {
+        if self.cluster_meta.is_founding_member() && !self.has_log() {
+            return 0;
+        }
+        self.cluster_meta.cluster_id()
     }
 
     /// The latest membership in the log, which may not be committed yet.

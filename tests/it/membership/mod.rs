@@ -5,6 +5,7 @@ mod bootstrap;
 mod changes;
 mod connections;
 mod copies;
+mod founding;
 mod join;
 mod join_faults;
 mod learners;

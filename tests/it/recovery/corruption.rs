@@ -183,7 +183,7 @@ async fn corrupt_marker_fails_the_start_unless_it_is_optional() {
         disk.remove(file).unwrap();
     }
 
-    for file in ["fenced", "moved", "panicked", "state-hash"] {
+    for file in ["attempt", "fenced", "moved", "panicked", "state-hash"] {
         disk.create(file).unwrap().write_all(b"corrupt").unwrap();
     }
     cluster.start_node(node).await;

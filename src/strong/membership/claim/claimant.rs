@@ -80,8 +80,7 @@ impl<R: Runtime> MembershipService<R> {
     }
 
     pub(crate) fn has_log(&self) -> bool {
-        self.ctx.log.upgrade().is_none_or(|log| log.state().last.is_some())
-            || self.ctx.log_indexes().applied > 0
+        self.ctx.has_log() || self.ctx.log_indexes().applied > 0
     }
 
     pub(crate) fn warn_of_delay(&self, replica: &ReplicaState, error: &Error) {

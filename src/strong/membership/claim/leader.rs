@@ -115,6 +115,12 @@ impl<R: Runtime> MembershipService<R> {
                  docs/runbook.md#two-clusters",
             ));
         }
+        if found.is_other_founder(claim.node, self.ctx.cluster_meta.cluster_id()) {
+            return Err(not_now(
+                "this replica has agreed to bootstrap another cluster than the leader's. If that \
+                 cluster is not needed, start this replica on an empty directory",
+            ));
+        }
         Ok(())
     }
 

@@ -299,7 +299,7 @@ impl SimDisk {
 
     /// Whether a node must start even if `file` is corrupt.
     pub(crate) fn is_optional(file: &str) -> bool {
-        ["fenced", "healed", "moved", "panicked"].contains(&file)
+        ["attempt", "fenced", "healed", "moved", "panicked"].contains(&file)
     }
 
     pub(crate) fn flip_bit(&self) -> Option<(String, usize)> {
