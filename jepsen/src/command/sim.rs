@@ -8,11 +8,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal, Write};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::BadArguments;
+use super::{BadArguments, careless};
 use crate::{
     errln, outln, output,
     report::Exit,
@@ -70,6 +71,16 @@ pub(crate) struct SimArgs {
     /// commands wake.
     #[arg(long, conflicts_with_all = ["plant", "case", "workload"])]
     waiters: bool,
+    /// Let a careless operator form the cluster, who restarts the nodes with any settings and on
+    /// any volume.
+    #[arg(
+        long,
+        conflicts_with_all = [
+            "plant", "case", "workload", "nodes", "nemesis", "time_limit", "replicas", "panics",
+            "waiters", "fresh",
+        ]
+    )]
+    careless: bool,
     /// How long to inject faults, in simulated seconds.
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=600))]
     time_limit: u64,
@@ -144,6 +155,15 @@ impl SimArgs {
 
 /// Runs the command.
 pub(crate) fn run(args: &SimArgs) -> anyhow::Result<Exit> {
+    if args.careless {
+        let log = args.trace.as_deref().map(trace_writer).transpose()?;
+        let jobs = args.jobs.unwrap_or_else(seeds::cores);
+        return match args.seeds {
+            None => careless::run_seed(args.mode, args.seed, log),
+            Some(count) => careless::run_seeds(args.mode, seed_range(args.seed, count)?, jobs),
+        };
+    }
+
     let campaign = build_campaign(args)?;
     if let Some(path) = &args.case {
         let bytes = fs::read(path).with_context(|| path.display().to_string());
@@ -161,9 +181,16 @@ pub(crate) fn run(args: &SimArgs) -> anyhow::Result<Exit> {
     }
     match args.seeds {
         None => run_case(args, &args.draw_case(&campaign, args.seed)),
-        Some(0) => Err(BadArguments("--seeds must be at least 1".to_owned()).into()),
         Some(count) => run_seeds(args, &campaign, count),
     }
+}
+
+fn seed_range(first: u64, count: u64) -> Result<Range<u64>, BadArguments> {
+    if count == 0 {
+        return Err(BadArguments("--seeds must be at least 1".to_owned()));
+    }
+    let end = first.checked_add(count);
+    Ok(first..end.ok_or_else(|| BadArguments("--seed is too large".to_owned()))?)
 }
 
 pub(super) fn lookup_bug(name: Option<&str>) -> anyhow::Result<Option<&'static bug::BugSpec>> {
@@ -290,13 +317,12 @@ fn run_seeds(args: &SimArgs, campaign: &Campaign, count: u64) -> anyhow::Result<
     };
 
     let jobs = args.jobs.unwrap_or_else(seeds::cores);
-    let end = args.seed.checked_add(count);
-    let end = end.ok_or_else(|| BadArguments("--seed is too large".to_owned()))?;
+    let range = seed_range(args.seed, count)?;
     let slow_kinds = args.slow_kinds();
     let mutate_after =
         if args.fresh || campaign.planted.is_some() { u64::MAX } else { THOROUGH_SEEDS_MIN };
     let draw_case = |seed| args.draw_case(campaign, seed);
-    let sweep = campaign.run_batches(args.seed..end, mutate_after, &draw_case, jobs, &progress);
+    let sweep = campaign.run_batches(range, mutate_after, &draw_case, jobs, &progress);
     if is_terminal {
         errln!("");
     }
@@ -345,7 +371,7 @@ fn report_coverage(
 }
 
 /// Colours a verdict if standard output is a terminal.
-fn styled_verdict(verdict: &str) -> String {
+pub(super) fn styled_verdict(verdict: &str) -> String {
     ColorChoice::detect().verdict(verdict)
 }
 

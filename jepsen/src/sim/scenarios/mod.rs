@@ -4,6 +4,7 @@
 //! cluster come last in a run, because the Raft oracles assume a single cluster.
 
 pub(crate) mod address_change;
+pub(crate) mod careless;
 pub mod careless_eventual;
 pub(crate) mod clock_skew;
 pub(crate) mod conflicting_removals;

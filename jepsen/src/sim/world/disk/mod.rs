@@ -72,6 +72,7 @@ struct DiskState {
     error_suppressed: bool,
     /// The number of processes that have opened the log.
     generation: u64,
+    on_rename: Option<RenameCallback>,
 }
 
 #[derive(Clone, Copy)]
@@ -79,6 +80,8 @@ enum Interruption {
     PowerLoss,
     Kill,
 }
+
+type RenameCallback = Arc<dyn Fn(&SimDisk) + Send + Sync>;
 
 /// An injected bug that hides disk errors from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -280,6 +283,12 @@ impl SimDisk {
         Self { node, ..self.clone() }
     }
 
+    /// Calls `callback` after every rename in the root directory, which is how a node replaces its
+    /// metadata.
+    pub(crate) fn on_rename(&self, callback: impl Fn(&Self) + Send + Sync + 'static) {
+        self.lock().on_rename = Some(Arc::new(callback));
+    }
+
     /// Erases all files.
     pub fn wipe(&self) {
         self.lock().fs.wipe();
@@ -360,6 +369,7 @@ impl DiskState {
             bug: None,
             error_suppressed: false,
             generation: 0,
+            on_rename: None,
         }
     }
 
@@ -462,6 +472,10 @@ impl Disk for SimDisk {
             Ok(digest(&fs.file(to)?.1.bytes))
         };
         let hash = self.run_op(|_| {}, rename)?;
+        let on_rename = self.lock().on_rename.clone();
+        if let Some(callback) = on_rename {
+            callback(self);
+        }
         if to == TABLES_FILE {
             world::reach("tables were stored on disk");
         }

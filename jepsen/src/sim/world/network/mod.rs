@@ -307,6 +307,11 @@ impl SimNetwork {
         self.lock().conditions.counts.clone()
     }
 
+    /// Whether a node listens at `addr`.
+    pub(crate) fn is_listening(&self, addr: &str) -> bool {
+        self.lock().listeners.contains_key(addr)
+    }
+
     /// Returns the cluster ID of the node listening at `addr`, which is 0 until the node has one.
     pub(crate) fn cluster_at(&self, addr: &str) -> Option<u64> {
         let service = self.lock().listeners.get(addr).map(|listener| listener.service.clone());

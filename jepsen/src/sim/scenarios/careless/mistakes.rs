@@ -1,0 +1,227 @@
+//! What the careless operator does, and what the network and the disks do meanwhile.
+//!
+//! Each seed draws which mistakes its operator tends to make, because all of them at once would
+//! rarely let a cluster form. Most steps of a bootstrap last only milliseconds, so the operator and
+//! the faults often wait for a [`Milestone`] instead of a time.
+
+use std::{pin::pin, rc::Rc, time::Duration};
+
+use futures_util::future::{join, select};
+use rand::{RngExt, seq::IndexedRandom};
+use sixbells::runtime::AsyncRuntime;
+
+use super::{
+    ledger::Milestone,
+    site::{Backup, HOSTS, NodeSettings, Site},
+};
+use crate::{
+    nemesis::Link,
+    sim::{
+        Host, Links, SimRuntime,
+        world::{self, Stream},
+    },
+};
+
+/// The longest pause, downtime, partition or disk stall.
+const DELAY_MAX: Duration = Duration::from_secs(4);
+
+/// How likely each mistake is at a start, and each fault at a milestone.
+pub(super) struct Habits {
+    pub(super) uses_replicas: bool,
+    restarts: u32,
+    /// The host that gets most of the restarts, if any.
+    favorite: Option<Host>,
+    other_peers: f64,
+    backup: f64,
+    forbids_bootstrap: f64,
+    forces_recovery: f64,
+    other_volume: f64,
+    power_failure: f64,
+    partition: f64,
+    disk_stall: f64,
+}
+
+fn chance(probability: f64) -> bool {
+    world::draw(Stream::Nemesis, |rng| rng.random_bool(probability))
+}
+
+/// Picks one of `choices`, which must not be empty.
+fn pick<T: Copy>(choices: &[T]) -> T {
+    choices[world::draw(Stream::Nemesis, |rng| rng.random_range(0..choices.len()))]
+}
+
+/// Draws a duration whose order of magnitude is uniform, from a millisecond to [`DELAY_MAX`].
+fn any_delay() -> Duration {
+    DELAY_MAX.div_f64(world::draw(Stream::Nemesis, |rng| rng.random_range(0.0..12.0_f64)).exp2())
+}
+
+/// Draws a duration that usually outlasts an election.
+fn long_delay() -> Duration {
+    world::draw_duration(Stream::Nemesis, Duration::ZERO..DELAY_MAX)
+}
+
+fn others(host: Host) -> Vec<Host> {
+    HOSTS.into_iter().filter(|other| *other != host).collect()
+}
+
+impl Habits {
+    pub(super) fn draw() -> Self {
+        Self {
+            uses_replicas: chance(0.4),
+            restarts: pick(&[2, 3, 4, 6, 10]),
+            favorite: pick(&[None, None, Some(1), Some(1), Some(2)]),
+            other_peers: pick(&[0.0, 0.0, 0.4]),
+            backup: pick(&[0.0, 0.4, 0.8]),
+            forbids_bootstrap: pick(&[0.0, 0.0, 0.0, 0.4]),
+            forces_recovery: pick(&[0.0, 0.0, 0.0, 0.5]),
+            other_volume: pick(&[0.0, 0.0, 0.4, 0.9]),
+            power_failure: pick(&[0.0, 0.0, 0.5]),
+            partition: pick(&[0.0, 0.3, 0.9]),
+            disk_stall: pick(&[0.0, 0.0, 0.3]),
+        }
+    }
+
+    pub(super) fn uses_backups(&self) -> bool {
+        self.backup > 0.0
+    }
+
+    /// Draws the links' latency. In some seeds with partitions, they also lose and repeat messages.
+    pub(super) fn links(&self) -> Links {
+        let delay = Duration::from_micros(100)..Duration::from_millis(pick(&[2, 2, 30]));
+        let is_flaky = self.partition > 0.0 && chance(0.3);
+        let rate = if is_flaky { 0.03 } else { 0.0 };
+        Links { delay, loss: rate, duplicate: rate, late: is_flaky }
+    }
+
+    /// Starts the nodes, and restarts some of them while faults occur.
+    pub(super) async fn make_mistakes(&self, site: &Rc<Site>, backups: &[Backup]) {
+        let operator = pin!(async {
+            for host in HOSTS {
+                // The first list is usually right, or few runs would have a founder to disturb.
+                let settings =
+                    NodeSettings { lost: Vec::new(), ..self.draw_settings(host, backups) };
+                let peers = if chance(0.7) { HOSTS.into() } else { settings.peers.clone() };
+                self.start(site, host, NodeSettings { peers, ..settings });
+            }
+
+            for _ in 0..self.restarts {
+                let actor = wait_for_next_step(site).await;
+                if site.has_failed() {
+                    return;
+                }
+                let host = match self.favorite.or(actor) {
+                    Some(host) if chance(0.7) => host,
+                    _ => pick(&HOSTS),
+                };
+                self.restart(site, host, backups);
+            }
+            SimRuntime::sleep(long_delay()).await;
+        });
+        let faults = pin!(join(self.partition_loop(site), self.disk_stall_loop(site)));
+        select(operator, faults).await;
+    }
+
+    fn draw_settings(&self, host: Host, backups: &[Backup]) -> NodeSettings {
+        let mut settings = NodeSettings::default();
+        if chance(self.other_peers) {
+            let companion = pick(&[host, host, pick(&HOSTS)]);
+            settings.peers.retain(|peer| [host, companion].contains(peer));
+        }
+        if chance(self.backup) {
+            settings.backup = world::draw(Stream::Nemesis, |rng| backups.choose(rng).cloned());
+        }
+        settings.may_bootstrap = !chance(self.forbids_bootstrap);
+        if chance(self.forces_recovery) {
+            settings.lost = others(host);
+        }
+        settings
+    }
+
+    fn restart(&self, site: &Rc<Site>, host: Host, backups: &[Backup]) {
+        site.note(&format!("node {host} is killed"));
+        site.kill(host);
+        if chance(self.power_failure) {
+            site.machine(host).disk().crash();
+        }
+
+        if chance(self.other_volume) {
+            let detached = site.machine(host).detached_volumes();
+            if !detached.is_empty() && chance(0.6) {
+                world::reach("careless: an earlier volume returned");
+                site.mount(host, pick(&detached));
+            } else {
+                site.mount_empty(host);
+            }
+        }
+        self.start(site, host, self.draw_settings(host, backups));
+    }
+
+    fn start(&self, site: &Rc<Site>, host: Host, settings: NodeSettings) {
+        site.machine(host).settings = settings;
+        if chance(self.power_failure) {
+            let operations = world::draw(Stream::Nemesis, |rng| rng.random_range(0..80));
+            let disk = site.machine(host).disk().clone();
+            if chance(0.5) { disk.crash_after(operations) } else { disk.kill_after(operations) }
+        }
+        site.start_after(host, any_delay());
+    }
+
+    /// Isolates one node at a time, usually just as a cluster is founded.
+    async fn partition_loop(&self, site: &Site) {
+        let mut milestones = site.ledger.lock().milestones.subscribe();
+        let mut next = milestones.recv().await;
+        while let Ok((milestone, _)) = next {
+            let weight = if milestone == Milestone::Founded { 1.0 } else { 0.1 };
+            if !chance(self.partition * weight) {
+                next = milestones.recv().await;
+                continue;
+            }
+
+            let host = pick(&HOSTS);
+            site.note(&format!("node {host} is cut off"));
+            let both_ways = |to| [Link { from: host, to }, Link { from: to, to: host }];
+            site.network.partition(others(host).into_iter().flat_map(both_ways));
+            SimRuntime::sleep(long_delay()).await;
+            site.network.heal();
+            site.note("the network heals");
+
+            milestones = milestones.resubscribe();
+            next = milestones.recv().await;
+        }
+    }
+
+    /// Stalls disks, so that a step such as a restore takes as long as it does with much data.
+    async fn disk_stall_loop(&self, site: &Site) {
+        let mut milestones = site.ledger.lock().milestones.subscribe();
+        while milestones.recv().await.is_ok() {
+            if chance(self.disk_stall) {
+                let host = pick(&HOSTS);
+                let duration = long_delay();
+                site.note(&format!("the disk of node {host} stalls for {duration:.3?}"));
+                world::stall_disk(host, duration);
+            }
+        }
+    }
+}
+
+/// Waits for a while or for a milestone. Returns the host that has reached the milestone, if any.
+async fn wait_for_next_step(site: &Site) -> Option<Host> {
+    use Milestone::{Founded, Joined, Written};
+    let Some(awaited) = pick(&[None, None, Some(Joined), Some(Founded), Some(Written)]) else {
+        SimRuntime::sleep(any_delay()).await;
+        return None;
+    };
+
+    let mut milestones = site.ledger.lock().milestones.subscribe();
+    let reached = async {
+        loop {
+            match milestones.recv().await.ok()? {
+                (milestone, host) if milestone == awaited => return Some(host),
+                _ => {}
+            }
+        }
+    };
+    let host = SimRuntime::timeout(DELAY_MAX / 2, reached).await.ok()??;
+    SimRuntime::sleep(any_delay() / pick(&[1, 100, 100])).await;
+    Some(host)
+}

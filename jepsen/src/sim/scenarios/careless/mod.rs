@@ -1,0 +1,122 @@
+//! A careless operator forms a cluster of three nodes.
+//!
+//! From time zero, every start draws the node's peer list, its backup, its `bootstrap` and recovery
+//! settings, and its volume: the current one, an empty one or an earlier one. A kill or a power
+//! failure can interrupt any disk operation, and clients write and read throughout. In the end, the
+//! operator gives all nodes the same settings, and follows the advice of `why`.
+//!
+//! Several clusters may form in one run, and a host may hold several node IDs. The Raft oracles
+//! assume one of each, so this scenario has its own nodes (`site`) and its own checks (`ledger`).
+//!
+//! # Checks
+//!
+//! - One cluster ID has one history.
+//! - An acknowledged write is never overwritten. Only a cluster that begins after the write may
+//!   leave it behind.
+//! - Of the backups that are present when the last founder joins an attempt, that of the lowest
+//!   node ID is restored. A warning names any other.
+//! - A fork and its original do not both keep accepting writes once they can reach each other.
+//! - Once the settings agree again, a cluster serves, or `why` names a remedy that works. No remedy
+//!   may be needed unless a volume was swapped or a recovery was forced.
+//!
+//! # Exemptions
+//!
+//! A cluster may lack a later write of another cluster in the two cases that
+//! `docs/runbook.md#two-clusters` describes:
+//!
+//! - No volume took part in founding both, so neither could know of the other.
+//! - One of them began with a forced recovery, which cannot tell a lost node from an unreachable
+//!   one.
+
+mod journal;
+mod ledger;
+mod mistakes;
+mod remedies;
+mod site;
+
+use std::{
+    io,
+    sync::{Arc, Mutex},
+};
+
+use tracing::Level;
+
+use self::{ledger::SharedLedger, mistakes::Habits, site::Site};
+use crate::sim::{
+    SimNetwork,
+    world::{self, RunStats, Settings, World},
+};
+
+/// The result of one seed.
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    /// What the operator did, and what became of it, with the times.
+    pub(crate) steps: Vec<String>,
+    pub(crate) violation: Option<String>,
+    pub(crate) stats: RunStats,
+}
+
+/// Runs one seed. `log` receives the trace.
+pub(crate) fn run(seed: u64, log: Option<Box<dyn FnMut(String)>>) -> Outcome {
+    let network = SimNetwork::default();
+    let ledger = SharedLedger::new(network.clone());
+    let observer = Box::new({
+        let ledger = ledger.clone();
+        move |_, event: &_| {
+            ledger.lock().observe(event);
+            false
+        }
+    });
+    let settings =
+        Settings { seed, shuffle: true, observer: Some(observer), log, ..Settings::default() };
+
+    let warnings = tracing_subscriber::fmt()
+        .with_max_level(Level::WARN)
+        .with_ansi(false)
+        .without_time()
+        .with_writer(Mutex::new(WarningLog(ledger.clone())));
+    let (result, stats) = tracing::subscriber::with_default(Arc::new(warnings.finish()), || {
+        World::run(settings, operate(network, ledger.clone()))
+    });
+
+    let mut ledger = ledger.lock();
+    if let Some((host, message)) = stats.panics.first() {
+        ledger.fail(format!("a task on host {host} panicked: {message}"));
+    }
+    if let Err(reason) = result.map_err(|stop| stop.to_string()).flatten() {
+        ledger.fail(reason);
+    }
+    Outcome { steps: std::mem::take(&mut ledger.steps), violation: ledger.violation.take(), stats }
+}
+
+async fn operate(network: SimNetwork, ledger: SharedLedger) -> Result<(), String> {
+    let habits = Habits::draw();
+    network.set_links(habits.links());
+    let site = Site::new(network, ledger, habits.uses_replicas);
+
+    let result = async {
+        let backups = if habits.uses_backups() { site.take_backups().await? } else { Vec::new() };
+        site.spawn_clients();
+        habits.make_mistakes(&site, &backups).await;
+        remedies::settle(&site).await
+    };
+    let result = result.await;
+    site.tear_down();
+    result
+}
+
+/// Passes the warnings that the nodes log to the ledger and the trace.
+struct WarningLog(SharedLedger);
+
+impl io::Write for WarningLog {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(line);
+        world::trace("warning", 0, || text.trim().to_owned());
+        self.0.lock().on_warning(world::current_host(), &text);
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
