@@ -7,34 +7,37 @@ use std::{collections::BTreeMap, ops::Range, time::Instant};
 
 use sixbells::Mode;
 
-use super::{BadArguments, sim::styled_verdict};
+use super::sim::styled_verdict;
 use crate::{
     outln,
     report::Exit,
     sim::{
         campaign::seeds,
-        scenarios::careless::{self, Outcome},
+        scenarios::{
+            careless::{self, Outcome},
+            careless_eventual,
+        },
     },
 };
 
 type TraceWriter = Box<dyn FnMut(String)>;
 type Scenario = fn(u64, Option<TraceWriter>) -> Outcome;
 
-fn scenario(mode: Mode) -> Result<Scenario, BadArguments> {
+fn scenario(mode: Mode) -> Scenario {
     match mode {
-        Mode::Strong => Ok(careless::run),
-        Mode::Eventual => Err(BadArguments("--careless needs strong mode".into())),
+        Mode::Strong => careless::run,
+        Mode::Eventual => careless_eventual::run,
     }
 }
 
 /// Runs one seed, and prints the operator's steps and the trace hash.
-pub(super) fn run_seed(mode: Mode, seed: u64, log: Option<TraceWriter>) -> anyhow::Result<Exit> {
-    Ok(report(mode, seed, &scenario(mode)?(seed, log)))
+pub(super) fn run_seed(mode: Mode, seed: u64, log: Option<TraceWriter>) -> Exit {
+    report(mode, seed, &scenario(mode)(seed, log))
 }
 
 /// Runs `range` until a seed fails, and prints how many seeds reached each state.
-pub(super) fn run_seeds(mode: Mode, range: Range<u64>, jobs: usize) -> anyhow::Result<Exit> {
-    let run = scenario(mode)?;
+pub(super) fn run_seeds(mode: Mode, range: Range<u64>, jobs: usize) -> Exit {
+    let run = scenario(mode);
     let started = Instant::now();
     let outcomes = seeds::each(range, jobs, |seed| run(seed, None), |_, it| it.violation.is_some());
 
@@ -48,10 +51,10 @@ pub(super) fn run_seeds(mode: Mode, range: Range<u64>, jobs: usize) -> anyhow::R
     outln!("{} seeds in {:.1} s", outcomes.len(), started.elapsed().as_secs_f64());
 
     if let Some((seed, failed)) = outcomes.iter().find(|(_, it)| it.violation.is_some()) {
-        return Ok(report(mode, *seed, failed));
+        return report(mode, *seed, failed);
     }
     outln!("{} seeds: {}", outcomes.len(), styled_verdict("valid"));
-    Ok(Exit::Valid)
+    Exit::Valid
 }
 
 fn report(mode: Mode, seed: u64, Outcome { steps, violation, stats }: &Outcome) -> Exit {

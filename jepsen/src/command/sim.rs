@@ -71,7 +71,7 @@ pub(crate) struct SimArgs {
     /// commands wake.
     #[arg(long, conflicts_with_all = ["plant", "case", "workload"])]
     waiters: bool,
-    /// Let a careless operator form the cluster, who restarts the nodes with any settings and on
+    /// Let a careless operator run the cluster, who restarts the nodes with any settings and on
     /// any volume.
     #[arg(
         long,
@@ -158,10 +158,10 @@ pub(crate) fn run(args: &SimArgs) -> anyhow::Result<Exit> {
     if args.careless {
         let log = args.trace.as_deref().map(trace_writer).transpose()?;
         let jobs = args.jobs.unwrap_or_else(seeds::cores);
-        return match args.seeds {
+        return Ok(match args.seeds {
             None => careless::run_seed(args.mode, args.seed, log),
             Some(count) => careless::run_seeds(args.mode, seed_range(args.seed, count)?, jobs),
-        };
+        });
     }
 
     let campaign = build_campaign(args)?;

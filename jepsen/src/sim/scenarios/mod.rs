@@ -5,7 +5,7 @@
 
 pub(crate) mod address_change;
 pub(crate) mod careless;
-pub mod careless_eventual;
+pub(crate) mod careless_eventual;
 pub(crate) mod clock_skew;
 pub(crate) mod conflicting_removals;
 pub(crate) mod decommission;
