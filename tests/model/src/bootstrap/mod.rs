@@ -48,6 +48,8 @@ enum Guard {
     /// Without it, a caller that knows a node's disk gives it the caller's cluster ID.
     JoinRespectsCommitment,
     RestorerCoordinates,
+    /// Without it, a volume that was started with a backup also starts without one.
+    RestoringMarker,
     PollAfterCommitments,
     SameDisksInPoll,
     SameDiskInCommitment,
@@ -109,6 +111,14 @@ enum Action {
 impl Bootstrap {
     fn lacks(&self, guard: Guard) -> bool {
         self.removed.contains(&guard)
+    }
+
+    /// Whether a start with `settings` is accepted, and differs from one without a backup.
+    fn may_start(&self, state: &State, settings: &Settings) -> bool {
+        if settings.has_backup {
+            return !state.disk(settings.disk_id).has_log;
+        }
+        !state.restoring.contains(&settings.disk_id) || self.lacks(Guard::RestoringMarker)
     }
 
     /// Keeps the first report of a poll, which can be outdated by the time that the second arrives.
@@ -368,13 +378,12 @@ impl Model for Bootstrap {
     /// All nodes start with the whole list, and any of them may have a backup.
     fn init_states(&self) -> Vec<State> {
         let states = (0..8).map(|backups| {
-            let processes = NODES.map(|node| {
+            let mut state = State::default();
+            for node in NODES {
                 let has_backup = backups >> (node - 1) & 1 == 1;
-                let settings = Settings { disk_id: 10 * node, peers: NODES.into(), has_backup };
-                (node, Process::new(settings))
-            });
-            let processes = processes.into();
-            State { processes, volumes: BTreeMap::new(), attempts: Vec::new(), restarts: 0 }
+                state.start(node, Settings { disk_id: 10 * node, peers: NODES.into(), has_backup });
+            }
+            state
         });
         states.collect()
     }
@@ -382,7 +391,9 @@ impl Model for Bootstrap {
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         for node in NODES {
             if state.restarts < self.restarts_max {
-                actions.extend(all_settings(node).into_iter().map(|it| Action::Restart(node, it)));
+                let mut choices = all_settings(node);
+                choices.retain(|settings| self.may_start(state, settings));
+                actions.extend(choices.into_iter().map(|settings| Action::Restart(node, settings)));
             }
             if self.has_release && self.would_release(state, node) {
                 actions.push(Action::Release(node));
@@ -412,7 +423,7 @@ impl Model for Bootstrap {
         match action {
             Action::Restart(node, settings) => {
                 state.restarts += 1;
-                *state.process_mut(node) = Process::new(settings);
+                state.start(node, settings);
             }
             Action::Poll { node, peer } => self.poll(&mut state, node, peer),
             Action::Decide { node, peer, may_bootstrap } => {

@@ -12,11 +12,13 @@ use crate::{
 
 pub(super) const NODES: [NodeId; 3] = [1, 2, 3];
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct State {
     pub(super) processes: BTreeMap<NodeId, Process>,
     /// The volumes that have stored anything.
     pub(super) volumes: BTreeMap<DiskId, Volume>,
+    /// The disks that were started with a backup, and so have the `restoring` marker.
+    pub(super) restoring: BTreeSet<DiskId>,
     pub(super) attempts: Vec<AttemptRecord>,
     pub(super) restarts: u8,
 }
@@ -92,6 +94,14 @@ impl State {
         &self.processes[&node].settings
     }
 
+    /// Starts a process of `node`, in place of any earlier one.
+    pub(super) fn start(&mut self, node: NodeId, settings: Settings) {
+        if settings.has_backup && !self.disk(settings.disk_id).has_log {
+            self.restoring.insert(settings.disk_id);
+        }
+        self.processes.insert(node, Process::new(settings));
+    }
+
     pub(super) fn process_mut(&mut self, node: NodeId) -> &mut Process {
         self.processes.get_mut(&node).expect("every node has a process")
     }
@@ -119,7 +129,9 @@ impl State {
 
     pub(super) fn store_log(&mut self, node: NodeId) {
         self.store(node, Volume { has_log: true, ..self.volume(node).clone() });
-        *self.process_mut(node) = Process::new(self.settings(node).clone());
+        let settings = Settings { has_backup: false, ..self.settings(node).clone() };
+        self.restoring.remove(&settings.disk_id);
+        self.start(node, settings);
     }
 
     /// Returns what `node` reports to `caller`.

@@ -68,6 +68,7 @@ fn every_guard_is_needed() {
         (Guard::OneCommitment, FOUNDERS_STAY),
         (Guard::JoinRespectsCommitment, FOUNDERS_STAY),
         (Guard::RestorerCoordinates, RIGHT_BACKUP),
+        (Guard::RestoringMarker, RIGHT_BACKUP),
         (Guard::PollAfterCommitments, RIGHT_BACKUP),
         (Guard::SameDisksInPoll, RIGHT_BACKUP),
         (Guard::SameDiskInCommitment, FOUNDERS_STAY),
