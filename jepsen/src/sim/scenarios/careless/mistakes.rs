@@ -28,6 +28,9 @@ const DELAY_MAX: Duration = Duration::from_secs(4);
 /// How likely each mistake is at a start, and each fault at a milestone.
 pub(super) struct Habits {
     pub(super) uses_replicas: bool,
+    /// Whether the operator acts as soon as a cluster is founded or serves, and each restart may
+    /// move the partition.
+    is_hasty: bool,
     restarts: u32,
     /// The host that gets most of the restarts, if any.
     favorite: Option<Host>,
@@ -69,6 +72,7 @@ impl Habits {
         Self {
             uses_replicas: chance(0.4),
             restarts: pick(&[2, 3, 4, 6, 10]),
+            is_hasty: false,
             favorite: pick(&[None, None, Some(1), Some(1), Some(2)]),
             other_peers: pick(&[0.0, 0.0, 0.4]),
             backup: pick(&[0.0, 0.4, 0.8]),
@@ -78,6 +82,21 @@ impl Habits {
             power_failure: pick(&[0.0, 0.0, 0.5]),
             partition: pick(&[0.0, 0.3, 0.9]),
             disk_stall: pick(&[0.0, 0.0, 0.3]),
+        }
+    }
+
+    /// Draws an operator who mainly swaps volumes. That is harmful only after several well-timed
+    /// steps, which the other habits almost never produce.
+    pub(super) fn draw_hasty() -> Self {
+        Self {
+            is_hasty: true,
+            favorite: pick(&[None, Some(1), Some(1)]),
+            other_peers: 0.0,
+            forces_recovery: 0.0,
+            other_volume: 0.9,
+            power_failure: 0.0,
+            partition: 0.9,
+            ..Self::draw()
         }
     }
 
@@ -105,7 +124,7 @@ impl Habits {
             }
 
             for _ in 0..self.restarts {
-                let actor = wait_for_next_step(site).await;
+                let actor = wait_for_next_step(site, self.awaited_milestone()).await;
                 if site.has_failed() {
                     return;
                 }
@@ -114,11 +133,23 @@ impl Habits {
                     _ => pick(&HOSTS),
                 };
                 self.restart(site, host, backups);
+                if self.is_hasty {
+                    let _ = site.ledger.lock().milestones.send((Milestone::Restarted, host));
+                }
             }
             SimRuntime::sleep(long_delay()).await;
         });
         let faults = pin!(join(self.partition_loop(site), self.disk_stall_loop(site)));
         select(operator, faults).await;
+    }
+
+    /// Draws what the operator waits for before the next restart. `None` is a random time.
+    fn awaited_milestone(&self) -> Option<Milestone> {
+        use Milestone::{Founded, Joined, Written};
+        if self.is_hasty {
+            return Some(pick(&[Founded, Written]));
+        }
+        pick(&[None, None, Some(Joined), Some(Founded), Some(Written)])
     }
 
     fn draw_settings(&self, host: Host, backups: &[Backup]) -> NodeSettings {
@@ -171,7 +202,7 @@ impl Habits {
         let mut milestones = site.ledger.lock().milestones.subscribe();
         let mut next = milestones.recv().await;
         while let Ok((milestone, _)) = next {
-            let weight = if milestone == Milestone::Founded { 1.0 } else { 0.1 };
+            let weight = if milestone.attracts_partitions() { 1.0 } else { 0.1 };
             if !chance(self.partition * weight) {
                 next = milestones.recv().await;
                 continue;
@@ -181,12 +212,24 @@ impl Habits {
             site.note(&format!("node {host} is cut off"));
             let both_ways = |to| [Link { from: host, to }, Link { from: to, to: host }];
             site.network.partition(others(host).into_iter().flat_map(both_ways));
-            SimRuntime::sleep(long_delay()).await;
+            let next_move = async {
+                loop {
+                    match milestones.recv().await {
+                        Ok(reached) if self.is_hasty && reached.0.attracts_partitions() => {
+                            return reached;
+                        }
+                        _ => {}
+                    }
+                }
+            };
+            let reached = SimRuntime::timeout(long_delay(), next_move).await;
             site.network.heal();
             site.note("the network heals");
 
-            milestones = milestones.resubscribe();
-            next = milestones.recv().await;
+            next = match reached {
+                Ok(reached) => Ok(reached),
+                Err(_) => milestones.recv().await,
+            };
         }
     }
 
@@ -205,9 +248,8 @@ impl Habits {
 }
 
 /// Waits for a while or for a milestone. Returns the host that has reached the milestone, if any.
-async fn wait_for_next_step(site: &Site) -> Option<Host> {
-    use Milestone::{Founded, Joined, Written};
-    let Some(awaited) = pick(&[None, None, Some(Joined), Some(Founded), Some(Written)]) else {
+async fn wait_for_next_step(site: &Site, awaited: Option<Milestone>) -> Option<Host> {
+    let Some(awaited) = awaited else {
         SimRuntime::sleep(any_delay()).await;
         return None;
     };

@@ -76,7 +76,7 @@ pub(crate) fn run(seed: u64, log: Option<Box<dyn FnMut(String)>>) -> Outcome {
         .without_time()
         .with_writer(Mutex::new(WarningLog(ledger.clone())));
     let (result, stats) = tracing::subscriber::with_default(Arc::new(warnings.finish()), || {
-        World::run(settings, operate(network, ledger.clone()))
+        World::run(settings, operate(seed, network, ledger.clone()))
     });
 
     let mut ledger = ledger.lock();
@@ -89,8 +89,8 @@ pub(crate) fn run(seed: u64, log: Option<Box<dyn FnMut(String)>>) -> Outcome {
     Outcome { steps: std::mem::take(&mut ledger.steps), violation: ledger.violation.take(), stats }
 }
 
-async fn operate(network: SimNetwork, ledger: SharedLedger) -> Result<(), String> {
-    let habits = Habits::draw();
+async fn operate(seed: u64, network: SimNetwork, ledger: SharedLedger) -> Result<(), String> {
+    let habits = if seed.is_multiple_of(4) { Habits::draw_hasty() } else { Habits::draw() };
     network.set_links(habits.links());
     let site = Site::new(network, ledger, habits.uses_replicas);
 
