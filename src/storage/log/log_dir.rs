@@ -165,6 +165,9 @@ impl LogDir {
                  because every log record is intact; check this disk"
             );
             self.watermark_file.set_length(0)?;
+            self.set_watermark(watermark)?;
+            // Otherwise a power loss could leave the corrupt file beside an ordinary torn write.
+            self.watermark_file.sync()?;
         }
         self.set_watermark(watermark)?;
 
