@@ -17,7 +17,7 @@ use crate::{
     error::{Corruption, StartError},
     machine::erased::MachineVtable,
     runtime::{BoxFuture, Runtime, TokioRuntime, platform},
-    storage::{Disk, Identity, OsDisk},
+    storage::{Disk, Identity, OsDisk, backup::STAGED_BACKUP},
     strong::Survey,
     transport::ANY_CLUSTER_ID,
 };
@@ -138,7 +138,13 @@ impl NodeSetup {
                     started => return started,
                 }
             };
-            let remedy = self.remedy().await?;
+            let is_backup = corruption.file.file_name() == Some(STAGED_BACKUP.as_ref())
+                || self.restore_from.as_ref() == Some(&corruption.file);
+            let remedy = if is_backup {
+                "Restore an intact backup into an empty data directory".into()
+            } else {
+                self.remedy().await?
+            };
             Err(Corruption { reason: format!("{}. {remedy}", corruption.reason), ..corruption }
                 .into())
         })

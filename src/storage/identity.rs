@@ -10,7 +10,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Disk, atomic_file, backup::STAGED_BACKUP, markers::may_precede_identity};
+use super::{
+    Disk, atomic_file,
+    backup::{PARTIAL_STAGED_BACKUP, STAGED_BACKUP},
+    markers::may_precede_identity,
+};
 use crate::{config::mode::Mode, error::StartError};
 
 pub(super) const IDENTITY_FILE: &str = "identity";
@@ -53,12 +57,12 @@ impl Identity {
                 && *name != STAGED_BACKUP
                 && !may_precede_identity(name)
         }) {
-            return Err(StartError::Foreign {
-                file: disk.path(other),
-                reason: "the directory is not empty and has no identity file; choose an empty \
-                     directory"
-                    .into(),
-            });
+            let reason = if other == PARTIAL_STAGED_BACKUP {
+                "the backup was not copied completely; repeat `sixbells restore`"
+            } else {
+                "the directory is not empty and has no identity file; choose an empty directory"
+            };
+            return Err(StartError::Foreign { file: disk.path(other), reason: reason.into() });
         }
         Ok((new, true))
     }

@@ -272,6 +272,43 @@ fn stage_fixture(data_dir: &Path) -> std::path::PathBuf {
     data_dir.join("restore.backup")
 }
 
+#[test]
+fn concurrent_restores_place_the_backup_that_they_report() {
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compat/data");
+    let backups = ["6b5308b", "0d115aa"].map(|it| fixtures.join(it).join("shop.backup"));
+    for _ in 0..20 {
+        let dir = tempfile::tempdir().unwrap();
+        let stage = |backup| sixbells::storage::Backup::stage(backup, dir.path()).is_ok();
+        let succeeded = std::thread::scope(|scope| {
+            let threads = backups.each_ref().map(|backup| scope.spawn(move || stage(backup)));
+            threads.map(|thread| thread.join().unwrap())
+        });
+
+        let placed = std::fs::read(dir.path().join("restore.backup")).unwrap();
+        assert_eq!(succeeded, backups.each_ref().map(|it| std::fs::read(it).unwrap() == placed));
+    }
+}
+
+#[tokio::test]
+async fn replica_advises_another_restore_if_its_backup_is_incomplete_or_corrupt() {
+    let dir = tempfile::tempdir().unwrap();
+    let start_error = async || {
+        let builder = Node::<Shop>::replica(free_ports(1)).data_dir(dir.path());
+        builder.start().await.unwrap_err().to_string()
+    };
+
+    std::fs::write(dir.path().join("restore.partial"), "partial").unwrap();
+    let error = start_error().await;
+    assert!(error.contains("repeat `sixbells restore`"), "{error}");
+
+    let staged = stage_fixture(dir.path());
+    let mut bytes = std::fs::read(&staged).unwrap();
+    bytes[100] ^= 1;
+    std::fs::write(&staged, bytes).unwrap();
+    let error = start_error().await;
+    assert!(error.contains("Restore an intact backup"), "{error}");
+}
+
 #[tokio::test]
 async fn staged_backup_is_removed_once_its_node_has_restored_it() {
     let mut cluster = TcpCluster::<Shop>::new(3);
