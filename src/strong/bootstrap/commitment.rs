@@ -206,7 +206,11 @@ impl<R: Runtime> Bootstrap<R> {
         if is_stalled {
             let id = self.ctx.identity.node;
             let position = self.ctx.replica.as_ref().map_or(id, |it| it.settings.position);
-            let others = self.ctx.cluster_meta.peers.iter().filter(|(node, _)| **node != position);
+            let mut listed = self.ctx.cluster_meta.peers.clone();
+            if listed.is_empty() {
+                listed = self.ctx.cluster_meta.founders().unwrap_or_default();
+            }
+            let others = listed.iter().filter(|(node, _)| **node != position);
             let reports = join_all(others.map(|(_, addr)| self.identify(addr))).await;
             is_stalled = reports.iter().all(|info| info.as_ref().is_some_and(|it| !it.initialized));
         }
@@ -227,7 +231,8 @@ impl<R: Runtime> Bootstrap<R> {
         format!(
             "node {id} {cause}. That cluster may have acknowledged writes, so node {id} will not \
              form another. If the missing volumes still exist, start their nodes on them. \
-             Otherwise, restart node {id} on an empty data directory: it has no data yet"
+             Otherwise, restart node {id} on an empty data directory: it has no data yet. If the \
+             cluster was being restored, first restore the backup again, into an empty directory"
         )
     }
 }

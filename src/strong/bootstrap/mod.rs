@@ -24,7 +24,8 @@
 //!   older cluster cannot take members from a newer one, and a founder that has lost its disk
 //!   cannot form a second cluster with the others.
 //! - **The right backup is restored.** The last poll follows the last commitment, so it sees every
-//!   backup that was present then.
+//!   backup that was present then. A directory that was started with a backup does not start
+//!   without one, so a restart cannot hide a backup from that poll.
 //!
 //! If the coordinator's disk is gone, nobody can tell whether its cluster formed and acknowledged
 //! writes. The founders then wait, and ask the operator to decide.
@@ -54,7 +55,7 @@ use crate::{
     runtime::{Instant, Runtime, sync::Mutex},
     status::strong::Member,
     types::{
-        affiliation::Attempt,
+        affiliation::{Affiliation, Attempt},
         ids::{DiskId, NodeId},
     },
     why::warnings::WarningKind,
@@ -203,7 +204,20 @@ impl<R: Runtime> Bootstrap<R> {
             coordinator_disk: self.ctx.identity.disk,
         };
         if let Err(error) = self.commit(attempt, self.ctx.cluster_meta.peers.clone()).await {
-            self.warn_bootstrap_blocked(attempt.coordinator, &failure_reason(&error));
+            let reason = match self.ctx.cluster_meta.affiliation() {
+                Affiliation::Committed(held)
+                    if held.coordinator_disk != attempt.coordinator_disk =>
+                {
+                    format!(
+                        "has agreed to an attempt of node {0}, which has not given it up. If this \
+                         lasts, restart node {0}. If that does not help, and no founder has data, \
+                         restart all founders on empty data directories",
+                        held.coordinator
+                    )
+                }
+                _ => failure_reason(&error),
+            };
+            self.warn_bootstrap_blocked(attempt.coordinator, &reason);
             return None;
         }
         Some(Coordination { attempt, disks, all_committed: false })

@@ -163,8 +163,9 @@ impl<R: Runtime> SplitBrainGuard<R> {
                 format!(
                     "{evidence}. Node {from} may be calling a reused address, which is harmless. \
                      Otherwise, it is probably a decommissioned machine. The local cluster remains \
-                     available. Stop node {from} of the second cluster, unless that cluster is in \
-                     use or you need its data"
+                     available. If node {from} was force-recovered, it may have writes that this \
+                     cluster lacks. Stop node {from} of the second cluster, unless that cluster is \
+                     in use or you need its data"
                 )
             }
         };

@@ -2,6 +2,7 @@
 //! and volume or with others.
 
 use std::{
+    io::Write,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -14,7 +15,7 @@ use sixbells::{
 use tempfile::TempDir;
 
 use crate::support::{
-    Cluster, Command, Deployment, NodeStorage, PEERS, eventually, sleep_secs, wait_for_why,
+    Cluster, Command, Deployment, NodeStorage, PEERS, eventually, sleep_secs, tar, wait_for_why,
     with_retries,
 };
 
@@ -187,6 +188,24 @@ async fn founder_that_restarts_alone_forms_a_cluster_with_another_id() {
     assert_eq!(deployment.counter("n2").await, 100);
 }
 
+#[tokio::test(start_paused = true)]
+async fn released_commitment_binds_its_founder_to_the_coordinator() {
+    let mut deployment = Deployment::default();
+    deployment.start(2, "n2", &PEERS).await;
+    deployment.stop("n2").await;
+    let disk = &deployment.storage["n2"].disk;
+    for name in ["belonging", "attempt"] {
+        let contents = tar::read_fixture(&format!("5c242498/{name}.tar.gz"));
+        let mut file = disk.create(name).unwrap();
+        file.write_all(&contents).unwrap();
+    }
+
+    deployment.start_all(&PEERS).await;
+
+    deployment.wait_for_warning("n2", "agreed to form a cluster with node 1").await;
+    deployment.assert_refuses_writes("n1").await;
+}
+
 /// The first volume holds a cluster that nobody else has heard of yet. If the others formed a second
 /// one, the first could return and take a member from it.
 #[tokio::test(start_paused = true)]
@@ -235,13 +254,46 @@ async fn why_names_the_remedy_if_the_restorer_loses_its_disk() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_does_not_add_the_founder_of_another_cluster() {
+    for peers in [&PEERS[..], &[]] {
+        let mut deployment = slow_deployment();
+        let attempt = deployment.interrupt_bootstrap().await;
+        deployment.stop("n2").await;
+        deployment.start(2, "n2", peers).await;
+        deployment.start(4, "n4", &[(4, "n4")]).await;
+        deployment.increment("n4", 1, 1).await;
+
+        let error = deployment.nodes["n4"].add(2, "n2").await.unwrap_err();
+
+        assert!(error.to_string().contains("agreed to bootstrap another cluster"), "{error}");
+        assert_eq!(deployment.stored_cluster_id("n2"), attempt);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn founder_names_the_coordinator_whose_attempt_holds_it() {
     let mut deployment = slow_deployment();
-    let attempt = deployment.interrupt_bootstrap().await;
-    deployment.start(4, "n4", &[(4, "n4")]).await;
-    deployment.increment("n4", 1, 1).await;
+    deployment.interrupt_bootstrap().await;
+    deployment.move_storage("n2", "n5").await;
+    deployment.start(2, "n5", &[(2, "n5")]).await;
+    deployment.wait_for_warning("n5", "If this lasts, restart node 1").await;
 
-    let error = deployment.nodes["n4"].add(2, "n2").await.unwrap_err();
+    deployment.stop("n1").await;
+    deployment.start(1, "n1", &PEERS).await;
 
-    assert!(error.to_string().contains("agreed to bootstrap another cluster"), "{error}");
-    assert_eq!(deployment.stored_cluster_id("n2"), attempt);
+    assert_eq!(deployment.counter("n5").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn coordinator_that_is_only_down_is_no_stall() {
+    for peers in [&PEERS[..], &[]] {
+        let mut deployment = slow_deployment();
+        deployment.interrupt_bootstrap().await;
+        deployment.stop("n1").await;
+        deployment.stop("n2").await;
+        deployment.start(2, "n2", peers).await;
+        sleep_secs(20).await;
+
+        let why = deployment.nodes["n2"].why().await;
+        assert!(why.findings.iter().all(|it| it.cause != Cause::BootstrapStalled), "{why}");
+    }
 }
