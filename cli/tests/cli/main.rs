@@ -7,6 +7,7 @@ mod call;
 mod closed_pipe;
 mod cluster;
 mod interrupted;
+mod members;
 mod offline;
 #[cfg(feature = "tls")]
 mod secret;

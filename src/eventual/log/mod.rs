@@ -172,7 +172,7 @@ pub(crate) struct LogMetadata {
     /// The upper bound on all issued timestamps. After a restart, the HLC resumes above it.
     pub(crate) ceiling: HlcTimestamp,
     /// The membership, once it has changed, or all founders have confirmed it.
-    pub(super) members: Option<EventualMembership>,
+    pub(crate) members: Option<EventualMembership>,
     /// The application version for operations that precede the first agreed version, if known.
     pub(crate) initial_app_version: Option<u32>,
     pub(crate) cluster_id: ClusterId,

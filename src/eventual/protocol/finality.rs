@@ -91,9 +91,12 @@ impl ProtocolState {
         let FinalityRecord { disk_ids: disks, retired_disk_ids: retired, .. } = &mut record;
         disks.insert(self.author.node, self.disk_id);
 
-        // Retire the disks of removed members, and those that a member has replaced.
-        let removed = disks.extract_if(.., |node, _| !self.is_member(*node));
-        retired.extend(removed.map(|(_, disk_id)| disk_id));
+        // Retire the disks of removed members, and those that a member has replaced. A node that
+        // is merely missing from `peers` can return until something is final without it.
+        if self.are_members_logged || frontier.is_some() {
+            let removed = disks.extract_if(.., |node, _| !self.is_member(*node));
+            retired.extend(removed.map(|(_, disk_id)| disk_id));
+        }
         for (node, peer) in &self.peers.by_id {
             if peer.disk_id == 0 || (frontier.is_none() && !peer.is_disk_in_use()) {
                 continue;
@@ -117,7 +120,7 @@ impl ProtocolState {
             recorded.get(node) != Some(&peer.disk_id) && peer.is_disk_in_use()
         };
         !self.is_joining()
-            && (recorded.keys().any(|node| !self.is_member(*node))
+            && (self.are_members_logged && recorded.keys().any(|node| !self.is_member(*node))
                 || self.peers.by_id.iter().any(is_unrecorded))
     }
 
@@ -130,6 +133,11 @@ impl ProtocolState {
         self.finality = finality;
         self.tentative.finalize_up_to(self.finality.final_up_to);
         self.fold_history();
+    }
+
+    /// Returns whether `node` has joined, on any disk.
+    pub(crate) fn has_recorded_disk(&self, node: NodeId) -> bool {
+        self.finality.disk_ids.contains_key(&node)
     }
 
     /// Returns whether a disk belongs to a removed member, or has been replaced.

@@ -186,6 +186,8 @@ pub(crate) struct ProtocolState {
     /// How many operations this node's recent incarnations accepted, according to its peers.
     reported_op_counts: BTreeMap<ReplicaId, u64>,
     peers: PeerTable,
+    /// Whether the members come from the log. Otherwise they come from `peers`, which may be wrong.
+    are_members_logged: bool,
     skew: ClockSkew,
 }
 
