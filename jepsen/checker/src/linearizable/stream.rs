@@ -137,7 +137,7 @@ impl<M: Model> Stream<M> {
     pub fn push(&mut self, call: CallOf<M>) {
         let previous_return = match call.returned {
             Some(returned) => self.last_return.insert(call.process, returned),
-            None => self.last_return.remove(&call.process),
+            None => self.last_return.get(&call.process).copied(),
         };
         // The stream ignores the order of tied calls, so a tie makes it inexact.
         self.exact &= previous_return != Some(call.invoked);

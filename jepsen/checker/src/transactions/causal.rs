@@ -19,6 +19,7 @@ use super::graph::{Edge, Graph};
 use super::history::{AccessKind, MicroOp, NO_INDEX, TxnHistory, Workload};
 use super::level::Order;
 use crate::collection::Map;
+use crate::history::Outcome;
 
 /// The maximum total number of vector clock entries.
 const CLOCK_ENTRIES_MAX: usize = 200_000_000;
@@ -188,15 +189,22 @@ fn causal_constraints(
     let mut positions =
         vec![SessionPosition { session: 0, index: NO_INDEX, previous: None }; count];
     let mut last_of_process: Map<u64, u32> = Map::default();
+    let mut session_count = 0;
     for txn in &all {
-        let session = last_of_process.len();
-        let previous = last_of_process.insert(history.txns[*txn as usize].process, *txn);
-        positions[*txn as usize] = match previous.map(|previous| positions[previous as usize]) {
-            Some(before) => SessionPosition { index: before.index + 1, previous, ..before },
-            None => SessionPosition { session, index: 0, previous },
+        let last = last_of_process.insert(history.txns[*txn as usize].process, *txn);
+        positions[*txn as usize] = match last.map(|last| (last as usize, positions[last as usize]))
+        {
+            Some((ended, before)) if history.txns[ended].outcome == Outcome::Ok => {
+                SessionPosition { index: before.index + 1, previous: last, ..before }
+            }
+            // A transaction with an unknown outcome ends its session, because it may commit later.
+            unended => {
+                let previous = unended.and_then(|(_, before)| before.previous);
+                session_count += 1;
+                SessionPosition { session: session_count - 1, index: 0, previous }
+            }
         };
     }
-    let session_count = last_of_process.len();
     if count.saturating_mul(session_count) > CLOCK_ENTRIES_MAX {
         return None;
     }

@@ -91,7 +91,7 @@ impl EdgeList {
         for (index, txn) in &txns {
             let previous = match txn.outcome {
                 Outcome::Ok => last.insert(txn.process, (*index, txn.returned)),
-                _ => last.remove(&txn.process),
+                _ => last.get(&txn.process).copied(),
             };
             // Real-time order covers session order, except when the timestamps are equal.
             if let Some((previous, returned)) = previous

@@ -267,9 +267,11 @@ fn ordered_version_pairs(
 
     let mut sessions: Map<u64, VersionAccess> = Map::default();
     for access in &accesses {
-        if let Some(previous) = sessions.insert(txn(access).process, *access) {
-            pairs.push((previous.last, access.first));
-        }
+        let previous = match txn(access).outcome {
+            Outcome::Ok => sessions.insert(txn(access).process, *access),
+            _ => sessions.get(&txn(access).process).copied(),
+        };
+        pairs.extend(previous.map(|previous| (previous.last, access.first)));
     }
     if order == Order::Process {
         return pairs;

@@ -14,7 +14,8 @@
 //!
 //! A malformed history is rejected with the position of the offending event. Examples are a
 //! completion without an invocation, two operations in flight in one process, a process reused
-//! after `info`, and time going backwards within a process.
+//! after `info`, and time going backwards within a process. A process may continue after `info`
+//! only within the tick of its last known outcome, because a new process would not follow that.
 
 #[cfg(test)]
 mod tests;
@@ -197,11 +198,12 @@ pub struct Pairing {
 #[derive(Clone, Debug)]
 enum ProcessState {
     /// An operation is in flight, identified by its position in invocation order.
-    InFlight { number: usize, invoked: u64, f: SmolStr },
+    InFlight { number: usize, invoked: u64, f: SmolStr, last_return: Option<u64> },
     /// The last operation completed with a known outcome.
     Idle { returned: u64 },
-    /// The last operation had an unknown outcome, so the process must not be reused.
-    Crashed,
+    /// The last operation had an unknown outcome, so the process must not be reused after the tick
+    /// of its last known one.
+    Crashed { last_return: Option<u64> },
 }
 
 impl Pairing {
@@ -258,9 +260,8 @@ impl Pairing {
         time: u64,
     ) -> Result<Paired, String> {
         let number = self.invocations;
-        let state = ProcessState::InFlight { number, invoked: time, f: event.f.clone() };
-        match self.processes.insert(process, state) {
-            Some(ProcessState::Crashed) => {
+        let last_return = match self.processes.get(&process) {
+            Some(ProcessState::Crashed { last_return }) if *last_return != Some(time) => {
                 return Err(format!(
                     "process {process} is reused after an :info; use a new process ID after an \
                      unknown outcome"
@@ -269,13 +270,18 @@ impl Pairing {
             Some(ProcessState::InFlight { .. }) => {
                 return Err(format!("process {process} already has an operation in flight"));
             }
-            Some(ProcessState::Idle { returned }) if time < returned => {
+            Some(ProcessState::Idle { returned }) if time < *returned => {
                 let reason = "invoked an operation before its previous operation returned: check \
                               the timestamps, and that no two clients share a process ID";
                 return Err(format!("process {process} {reason}"));
             }
-            Some(ProcessState::Idle { .. }) | None => {}
-        }
+            Some(ProcessState::Idle { returned }) => Some(*returned),
+            Some(ProcessState::Crashed { last_return }) => *last_return,
+            None => None,
+        };
+        let f = event.f.clone();
+        let state = ProcessState::InFlight { number, invoked: time, f, last_return };
+        self.processes.insert(process, state);
 
         self.invocations += 1;
         self.in_flight += 1;
@@ -305,13 +311,15 @@ impl Pairing {
         time: u64,
     ) -> Result<Paired, String> {
         let state = self.processes.get_mut(&process);
-        let Some((state, (number, invoked, f))) = state.and_then(|state| match state {
-            ProcessState::InFlight { number, invoked, f } => {
-                let call = (*number, *invoked, std::mem::take(f));
-                Some((state, call))
-            }
-            ProcessState::Idle { .. } | ProcessState::Crashed => None,
-        }) else {
+        let Some((state, (number, invoked, f, last_return))) =
+            state.and_then(|state| match state {
+                ProcessState::InFlight { number, invoked, f, last_return } => {
+                    let call = (*number, *invoked, std::mem::take(f), *last_return);
+                    Some((state, call))
+                }
+                ProcessState::Idle { .. } | ProcessState::Crashed { .. } => None,
+            })
+        else {
             return Err(format!("process {process} completes an operation it never invoked"));
         };
 
@@ -327,7 +335,7 @@ impl Pairing {
 
         *state = match outcome {
             Outcome::Ok | Outcome::Fail => ProcessState::Idle { returned: time },
-            Outcome::Info => ProcessState::Crashed,
+            Outcome::Info => ProcessState::Crashed { last_return },
         };
         self.in_flight -= 1;
         let Event { value, log_index, details, .. } = event;

@@ -43,7 +43,8 @@ impl Data {
 pub(super) struct Op {
     /// `None` if the client is not recorded.
     pub(super) client: Option<usize>,
-    /// A client gets a new process after an unknown outcome, and for each anonymous operation.
+    /// A client gets a new process after an unknown outcome, once the tick of its last success is
+    /// over. So does each anonymous operation.
     pub(super) process: usize,
     pub(super) f: &'static str,
     pub(super) key: Option<usize>,
@@ -113,6 +114,14 @@ pub(super) fn run_clients(rng: &mut SmallRng, store: &mut impl Store, count: usi
                 let faults = [Outcome::Info, Outcome::Info, Outcome::Fail];
                 let outcome = if is_faulty { pick(rng, &faults) } else { Outcome::Ok };
                 let is_anonymous = rng.random_bool(anonymous_rate);
+                let own = history.iter().filter(|op| op.process == processes[client]);
+                let last_success = own.clone().rfind(|op| op.is_ok());
+                let mut since_success = own.rev().take_while(|op| !op.is_ok());
+                if since_success.any(|op| op.outcome == Outcome::Info)
+                    && last_success.is_none_or(|op| op.returned < now)
+                {
+                    processes[client] = clients + 2 * index + 1;
+                }
                 history.push(Op {
                     client: (!is_anonymous).then_some(client),
                     process: if is_anonymous { clients + 2 * index } else { processes[client] },
@@ -124,9 +133,6 @@ pub(super) fn run_clients(rng: &mut SmallRng, store: &mut impl Store, count: usi
                     returned: now,
                     outcome,
                 });
-                if outcome == Outcome::Info && !is_anonymous {
-                    processes[client] = clients + 2 * index + 1;
-                }
                 Phase::Invoked(index)
             }
             Phase::Invoked(index) => {

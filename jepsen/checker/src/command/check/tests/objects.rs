@@ -345,8 +345,13 @@ impl Search<'_> {
         remaining().any(|index| {
             let op = &ops[index];
             // The steps of a crashed drain are interchangeable, so they can be taken in order too.
+            let is_same_drain = |other: &Op| {
+                (other.f, other.key, other.process) == ("drain", op.key, op.process)
+                    && op.f == "drain"
+                    && !op.is_ok()
+            };
             let is_blocked = remaining().any(|other| {
-                precedes(ops, other, index) || other < index && ops[other].process == op.process
+                precedes(ops, other, index) || other < index && is_same_drain(&ops[other])
             });
             let mut next = state.clone();
             !is_blocked
