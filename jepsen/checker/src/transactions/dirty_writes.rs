@@ -5,12 +5,13 @@
 //! - A read of an append does not show that it committed. Only `ok` transactions can be blamed, so
 //!   the appends of all others are removed from every read.
 //! - The remaining reads of a key may still disagree. Each read that no other read extends is then a
-//!   *candidate* for the key's version order, and the level holds if some choice of candidates has no
-//!   cycle. There can be exponentially many choices, so the search has a step limit.
+//!   *candidate* for the key's version order, and the level holds if no choice of candidates has a
+//!   cycle. It is violated if every choice has one, and otherwise the verdict is unknown. There can be
+//!   exponentially many choices, so the search has a step limit.
 
 use std::cmp::Reverse;
 
-use super::cycles::{DependencyCycle, StepLimitReached, find_cycles};
+use super::cycles::{DependencyCycle, find_cycles};
 use super::edges::{EdgeList, WW};
 use super::graph::Graph;
 use super::history::TxnHistory;
@@ -22,11 +23,15 @@ use crate::history::Outcome;
 /// The maximum total size of the graphs that the search builds.
 const STEPS_MAX: usize = 1_000_000;
 
-/// Returns the cycles that `level` forbids, unless some choice of version orders avoids them.
-pub(super) fn find(
-    history: &TxnHistory,
-    level: &Level,
-) -> Result<Vec<DependencyCycle>, StepLimitReached> {
+/// Why the reads neither show nor rule out a dirty write.
+pub(super) enum Undecided {
+    /// Only some choices of version orders have a cycle.
+    Ambiguous,
+    TooManyChoices,
+}
+
+/// Returns the cycles that `level` forbids, if all choices of version orders agree that some exist.
+pub(super) fn find(history: &TxnHistory, level: &Level) -> Result<Vec<DependencyCycle>, Undecided> {
     let committed: Vec<bool> = history.txns.iter().map(|txn| txn.outcome == Outcome::Ok).collect();
     let candidates: Vec<Vec<Vec<Datum>>> =
         (0..).take(history.keys.len()).map(|key| candidates(history, &committed, key)).collect();
@@ -41,7 +46,7 @@ pub(super) fn find(
 
     let mut choice = vec![0; candidates.len()];
     let in_longest_reads = cycles_of(orders_of(&choice));
-    if in_longest_reads.is_empty() || candidates.iter().all(|orders| orders.len() == 1) {
+    if candidates.iter().all(|orders| orders.len() == 1) {
         return Ok(in_longest_reads);
     }
 
@@ -53,11 +58,11 @@ pub(super) fn find(
     let size = history.txns.len() + history.writers.len() + history.keys.len();
     let mut steps_left = STEPS_MAX;
     while let Some(key) = (0..choice.len()).find(|key| choice[*key] + 1 < candidates[*key].len()) {
-        steps_left = steps_left.checked_sub(size).ok_or(StepLimitReached)?;
+        steps_left = steps_left.checked_sub(size).ok_or(Undecided::TooManyChoices)?;
         choice[..key].fill(0);
         choice[key] += 1;
-        if cycles_of(orders_of(&choice)).is_empty() {
-            return Ok(Vec::new());
+        if cycles_of(orders_of(&choice)).is_empty() != in_longest_reads.is_empty() {
+            return Err(Undecided::Ambiguous);
         }
     }
     Ok(in_longest_reads)

@@ -38,7 +38,7 @@ use crate::history::{Clock, Operation, Outcome};
 use crate::{Explanation, OpError, Verdict};
 
 use self::causal::VisibilityResult;
-use self::cycles::{DependencyCycle, StepLimitReached, find_cycles};
+use self::cycles::{DependencyCycle, find_cycles};
 use self::edges::{EdgeList, WR};
 pub use self::explanation::{CycleExplanation, StepExplanation};
 use self::graph::{Edge, Graph};
@@ -391,7 +391,12 @@ impl TxnAnalysis {
 fn check_dirty_writes(history: &TxnHistory, level: &Level) -> LevelResult {
     let (cycles, unknown) = match dirty_writes::find(history, level) {
         Ok(cycles) => (cycles, None),
-        Err(StepLimitReached) => {
+        Err(dirty_writes::Undecided::Ambiguous) => {
+            let why = "the reads disagree on the order of a list, and only some of the orders show \
+                       a dirty write. Check `read-committed` to see where they disagree";
+            (Vec::new(), Some(why.to_owned()))
+        }
+        Err(dirty_writes::Undecided::TooManyChoices) => {
             let why = "the reads disagree on the order of too many lists to rule out a dirty \
                        write. Check `read-committed` to see where they disagree";
             (Vec::new(), Some(why.to_owned()))

@@ -5,6 +5,7 @@ use crate::findings::check;
 const VALID: i32 = 0;
 const INVALID: i32 = 1;
 const UNKNOWN: i32 = 2;
+const REJECTED: i32 = 254;
 
 /// Expands transactions that are separated by `;`, each of its own process and without times. One
 /// that starts with `:fail` or `:info` has that outcome.
@@ -86,8 +87,14 @@ fn read_uncommitted_blames_exactly_the_committed_appends() {
             "G0",
         ),
         ("[:append p 41] [:r p [42 41]]; :info [:append p 42] [:append p 43]", VALID, "holds"),
-        (&forked(41, 42), VALID, "holds"),
-        (&forked(42, 41), VALID, "holds"),
+        (&forked(41, 42), UNKNOWN, "only some of the orders"),
+        (&forked(42, 41), UNKNOWN, "only some of the orders"),
+        (
+            "[:append p 1] [:append q 1]; [:append p 2] [:append q 2];
+             [:r p [1 2]] [:r q [2 1]]; [:r p [2]]",
+            UNKNOWN,
+            "only some of the orders",
+        ),
     ] {
         check(&transactions(history), "list-append --consistency read-uncommitted")
             .assert_verdict(code, part);

@@ -4,6 +4,8 @@
 //! as in Cerone, Bernardi and Gotsman, "A Framework for Transactional Consistency Models with Atomic
 //! Visibility" (CONCUR 2015). It builds no dependency graph.
 
+use std::collections::BTreeSet;
+
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
@@ -216,10 +218,46 @@ impl Database {
             })
         };
         let order = if has_times { level.order } else { level.order.min(Order::Process) };
-        let search = Search { database: self, history, isolation: level.isolation, order };
-        let holds = (0..KEYS).all(is_sound) && search.finds_order(&mut Vec::new());
+        if !(0..KEYS).all(is_sound) {
+            return Some(false);
+        }
+
+        let isolation = level.isolation;
+        let has_choices = self.has_lists && isolation == Isolation::Uncommitted;
+        let choices = if has_choices { version_orders(history) } else { vec![State::default()] };
+        let mut verdicts = choices.into_iter().map(|version_orders| {
+            Search { database: self, history, isolation, order, version_orders }
+                .finds_order(&mut Vec::new())
+        });
+        let holds = verdicts.next().unwrap();
+        if verdicts.any(|other| other != holds) {
+            return None;
+        }
         (!holds || order == level.order).then_some(holds)
     }
+}
+
+/// Returns every way to choose, for each list, a read that no other read extends. Only the appends
+/// of `ok` transactions count.
+fn version_orders(history: &[Op]) -> Vec<State> {
+    let committed = state_after(history.iter().filter(|txn| txn.is_ok()));
+    let mut choices = vec![State::default()];
+    for (key, list) in committed.iter().enumerate() {
+        let all: BTreeSet<Vec<Data>> = reads(history, key)
+            .map(|read| read.items().iter().filter(|value| list.contains(value)).cloned().collect())
+            .chain([Vec::new()])
+            .collect();
+        let is_maximal =
+            |read: &&Vec<Data>| all.iter().all(|other| other == *read || !other.starts_with(read));
+        let earlier = std::mem::take(&mut choices);
+        for read in all.iter().filter(is_maximal) {
+            for mut choice in earlier.iter().cloned() {
+                choice[key].clone_from(read);
+                choices.push(choice);
+            }
+        }
+    }
+    choices
 }
 
 fn has_duplicates(values: &[Data]) -> bool {
@@ -274,6 +312,8 @@ struct Search<'a> {
     history: &'a [Op],
     isolation: Isolation,
     order: Order,
+    /// The read of each list that read uncommitted must explain.
+    version_orders: State,
 }
 
 impl Search<'_> {
@@ -387,22 +427,16 @@ impl Search<'_> {
             return reads(self.history, key).all(|read| list.starts_with(read.items()));
         }
 
-        // Reads may show aborted appends and disagree. But one that no other read extends must show
+        // Reads may show aborted appends and disagree. But the chosen one must show
         // the committed appends in commit order, and must not skip an earlier transaction's append.
         let writer = |value: &Data| {
             commits
                 .iter()
                 .position(|(txn, _)| writes(&self.history[*txn], key).any(|other| other == value))
         };
-        let reads: Vec<Vec<&Data>> = reads(self.history, key)
-            .map(|read| read.items().iter().filter(|value| list.contains(value)).collect())
-            .chain([Vec::new()])
-            .collect();
-        reads.iter().any(|read| {
-            let last_writer = read.last().and_then(|value| writer(value));
-            reads.iter().all(|other| other == read || !other.starts_with(read))
-                && read.is_sorted_by_key(|value| writer(value))
-                && list.iter().all(|value| read.contains(&value) || writer(value) >= last_writer)
-        })
+        let read = &self.version_orders[key];
+        let last_writer = read.last().and_then(writer);
+        read.is_sorted_by_key(writer)
+            && list.iter().all(|value| read.contains(value) || writer(value) >= last_writer)
     }
 }
