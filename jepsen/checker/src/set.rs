@@ -54,6 +54,11 @@ pub struct SetReport {
 
 /// Checks a history of adds and reads. Fails on any other operation, or on a malformed one.
 pub fn check(operations: &[Operation]) -> Result<SetReport, OpError> {
+    crate::tags::check(operations, |operation, value| {
+        let elements = value.items().filter(|_| operation.f == "read");
+        (None, elements.unwrap_or_else(|| vec![value]))
+    })?;
+
     let mut adds: BTreeMap<&Value, &Operation> = BTreeMap::new();
     let mut reads: Vec<(&Operation, BTreeSet<&Value>)> = Vec::new();
     for operation in operations {

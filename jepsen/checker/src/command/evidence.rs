@@ -130,7 +130,8 @@ impl Evidence {
         let access = Access::of(operation);
         if access == Access::Read {
             self.read_attempted = true;
-            self.read_succeeded |= succeeded;
+            let is_unknown = model.nil_unknown && *model.action(operation).value == Value::Nil;
+            self.read_succeeded |= succeeded && !is_unknown;
         } else if succeeded && !self.update_observed {
             self.update_observed =
                 access == Access::Conditional || AddAndGetCounter::is_answer(operation);

@@ -23,6 +23,9 @@ pub(super) struct ExistenceInput<I> {
     before: Option<bool>,
     /// Whether the key exists after an update.
     after: Option<bool>,
+    /// The update that a refused compare-and-set from `""` attempted. It must be impossible, unless
+    /// the key is missing.
+    refused: Option<I>,
 }
 
 impl<M> Existence<M> {
@@ -62,6 +65,10 @@ impl<M: Model> Model for Existence<M> {
         input: &Self::Input,
         output: Option<&M::Output>,
     ) -> Option<Self::State> {
+        let is_possible = |update| self.inner.step(state, update, None).is_some();
+        if *exists && input.refused.as_ref().is_some_and(is_possible) {
+            return None;
+        }
         let exists = input.step(*exists)?;
         Some((self.inner.step(state, &input.inner, output)?, exists))
     }
@@ -108,6 +115,9 @@ impl<M: Model> Model for Existence<M> {
     fn words(&self, input: &Self::Input, output: Option<&M::Output>) -> Words {
         let Words { verb, noun } = self.inner.words(&input.inner, output);
         let remark = match (input.before, input.after) {
+            (Some(false), None) => {
+                return Words { verb: "read nil".to_owned(), noun: "read of nil".to_owned() };
+            }
             (Some(false), _) => " (finding the key missing)",
             (_, Some(false)) => " (deleting the key)",
             _ => "",
@@ -120,12 +130,18 @@ impl<M: HistoryModel> HistoryModel for Existence<M> {
     fn read(&mut self, action: &Action<'_>) -> Result<Read<Self>, String> {
         let (inner, output) = self.inner.read(action)?;
         let exists = |value: &Value| *value.untagged() != Value::Nil;
+        let mut refused = None;
         let (before, after) = match (action.f, action.input.as_pair()) {
             ("get" | "read" | "r", _) => {
                 let is_shown = self.is_shown_by_reads && action.outcome == Outcome::Ok;
                 (is_shown.then(|| exists(action.value)), None)
             }
             ("cas", Some((expected, _))) if action.condition_held() == Some(false) => {
+                if *expected.untagged() == Value::from("") {
+                    self.has_cas_from_empty = true;
+                    let attempt = Action { value: action.input, outcome: Outcome::Info, ..*action };
+                    refused = Some(self.inner.read(&attempt)?.0);
+                }
                 ((!exists(expected)).then_some(true), None)
             }
             ("cas", Some((expected, new))) => {
@@ -134,6 +150,6 @@ impl<M: HistoryModel> HistoryModel for Existence<M> {
             }
             _ => (None, Some(!action.is_delete() && exists(action.input))),
         };
-        Ok((ExistenceInput { inner, before, after }, output))
+        Ok((ExistenceInput { inner, before, after, refused }, output))
     }
 }

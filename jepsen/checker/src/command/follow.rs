@@ -239,6 +239,8 @@ struct FollowSession {
     checked_until: u64,
     /// Whether an invocation arrived with a timestamp before that horizon.
     saw_late_invocation: bool,
+    /// Whether a value had a tag. Only an offline check finds values that differ in nothing else.
+    saw_tag: bool,
     evidence: Evidence,
     budget: Budget,
 }
@@ -255,6 +257,7 @@ impl FollowSession {
             latest_time: 0,
             checked_until: 0,
             saw_late_invocation: false,
+            saw_tag: false,
             evidence: Evidence::default(),
             budget: Budget::new(Duration::MAX, options.memory),
         }
@@ -300,6 +303,7 @@ impl FollowSession {
     /// Passes a completed operation to the checker, unless it definitely had no effect.
     fn push(&mut self, operation: &Operation) -> anyhow::Result<()> {
         self.evidence.record(&self.model, operation);
+        self.saw_tag |= crate::tags::has_tag(operation);
         if operation.outcome == Outcome::Fail {
             return Ok(());
         }
@@ -365,7 +369,7 @@ impl FollowSession {
             return Ok(outcome);
         }
         let Progress { checked, objects, exact, .. } = self.stream.progress();
-        if self.saw_late_invocation || !exact {
+        if self.saw_late_invocation || self.saw_tag || !exact {
             return Ok(FollowOutcome::NeedsOfflineCheck);
         }
         let verdict = match checked {

@@ -15,10 +15,14 @@ use crate::model::{Action, KeyValue, Keyed, Register, Text};
 /// How a history uses `""` and nil.
 #[derive(Default)]
 struct EmptyValues {
+    /// Whether an update has the argument `""`, whatever its outcome.
+    offers_empty: bool,
+    /// Whether such an update may have taken effect.
     writes_empty: bool,
     reads_empty: bool,
     reads_nil: bool,
-    has_put_if_absent: bool,
+    /// Whether the result of a `cas` depends on whether a key is missing or holds `""`.
+    tests_existence: bool,
 }
 
 impl EmptyValues {
@@ -28,17 +32,22 @@ impl EmptyValues {
         let mut found = Self::default();
         for operation in operations {
             let action = config.action(operation);
+            let is_refused = action.f == "cas" && action.condition_held() == Some(false);
+            let may_write = action.outcome != Outcome::Fail && !is_refused;
             match (action.f, action.input.as_pair()) {
                 ("get" | "read" | "r", _) if action.outcome == Outcome::Ok => {
                     found.reads_empty |= is_empty(action.value);
                     found.reads_nil |= *action.value == Value::Nil && !config.nil_unknown;
                 }
                 ("put" | "write" | "w" | "append", _) => {
-                    found.writes_empty |= is_empty(action.input);
+                    found.offers_empty |= is_empty(action.input);
+                    found.writes_empty |= may_write && is_empty(action.input);
                 }
                 ("cas", Some((expected, new))) => {
-                    found.writes_empty |= is_empty(new);
-                    found.has_put_if_absent |= *expected == Value::Nil;
+                    found.offers_empty |= is_empty(new);
+                    found.writes_empty |= may_write && is_empty(new);
+                    found.tests_existence |=
+                        *expected == Value::Nil || is_refused && is_empty(expected);
                 }
                 _ => {}
             }
@@ -73,8 +82,8 @@ pub(super) fn with_model<V: ModelVisitor>(
 
     if config.initial == Value::Nil && values.reads_empty && !tells_apart {
         config.initial = Value::from("");
-        // A read cannot tell a stored `""` from a missing key, but a put-if-absent can.
-        if values.writes_empty && values.has_put_if_absent {
+        // A read cannot tell a stored `""` from a missing key, but a `cas` can.
+        if values.offers_empty && values.tests_existence {
             let register = Register::with_cas().with_initial(&config.initial);
             let register = if config.nil_unknown { register.with_nil_unknown() } else { register };
             let key = Existence::hidden_from_reads(KeyValue::new(register));

@@ -19,7 +19,7 @@ use crate::plural::counted;
 use crate::report::Check;
 use crate::time_format::format_time;
 use crate::transactions::Workload;
-use crate::{OpError, set};
+use crate::{OpError, set, tags};
 use clap::ValueEnum;
 
 /// The maximum number of steps that `--explain` prints.
@@ -112,13 +112,42 @@ impl ModelConfig {
 
     /// Splits an argument or result into its key, if any, and its value without a version.
     pub(super) fn split_key<'v>(&self, value: &'v Value) -> (Option<&'v Value>, &'v Value) {
+        let (key, value) = self.split_key_keeping_tag(value);
+        (key, value.untagged())
+    }
+
+    fn split_key_keeping_tag<'v>(&self, value: &'v Value) -> (Option<&'v Value>, &'v Value) {
         match value.as_pair() {
             Some((key, value)) if self.name == ModelName::VersionedKv => {
-                (Some(key), value.as_pair().map_or(value, |(_, value)| value).untagged())
+                (Some(key), value.as_pair().map_or(value, |(_, value)| value))
             }
-            Some((key, value)) if self.has_keys() => (Some(key), value.untagged()),
-            _ => (None, value.untagged()),
+            Some((key, value)) if self.has_keys() => (Some(key), value),
+            _ => (None, value),
         }
+    }
+
+    /// Splits an argument or result of `f` into its key, and the values whose tags are ignored.
+    fn compared_values<'v>(
+        &self,
+        f: &str,
+        value: &'v Value,
+    ) -> (Option<&'v Value>, Vec<&'v Value>) {
+        let micro_op = value.items().filter(|_| f == "txn").and_then(|ops| ops.first()?.items());
+        let (f, (key, value)) = match micro_op.as_deref() {
+            Some(&[f, key, value]) => (f.to_name(), (Some(key), value)),
+            _ => (f.to_owned(), self.split_key_keeping_tag(value)),
+        };
+        let has_elements = match (self.name, f.as_str()) {
+            (ModelName::Counter | ModelName::Mutex | ModelName::FencedMutex, _) => {
+                return (key, Vec::new());
+            }
+            (_, "add" | "insert" | "remove" | "delete" | "del" | "append" | "push" | "conj") => {
+                false
+            }
+            (ModelName::Set | ModelName::Append, _) | (_, "cas" | "drain") => true,
+            _ => false,
+        };
+        (key, value.items().filter(|_| has_elements).unwrap_or_else(|| vec![value]))
     }
 
     /// Returns the version in an argument or result of `versioned-kv`.
@@ -266,6 +295,10 @@ impl OfflineCheck<'_> {
 
     /// Checks `operations` for linearizability. A grow-only set is also checked for lost elements.
     pub(super) fn run(mut self, operations: &[Operation]) -> Result<CheckResults, OpError> {
+        tags::check(operations, |operation, value| {
+            self.model.compared_values(&operation.f, value)
+        })?;
+
         if self.model.name == ModelName::Queue {
             let operations = &Queue::expand_drains(operations, self.model.keyed)?;
             return self.model.clone().with_model(CheckVisitor { check: self, operations });

@@ -226,3 +226,79 @@ fn lock_names_in_values_get_a_hint() {
     check(&records("a 1 2 acquire x; b 3 4 acquire y"), "mutex")
         .assert_verdict(INVALID, "record them in the field `key`");
 }
+
+#[test]
+fn values_that_differ_only_in_their_tags_are_rejected() {
+    for (history, model) in [
+        ("a 1 2 add #user 1; a 3 4 add #order 1; a 5 6 read [#user 1]", "set"),
+        ("a 1 2 add 1; a 5 6 read [#order 1]", "set"),
+        ("a 1 2 write #user 1; a 3 4 write #order 1; a 5 6 read #user 1", "register"),
+        ("a 1 2 put #user 1 :key 7; a 3 4 cas [#order 1 2] :key 7", "kv"),
+        ("a 1 2 enqueue #user 1; a 3 4 drain [#order 1]", "queue"),
+        ("a 1 2 append #user 1; a 3 4 read [#order 1]", "append"),
+    ] {
+        check(&records(history), model).assert_verdict(REJECTED, "#order 1 differ only");
+    }
+    for (history, model) in [
+        (r#"a 1 2 add #uuid "0b"; a 3 4 read ["0b"]"#, "set"),
+        ("a 1 2 put #user 1 :key 1; a 3 4 put #order 1 :key 2; a 5 6 get #user 1 :key 1", "kv"),
+        ("a 1 2 add [#user 1]; a 3 4 add [#order 1]; a 5 6 read [[#user 1] [#order 1]]", "set"),
+    ] {
+        check(&records(history), model).assert_verdict(VALID, "holds");
+    }
+}
+
+#[test]
+fn empty_string_that_was_never_stored_means_a_missing_key() {
+    for update in [r#"put "" :type :fail"#, r#"cas [1 ""] :result false"#] {
+        check(&on_one_key(&format!(r#"{update}; get ""; get nil"#)), "kv")
+            .assert_verdict(VALID, "holds");
+    }
+}
+
+#[test]
+fn delete_excuses_a_refusal_only_while_the_key_is_missing() {
+    for (history, code) in [
+        (r#"put ""; get ""; cas ["" 1] :result false; delete nil"#, INVALID),
+        (r#"put ""; get ""; delete nil; cas ["" 1] :result false"#, VALID),
+        (r#"put ""; get ""; put 2; cas ["" 1] :result false; delete nil"#, VALID),
+    ] {
+        check(&on_one_key(history), "kv").assert_verdict(code, "");
+    }
+}
+
+#[test]
+fn read_of_a_missing_key_is_reported_as_nil() {
+    let run = check(&on_one_key(r#"append "x"; put ""; get nil"#), "kv");
+    assert!(run.output.contains("read nil"), "{}", run.output);
+}
+
+#[test]
+fn unknown_outcome_never_loses_the_order_of_a_client() {
+    for (history, code, part) in [
+        ("a 4 5 read 1; a 5 5 read nil :error :reset; a 5 6 write 1", INVALID, ""),
+        ("a 4 5 write 1; a 5 5 read nil :error :reset; a 5 6 read 1", VALID, "holds"),
+        ("a 4 5 read 1; a 5 nil write 2 :error :reset; a 5 6 write 1", INVALID, ""),
+        ("a 4 5 read 2; a 5 nil write 2 :error :reset; a 5 6 write 1", INVALID, ""),
+        (
+            "a 4 5 write 1; a 5 nil write 2 :error :reset; a 5 6 read 1; a 7 8 read 2",
+            VALID,
+            "holds",
+        ),
+        ("a 4 5 write 1; a 5 nil write 2 :error :reset; a 6 7 read 1", VALID, "holds"),
+    ] {
+        check(&records(history), "register").assert_verdict(code, part);
+    }
+}
+
+#[test]
+fn drained_nil_is_rejected() {
+    check(&records("a 1 2 enqueue 1; a 3 4 drain [1 nil]"), "queue")
+        .assert_verdict(REJECTED, "cannot return the element nil");
+}
+
+#[test]
+fn unknown_read_is_no_evidence() {
+    check(&records("a 1 2 write 1; a 3 4 read nil"), "register --nil-unknown --require-evidence")
+        .assert_verdict(UNKNOWN, "");
+}

@@ -103,8 +103,10 @@ impl HistoryChecker<'_> {
 
         let first_call = self.partitions.calls.first();
         why += match first_call.and_then(|call| self.history.effect(*call)) {
-            Some(_) => "try fewer clients, fewer operations per key, or unique values",
-            None => "try fewer clients or fewer operations per key",
+            Some(_) => {
+                "try fewer clients, fewer operations per key, a finer clock, or unique values"
+            }
+            None => "try fewer clients, fewer operations per key, or a finer clock",
         };
 
         let stuck = undecided.iter().find_map(|(object, _)| {

@@ -112,7 +112,7 @@ impl Queue {
     /// `operations` must be sorted by invocation time. Set `keyed` if values are `[key value]`.
     ///
     /// # Errors
-    /// Fails if a successful drain did not return a list.
+    /// Fails if a successful drain did not return a list of elements.
     pub fn expand_drains(
         operations: &[Operation],
         keyed: bool,
@@ -186,6 +186,13 @@ fn to_dequeues(
             return Err(OpError { index: drain.index, reason });
         }
     };
+    if let Some(marker) = elements.iter().find(|element| is_empty_marker(element.untagged())) {
+        let reason = format!(
+            "a drain cannot return the element {marker}, which means that the queue was empty: \
+             list only the dequeued elements"
+        );
+        return Err(OpError { index: drain.index, reason });
+    }
 
     let results = elements.iter().chain([&Value::Nil]);
     if !queue.interleaves_with(drain, end) {

@@ -266,8 +266,13 @@ impl Object {
     pub(super) fn is_linearizable(&self, history: &[Op]) -> bool {
         let has_result =
             |f, result| history.iter().any(|op| op.is_ok() && op.f == f && op.result == result);
-        let writes_empty =
-            history.iter().any(|op| *op.input.items().last().unwrap_or(&op.input) == EMPTY);
+        let may_write = |op: &&Op| {
+            op.outcome != Outcome::Fail && !(op.is_ok() && op.result == Data::Bool(false))
+        };
+        let writes_empty = history
+            .iter()
+            .filter(may_write)
+            .any(|op| *op.input.items().last().unwrap_or(&op.input) == EMPTY);
         let tells_empty_from_nil = writes_empty && has_result("get", Data::Nil);
         let conventions = Conventions {
             missing_is_empty: has_result("get", EMPTY) && !tells_empty_from_nil,
