@@ -18,7 +18,7 @@
 //!   value and grow by random steps, so this also holds if the disk is lost or rolled back to an
 //!   older copy.
 
-mod recovery;
+pub(crate) mod recovery;
 pub(super) mod response;
 pub(crate) mod revocation_feed;
 mod revocation_log;

@@ -24,6 +24,12 @@ const READ_BATCH_BYTES: u64 = 16 << 20;
 /// incarnation with a probability of one in this number.
 const INCARNATION_STEP_MAX: u64 = 1 << 32;
 
+/// Returns whether two incarnations ran on different disks. Each disk starts from a random 63-bit
+/// number, which thousands of restarts hardly change.
+pub(crate) fn are_of_different_disks(one: ReplicaId, other: ReplicaId) -> bool {
+    one.incarnation.abs_diff(other.incarnation) > 4_096 * INCARNATION_STEP_MAX
+}
+
 /// Reads the entire log, and derives the next incarnation from `random`, a random number below
 /// 2^63.
 pub(super) fn recover(

@@ -39,6 +39,9 @@ pub(crate) struct PeerState {
     /// The members at the time when the peer was found to have a new disk. Set until this node has
     /// decided whether it must deliver the old disk's revocation notices.
     pub(crate) members_at_disk_loss: Option<BTreeSet<NodeId>>,
+    /// Whether this node restarted before it had recorded a disk for the peer. Set until it has
+    /// looked for operations from an earlier disk.
+    pub(super) was_disk_unrecorded: bool,
     /// The application version, if reported.
     pub(crate) app_version: Option<u32>,
     /// Whether the peer knows the cluster ID, or `None` if its build has no cluster IDs.
