@@ -77,12 +77,13 @@ pub(super) struct Ledger {
 struct Process {
     volume: VolumeId,
     backup: Option<Backup>,
-    has_data: bool,
 }
 
 #[derive(Default)]
 struct Volume {
     cluster: ClusterId,
+    /// Whether a log entry or a snapshot was ever stored here.
+    has_data: bool,
     /// A backup that this volume's node had when it got its data from a peer, until a warning names
     /// it.
     unused_backup: Option<Backup>,
@@ -140,7 +141,7 @@ impl Ledger {
     ) {
         // A power failure may have undone the last change of the ID.
         self.volumes.entry(volume).or_default().cluster = cluster;
-        self.processes.insert(volume.0, Process { volume, backup, has_data: false });
+        self.processes.insert(volume.0, Process { volume, backup });
     }
 
     /// Records the cluster ID that `volume` has after a change of its metadata.
@@ -178,11 +179,6 @@ impl Ledger {
 
     pub(super) fn observe(&mut self, event: &Observation) {
         match event {
-            Observation::Started { node, state, .. } => {
-                if let Some(process) = self.processes.get_mut(node) {
-                    process.has_data = state.last.is_some();
-                }
-            }
             Observation::Appended { node, entries } => {
                 for entry in entries {
                     let origin = Origin::FirstEntry { hash: entry.hash };
@@ -205,10 +201,11 @@ impl Ledger {
     /// Records that `host` stores the log up to `entry`. `origin` is set if a history starts there.
     fn on_data(&mut self, host: Host, entry: LogId, origin: Option<Origin>) {
         let id = self.cluster_at(host);
-        let Some(process) = self.processes.get_mut(&host) else { return };
+        let Some(process) = self.processes.get(&host) else { return };
+        let volume = self.volumes.entry(process.volume).or_default();
         let is_restoring = matches!(origin, Some(Origin::Restore { .. }));
-        if !std::mem::replace(&mut process.has_data, true) && !is_restoring {
-            self.volumes.entry(process.volume).or_default().unused_backup = process.backup.clone();
+        if !std::mem::replace(&mut volume.has_data, true) && !is_restoring {
+            volume.unused_backup = process.backup.clone();
         }
 
         let cluster = self.clusters.entry(id).or_default();
