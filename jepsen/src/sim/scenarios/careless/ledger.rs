@@ -230,6 +230,12 @@ impl Ledger {
         volume.map_or(0, |volume| volume.cluster)
     }
 
+    /// Whether the volume of `host` has a cluster ID, but none of that cluster's data.
+    pub(super) fn is_bound_without_data(&self, host: Host) -> bool {
+        let volume = self.processes.get(&host).and_then(|it| self.volumes.get(&it.volume));
+        volume.is_some_and(|volume| volume.cluster != 0 && !volume.has_data)
+    }
+
     pub(super) fn on_warning(&mut self, host: Host, text: &str) {
         let Some(process) = self.processes.get(&host) else { return };
         let volume = self.volumes.entry(process.volume).or_default();

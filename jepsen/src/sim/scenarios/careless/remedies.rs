@@ -130,6 +130,11 @@ fn follow_advice(site: &Rc<Site>, diagnoses: &[(Host, Why)]) {
     if let Some((host, recovery)) = survivors.max_by_key(|(_, recovery)| recovery.last) {
         world::reach("careless: `why` advised a forced recovery");
         restart(site, host, NodeSettings { lost: recovery.lost, ..NodeSettings::default() });
+    } else if diagnoses.iter().any(|(_, why)| has_finding(why, Cause::LostDisk)) {
+        // `docs/recovery.md` first has the lost nodes wiped. One that has agreed to form another
+        // cluster keeps the survivor from suggesting a recovery.
+        let is_bound = |host: &Host| site.ledger.lock().is_bound_without_data(*host);
+        HOSTS.into_iter().filter(is_bound).for_each(|host| restart_empty(site, host));
     }
 }
 

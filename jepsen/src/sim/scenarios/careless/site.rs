@@ -14,7 +14,7 @@ use std::{
 };
 
 use rand::RngExt;
-use sixbells::{Builder, ErrorCode, Node, StartError, Why, inspect, runtime::AsyncRuntime};
+use sixbells::{Builder, Config, ErrorCode, Node, StartError, Why, inspect, runtime::AsyncRuntime};
 use tokio::sync::oneshot;
 
 use super::{journal::Journal, ledger::SharedLedger};
@@ -41,6 +41,10 @@ const THINK_TIME: Range<Duration> = Duration::from_millis(50)..Duration::from_mi
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const WHY_TIMEOUT: Duration = Duration::from_secs(10);
 const SUPERVISOR_DELAY: Duration = Duration::from_millis(50);
+
+/// When TCP keepalive would end a snapshot transfer whose receiver has rebooted while installing it.
+/// The simulated network has no keepalive, so the transfer's timeout stands in for it.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(25);
 
 /// The backup of a journal that holds only `value`.
 #[derive(Clone)]
@@ -244,7 +248,8 @@ impl Site {
         } else {
             Node::builder(host).peers(peers.into_iter().map(|peer| (peer, address(peer))))
         };
-        let builder = builder.bootstrap(may_bootstrap).recover(lost);
+        let config = Config { snapshot_timeout: KEEPALIVE_IDLE, ..Config::default() };
+        let builder = builder.config(config).bootstrap(may_bootstrap).recover(lost);
         match backup {
             Some(backup) => builder.restore(backup.path()),
             None => builder,
