@@ -12,7 +12,11 @@
 
 use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
 
-use sixbells::{Why, runtime::AsyncRuntime, why::Finding};
+use sixbells::{
+    Why,
+    runtime::AsyncRuntime,
+    why::{Cause, Finding},
+};
 
 use crate::{
     generator::Op,
@@ -164,8 +168,9 @@ impl<'a> SlowMemberRun<'a> {
 
     /// Checks that the first finding names the slow member and the cause.
     pub(crate) fn check_diagnosis(&self, why: &Why) -> Result<(), String> {
-        let Finding { cause, summary, evidence, .. } =
-            why.findings.first().ok_or("`why` reports no problem")?;
+        // An earlier scenario may have damaged a snapshot, which is rightly reported for a minute.
+        let first = why.findings.iter().find(|finding| finding.cause != Cause::DamagedDisk);
+        let Finding { cause, summary, evidence, .. } = first.ok_or("`why` reports no problem")?;
         let text = format!("{summary} ({})", evidence.join("; "));
         let names_node = text.to_lowercase().contains(&format!("node {} ", self.slow_node));
         if *cause == self.scenario.cause() && names_node {
