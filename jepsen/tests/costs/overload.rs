@@ -270,8 +270,13 @@ fn overload_of_a_thin_link() {
 }
 
 /// Runs writers that queue up for 1.5 s at a capacity of 40 writes/s, which is within their
-/// deadline. Their writes may fail only for a few seconds after `stall`.
-async fn assert_shedding_ends(testbed: &Testbed, writes: Writes, stall: impl Future<Output = ()>) {
+/// deadline. They run for `duration`, and may fail only for a few seconds after `stall`.
+async fn assert_shedding_ends(
+    testbed: &Testbed,
+    writes: Writes,
+    duration: Duration,
+    stall: impl Future<Output = ()>,
+) {
     let caller = testbed.at(testbed.roles()[0]);
     let stall = async {
         SimRuntime::sleep(ms(4_000)).await;
@@ -279,7 +284,7 @@ async fn assert_shedding_ends(testbed: &Testbed, writes: Writes, stall: impl Fut
         stall.await;
         started..world::now() + ms(8_000)
     };
-    let (samples, disturbed) = join(closed_loop(writes, &caller, 60, ms(20_000)), stall).await;
+    let (samples, disturbed) = join(closed_loop(writes, &caller, 60, duration), stall).await;
 
     let failures = Vec::from_iter(samples.iter().filter(|sample| sample.has_failed()));
     assert!(failures.len() > 60, "the stall caused no shedding");
@@ -297,7 +302,7 @@ fn shedding_ends_after_a_stall_of_apply() {
             SimRuntime::sleep(ms(4_000)).await;
             set_capacity(40);
         };
-        assert_shedding_ends(testbed, SINGLE, stall).await;
+        assert_shedding_ends(testbed, SINGLE, ms(20_000), stall).await;
     });
 }
 
@@ -314,11 +319,13 @@ fn shedding_ends_after_a_stall_of_a_thin_link() {
 
         set_capacity(40);
         let stall = async {
+            // One wave of expiries does not always prove an overload, so the stall outlasts two.
             set_capacity(8);
-            SimRuntime::sleep(ms(5_000)).await;
+            SimRuntime::sleep(ms(9_000)).await;
             set_capacity(40);
         };
-        assert_shedding_ends(testbed, Writes { bytes: BYTES as usize, ..SINGLE }, stall).await;
+        let writes = Writes { bytes: BYTES as usize, ..SINGLE };
+        assert_shedding_ends(testbed, writes, ms(24_000), stall).await;
     });
 }
 
