@@ -211,7 +211,8 @@ impl<R: Runtime> Bootstrap<R> {
                     format!(
                         "has agreed to an attempt of node {0}, which has not given it up. If this \
                          lasts, restart node {0}. If that does not help, and no founder has data, \
-                         restart all founders on empty data directories",
+                         restart all founders on empty data directories. If the cluster was being \
+                         restored, first restore the backup again",
                         held.coordinator
                     )
                 }
