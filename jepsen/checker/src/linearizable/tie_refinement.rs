@@ -166,7 +166,10 @@ impl<'a> TiedTicks<'a> {
         for (tick, sequence) in sequences {
             let moments = (scaled(*tick) + 1..).step_by(2);
             for ((first, second), moment) in sequence.iter().zip(moments) {
-                (spans[*first as usize].1, spans[*second as usize].0) = (moment, moment + 1);
+                // A call is tied to several if its process went on after a crashed one.
+                let returned = &mut spans[*first as usize].1;
+                *returned = moment.min(*returned);
+                spans[*second as usize].0 = moment + 1;
             }
         }
         spans
@@ -337,4 +340,20 @@ fn move_before(sequence: &mut Vec<Tie>, earlier: u32, later: u32) {
         }
     }
     moved.into_iter().for_each(|passage| sequence.insert(position, passage));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise every round finds the same violation of process order, and the verdict is unknown.
+    #[test]
+    fn call_returns_before_each_call_that_is_tied_to_it() {
+        let tie_predecessors = BTreeMap::from([(1, 0), (2, 0)]);
+        let mut ticks = TiedTicks::new(vec![(0, 2), (1, NEVER), (1, 3)], &tie_predecessors);
+        assert!(ticks.sequence_violated_ticks(&[2, 0, 1]));
+
+        let spans = ticks.refined_spans(&ticks.sequences);
+        assert!(spans[0].1 < spans[1].0 && spans[0].1 < spans[2].0, "{spans:?}");
+    }
 }
