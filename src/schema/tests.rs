@@ -383,3 +383,25 @@ fn new_state_field_is_reported_once_unless_the_version_increases() {
     assert!(reported(&[first(), with_state::<more::C>(1)]).is_empty());
     assert!(reported(&[first(), with_state::<fewer::C>(0), first()]).is_empty(), "a rollback");
 }
+
+types! {
+    nulls {
+        pub struct State {
+            plain: Option<u8>,
+            any: serde_json::Value,
+            spec: Option<serde_json::Value>,
+            rows: BTreeMap<u8, Vec<Option<Option<u8>>>>,
+            step: Step,
+        }
+        pub enum Step { Done(Option<()>), Running { result: Option<Spec> } }
+        pub struct Spec(serde_json::Value);
+    }
+}
+
+#[test]
+fn fields_that_may_hold_a_nested_null_are_named() {
+    let note = Schema::of::<nulls::State>().nested_null_note().unwrap();
+    let fields = "`State.rows`, `State.spec`, `Step::Done`, `Step::Running.result` may hold";
+    assert!(note.starts_with(fields), "{note}");
+    assert_eq!(Schema::of::<capped::C>().nested_null_note(), None);
+}

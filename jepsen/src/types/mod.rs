@@ -45,7 +45,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use sixbells::{
-    StateMachine,
+    Encoding, StateMachine,
     schema::{self, Difference, Incompatibility, Schema, Type},
 };
 
@@ -241,7 +241,11 @@ fn compare<S: StateMachine>(previous: &SchemaFile) -> (String, String) {
             text
         })
     };
-    (lines(errors), lines(upgrade_notes(previous, &current)))
+    let mut notes = upgrade_notes(previous, &current);
+    if S::ENCODING == Encoding::MessagePack {
+        notes.extend(current.state.nested_null_note());
+    }
+    (lines(errors), lines(notes))
 }
 
 /// Lists the changes that work only once all members are upgraded, and the types that could not be

@@ -104,6 +104,13 @@ fn reports_a_collection_that_moves_with_its_name_and_type() {
     assert_eq!(compare_versions::<flat::Shop, unrelated::Shop>().0, "");
 }
 
+#[test]
+fn field_that_may_hold_a_nested_null_is_only_noted() {
+    release!(nullable 4 { spec: Option<serde_json::Value> } {});
+    let (errors, notes) = compare_versions::<nullable::Shop, nullable::Shop>();
+    assert!(errors.is_empty() && notes.contains("`Shop.spec` may hold"), "{errors}{notes}");
+}
+
 /// The defaults of fields that follow an opaque field must still be detected.
 #[test]
 fn opaque_field_does_not_hide_later_defaults() {
