@@ -408,7 +408,7 @@ mod tests {
             ("CATCH_PANICS", "1"),
         ]);
 
-        assert!(setup.catches_panics);
+        assert_eq!(setup.catches_panics, Some(true));
         assert_eq!((setup.id, setup.may_bootstrap), (2, false));
         assert_eq!(setup.advertised_addr().unwrap(), "b:7002");
         assert_eq!(setup.listen.unwrap(), "0.0.0.0:7002");

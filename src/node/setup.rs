@@ -92,7 +92,8 @@ pub(crate) struct NodeSetup {
     /// Set for a replica, whose `peers`, `routes` and `preferred_leader` refer to positions.
     pub(crate) replica: Option<ReplicaSettings>,
     pub(crate) may_bootstrap: bool,
-    pub(crate) catches_panics: bool,
+    /// `None` if the application has not chosen.
+    pub(crate) catches_panics: Option<bool>,
     /// Addresses to connect to instead of the peers' advertised ones.
     pub(crate) routes: BTreeMap<NodeId, String>,
     pub(crate) config: Config,
@@ -120,6 +121,7 @@ impl NodeSetup {
     /// Starts a strong-mode node on its own threads, with the real disk and TCP.
     pub(crate) fn spawn_strong(self, machine: MachineVtable) -> StartFuture<RunningStrong> {
         metric::on_node_start();
+        self.warn_if_catch_panics_is_unset();
         if self.replica.is_some() {
             self.spawn_replica(machine)
         } else {
@@ -282,7 +284,7 @@ impl NodeSetup {
             seeds,
             replica: self.replica,
             may_bootstrap: self.may_bootstrap,
-            catches_panics: self.catches_panics,
+            catches_panics: self.catches_panics.unwrap_or(false),
             restore_from: self.restore_from,
             force_recovery: self.force_recovery,
             replay: self.replay,

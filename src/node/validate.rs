@@ -152,7 +152,7 @@ mod tests {
             advertise: None,
             replica: None,
             may_bootstrap: true,
-            catches_panics: false,
+            catches_panics: None,
         }
     }
 

@@ -138,6 +138,10 @@ pub struct Report {
     /// The member's position in the list, if it is a [replica](crate::Node::replica).
     #[serde(default)]
     pub position: Option<u64>,
+    /// Whether the member has [`catch_panics`](crate::Builder::catch_panics). An older build does
+    /// not say.
+    #[serde(default)]
+    pub(crate) catches_panics: Option<bool>,
     /// The voters at whose address this member has met another data directory.
     #[serde(default)]
     pub(crate) occupants: BTreeMap<u64, Occupant>,
@@ -306,6 +310,7 @@ impl Report {
             preferred_leader: None,
             replaying: BTreeMap::new(),
             position: None,
+            catches_panics: None,
             occupants: BTreeMap::new(),
         }
     }

@@ -18,6 +18,7 @@ pub(crate) mod finding;
 mod healing;
 mod progress;
 mod roster;
+mod settings;
 mod strong_rules;
 mod unfinished_upgrade;
 mod view;

@@ -17,6 +17,7 @@ use super::{
     finding::{Finding, UnreachableMember},
     healing, progress,
     roster::Roster,
+    settings,
     view::{ClusterView, capitalize, finding, format_micros, format_nodes},
 };
 use crate::{
@@ -79,6 +80,7 @@ const RULES: &[Rule] = &[
     retry_storm,
     member_lagging,
     clock_skew,
+    settings::catch_panics_differs,
 ];
 
 /// Runs all rules, and returns their findings with the most likely cause first.

@@ -132,6 +132,7 @@ impl<R: Runtime> HealthMonitor<R> {
             preferred_leader: self.leadership.preferred_leader(),
             replaying: self.ctx.stats.replaying_peers.current(self.ctx.uptime.now_us()),
             position: self.ctx.replica.as_ref().map(|replica| replica.settings.position),
+            catches_panics: Some(self.ctx.catches_panics),
             occupants: self.ctx.occupants(),
             ..Report::from_status(status)
         };
