@@ -9,7 +9,7 @@ pub use crate::runtime::test_hooks::{injected_bugs::Bug, trial_replay::is_trial_
 pub use crate::runtime::{
     clock_skew::set_clock_skew,
     test_hooks::{
-        apply_cost::{set_apply_cost_hook, set_copy_cost_hook, set_query_cost_hook},
+        apply_cost::{get_stuck, set_apply_cost_hook, set_copy_cost_hook, set_query_cost_hook},
         buggify::{BuggifyPoint, set_buggify_hook},
         injected_bugs::{bug_injected, inject_bug},
     },

@@ -111,6 +111,15 @@ groups:
           description: The log of {{ $labels.instance }} has the panic message. The command was refused, and has not changed the state.
           runbook: docs/runbook.md#apply-panicked
 
+      - alert: SixbellsTimersPaused
+        expr: sixbells_timers_paused == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Timers are paused, because `tick` panics or hangs.
+          description: No lease of {{ $labels.job }} expires, and commands that read the time are refused. Run `sixbells why`.
+          runbook: docs/runbook.md#timers-paused
+
       - alert: SixbellsLowMemory
         expr: sixbells_memory_low == 1
         for: 5m

@@ -58,6 +58,11 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
             "Find the panic message in that node's log, and deploy a fix that is guarded by \
              `at.release()`. The command has not changed the state."
         }
+        Cause::TimersPaused => {
+            "Send a command that repairs the state without reading the time, or deploy a fix for \
+             `tick` that is guarded by `at.release()`. If `tick` panicked, that node's log has the \
+             message. If it has not returned, also restart the nodes that report it, one at a time."
+        }
         Cause::LowMemory => "Give all members more memory, one at a time.",
         Cause::ChangeWaiting => "Fix the reported cause. The node retries by itself.",
         Cause::FullDisk => {

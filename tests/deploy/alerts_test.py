@@ -40,6 +40,7 @@ FAULTS = {
     "SixbellsMemberDown": {r'up\{.*instance="2"': "0x60"},
     "SixbellsReplicaWaiting": {"sixbells_replica_waiting": "1x60"},
     "SixbellsCommandPanicked": {"sixbells_command_panics_total": GROWS},
+    "SixbellsTimersPaused": {"sixbells_timers_paused": "1x60"},
     "SixbellsLowMemory": {"sixbells_memory_low": "1x60"},
     "SixbellsNodeStopped": {"sixbells_alive": "0x60"},
     "SixbellsRestartsAgainAndAgain": {"sixbells_start_time_seconds": "1+60x60"},

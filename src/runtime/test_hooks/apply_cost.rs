@@ -4,8 +4,9 @@
 //! before the call instead, and counts that time as part of the call. Unlike a real call, the sleep
 //! does not hold the state lock. A query holds a stand-in for that lock, which delays `apply`.
 
-use std::{cell::Cell, time::Duration};
+use std::{cell::Cell, panic::resume_unwind, time::Duration};
 
+use super::trial_replay::is_trial_replay;
 use crate::runtime::{Instant, Runtime};
 
 /// How often a running call checks whether its cost has changed.
@@ -18,6 +19,7 @@ thread_local! {
     static APPLY_COST_HOOK: Cell<Option<CostHook>> = const { Cell::new(None) };
     static QUERY_COST_HOOK: Cell<Option<CostHook>> = const { Cell::new(None) };
     static COPY_COST_HOOK: Cell<Option<CostHook>> = const { Cell::new(None) };
+    static STUCK_CALL_COST: Cell<Option<CostHook>> = const { Cell::new(None) };
 }
 
 /// Installs a hook that maps a node ID to the duration of one `apply` call, for the strong-mode
@@ -52,6 +54,21 @@ pub fn set_copy_cost_hook(hook: Option<CostHook>) {
 /// The current cost of one such copy on `node_id`.
 pub(crate) fn copy_cost(node_id: u64) -> Duration {
     COPY_COST_HOOK.get().map_or(Duration::ZERO, |hook| hook(node_id))
+}
+
+/// Makes the calling `apply` or `tick` appear to run for as long as `cost` says, in a leader's trial.
+/// It then fails as if it had panicked. Outside a trial, it fails that way at once.
+pub fn get_stuck(cost: CostHook) -> ! {
+    if is_trial_replay() {
+        STUCK_CALL_COST.set(Some(cost));
+    }
+    // Unlike `panic!`, this prints nothing.
+    resume_unwind(Box::new("an injected endless loop"))
+}
+
+/// Returns the cost that was last passed to [`get_stuck`] on this thread.
+pub(crate) fn take_stuck_call_cost() -> Option<CostHook> {
+    STUCK_CALL_COST.take()
 }
 
 /// Sleeps for one call on `node_id`, and returns how long that took.

@@ -141,8 +141,12 @@ impl<R: Runtime> StateMachineStore<R> {
         #[cfg(any(test, feature = "plant"))]
         self.simulate_apply_cost(id, &payload).await;
 
-        // The closure runs after the entry, while the state is still locked.
         let previous_time = self.state.cluster_time();
+        let is_stale = previous_time.is_some()
+            && matches!(&payload, EntryPayload::Normal(batch) if batch.time().is_none());
+        self.shared.stats.stale_entries.record(id.index, is_stale, || self.shared.uptime.now_us());
+
+        // The closure runs after the entry, while the state is still locked.
         let result = self.state.apply(id, payload, |applier, outcomes, timing| {
             if let Some(journal) = &self.panic_journal {
                 journal.on_applied(id.index)?;

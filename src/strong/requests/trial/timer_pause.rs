@@ -1,0 +1,36 @@
+//! Pauses the timers while `tick` fails in the leader's trial.
+//!
+//! Only an entry's timestamp fires a timer, so the leader logs entries without one. Nothing about the
+//! pause is stored: a new leader tries `tick` itself, and reaches the same verdict.
+
+use std::time::Duration;
+
+use super::state_copy::Fault;
+use crate::{
+    runtime::Runtime, strong::context::NodeContext, types::ids::Term, why::warnings::WarningKind,
+};
+
+/// The last failure of `tick`, unless an entry with a timestamp has passed since.
+pub(super) struct TimerPause {
+    pub(super) term: Term,
+    /// The uptime from which `tick` may be tried again.
+    pub(super) retry_at: Duration,
+    pub(super) fault: Fault,
+}
+
+impl TimerPause {
+    /// Raises the warning, which expires unless further entries renew it.
+    pub(super) fn warn<R: Runtime>(&self, ctx: &NodeContext<R>) {
+        // A warning leaves the node, so it omits the panic message, which may hold application data.
+        let what = match self.fault {
+            Fault::Panicked(_) => "panicked",
+            Fault::Stuck => "has not returned",
+        };
+        let text = format!(
+            "timers are paused, and commands that read the time are refused, because `tick` or the \
+             call to `due` after it {what} on node {}",
+            ctx.identity.node
+        );
+        ctx.warnings.raise(WarningKind::TimersPaused, text);
+    }
+}

@@ -1,0 +1,100 @@
+//! Tests that a command that outlasts `request_timeout` is kept out of the log.
+
+use super::{Command::EndlessIfOdd, *};
+
+const RAN_TOO_LONG: &str = "ran for longer than";
+
+#[tokio::test]
+async fn a_command_whose_trial_does_not_end_is_refused() {
+    let mut hosts = Hosts::new(1, Config::default());
+    let builder = hosts.builder::<List>(1).catch_panics(true);
+    let node = builder.start_on(hosts.environment(1)).await.unwrap();
+    node.handle().write(Push(1)).await.unwrap();
+    let _blocked = GATE.lock().await;
+
+    node.handle().write(Command::Block).await.unwrap_err();
+    assert_overloaded(node.handle().write(Command::Block).await, RAN_TOO_LONG);
+    node.handle().write(Push(2)).await.unwrap();
+
+    let mut changes = node.handle().changes(0);
+    for item in [1, 2] {
+        assert_eq!(changes.next().await.unwrap().command, Push(item));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_alone_is_blocked_hands_over() {
+    let cluster = Cluster::catching_panics().await;
+    set_apply_cost_hook(Some(|node| if node == 1 { Duration::MAX } else { Duration::ZERO }));
+
+    cluster.at(3).write(Push(9)).await.unwrap_err();
+    sleep_secs(1).await;
+    cluster.at(3).write(Push(2)).await.unwrap();
+
+    set_apply_cost_hook(None);
+    cluster.assert_all_have(&[1, 2]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_that_is_slow_everywhere_is_applied_in_the_end() {
+    let cluster = Cluster::catching_panics().await;
+    set_apply_cost_hook(Some(|_| Duration::from_secs(7)));
+    // Each of the three leaders refuses it once.
+    for _ in 0..10 {
+        if cluster.at(1).write_once("slow", Push(2)).await.is_ok() {
+            break;
+        }
+        sleep_secs(1).await;
+    }
+    set_apply_cost_hook(None);
+    cluster.assert_all_have(&[1, 2]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_endless_command_pauses_writes_once() {
+    let cluster = Cluster::catching_panics().await;
+
+    let (result, pauses) = join(cluster.at(1).write(EndlessIfOdd(9)), cluster.write_pauses()).await;
+
+    result.unwrap_err();
+    let limit = Config::default().request_timeout + Duration::from_secs(1);
+    assert!(matches!(pauses[..], [pause] if pause < limit), "{pauses:?}");
+    cluster.assert_all_have(&[1]).await;
+    let why = cluster.node(3).why().await.to_string();
+    assert!(why.contains("`EndlessIfOdd` on node 1") && why.contains("restart the node"), "{why}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_stuck_calls_suspend_their_method_but_no_other() {
+    let mut hosts = Hosts::new(1, Config::default());
+    let builder = hosts.builder::<List>(1).catch_panics(true);
+    let node = builder.start_on(hosts.environment(1)).await.unwrap();
+    let handle = node.handle();
+    handle.write(Push(1)).await.unwrap();
+
+    handle.write(EndlessIfOdd(9)).await.unwrap_err();
+    handle.write(EndlessIfOdd(2)).await.unwrap();
+    handle.write(EndlessIfOdd(11)).await.unwrap_err();
+
+    assert_overloaded(handle.write(EndlessIfOdd(4)).await, "other calls of this method are stuck");
+    handle.write(Push(3)).await.unwrap();
+    assert_eq!(items(&node).await, [1, 2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_gets_stuck_in_an_abandoned_trial_is_counted() {
+    let cluster = Cluster::catching_panics().await;
+    let leader = cluster.at(1);
+    // Cheap commands widen the window, so that the slow ones share an entry.
+    leader.write_many(vec![Counted(5); 100]).await;
+    set_apply_cost_hook(Some(|_| Duration::from_millis(400)));
+
+    let commands = (2..30).map(Push).chain([EndlessIfOdd(99)]);
+    let mut results = join_all(commands.map(|command| leader.write(command))).await;
+    results.pop().unwrap().unwrap_err();
+    sleep_secs(1).await;
+    set_apply_cost_hook(None);
+
+    let warnings = || cluster.status(1).warnings.join("\n");
+    eventually("the call is reported", || warnings().contains("`EndlessIfOdd`")).await;
+}
