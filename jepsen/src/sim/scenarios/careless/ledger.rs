@@ -29,14 +29,6 @@ pub(super) enum Milestone {
     Founded,
     /// A cluster has acknowledged its first write.
     Written,
-    /// A hasty operator has restarted a node.
-    Restarted,
-}
-
-impl Milestone {
-    pub(super) fn attracts_partitions(self) -> bool {
-        matches!(self, Self::Founded | Self::Restarted)
-    }
 }
 
 #[derive(Clone)]

@@ -11,7 +11,7 @@ use rand::{RngExt, seq::IndexedRandom};
 use sixbells::runtime::AsyncRuntime;
 
 use super::{
-    ledger::Milestone,
+    ledger::Milestone::{self, Founded, Joined, Written},
     site::{Backup, HOSTS, NodeSettings, Site},
 };
 use crate::{
@@ -28,8 +28,7 @@ const DELAY_MAX: Duration = Duration::from_secs(4);
 /// How likely each mistake is at a start, and each fault at a milestone.
 pub(super) struct Habits {
     pub(super) uses_replicas: bool,
-    /// Whether the operator acts as soon as a cluster is founded or serves, and each restart may
-    /// move the partition.
+    /// Whether the operator acts as soon as a cluster is founded or serves, while a node is cut off.
     is_hasty: bool,
     restarts: u32,
     /// The host that gets most of the restarts, if any.
@@ -92,10 +91,12 @@ impl Habits {
             is_hasty: true,
             favorite: pick(&[None, Some(1), Some(1)]),
             other_peers: 0.0,
+            backup: pick(&[0.0, 0.5, 0.9, 0.9]),
+            forbids_bootstrap: 0.0,
             forces_recovery: 0.0,
             other_volume: 0.9,
             power_failure: 0.0,
-            partition: 0.9,
+            partition: 0.0,
             ..Self::draw()
         }
     }
@@ -124,18 +125,17 @@ impl Habits {
             }
 
             for _ in 0..self.restarts {
-                let actor = wait_for_next_step(site, self.awaited_milestone()).await;
+                if self.is_hasty {
+                    self.restart_in_haste(site, backups).await;
+                    continue;
+                }
+
+                let awaited = pick(&[None, None, Some(Joined), Some(Founded), Some(Written)]);
+                let actor = wait_for_next_step(site, awaited).await;
                 if site.has_failed() {
                     return;
                 }
-                let host = match self.favorite.or(actor) {
-                    Some(host) if chance(0.7) => host,
-                    _ => pick(&HOSTS),
-                };
-                self.restart(site, host, backups);
-                if self.is_hasty {
-                    let _ = site.ledger.lock().milestones.send((Milestone::Restarted, host));
-                }
+                self.restart(site, self.choose_host(actor), backups);
             }
             SimRuntime::sleep(long_delay()).await;
         });
@@ -143,13 +143,30 @@ impl Habits {
         select(operator, faults).await;
     }
 
-    /// Draws what the operator waits for before the next restart. `None` is a random time.
-    fn awaited_milestone(&self) -> Option<Milestone> {
-        use Milestone::{Founded, Joined, Written};
-        if self.is_hasty {
-            return Some(pick(&[Founded, Written]));
+    fn choose_host(&self, actor: Option<Host>) -> Host {
+        match self.favorite.or(actor) {
+            Some(host) if chance(0.7) => host,
+            _ => pick(&HOSTS),
         }
-        pick(&[None, None, Some(Joined), Some(Founded), Some(Written)])
+    }
+
+    /// Restarts a node while the newest cluster has reached only some of its founders. Another node
+    /// is then cut off for a while, so that different nodes meet.
+    async fn restart_in_haste(&self, site: &Rc<Site>, backups: &[Backup]) {
+        let founder = wait_for(site, Founded, DELAY_MAX).await;
+        let absent = match founder {
+            Some(founder) => pick(&[founder, pick(&others(founder))]),
+            None => pick(&HOSTS),
+        };
+        cut_off(site, absent);
+        if Some(absent) != founder {
+            wait_for(site, Written, DELAY_MAX).await;
+        }
+
+        self.restart(site, self.choose_host(founder), backups);
+        cut_off(site, pick(&others(absent)));
+        SimRuntime::sleep(long_delay()).await;
+        heal(site);
     }
 
     fn draw_settings(&self, host: Host, backups: &[Backup]) -> NodeSettings {
@@ -200,36 +217,16 @@ impl Habits {
     /// Isolates one node at a time, usually just as a cluster is founded.
     async fn partition_loop(&self, site: &Site) {
         let mut milestones = site.ledger.lock().milestones.subscribe();
-        let mut next = milestones.recv().await;
-        while let Ok((milestone, _)) = next {
-            let weight = if milestone.attracts_partitions() { 1.0 } else { 0.1 };
+        while let Ok((milestone, _)) = milestones.recv().await {
+            let weight = if milestone == Founded { 1.0 } else { 0.1 };
             if !chance(self.partition * weight) {
-                next = milestones.recv().await;
                 continue;
             }
 
-            let host = pick(&HOSTS);
-            site.note(&format!("node {host} is cut off"));
-            let both_ways = |to| [Link { from: host, to }, Link { from: to, to: host }];
-            site.network.partition(others(host).into_iter().flat_map(both_ways));
-            let next_move = async {
-                loop {
-                    match milestones.recv().await {
-                        Ok(reached) if self.is_hasty && reached.0.attracts_partitions() => {
-                            return reached;
-                        }
-                        _ => {}
-                    }
-                }
-            };
-            let reached = SimRuntime::timeout(long_delay(), next_move).await;
-            site.network.heal();
-            site.note("the network heals");
-
-            next = match reached {
-                Ok(reached) => Ok(reached),
-                Err(_) => milestones.recv().await,
-            };
+            cut_off(site, pick(&HOSTS));
+            let skip_milestones = async { while milestones.recv().await.is_ok() {} };
+            let _ = SimRuntime::timeout(long_delay(), skip_milestones).await;
+            heal(site);
         }
     }
 
@@ -247,6 +244,19 @@ impl Habits {
     }
 }
 
+/// Isolates `host`, in place of any earlier partition.
+fn cut_off(site: &Site, host: Host) {
+    site.note(&format!("node {host} is cut off"));
+    let both_ways = |to| [Link { from: host, to }, Link { from: to, to: host }];
+    site.network.heal();
+    site.network.partition(others(host).into_iter().flat_map(both_ways));
+}
+
+fn heal(site: &Site) {
+    site.network.heal();
+    site.note("the network heals");
+}
+
 /// Waits for a while or for a milestone. Returns the host that has reached the milestone, if any.
 async fn wait_for_next_step(site: &Site, awaited: Option<Milestone>) -> Option<Host> {
     let Some(awaited) = awaited else {
@@ -254,6 +264,13 @@ async fn wait_for_next_step(site: &Site, awaited: Option<Milestone>) -> Option<H
         return None;
     };
 
+    let host = wait_for(site, awaited, DELAY_MAX / 2).await?;
+    SimRuntime::sleep(any_delay() / pick(&[1, 100, 100])).await;
+    Some(host)
+}
+
+/// Returns the next host that reaches a milestone, unless that takes longer than `timeout`.
+async fn wait_for(site: &Site, awaited: Milestone, timeout: Duration) -> Option<Host> {
     let mut milestones = site.ledger.lock().milestones.subscribe();
     let reached = async {
         loop {
@@ -263,7 +280,5 @@ async fn wait_for_next_step(site: &Site, awaited: Option<Milestone>) -> Option<H
             }
         }
     };
-    let host = SimRuntime::timeout(DELAY_MAX / 2, reached).await.ok()??;
-    SimRuntime::sleep(any_delay() / pick(&[1, 100, 100])).await;
-    Some(host)
+    SimRuntime::timeout(timeout, reached).await.ok()?
 }
