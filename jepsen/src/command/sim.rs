@@ -64,7 +64,7 @@ pub(crate) struct SimArgs {
     /// that need an operator or change an address.
     #[arg(long, conflicts_with_all = ["plant", "case"])]
     replicas: bool,
-    /// Enable `catch_panics`, and let some commands panic, on all nodes or on some.
+    /// Enable `catch_panics`, and let commands and timers panic or hang.
     #[arg(long, conflicts_with_all = ["plant", "case"])]
     panics: bool,
     /// Use job queues as the workload, with workers that wait for their turn, and with watches that
@@ -146,6 +146,12 @@ impl SimArgs {
     }
 
     fn draw_case(&self, campaign: &Campaign, seed: u64) -> ExtendedCase {
+        // Only leases have timers, so they get more than their turn.
+        let mut campaign = campaign.clone();
+        if self.panics && seed % 4 == 1 {
+            campaign.workload.get_or_insert(Workload::Lease);
+        }
+
         let case = campaign.extended_case(seed, &self.slow_kinds());
         let case = if self.panics { case.with_panics() } else { case };
         let case = if self.waiters { case.with_waiters() } else { case };

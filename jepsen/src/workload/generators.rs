@@ -179,7 +179,7 @@ struct LockGenerator {
     owner: Option<i64>,
 }
 
-const LOCK: i64 = 0;
+pub(crate) const LOCK: i64 = 0;
 
 impl Generator<Workbench> for LockGenerator {
     fn next(&mut self, rng: &mut SmallRng) -> Op<Workbench> {

@@ -121,7 +121,7 @@ fn lease_intervals(operations: &[Typed<Workbench>]) -> BTreeMap<i64, Vec<LeaseIn
 }
 
 /// Checks that no lease was acquired while another owner definitely held it.
-fn check_exclusive(operations: &[Typed<Workbench>]) -> LeaseCheckResult {
+pub(crate) fn check_exclusive(operations: &[Typed<Workbench>]) -> LeaseCheckResult {
     let mut checked = 0;
     for leases in lease_intervals(operations).values() {
         for one in leases.iter().filter(|held| held.held_from < held.held_until) {

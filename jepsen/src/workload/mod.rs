@@ -32,6 +32,7 @@ pub use register::Registers;
 pub use script::{Action, Evidence, Generator, Reply, Request, Script, failed};
 pub use set::Elements;
 pub use transactions::Transactions;
+pub(crate) use {generators::LOCK, lease::check_exclusive};
 
 #[doc(hidden)]
 pub use crate::deprecated::workload::*;

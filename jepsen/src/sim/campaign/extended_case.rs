@@ -9,6 +9,7 @@ use sixbells::{Mode, StateMachine};
 
 use super::{Campaign, Case, waiters};
 use crate::{
+    checker::replay::Typed,
     generator::Suite,
     machine::Workbench,
     sim::{
@@ -34,13 +35,14 @@ use crate::{
             large_values::{self, LargeValues},
             overload,
             partial_network::{self, PartialNetwork},
-            slow_member,
+            paused_timers, slow_member,
             volumes::{self, VolumePlan},
             wrong_data_path,
         },
         workload::{callers, key_replays::KeyReplays},
         world::panics::{self, PanicPlan},
     },
+    workload::Workload,
 };
 
 /// A serializable description of one run, including its slowdowns.
@@ -74,7 +76,7 @@ pub struct ExtendedCase {
     /// If set, the nodes are replicas, and lose their volumes during the safety phase.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) volumes: Option<VolumePlan>,
-    /// If set, the nodes catch panics, and commands may panic during the safety phase.
+    /// If set, the nodes catch panics, and commands and timers may fail during the safety phase.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) panics: Option<PanicPlan>,
     /// Whether job queues with waiters take the place of the workload.
@@ -200,7 +202,13 @@ impl ExtendedCase {
     }
 
     pub(crate) fn with_panics(self) -> Self {
-        Self { panics: Some(PanicPlan::for_seed(self.base.plan.seed)), ..self }
+        let seed = self.base.plan.seed;
+        let plan = PanicPlan::for_seed(seed).with_endless_calls_and_failing_timers(seed);
+        Self { panics: Some(plan), ..self }
+    }
+
+    fn has_failing_lease_timers(&self) -> bool {
+        self.base.workload == Workload::Lease && self.panics.is_some_and(PanicPlan::has_timer_fault)
     }
 
     pub(crate) fn with_waiters(mut self) -> Self {
@@ -375,8 +383,19 @@ impl ExtraSteps<Workbench> for ExtendedCase {
         replicas: &'a mut Vec<Replica>,
     ) -> LocalBoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
+            if self.has_failing_lease_timers() {
+                paused_timers::wait_for_expiry(cluster, clients).await?;
+                *replicas = wait_for_replicas(cluster).await?;
+            }
             self.roll_out_wrong_path(cluster, &self.base.workload.suite(), clients, replicas).await
         })
+    }
+
+    fn check_history(&self, operations: &[Typed<Workbench>]) -> Result<(), (&'static str, String)> {
+        if !self.has_failing_lease_timers() {
+            return Ok(());
+        }
+        paused_timers::check_holders(&self.base.plan, operations)
     }
 }
 

@@ -88,6 +88,10 @@ impl Witness for SimObserver {
         world::panics::strikes(number)
     }
 
+    fn tick_panics(at: &At) -> bool {
+        world::panics::strikes_tick(at.time())
+    }
+
     fn boasts() -> bool {
         world::injected_bug() == Some(Bug::FalseCommuting)
     }

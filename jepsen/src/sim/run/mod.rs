@@ -283,6 +283,8 @@ pub(super) fn run_inspected<S: StateMachine>(
         None => {
             let checked = catch_panic(|| {
                 let (failure, check_counts) = check_run(plan, suite, &run_record, &inputs);
+                let failure = failure
+                    .or_else(|| extra_step?.check_history(&typed(&run_record.entries)).err());
                 if failure.is_none() {
                     inspect(&run_record, &inputs.contexts);
                 }

@@ -16,6 +16,7 @@ use futures_util::future::LocalBoxFuture;
 use sixbells::{Mode, StateMachine, runtime::AsyncRuntime};
 
 use crate::{
+    checker::replay::Typed,
     client::watcher::Mirror,
     generator::{Op, Suite},
     sim::{
@@ -116,6 +117,11 @@ pub(crate) trait ExtraSteps<S: StateMachine> {
         _replicas: &'a mut Vec<Replica>,
     ) -> LocalBoxFuture<'a, Result<(), String>> {
         Box::pin(async { Ok(()) })
+    }
+
+    /// Checks the history of a run that has passed all other checks. An error names its check.
+    fn check_history(&self, _operations: &[Typed<S>]) -> Result<(), (&'static str, String)> {
+        Ok(())
     }
 }
 

@@ -18,6 +18,7 @@ pub(crate) mod lasting_faults;
 pub mod operator_fuzz;
 pub(crate) mod overload;
 pub(crate) mod partial_network;
+pub(crate) mod paused_timers;
 pub(crate) mod restore;
 pub(crate) mod rolling_upgrade;
 pub(crate) mod slow_member;
