@@ -5,7 +5,7 @@ use crate::{
     generator::{Op, OpResult},
     machine::{Answer, Query, Workbench},
     sim::{
-        client::Clients,
+        client::{Clients, history::CLIENT_ID_BASE},
         cluster::Cluster,
         invariants::liveness::eventually,
         plan::{Plan, RoutingPolicy},
@@ -18,12 +18,12 @@ pub(crate) async fn wait_for_expiry(
     cluster: &Cluster<Workbench>,
     clients: &mut Clients<Workbench>,
 ) -> Result<(), String> {
-    let voters = Vec::from_iter(cluster.voters());
-    let mut client = clients.new_client(&voters, RoutingPolicy::Sticky);
-    let clients = clients.unrecorded();
+    let mut client = clients.new_client(&cluster.active_nodes(), RoutingPolicy::Sticky);
+    let mut process = client.host;
     eventually("the lease has not expired, although `tick` is repaired", async || {
-        let (_, result) =
-            clients.perform(&mut client, 0, Op::Read(Query::Borrower(LOCK)), None).await;
+        process += CLIENT_ID_BASE;
+        let read = Op::Read(Query::Borrower(LOCK));
+        let (_, result) = clients.perform(&mut client, process, read, None).await;
         matches!(result, Some(OpResult::Answer(Answer::Holder(None)))).then_some(())
     })
     .await
