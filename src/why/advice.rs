@@ -63,6 +63,11 @@ pub(super) fn for_cause(cause: Cause) -> &'static str {
              `tick` that is guarded by `at.release()`. If `tick` panicked, that node's log has the \
              message. If it has not returned, also restart the nodes that report it, one at a time."
         }
+        Cause::StuckCall => {
+            "The call has not been applied. If it never ends, first stop the client that sends it, \
+             or remove the faulty timer. Then restart the nodes that report it, one at a time, to \
+             free their threads."
+        }
         Cause::LowMemory => "Give all members more memory, one at a time.",
         Cause::ChangeWaiting => "Fix the reported cause. The node retries by itself.",
         Cause::FullDisk => {

@@ -29,6 +29,11 @@ impl StaleEntries {
         inner.next_index = index + 1;
     }
 
+    /// Records that this leader is about to log a stale entry, or would if it had a command.
+    pub(crate) fn expect_one(&self, now_us: u64) {
+        self.0.lock().last_applied_us = Some(now_us);
+    }
+
     /// Whether the state at the index `applied` may contain a stale entry from the last `period`.
     pub(crate) fn may_be_within(&self, period: Duration, applied: u64, now_us: u64) -> bool {
         let inner = self.0.lock();

@@ -60,8 +60,39 @@ async fn an_endless_command_pauses_writes_once() {
     let limit = Config::default().request_timeout + Duration::from_secs(1);
     assert!(matches!(pauses[..], [pause] if pause < limit), "{pauses:?}");
     cluster.assert_all_have(&[1]).await;
-    let why = cluster.node(3).why().await.to_string();
-    assert!(why.contains("`EndlessIfOdd` on node 1") && why.contains("restart the node"), "{why}");
+    let why = cluster.node(3).why().await;
+    assert_eq!(why.findings[0].cause, Cause::StuckCall, "{why}");
+    assert!(why.findings[0].summary.contains("`EndlessIfOdd` on node 1"), "{why}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stuck_leader_hands_over_to_a_voter_with_the_setting() {
+    let mut cluster = Cluster::catching_panics().await;
+    cluster.crash(2).await;
+    cluster.start_node(2).await;
+    cluster.assert_all_have(&[1]).await;
+
+    cluster.at(1).write(EndlessIfOdd(9)).await.unwrap_err();
+
+    eventually("another node leads", || cluster.status(2).leader.is_some_and(|id| id != 1)).await;
+    assert_eq!(cluster.status(2).leader, Some(3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocked_due_leaves_two_threads_at_most() {
+    let mut hosts = Hosts::new(1, Config::default());
+    let builder = hosts.builder::<List>(1).catch_panics(true);
+    let node = builder.start_on(hosts.environment(1)).await.unwrap();
+    node.handle().write(Push(HANGS_DUE)).await.unwrap();
+    node.handle().write(Command::PanicInTick(1_000)).await.unwrap();
+    IS_DUE_BLOCKED.store(true, Ordering::Relaxed);
+
+    for item in 1..=4 {
+        node.handle().write(Push(item)).await.unwrap_err();
+    }
+
+    assert_eq!(DUE_THREADS.load(Ordering::Relaxed), 2);
+    assert!(node.why().await.to_string().contains("`due` on node 1"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -149,3 +149,36 @@ async fn no_command_is_logged_untried_while_timers_are_paused() {
     assert!(error.is_definite() && error.to_string().contains("timers are paused"), "{error}");
     cluster.assert_all_have(&[1]).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_tick_that_is_slow_to_panic_leaves_most_of_the_time_to_writes() {
+    let cluster = Cluster::catching_panics().await;
+    cluster.at(1).write(Push(TICK_PANICS_SLOWLY)).await.unwrap();
+    cluster.at(1).write(Command::PanicInTick(1)).await.unwrap();
+
+    let pauses = cluster.write_pauses().await;
+    assert_eq!(pauses.len(), 2, "{pauses:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_that_arrives_with_the_repair_keeps_its_time() {
+    let config = Config { keys_max: 2, keys_time: Duration::from_secs(5), ..Config::default() };
+    let cluster = Cluster::catching_panics_on(Hosts::new(3, config)).await;
+    pause_timers(&cluster).await;
+    sleep_secs(8).await;
+
+    // These are admitted while the entry of the repair is being tried, and are logged after it.
+    let leader = cluster.at(1);
+    set_apply_cost_hook(Some(|_| Duration::from_millis(100)));
+    let later = (3..7).map(async |item| {
+        TokioRuntime::sleep(Duration::from_millis(50)).await;
+        leader.write_once(item.to_string(), Counted(item + 10)).await.unwrap();
+    });
+    let repair = leader.write_once("repair", Command::CancelTimer);
+    let (result, _) = join(repair, join_all(later)).await;
+    result.unwrap();
+    set_apply_cost_hook(None);
+
+    let error = leader.write_once_checked("repair", Push(2)).await.unwrap_err();
+    assert_refused(&error, ErrorCode::KeyReused);
+}
