@@ -170,7 +170,7 @@ impl DataCopy {
         })?;
 
         match found {
-            Some(entry) if self.log.state().is_committed(index) => Ok(entry),
+            Some(entry) if self.is_committed(index)? => Ok(entry),
             Some(_) => Err(refusal(format!(
                 "the command at position {position} is not known to be committed. A node records \
                  that with its next entry, so send any write to the cluster, then copy the \
@@ -185,6 +185,19 @@ impl DataCopy {
                  shows for this copy. If the copy ends too early, copy the directory again"
             ))),
         }
+    }
+
+    /// Whether the entry at `index` is known to be committed. The log's commit index lags by one
+    /// write, but a node hashes only entries that it has applied.
+    fn is_committed(&self, index: u64) -> Result<bool, StartError> {
+        if self.log.state().is_committed(index) {
+            return Ok(true);
+        }
+        let Some(StateRecord { position, .. }) = StateRecord::read(&*self.disk) else {
+            return Ok(false);
+        };
+        // A log that has the applied entry also has the same entries before it.
+        Ok(position.index >= index && self.id_at(position.index)? == Some(position))
     }
 
     /// Applies the entries before the index `end`.

@@ -212,7 +212,35 @@ async fn rewind_fails_unless_it_can_reproduce_the_state() {
     PANICS.set(false);
 
     edit_log(&copy, index_of(first), |log, id| log.save_committed(id));
+    fs::remove_file(copy.path().join("state-hash")).unwrap();
     assert_fails(rewind::<1>(&copy, position, None), "not known to be committed");
+}
+
+/// A node logs its commit index only with the next entry, which an idle cluster never writes.
+#[tokio::test(start_paused = true)]
+async fn state_hash_proves_that_the_last_write_is_committed() {
+    let mut production = Production::start("sixbells").await;
+    let first = production.write(1).await;
+    production.stop().await;
+    let early_copy = production.copy(1);
+
+    let mut production = production.deploy::<Leases>().await;
+    let last = production.write(2).await;
+    production.stop().await;
+    let late_copy = production.copy(1);
+
+    for (copy, seen) in [(&early_copy, &first), (&late_copy, &last)] {
+        edit_log(copy, index_of(seen.position) - 1, |log, id| log.save_committed(id));
+        assert_eq!(rewind::<1>(copy, seen.position, None).unwrap(), seen.state);
+    }
+
+    // A hash proves nothing if it precedes the command, or if the log lacks its entry.
+    let [early, late] = [&early_copy, &late_copy].map(|copy| copy.path().join("state-hash"));
+    let [early_record, late_record] = [&early, &late].map(|file| fs::read(file).unwrap());
+    fs::write(early, late_record).unwrap();
+    fs::write(late, early_record).unwrap();
+    assert_fails(rewind::<1>(&late_copy, last.position, None), "not known to be committed");
+    assert_fails(rewind::<1>(&early_copy, first.position, None), "not known to be committed");
 }
 
 #[tokio::test(start_paused = true)]
