@@ -463,7 +463,7 @@ pub enum StartError {
         field: String,
         /// The ID of this build, for [`Builder::accept_replay`](crate::Builder::accept_replay).
         build_id: String,
-        /// The explanation, with the ways forward.
+        /// The explanation, with the usual remedy.
         reason: String,
     },
 

@@ -30,7 +30,7 @@ use std::{
 use self::{recorder::Progress, running_build::RunningBuild};
 use crate::{
     command::applier::Applier,
-    config::{Config, mode::Mode},
+    config::Config,
     encoding::payload::field_hashes::in_field,
     error::StartError,
     machine::{
@@ -130,7 +130,6 @@ impl ReplayCheck {
     /// hands `data` back. The replay starts after `snapshot_last`.
     pub(crate) async fn verify<R: Runtime, T: Send + 'static>(
         self: &Arc<Self>,
-        mode: Mode,
         snapshot_last: Option<LogId>,
         data: T,
         replay: Replay<T>,
@@ -177,7 +176,7 @@ impl ReplayCheck {
         }
 
         if !self.is_accepted() {
-            return Err(refusal(mode, recorded, field, format_build_id(build_id)));
+            return Err(refusal(recorded, field, format_build_id(build_id)));
         }
         tracing::warn!(
             index,
@@ -281,33 +280,14 @@ fn is_accepted(build_id: u64, setting: Option<&str>) -> bool {
     accepted.any(|id| id.trim().eq_ignore_ascii_case(&build_id))
 }
 
-fn refusal(mode: Mode, recorded: &StateRecord, field: &str, build_id: String) -> StartError {
-    // Eventual mode takes no snapshot on request, and its empty nodes rejoin by themselves.
-    let (or_snapshot, rebuild_others) = match mode {
-        Mode::Strong => (
-            ". Or pause writes, run `sixbells snapshot` on every member, and deploy this build \
-             everywhere before writes resume",
-            "continue from it with a forced recovery",
-        ),
-        Mode::Eventual => ("", "move the others' directories aside before you start them"),
-    };
+fn refusal(recorded: &StateRecord, field: &str, build_id: String) -> StartError {
     let reason = format!(
         "this build would rewrite history: replaying the log up to index {} changes the state{}. \
-         The data is untouched.\n\
-         - If other members already run this build, this node may hold the only correct state. \
-         Keep its data directory.\n\
-         - If you changed a rule, return to the previous build. Then raise `RELEASE` above {}, and \
-         apply the new rule only once `at.release()` has reached it{or_snapshot}.\n\
-         - If you are rolling back a faulty build, restart only this node with \
-         {ACCEPT_ENV}={build_id}, and then each other member that ran the faulty build. A \
-         member that took a snapshot or served a backup under that build keeps its effects, so \
-         replace it. If most members did, keep those effects, and correct the rule as above.\n\
-         - If only a representation changed (`String` to `IpAddr`, `HashSet` to `BTreeSet`, \
-         `skip_serializing_if`), raise `RELEASE`, and restart one node at a time with the setting \
-         from that build's error.\n\
-         - To accept the new history, which changes acknowledged writes, stop all members. Start \
-         only the most up-to-date one with the setting, and {rebuild_others}.\n\
-         See docs/upgrades.md#the-replay-check",
+         This node may hold the only correct state. Keep its data directory.\n\
+         If you changed a rule, return to the previous build, raise `RELEASE` above {}, and guard \
+         the change with `at.release()`.\n\
+         For a rollback and other cases, which may need {ACCEPT_ENV}={build_id}, see \
+         docs/upgrades.md#if-a-build-is-refused",
         recorded.position.index,
         in_field(field),
         recorded.app_version

@@ -418,7 +418,7 @@ async fn new_history_is_accepted_by_continuing_from_one_member() {
             cluster.stop(id, Stop::Graceful).await;
         }
         let error = cluster.start(1, build::<edited::Shop>).await.unwrap_err();
-        assert_eq!(error.to_string().contains("forced recovery"), mode == Mode::Strong, "{error}");
+        assert!(error.to_string().ends_with("docs/upgrades.md#if-a-build-is-refused"), "{error}");
         let StartError::ReplayDiffers { build_id, .. } = error else { panic!("{error}") };
 
         let mut builder = cluster.hosts.builder::<edited::Shop>(1).accept_replay(build_id);
@@ -533,7 +533,7 @@ async fn only_member_with_an_edited_rule_rolls_back_while_the_others_serve() {
         cluster.stop(3, Stop::Killed).await;
 
         let error = cluster.start(3, build::<original::Shop>).await.unwrap_err();
-        assert!(error.to_string().contains("restart only this node"), "{error}");
+        assert!(error.to_string().contains("For a rollback"), "{error}");
         let StartError::ReplayDiffers { build_id, .. } = error else { panic!("{error}") };
         let builder = cluster.hosts.builder::<original::Shop>(3).accept_replay(&build_id);
         let member = cluster.start_with(3, builder).await.unwrap();
