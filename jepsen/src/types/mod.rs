@@ -49,6 +49,8 @@ use sixbells::{
     schema::{self, Difference, Incompatibility, Schema, Type},
 };
 
+use crate::golden;
+
 /// The contents of a schema file: the schemas of one application version.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct SchemaFile<T = Schema> {
@@ -76,6 +78,10 @@ impl SchemaFile {
         }
     }
 
+    fn to_text(&self) -> String {
+        serde_json::to_string_pretty(self).expect("a schema is plain data") + "\n"
+    }
+
     /// Parses a schema file. Also accepts the format of build `30cfe30` and earlier, in which all
     /// five schemas share one type table.
     fn parse(text: &str) -> serde_json::Result<Self> {
@@ -100,7 +106,9 @@ impl SchemaFile {
 /// # Panics
 ///
 /// Panics if the schemas are incompatible or `file` cannot be read. If `file` does not exist,
-/// creates it and then panics, as a reminder to commit it.
+/// creates it and then panics, as a reminder to commit it. While the environment variable `CI` is
+/// set, it creates the file only inside a directory from `tempfile::tempdir`, so that a retry of the
+/// test fails too.
 #[doc(alias = "schema evolution")]
 #[expect(clippy::print_stdout, reason = "the test harness captures only this macro")]
 pub fn check<S: StateMachine>(file: impl AsRef<Path>) {
@@ -109,8 +117,7 @@ pub fn check<S: StateMachine>(file: impl AsRef<Path>) {
     let text = match fs::read_to_string(file) {
         Ok(text) => text,
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            write(file, &current)
-                .unwrap_or_else(|e| panic!("cannot write {}: {e}", file.display()));
+            golden::create(file, &current.to_text()).unwrap_or_else(|message| panic!("{message}"));
             panic!(
                 "created {} with the current schema (application version {}). Commit the file, \
                  then run the test again",
@@ -130,13 +137,6 @@ pub fn check<S: StateMachine>(file: impl AsRef<Path>) {
         "the current schema is incompatible with application version {}:\n{errors}",
         previous.release
     );
-}
-
-fn write(file: &Path, release: &SchemaFile) -> io::Result<()> {
-    if let Some(dir) = file.parent() {
-        fs::create_dir_all(dir)?;
-    }
-    fs::write(file, serde_json::to_string_pretty(release)? + "\n")
 }
 
 /// Describes the difference if it makes some values fail to decode.
