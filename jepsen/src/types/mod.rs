@@ -1,7 +1,8 @@
 //! Schema compatibility checks between versions of your application.
 //!
-//! Keep a schema file for each application version in your repository, and compare it with the
-//! current types in a test:
+//! [`Test::check_rules`](crate::sim::Test::check_rules) includes this check, and names the files
+//! for you. To check only the types, keep a schema file for each application version in your
+//! repository, and compare it with the current types in a test:
 //!
 //! ```no_run
 //! # use serde::{Deserialize, Serialize};
@@ -35,6 +36,8 @@
 //! To see whether a field has a default, the check must invent a value for each required field
 //! before it. If it cannot, as with a string in your own format, it fails for a new field. Declare
 //! that field first, so that the check can confirm its default.
+
+pub(crate) mod history;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -95,12 +95,16 @@ impl<S: StateMachine> Test<S> {
         announce(&format!("tested {}\n{summary}", test_name()));
     }
 
-    /// Checks that no rule has changed without an `at.release()` guard.
+    /// Checks that no rule has changed without an `at.release()` guard, and that the types are
+    /// compatible with those of earlier versions.
     ///
     /// The first run records short sequences of commands, and the states that they lead to, in a
     /// file in `folder`. The file is named after [`RELEASE`](StateMachine::RELEASE). Commit it.
     /// Every later run replays each file under its release, and must reach the same states. A
     /// higher `RELEASE` or a new command gets a new file, once the existing ones pass.
+    ///
+    /// Each new schema also gets a file in `folder`, and every run checks all of those files as
+    /// [`types::check`](crate::types::check) does.
     ///
     /// [`setup`](Self::setup), [`arguments`](Self::arguments), [`exclude`](Self::exclude) and
     /// [`without_extremes`](Self::without_extremes) affect only what is recorded. Invariants,
@@ -110,10 +114,15 @@ impl<S: StateMachine> Test<S> {
     /// # Panics
     ///
     /// Panics with the shortest failing sequence if a state differs, or if a recorded call now
-    /// panics or hangs. Also panics after it has written a file, as a reminder to commit it.
+    /// panics, hangs or fails to decode. Panics if a schema is incompatible, or if no command
+    /// changes the state.
+    ///
+    /// Also panics after it has written a file, as a reminder to commit it. While the environment
+    /// variable `CI` is set, it writes only inside a directory from `tempfile::tempdir`, so that a
+    /// retry of the test fails too.
     ///
     /// [`docs/upgrades.md`]: https://docs.rs/crate/sixbells/latest/source/docs/upgrades.md
-    #[doc(alias("golden test", "snapshot test", "guard"))]
+    #[doc(alias("golden test", "snapshot test", "guard", "schema evolution"))]
     #[track_caller]
     pub fn check_rules(mut self, folder: impl AsRef<Path>) {
         let setup = std::mem::take(&mut self.suite.setup);

@@ -1,7 +1,7 @@
 //! Tests that the files of earlier builds still replay, because users keep them across upgrades.
 //!
-//! The state machine must never change. To record a new format, create the empty folders
-//! `tests/compat/data/COMMIT/rules/{bincode,messagepack}`, and run this test until it passes.
+//! The state machine must never change. To record a new format, call `check_rules` on it once for
+//! each of the folders `tests/compat/data/COMMIT/rules/{bincode,messagepack}`.
 
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
@@ -60,11 +60,17 @@ impl<const IS_BINCODE: bool, const FEE: u64> StateMachine for Cinema<IS_BINCODE,
 }
 
 fn check_fixture<const IS_BINCODE: bool>(folder: &Path) {
-    // A file whose commands were all skipped would fail too, because its methods would be new.
-    Test::<Cinema<IS_BINCODE, 0>>::random().check_rules(folder);
-
     let copy = Folder::empty();
-    copy.write("3.txt", &fs::read_to_string(folder.join("3.txt")).unwrap());
+    for entry in fs::read_dir(folder).unwrap() {
+        let entry = entry.unwrap();
+        copy.write(entry.file_name().to_str().unwrap(), &fs::read_to_string(entry.path()).unwrap());
+    }
+
+    // A file whose commands were all skipped would fail too, because its methods would be new.
+    if copy.schemas().is_empty() {
+        copy.accept_schema::<Cinema<IS_BINCODE, 0>>();
+    }
+    copy.run(Test::<Cinema<IS_BINCODE, 0>>::random()).unwrap();
     assert_fails(copy.run(Test::<Cinema<IS_BINCODE, 1>>::random()), &["probably in `Pay`"]);
 }
 

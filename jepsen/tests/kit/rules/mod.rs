@@ -1,13 +1,16 @@
 //! Tests `Test::check_rules`: what it catches, what it lets pass, and the life of its files.
 
 mod builds;
+mod coverage;
 mod fixtures;
 mod options;
+mod types;
 
 use std::{
-    fs,
+    env, fs,
     panic::{AssertUnwindSafe, catch_unwind},
     path::PathBuf,
+    process::{Command, Output},
     sync::LazyLock,
 };
 
@@ -18,6 +21,7 @@ use self::builds::{
     Edit::{self, *},
     extended, gated, original, raised, reduced, renamed, tabled, widened, with_edits,
 };
+use crate::simulation::panic_message;
 
 /// The file `1.txt` of the original shop.
 static RECORDED: LazyLock<String> = LazyLock::new(|| {
@@ -33,7 +37,7 @@ impl Folder {
         Self(tempfile::tempdir().unwrap())
     }
 
-    /// Creates a folder with the record of the original shop.
+    /// Creates a folder with the rules of the original shop, but without its schema.
     fn released() -> Self {
         let folder = Self::empty();
         folder.write("1.txt", &RECORDED);
@@ -57,6 +61,12 @@ impl Folder {
         fs::remove_file(self.path(file)).unwrap();
     }
 
+    fn schemas(&self) -> Vec<String> {
+        let entries = fs::read_dir(self.path("")).unwrap();
+        let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        names.filter(|name| name.ends_with(".json")).collect()
+    }
+
     /// Returns the test's failure, with paths relative to the folder.
     fn run<S: StateMachine>(&self, test: Test<S>) -> Result<(), String> {
         catch_unwind(AssertUnwindSafe(|| test.check_rules(self.path("")))).map_err(|panic| {
@@ -67,6 +77,25 @@ impl Folder {
     fn check<S: StateMachine>(&self, edits: &[Edit]) -> Result<(), String> {
         with_edits(edits, || self.run(Test::<S>::random()))
     }
+
+    /// Asserts that the check records the schema of `S` and nothing else, and then passes.
+    #[track_caller]
+    fn accept_schema<S: StateMachine>(&self) {
+        assert_fails(self.check::<S>(&[]), &["recorded the schema in", ".json. Commit the file,"]);
+        self.check::<S>(&[]).unwrap();
+    }
+}
+
+/// Runs the calling test in a child process with `CI` set. Returns `None` in the child.
+fn rerun_on_ci(test: &str) -> Option<Output> {
+    if env::var_os("SIXBELLS_TEST_CHILD").is_some() {
+        return None;
+    }
+    let mut child = Command::new(env::current_exe().unwrap());
+    let output =
+        child.arg(test).env("SIXBELLS_TEST_CHILD", "1").env("CI", "true").output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+    Some(output)
 }
 
 #[track_caller]
@@ -78,13 +107,13 @@ fn assert_fails(result: Result<(), String>, phrases: &[&str]) {
 #[test]
 fn compatible_changes_pass() {
     let folder = Folder::released();
-    folder.check::<original::Shop>(&[]).unwrap();
+    folder.accept_schema::<original::Shop>();
     folder.check::<original::Shop>(&[RewordError]).unwrap();
-    folder.check::<renamed::Shop>(&[]).unwrap();
-    folder.check::<reduced::Shop>(&[]).unwrap();
-    folder.check::<tabled::Shop>(&[]).unwrap();
+    Folder::released().accept_schema::<renamed::Shop>();
+    Folder::released().accept_schema::<reduced::Shop>();
+    Folder::released().accept_schema::<tabled::Shop>();
     // A method may change until the release that it waits for.
-    folder.check::<gated::Shop>(&[]).unwrap();
+    folder.accept_schema::<gated::Shop>();
     folder.check::<gated::Shop>(&[LargerGift]).unwrap();
 
     assert_eq!(folder.read("1.txt"), *RECORDED);
@@ -185,9 +214,13 @@ fn two_branches_merge_and_later_delete_a_guard() {
     assert_fails(check(&[Fee(2), LongerHold(2)]), &["in 2.txt. Commit the file"]);
     check(&[Fee(2), LongerHold(2)]).unwrap();
 
-    let advice = "If you deleted a guard because `sixbells status` allowed it, delete 1.txt.";
-    assert_fails(check(&[Fee(0), LongerHold(2)]), &[advice]);
+    folder.write("1-Gift.txt", &RECORDED);
+    let message = check(&[Fee(0), LongerHold(2)]).unwrap_err();
+    let advice = "If you deleted a guard because `sixbells status` allowed it, delete 1.txt and \
+                  1-Gift.txt.\nOtherwise";
+    assert!(message.find(advice).unwrap() < message.find("`RELEASE`").unwrap(), "{message}");
     folder.delete("1.txt");
+    folder.delete("1-Gift.txt");
     check(&[Fee(0), LongerHold(2)]).unwrap();
 }
 
@@ -198,8 +231,42 @@ fn file_works_however_it_was_saved() {
     folder.write("README.txt", "These files are recorded.");
     folder.write("1.txt.orig", "Left by a merge.");
 
-    folder.check::<original::Shop>(&[]).unwrap();
+    folder.accept_schema::<original::Shop>();
     assert_fails(folder.check::<original::Shop>(&[Fee(0)]), &["probably in `Pay`"]);
+}
+
+#[test]
+fn merge_conflict_is_resolved_by_keeping_the_file_of_the_main_branch() {
+    let folder = Folder::empty();
+    folder.write("1.txt", &format!("<<<<<<< HEAD\n{}=======\n>>>>>>> b\n", *RECORDED));
+
+    let message = folder.check::<original::Shop>(&[]).unwrap_err();
+    assert!(message.contains("keep the main branch's") && !message.contains("delete"), "{message}");
+}
+
+#[test]
+fn retry_on_ci_fails_unless_the_folder_is_temporary() {
+    if rerun_on_ci("retry_on_ci_fails_unless_the_folder_is_temporary").is_some() {
+        return;
+    }
+
+    let checkout = Folder(tempfile::Builder::new().prefix("checkout").tempdir().unwrap());
+    checkout.write("1.txt", &RECORDED);
+    let file = checkout.path("1.json");
+    for _ in 0..2 {
+        assert_fails(checkout.check::<original::Shop>(&[]), &["while `CI` is set"]);
+        let message = panic_message(|| sixbells_jepsen::types::check::<original::Shop>(&file));
+        assert!(message.contains("while `CI` is set"), "{message}");
+    }
+
+    // With only the schema committed, the rules are not recorded either.
+    let temporary = Folder::released();
+    temporary.accept_schema::<original::Shop>();
+    checkout.write("1.json", &temporary.read(&temporary.schemas()[0]));
+    checkout.check::<original::Shop>(&[]).unwrap();
+    checkout.delete("1.txt");
+    assert_fails(checkout.check::<original::Shop>(&[]), &["1.txt is missing"]);
+    assert!(!checkout.path("1.txt").exists());
 }
 
 #[test]

@@ -117,6 +117,9 @@ fn overflow_that_a_release_build_recorded_is_skipped_only_by_a_debug_build() {
     folder.write("0.txt", &recorded.replace(r#""debug":true"#, r#""debug":false"#));
 
     CHECKS_OVERFLOW.store(true, Relaxed);
+    // Most of the sequences overflow, so a debug build first records a file of its own.
+    let failure = if is_debug_kit { "in 0-all.txt. Commit" } else { "an overflow" };
+    assert_fails(folder.run(Test::<Total>::random()), &[failure]);
     assert_eq!(folder.run(Test::<Total>::random()).is_ok(), is_debug_kit);
 }
 

@@ -3,24 +3,25 @@
 //! A comment and a [`Header`] in JSON precede one line per [`Sequence`], which is MessagePack in
 //! base64. Inside it, the commands and the state have the state machine's own encoding.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
 use sixbells::{
     __encoding::{from_msgpack, from_stored, to_msgpack, to_stored},
     StateMachine,
 };
 
 use super::runner::{START, Step, Steps};
+use crate::sim::random::{guard::catch, names::variants};
 
 const FORMAT: u32 = 1;
 
 const COMMENT: &str = "# Recorded by `Test::check_rules` of sixbells-jepsen. Do not edit.";
 
 const DAMAGE_REMEDY: &str = "Restore it from version control. If two branches have recorded this \
-    file, delete it after the merge";
+    file, keep the main branch's, because its rules may be deployed";
 
 pub(super) struct RuleFile {
     pub(super) header: Header,
@@ -45,6 +46,15 @@ pub(super) struct Sequence(Vec<StoredStep>, Bytes);
 /// The milliseconds since [`START`], the order and the command.
 #[derive(Serialize, Deserialize)]
 struct StoredStep(u64, u64, Option<Bytes>);
+
+/// Why a sequence cannot be replayed.
+pub(super) enum Undecodable {
+    /// It calls a method that no longer exists.
+    MethodRemoved,
+    /// A method that still exists rejects its arguments. Its name is unknown if the encoding is
+    /// bincode, or if the command type is not an enum.
+    Rejected { method: Option<String>, error: String },
+}
 
 impl RuleFile {
     pub(super) fn new<S: StateMachine>(sequences: Vec<Sequence>) -> Self {
@@ -124,14 +134,18 @@ impl Sequence {
     }
 
     /// Decodes the steps with today's command type.
-    pub(super) fn steps<S: StateMachine>(&self) -> Option<Steps<S>> {
+    pub(super) fn steps<S: StateMachine>(&self) -> Result<Steps<S>, Undecodable> {
         let mut steps = Vec::new();
         for StoredStep(millis, order, command) in &self.0 {
-            let command = command.as_deref().map(from_stored).transpose().ok()?;
+            let command = match command.as_deref().map(decode_command::<S>).transpose() {
+                // A later step may still be rejected.
+                Err(Undecodable::MethodRemoved) => continue,
+                command => command?,
+            };
             let time = START + Duration::from_millis(*millis);
             steps.push(Step { time, order: *order, command });
         }
-        Some(steps)
+        if steps.len() < self.0.len() { Err(Undecodable::MethodRemoved) } else { Ok(steps) }
     }
 
     /// Decodes the state with today's type.
@@ -148,5 +162,35 @@ impl Sequence {
         let commands = self.0.iter().filter_map(|StoredStep(_, _, command)| command.as_ref());
         let duration = self.0.last().map_or(0, |StoredStep(millis, _, _)| *millis);
         (self.0.len(), commands.map(Bytes::len).sum(), duration)
+    }
+}
+
+fn decode_command<S: StateMachine>(bytes: &[u8]) -> Result<S::Command, Undecodable> {
+    let error = match catch(|| from_stored(bytes)) {
+        Ok(Ok(command)) => return Ok(command),
+        Ok(Err(error)) => error,
+        Err(panic) => format!("{}: {}", panic.what, panic.detail),
+    };
+    match variants::<S::Command>().zip(stored_variant(bytes)) {
+        Some((known, method)) if !known.contains(&method.as_str()) => {
+            Err(Undecodable::MethodRemoved)
+        }
+        found => Err(Undecodable::Rejected { method: found.map(|(_, method)| method), error }),
+    }
+}
+
+/// Returns the name of a stored enum's variant, without decoding its content.
+fn stored_variant(bytes: &[u8]) -> Option<String> {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Variant {
+        Unit(String),
+        WithContent(BTreeMap<String, IgnoredAny>),
+    }
+
+    match from_stored(bytes).ok()? {
+        Variant::Unit(name) => Some(name),
+        Variant::WithContent(entries) if entries.len() == 1 => entries.into_keys().next(),
+        Variant::WithContent(_) => None,
     }
 }

@@ -1,158 +1,170 @@
-//! Catches a rule that has changed without a guard, for `Test::check_rules`.
+//! Catches an unguarded rule change or an incompatible type, for `Test::check_rules`.
 //!
-//! A folder holds a [`file`] for each release, and one for each method that was added later. The
-//! check [replays](replay) all of them, and then [records](record) the methods that have no file
-//! for the current release. Only this module touches the disk.
+//! A [`folder`] holds a [`file`] for each release, one for each method that was added later, and
+//! one for each schema. The check compares the schemas and [replays](replay) the other files. It
+//! then [records](record) whatever they do not cover.
 //!
 //! # Invariants
 //!
 //! - A file is never changed or replaced, and none is written while another fails. The only way to
 //!   accept a changed rule is to delete a file, which a review shows.
 //! - A replay depends only on the file and the state machine, so the generator is free to change.
+//! - The check passes only if a command of the current release has changed the state in a replay.
 
 mod file;
+mod folder;
 mod record;
 mod replay;
 mod runner;
 mod tree;
 
-use std::{
-    cmp::Reverse,
-    collections::BTreeSet,
-    fs,
-    io::{self, Write},
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, path::Path, sync::Arc};
 
 use sixbells::StateMachine;
 
-use self::{file::RuleFile, record::Recorder, runner::Runner};
+use self::{
+    file::RuleFile,
+    folder::Folder,
+    record::Recorder,
+    replay::{Coverage, replay},
+    runner::Runner,
+};
 use super::{Random, guard::unless_hung, values::Name};
+use crate::{golden, types::history};
 
-/// The approximate size of the file for a release.
-const RELEASE_FILE_BYTES: usize = 200_000;
-
-/// The approximate size of the file for a method that was added later.
-const METHOD_FILE_BYTES: usize = 50_000;
+/// The result of a check in which no file has failed.
+struct Checked {
+    /// A line for each replayed file.
+    summary: String,
+    /// A line for each method that the files do not reach.
+    gaps: String,
+    /// The name and the content of a file that must be added.
+    recorded: Option<(String, RuleFile)>,
+}
 
 /// Returns a summary of the replays, or the message with which the test must fail.
 pub(in crate::sim) fn check<S: StateMachine>(
-    folder: &Path,
+    path: &Path,
     random: Random<S>,
     setup: Vec<S::Command>,
 ) -> Result<String, String> {
+    let folder = Folder::read::<S>(path)?;
+    let new_schema = history::check::<S>(&folder.schemas)?;
+
     let runner = Arc::new(Runner::<S>::new());
     let work = {
         let runner = runner.clone();
-        let folder = folder.to_owned();
         move || replay_and_record(&folder, &runner, random, setup)
     };
-    unless_hung(&runner.progress, work).unwrap_or_else(|| Err(runner.describe_hang()))
+    let Checked { summary, gaps, recorded } =
+        unless_hung(&runner.progress, work).unwrap_or_else(|| Err(runner.describe_hang()))?;
+
+    let mut created = Vec::new();
+    if let Some(schema) = new_schema {
+        let path = path.join(schema.name);
+        golden::create(&path, &schema.text)?;
+        created.push(format!("the schema in {}", path.display()));
+    }
+    if let Some((name, file)) = recorded {
+        let path = path.join(name);
+        golden::create(&path, &file.to_text())?;
+        created.push(format!("{} sequences in {}", file.sequences.len(), path.display()));
+    }
+
+    if created.is_empty() {
+        return Ok(summary + &gaps);
+    }
+    let files = if created.len() == 1 { "file" } else { "files" };
+    let created = created.join(" and ");
+    Err(format!("recorded {created}. Commit the {files}, then run the test again\n{gaps}"))
 }
 
 fn replay_and_record<S: StateMachine>(
-    folder: &Path,
+    folder: &Folder,
     runner: &Runner<S>,
     random: Random<S>,
     setup: Vec<S::Command>,
-) -> Result<String, String> {
-    let files = list_files(folder).map_err(|e| format!("cannot list {}: {e}", folder.display()))?;
-    let is_release_recorded = files.iter().any(|(release, _)| *release == S::RELEASE);
+) -> Result<Checked, String> {
+    let (summary, mut coverage) = replay_all(folder, runner)?;
+    let mut recorder = Recorder::new(runner, random, setup)?;
 
-    let mut summary = String::new();
-    let mut covered = BTreeSet::new();
-    for (release, path) in files {
-        let name = path.display().to_string();
-        let bytes = fs::read(&path).map_err(|error| format!("cannot read {name}: {error}"))?;
-        let file = RuleFile::parse(&bytes).map_err(|error| format!("{name} {error}"))?;
-        replay::check_origin::<S>(&file, &name, release)?;
-
-        let passed = replay::replay(runner, &file)
-            .map_err(|change| change.describe(&name, release, is_release_recorded))?;
-        summary += &format!("  {name}: {passed}\n");
-        if release == S::RELEASE {
-            covered.extend(passed.methods);
-        }
+    let mut recorded = None;
+    if let Some((name, file)) = record_missing(folder, &mut recorder, &coverage) {
+        let passed = replay(runner, &file).map_err(|change| {
+            change.describe(&name, S::RELEASE, "The sequence passed when it was recorded.")
+        })?;
+        coverage.extend(passed.coverage);
+        recorded = Some((name, file));
     }
 
-    let mut recorder = Recorder::new(runner, random, setup)?;
-    record_missing(folder, &mut recorder, &covered)?;
-    Ok(summary + &recorder.gaps())
-}
-
-/// Records the current release if it has no file, and otherwise the methods that its files do not
-/// cover. Fails if it has written a file.
-fn record_missing<S: StateMachine>(
-    folder: &Path,
-    recorder: &mut Recorder<'_, S>,
-    covered: &BTreeSet<Name>,
-) -> Result<(), String> {
-    let release_path = folder.join(format!("{}.txt", S::RELEASE));
-    let missing: BTreeSet<Name> = recorder.methods.difference(covered).copied().collect();
-
-    let (path, file) = if !release_path.exists() {
-        (release_path, recorder.record(None, RELEASE_FILE_BYTES))
-    } else if let Some(method) = missing.first() {
-        // A file of its own, so that reworking the method never means deleting a released record.
-        let method = method.replace(|letter: char| !letter.is_alphanumeric(), "_");
-        let path = folder.join(format!("{}-{method}.txt", S::RELEASE));
-        (path, recorder.record(Some(&missing), METHOD_FILE_BYTES))
-    } else {
-        return Ok(());
-    };
-
-    let gaps = recorder.gaps();
-    match file.sequences.len() {
-        0 if covered.is_empty() => Err(format!(
+    let gaps = recorder.gaps(&coverage.effective);
+    if coverage.called.is_empty() {
+        return Err(format!(
             "nothing could be recorded: every command panics, or the state does not survive a \
              snapshot. Run `Test::quick_run` to find the cause\n{gaps}"
-        )),
-        // A new method that always panics has no rule yet. The summary names it.
-        0 => Ok(()),
-        count => {
-            save(folder, &path, &file)?;
-            let name = path.display();
-            Err(format!(
-                "recorded {count} sequences in {name}. Commit the file, then run the test again\n{gaps}"
-            ))
-        }
+        ));
     }
+    if coverage.effective.is_empty() {
+        return Err(format!(
+            "no command changed the state, so a recording would check no rule\n{gaps}"
+        ));
+    }
+    Ok(Checked { summary, gaps: gaps + &how_to_record_again::<S>(&recorder, &coverage), recorded })
 }
 
-/// Returns the files that are named like `4.txt` or `4-Gift.txt`, with their releases.
-///
-/// The newest release comes first, because a deleted guard is the likely cause only if all newer
-/// files pass. Within a release, `4.txt` comes first, because it is the one not to delete.
-fn list_files(folder: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
-    let entries = match fs::read_dir(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?,
+/// Returns a line for each file, and what the files of the current release cover.
+fn replay_all<S: StateMachine>(
+    folder: &Folder,
+    runner: &Runner<S>,
+) -> Result<(String, Coverage), String> {
+    let mut summary = String::new();
+    let mut coverage = Coverage::default();
+    for (name, file) in &folder.rules {
+        let release = file.header.release;
+        let passed = replay(runner, file)
+            .map_err(|change| change.describe(name, release, &folder.remedy::<S>(name, release)))?;
+        summary += &format!("  {name}: {passed}\n");
+        if release == S::RELEASE && !passed.is_mostly_skipped() {
+            coverage.extend(passed.coverage);
+        }
+    }
+
+    // Calls that leave the state empty cover nothing.
+    if coverage.effective.is_empty() {
+        coverage.called.clear();
+    }
+    Ok((summary, coverage))
+}
+
+/// Records the methods that `coverage` lacks, and names the file.
+fn record_missing<S: StateMachine>(
+    folder: &Folder,
+    recorder: &mut Recorder<'_, S>,
+    coverage: &Coverage,
+) -> Option<(String, RuleFile)> {
+    let missing: BTreeSet<Name> = recorder.methods.difference(&coverage.called).copied().collect();
+    let (label, file) = if coverage.called.is_empty() {
+        ("all", recorder.record(None))
+    } else {
+        // A file of its own, so that reworking the method never means deleting a released record.
+        (*missing.first()?, recorder.record(Some(&missing)))
     };
 
-    let mut files = Vec::new();
-    for entry in entries {
-        let entry = entry?;
-        if let Some(stem) = entry.file_name().to_string_lossy().strip_suffix(".txt")
-            && let Some(Ok(release)) = stem.split('-').next().map(str::parse)
-        {
-            files.push((release, entry.path()));
-        }
+    // A new method that always panics has no rule yet. The summary names it.
+    if file.sequences.is_empty() {
+        return None;
     }
-    files.sort_by_key(|(release, path)| (Reverse(*release), path.with_extension("")));
-    Ok(files)
+    Some((folder.unused_name(S::RELEASE, label), file))
 }
 
-fn save(folder: &Path, path: &Path, file: &RuleFile) -> Result<(), String> {
-    let name = path.display();
-    let written = fs::create_dir_all(folder)
-        .and_then(|()| fs::File::create_new(path))
-        .and_then(|mut out| out.write_all(file.to_text().as_bytes()));
-    written.map_err(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists if path.exists() => format!(
-            "the calls of the method in {name} no longer decode. Give its new parameters a \
-             `#[serde(default)]`. Only if no cluster has run the method, delete {name}."
-        ),
-        _ => format!("cannot write {name}: {error}"),
-    })
+/// Completes the remedy for an unreached method, because new options leave the files as they are.
+fn how_to_record_again<S: StateMachine>(recorder: &Recorder<'_, S>, coverage: &Coverage) -> String {
+    if recorder.methods.is_subset(&coverage.effective) {
+        return String::new();
+    }
+    format!(
+        "  to record with new options, make sure that this test passes, then delete the .txt files \
+         of release {}\n",
+        S::RELEASE
+    )
 }

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, fmt};
 use sixbells::{ContentHash, StateMachine};
 
 use super::{
-    file::{RuleFile, Sequence},
+    file::{RuleFile, Sequence, Undecodable},
     runner::{Runner, Step, Steps, last_method, method_name, render},
     tree::{Difference, Tree},
 };
@@ -33,21 +33,27 @@ pub(super) enum Verdict {
     Differs(String),
 }
 
+/// The methods that some sequences exercise, under today's names.
+#[derive(Default)]
+pub(super) struct Coverage {
+    pub(super) called: BTreeSet<Name>,
+    /// The commands that have changed the state.
+    pub(super) effective: BTreeSet<Name>,
+}
+
 /// The result of a file without a failing sequence.
 #[derive(Default)]
 pub(super) struct Passed {
-    /// The methods that were called, under today's names.
-    pub(super) methods: BTreeSet<Name>,
+    pub(super) coverage: Coverage,
     replayed: usize,
-    undecodable: usize,
+    with_removed_method: usize,
     debug_panics: usize,
 }
 
 /// The shortest failing sequence of a file.
-pub(super) struct Change<S: StateMachine> {
-    steps: Steps<S>,
-    detail: String,
-    is_deterministic: bool,
+pub(super) enum Change<S: StateMachine> {
+    Rule { steps: Steps<S>, detail: String, is_deterministic: bool },
+    Decoding { method: Option<String>, error: String },
 }
 
 /// Checks that `file`, whose `name` gives its `release`, is a record of this state machine's past.
@@ -92,23 +98,31 @@ pub(super) fn replay<S: StateMachine>(
 
     let mut passed = Passed::default();
     for sequence in sequences {
-        // `types::check` judges whether a command may stop decoding.
-        let Ok(Some(steps)) = catch(|| sequence.steps::<S>()) else {
-            passed.undecodable += 1;
-            continue;
+        let steps = match sequence.steps::<S>() {
+            Ok(steps) => steps,
+            // The schemas decide whether a method may be removed.
+            Err(Undecodable::MethodRemoved) => {
+                passed.with_removed_method += 1;
+                continue;
+            }
+            Err(Undecodable::Rejected { method, error }) => {
+                return Err(Change::Decoding { method, error });
+            }
         };
-        passed.methods.extend(steps.iter().map(|step| method_name::<S>(step.command.as_ref())));
 
         match judge(runner, &steps, sequence, release) {
-            Verdict::Same => passed.replayed += 1,
+            Verdict::Same => {
+                passed.replayed += 1;
+                passed.coverage.add(runner, &steps, release);
+            }
             Verdict::Panics(_) if expects_panics => passed.debug_panics += 1,
             Verdict::Panics(Failure { what, detail }) => {
                 let detail = format!("this build has {what}: {detail}");
-                return Err(Change { steps, detail, is_deterministic: true });
+                return Err(Change::Rule { steps, detail, is_deterministic: true });
             }
             Verdict::Differs(detail) => {
                 let is_deterministic = is_deterministic(runner, &steps, release);
-                return Err(Change { steps, detail, is_deterministic });
+                return Err(Change::Rule { steps, detail, is_deterministic });
             }
         }
     }
@@ -170,43 +184,90 @@ fn describe_part(Difference { path, old, new }: &Difference<'_>) -> String {
 }
 
 impl<S: StateMachine> Change<S> {
-    /// Writes the test's message. `release` is that of the file called `name`, and
-    /// `is_current_recorded` says whether `RELEASE` has a file.
-    pub(super) fn describe(&self, name: &str, release: u32, is_current_recorded: bool) -> String {
+    /// Writes the test's message. `release` is that of the file called `name`, and `remedy` says
+    /// what to do if a rule has changed.
+    pub(super) fn describe(&self, name: &str, release: u32, remedy: &str) -> String {
+        let (steps, detail, is_deterministic) = match self {
+            Self::Rule { steps, detail, is_deterministic } => (steps, detail, is_deterministic),
+            Self::Decoding { method, error } => {
+                let call = method.as_ref().map_or("command".into(), |it| format!("call of `{it}`"));
+                return format!(
+                    "a recorded {call} no longer decodes: {error}\n\
+                     A node with such a call in its log would not start. Give a new parameter \
+                     `#[serde(default)]`, and enforce a tighter limit in the method, behind a \
+                     release guard.\n\
+                     Only if no cluster has such a call in its log or its state, delete {name}."
+                );
+            }
+        };
+
         // The last call is the culprit more often than the last writer of the differing field.
-        let method = last_method::<S>(&self.steps);
-        let evidence = format!("After\n{}{}", render::<S>(&self.steps), self.detail);
-        if !self.is_deterministic {
+        let method = last_method::<S>(steps);
+        let evidence = format!("After\n{}{detail}", render::<S>(steps));
+        if !is_deterministic {
             return format!(
                 "a rule is not deterministic, probably in `{method}`. {evidence}\n\
                  Repeating these calls gives different states. See \
                  docs/service.md#keep-it-deterministic"
             );
         }
-
-        let guard = if is_current_recorded {
-            let next = S::RELEASE.saturating_add(1);
-            format!("Set `RELEASE` to {next}, and guard the change with `at.release() >= {next}`.")
-        } else {
-            format!("Guard the change with `at.release() >= {}`.", S::RELEASE)
-        };
-        let exception = if release == S::RELEASE {
-            "Only if no cluster has run the recorded rule"
-        } else {
-            "If you deleted a guard because `sixbells status` allowed it"
-        };
         format!(
-            "a rule has changed since release {release}, probably in `{method}`. {evidence}\n\
-             {guard}\n{exception}, delete {name}."
+            "a rule has changed since release {release}, probably in `{method}`. {evidence}\n{remedy}"
         )
+    }
+}
+
+impl Coverage {
+    pub(super) fn extend(&mut self, other: Self) {
+        self.called.extend(other.called);
+        self.effective.extend(other.effective);
+    }
+
+    /// Adds a sequence that has passed.
+    fn add<S: StateMachine>(
+        &mut self,
+        runner: &Runner<S>,
+        steps: &[Step<S::Command>],
+        release: u32,
+    ) {
+        let commands = steps.iter().filter_map(|step| step.command.as_ref());
+        let methods: BTreeSet<_> = commands.map(|it| method_name::<S>(Some(it))).collect();
+        self.called.extend(&methods);
+        if methods.is_subset(&self.effective) {
+            return;
+        }
+
+        drop(catch(|| {
+            let mut state = S::default();
+            for step in steps {
+                runner.tick_if_due(&mut state, step, release);
+                let method = method_name::<S>(step.command.as_ref());
+                if step.command.is_none() || self.effective.contains(method) {
+                    runner.apply(&mut state, step, release);
+                    continue;
+                }
+
+                let before = ContentHash::of(&state).value();
+                runner.apply(&mut state, step, release);
+                if ContentHash::of(&state).value() != before {
+                    self.effective.insert(method);
+                }
+            }
+        }));
+    }
+}
+
+impl Passed {
+    pub(super) fn is_mostly_skipped(&self) -> bool {
+        self.with_removed_method + self.debug_panics > self.replayed
     }
 }
 
 impl fmt::Display for Passed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} sequences passed", self.replayed)?;
-        if self.undecodable > 0 {
-            write!(f, "; skipped {} that no longer decode", self.undecodable)?;
+        if self.with_removed_method > 0 {
+            write!(f, "; skipped {} that call a removed method", self.with_removed_method)?;
         }
         if self.debug_panics > 0 {
             let count = self.debug_panics;

@@ -37,6 +37,58 @@ impl Tree {
         Self::read(&mut msgpack)
     }
 
+    /// Parses two values, without most of the parts that are the same in both. The trees have the
+    /// same [differences](Self::differences) as the full ones, and cost far less for a large state.
+    pub(super) fn parse_changes(old: &[u8], new: &[u8]) -> Option<(Self, Self)> {
+        match (next_token(old)?, next_token(new)?) {
+            ((Token::Map(length), old_rest), (Token::Map(other), new_rest)) if length == other => {
+                if let Some(maps) = Self::changed_entries(old_rest, new_rest) {
+                    return Some(maps);
+                }
+            }
+            ((Token::List(length), old), (Token::List(other), new)) if length == other => {
+                return Self::changed_items(old, new);
+            }
+            _ => {}
+        }
+        Some((Self::parse(old)?, Self::parse(new)?))
+    }
+
+    /// Omits the equal entries of two maps. Returns `None` if their keys differ.
+    fn changed_entries(mut old: &[u8], mut new: &[u8]) -> Option<(Self, Self)> {
+        let mut old_entries = BTreeMap::new();
+        let mut new_entries = BTreeMap::new();
+        while old != new {
+            let key = take_value(&mut old)?;
+            if key != take_value(&mut new)? {
+                return None;
+            }
+
+            let old_value = take_value(&mut old)?;
+            let new_value = take_value(&mut new)?;
+            if old_value != new_value {
+                let (old_part, new_part) = Self::parse_changes(old_value, new_value)?;
+                old_entries.insert(Self::parse(key)?, old_part);
+                new_entries.insert(Self::parse(key)?, new_part);
+            }
+        }
+        Some((Self::Map(old_entries), Self::Map(new_entries)))
+    }
+
+    /// Blanks the equal items of two lists, and omits those after the last difference.
+    fn changed_items(mut old: &[u8], mut new: &[u8]) -> Option<(Self, Self)> {
+        let mut old_items = Vec::new();
+        let mut new_items = Vec::new();
+        while old != new {
+            let old_item = take_value(&mut old)?;
+            let new_item = take_value(&mut new)?;
+            let is_same = old_item == new_item;
+            old_items.push(if is_same { Self::Nil } else { Self::parse(old_item)? });
+            new_items.push(if is_same { Self::Nil } else { Self::parse(new_item)? });
+        }
+        Some((Self::List(old_items), Self::List(new_items)))
+    }
+
     fn read(input: &mut &[u8]) -> Option<Self> {
         let (token, rest) = next_token(input)?;
         *input = rest;
@@ -71,6 +123,23 @@ impl Tree {
         compare(Some(self), Some(new), &mut Vec::new(), &mut found);
         found
     }
+}
+
+/// Splits the first value, with all of its parts, off `input`.
+fn take_value<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let start = *input;
+    let mut pending = 1;
+    while pending > 0 {
+        let (token, rest) = next_token(input)?;
+        *input = rest;
+        pending -= 1;
+        match token {
+            Token::List(length) => pending += length,
+            Token::Map(length) => pending += 2 * length,
+            _ => {}
+        }
+    }
+    Some(&start[..start.len() - input.len()])
 }
 
 fn compare<'a>(

@@ -19,6 +19,8 @@ pub(super) struct Effect {
     pub(super) outcome: String,
     /// The rough sizes of the counters and collections that have changed.
     pub(super) sizes: Vec<String>,
+    /// The fields that have changed, as far as their paths contain no keys or indexes.
+    pub(super) fields: BTreeSet<String>,
     pub(super) has_changed: bool,
 }
 
@@ -41,10 +43,12 @@ impl Vocabulary {
     ) -> Effect {
         let mut changes = BTreeSet::new();
         let mut sizes = Vec::new();
+        let mut fields = BTreeSet::new();
         for difference in differences.iter().filter(|difference| !difference.is_reordering()) {
             let keys = difference.path.iter().take(DETAIL_MAX).map(|key| self.label(key));
             let place = keys.collect::<Vec<_>>().join(".");
             changes.insert(format!("{place} {}", self.direction(difference)));
+            fields.extend(place.split(".*").next().map(str::to_owned));
             if let Some(size) = size_after(difference, state) {
                 sizes.push(format!("{method} {place} {}", magnitude(size)));
             }
@@ -52,7 +56,7 @@ impl Vocabulary {
 
         let words = response.map(response_words).unwrap_or_default();
         let outcome = format!("{method} {words} {changes:?}");
-        Effect { outcome, sizes, has_changed: !differences.is_empty() }
+        Effect { outcome, sizes, fields, has_changed: !differences.is_empty() }
     }
 
     fn direction(&self, difference: &Difference<'_>) -> String {

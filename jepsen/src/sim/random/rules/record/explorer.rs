@@ -1,11 +1,18 @@
 //! Tries sequences on plain states, and reports the effect of their steps.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    time::Duration,
+};
 
 use rand::{RngExt, rngs::SmallRng};
 use sixbells::{__encoding::to_msgpack, StateMachine, Time};
 
-use super::effect::{Effect, Vocabulary};
+use super::{
+    effect::{Effect, Vocabulary},
+    growth::Growth,
+};
 use crate::{
     generator::{Generator, Op, OpResult},
     sim::random::{
@@ -26,8 +33,8 @@ const FIRST_ORDER: u64 = 1_001;
 /// How late a tick may be. A correct periodic job would seem to hang while it catches up on more.
 const LATENESS_MAX: Duration = Duration::from_secs(60);
 
-/// How much one call may enlarge the encoded state. More would use up the file.
-const GROWTH_BYTES_MAX: usize = 4_000;
+/// Encoding this much state takes about as long as the rest of a call.
+const BYTES_PER_CALL: usize = 2_000;
 
 /// How many calls of a method are drawn to find one that the current release may run.
 const SURVEY_CALLS: usize = 50;
@@ -37,20 +44,23 @@ pub(super) struct Explorer<'a, S: StateMachine> {
     /// Calls only commands.
     pub(super) random: Random<S>,
     pub(super) setup: Steps<S>,
+    /// The stored name of each method in `random`.
+    names: Vec<Name>,
     vocabulary: Vocabulary,
+    growth: RefCell<Growth>,
+    /// The time that large states have taken so far, as a number of ordinary calls.
+    pub(super) overhead: Cell<usize>,
 }
 
-/// A state, with its last encoded and parsed forms.
+/// A state, with its last encoded form.
 struct Observed<S> {
     state: S,
     bytes: Vec<u8>,
-    tree: Tree,
 }
 
 impl<S: StateMachine> Observed<S> {
     fn new(state: S) -> Option<Self> {
-        let bytes = to_msgpack(&state)?;
-        Some(Self { tree: Tree::parse(&bytes)?, state, bytes })
+        Some(Self { bytes: to_msgpack(&state)?, state })
     }
 }
 
@@ -67,29 +77,38 @@ impl<'a, S: StateMachine> Explorer<'a, S> {
         if let Err(Failure { what, detail }) = runner.play(&setup, S::RELEASE) {
             return Err(format!("the setup has {what}: {detail}"));
         }
-        Ok(Self { runner, random, setup, vocabulary: Vocabulary::of::<S>() })
+        Ok(Self {
+            runner,
+            random,
+            setup,
+            names: Vec::new(),
+            vocabulary: Vocabulary::of::<S>(),
+            growth: RefCell::default(),
+            overhead: Cell::new(0),
+        })
     }
 
     /// Drops the queries, and the commands that wait for a later release. Returns the others.
     pub(super) fn keep_commands(&mut self, rng: &mut SmallRng) -> BTreeSet<Name> {
-        let mut names = BTreeSet::new();
         for method in (0..self.random.methods.len()).rev() {
             match (0..SURVEY_CALLS).find_map(|_| draw(&mut self.random, method, rng)) {
-                Some(command) => names.extend([method_name::<S>(Some(&command))]),
+                Some(command) => self.names.insert(0, method_name::<S>(Some(&command))),
                 None => drop(self.random.methods.remove(method)),
             }
         }
-        names
+        self.names.iter().copied().collect()
     }
 
-    /// Continues `prefix` as the quick run would, and returns the new steps. They end before a panic.
+    /// Continues `prefix` with calls of `methods`, as the quick run would, and returns the new
+    /// steps. They end before a panic.
     pub(super) fn episode(
         &self,
         prefix: &[Step<S::Command>],
+        methods: &BTreeSet<Name>,
         length: usize,
         rng: &mut SmallRng,
     ) -> Vec<(Step<S::Command>, Effect)> {
-        let mut random = self.random.for_episode(rng);
+        let mut random = self.generator_for(methods).for_episode(rng);
         let Ok(Some(mut observed)) = catch(|| self.resume(prefix, &mut random)) else {
             return Vec::new();
         };
@@ -122,6 +141,16 @@ impl<'a, S: StateMachine> Explorer<'a, S> {
             steps.push((step, effect));
         }
         steps
+    }
+
+    fn generator_for(&self, methods: &BTreeSet<Name>) -> Random<S> {
+        let named = self.names.iter().zip(&self.random.methods);
+        let chosen = named.filter(|(name, _)| methods.contains(*name));
+        Random {
+            values: self.random.values.clone(),
+            methods: chosen.map(|(_, method)| method.clone()).collect(),
+            ..Random::default()
+        }
     }
 
     /// Runs `prefix`, so that `random` can reuse its arguments and results.
@@ -167,19 +196,18 @@ impl<'a, S: StateMachine> Explorer<'a, S> {
         response: Option<&S::Response>,
     ) -> Option<Effect> {
         let method = method_name::<S>(step.command.as_ref());
+        self.overhead.update(|calls| calls + observed.bytes.len() / BYTES_PER_CALL);
         let bytes = to_msgpack(&observed.state)?;
         if bytes == observed.bytes {
-            return Some(self.vocabulary.classify(method, response, &[], &observed.tree));
+            return Some(self.vocabulary.classify(method, response, &[], &Tree::Nil));
         }
-        if bytes.len() > observed.bytes.len() + GROWTH_BYTES_MAX {
+        if !self.growth.borrow_mut().admits(method, observed.bytes.len(), bytes.len()) {
             return None;
         }
 
-        let tree = Tree::parse(&bytes)?;
-        let differences = observed.tree.differences(&tree);
-        let effect = self.vocabulary.classify(method, response, &differences, &tree);
+        let (old, new) = Tree::parse_changes(&observed.bytes, &bytes)?;
+        let effect = self.vocabulary.classify(method, response, &old.differences(&new), &new);
         observed.bytes = bytes;
-        observed.tree = tree;
         Some(effect)
     }
 

@@ -55,11 +55,20 @@ pub(super) struct Limits<'a, S: StateMachine> {
 }
 
 impl<'a, S: StateMachine> Limits<'a, S> {
-    /// Varies the last step of each sequence, and returns the most useful results first.
-    pub(super) fn find(explorer: &'a Explorer<'a, S>, sequences: &[Steps<S>]) -> Vec<Steps<S>> {
+    /// Varies the last step of each sequence, and returns the most useful results first. Stops
+    /// early once large states have cost as much as `calls` ordinary calls.
+    pub(super) fn find(
+        explorer: &'a Explorer<'a, S>,
+        sequences: &[Steps<S>],
+        calls: usize,
+    ) -> Vec<Steps<S>> {
         let mut limits =
             Self { explorer, seen: BTreeSet::new(), edges: Vec::new(), samples: Vec::new() };
+        let overhead_max = explorer.overhead.get() + calls;
         for steps in sequences {
+            if explorer.overhead.get() > overhead_max {
+                break;
+            }
             for (position, variable) in limits.variables(steps).iter().enumerate() {
                 limits.vary(steps, position, variable);
             }

@@ -6,21 +6,32 @@
 //! 1. The shortest sequence for each [outcome](effect::Effect::outcome).
 //! 2. Both sides of each of the [`limits`].
 //! 3. Random continuations of the first group, which get the space that the others leave.
+//!
+//! Every budget is per method, so that a large service is covered as well as a small one.
 
 mod effect;
 mod explorer;
+mod growth;
 mod limits;
+mod relations;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
 
-use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use rand::{
+    RngExt, SeedableRng,
+    rngs::SmallRng,
+    seq::{IndexedRandom, IteratorRandom},
+};
 use sixbells::StateMachine;
 
-use self::{explorer::Explorer, limits::Limits};
+use self::{explorer::Explorer, limits::Limits, relations::Relations};
 use super::{
     file::{RuleFile, Sequence},
     replay::{Verdict, judge},
-    runner::{Runner, Step, Steps, last_method, method_name},
+    runner::{Runner, Step, Steps, method_name},
 };
 use crate::sim::random::{
     Random,
@@ -29,40 +40,44 @@ use crate::sim::random::{
     values::Name,
 };
 
-/// How many calls the search for outcomes makes.
-const SEARCH_CALLS: usize = 20_000;
+/// A service with fewer methods gets the budgets of one with this many.
+const METHODS_MIN: usize = 5;
+
+/// How many calls the search for outcomes makes per method.
+const SEARCH_CALLS: usize = 4_000;
 
 /// How many outcomes of each method the search keeps.
 const OUTCOMES_MAX: usize = 80;
 
-/// How many sizes of counters and collections the search keeps.
-const SIZES_MAX: usize = 500;
+/// How many sizes of counters and collections the search keeps per method.
+const SIZES_MAX: usize = 100;
 
 /// How many steps a find may have, in addition to the setup.
 const FIND_STEPS_MAX: usize = 30;
 
-/// How many outcomes are examined for limits.
-const LIMIT_SEARCHES: usize = 120;
+/// How many outcomes per method are examined for limits.
+const LIMIT_SEARCHES: usize = 24;
 
-/// How many continuations are tried. A small state machine has too few to fill a file.
-const CONTINUATIONS_MAX: usize = 1_000;
+/// How many continuations are tried per method. A simple method has too few to fill its share.
+const CONTINUATIONS_MAX: usize = 200;
+
+/// A method's share of a file. It is at the lower end, unless the states are large.
+const METHOD_BYTES: RangeInclusive<usize> = 40_000..=200_000;
+
+/// How many short sequences a method's share should have room for.
+const METHOD_SEQUENCES: usize = 80;
 
 pub(super) struct Recorder<'a, S: StateMachine> {
     /// The commands that can be called under the current release.
     pub(super) methods: BTreeSet<Name>,
     explorer: Explorer<'a, S>,
+    relations: Relations,
     rng: SmallRng,
-    /// The methods that a search has called without ever changing the state.
-    ineffective: BTreeSet<Name>,
 }
 
-/// The results of a search.
-struct Finds<S: StateMachine> {
-    /// A sequence for each outcome.
-    outcomes: Vec<Steps<S>>,
-    /// A sequence for each size of a counter or collection. These lead to outcomes at a limit.
-    sizes: Vec<Steps<S>>,
-}
+/// Sequences, by the method of their last command. A tick thus counts for the method that
+/// probably set its timer.
+struct Finds<S: StateMachine>(BTreeMap<Name, Vec<Steps<S>>>);
 
 impl<'a, S: StateMachine> Recorder<'a, S> {
     pub(super) fn new(
@@ -79,26 +94,30 @@ impl<'a, S: StateMachine> Recorder<'a, S> {
                 explorer.random.rejections
             ));
         }
-        Ok(Self { methods, explorer, rng, ineffective: BTreeSet::new() })
+        Ok(Self { relations: Relations::new(&methods), methods, explorer, rng })
     }
 
-    /// Records about `size` bytes. With `only`, each sequence calls one of those methods.
-    pub(super) fn record(&mut self, only: Option<&BTreeSet<Name>>, size: usize) -> RuleFile {
-        let Finds { mut outcomes, mut sizes } = self.search();
+    /// Records a file. With `only`, each sequence calls one of those methods.
+    pub(super) fn record(&mut self, only: Option<&BTreeSet<Name>>) -> RuleFile {
+        let (mut outcomes, mut sizes) = self.search();
+        let mut shares = self.shares();
         if let Some(methods) = only {
-            outcomes.retain(|steps| calls_any::<S>(steps, methods));
-            sizes.retain(|steps| calls_any::<S>(steps, methods));
-            self.ineffective.retain(|method| methods.contains(method));
+            outcomes.retain_callers(methods);
+            sizes.retain_callers(methods);
+            shares = methods.len();
         }
-        let (outcomes, method_count) = interleave_methods::<S>(outcomes);
-        let limits = Limits::find(&self.explorer, &outcomes[..outcomes.len().min(LIMIT_SEARCHES)]);
+        let method_count = outcomes.0.len();
+        let outcomes = outcomes.interleave();
+        let examined = &outcomes[..outcomes.len().min(LIMIT_SEARCHES * shares.max(METHODS_MIN))];
+        let limits = Limits::find(&self.explorer, examined, SEARCH_CALLS * shares);
 
         let mut draft = Draft::new(self.explorer.runner);
+        let size = shares * draft.method_bytes(&outcomes);
         // However large the state is, every method must appear, or the next run would find it new.
         draft.add_until(usize::MAX, &outcomes[..method_count]);
         draft.add_until(draft.bytes + size / 3, &limits);
-        draft.add_until(draft.bytes.midpoint(size), outcomes.iter().chain(&sizes));
-        for _ in 0..CONTINUATIONS_MAX {
+        draft.add_until(draft.bytes.midpoint(size), outcomes.iter().chain(&sizes.interleave()));
+        for _ in 0..CONTINUATIONS_MAX * shares {
             let Some(prefix) = outcomes.choose(&mut self.rng) else { break };
             if draft.bytes >= size {
                 break;
@@ -108,61 +127,78 @@ impl<'a, S: StateMachine> Recorder<'a, S> {
         RuleFile::new::<S>(draft.sequences)
     }
 
+    /// Returns the factor for the budgets that are per method.
+    fn shares(&self) -> usize {
+        self.methods.len().max(METHODS_MIN)
+    }
+
     /// Makes random calls, mostly after an earlier find, and keeps those with a new effect.
-    fn search(&mut self) -> Finds<S> {
-        let Self { explorer, rng, ineffective, .. } = self;
-        let mut finds = Finds { outcomes: Vec::new(), sizes: Vec::new() };
+    ///
+    /// Returns a sequence for each outcome, and one for each size of a counter or collection. The
+    /// latter lead to outcomes at a limit.
+    fn search(&mut self) -> (Finds<S>, Finds<S>) {
+        let calls_max = SEARCH_CALLS * self.shares();
+        let sizes_max = SIZES_MAX * self.shares() / self.methods.len();
+        let Self { explorer, relations, rng, .. } = self;
+        let mut outcomes = Finds::<S>(BTreeMap::new());
+        let mut sizes = Finds::<S>(BTreeMap::new());
         // The setup may be the only caller of an excluded method.
         if !explorer.setup.is_empty() {
-            finds.outcomes.push(explorer.setup.clone());
+            outcomes.push(explorer.setup.clone());
         }
-        ineffective.clone_from(&self.methods);
 
-        let mut seen_outcomes = BTreeMap::<Name, BTreeSet<String>>::new();
+        let mut seen_outcomes = BTreeSet::new();
         let mut seen_sizes = BTreeSet::new();
         let mut calls = 0;
-        while calls < SEARCH_CALLS {
-            let parents = if rng.random_bool(0.6) { &finds.outcomes } else { &finds.sizes };
-            let mut steps = match parents.choose(rng) {
-                Some(parent) if rng.random_bool(0.7) => parent.clone(),
-                _ => explorer.setup.clone(),
+        while calls + explorer.overhead.get() < calls_max {
+            let parents = if rng.random_bool(0.6) { &outcomes } else { &sizes };
+            let (mut steps, methods) = match parents.choose(rng) {
+                Some(parent) if rng.random_bool(0.7) => {
+                    (parent.clone(), relations.choose(&called::<S>(parent), rng))
+                }
+                _ => (explorer.setup.clone(), relations.choose(&[], rng)),
             };
             let length = rng.random_range(5..25);
             calls += length;
 
-            for (step, effect) in explorer.episode(&steps, length, rng) {
+            for (step, effect) in explorer.episode(&steps, &methods, length, rng) {
                 if steps.len() >= explorer.setup.len() + FIND_STEPS_MAX {
                     break;
                 }
+                let is_command = step.command.is_some();
                 steps.push(step);
 
-                let method = last_method::<S>(&steps);
-                let outcomes = seen_outcomes.entry(method).or_default();
-                if outcomes.len() < OUTCOMES_MAX && outcomes.insert(effect.outcome.clone()) {
-                    finds.outcomes.push(explorer.shrink(&steps, |it| it.outcome == effect.outcome));
-                } else if finds.sizes.len() < SIZES_MAX
-                    && let Some(size) = effect.sizes.iter().find(|size| !seen_sizes.contains(*size))
+                if !seen_outcomes.contains(&effect.outcome) && outcomes.count(&steps) < OUTCOMES_MAX
+                {
+                    seen_outcomes.insert(effect.outcome.clone());
+                    let find = explorer.shrink(&steps, |it| it.outcome == effect.outcome);
+                    // One tick may serve the timers of unrelated methods.
+                    if is_command {
+                        relations.learn(&called::<S>(&find), &effect.fields);
+                    }
+                    outcomes.push(find);
+                } else if let Some(size) = effect.sizes.iter().find(|it| !seen_sizes.contains(*it))
+                    && sizes.count(&steps) < sizes_max
                 {
                     seen_sizes.insert(size.clone());
-                    finds.sizes.push(explorer.shrink(&steps, |it| it.sizes.contains(size)));
+                    sizes.push(explorer.shrink(&steps, |it| it.sizes.contains(size)));
                 }
 
-                if effect.has_changed {
-                    ineffective.remove(method);
-                } else {
+                if !effect.has_changed {
                     steps.pop();
                 }
             }
         }
-        finds
+        (outcomes, sizes)
     }
 
     /// Appends random steps to `prefix`, without most of those that change nothing.
     fn continuation(&mut self, prefix: &[Step<S::Command>]) -> Steps<S> {
         let rng = &mut self.rng;
+        let methods = self.relations.choose(&called::<S>(prefix), rng);
         let length = if rng.random_bool(0.03) { 200 } else { rng.random_range(5..30) };
         let mut steps = prefix.to_vec();
-        for (step, effect) in self.explorer.episode(prefix, length, rng) {
+        for (step, effect) in self.explorer.episode(prefix, &methods, length, rng) {
             if effect.has_changed || rng.random_bool(0.2) {
                 steps.push(step);
             }
@@ -170,16 +206,16 @@ impl<'a, S: StateMachine> Recorder<'a, S> {
         steps
     }
 
-    /// Returns a line for each command that the recorder could not reach.
-    pub(super) fn gaps(&self) -> String {
+    /// Returns a line for each command that cannot be called, or that is not among the `effective`.
+    pub(super) fn gaps(&self, effective: &BTreeSet<Name>) -> String {
         let mut lines = String::new();
         for method in variants::<S::Command>().unwrap_or_default() {
-            let method = snake_case(method);
-            if self.explorer.random.impossible.contains(&method) {
-                lines += &format!("  cannot be called (use `Test::arguments`): {method}\n");
+            let name = snake_case(method);
+            if self.explorer.random.impossible.contains(&name) && !effective.contains(method) {
+                lines += &format!("  cannot be called (use `Test::arguments`): {name}\n");
             }
         }
-        for method in &self.ineffective {
+        for method in self.methods.difference(effective) {
             let method = snake_case(method);
             lines += &format!(
                 "  never changed the state (use `Test::setup` or `arguments`): {method}\n"
@@ -189,23 +225,49 @@ impl<'a, S: StateMachine> Recorder<'a, S> {
     }
 }
 
-fn calls_any<S: StateMachine>(steps: &[Step<S::Command>], methods: &BTreeSet<Name>) -> bool {
-    steps.iter().any(|step| methods.contains(method_name::<S>(step.command.as_ref())))
+/// Returns the method of each command in `steps`.
+fn called<S: StateMachine>(steps: &[Step<S::Command>]) -> Vec<Name> {
+    let commands = steps.iter().filter_map(|step| step.command.as_ref());
+    commands.map(|command| method_name::<S>(Some(command))).collect()
 }
 
-/// Lets the methods take turns, each with its shortest sequence first, so that none crowds out the
-/// others. Also returns the number of methods.
-fn interleave_methods<S: StateMachine>(mut sequences: Vec<Steps<S>>) -> (Vec<Steps<S>>, usize) {
-    sequences.sort_by_key(Vec::len);
-    let mut turns = BTreeMap::<Name, usize>::new();
-    let mut ranked = BTreeMap::new();
-    for steps in sequences {
-        let method = last_method::<S>(&steps);
-        let turn = turns.entry(method).or_default();
-        ranked.insert((*turn, method), steps);
-        *turn += 1;
+impl<S: StateMachine> Finds<S> {
+    fn key(steps: &[Step<S::Command>]) -> Name {
+        method_name::<S>(steps.iter().rev().find_map(|step| step.command.as_ref()))
     }
-    (ranked.into_values().collect(), turns.len())
+
+    fn push(&mut self, steps: Steps<S>) {
+        self.0.entry(Self::key(&steps)).or_default().push(steps);
+    }
+
+    /// Counts the finds of the method that `steps` belong to.
+    fn count(&self, steps: &[Step<S::Command>]) -> usize {
+        self.0.get(Self::key(steps)).map_or(0, Vec::len)
+    }
+
+    /// Picks a method first, so that one with many finds does not crowd out the others.
+    fn choose(&self, rng: &mut SmallRng) -> Option<&Steps<S>> {
+        self.0.values().choose(rng)?.choose(rng)
+    }
+
+    /// Keeps the sequences that call one of `methods`.
+    fn retain_callers(&mut self, methods: &BTreeSet<Name>) {
+        self.0.retain(|_, finds| {
+            finds.retain(|steps| called::<S>(steps).iter().any(|it| methods.contains(it)));
+            !finds.is_empty()
+        });
+    }
+
+    /// Lets the methods take turns, each with its shortest sequence first.
+    fn interleave(self) -> Vec<Steps<S>> {
+        let mut ranked = Vec::new();
+        for mut finds in self.0.into_values() {
+            finds.sort_by_key(Vec::len);
+            ranked.extend(finds.into_iter().enumerate());
+        }
+        ranked.sort_by_key(|(turn, _)| *turn);
+        ranked.into_iter().map(|(_, steps)| steps).collect()
+    }
 }
 
 /// The sequences that have been chosen so far.
@@ -219,6 +281,17 @@ struct Draft<'a, S: StateMachine> {
 impl<'a, S: StateMachine> Draft<'a, S> {
     fn new(runner: &'a Runner<S>) -> Self {
         Self { runner, sequences: Vec::new(), lines: BTreeSet::new(), bytes: 0 }
+    }
+
+    /// Returns a method's share of the file, from the median size of a sample of `finds`.
+    fn method_bytes(&self, finds: &[Steps<S>]) -> usize {
+        let sample = finds.iter().step_by(finds.len() / 50 + 1);
+        let sequences = sample.filter_map(|steps| catch(|| self.seal(steps)).ok()?);
+        let mut lengths: Vec<_> = sequences.map(|sequence| sequence.to_line().len()).collect();
+        lengths.sort_unstable();
+
+        let median = lengths.get(lengths.len() / 2).copied().unwrap_or_default();
+        (METHOD_SEQUENCES * median).clamp(*METHOD_BYTES.start(), *METHOD_BYTES.end())
     }
 
     fn add_until<'b>(&mut self, bytes: usize, group: impl IntoIterator<Item = &'b Steps<S>>) {
@@ -244,7 +317,7 @@ impl<'a, S: StateMachine> Draft<'a, S> {
     fn seal(&self, steps: &[Step<S::Command>]) -> Option<Sequence> {
         let state = self.runner.play(steps, S::RELEASE).ok()?;
         let sequence = Sequence::encode(steps, &state)?;
-        let verdict = judge(self.runner, &sequence.steps::<S>()?, &sequence, S::RELEASE);
+        let verdict = judge(self.runner, &sequence.steps::<S>().ok()?, &sequence, S::RELEASE);
         matches!(verdict, Verdict::Same).then_some(sequence)
     }
 }
