@@ -45,7 +45,7 @@ pub(super) struct Explorer<'a, S: StateMachine> {
     pub(super) random: Random<S>,
     pub(super) setup: Steps<S>,
     /// The stored name of each method in `random`.
-    names: Vec<Name>,
+    pub(super) names: Vec<Name>,
     vocabulary: Vocabulary,
     growth: RefCell<Growth>,
     /// The time that large states have taken so far, as a number of ordinary calls.

@@ -40,11 +40,14 @@ use crate::sim::random::{
     values::Name,
 };
 
-/// A service with fewer methods gets the budgets of one with this many.
+/// A service with fewer methods gets as large a file as one with this many.
 const METHODS_MIN: usize = 5;
 
 /// How many calls the search for outcomes makes per method.
-const SEARCH_CALLS: usize = 4_000;
+const SEARCH_CALLS: usize = 2_500;
+
+/// How many calls the search makes at least.
+const SEARCH_CALLS_MIN: usize = 20_000;
 
 /// How many outcomes of each method the search keeps.
 const OUTCOMES_MAX: usize = 80;
@@ -94,7 +97,7 @@ impl<'a, S: StateMachine> Recorder<'a, S> {
                 explorer.random.rejections
             ));
         }
-        Ok(Self { relations: Relations::new(&methods), methods, explorer, rng })
+        Ok(Self { relations: Relations::new(explorer.names.clone()), methods, explorer, rng })
     }
 
     /// Records a file. With `only`, each sequence calls one of those methods.
@@ -137,7 +140,7 @@ impl<'a, S: StateMachine> Recorder<'a, S> {
     /// Returns a sequence for each outcome, and one for each size of a counter or collection. The
     /// latter lead to outcomes at a limit.
     fn search(&mut self) -> (Finds<S>, Finds<S>) {
-        let calls_max = SEARCH_CALLS * self.shares();
+        let calls_max = SEARCH_CALLS_MIN.max(SEARCH_CALLS * self.methods.len());
         let sizes_max = SIZES_MAX * self.shares() / self.methods.len();
         let Self { explorer, relations, rng, .. } = self;
         let mut outcomes = Finds::<S>(BTreeMap::new());

@@ -21,6 +21,12 @@ const WALK_STEPS: usize = 12;
 /// How often an episode also gets unrelated methods, through which new links are found.
 const STRANGER_CHANCE: f64 = 0.4;
 
+/// How often an episode tries only methods that have not changed the state yet.
+const UNREACHED_CHANCE: f64 = 0.2;
+
+/// Methods that are declared at most this far apart are likely to be related.
+const NEARBY_MAX: usize = 3;
+
 /// What some methods have in common.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Link {
@@ -31,6 +37,7 @@ enum Link {
 }
 
 pub(super) struct Relations {
+    /// In the order of their declaration.
     methods: Vec<Name>,
     /// The methods that have not changed the state yet. They may only lack the right predecessor.
     unreached: Vec<Name>,
@@ -38,8 +45,7 @@ pub(super) struct Relations {
 }
 
 impl Relations {
-    pub(super) fn new(methods: &BTreeSet<Name>) -> Self {
-        let methods = Vec::from_iter(methods.iter().copied());
+    pub(super) fn new(methods: Vec<Name>) -> Self {
         Self { unreached: methods.clone(), methods, links: BTreeMap::new() }
     }
 
@@ -61,6 +67,10 @@ impl Relations {
             return self.methods.iter().copied().collect();
         }
 
+        if !calls.is_empty() && !self.unreached.is_empty() && rng.random_bool(UNREACHED_CHANCE) {
+            return (0..4).filter_map(|_| self.unreached.choose(rng).copied()).collect();
+        }
+
         // Only the latest calls count, because a setup may touch every part.
         let mut chosen: BTreeSet<Name> = calls.iter().rev().take(4).copied().collect();
         chosen.retain(|method| self.methods.contains(method));
@@ -73,11 +83,18 @@ impl Relations {
         }
 
         if chosen.len() == 1 || rng.random_bool(STRANGER_CHANCE) {
-            chosen.extend(self.unreached.choose(rng));
-            chosen.extend(self.methods.choose(rng));
-            chosen.extend(self.methods.choose(rng));
+            let nearby = chosen.iter().choose(rng).map_or(&[][..], |method| self.nearby(method));
+            for candidates in [nearby, nearby, &self.unreached, &self.methods] {
+                chosen.extend(candidates.choose(rng));
+            }
         }
         chosen
+    }
+
+    fn nearby(&self, method: Name) -> &[Name] {
+        let index = self.methods.iter().position(|other| *other == method).unwrap_or_default();
+        let end = self.methods.len().min(index + NEARBY_MAX + 1);
+        &self.methods[index.saturating_sub(NEARBY_MAX)..end]
     }
 
     /// Picks a link first, so that a field that every method changes does not hide the other links.
