@@ -32,6 +32,9 @@ use serde::{
 /// The `expecting` message by which the tracer recognizes a `Table`.
 pub(crate) const TABLE_EXPECTING: &str = "the rows of a table";
 
+/// Stands for the visitor of a unit variant, which has none.
+pub(super) const UNIT_VARIANT_VISITOR: &str = "()";
+
 /// The depth at which a sample is abandoned, because its type may recurse forever.
 const SAMPLE_DEPTH_MAX: usize = 48;
 
@@ -876,7 +879,7 @@ impl<'de> VariantAccess<'de> for VariantSupplier<'_> {
 
     fn unit_variant(mut self) -> Result<(), TracerError> {
         self.deserializer.rust_type = "()";
-        let unit = VisitorTypeNames { visitor: "()", output_type: "()" };
+        let unit = VisitorTypeNames { visitor: UNIT_VARIANT_VISITOR, output_type: "()" };
         self.deserializer.on_kind(SerdeKind::Primitive("nothing"), unit)
     }
 

@@ -20,9 +20,10 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{
     Field, NameIndex, Schema, Type,
     app_schema::to_bytes,
+    json::pascal_case,
     probe::{
         PathStep, SerdeKind, TracerError, TracerState, TracingDeserializer, TypeProbe,
-        TypeProbeResult, option_content,
+        TypeProbeResult, UNIT_VARIANT_VISITOR, option_content,
     },
 };
 use crate::runtime::panics::catch_unwind;
@@ -66,8 +67,8 @@ struct SchemaTracer<'a> {
     schema_names: BTreeMap<(Name, Name), String>,
     /// See [`Schema::exact`].
     is_exact: bool,
-    /// Whether to name enums with `tag`, and the formats of strings, as in `text uuid`. No other
-    /// build would understand the result.
+    /// Whether to name enums with `tag`, type arguments, and the formats of strings, as in
+    /// `text uuid`. No other build would understand the result.
     is_for_openapi: bool,
     /// The name of each struct that has an optional field, and a path to it.
     structs_with_defaults: Vec<(String, Vec<PathStep>)>,
@@ -86,7 +87,9 @@ impl Schema {
         SchemaTracer::thorough(&probe_at::<T>).trace()
     }
 
-    /// Like [`thorough`](Self::thorough), but tells [`SystemTime` from `Duration`](super::std_time).
+    /// Like [`thorough`](Self::thorough), but tells [`SystemTime` from `Duration`](super::std_time),
+    /// and a variant such as `Ok(())` from a unit variant.
+    ///
     /// The result must not be compared with a stored schema.
     pub(super) fn exact<T: DeserializeOwned>() -> Self {
         let mut tracer = SchemaTracer::thorough(&probe_at::<T>);
@@ -151,6 +154,31 @@ impl Transparency {
 fn tagged_enum_name(tag_type: Name) -> Option<Name> {
     let (_, rest) = tag_type.split_once(" for ")?;
     rest.split(['<', '>']).next()?.rsplit("::").next()
+}
+
+/// Joins the names of a type's arguments, as in `VecUser` for `shop::Page<alloc::vec::Vec<shop::User>>`.
+/// Also takes a tuple, which is what serde's visitor for a `Range` returns.
+fn type_arguments(rust_type: &str) -> String {
+    // The type of an enum's tag is the same for all of the enum's arguments.
+    if !rust_type.ends_with(['>', ')']) || rust_type.contains("::__Field") {
+        return String::new();
+    }
+
+    // Search from the end, because the path of a type that is declared in a method has brackets too.
+    let mut depth = 0;
+    let start = rust_type.rfind(|letter: char| {
+        match letter {
+            '>' | ')' => depth += 1,
+            '<' | '(' => depth -= 1,
+            _ => {}
+        }
+        depth == 0
+    });
+
+    let arguments = rust_type[start.unwrap_or_default()..].replace("()", "Unit");
+    let paths = arguments.split(['<', '>', '(', ')', '[', ']', ',', ';', '&', ' ']);
+    let names = paths.filter_map(|path| path.rsplit("::").next());
+    names.filter(|name| !name.starts_with('\'')).map(pascal_case).collect()
 }
 
 fn string_format(rust_type: &str) -> Option<&'static str> {
@@ -313,6 +341,16 @@ impl<'a> SchemaTracer<'a> {
         else {
             return Type::Any;
         };
+        if self.is_exact
+            && kind == SerdeKind::Primitive("nothing")
+            && !variant.is_empty()
+            && visitor != UNIT_VARIANT_VISITOR
+        {
+            // `Ok(())` is written as `{"Ok":null}`, but plain `nothing` would mean `"Ok"`. An older
+            // client can follow a reference, whereas it would reject a new primitive.
+            return self.trace_named("null", "()", |_, _| Type::Plain("nothing".into()));
+        }
+
         let is_named = matches!(kind, SerdeKind::Struct(..) | SerdeKind::Enum(..));
         if !is_named && self.visitors.contains(&visitor) {
             // The type contains itself through newtypes and collections alone.
@@ -399,8 +437,15 @@ impl<'a> SchemaTracer<'a> {
         if let Some(schema_name) = self.schema_names.get(&identity) {
             return Type::Named(schema_name.clone());
         }
+
+        let name = match type_arguments(rust_type) {
+            arguments if self.is_for_openapi && !arguments.is_empty() => {
+                format!("{name}<{arguments}>")
+            }
+            _ => name.to_owned(),
+        };
         let mut candidates =
-            (1..).map(|nth| if nth == 1 { name.to_owned() } else { format!("{name}#{nth}") });
+            (1..).map(|nth| if nth == 1 { name.clone() } else { format!("{name}#{nth}") });
         let name =
             candidates.find(|name| !self.schema.types.contains_key(name)).unwrap_or_default();
         self.schema_names.insert(identity, name.clone());

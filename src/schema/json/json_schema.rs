@@ -3,7 +3,7 @@
 //! Objects allow further fields, so that a generated client can read the results of a later
 //! application version.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
@@ -54,10 +54,11 @@ impl Components {
     }
 
     /// Returns a reference to the component `id`, and builds it on first use. Its name has the
-    /// letters of `id`, and a number if that name is taken.
+    /// letters of `id`, as in `PageOfUser` for `Page<User>`, and a number if that name is taken.
     pub(crate) fn define(&mut self, id: &str, build: impl FnOnce(&mut Self) -> Value) -> Value {
         if !self.names.contains_key(id) {
-            let stem = display_name(id).replace(|c: char| !c.is_ascii_alphanumeric(), "");
+            let stem = display_name(id).replace('<', "Of");
+            let stem = stem.replace(|c: char| !c.is_ascii_alphanumeric(), "");
             let mut name = stem.clone();
             for number in 2.. {
                 if !name.is_empty() && !self.schemas.contains_key(&name) {
@@ -78,9 +79,9 @@ impl Components {
     /// Describes the body of a `POST`.
     pub(crate) fn body(&mut self, method: Method<'_>) -> Value {
         let schema = &method.methods.requests;
-        let mut body = match method.declared_parameters() {
+        let mut body = match method.parameters() {
             unit if unit.primitive() == "nothing" => json!({ "type": "object", "properties": {} }),
-            parameters => self.convert(schema, parameters),
+            _ => self.convert(schema, method.declared_parameters()),
         };
         if body.get("properties").is_some() && !matches!(method.parameters(), Type::Tagged(..)) {
             body["additionalProperties"] = json!(false);
@@ -129,6 +130,7 @@ impl Components {
             // An enum is always behind its name.
             Type::Any | Type::Variants(_) => json!({}),
             Type::Plain(name) => self.primitive(name),
+            Type::Named(_) if let Type::Plain(name) = schema.definition(ty) => self.primitive(name),
             Type::Named(name) => self.define(name, |components| match schema.definition(ty) {
                 Type::Variants(variants) => components.variants(schema, name, variants),
                 definition => components.convert(schema, definition),
@@ -160,12 +162,7 @@ impl Components {
                 }
                 json!({ "type": "object", "properties": properties, "required": required })
             }
-            Type::Tagged(tag, names) if names.is_empty() => {
-                object_with(tag, &self.primitive("text"))
-            }
-            Type::Tagged(tag, names) => {
-                object_with(tag, &json!({ "type": "string", "enum": names }))
-            }
+            Type::Tagged(tag, names) => tagged_enum(tag, names),
         }
     }
 
@@ -231,9 +228,8 @@ impl Components {
     fn integer(&self, &NumericType { kind, bits, allows_zero }: &NumericType) -> Value {
         let mut number = json!({ "type": "integer" });
         let magnitude_bits = if kind == 'u' { bits } else { bits - 1 };
-        if bits <= 64 {
-            number["format"] = json!(if magnitude_bits < 32 { "int32" } else { "int64" });
-        }
+        // No format is wider than `int64`, and generators take an integer without one for 32 bits.
+        number["format"] = json!(if magnitude_bits < 32 { "int32" } else { "int64" });
         // Many tools read a bound as a float, and would round a wider one.
         if bits <= 32 {
             number["minimum"] = json!(-1_i64 << magnitude_bits);
@@ -250,6 +246,19 @@ impl Components {
             _ => number,
         }
     }
+}
+
+/// Describes an enum with `tag`, whose other fields the tracer cannot see.
+fn tagged_enum(tag: &str, variants: &BTreeSet<String>) -> Value {
+    let mut tag_schema = json!({ "type": "string" });
+    if !variants.is_empty() {
+        tag_schema["enum"] = json!(variants);
+    }
+
+    let mut object = object_with(tag, &tag_schema);
+    // This is the default, but generators give access to further fields only if it is explicit.
+    object["additionalProperties"] = json!(true);
+    object
 }
 
 fn object_with(field: &str, schema: &Value) -> Value {

@@ -28,9 +28,7 @@ use serde_json::{json, value::RawValue};
 
 use self::arguments::{Argument, Format, parse_object};
 pub(crate) use self::shape::Listing;
-use super::{
-    Field, NameIndex, Schema, Type, display_name, trace::matching_variants, value::sanitize_name,
-};
+use super::{Field, NameIndex, Schema, Type, trace::matching_variants, value::sanitize_name};
 use crate::encoding::payload::to_msgpack;
 
 /// The commands of a state machine, or its queries. The default stands for unknown types.
@@ -266,8 +264,7 @@ impl Schema {
             let (Type::Variants(_), tag) = self.resolve(&field.value_type, "") else {
                 return false;
             };
-            let is_namesake = |name| display_name(name) == display_name(tag);
-            self.types.iter().any(|(name, other)| other == ty && is_namesake(name))
+            self.types.iter().any(|(name, other)| other == ty && base_name(name) == base_name(tag))
         });
         has_tag.then_some(content)
     }
@@ -311,6 +308,11 @@ impl Type {
     fn primitive(&self) -> &str {
         if let Type::Plain(name) = self { name.trim_start_matches("nonzero ") } else { "" }
     }
+}
+
+/// Returns a type's name without its arguments and its number, as in `Page` for `Page<User>#2`.
+fn base_name(name: &str) -> &str {
+    name.split(['<', '#']).next().unwrap_or(name)
 }
 
 /// Returns `content` if `json` is `{"variant":content}`.

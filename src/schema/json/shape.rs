@@ -168,7 +168,8 @@ impl<'a> ShapeWriter<'a> {
 
     /// Writes a type in place only if it names no other, because that could recurse.
     fn named(&mut self, name: &'a str, definition: &'a Type) -> String {
-        if self.inlines_types && !definition.contains(is_reference) {
+        let is_unit = definition.primitive() == "nothing";
+        if is_unit || (self.inlines_types && !definition.contains(is_reference)) {
             return self.shape(definition);
         }
         if !self.references.iter().any(|(known, _)| *known == name) {

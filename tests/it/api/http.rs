@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use sixbells::{
     AdminClient, Config, EventualNode, Grouped, JsonClient, MemoryCluster, Node, StateMachine,
     http::{Api, Caller},
+    schema::Schema,
 };
 use tower_service::Service;
 
@@ -299,12 +300,92 @@ async fn openapi_describes_the_listed_methods_under_their_listed_names() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn openapi_names_an_enum_with_a_tag() {
+async fn openapi_names_an_enum_with_a_tag_and_allows_its_fields() {
     let (_cluster, api) = start().await;
-    let document: Value =
-        serde_json::from_str(&send(&api, "GET /openapi.json", "").await.1).unwrap();
-    let tag = &document["components"]["schemas"]["Opaque"]["properties"]["type"];
-    assert_eq!(tag["enum"], json!(["Job"]));
+    let document = get_json(&api, "/openapi.json").await;
+    let opaque = &document["components"]["schemas"]["Opaque"];
+    assert_eq!(opaque["properties"]["type"]["enum"], json!(["Job"]));
+    assert_eq!(opaque["additionalProperties"], true);
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Catalog;
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Page<T> {
+    items: Vec<T>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type", content = "data")]
+enum Change<T> {
+    Added(T),
+    Cleared,
+}
+
+#[sixbells::state_machine]
+impl Catalog {
+    pub(crate) fn ids(&self) -> Page<Id> {
+        Page { items: Vec::new() }
+    }
+
+    pub(crate) fn names(&self) -> Page<Option<String>> {
+        Page { items: Vec::new() }
+    }
+
+    pub(crate) fn last_change(&self) -> Change<Id> {
+        Change::Cleared
+    }
+
+    pub(crate) fn echo(&self, results: Vec<Result<(), String>>) -> Vec<Result<(), String>> {
+        results
+    }
+}
+
+async fn get_json<S: StateMachine>(api: &Api<S>, path: &str) -> Value {
+    serde_json::from_str(&send(api, &format!("GET {path}"), "").await.1).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn openapi_gives_a_128_bit_integer_the_widest_format() {
+    let (_cluster, api) = start().await;
+    let document = get_json(&api, "/openapi.json").await;
+    let by_id = &document["components"]["schemas"]["Numbers"]["properties"]["by_id"];
+    assert_eq!(by_id["additionalProperties"]["format"], "int64");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_variant_that_holds_a_unit_is_described_as_it_is_sent() {
+    let node = Node::<Catalog>::in_memory().await.unwrap();
+    let api = Api::new(node.handle(), ["echo"]).unwrap();
+    let results = r#"[{"Ok":null}]"#;
+    assert_eq!(send(&api, "POST /echo", &format!(r#"{{"results":{results}}}"#)).await, ok(results));
+
+    let listing = get_json(&api, "/").await;
+    assert_eq!(listing["types"], json!({ "Result": "{Err: string} | {Ok: null}" }));
+    let document = get_json(&api, "/openapi.json").await;
+    let variant = &document["components"]["schemas"]["ResultOfUnitStringOk"];
+    assert_eq!(variant["properties"], json!({ "Ok": { "type": "null" } }));
+
+    // The stored schema must keep its fingerprint.
+    let stored = json!(Schema::of::<Result<(), String>>());
+    assert_eq!(stored["types"]["Result"]["variants"]["Ok"], json!({ "plain": "nothing" }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn openapi_names_a_generic_type_after_its_arguments() {
+    let node = Node::<Catalog>::in_memory().await.unwrap();
+    let schemas = async |methods: &[&str]| {
+        let api = Api::new(node.handle(), methods.iter().copied()).unwrap();
+        get_json(&api, "/openapi.json").await["components"]["schemas"].clone()
+    };
+    let before = schemas(&["names"]).await;
+    let after = schemas(&["ids", "last_change", "names"]).await;
+
+    assert!(before.as_object().unwrap().keys().eq(["ApiFailure", "PageOfOptionString"]));
+    assert_eq!(after["PageOfOptionString"], before["PageOfOptionString"]);
+    assert_eq!(after["PageOfId"]["properties"]["items"]["items"]["type"], "integer");
+    assert_eq!(after["ChangeOfId"]["required"], json!(["type"]));
 }
 
 #[tokio::test(start_paused = true)]
