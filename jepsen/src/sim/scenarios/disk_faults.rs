@@ -120,7 +120,9 @@ impl DiskFaultPlan {
         })
         .await?;
 
-        if self.unreadable_snapshots && cluster.initial_size() >= 3 {
+        // The scenario needs writes, and the old application version refuses those of some workloads.
+        let can_write = cluster.outdated_nodes().is_empty();
+        if self.unreadable_snapshots && cluster.initial_size() >= 3 && can_write {
             catch_up_despite_unreadable_snapshots(cluster, suite, clients).await?;
         }
         Ok(())
