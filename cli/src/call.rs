@@ -3,7 +3,7 @@
 use std::{
     fmt,
     io::{self, ErrorKind, Write},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use sixbells::{Error, ErrorCode, JsonCall, JsonClient, Mode};
@@ -44,7 +44,11 @@ pub(crate) enum Verb {
         /// It does not match an `Idempotency-Key`, because the HTTP API has its own keys.
         #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
         key: Option<String>,
-        /// Wait for a turn, but at most this long, as in `30s`. The method needs `#[waits_for]`.
+        /// Wait for a turn, and give up after this long, as in `30s`. The method needs `#[waits_for]`.
+        #[arg(long, value_name = "LIMIT", value_parser = JsonClient::parse_wait)]
+        #[arg(conflicts_with = "wait")]
+        turn: Option<Duration>,
+        /// Like `--turn`, but send the command at the limit, even without a turn.
         #[arg(long, value_name = "LIMIT", value_parser = JsonClient::parse_wait)]
         wait: Option<Duration>,
         #[command(flatten)]
@@ -78,11 +82,17 @@ pub(crate) async fn run(cli: &Cli, verb: &Verb) -> anyhow::Result<u8> {
             let result = if *local { query.read_local().await } else { query.read().await };
             print(result.map_err(classify)?)
         }
-        Verb::Write { key, wait, call } => {
+        Verb::Write { key, turn, wait, call } => {
             let command = client.command(&call.words).map_err(BadCall)?;
             note_if_tentative(&client);
-            if let Some(limit) = wait {
-                command.wait(key.as_deref(), *limit).await.map_err(classify)?;
+
+            let started = Instant::now();
+            if let Some(limit) = turn.or(*wait) {
+                command.wait(key.as_deref(), limit).await.map_err(classify)?;
+            }
+            if turn.is_some_and(|limit| started.elapsed() >= limit) {
+                output::note("sixbells: no turn came in time, so the command was not sent");
+                return Ok(PROBLEMS_FOUND);
             }
             write(&command, key.as_deref()).await
         }

@@ -394,6 +394,8 @@ table! {
     REPLICA_WAITING NodeGauge "sixbells_replica_waiting" "Whether this node is, or knows of, an empty replica that cannot heal (1 or 0)";
     COMMAND_PANICS Counter "sixbells_command_panics_total" "Commands that the leader refused because they panicked";
     TIMERS_PAUSED NodeGauge "sixbells_timers_paused" "Whether this node leads, and has paused the timers because `tick` panics or hangs (1 or 0)";
+    WAITERS NodeGauge "sixbells_waiters" "Callers that wait for their turn in this node's lines";
+    TURNS_EXPIRED Counter "sixbells_turns_expired_total" "Turns that their waiters neither used nor gave up in time";
     STATE_COPY Seconds "sixbells_state_copy_seconds" "Time for which writes paused while the leader copied the state for `catch_panics`";
     MEMORY_LOW NodeGauge "sixbells_memory_low" "Whether a snapshot could exceed the memory limit (1 or 0)";
     STARTED NodeGauge "sixbells_start_time_seconds" "Start time of the node, as Unix time";

@@ -291,6 +291,13 @@ async fn write_waits_for_its_turn() {
     assert_eq!(assert_exit(waiter, 0).trim(), "true");
 
     assert_eq!(cluster.call("write --wait 5m --key first take", 0), "true");
+
+    cluster.call("write put", 0);
+    assert_eq!(cluster.call("write --turn 5m take", 0), "true");
+    let idle = cluster.spawn_call("write --turn 500ms take").wait_with_output().unwrap();
+    assert_eq!((idle.status.code(), &idle.stdout[..]), (Some(1), &b""[..]), "{idle:?}");
+    assert!(String::from_utf8_lossy(&idle.stderr).contains("was not sent"), "{idle:?}");
+
     let refused = cluster.spawn_call("write --wait 5m put").wait_with_output().unwrap();
     assert!(String::from_utf8_lossy(&refused.stderr).contains("has no guard"), "{refused:?}");
 }

@@ -126,6 +126,7 @@ impl<R: Runtime> HealthMonitor<R> {
         self.ctx.gauges.set(&metric::REPLICA_WAITING, flag(self.ctx.knows_of_waiting_replica()));
         let timer_pause = self.ctx.warnings.message(WarningKind::TimersPaused);
         self.ctx.gauges.set(&metric::TIMERS_PAUSED, flag(timer_pause.is_some()));
+        self.ctx.gauges.set(&metric::WAITERS, self.ctx.state.lines.waiter_count() as f64);
         self.ctx.gauges.set(&metric::LOG_SYNC_WAITING, self.ctx.log_stall_time().as_secs_f64());
         let lag = self.ctx.apply_lag();
         self.ctx.gauges.set(&metric::APPLY_LAG, lag.entries as f64);

@@ -1,5 +1,7 @@
 //! Tests the two hints about waiting, on three nodes with `catch_panics`.
 
+mod fairness;
+mod idle;
 mod turns;
 mod wakes;
 
@@ -13,12 +15,12 @@ use std::{
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize, Serializer};
 use sixbells::{
-    At, ClientConfig, Config, Table, Time,
+    At, Client, ClientConfig, Config, Table, Time,
     runtime::{AsyncRuntime, TokioRuntime},
     transport::{Kind, Lane},
 };
 
-use crate::support::{Call, Cluster, Hosts, intercept};
+use crate::support::{Call, Cluster, Hosts, addr, intercept};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -58,11 +60,25 @@ impl App {
         has_job
     }
 
+    #[waits_for(has_jobs, line = "batches")]
+    pub(crate) fn take_batch(&mut self, jobs: u64) -> bool {
+        self.takes += 1;
+        let has_jobs = self.has_jobs(jobs);
+        self.jobs -= if has_jobs { jobs } else { 0 };
+        has_jobs
+    }
+
     #[waits_for(is_free)]
     pub(crate) fn acquire(&mut self, _holder: u8, lock: &str) -> bool {
         let is_free = self.is_free(lock);
         self.held.insert(lock.to_owned(), ());
         is_free
+    }
+
+    #[waits_for(is_free_for, line = ("lock", lock))]
+    pub(crate) fn acquire_for(&mut self, holder: u8, lock: &str) -> bool {
+        self.takes += 1;
+        self.acquire(holder, lock)
     }
 
     pub(crate) fn release(&mut self, lock: &str) {
@@ -94,12 +110,20 @@ impl App {
         self.jobs
     }
 
+    pub(crate) fn has_jobs(&self, jobs: u64) -> bool {
+        self.jobs >= jobs
+    }
+
     pub(crate) fn takes(&self) -> u64 {
         self.takes
     }
 
     pub(crate) fn is_free(&self, lock: &str) -> bool {
         !self.held.contains_key(lock)
+    }
+
+    pub(crate) fn is_free_for(&self, holder: u8, lock: &str) -> bool {
+        holder > 0 && self.is_free(lock)
     }
 
     pub(crate) fn panics(&self) -> bool {
@@ -195,11 +219,32 @@ impl Service {
         self.cluster.node(self.ids[nth]).handle().into()
     }
 
+    /// Returns the value of a metric on the `nth` node's page.
+    fn metric(&self, nth: usize, name: &str) -> f64 {
+        let page = self.cluster.node(self.ids[nth]).metrics();
+        let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value.unwrap().parse().unwrap()
+    }
+
     /// Returns a client that tries the `nth` node first.
     fn client_of(&self, nth: usize) -> AppHandle {
         let mut ids = self.ids.clone();
         ids.rotate_left(nth);
         self.cluster.connect(&format!("client{nth}"), ClientConfig::default(), &ids).into()
+    }
+
+    /// Returns a client whose requests and replies each take `delay` longer.
+    fn distant_client(&self, delay: Duration) -> AppHandle {
+        let config = ClientConfig::default();
+        let transport = self.cluster.network.client::<TokioRuntime>("distant", &config.cluster);
+        let transport = intercept(transport, move |call| async move {
+            TokioRuntime::sleep(delay).await;
+            let reply = call.send().await;
+            TokioRuntime::sleep(delay).await;
+            reply
+        });
+        let addrs = self.ids.iter().map(|id| addr(*id));
+        Client::<App>::with_transport::<TokioRuntime>(transport, addrs, config).unwrap().into()
     }
 }
 

@@ -12,6 +12,8 @@ impl Locks {
     pub fn bare(&mut self) {}
     #[waits_for(is_free(lock))] //~ with only the name of a query
     pub fn called(&mut self, _lock: &str) {}
+    #[waits_for(count, queue = 1)] //~ `#[waits_for(query, line = key)]`
+    pub fn misnamed(&mut self) {}
     #[waits_for(count)]
     #[waits_for(count)] //~ only one query
     pub fn twice(&mut self) {}
