@@ -15,6 +15,7 @@
 
 use std::{mem, pin::pin, time::Duration};
 
+use bytes::Bytes;
 use futures_util::{
     FutureExt,
     future::{Either, Shared, WeakShared, select},
@@ -96,16 +97,21 @@ impl PendingAttempt<'_> {
     }
 }
 
-/// When dropped, schedules the probe that a cancelled attempt would have sent.
+/// When dropped, schedules the probe that a cancelled attempt would have sent, and ends its long poll.
 struct CancelGuard<'a, R: Runtime> {
     core: &'a ClientCore<R>,
     attempt: &'a PendingAttempt<'a>,
+    /// The body of the request, if it is a long poll.
+    poll: Option<&'a Bytes>,
 }
 
 impl<R: Runtime> Drop for CancelGuard<'_, R> {
     fn drop(&mut self) {
         let probe_at = self.attempt.sent_at + self.core.probe_delay();
         self.core.selector().detector.schedule_probe(&self.attempt.to.addr, probe_at);
+        if let Some(poll) = self.poll {
+            self.core.end_dropped_watch(self.attempt.to, self.attempt.id, poll);
+        }
     }
 }
 
@@ -123,7 +129,8 @@ impl<R: Runtime> ClientCore<R> {
         let sent_at = self.uptime(now);
         let attempt =
             PendingAttempt { to, kind: message.kind, id: message.request, policy, sent_at };
-        let guard = CancelGuard { core: self, attempt: &attempt };
+        let poll = (policy == TimeoutPolicy::LongPoll).then(|| message.body.clone());
+        let guard = CancelGuard { core: self, attempt: &attempt, poll: poll.as_ref() };
         let mut call =
             self.transport.call_explained(cluster_id, to, Lane::Client, message, timeout);
 

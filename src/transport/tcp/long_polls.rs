@@ -1,11 +1,11 @@
 //! Keeps abandoned long polls from occupying all flow-control slots of a connection.
 //!
 //! Each request holds at least one of its connection's slots until its reply is written. A client
-//! does not tell the node when it drops a watch or change feed, so that poll holds its slot until
-//! it expires. A caller waits for at most `LONG_POLLS_MAX` polls on one connection, so any excess is
-//! abandoned. If the slots run out and there is such an excess, all polls on the connection end
-//! early. The caller renews only those that it still needs. Polls also end when their connection
-//! closes.
+//! does not tell the node when it drops a change feed, and an older one does not tell of a dropped
+//! watch either, so that poll holds its slot until it expires. A caller waits for at most
+//! `LONG_POLLS_MAX` polls on one connection, so any excess is abandoned. If the slots run out and
+//! there is such an excess, all polls on the connection end early. The caller renews only those that
+//! it still needs. Polls also end when their connection closes.
 
 use std::{mem, sync::Arc};
 

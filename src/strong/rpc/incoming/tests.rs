@@ -68,6 +68,7 @@ fn required_access_of_requests_sent_as_status() {
         (READ, StatusRequest::Watch { query: Bytes::new(), seen: None }),
         (READ, StatusRequest::ReadWithin { query: Bytes::new(), age: Duration::ZERO }),
         (READ, StatusRequest::ReadWithAge { query: Bytes::new() }),
+        (READ, StatusRequest::Unwatch { query: Bytes::new() }),
         (READ, StatusRequest::Changes { from: 1 }),
         (READ, StatusRequest::ChangesFromPeers { from: 1 }),
         (MEMBER, StatusRequest::Ping { node: 1 }),

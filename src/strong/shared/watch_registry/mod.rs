@@ -32,6 +32,7 @@ use crate::{
     error::{Error, overloaded},
     runtime::sync::Mutex,
     status::watch::{WatchCursor, WatchEvent},
+    types::ids::RequestId,
 };
 
 /// The limit on concurrent client watchers, which is half the limit on all client requests.
@@ -86,6 +87,8 @@ struct WatcherGroup {
 #[derive(Debug)]
 pub(crate) struct Watcher {
     pub(crate) cursor: WatchCursor,
+    /// The ID of a client's long poll, or 0 for a watcher in this process.
+    pub(crate) poll: RequestId,
     pub(crate) sender: oneshot::Sender<Result<WatchEvent, Error>>,
 }
 
@@ -174,6 +177,20 @@ impl WatchRegistry {
         if group.add(watcher) {
             self.push_due(queries, &query);
         }
+    }
+
+    /// Drops the watcher of a client's `poll`. One that is being evaluated stays until its poll ends.
+    pub(crate) fn remove(&self, query: &Bytes, poll: RequestId) {
+        if poll != 0
+            && let Some(WatcherGroup { watchers, .. }) = self.queries.lock().groups.get_mut(query)
+            && let Some(index) = watchers.iter().rposition(|watcher| watcher.poll == poll)
+        {
+            watchers.swap_remove(index);
+        }
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.queries.lock().closed
     }
 
     fn push_due(&self, queries: &mut WatchedQueries, query: &Bytes) {

@@ -10,7 +10,8 @@ type Events = oneshot::Receiver<Result<WatchEvent, Error>>;
 
 fn register(watches: &WatchRegistry, query: &str, key: u64) -> Events {
     let (sender, receiver) = oneshot::channel();
-    watches.register(&query.to_owned().into(), Watcher { cursor: CURSOR, sender }, || vec![key]);
+    let watcher = Watcher { cursor: CURSOR, poll: 0, sender };
+    watches.register(&query.to_owned().into(), watcher, || vec![key]);
     receiver
 }
 

@@ -143,15 +143,30 @@ async fn warning_names_only_a_query_that_was_not_woken() {
 #[tokio::test(start_paused = true)]
 async fn dropped_watches_cost_the_others_nothing() {
     let service = Service::start().await;
-    let app = service.on(0);
-    let dropped = idle_watches(&app, 100, "1").await;
-    sleep_secs(2).await;
-    drop(dropped);
-    let lasting = watch(&app, 200, "").await;
+    for (key, app) in [(200, service.on(0)), (201, service.client_of(0))] {
+        let dropped = idle_watches(&app, 100, "1").await;
+        sleep_secs(2).await;
+        drop(dropped);
+        let lasting = watch(&app, key, "").await;
 
-    let gets = GETS.get();
-    assert!(delay_of(lasting, app.set(200, None)).await < Duration::from_millis(20));
-    assert!(GETS.get() - gets <= 2, "{} evaluations", GETS.get() - gets);
+        let gets = GETS.get();
+        assert!(delay_of(lasting, app.set(key, None)).await < Duration::from_millis(20));
+        assert!(GETS.get() - gets <= 2, "{} evaluations", GETS.get() - gets);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_watch_leaves_another_of_the_same_query_alone() {
+    let service = Service::start().await;
+    let app = service.client_of(1);
+    let mut dropped = watch(&app, 1, "").await;
+    let mut lasting = watch(&app, 1, "").await;
+    for watch in [&mut dropped, &mut lasting] {
+        assert!(TokioRuntime::timeout(Duration::from_millis(100), watch.next()).await.is_err());
+    }
+
+    drop(dropped);
+    assert!(delay_of(lasting, app.set(1, None)).await < Duration::from_millis(100));
 }
 
 /// The watches of a node share no lock, which a future that nobody polls could keep.
