@@ -16,7 +16,13 @@ const KEY: &str =
     "Identifies the command, so that a retry with the same key does not run it again.";
 
 const WAIT: &str = "Waits for the command's turn, but at most this long, as in `30s`. The command \
-    then runs even if its turn has not come.";
+    then runs even if its turn has not come. Cannot be combined with `turn`.";
+
+const TURN: &str = "Waits for the command's turn, but at most this long, as in `30s`. If its turn \
+    has not come, the command does not run, and the status is 204. Cannot be combined with `wait`.";
+
+const NO_TURN: &str = "The limit in `turn` has passed, and this attempt did not run. To keep \
+    waiting, resend the command with the same key.";
 
 const EVENTS: &str = "Server-sent events. Each has the query's latest result as its data, except that \
     an event called `failure` has the body of a failure.";
@@ -37,6 +43,9 @@ pub(super) fn document<S: StateMachine>(api: &Api<S>) -> Value {
             command["tags"] = json!(["commands"]);
             command["parameters"] = command_parameters(served.can_wait());
             command["requestBody"] = request_body(&mut components, method);
+            if served.can_wait() {
+                command["responses"]["204"] = json!({ "description": NO_TURN });
+            }
             paths.insert(format!("/{name}"), json!({ "post": command }));
             continue;
         }
@@ -113,7 +122,9 @@ fn command_parameters(can_wait: bool) -> Value {
         return json!([key]);
     }
     let limit = json!({ "type": "string", "pattern": r"^[0-9]+(\.[0-9]+)?(ms|s|m|h)$" });
-    json!([key, { "name": "wait", "in": "query", "description": WAIT, "schema": limit }])
+    let wait = json!({ "name": "wait", "in": "query", "description": WAIT, "schema": limit });
+    let turn = json!({ "name": "turn", "in": "query", "description": TURN, "schema": limit });
+    json!([key, wait, turn])
 }
 
 /// The body is required even without arguments, because a cross-origin `POST` needs its content type.

@@ -389,6 +389,22 @@ async fn openapi_names_a_generic_type_after_its_arguments() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn openapi_offers_turn_wherever_it_offers_wait() {
+    let node = Node::<ByHand>::in_memory().await.unwrap();
+    let api = Api::new(node.handle(), ["set_value", "clear"]).unwrap();
+    let paths = &get_json(&api, "/openapi.json").await["paths"];
+
+    let waiting = &paths["/set_value"]["post"];
+    let names = waiting["parameters"].as_array().unwrap().iter().map(|each| &each["name"]);
+    assert_eq!(Vec::from_iter(names), ["Idempotency-Key", "wait", "turn"]);
+    assert!(waiting["responses"]["204"].as_object().unwrap().keys().eq(["description"]));
+
+    let plain = &paths["/clear"]["post"];
+    assert_eq!(plain["parameters"].get(1), None);
+    assert_eq!(plain["responses"].get("204"), None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn each_caller_has_its_own_idempotency_keys() {
     let (_cluster, api) = start().await;
     for _ in 0..2 {
